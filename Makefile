@@ -36,6 +36,7 @@ Tests outside CI
   make test-full       every combination of dtype, operator, algorithm and number of ranks
   make test-gpu        kernels and device buffers on real GPUs; needs CuPy
   make soak            test-soak, torch-soak, cupy-soak, mpi4py's own tests, then hours of random calls and kills
+  make generated-runs  hpcdist train against plain PyTorch on 500 seeded runs; part of soak
   make large-jobs      one rank's cost in jobs of up to 16,384 ranks, and 64 real ranks on 16 virtual hosts
   make mutants         mutation testing; writes to results/
 Benchmarks; they write to results/, and those on virtual hosts need root
@@ -299,9 +300,13 @@ torch-soak: $(TORCH)/.installed $(FASHION)
 
 # --- Long seeded runs; each writes to results/ ---
 
-.PHONY: soak large-jobs mutants mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
-soak: test-soak torch-soak cupy-soak mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials \
+.PHONY: soak generated-runs large-jobs mutants mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
+soak: test-soak torch-soak generated-runs cupy-soak mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials \
     island-kills large-jobs
+
+RUNS ?= 500
+generated-runs: $(TORCH)/.installed
+	cd tests && $(abspath $(TORCH))/bin/hpcdist run -n 4 -- python -m generated_runs $$(($(SEED) * $(RUNS))) $(RUNS)
 
 large-jobs: compiled-code
 	$(BIN)/python tests/large_jobs.py --out results/large-jobs

@@ -236,7 +236,7 @@ class TorchModel(Model):
         given = to_tensor(output)
         given = given.to(torch.promote_types(given.dtype, torch.float32)).requires_grad_()
         result = self._criterion(given.clone(), self.feeder(x, y))
-        if result.weight:
+        if result.weight and result.mean.requires_grad:  # it does not during evaluation
             (result.mean * result.weight).backward()
         return *_tally(result), to_numpy(torch.zeros_like(given) if given.grad is None else given.grad)
 

@@ -37,7 +37,7 @@ def gather(reducer: Reducer, step: int) -> dict[str, Floats]:
 
 def restore(reducer: Reducer, step: int, found: Mapping[str, Floats]) -> None:
     """Load the compression state `found`, saved after `step` training steps, and reseed stochastic rounding."""
-    for number, (comm, bucket, each) in enumerate(zip(reducer.comms, reducer.buckets, reducer.sums, strict=True)):
+    for comm, bucket, each in zip(reducer.comms, reducer.buckets, reducer.sums, strict=True):
         shard = part(len(reducer.gradient), comm.rank, comm.size)
         start = max(shard.start, bucket.start)
         stop = max(start, min(shard.stop, bucket.stop))
@@ -46,6 +46,12 @@ def restore(reducer: Reducer, step: int, found: Mapping[str, Floats]) -> None:
             values[start - bucket.start : stop - bucket.start] = like(values, found[name][start:stop])
         for name, values in each.alike.items():
             values[...] = like(values, found[name])
+    reseed(reducer, step)
+
+
+def reseed(reducer: Reducer, step: int) -> None:
+    """Seed the stochastic rounding that follows `step` training steps."""
+    for number, (comm, bucket, each) in enumerate(zip(reducer.comms, reducer.buckets, reducer.sums, strict=True)):
         if coded := each.plan.coded:
             # Pipeline stages that share a tied weight must round it alike, and number their buckets differently.
             coded.codec.begin(comm.rank, number if comm is reducer.comm else bucket.start, step)

@@ -79,8 +79,8 @@ class Evaluator:
         """Return this rank's batches. Their number is a multiple of the width."""
         everything, most = np.arange(self._data.sizes[split]), self._model.test_batch
         if most:
-            starts = everything[::most]
-            found = [everything[start : start + most] for start in starts[part(len(starts), *self._place)]]
+            starts = range(most, len(everything) - self._model.least_batch + 1, most)  # or the last batch is longer
+            found = np.split(everything, starts)[part(len(starts) + 1, *self._place)]
             return found + [NO_INDICES] * (-len(found) % self._width)
         # Ranks that share experts must run the same number of passes.
         count = self._width * math.ceil(len(everything) / (self._place[1] * self._width * SAMPLES))
@@ -118,18 +118,29 @@ class Evaluator:
         """Return the scores on `split`. Collective.
 
         Raises:
-            UserCodeError: On all ranks, if the samples cannot be read or the metric fails.
+            UserCodeError: On all ranks, if the samples cannot be read, or the model or metric fails.
         """
         batches, tallies, kept = self._batches(split), [Tally()], []
         with np.errstate(all="ignore"):  # the caller reports a loss that is not finite
             while group := list(islice(batches, self._width)):
                 self._model.begin(self._config.seed, EVALUATION, group[0][0])
-                for tally, arguments in run([batch for _, batch in group], names_code(self._config.metric)):
+                for tally, arguments in self._attempt(run, [batch for _, batch in group]):
                     tallies.append(tally)
                     kept += [tuple(map(on_host, arguments))] if arguments else []
         agree(self._comm, not self._error, self._error, UserCodeError)
         total = Tally(*self._comm.allreduce(np.array([*map(float, Tally.total(tallies))])).tolist())
         return Scores(*total.means(), self._metric(kept) if names_code(self._config.metric) else None)
+
+    def _attempt(self, run: Pass, batches: list[Samples]) -> Iterable[tuple[Tally, Any]]:
+        """Run a pass. Record an error of the user's model, unless other stages of it would wait for this rank."""
+        config = self._config
+        try:
+            return run(batches, names_code(config.metric))
+        except Exception as error:
+            if self._model.elsewhere or not self._model.runs_user_code:
+                raise
+            self._error = f"{config.model} fails in evaluation: {describe_failure(error, config.model, config.loss)}"
+            return []
 
     def _metric(self, kept: list[tuple[np.ndarray, ...]]) -> float:
         """Call the user's metric on rank 0, with the outputs and targets of all samples in their order."""

@@ -14,7 +14,7 @@ NO_INDICES = np.zeros(0, np.int64)
 
 
 class UserCodeError(AgreedError):
-    """The user's data set or metric has failed. The state of the last completed step is intact and can be saved."""
+    """The user's code has failed between updates. The state of the last completed step is intact and can be saved."""
 
 
 def share(samples: np.ndarray, index: int, count: int, least: int = 1) -> np.ndarray:

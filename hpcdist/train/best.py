@@ -54,6 +54,7 @@ class BestCheckpoint:
         value = getattr(scores[self._split], self._field)
         if not self._is_wanted or not math.isfinite(value):
             return
+        arrays, facts = state()  # this redistributes a codec's state, which must not depend on the record so far
         if self.record and self._sign * value <= self._sign * self.record["value"]:
             return
         results = {
@@ -63,7 +64,6 @@ class BestCheckpoint:
             if number is not None and math.isfinite(number)
         }
         record = {"step": step, "criterion": self._criterion, "value": value, **results}
-        arrays, facts = state()
         compression = self._config.checkpoint_compression
         store = Store(self._comm, self._directory, 1, background=False, compression=compression, compare=False)
         try:

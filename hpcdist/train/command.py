@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,10 +17,11 @@ from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError, LaunchError
 from hpcdist.train import config_file
-from hpcdist.train.config import FREQUENCIES, Config, ConfigError, launch_config
+from hpcdist.train.config import CODE_SETTINGS, FREQUENCIES, Config, ConfigError, flag, launch_config
 from hpcdist.train.options import GroupedCommand, options, without_old_flags
 from hpcdist.train.signals import STOPPED, StopRequest
 from hpcdist.util.text_files import printable
+from hpcdist.util.user_code import names_code
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -73,6 +75,7 @@ def _train(
         in_file = {name: value for name, value in in_file.items() if name not in FREQUENCIES}
     settings = in_file | given
     agree_on(comm, settings_of_all(comm, settings))
+    on_root(comm, lambda: _check_files(settings))
     if launch_config(settings).resume == "never":  # a resumed run is validated after merging the checkpoint's settings
         Config(**settings)
     preset = on_root(comm, lambda: preset_of(settings))
@@ -90,6 +93,19 @@ def _train(
         else loop.train(comm, settings, Console(), explain, stop)
     )
     return (0 if outcome.completed else STOPPED), final_message(outcome)
+
+
+def _check_files(settings: dict[str, Any]) -> None:
+    """Raise `ConfigError` if a setting names a file that does not exist."""
+    from hpcdist.train.inputs import BUILTIN_DATASETS
+
+    for name in sorted(settings.keys() & {*CODE_SETTINGS, "selection", "replay"}):
+        value = settings[name]
+        is_path = name in ("selection", "replay") or (name == "data" and value not in BUILTIN_DATASETS)
+        file = value.rpartition(":")[0] if names_code(value) else value if is_path else ""
+        if file and not os.path.exists(file):
+            built_in = f"; the built-in data sets are {', '.join(BUILTIN_DATASETS)}" if name == "data" else ""
+            raise ConfigError(f"{flag(name)}: {file} does not exist{built_in}")
 
 
 def _read_config(file: Path | None) -> dict[str, Any] | ConfigError:

@@ -6,6 +6,7 @@ import json
 import math
 import shlex
 from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, fields
 from functools import partial
 from pathlib import Path
@@ -64,6 +65,15 @@ LAUNCH_SETTINGS = (
 
 class ConfigError(ValueError):
     """A setting is unknown, has an invalid value, or conflicts with another setting."""
+
+
+@contextmanager
+def blaming(given: str) -> Iterator[None]:
+    """Turn a `ValueError` or `OSError` of a lower layer into a `ConfigError` about the flags `given`."""
+    try:
+        yield
+    except (ValueError, OSError) as error:
+        raise ConfigError(f"{given}: {error}") from error
 
 
 def setting(default: Any, text: str) -> Any:

@@ -166,6 +166,8 @@ def _run_steps(
 
     def log(row: Row) -> None:
         trainer.last = row
+        while results and trainer.replicas.warnings:
+            results.note(trainer.replicas.warnings.pop())
         try:
             if trainer.seen % trainer.sampler.count == 0:
                 scores.update(trainer.evaluate_splits())
@@ -190,9 +192,7 @@ def _run_steps(
 
         finished = trainer.seen == trainer.samples
         stopping = stopping and not finished
-        saver.copy(stopping)
-        if stopping or saver.due(finished):
-            saver.save(last=stopping)
+        saver.after_step(stopping, finished)
         if stopping:
             break
     return scores

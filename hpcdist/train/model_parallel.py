@@ -28,7 +28,7 @@ from hpcdist.parallel.pipeline.run import Pipeline
 from hpcdist.parallel.pipeline.stage import parts_of, stages_of
 from hpcdist.simulate.timeline import COMPUTES
 from hpcdist.train.accuracy import Pass
-from hpcdist.train.config import Config, ConfigError
+from hpcdist.train.config import Config, ConfigError, blaming
 from hpcdist.train.models import model_of
 from hpcdist.train.profile import Profile
 from hpcdist.train.strategy import DataParallel, Group, StepBuffers
@@ -60,7 +60,8 @@ class ModelParallel(DataParallel):
         model, self.pass_width = self.model, config.parts
         if model.pipeline_obstacle:
             raise ConfigError(f"--pp cannot cut {config.model} into stages: {model.pipeline_obstacle}")
-        parts = on_all(comm, lambda: parts_of(model, order, mesh.stage))
+        with blaming(f"--pp {config.pp}"):
+            parts = parts_of(model, order, mesh.stage)
         self._layers = [layer for own in parts.values() for layer in model.layers[own]]
         self._in_stages = {name for layer in self._layers for name in layer.shapes}
         by_stage = self._line.allgather(self._in_stages & model.tied)

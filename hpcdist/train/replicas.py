@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -26,6 +27,10 @@ class Replicas:
     Args:
         strategy: Says which ranks are replicas, and what this rank holds.
         parameters: The flat parameters.
+
+    Attributes:
+        may_differ: Whether passes have run unwatched since the last `check`.
+        warnings: Messages for the user, which the caller removes.
     """
 
     def __init__(self, strategy: DataParallel, parameters: np.ndarray) -> None:
@@ -34,6 +39,8 @@ class Replicas:
         self._has_extra_state = bool(self._model.extra_state())
         self._written: set[str] | None = None  # the parameters that passes write to, once one has shown that
         self._before: Arrays = {}
+        self._has_warned = self.may_differ = False
+        self.warnings: list[str] = []
 
     def _held(self) -> Arrays:
         model, untrained = self._model, self._strategy.untrained
@@ -50,6 +57,7 @@ class Replicas:
             everything: Whether to copy all. That is also done at the first call.
         """
         everything = everything or self._written is None
+        self.may_differ |= not everything
         if not (self._is_needed and self._strategy.replicas.size > 1 and (everything or self._written)):
             return
         for name, values in self._held().items():
@@ -84,10 +92,17 @@ class Replicas:
             if changed.size or name in self._model.rewritten:
                 changes[name] = changed, held[name].flat[changed]
         self._written = self._written or set()
-        for found in self._strategy.replicas.allgather(changes):
-            for name, (changed, values) in found.items():
-                held[name].flat[changed] = values
-                self._written.add(name)
+        everywhere = self._strategy.replicas.allgather(changes)
+        for name, (changed, values) in chain.from_iterable(found.items() for found in everywhere):
+            held[name].flat[changed] = values
+            self._written.add(name)
+        for name, (changed, values) in changes.items():
+            if not (self._has_warned or np.allclose(held[name].flat[changed], values, equal_nan=True)):
+                self._has_warned = True
+                self.warnings.append(
+                    f"warning: the ranks write different values to {name} in the forward pass; those of the last rank "
+                    "are kept, so the results depend on the number of ranks"
+                )
 
     def differing(self) -> list[str]:
         """Return the names of the parameters whose values differ between the ranks that hold them. Collective."""
@@ -102,6 +117,7 @@ class Replicas:
 
     def check(self, step: int) -> None:
         """Raise `AgreedError` on all ranks if the replicas of a user's model have drifted apart. Collective."""
+        self.may_differ = False
         if self._model.runs_user_code and self._strategy.comm.size > 1 and (names := self.differing()):
             raise AgreedError(
                 f"{names[0]} differs between the ranks after step {step}, because the model writes to it in a way "

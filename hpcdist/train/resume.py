@@ -13,7 +13,7 @@ from hpcdist.checkpoint.partner import Recovery
 from hpcdist.checkpoint.writer import set_aside
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.sampler import Sampler
-from hpcdist.train import migration
+from hpcdist.train import migration, residuals
 from hpcdist.train.config import AUTO, BEFORE_INTRODUCTION, Config, ConfigError, flag, launch_config
 from hpcdist.train.earlier_run import EarlierRun
 from hpcdist.train.recovery import SurvivorState
@@ -311,6 +311,7 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes | 
         )
     shapes = {name: tuple(kind) for name, kind in (needed or shapes_of(trainer.state_dict())).items()}
     stored = {name: tuple(kind) for name, kind in migration.current_shapes(checkpoint, trainer.model.shapes).items()}
+    stored.pop(residuals.BY_RANK, None)
     if shapes != stored:
         before, now = stored_settings(checkpoint), trainer.config.lasting()
         for name in ("optimizer", "precision", "policy", "codec"):

@@ -10,8 +10,10 @@ from mpi4py import MPI
 
 from hpcdist.checkpoint.frequency import Frequency
 from hpcdist.checkpoint.layout import directory_name
+from hpcdist.checkpoint.shards import Shard
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import on_all, on_root
+from hpcdist.train import residuals
 from hpcdist.train.log import LAST
 from hpcdist.train.results import Results
 from hpcdist.train.setup import Run, open_store
@@ -37,7 +39,8 @@ class Saver:
         self._trainer, self._store, self._copies, self._results = trainer, run.store, run.copies, results
         if self._shadowed and self._writes:
             self._store = open_store(MPI.COMM_SELF, config, run.store.fence)
-        self._copied = trainer.done
+        self._copied = trainer.done - trainer.done % config.partner_every if run.copies else 0
+        self._residuals: dict[str, Shard] = {}
         self._frequency = Frequency(config.checkpoint_every, config.checkpoint_budget, config.checkpoint_mtbf * HOUR)
         self._frequency.begin(trainer.done)
         self._since = (trainer.done, time.perf_counter())  # step and time of the last save, or of the launch
@@ -47,9 +50,20 @@ class Saver:
         """Whether this rank failed to write the log or a checkpoint. The next `save` or `wait` raises the error."""
         return self._store.failed or self._trouble is not None or bool(self._results and self._results.log.failed)
 
-    def due(self, finished: bool) -> bool:
-        """Return whether a checkpoint is due after the current step. One always is if training has `finished`."""
-        return finished or self._frequency.due(self._trainer.done)
+    def due(self) -> bool:
+        """Return whether a checkpoint is scheduled after the current step."""
+        return self._frequency.due(self._trainer.done)
+
+    def after_step(self, stopping: bool, finished: bool) -> None:
+        """Write the checkpoints that are due, or that `stopping` early or having `finished` calls for."""
+        if (stopping or finished) and not (self.due() or self._is_copy_due()):
+            self._residuals = residuals.snapshot(self._trainer)
+        self.copy(stopping)
+        if stopping or finished or self.due():
+            self.save(last=stopping)
+
+    def _is_copy_due(self) -> bool:
+        return bool(self._copies) and self._trainer.done >= self._copied + self._trainer.config.partner_every
 
     def finish(self) -> None:
         """Wait for the most recent checkpoint, and save the current state unless that checkpoint holds it.
@@ -81,7 +95,7 @@ class Saver:
         self._prepare()
         trainer = self._trainer
         began = time.perf_counter()
-        self._store.save(trainer.done, trainer.shards(), trainer.metadata())
+        self._store.save(trainer.done, trainer.shards() | self._residuals, trainer.metadata())
         self._measure(began)
 
     def _save_by_shadow(self) -> None:
@@ -126,8 +140,7 @@ class Saver:
         is attempted as scheduled.
         """
         trainer = self._trainer
-        due = trainer.config.partner_every and trainer.done >= self._copied + trainer.config.partner_every
-        if self._copies and (due or (stopping and trainer.done > self._copied)):
+        if self._copies and (self._is_copy_due() or (stopping and trainer.done > self._copied)):
             self._prepare()
             self._copied = trainer.done
             try:

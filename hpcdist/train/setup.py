@@ -34,8 +34,8 @@ from hpcdist.optim.policy import NOISE_SCALE_POLICY
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Order
 from hpcdist.parallel.pipeline.schedules import make
-from hpcdist.train import migration, resume, state, tensorboard
-from hpcdist.train.config import AUTO, BACKGROUND, Config, flag
+from hpcdist.train import migration, residuals, resume, state, tensorboard
+from hpcdist.train.config import AUTO, BACKGROUND, Config, blaming, flag
 from hpcdist.train.config_warnings import learning_rate_jump_warnings, setting_warnings
 from hpcdist.train.inputs import open_data
 from hpcdist.train.log import LAST, Row
@@ -174,12 +174,13 @@ def restore(run: Run, start: resume.Start, memory: RecoveryState) -> str | None:
             return None
         try:
             migration.read_state(start.checkpoint, run.trainer, arrays, run.store.restore)
+            run.trainer.load_state_dict(start.checkpoint.step, start.checkpoint.facts, arrays)
+            residuals.restore(run.trainer, run.store, start.checkpoint)
         except DamagedCheckpoint as error:
             # A checkpoint that was requested by path has no fallback.
             agree(run.trainer.comm, start.config.resume == AUTO, str(error))
             run.store.put_aside(error)
             return f"{error}; set aside"
-        run.trainer.load_state_dict(start.checkpoint.step, start.checkpoint.facts, arrays)
     return None
 
 
@@ -281,7 +282,8 @@ def order_of(config: Config) -> Order:
     Raises:
         ValueError: The schedule does not support these numbers, or needs each pipeline stage to be stored on two ranks.
     """
-    order = make(config.schedule, config.pp, config.parts)
+    with blaming(f"--schedule {config.schedule}"):
+        order = make(config.schedule, config.pp, config.parts)
     if len(order.rank_of) > order.depth:
         raise ValueError(
             f"--schedule {order.name} needs two replicas of each stage, which hpcdist train does not support; "
@@ -344,7 +346,8 @@ def check_places(config: Config, size: int) -> None:
         ValueError: The checkpoint options are invalid, or `--partner-dir` does not exist.
     """
     writers = min(config.checkpoint_writers, size)
-    check_arguments(config.keep, config.checkpoint_layout, writers, size, config.checkpoint_compression)
+    with blaming(f"--checkpoint-layout {config.checkpoint_layout}"):
+        check_arguments(config.keep, config.checkpoint_layout, writers, size, config.checkpoint_compression)
     if config.partner_every and not Path(config.partner_dir).is_dir():
         raise ValueError(f"--partner-dir must be an existing directory on every node, got {config.partner_dir}")
 

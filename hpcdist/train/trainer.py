@@ -28,6 +28,7 @@ from hpcdist.data.dataset import Dataset
 from hpcdist.device.host import CPU, Host
 from hpcdist.device.kinds import Device
 from hpcdist.errors import AgreedError, ArgumentError
+from hpcdist.gradients import codec_state
 from hpcdist.gradients.methods import compression_ratio, method_of
 from hpcdist.gradients.reducer import Reducer
 from hpcdist.models.model import Model, Tally
@@ -301,7 +302,10 @@ class Trainer:
         with np.errstate(all="ignore"):  # non-finite results are detected below
             scale = self.loss_scale.scale / len(batch) if self.loss_scale else 1.0  # a mean is less likely to overflow
             self._factor, momentum = 1 / (len(batch) * scale), self._prepare(pace.momentum)
-            self.replicas.watch(self.reducer.need, self.batches.leaves_a_rank_idle(batch) or self.config.shadow)
+            has_idle_rank = self.batches.leaves_a_rank_idle(batch) or self.config.shadow
+            if has_idle_rank and self.replicas.may_differ:  # merging all parameters could hide that
+                self.check_replicas()
+            self.replicas.watch(self.reducer.need, everything=has_idle_rank)
             self._start_scores(self._backward(batch, scale), stop)
             with self._span("waiting for gradients", WAITS):
                 computed = time.perf_counter()
@@ -365,6 +369,8 @@ class Trainer:
         taken = own if momentum is None else momentum
         for each in self.reducer.sums:
             each.prepare(self.done, taken if own is not None and taken else 0.0)
+        if self.config.codec:
+            codec_state.reseed(self.reducer, self.done)
         return 0.0 if own is not None and self.reducer.sums[0].corrects else momentum
 
     def _update_untrained(self) -> None:

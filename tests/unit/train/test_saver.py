@@ -65,7 +65,7 @@ def test_next_save_is_due_when_the_budget_allows(clock):
     for step in range(1, 200):
         run.trainer.done = step
         clock.now += 2.0
-        if saves.due(finished=False):
+        if saves.due():
             saves.save()
             saved.append(step)
     assert saved == [FIRST, FIRST + 100]  # 100 steps of 2 s at a budget of 0.5 allow a 100 s save

@@ -1,0 +1,235 @@
+"""Rank program: check generated runs. Start it on 4 ranks, in tests/: python -m generated_runs FIRST_SEED COUNT.
+
+Each run trains, is stopped and resumed, evaluated on other ranks and exported, or else is refused at the start.
+"""
+
+import faulthandler
+import json
+import os
+import re
+import shutil
+import sys
+import tempfile
+import time
+import traceback
+from collections import Counter
+from contextlib import contextmanager
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from click.testing import CliRunner
+from training import draw_nothing, losses, rows
+
+from generated_runs import reference
+from generated_runs.cases import FILE, MOST_RANKS, draw
+from hpcdist import checkpoint
+from hpcdist.cli.main import main as cli
+from hpcdist.errors import AgreedError
+from hpcdist.mpi.collective_errors import on_root
+from hpcdist.mpi.world import sleeping_barrier, world
+from hpcdist.train import evaluate, loop
+from hpcdist.train.asynchronous import driver
+from hpcdist.train.config import CODE_SETTINGS, Config, ConfigError
+
+WORLD = world()
+HANG_SECONDS = 120
+CODE = """
+from generated_runs.tasks import Task
+task = {task!r}
+model, data, loss, collate, metric = task.model, task.data, task.loss, task.collate, task.metric
+"""
+# The refusals that a drawn case can deserve.
+REFUSALS = (
+    "cannot train on fewer than 2 samples",
+    "--drop-last leaves no batch",
+    "--pp cannot cut",
+    "layers with parameters are too few",
+    "micro-batches",
+    "--batch must be at least the number of workers",
+    "clients",
+)
+
+
+class Teams:
+    """Runs work on the first ranks of the job while the others sleep."""
+
+    def __init__(self):
+        self.comms = {size: WORLD.Split(WORLD.rank < size, WORLD.rank) for size in range(1, MOST_RANKS + 1)}
+
+    def run(self, ranks, work):
+        found = None
+        try:
+            found = work(self.comms[ranks]) if WORLD.rank < ranks else None
+        except (AgreedError, ConfigError) as error:
+            found = AgreedError(str(error))
+        sleeping_barrier(WORLD)
+        found = WORLD.bcast(found)
+        if isinstance(found, AgreedError):
+            raise found
+        return found
+
+    def check(self, work):
+        """Run assertions on rank 0, and fail on all ranks."""
+
+        def traced():
+            try:
+                work()
+            except Exception:
+                raise AssertionError(traceback.format_exc(-2)) from None
+
+        self.run(1, lambda comm: on_root(comm, traced))
+
+
+class StopAfter:
+    """Asks for a stop once the log has this many rows."""
+
+    def __init__(self, out, steps):
+        self.log, self.steps = Path(out, "log.csv"), steps
+
+    @property
+    def requested(self):
+        return WORLD.rank == 0 and self.log.read_text().count("\n") > self.steps
+
+
+def train(teams, ranks, out, settings, stop=None):
+    function = driver.train if settings.get("preset") else loop.train
+    return teams.run(ranks, lambda comm: function(comm, settings | {"out": out, "partner_dir": "."}, stop=stop))
+
+
+def final_state(out):
+    found = checkpoint.newest(Path(out, "checkpoints"))[0]
+    arrays = {name: each.tobytes() for name, each in checkpoint.read(found).items()}
+    return arrays, found.facts.get("extra_state")
+
+
+def summary(out):
+    return json.loads(Path(out, "summary.json").read_text())
+
+
+def exported(case, config, folder):
+    assert CliRunner().invoke(cli, ["checkpoint", "export", folder, "model.pt"]).exit_code == 0
+    module, data = reference.build(case.task, config.seed + 1)
+    module.load_state_dict(torch.load("model.pt"))
+    return module, data
+
+
+def tolerance(config):
+    is_half = config.precision != "float32" and config.pp > 1  # only a pipeline evaluates in half precision
+    return {"rel": 3e-2, "abs": 3e-2} if is_half else {"rel": 2e-4, "abs": 1e-5}
+
+
+def check_export(case, config):
+    """Plain PyTorch gets the logged test results from the export, and the best checkpoint is the best."""
+    module, data = exported(case, config, "whole/checkpoints")
+    module.to(torch.float64 if case.task.kind == "double" else torch.float32)
+    loss, metric = reference.evaluate(case.task, module, data[-1], config.batch)
+    found = summary("whole")
+    assert found["test_loss"] == pytest.approx(loss, **tolerance(config))
+    if config.metric.endswith(":metric"):
+        assert found["test_metric"] == pytest.approx(float(metric), **tolerance(config))
+    if len(data) == 3 or config.metric != "auto":
+        name, choose = ("metric", max) if config.metric.endswith(":metric") else ("loss", min)
+        best = choose(row[f"{'validation' if len(data) == 3 else 'test'}_{name}"] for row in found["epochs"])
+        assert found["best"]["value"] == best
+        scores = reference.evaluate(case.task, exported(case, config, "whole/best")[0], data[1], config.batch)
+        assert float(scores[name == "metric"]) == pytest.approx(best, **tolerance(config))
+
+
+def check_training(case, config):
+    log = rows(Path("whole"))
+    module, expected, scores = reference.train(case, config, log)
+    rel = 1e-5 if case.task.kind == "double" else 2e-4
+    assert [row.loss for row in log] == pytest.approx(expected, rel=rel, abs=1e-6)
+    assert [each.loss for row in log for each in row.scores.values()] == pytest.approx(scores, rel=rel, abs=1e-6)
+    found = exported(case, config, "whole/checkpoints")[0].state_dict()
+    torch.testing.assert_close(found, module.state_dict(), rtol=rel, atol=rel)
+
+
+def check_same_bits():
+    assert repr(rows(Path("resumed"))) == repr(rows(Path("whole")))
+    assert final_state("resumed") == final_state("whole")
+    assert summary("resumed")["best"] == summary("whole")["best"]
+
+
+def check_same_losses():
+    assert losses(rows(Path("moved"))) == pytest.approx(losses(rows(Path("whole"))), rel=2e-4, abs=1e-6)
+
+
+def check_resume(teams, case, config, steps):
+    code = {name: each for name, each in case.settings.items() if name in CODE_SETTINGS or name == "preset"}
+    train(teams, case.ranks, "resumed", case.settings, StopAfter("resumed", int(case.stop_at * (steps - 1))))
+    teams.check(lambda: shutil.copytree("resumed", "moved"))
+    assert train(teams, case.ranks, "resumed", code | {"resume": "auto"}).completed
+    if config.preset:  # timing decides what an asynchronous run merges, so it is compared with its own replay
+        train(teams, case.ranks, "replayed", code | {"replay": "resumed/decisions.jsonl"})
+        teams.check(lambda: np.testing.assert_equal(summary("replayed")["digest"], summary("resumed")["digest"]))
+        return
+    teams.check(check_same_bits)
+    is_portable = reference.exists(case, config) and not reference.depends_on_split(case.task)
+    if is_portable and config.policy != "noise-scale":
+        train(teams, case.other_ranks, "moved", code | {"resume": "auto", "pp": 1, "schedule": "1f1b"})
+        teams.check(check_same_losses)
+
+
+def check(teams, case):
+    """Check one case in the working directory, and return how it ended."""
+    config = Config(**case.settings)
+    try:
+        outcome = train(teams, case.ranks, "whole", case.settings)
+    except AgreedError as error:
+        refusal = next((each for each in REFUSALS if each in str(error)), None)
+        if refusal is None or "\n" in str(error) or Path("whole/log.csv").exists():
+            raise
+        return f"refused: {refusal}"
+    assert outcome.completed
+    teams.check(lambda: check_export(case, config))
+    code = {name: case.settings.get(name) for name in ("model", "loss", "collate")}
+    _, said = teams.run(case.other_ranks, lambda comm: evaluate._evaluate(Path("whole"), config.data, comm, **code))
+    loss = float(re.search(r"test loss ([\d.]+)", said)[1])
+    teams.check(lambda: np.testing.assert_allclose(loss, outcome.test_loss, tolerance(config)["rel"], 1e-4))
+    if reference.exists(case, config):
+        teams.check(lambda: check_training(case, config))
+    check_resume(teams, case, config, outcome.steps)
+    return "agrees with PyTorch" if reference.exists(case, config) else "has no reference, and resumes exactly"
+
+
+@contextmanager
+def working_directory(case):
+    folder = Path(WORLD.bcast(tempfile.mkdtemp() if WORLD.rank == 0 else None))
+    if WORLD.rank == 0:
+        (folder / FILE).write_text(CODE.format(task=case.task))
+    WORLD.Barrier()
+    os.chdir(folder)
+    yield
+    os.chdir(folder.parent)
+    WORLD.Barrier()
+    if WORLD.rank == 0:
+        shutil.rmtree(folder)
+
+
+def main(first, count):
+    assert WORLD.size == MOST_RANKS
+    draw_nothing(pytest.MonkeyPatch())
+    teams, endings = Teams(), Counter()
+    for seed in range(first, first + count):
+        faulthandler.dump_traceback_later(HANG_SECONDS, exit=True)
+        case, began = draw(seed), time.monotonic()
+        if WORLD.rank == 0:
+            print(f"seed {seed}: ", end="", flush=True)
+        with working_directory(case):
+            try:
+                ending, details = check(teams, case), ""
+            except AgreedError as error:
+                ending, details = "FAILED", f"\n{case}\n{error}"
+        endings[ending] += 1
+        if WORLD.rank == 0:
+            print(f"{ending} ({time.monotonic() - began:.1f} s){details}", flush=True)
+    if WORLD.rank == 0:
+        print(json.dumps(endings, sort_keys=True))
+    return bool(endings["FAILED"])
+
+
+if __name__ == "__main__":
+    sys.exit(main(*map(int, sys.argv[1:])))

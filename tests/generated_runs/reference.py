@@ -1,0 +1,116 @@
+"""A plain single-process PyTorch loop. From hpcdist it takes only the seeds and the logged learning rates."""
+
+import copy
+import itertools
+
+import numpy as np
+import torch
+
+from hpcdist.util.user_code import seed_generators
+
+
+def exists(case, config):
+    """Return whether PyTorch has the optimizer, precision and order of random draws of this run."""
+    is_ours = config.codec or config.preset or config.optimizer in ("lars", "lamb") or config.policy == "one-cycle"
+    return not (is_ours or config.precision != "float32" or (config.pp > 1 and "dropout" in case.task.traits))
+
+
+def depends_on_split(task):
+    return bool({"batch_norm", "dropout", "extra_state"} & {*task.traits})
+
+
+def build(task, seed):
+    seed_generators(0)
+    data = task.data()
+    seed_generators(seed)
+    return task.model(), data
+
+
+def optimizer_of(module, config):
+    trained = [each for each in module.parameters() if each.requires_grad]
+    groups = [
+        {"params": [each for each in trained if each.ndim > 1], "weight_decay": config.weight_decay},
+        {"params": [each for each in trained if each.ndim < 2], "weight_decay": 0.0},
+    ]
+
+    def given(value, default):
+        return default if value < 0 else value
+
+    if config.optimizer in ("adam", "adamw"):
+        betas = given(config.momentum, 0.9), given(config.beta2, 0.999)
+        kind = torch.optim.Adam if config.optimizer == "adam" else torch.optim.AdamW
+        return kind(groups, betas=betas, eps=config.epsilon)
+    if config.optimizer == "rmsprop":
+        alpha, momentum = given(config.beta2, 0.99), given(config.momentum, 0.0)
+        return torch.optim.RMSprop(groups, alpha=alpha, eps=config.epsilon, momentum=momentum)
+    momentum = 0.0 if config.optimizer == "sgd" else given(config.momentum, 0.9)
+    return torch.optim.SGD(groups, momentum=momentum, nesterov=config.optimizer == "nesterov")
+
+
+def pieces(samples, count, least):
+    """Cut samples into `count` near-equal pieces, or fewer at the end if a piece needs `least` samples."""
+    used = count if least == 1 else max(1, min(count, len(samples) // least))
+    ends = [len(samples) * number // used for number in range(used + 1)]
+    return [[]] * (count - used) + [samples[start:stop] for start, stop in itertools.pairwise(ends)]
+
+
+def untrained_state(module):
+    parameters = {name for name, _ in module.named_parameters(remove_duplicate=False)}
+    return copy.deepcopy({key: each for key, each in module.state_dict().items() if key not in parameters})
+
+
+def step(case, config, module, samples, number):
+    """Accumulate the gradient of a batch, and return its mean loss.
+
+    A module with BatchNorm, dropout or a counter gets the batch in the same pieces as the ranks, and keeps the buffers
+    of the last rank. Any other module gets the whole batch at once.
+    """
+    shards, parts, least = 1, 1, 1
+    if depends_on_split(case.task):
+        shards, parts = case.ranks // config.pp - (config.shadow and case.ranks > 1), config.parts
+        least = 2 if any(isinstance(each, torch.nn.BatchNorm1d) for each in module.modules()) else 1
+    before, total, count = untrained_state(module), 0.0, 0.0
+    for rank, shard in enumerate(pieces(samples, shards, least)):
+        module.load_state_dict(before, strict=False)
+        for micro_batch, piece in enumerate(pieces(shard, parts, least)):
+            if piece:
+                seed_generators(config.seed, number, rank, micro_batch)
+                _, loss, weight = case.task.run(module, piece)
+                loss.backward()
+                total, count = total + loss.item(), count + weight
+    for each in module.parameters():
+        if each.grad is not None:
+            each.grad /= count or 1
+    return total / (count or 1)
+
+
+def evaluate(task, module, samples, batch):
+    """Return the mean loss and the task's metric."""
+    with torch.no_grad():
+        found = [task.run(module.eval(), samples[start : start + batch]) for start in range(0, len(samples), batch)]
+    module.train()
+    outputs = torch.cat([output.flatten(1)[:, :1] for output, _, _ in found])
+    return sum(each[1].item() for each in found) / (sum(each[2] for each in found) or 1), task.metric(outputs, samples)
+
+
+def train(case, config, log):
+    """Return the module after the steps of `log`, its training losses, and the losses of its evaluations."""
+    module, (training, *evaluated) = build(case.task, config.seed)
+    optimizer, losses, scores = optimizer_of(module, config), [], []
+    for epoch, rows in itertools.groupby(log, lambda row: row.epoch - 1):
+        order = np.random.default_rng([config.seed, epoch]).permutation(len(training)).tolist()
+        for row in rows:
+            samples = []
+            for _ in range(row.batch):
+                seed_generators(config.seed, b"train", epoch, order[0])
+                samples.append(training[order.pop(0)])
+            optimizer.zero_grad()
+            losses.append(step(case, config, module, samples, row.step - 1))
+            if config.clip:
+                torch.nn.utils.clip_grad_norm_(module.parameters(), config.clip)
+            for group in optimizer.param_groups:
+                group["lr"] = row.learning_rate
+            optimizer.step()
+        assert len(order) == (len(training) % config.batch if config.drop_last else 0), "an epoch has other samples"
+        scores += [evaluate(case.task, module, each, config.batch)[0] for each in evaluated]
+    return module, losses, scores
