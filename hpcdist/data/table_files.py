@@ -125,7 +125,7 @@ class TextTable:
         if quote in last and not self._is_closed(last):
             return None
         raw = pa.py_buffer(text.encode())
-        table = self._read_csv(raw, typed) or (self._read_csv(raw, ()) if typed else None)
+        table = self._read_csv(raw, typed, quote in text) or (self._read_csv(raw, (), quote in text) if typed else None)
         if table is None or len(table) != count:
             return None
         columns = {
@@ -148,7 +148,7 @@ class TextTable:
             return False
         return True
 
-    def _read_csv(self, raw: pa.Buffer, typed: Sequence[int]) -> pa.Table | None:
+    def _read_csv(self, raw: pa.Buffer, typed: Sequence[int], has_quotes: bool) -> pa.Table | None:
         types = {str(column): pa.string() for column in (0, *self._used)} | {str(each): pa.float64() for each in typed}
         names = [str(column) for column in range(self.layout.width)]
         with suppress(pa.ArrowInvalid):
@@ -156,7 +156,7 @@ class TextTable:
                 raw,
                 pyarrow.csv.ReadOptions(block_size=PER_THREAD, column_names=names),
                 pyarrow.csv.ParseOptions(
-                    delimiter=self._dialect.separator, quote_char=self._dialect.quote, newlines_in_values=True
+                    delimiter=self._dialect.separator, quote_char=self._dialect.quote, newlines_in_values=has_quotes
                 ),
                 pyarrow.csv.ConvertOptions(
                     check_utf8=False,

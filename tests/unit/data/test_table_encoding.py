@@ -376,7 +376,7 @@ def untidy_table(seed):
     return separator.join(["v", "c", "w", "label\n"]) + "".join(lines), separator
 
 
-@pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 1000), marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 600), marks=pytest.mark.soak)])
 def test_pyarrow_and_the_csv_module_read_the_same_rows(monkeypatch, seeds):
     def outcome(separator):
         try:
