@@ -18,7 +18,6 @@ from torch.utils._pytree import tree_leaves
 from hpcdist.adapters.losses import BUILT_IN, Criterion, Result
 from hpcdist.adapters.torch_inputs import Conversion, Feeder
 from hpcdist.data.dataset import Dataset
-from hpcdist.data.from_code import read_drawn
 from hpcdist.util.user_code import seed_generators
 
 SAMPLES = 4
@@ -73,7 +72,7 @@ class Trial:
         module.eval()
 
     def _loss(self, indices: np.ndarray, draw: int = 0) -> Result:
-        x, y = read_drawn(self._data, self._split, indices, draw)
+        x, y = self._data.read(self._split, indices, draw)
         seed_generators(draw)
         with torch.no_grad():
             return self._criterion.run(self._module, self._feeder(x, y))[0]

@@ -373,10 +373,10 @@ class Dataset:
         self._held = {"train": np.sort(order[count:]), VALIDATION: np.sort(order[:count])}
         self.sizes |= {split: len(rows) for split, rows in self._held.items()}
 
-    def read(self, split: str, indices: np.ndarray) -> Samples:
+    def read(self, split: str, indices: np.ndarray, draw: int = 0) -> Samples:
         """Return the samples at `indices` of `split`, and their labels. Real-valued targets are float32.
 
-        The indices may be in any order, but must not repeat.
+        The indices may be in any order, but must not repeat. `draw` selects a random augmentation; a file has none.
         """
         if split in self._held:
             split, indices = "train", self._held[split][indices]

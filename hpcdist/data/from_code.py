@@ -143,8 +143,3 @@ class CodeDataset(Dataset):
 
     def close(self) -> None:
         """Do nothing, because hpcdist has opened no file."""
-
-
-def read_drawn(data: Dataset, split: str, indices: np.ndarray, draw: int) -> Samples:
-    """Read samples with the random augmentation `draw`."""
-    return data.read(split, indices, draw) if isinstance(data, CodeDataset) else data.read(split, indices)

@@ -7,7 +7,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import numpy as np
 
 from hpcdist.data.dataset import Dataset, Samples
-from hpcdist.data.from_code import read_drawn
 
 SMALL = 64 << 20  # a training set of up to this many bytes stays in the page cache and needs no prefetching
 
@@ -32,7 +31,7 @@ class Prefetcher:
             found = waiting[1].result()  # wait even for the wrong batch: the file allows one reader at a time
             if waiting[0] == indices.tobytes():
                 return found
-        return read_drawn(self._data, "train", indices, draw)
+        return self._data.read("train", indices, draw)
 
     def announce(self, indices: np.ndarray) -> None:
         """Start prefetching the samples `indices`."""
@@ -60,6 +59,6 @@ class SampleCache:
     def read(self, indices: np.ndarray, draw: int = 0) -> Samples:
         """Return `Dataset.read` of these training samples."""
         if self._all is None:
-            return read_drawn(self._data, "train", indices, draw)
+            return self._data.read("train", indices, draw)
         x, y = self._all
         return x[indices], y[indices]

@@ -169,6 +169,6 @@ def exit_on_all_ranks(comm: MPI.Intracomm, code: int, words: str) -> None:
     if survives():
         comm = MPI.Intracomm(comm.Shrink())
     if comm.rank == 0:
-        click.echo(printable(words), err=code not in (0, STOPPED))
+        click.echo("\n".join(map(printable, words.split("\n"))), err=code not in (0, STOPPED))
     comm.Barrier()
     sys.exit(code)

@@ -6,6 +6,7 @@ import itertools
 import numpy as np
 import torch
 
+from generated_runs.tasks import PADDED_KINDS
 from hpcdist.util.user_code import seed_generators
 
 
@@ -16,7 +17,8 @@ def exists(case, config):
 
 
 def depends_on_split(task):
-    return bool({"batch_norm", "dropout", "extra_state"} & {*task.traits})
+    renorms_padding = "max_norm" in task.traits and task.kind in PADDED_KINDS  # only in the pieces that have some
+    return renorms_padding or bool({"batch_norm", "dropout", "extra_state"} & {*task.traits})
 
 
 def build(task, seed):
@@ -62,8 +64,8 @@ def untrained_state(module):
 def step(case, config, module, samples, number):
     """Accumulate the gradient of a batch, and return its mean loss.
 
-    A module with BatchNorm, dropout or a counter gets the batch in the same pieces as the ranks, and keeps the buffers
-    of the last rank. Any other module gets the whole batch at once.
+    A module with BatchNorm, dropout or other state gets the batch in the same pieces as the ranks, and keeps the
+    buffers of the last rank. Any other module gets the whole batch at once.
     """
     shards, parts, least = 1, 1, 1
     if depends_on_split(case.task):

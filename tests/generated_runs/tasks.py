@@ -108,6 +108,7 @@ class Augmented:
 
 
 VECTOR_KINDS = ("classes", "class_weights", "regression", "huber", "double", "pixels", "bool_mask", "image_label")
+PADDED_KINDS = ("ragged_tags", "ragged_tokens", "causal_dict", "own_collate")
 TOKEN_KINDS = ("ignored", "ragged_tags", "ragged_tokens", "causal_dict", "causal_tuple", "own_collate", "zero_ignored")
 TRAITS = ("batch_norm", "dropout", "frozen", "tied", "unused", "rare", "renormed", "extra_state", "max_norm", "noisy")
 
