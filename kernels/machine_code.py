@@ -13,6 +13,7 @@ import logging
 import os
 import re
 import tempfile
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -34,6 +35,7 @@ NOT_CACHED = "no cache has space for it, so set NUMBA_CACHE_DIR to a writable di
 PACKAGE = Path(__file__).parents[1]
 _IMPORT = re.compile(rf"^ *from ({PACKAGE.name}[\w.]*) import (\([^)]*\)|.*)", re.MULTILINE)
 C, PYTHON = "for_c", "for_python"  # symbols that each object file exports
+_LINKING = threading.RLock()  # threads may make their first calls together
 
 
 class Code(NamedTuple):
@@ -55,12 +57,13 @@ def code_of(module: str, name: str) -> Code:
     Raises:
         ImportError: If Numba is not installed. A broken installation may raise other exceptions.
     """
-    from llvmlite.binding import JITLibraryBuilder
+    with _LINKING:
+        from llvmlite.binding import JITLibraryBuilder
 
-    library = JITLibraryBuilder().add_object_img(_object_file(module, name)).add_current_process()
-    linked = library.export_symbol(C).export_symbol(PYTHON).link(_linker(), f"{module}.{name} {len(_METHODS)}")
-    linked.detach()  # never unload the code: threads may still be running it at process exit
-    return Code(linked[C], _python_function(name, linked[PYTHON]))
+        library = JITLibraryBuilder().add_object_img(_object_file(module, name)).add_current_process()
+        linked = library.export_symbol(C).export_symbol(PYTHON).link(_linker(), f"{module}.{name} {len(_METHODS)}")
+        linked.detach()  # never unload the code: threads may still be running it at process exit
+        return Code(linked[C], _python_function(name, linked[PYTHON]))
 
 
 @cache

@@ -40,16 +40,17 @@ from hpcdist.mpi.collective_errors import raise_together
 from hpcdist.mpi.failures import survives
 from hpcdist.transport.cross_memory import Probe, own_probe
 from hpcdist.transport.mpi import MpiTransport, transport_of
-from hpcdist.transport.shared_memory import memory_of, pool_of
+from hpcdist.transport.shared_memory import SharedMemoryError, memory_of, pool_of
 from hpcdist.tuning.auto import load_selection
 
 MAX_PROGRAMS = 1024  # per communicator; a rank that exceeds this drops them all
 ZERO_COPY_FROM = 1 << 17  # bytes; from here, a bound plan on `hpcdist.empty` arrays is worth its set-up
-BOUNCE_BUFFER = -1  # ID of the bounce buffer of blocking calls; a plan's ID is its tag
+MAX_BOUNCE_BUFFERS = 64  # per process; the blocking calls of further communicators send messages
 READ_TABLE = identity_of("read the selection table")
 
 _handleof: Callable[[Any], int] = MPI._handleof
 _BY_HANDLE: dict[int, BlockingCalls] = {}
+_bouncing: set[MpiTransport] = set()  # those whose blocking calls have a bounce buffer
 
 
 def run(comm: MPI.Intracomm, name: str, buffer: Any, out: Any, typed: Any, op: Any, algorithm: Any, root: Any) -> None:
@@ -119,7 +120,11 @@ class BlockingCalls:
         """
         self.transport, self._zero_copy = transport, zero_copy
         compiled, not_bounced, probes = _agree_on_means(transport)
-        bounce = None if not_bounced else pool_of(transport).bounce_buffers({BOUNCE_BUFFER: shared.NBYTES})[0]
+        bounce = None
+        try:
+            bounce = None if not_bounced else _bounce_buffer(transport)
+        except SharedMemoryError as error:
+            not_bounced = error.reason
         self.executor = UnboundExecutor(transport, compiled, bounce)
         if bounce is not None:
             self.executor.allow_single_copy(probes)
@@ -366,11 +371,20 @@ def _agree_on_means(transport: MpiTransport) -> tuple[bool, str | None, Sequence
     one_node = len(set(transport.topology)) == 1 < transport.size <= shared.MAX_RANKS
     not_bounced = FAULT_TOLERANT_JOB if survives() else None if one_node else NOT_ONE_NODE
     loaded, problem = compiled_or_none(partial(load_machine_code, not not_bounced))
-    no_memory = None if not_bounced else pool_of(transport).no_bounce_buffers({BOUNCE_BUFFER: shared.NBYTES})
-    answers = transport.exchange((problem, bool(loaded), no_memory, own_probe()), "prepare for blocking calls")
-    problems, compiled, shortages, probes = zip(*answers, strict=True)
+    answers = transport.exchange((problem, bool(loaded), own_probe()), "prepare for blocking calls")
+    problems, compiled, probes = zip(*answers, strict=True)
     raise_together(problems)
-    return all(compiled), not_bounced or (next(filter(None, shortages), None) if all(compiled) else NO_FLAGS), probes
+    return all(compiled), not_bounced or (None if all(compiled) else NO_FLAGS), probes
+
+
+def _bounce_buffer(transport: MpiTransport) -> NDArray[np.uint8]:
+    """Allocate the bounce buffer of a communicator's blocking calls, or raise `SharedMemoryError`. Collective."""
+    is_full = len(_bouncing) >= MAX_BOUNCE_BUFFERS
+    refusal = f"{MAX_BOUNCE_BUFFERS} other communicators have one; free some" if is_full else None
+    memory = pool_of(transport).allocate(shared.NBYTES, "a bounce buffer", refusal)
+    _bouncing.add(transport)
+    transport.on_free.append(partial(_bouncing.discard, transport))
+    return memory
 
 
 def _compare_counts(counts: Sequence[tuple[list[int], list[int]]]) -> None:

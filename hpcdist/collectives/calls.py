@@ -10,7 +10,9 @@ from __future__ import annotations
 import gc
 import math
 import operator
+import warnings
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -23,7 +25,7 @@ from hpcdist.collectives.arguments import Arguments
 from hpcdist.collectives.blocking import calls_of, existing_calls_of, run
 from hpcdist.collectives.decide import decide
 from hpcdist.collectives.facts import Table
-from hpcdist.collectives.plan import Collective, Plan, own_bounce_buffer
+from hpcdist.collectives.plan import Collective, Plan
 from hpcdist.collectives.signature import REDUCING, Signature, agree_on, problem_of, signature_of
 from hpcdist.device import accelerator_of
 from hpcdist.device.foreign import as_array, as_operand
@@ -32,7 +34,7 @@ from hpcdist.executor.intranode.in_place import compiled_on_all
 from hpcdist.kernels.reduce import HOST_DTYPES
 from hpcdist.schedule.ir import Schedule
 from hpcdist.transport.mpi import transport_of
-from hpcdist.transport.shared_memory import pool_of
+from hpcdist.transport.shared_memory import SharedMemoryError, pool_of
 from hpcdist.util.sizes import format_bytes
 
 Counts = Sequence[int] | None
@@ -112,15 +114,28 @@ def plan(
         codec=str(codec),
     )
     problem = no_topology or problem_of(signature, transport, buffer, out)
-    wanted = {} if problem or codec else own_bounce_buffer(transport, signature, buffer, out)
-    facts, table, _ = rank_facts.gather(transport, signature, problem, buffer, out, selection, wanted)
+    facts, table, _ = rank_facts.gather(transport, signature, problem, buffer, out, selection)
+    decision = decide(facts, table)
+    try:
+        return Collective(transport, decision).bind_together(buffer, out)
+    except SharedMemoryError as error:
+        if not decision.bounced:
+            raise
+        facts = replace(facts, not_bounced=error.reason)
     return Collective(transport, decide(facts, table)).bind_together(buffer, out)
 
 
 def _known_or_first(collective: str, algorithm: str) -> str:
     """Replace an unknown algorithm for bcast, reduce or alltoall with the one that releases ran for any name."""
     known = BY_COLLECTIVE.get(str(collective))
-    return next(iter(known)) if known and algorithm not in (AUTO, SHARED, *known) else algorithm
+    if not known or algorithm in (AUTO, SHARED, *known):
+        return algorithm
+    first = next(iter(known))
+    warnings.warn(
+        f"{collective} has no algorithm {algorithm!r}, so {first!r} is used; choose from {AUTO}, {', '.join(known)}",
+        stacklevel=3,
+    )
+    return first
 
 
 def _node_numbers(topology: Any) -> tuple[tuple[int, ...] | None, str | None]:
@@ -141,7 +156,7 @@ def empty(shape: int | Sequence[int], dtype: DTypeLike, comm: MPI.Intracomm) -> 
     same node access each other's arrays directly instead of sending messages (algorithm "shared").
 
     The array stays valid while it is referenced. Once no rank on the node references it, its memory is freed by the
-    next `empty` or `release` on `comm`, or when `comm` is freed.
+    next `empty` or `release` on `comm`, or as soon as `comm` has been freed too.
 
     Args:
         shape: Shape of the array. Must be the same on all ranks.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import pickle
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
@@ -24,7 +24,7 @@ from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.mpi.failures import survives
 from hpcdist.mpi.library import libraries
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.transport.shared_memory import Place, place_of, pool_of, why_not_shared
+from hpcdist.transport.shared_memory import Place, place_of, why_not_shared
 from hpcdist.tuning.auto import load_selection
 from hpcdist.tuning.table import Selection
 
@@ -81,7 +81,6 @@ class _RankInfo:
     problem: str | None = None
     compiled: tuple[bool, str | None] = (False, None)
     places: Places | None = None
-    no_memory: str | None = None
     unshareable: str | None = None
     aware: cuda_aware.Awareness | None = None
     table: Selection | None = None
@@ -113,7 +112,6 @@ def gather(
     buffer: NDArray,
     out: NDArray | None,
     table: Table,
-    wanted: Mapping[int, int],
 ) -> tuple[Facts, Selection | None, bool]:
     """Exchange and validate the arguments and capabilities of all ranks.
 
@@ -126,7 +124,6 @@ def gather(
         buffer: Input array.
         out: Output array, or None for an in-place call.
         table: Selection table for algorithm="auto". Only rank 0's value is used.
-        wanted: Size in bytes of each bounce buffer that the call would need, by buffer ID.
 
     Returns:
         The inputs to algorithm selection, the loaded selection table, and whether the arrays have the same
@@ -137,8 +134,7 @@ def gather(
     """
     device = None if problem else accelerator_of(buffer)
     places = None if problem else places_of(signature.call, signature.algorithm, buffer, out)
-    one_node = len(set(transport.topology)) == 1 < transport.size
-    info = _local_info(transport, signature, problem, places, device, (buffer, out), table, wanted if one_node else {})
+    info = _local_info(transport, signature, problem, places, device, (buffer, out), table)
     unpickle = cache(pickle.loads)  # most ranks send the same bytes
     answers: list[_RankInfo] = [*map(unpickle, transport.exchange(pickle.dumps(info), f"agree on {signature.call}"))]
     raise_together([each.problem for each in answers], ArgumentError)
@@ -146,14 +142,14 @@ def gather(
     transport.take_back([each.dropped for each in answers])
     if answers[0].no_table:
         raise ArgumentError(answers[0].no_table)
-    if places is not None or wanted:
+    if places is not None or signature.codec:
         agree_on_compiled(transport, [each.compiled for each in answers])
     topology = transport.topology if signature.topology is None else signature.topology
     alike = len({(each.places, each.unshareable) for each in answers}) == 1
     not_in_place = not_bounced = None
     if device is None:
         not_in_place = _not_in_place(transport, buffer if out is None else out, answers, topology)
-        not_bounced = _not_bounced(transport, answers, topology)
+        not_bounced = _not_bounced(transport, topology)
     if survives():
         not_in_place = not_in_place or FAULT_TOLERANT_JOB
         not_bounced = not_bounced or FAULT_TOLERANT_JOB
@@ -178,14 +174,12 @@ def _local_info(
     device: Accelerator | None,
     arrays: tuple[Any, Any],
     table: Table,
-    wanted: Mapping[int, int],
 ) -> _RankInfo:
     """Collect this rank's arguments, errors and capabilities, to be all-gathered when a collective is set up."""
     dropped = frozenset(transport.dropped)
     if problem:
         return _RankInfo(signature, problem, dropped=dropped)
-    compiled = compiled_here(transport) if places is not None or wanted else (False, None)
-    no_memory = pool_of(transport).no_bounce_buffers(wanted) if compiled[0] and wanted else None
+    compiled = compiled_here(transport) if places is not None or signature.codec else (False, None)
     unshareable = aware = selection = no_table = None
     if device is not None:
         unshareable = next(filter(None, (device.unshareable(each) for each in arrays if accelerator_of(each))), None)
@@ -199,9 +193,7 @@ def _local_info(
         except (OSError, TypeError, ValueError) as error:
             no_table = f"the selection table cannot be used: {error}"
     gpu = gpu_assignment(device) if isinstance(device, CudaAccelerator) else None
-    return _RankInfo(
-        signature, problem, compiled, places, no_memory, unshareable, aware, selection, no_table, dropped, gpu
-    )
+    return _RankInfo(signature, problem, compiled, places, unshareable, aware, selection, no_table, dropped, gpu)
 
 
 def _not_in_place(
@@ -217,13 +209,11 @@ def _not_in_place(
     return why_not_shared(transport, result, results, topology)
 
 
-def _not_bounced(transport: MpiTransport, answers: Sequence[_RankInfo], topology: Sequence[int]) -> str | None:
+def _not_bounced(transport: MpiTransport, topology: Sequence[int]) -> str | None:
     """Return why bounce buffers cannot be used, or None if they can."""
     if not len(set(topology)) == len(set(transport.topology)) == 1 < transport.size:
         return NOT_ONE_NODE
-    if not transport.compiled:
-        return NO_FLAGS
-    return next((each.no_memory for each in answers if each.no_memory), None)
+    return None if transport.compiled else NO_FLAGS
 
 
 # --- device memory ---

@@ -13,8 +13,8 @@ from numpy.typing import DTypeLike, NDArray
 
 from hpcdist.codecs import codec_of
 from hpcdist.collectives.decide import Decision
-from hpcdist.collectives.facts import is_shared, places_of
-from hpcdist.collectives.signature import Signature, schedule_of
+from hpcdist.collectives.facts import is_shared
+from hpcdist.collectives.signature import schedule_of
 from hpcdist.compat.deprecation import Renamed, warn_deprecated
 from hpcdist.device import Accelerator, accelerator_of
 from hpcdist.device.accelerator import idle, trim
@@ -341,7 +341,7 @@ class Collective:
     @cached_property
     def bounce_buffer(self) -> NDArray[np.uint8]:
         """The bounce buffer that all plans of this collective share. The first access is a collective call."""
-        return pool_of(self.transport).bounce_buffers({self.tag: bounce_layout.nbytes_for(self.signature.nbytes)})[0]
+        return pool_of(self.transport).bounce_buffer(self.tag, bounce_layout.nbytes_for(self.signature.nbytes))
 
     def forget_scratch(self) -> None:
         """Drop the references to the bounce buffer and other scratch memory, so that it can be released."""
@@ -476,15 +476,6 @@ class Collective:
             self.drop(key)
         if not any(self.transport.exchange(self.spoiled, "drop a plan")):
             self.transport.return_tag(self.tag)
-
-
-def own_bounce_buffer(
-    transport: MpiTransport, signature: Signature, buffer: NDArray, out: NDArray | None
-) -> dict[int, int]:
-    """Return {buffer ID: size in bytes} for the bounce buffer that a new plan would need, or {} for none."""
-    if places_of(signature.call, signature.algorithm, buffer, out) is None:
-        return {}
-    return {transport.coming_tag: bounce_layout.nbytes_for(signature.nbytes)}
 
 
 def addresses_of(buffer: NDArray, out: NDArray | None) -> tuple[int, int]:

@@ -64,7 +64,7 @@ class PlanCache:
         spoiled = any(self.collectives[each].spoiled for each in (key, otherwise) if each in self.collectives)
         problem = problem_of_sharing(signature) or problem_of_options(signature, self._transport)
         problem = problem or (INTERRUPTED if spoiled else None)
-        facts, table, alike = gather(self._transport, signature, problem, buffer, out, None, {})
+        facts, table, alike = gather(self._transport, signature, problem, buffer, out, None)
         key = key if alike else otherwise
         if key in self.collectives:
             self._execute(self.collectives[key].bind_cached(buffer, out))

@@ -549,7 +549,7 @@ ALIASES = {
     "transport.control": "mpi.cvars",
     "transport.frames:TOGETHER": "transport.frames:MAX_BUFFERS_PER_WRITE",
     "transport.mpi:agree": "mpi.collective_errors:agree",
-    "transport.shared_memory:ADDED": "transport.shared_memory:MPI_OVERHEAD_PER_RANK",
+    "transport.shared_memory:Window": "transport.shared_memory:Allocation",
     "transport.shared_memory:Home": "transport.shared_memory:SharedMemoryPool",
     "transport.shared_memory:NOBODY": "transport.shared_memory:NO_SHARED_BUFFERS",
     "transport.shared_memory:home_of": "transport.shared_memory:pool_of",

@@ -51,10 +51,10 @@ class Router:
         self._calls_to_skip = 0 if always or comm == MPI.COMM_WORLD else SHORT_LIVED
 
     def free(self) -> None:
-        """Release what hpcdist holds for the communicator, which is being freed. Collective."""
+        """Release what hpcdist holds for the communicator, which is being freed."""
         _served.discard(self)
         if self._calls and not MPI.Is_finalized():
-            self._calls.transport.free(collectively=self._comm != MPI.COMM_WORLD)
+            self._calls.transport.free()
 
     def allreduce(self, sendbuf: Any, recvbuf: Any, op: Any) -> bool:
         """Like `serve` for `Allreduce`, but take the common forms of its arguments straight to compiled code."""

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 from functools import cache
 
-from hpcdist.mpi.cvars import Control, setting, value_of
+from hpcdist.mpi.cvars import value_of
 
 # --- oversubscription ---
 
@@ -56,21 +55,3 @@ def own_limit() -> int:
     by_tcp, otherwise = ([value_of(name) for name in names] for names in (SENDS_BY_TCP, SENDS_OTHERWISE))
     only_by_tcp = None not in by_tcp and set(otherwise) == {None}
     return (by_tcp[-1] or 0) if only_by_tcp else 0
-
-
-# --- windows ---
-
-
-@contextmanager
-def without_ucx_complaint() -> Iterator[None]:
-    """Suppress a harmless Open MPI warning while an MPI window is created. Has no effect with other libraries.
-
-    If Open MPI was built with UCX but finds no network for it, each rank prints "OSC UCX component priority set inside
-    component query failed" when it creates its first window. Another component then creates the window.
-    """
-    try:
-        silence = {Control("opal_common_ucx_verbose"): -1}
-    except (LookupError, OSError):
-        silence = {}
-    with setting(silence):
-        yield

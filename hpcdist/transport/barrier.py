@@ -23,23 +23,21 @@ class Barrier(Request, Protocol):
 
 
 class MessageBarrier:
-    """A dissemination barrier (Hensgen, Finkel and Manber), with MPI_Win_sync for memory ordering.
+    """A dissemination barrier (Hensgen, Finkel and Manber).
 
     In round k, each rank sends an empty message to the rank 2**k places ahead and receives one from 2**k places behind.
+    The MPI library orders memory as it passes a message, so a rank sees what the others wrote before the barrier.
     """
 
     native = None
 
-    def __init__(
-        self, transport: Transport, ranks: Sequence[int], tag: int, syncs: Sequence[Callable[[], None]], what: str
-    ) -> None:
+    def __init__(self, transport: Transport, ranks: Sequence[int], tag: int, what: str) -> None:
         """Create the persistent sends and receives for all rounds of the dissemination barrier.
 
         Args:
             transport: Carries the messages.
             ranks: The ranks that take part.
             tag: Tag of the messages.
-            syncs: `Win.Sync` of each shared window; called before and after the message rounds.
             what: Completes the phrase "waits for rank N to have ..." in watchdog reports.
         """
         me, nothing = ranks.index(transport.rank), np.empty(0, np.uint8)
@@ -49,13 +47,11 @@ class MessageBarrier:
         self._sends: list[Request] = [
             transport.send(nothing, ranks[(me + distance) % len(ranks)], tag) for distance in distances
         ]
-        self._syncs, self._what = syncs, what
+        self._what = what
         self._round = 0
 
     def start(self) -> None:
-        """Publish this rank's writes and enter the barrier."""
-        for sync in self._syncs:
-            sync()
+        """Enter the barrier."""
         self._round = 0
         self._start_round()
 
@@ -71,8 +67,6 @@ class MessageBarrier:
                 return False
             self._round += 1
             self._start_round()
-        for sync in self._syncs:
-            sync()
         return True
 
     def wait(self) -> None:

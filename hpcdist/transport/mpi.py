@@ -112,17 +112,13 @@ class MpiTransport:
         """Whether the user has freed the communicator."""
         return self.comm == MPI.COMM_NULL
 
-    def free(self, collectively: bool = True) -> None:
-        """Release the transport and everything built on it.
-
-        Shared memory is freed only if `collectively` is true, which means that all ranks make this call.
-        """
+    def free(self) -> None:
+        """Release the transport and everything built on it, without waiting for other ranks."""
         while self.on_free:
             self.on_free.pop()()
-        if collectively:
-            if self.home is not None:
-                self.home.free()
-            self.node.Free()
+        if self.home is not None:
+            self.home.free()
+        self.node.Free()
         self.comm.Free()
 
     def take_tag(self) -> int:
@@ -260,7 +256,7 @@ def _free_transport(comm: MPI.Comm, keyval: int, transport: MpiTransport) -> Non
     """Release the transport. MPI calls this attribute destructor when the user frees the communicator."""
     _BY_HANDLE.pop(_handleof(comm), None)
     if not MPI.Is_finalized():
-        transport.free(collectively=comm != MPI.COMM_WORLD)  # MPI_Finalize frees COMM_WORLD, and not collectively
+        transport.free()
 
 
 _handleof: Callable[[Any], int] = MPI._handleof

@@ -24,7 +24,7 @@ from hpcdist.executor.unbound import executor
 from hpcdist.executor.unbound.messages import MessageStage
 from hpcdist.kernels.jit import SWITCH
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
-from hpcdist.transport import shared_memory
+from hpcdist.transport import node_memory
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.auto import ENVIRONMENT
 from hpcdist.tuning.table import Bracket, Rule, Selection
@@ -248,10 +248,10 @@ def test_small_payload_rides_with_the_check_between_nodes(comm, medium, collecti
 @several_ranks
 @pytest.mark.compiled
 def test_calls_use_messages_if_shared_memory_is_full(comm, monkeypatch):
-    monkeypatch.setattr(shared_memory, "free_memory", lambda where: (1000, 1 << 40))
+    monkeypatch.setattr(node_memory, "available_memory", lambda: 1000)
     for collective in COLLECTIVES:
         run(comm, Case(collective, 5000))
-    assert "/dev/shm has 1000 B free" in error_of(comm, lambda: hpcdist.bcast(comm, np.ones(3), algorithm="shared"))
+    assert "1000 B is available" in error_of(comm, lambda: hpcdist.bcast(comm, np.ones(3), algorithm="shared"))
 
 
 @several_ranks

@@ -17,7 +17,7 @@ from hpcdist.errors import ArgumentError
 from hpcdist.executor.intranode import bounce_job, bounce_layout
 from hpcdist.kernels.jit import SWITCH
 from hpcdist.kernels.reduce import DTYPES, OPS, binary
-from hpcdist.transport import shared_memory
+from hpcdist.transport import node_memory
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.table import Bracket, Rule, Selection
 
@@ -158,7 +158,7 @@ def test_plans_started_in_different_orders_do_not_interfere(comm):
 def test_blocking_calls_of_all_sizes_share_one_bounce_buffer(comm):
     luck, late = random.Random(0), random.Random(RANK)
     hpcdist.allreduce(comm, np.zeros(bounce_layout.PIECE))
-    windows = len(transport_of(comm).home.windows)
+    allocations = len(transport_of(comm).home.allocations)
     for _ in range(150):
         count, op = luck.choice([1, 500, 5000, 40_000, 150_000]), luck.choice(["sum", "max"])
         values = distinct(SIZE, count, "int64") + luck.randrange(1000)
@@ -167,7 +167,7 @@ def test_blocking_calls_of_all_sizes_share_one_bounce_buffer(comm):
             time.sleep(late.random() * 0.003)
         hpcdist.allreduce(comm, buffer, op)
         np.testing.assert_array_equal(buffer, binary(op).reduce(values, axis=0))
-    assert len(transport_of(comm).home.windows) == windows
+    assert len(transport_of(comm).home.allocations) == allocations
 
 
 def test_larger_call_does_not_invalidate_the_bounce_buffer_of_smaller_calls(comm):
@@ -184,7 +184,7 @@ def test_larger_call_does_not_invalidate_the_bounce_buffer_of_smaller_calls(comm
 
 def test_bounce_buffer_of_a_closed_plan_is_reused(comm):
     hpcdist.plan(comm, np.zeros(bounce_layout.PIECE)).close()
-    windows = len(transport_of(comm).home.windows)
+    allocations = len(transport_of(comm).home.allocations)
     for count in (10, 5000, 100_000, 10):
         values = distinct(SIZE, count, "int64")
         buffer = values[RANK].copy()
@@ -192,7 +192,7 @@ def test_bounce_buffer_of_a_closed_plan_is_reused(comm):
         plan()
         np.testing.assert_array_equal(buffer, values.sum(axis=0))
         plan.close()
-    assert len(transport_of(comm).home.windows) == windows
+    assert len(transport_of(comm).home.allocations) == allocations
 
 
 # --- when bounce buffers are selected ---
@@ -205,7 +205,7 @@ def test_release_frees_the_bounce_buffers_of_closed_plans(comm):
     for plan in plans:
         plan.close()
     assert hpcdist.release(comm) >= 3 * bounce_layout.PIECE
-    assert len(transport_of(comm).home.windows) == 0
+    assert len(transport_of(comm).home.allocations) == 0
     hpcdist.allreduce(comm, np.zeros(5000))
 
 
@@ -229,7 +229,7 @@ def test_auto_falls_back_to_messages_without_numba(comm, monkeypatch):
 
 def test_full_shared_memory_reuses_a_free_bounce_buffer_or_falls_back_to_messages(comm, monkeypatch):
     hpcdist.plan(comm, np.zeros(5000)).close()
-    monkeypatch.setattr(shared_memory, "free_memory", lambda where: (1000, 1 << 40))
+    monkeypatch.setattr(node_memory, "available_memory", lambda: 1000)
     plan = hpcdist.plan(comm, np.zeros(5000))
     assert plan.algorithm == "shared"
     plan()
@@ -237,14 +237,14 @@ def test_full_shared_memory_reuses_a_free_bounce_buffer_or_falls_back_to_message
     assert plan.algorithm in algorithms.ALLREDUCE
     assert "bounce buffers are unavailable: a bounce buffer takes" in plan.why
     assert comm.allgather(plan.why) == [plan.why] * SIZE
-    with pytest.raises(ArgumentError, match="/dev/shm has 1000 B free"):
+    with pytest.raises(ArgumentError, match="1000 B is available"):
         hpcdist.plan(comm, np.zeros(5000), algorithm="shared")
 
 
 @pytest.mark.parametrize("bytes_free", [1000, 200_000])
 def test_auto_falls_back_to_messages_if_the_flags_do_not_fit(comm, monkeypatch, bytes_free):
     """Shared memory is too small either for the buffer itself or for the buffer and the flags together."""
-    monkeypatch.setattr(shared_memory, "free_memory", lambda where: (bytes_free * SIZE, 1 << 40))
+    monkeypatch.setattr(node_memory, "available_memory", lambda: (node_memory.RESERVE + bytes_free) * SIZE)
     plan = hpcdist.plan(comm, np.zeros(8000))
     assert plan.algorithm in algorithms.ALLREDUCE
     assert "bounce buffers are unavailable: a bounce buffer takes" in plan.why

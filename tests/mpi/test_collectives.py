@@ -283,3 +283,9 @@ def test_fast_path_is_skipped_when_ranks_mix_shared_and_ordinary_arrays(comm):
             buffer[:] = RANK + 1
             hpcdist.allreduce(comm, buffer)
             assert (buffer == SIZE * (SIZE + 1) // 2).all()
+
+
+def test_plan_warns_that_it_replaces_an_unknown_algorithm(comm):
+    with pytest.warns(UserWarning, match="bcast has no algorithm 'nonsense', so '.*' is used") as caught:
+        hpcdist.plan(comm, np.ones(8), collective="bcast", algorithm="nonsense").close()
+    assert caught[0].filename == __file__

@@ -6,7 +6,7 @@ import pytest
 from hpcdist.bench.experts.workloads import WORKLOADS, chosen, owners
 from hpcdist.errors import AgreedError
 from hpcdist.parallel.experts import Dispatcher, Router
-from hpcdist.transport import shared_memory
+from hpcdist.transport import node_memory
 from hpcdist.transport.exchange import exchange_sparsely
 
 pytestmark = pytest.mark.mpi
@@ -194,7 +194,7 @@ def test_invalid_arguments_on_one_rank_raise_on_all(comm, monkeypatch):
     assert (batch.combine(batch.dispatch(x)) == 2).all()
     if comm.size > 1:
         with monkeypatch.context() as patch:
-            patch.setattr(shared_memory, "free_memory", lambda where: (0, 0))
+            patch.setattr(node_memory, "available_memory", lambda: 0)
             many = dispatcher.route(*(np.tile(each, (5000, 1)) for each in good))
             refused("the token dispatch workspace takes", many.dispatch, np.ones((20000, 2), np.float32))
             refused("the token dispatch workspace takes", many.shared)

@@ -45,26 +45,7 @@ for each in COLLECTIVE:
 
 
 @pytest.fixture
-def comm(monkeypatch):
-    allocate = MPI.Win.Allocate_shared
-
-    class CountedWindow(MPI.Win):
-        @classmethod
-        def Allocate_shared(cls, *arguments, **how):
-            Counted.calls.append("Allocate_shared")
-            return allocate(*arguments, **how)
-
-    from hpcdist.transport import shared_memory
-
-    class Fake:
-        """A stand-in for the MPI module that counts window allocations."""
-
-        Win = CountedWindow
-
-        def __getattr__(self, name):
-            return getattr(MPI, name)
-
-    monkeypatch.setattr(shared_memory, "MPI", Fake())
+def comm():
     duplicate = Counted(COMM.Dup())
     Counted.calls.clear()
     yield duplicate
@@ -119,7 +100,7 @@ def test_unreferenced_plans_release_their_tags_and_memory():
     hpcdist.release(comm)
     assert transport.dropped == set()
     assert len(transport.free_tags) <= 4
-    assert transport.home.windows == []
+    assert transport.home.allocations == []
     comm.Free()
 
 

@@ -6,6 +6,7 @@ import os
 import re
 import threading
 import time
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -19,7 +20,7 @@ from hpcdist.collectives.decide import LEAST_WITHOUT_FLAGS
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.kernels.jit import SWITCH
 from hpcdist.kernels.reduce import DTYPES, OPS
-from hpcdist.transport import shared_memory
+from hpcdist.transport import node_memory, shared_memory
 from hpcdist.transport.mpi import transport_of
 
 pytestmark = pytest.mark.mpi
@@ -67,7 +68,7 @@ def same_everywhere(array, comm):
 
 def left(comm):
     """Return the number of live shared-memory allocations of `comm`."""
-    return len(transport_of(comm).home.windows)
+    return len(transport_of(comm).home.allocations)
 
 
 # --- results ---
@@ -502,7 +503,7 @@ def test_arrays_of_blocking_calls_are_freed_with_the_communicator(waiting, algor
     home = transport_of(comm).home
     del array
     comm.Free()
-    assert home.windows == []
+    assert home.allocations == []
 
 
 @pytest.mark.sampled
@@ -529,7 +530,7 @@ def test_freeing_a_communicator_releases_all_its_resources(waiting, kind):
         assert transport.freed
         assert not any(plan.bound.requests for plan in kept)
         assert not transport.on_free
-        assert home is None or home.windows == []
+        assert home is None or home.allocations == []
 
 
 def test_running_plan_cannot_be_closed(comm):
@@ -597,46 +598,85 @@ def test_mismatched_sizes_raise_on_all_ranks(comm):
 def test_insufficient_shared_memory_error_reports_the_sizes(comm, monkeypatch):
     hpcdist.empty(1, "float64", comm)
     before = left(comm)
-    monkeypatch.setattr(shared_memory, "free_memory", lambda where: (3 << 20, 8 << 30))
+    monkeypatch.setattr(node_memory, "available_memory", lambda: 3 << 20)
     with pytest.raises(AgreedError) as raised:
         hpcdist.empty(1 << 20, "float64", comm)
     text = str(raised.value)
     assert "an array of 8 MiB takes 8 MiB for each of" in text
-    assert "/dev/shm has 3 MiB free" in text
+    assert "3 MiB is available" in text
     assert comm.allgather(text) == [text] * SIZE
-    monkeypatch.setattr(shared_memory, "free_memory", lambda where: (8 << 30, 1 << 20))
-    with pytest.raises(AgreedError, match="1 MiB is available"):
+    monkeypatch.setattr(node_memory, "available_memory", lambda: (9 << 20) * SIZE)
+    with pytest.raises(AgreedError, match="With a reserve for MPI"):
         hpcdist.empty(1 << 20, "float64", comm)
     assert left(comm) <= before
 
 
-def test_mpi_allocation_failure_raises_on_all_ranks(comm, monkeypatch):
-    def window_of(home, nbytes):
-        raise OSError("No space left") if RANK == LAST else MemoryError("no memory")
+def fail_on_the_last_rank(patch, owner, name):
+    def fail(*arguments):
+        raise OSError("not permitted")
 
-    hpcdist.empty(1, "float64", comm)
+    if RANK == LAST:
+        patch.setattr(owner, name, fail)
+
+
+FAILURES = [(node_memory, "Block"), (node_memory.Block, "populate"), (node_memory.socket, "socket")]
+
+
+@pytest.mark.parametrize(("owner", "name"), FAILURES, ids=[name for _, name in FAILURES])
+def test_a_failure_on_one_rank_raises_on_all_or_falls_back_to_messages(comm, monkeypatch, owner, name):
+    transport_of(comm)
     with monkeypatch.context() as patch:
-        patch.setattr(shared_memory, "Window", window_of)
-        with pytest.raises(
-            AgreedError, match=f"rank {LAST}: MPI could not allocate shared memory for an array of 8 KiB: OSError"
-        ):
+        fail_on_the_last_rank(patch, owner, name)
+        with pytest.raises(AgreedError, match=f"rank {LAST}: shared memory for an array of 8 KiB cannot be set up"):
             hpcdist.empty(1024, "float64", comm)
-    assert hpcdist.empty(1024, "float64", comm).nbytes == 8192
-
-
-def test_losing_a_race_for_shared_memory_raises_instead_of_crashing(comm, monkeypatch):
-    monkeypatch.setattr(shared_memory, "_populate", lambda memory: RANK != LAST)
-    with pytest.raises(AgreedError, match=f"rank {LAST}: another process took the shared memory for an array of 8 KiB"):
-        hpcdist.empty(1024, "float64", comm)
-    monkeypatch.undo()
+        x = np.ones(5000)
+        hpcdist.allreduce(comm, x)
+        hpcdist.plan(comm, x)()
+    assert (x == SIZE**2).all()
     assert left(comm) == 0
     assert hpcdist.empty(1024, "float64", comm).nbytes == 8192
 
 
-def test_array_larger_than_dev_shm_is_rejected(comm):
-    free = os.statvfs("/dev/shm")
+def test_array_larger_than_the_memory_is_rejected(comm):
     with pytest.raises(AgreedError, match="of shared memory, but"):
-        hpcdist.empty(free.f_blocks * free.f_frsize + (1 << 40), "float64", comm)
+        hpcdist.empty(1 << 45, "float64", comm)
+
+
+def mappings():
+    return Path("/proc/self/maps").read_text().count("/memfd:hpcdist")
+
+
+@pytest.mark.mpi(min_size=2)
+def test_communicators_are_freed_in_any_order_and_hold_bounded_memory(monkeypatch):
+    gc.collect()
+    monkeypatch.setattr(blocking, "MAX_BOUNCE_BUFFERS", len(blocking._bouncing) + 2)
+    hpcdist.barrier(comms := COMM.Dup())  # opens what all communicators share
+    comms.Free()
+    before, descriptors = mappings(), len(os.listdir("/proc/self/fd"))
+    comms = [COMM.Dup() for _ in range(5)]
+    for each in comms:
+        x = np.ones(100)
+        hpcdist.allreduce(each, x)
+        assert (x == SIZE).all()
+    assert mappings() <= before + 2
+    assert len(os.listdir("/proc/self/fd")) <= descriptors
+    if RANK:
+        COMM.recv(source=0)  # rank 0 has freed all of them by now
+    for each in comms[:: 1 if RANK % 2 else -1]:
+        each.Free()
+    assert mappings() == before
+    for other in range(1, SIZE) if RANK == 0 else ():
+        COMM.send(None, other)
+
+
+def test_an_array_of_a_freed_communicator_is_reduced_like_any_other(comm):
+    other = COMM.Dup()
+    array = hpcdist.empty(100_000, "int64", other)
+    other.Free()
+    array[:] = 1
+    hpcdist.allreduce(comm, array)
+    hpcdist.plan(comm, array)()
+    assert (array == SIZE**2).all()
 
 
 # --- the watchdog ---

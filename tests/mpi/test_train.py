@@ -43,7 +43,7 @@ from hpcdist.train.config import Config
 from hpcdist.train.log import Log, Row
 from hpcdist.train.signals import StopRequest
 from hpcdist.train.trainer import SCORES, Execution, Trainer
-from hpcdist.transport import shared_memory
+from hpcdist.transport import node_memory, shared_memory
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.auto import ENVIRONMENT
 from hpcdist.tuning.table import Bracket, Rule, Selection
@@ -339,16 +339,15 @@ def test_partial_allocations_are_released_when_shared_memory_runs_out(
     def until(home: shared_memory.SharedMemoryPool, nbytes: int, what: str, **how: Any) -> Any:
         if nbytes == last or ended:
             ended.append(what)
-            raise AgreedError("no room")
+            raise shared_memory.SharedMemoryError("no room")
         return allocate(home, nbytes, what, **how)
 
     monkeypatch.setattr(shared_memory.SharedMemoryPool, "allocate", until)
-    monkeypatch.setattr(shared_memory.SharedMemoryPool, "_shortage", lambda *_: "no room" if ended else None)
     comm = COMM.Dup()
     trainer = make_trainer(data, comm)
     assert trainer.plan.algorithm in ALLREDUCE
     assert trainer.notes == ["gradients are not reduced in shared memory: no room"]
-    assert transport_of(comm).home.windows == []
+    assert transport_of(comm).home.allocations == []
     trainer.close()
     with pytest.raises(AgreedError, match="no room"):
         make_trainer(data, comm, algorithm=SHARED)
@@ -361,7 +360,7 @@ def test_insufficient_shared_memory_falls_back_to_messages_with_a_note(
     shared: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     whole = train(shared / "whole", checkpoint_every=10)
-    monkeypatch.setattr(shared_memory, "free_memory", lambda where: (0, 0))
+    monkeypatch.setattr(node_memory, "available_memory", lambda: 0)
     resumed = {**SHORT, "out": str(shared / "next"), "resume": str(shared / "whole" / "checkpoints" / "step-00000010")}
     loop.train(COMM, resumed, Console())
     assert execution(shared / "next")["algorithm"] in ALLREDUCE

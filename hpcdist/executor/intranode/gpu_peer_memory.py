@@ -194,7 +194,7 @@ class _PeerArrays:
         if not self._given:
             self._given = True
             return self._tokens
-        later = MessageBarrier(self._transport, self._ranks, self._tag, (), WRITTEN)
+        later = MessageBarrier(self._transport, self._ranks, self._tag, WRITTEN)
         self.requests.append(later)
         return later
 

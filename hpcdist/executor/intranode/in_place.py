@@ -21,7 +21,7 @@ from hpcdist.schedule.program import Memory
 from hpcdist.transport import barrier_flags
 from hpcdist.transport.barrier import Barrier, FlagBarrier, MessageBarrier
 from hpcdist.transport.mpi import MpiTransport, give_mpi_a_turn
-from hpcdist.transport.shared_memory import memory_of, pool_of, views
+from hpcdist.transport.shared_memory import pool_of, views
 
 
 def compiled_on_all(transport: MpiTransport) -> bool:
@@ -91,8 +91,7 @@ def peers_in_place(
             return FlagBarrier(
                 barrier_flags.job(ranks.index(transport.rank), flags, transport.crowded), ranks, what, give_mpi_a_turn
             )
-        memories = {id(memory): memory for memory in map(memory_of, (result, source)) if memory}
-        return MessageBarrier(transport, ranks, tag, [memory.window.sync for memory in memories.values()], what)
+        return MessageBarrier(transport, ranks, tag, what)
 
     memories = {rank: Memory(*both) for rank, both in zip(ranks, zip(results, inputs, strict=True), strict=True)}
     return Peers(memories, barrier, keep=(result, source, flag))

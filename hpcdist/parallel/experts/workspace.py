@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from hpcdist.errors import AgreedError
 from hpcdist.transport.barrier import MessageBarrier
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.transport.shared_memory import memory_of, pool_of, views
+from hpcdist.transport.shared_memory import pool_of, views
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
 
@@ -39,7 +39,7 @@ class Workspace:
         """Create an empty workspace. Collective over `node`, which must span all ranks of the node."""
         self.node, self.me, self._own = node, node.rank, np.empty(0, np.uint8)
         self.parts = [self._own] * node.size
-        self._barrier = MessageBarrier(node, range(node.size), node.take_tag(), [self._sync], "processed its tokens")
+        self._barrier = MessageBarrier(node, range(node.size), node.take_tag(), "processed its tokens")
 
     def reserve(self, nbytes: int) -> str | None:
         """Ensure that each rank's region of the shared workspace has at least `nbytes` bytes. Collective over the node.
@@ -74,10 +74,6 @@ class Workspace:
         self._barrier.start()
         with watchdog.waiting(f"rank {self.node.rank} of its node waits for {self._barrier.waits_for()}"):
             wait_until(self._barrier.test)
-
-    def _sync(self) -> None:
-        if memory := memory_of(self._own):
-            memory.window.sync()
 
     def free(self) -> None:
         """Release the workspace and its barrier. Collective over the node."""
