@@ -128,7 +128,7 @@ class MergeRules:
     def _weights(self, fresh: Sequence[Arrival], known: MergeState) -> dict[Arrival, float]:
         """Return each worker update's weight in the merge, based on its sample count and, optionally, its staleness."""
         sizes = [each.samples * (each.samples / each.steps if self.by == TEMPO else 1.0) for each in fresh]
-        whole = sum(sizes)
+        whole = sum(sizes) or 1  # a worker may have had no samples
         # Scale as if the missing workers had sent updates of the same average size.
         least = max(1.0, len(known.living) / len(fresh)) if self.of == LIVING else 1.0
         divisors = [max(least, known.version - each.version) if self.fade else least for each in fresh]

@@ -56,7 +56,8 @@ class CodeDataset(Dataset):
             validation = [result[key] for key in VALIDATION_KEYS if result.get(key) is not None][:1]
             parts = [result["train"], *validation, *([] if result.get("test") is None else [result["test"]])]
         else:
-            parts = [*result] if isinstance(result, tuple) and len(result) in (2, 3) else [result]
+            is_several = isinstance(result, tuple) or (isinstance(result, list) and all(map(_is_subset, result[:3])))
+            parts = [*result] if is_several and len(result) in (2, 3) else [result]
         if not all(hasattr(each, "__len__") and hasattr(each, "__getitem__") for each in parts):
             raise self._wrong(
                 "the function must return (train, test), (train, validation, test) or one data set, each with len() "
@@ -143,3 +144,8 @@ class CodeDataset(Dataset):
 
     def close(self) -> None:
         """Do nothing, because hpcdist has opened no file."""
+
+
+def _is_subset(value: object) -> bool:
+    """Return whether `value` is an element of the list that PyTorch's `random_split` returns."""
+    return hasattr(value, "dataset") and hasattr(value, "indices")

@@ -35,7 +35,7 @@ from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Order
 from hpcdist.parallel.pipeline.schedules import make
 from hpcdist.train import migration, residuals, resume, state, tensorboard
-from hpcdist.train.config import AUTO, BACKGROUND, Config, blaming, flag
+from hpcdist.train.config import AUTO, BACKGROUND, Config, ConfigError, blaming, flag
 from hpcdist.train.config_warnings import learning_rate_jump_warnings, setting_warnings
 from hpcdist.train.inputs import open_data
 from hpcdist.train.log import LAST, Row
@@ -232,6 +232,12 @@ def open_store(comm: MPI.Intracomm, config: Config, fence: Fence) -> Store:
 def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
     """Build the trainer and check that the checkpoint matches it, without reading its arrays. Collective."""
     config = start.config
+    replicas = max(1, comm.size // config.pp)
+    if config.split and config.algorithm == "halving_doubling" and replicas.bit_count() > 1:
+        raise ConfigError(
+            f"--shard-optimizer with --algorithm halving_doubling needs a power of two of replicas, got {replicas}; "
+            "use --algorithm ring"
+        )
     how = resume.execution(config, comm.size, threads_per_rank(comm), start.checkpoint)
     device = on_all(comm, lambda: by_name(config.device))
     notes = machine.check_gpu_sharing(comm, device)

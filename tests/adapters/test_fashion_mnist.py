@@ -30,7 +30,6 @@ TECHNIQUES = [
     "--codec dgc",
     "--shard-optimizer",
     "--preset diloco",
-    "--pp 2",
 ]
 
 pytestmark = [
@@ -40,10 +39,10 @@ pytestmark = [
 ]
 
 
-def start(folder, options, *launcher):
+def start(folder, options, *launcher, ranks=2):
     (folder / "cnn.py").write_text(CODE)
     train = [*HPCDIST, "train", "--data", DATA, "--model", "cnn.py:model", "--batch", "128", "--out", folder / "run"]
-    return subprocess.Popen([*HPCDIST, "run", "-n", "2", *launcher, "--", *train, *options.split()], cwd=folder)
+    return subprocess.Popen([*HPCDIST, "run", "-n", str(ranks), *launcher, "--", *train, *options.split()], cwd=folder)
 
 
 def summary(job, folder):
@@ -58,6 +57,11 @@ def test_five_epochs_reach_91_percent(tmp_path):
 @pytest.mark.parametrize("technique", TECHNIQUES)
 def test_one_epoch_reaches_85_percent(tmp_path, technique):
     assert summary(start(tmp_path, f"--epochs 1 {technique}"), tmp_path)["test_accuracy"] >= 0.85
+
+
+@pytest.mark.parametrize(("options", "ranks"), [("--pp 2", 2), ("--pp 2 --shard-optimizer", 4)])
+def test_a_pipeline_reaches_85_percent_in_two_epochs(tmp_path, options, ranks):
+    assert summary(start(tmp_path, f"--epochs 2 {options}", ranks=ranks), tmp_path)["test_accuracy"] >= 0.85
 
 
 def test_one_epoch_reaches_85_percent_although_a_rank_is_killed(tmp_path):

@@ -33,6 +33,9 @@ def data():
 def doubles():
     return [[(x.double().numpy(), np.int32(y)) for x, y in each] for each in data()][0]
 
+def split():
+    return torch.utils.data.random_split(data()[0], [16, 9, 8])
+
 def broken():
     class Broken:
         def __len__(self):
@@ -144,6 +147,11 @@ def test_dtypes_that_pytorch_refuses_are_converted_with_a_note(shared, own):
     assert "note: the inputs of" in text
     assert "note: the targets of" in text
     assert "warning: the module (bfloat16) is converted to float32" in said(shared / "half", **own("half"))
+
+
+def test_the_list_from_random_split_is_taken_for_the_splits(shared, own):
+    log = train(shared, **own("linear", data="split"))
+    assert (len(log), [*log[-1].scores]) == (4, ["validation", "test"])
 
 
 def test_a_loss_may_state_its_denominator(shared, own):

@@ -49,6 +49,7 @@ REFUSALS = (
     "micro-batches",
     "--batch must be at least the number of workers",
     "clients",
+    "needs a power of two of replicas",
 )
 
 

@@ -45,5 +45,5 @@ print("sixteen", x.nbytes >> 20, flush=True)
     with Job(tmp_path, 2, program) as job:
         assert job.end() == 0, job.output
     assert job.output.count("refused: ") == 2
-    assert "With MPI's overhead this needs 420" in job.output
+    assert "With a reserve for MPI this needs 432" in job.output
     assert job.output.count("sixteen 16") == 2

@@ -39,6 +39,10 @@ def test_update_from_a_failed_worker_is_merged_but_does_not_count_toward_quorum(
     assert merged(MergeRules(), about, 60.0) == {1: 0.5, 9: 0.5}
 
 
+def test_updates_without_samples_have_no_weight():
+    assert merged(MergeRules(), known([0, 1], living=2, samples=0)) == {0: 0.0, 1: 0.0}
+
+
 def test_nothing_is_merged_without_updates():
     assert MergeRules(quorum=0).decide(known([]), 1e9) == math.inf
 

@@ -23,10 +23,6 @@ ODD = {
         {"selection": "t.json", "algorithm": "ring"},
         "--selection t.json has no effect, because --algorithm ring is set",
     ),
-    "compression": (
-        {"checkpoint_compression": "gzip"},
-        "--checkpoint-compression gzip is set, but no checkpoint is written unless the run is stopped by a signal",
-    ),
 }
 
 
@@ -51,7 +47,7 @@ def test_noise_scale_schedule_on_one_rank_produces_a_warning():
 def test_ordinary_settings_produce_no_warning():
     assert not [*setting_warnings(USUAL, 100, 320)]
     assert not [*setting_warnings(replace(USUAL, selection="t.json"), 100, 320)]
-    assert not [*setting_warnings(replace(USUAL, checkpoint_compression="gzip", checkpoint_every=5), 100, 320)]
+    assert not [*setting_warnings(replace(USUAL, checkpoint_compression="gzip"), 100, 320)]
     assert not [*setting_warnings(replace(USUAL, warmup=99), 100, 320)]
 
 

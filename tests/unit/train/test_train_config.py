@@ -71,14 +71,14 @@ def test_why_an_algorithm_cannot_be_used_is_said() -> None:
 
 
 def test_all_bad_values_are_named_at_once() -> None:
-    with pytest.raises(ConfigError, match=r"model must be one of .* got 'cnn'; .*momentum must be .* got 1.5; keep"):
+    with pytest.raises(ConfigError, match=r"model must be one of .* got 'cnn'; .*momentum must be .* got 1.5; --keep"):
         Config(model="cnn", momentum=1.5, keep=0)
 
 
 @pytest.mark.parametrize("name", ["learning_rate", "weight_decay"])
 @pytest.mark.parametrize("value", [-1.0, float("nan"), float("inf")])
 def test_numbers_that_are_none_are_refused(name: str, value: float) -> None:
-    with pytest.raises(ConfigError, match=name):
+    with pytest.raises(ConfigError, match=f"--{name.replace('_', '-')} must be"):
         Config(**{name: value})
 
 
