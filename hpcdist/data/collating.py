@@ -124,7 +124,8 @@ def _pair(sample: Any) -> tuple[NDArray, NDArray]:
     is_pair = isinstance(sample, tuple) or (isinstance(sample, list) and bool(sample) and np.ndim(sample[0]) > 0)
     parts = [_array(each) for each in (sample if is_pair else [sample])]
     if len(parts) not in (1, 2) or not all(map(_is_numeric, parts)):
-        raise ValueError(f"a sample must be numbers in the form (x, y), x or a dict, got {sample!r:.80}; or {COLLATE}")
+        found = ", ".join(type(each).__name__ for each in (sample if is_pair else [sample]))
+        raise ValueError(f"a sample must be numbers in the form (x, y), x or a dict, got ({found}); or {COLLATE}")
     return parts[0], parts[1] if len(parts) == 2 else np.empty(0, np.int64)
 
 

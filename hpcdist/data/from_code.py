@@ -61,7 +61,7 @@ class CodeDataset(Dataset):
         if not all(hasattr(each, "__len__") and hasattr(each, "__getitem__") for each in parts):
             raise self._wrong(
                 "the function must return (train, test), (train, validation, test) or one data set, each with len() "
-                f"and indexing, got {result!r:.80}"
+                f"and indexing, got a {type(result).__name__}"
             )
         if len(parts) > 1:
             splits = SPLITS if len(parts) == 2 else ("train", "validation", "test")

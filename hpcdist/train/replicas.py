@@ -15,6 +15,7 @@ from hpcdist.collectives import calls
 from hpcdist.errors import AgreedError
 from hpcdist.models.layers import Arrays, NameCallback
 from hpcdist.models.model import views
+from hpcdist.mpi.collective_errors import on_all
 from hpcdist.train.strategy import DataParallel
 
 
@@ -40,6 +41,7 @@ class Replicas:
         self._written: set[str] | None = None  # the parameters that passes write to, once one has shown that
         self._before: Arrays = {}
         self._has_warned = self.may_differ = False
+        self._is_first = True
         self.warnings: list[str] = []
 
     def _held(self) -> Arrays:
@@ -68,6 +70,9 @@ class Replicas:
 
     def unify(self) -> None:
         """Give all replicas the same parameters, buffers and extra state. Collective."""
+        if self._is_first and self._model.runs_user_code:  # buffers that cannot be saved usually show in the first step
+            on_all(self._strategy.comm, lambda: self._model.buffers)
+        self._is_first = False
         if self._before:
             self._merge_parameters()
         strategy = self._strategy

@@ -30,7 +30,8 @@ def data():
 
 def texts():
     lines = "".join(this.d.get(letter, letter) for letter in this.s).splitlines()[2:]
-    samples = [{{"input_ids": each, "labels": each}} for each in AutoTokenizer.from_pretrained("{MODEL}")(lines).input_ids]
+    tokens = AutoTokenizer.from_pretrained("{MODEL}")(lines).input_ids
+    samples = [{{"input_ids": each, "labels": each}} for each in tokens]
     return samples[:6], samples[6:]
 
 def without_dropout():

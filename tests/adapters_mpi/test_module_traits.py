@@ -89,6 +89,15 @@ class Picky(Squeezed):
         assert self.training or len(x) != 8
         return nn.Linear.forward(self, x)
 
+class Growing(Squeezed):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("queue", torch.zeros(0))
+
+    def forward(self, x):
+        self.queue = torch.cat([self.queue, x[0]])
+        return nn.Linear.forward(self, x)
+
 class Opaque(Squeezed):
     def get_extra_state(self):
         return object()
@@ -187,6 +196,11 @@ def test_replicas_that_drift_apart_are_noticed(shared, own):
     with pytest.raises(AgreedError, match="bias differs between the ranks after step 4"):
         train(shared / "late", **own("Drifting"))
     assert "the ranks write different values to bias" in said(shared / "early", **own("Averaging"))
+
+
+def test_a_buffer_that_changes_its_shape_is_reported_on_all_ranks(shared, own):
+    with pytest.raises(AgreedError, match="the buffer queue has changed its shape"):
+        train(shared, **own("Growing"))
 
 
 def test_a_bad_sample_in_the_middle_of_an_epoch_loses_no_step(shared, own):
