@@ -127,7 +127,7 @@ def plan(
 
 def _known_or_first(collective: str, algorithm: str) -> str:
     """Replace an unknown algorithm for bcast, reduce or alltoall with the one that releases ran for any name."""
-    known = BY_COLLECTIVE.get(str(collective))
+    known = BY_COLLECTIVE[collective] if collective in ("bcast", "reduce", "alltoall") else None
     if not known or algorithm in (AUTO, SHARED, *known):
         return algorithm
     first = next(iter(known))

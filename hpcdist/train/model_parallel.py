@@ -18,7 +18,7 @@ from hpcdist.data.dataset import Dataset
 from hpcdist.device.kinds import Device
 from hpcdist.gradients.buckets import buckets_of
 from hpcdist.models.layers import NameCallback
-from hpcdist.models.model import Tally, views
+from hpcdist.models.model import Model, Tally, views
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.optim.layers import Layer
@@ -58,10 +58,7 @@ class ModelParallel(DataParallel):
         super().__init__(comm, config, on_all(comm, lambda: model_of(config, data, self._sharers)))
         self.mesh, self._order, self.place, self.replicas = mesh, order, mesh.samples, mesh.split(comm, "stage")
         model, self.pass_width = self.model, config.parts
-        if model.pipeline_obstacle:
-            raise ConfigError(f"--pp cannot cut {config.model} into stages: {model.pipeline_obstacle}")
-        with blaming(f"--pp {config.pp}"):
-            parts = parts_of(model, order, mesh.stage)
+        parts = on_all(comm, lambda: _own_parts(config, model, order, mesh.stage))
         self._layers = [layer for own in parts.values() for layer in model.layers[own]]
         self._in_stages = {name for layer in self._layers for name in layer.shapes}
         by_stage = self._line.allgather(self._in_stages & model.tied)
@@ -197,3 +194,10 @@ class ModelParallel(DataParallel):
         self._free_expert_comms()
         for comm in (self._line, self._sharers, self.replicas):
             comm.Free()
+
+
+def _own_parts(config: Config, model: Model, order: Order, rank: int) -> dict[int, slice]:
+    if model.pipeline_obstacle:
+        raise ConfigError(f"--pp cannot cut {config.model} into stages: {model.pipeline_obstacle}")
+    with blaming(f"--pp {config.pp}"):
+        return parts_of(model, order, rank)

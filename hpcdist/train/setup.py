@@ -232,12 +232,7 @@ def open_store(comm: MPI.Intracomm, config: Config, fence: Fence) -> Store:
 def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
     """Build the trainer and check that the checkpoint matches it, without reading its arrays. Collective."""
     config = start.config
-    replicas = max(1, comm.size // config.pp)
-    if config.split and config.algorithm == "halving_doubling" and replicas.bit_count() > 1:
-        raise ConfigError(
-            f"--shard-optimizer with --algorithm halving_doubling needs a power of two of replicas, got {replicas}; "
-            "use --algorithm ring"
-        )
+    on_all(comm, lambda: check_replica_count(config, comm.size))
     how = resume.execution(config, comm.size, threads_per_rank(comm), start.checkpoint)
     device = on_all(comm, lambda: by_name(config.device))
     notes = machine.check_gpu_sharing(comm, device)
@@ -259,6 +254,16 @@ def prepare(comm: MPI.Intracomm, start: resume.Start, data: Dataset) -> Trainer:
         shapes = dict(chain.from_iterable(comm.allgather([*shapes_of(trainer.shards()).items()])))
         on_all(comm, lambda: resume.check(trainer, checkpoint, shapes))
     return trainer
+
+
+def check_replica_count(config: Config, ranks: int) -> None:
+    """Raise `ConfigError` if the all-reduce cannot shard the optimizer over the replicas that `ranks` ranks form."""
+    replicas = max(1, ranks // config.pp)
+    if config.split and config.algorithm == "halving_doubling" and replicas.bit_count() > 1:
+        raise ConfigError(
+            f"--shard-optimizer with --algorithm halving_doubling needs a power of two of replicas, got {replicas}; "
+            "use --algorithm ring"
+        )
 
 
 def check_own_model(trainer: Trainer) -> None:

@@ -32,7 +32,7 @@ from hpcdist.gradients import codec_state
 from hpcdist.gradients.methods import compression_ratio, method_of
 from hpcdist.gradients.reducer import Reducer
 from hpcdist.models.model import Model, Tally
-from hpcdist.mpi.collective_errors import agree
+from hpcdist.mpi.collective_errors import agree, on_all
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.noise import NoiseScale
@@ -118,7 +118,7 @@ class Trainer:
         self.strategy = strategy = strategy or DataParallel(comm, config, model)
         self.place = strategy.place
         model.use_threads(execution.threads)
-        check_batch_size(config, data.sizes["train"], model.least_batch)
+        on_all(comm, lambda: check_batch_size(config, data.sizes["train"], model.least_batch))
         self.sampler = sampler_for(config, data)
         self.batches = MicroBatches(data, self.place, config.parts, model.least_batch)
         self.policy = config.policy_for(self.sampler.count)

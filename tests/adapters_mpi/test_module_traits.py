@@ -12,7 +12,6 @@ from training import alone, close, rows, train
 
 from hpcdist import checkpoint
 from hpcdist.errors import AgreedError
-from hpcdist.train.config import ConfigError
 
 pytestmark = pytest.mark.mpi
 
@@ -175,7 +174,7 @@ def test_a_loss_that_depends_on_the_split_is_reported(shared, own):
 
 @pytest.mark.parametrize("model", ["normalized", "Squeezed"])
 def test_a_last_batch_of_one_sample_is_refused_and_can_be_dropped(shared, own, model):
-    with pytest.raises((ConfigError, AgreedError), match="last batch of the 33 samples has 1; add --drop-last"):
+    with pytest.raises(AgreedError, match="last batch of the 33 samples has 1; add --drop-last"):
         train(shared / "out", **own(model))
     assert not (shared / "out").exists()
     assert [row.batch for row in train(shared / "out", drop_last=True, **own(model))] == [8] * 8

@@ -241,7 +241,7 @@ def test_full_shared_memory_reuses_a_free_bounce_buffer_or_falls_back_to_message
         hpcdist.plan(comm, np.zeros(5000), algorithm="shared")
 
 
-@pytest.mark.parametrize("bytes_free", [1000, 200_000])
+@pytest.mark.parametrize("bytes_free", [1000, bounce_layout.nbytes_for(8 * 8000) - 1])
 def test_auto_falls_back_to_messages_if_the_flags_do_not_fit(comm, monkeypatch, bytes_free):
     """Shared memory is too small either for the buffer itself or for the buffer and the flags together."""
     monkeypatch.setattr(node_memory, "available_memory", lambda: (node_memory.RESERVE + bytes_free) * SIZE)

@@ -106,7 +106,7 @@ def test_checkpoint_stores_all_layers_by_name(shared: Path) -> None:
         ({"pp": SIZE, "schedule": "1f2b"}, "schedule must be one of gpipe"),
         ({"ep": SIZE}, f"--ep {SIZE} requires --model moe, got --model mlp"),
         ({"model": "moe", "codec": "qsgd"}, "--codec qsgd cannot be combined with --model moe"),
-        ({"model": "moe", "top_k": 9}, r"top_k must be between 1 and --experts \(8\), got 9"),
+        ({"model": "moe", "top_k": 9}, r"--top-k must be between 1 and --experts \(8\), got 9"),
     ],
     ids=str,
 )

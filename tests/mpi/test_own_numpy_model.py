@@ -73,8 +73,8 @@ def test_regression_matches_a_single_rank_and_resumes_only_if_the_code_is_named(
         ("model", "number", "must return a torch.nn.Module, or an object with"),
         ("model", "too_wide", r"fails on the samples of .*, of shape \[4\]: .*line \d+"),
         ("model", "unseeded", "gives the ranks different initial values"),
-        ("data", "number", r"must return \(train, test\) or one data set"),
-        ("data", "ragged", "pad or crop all samples to one shape"),
+        ("data", "number", r"must return \(train, test\), \(train, validation, test\) or one data set"),
+        ("data", "ragged", r"x has shape \[2\] in one sample and \[1\] in another; add --collate pad"),
     ],
 )
 def test_mistakes_in_the_file_are_reported_on_all_ranks(shared, own, setting, function, message):

@@ -119,10 +119,9 @@ def test_profile_reports_the_time_breakdown(shared: Path) -> None:
         assert {event["pid"] for event in events} == {*range(COMM.size)}
         assert min(event["dur"] for event in events) >= 0
         assert (shared / "profile.png").stat().st_size > 10_000
-        (shared / "profile.json").unlink()
-        (shared / "profile.json").mkdir()
+        (shared / "next" / "profile.json").mkdir(parents=True)
     COMM.Barrier()
-    train(shared, console=Console(file=said, width=500), epochs=1, profile=True)  # the run must still succeed
+    train(shared / "next", console=Console(file=said, width=500), epochs=1, profile=True)  # it must still succeed
     assert ("could not write the profile: " in said.getvalue()) == (COMM.rank == 0)
 
 
@@ -848,7 +847,7 @@ def monkeypatched_copy(path: Path) -> Iterator[dict[str, str]]:
     """Yield settings with one data set name for all ranks, which each rank resolves to its own copy."""
     open_here = inputs.Dataset
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(inputs, "Dataset", lambda name: open_here(path))
+        patch.setattr(inputs, "Dataset", lambda name, *rest: open_here(path, *rest))
         yield {"data": "copy.h5"}
 
 
