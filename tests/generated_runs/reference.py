@@ -11,9 +11,9 @@ from hpcdist.util.user_code import seed_generators
 
 
 def exists(case, config):
-    """Return whether PyTorch has the optimizer, precision and order of random draws of this run."""
-    is_ours = config.codec or config.preset or config.optimizer in ("lars", "lamb") or config.policy == "one-cycle"
-    return not (is_ours or config.precision != "float32" or (config.pp > 1 and "dropout" in case.task.traits))
+    """Return whether one process can compute this run, with the same precision and order of random draws."""
+    is_ours = config.codec or config.preset or config.precision != "float32"
+    return not (is_ours or (config.pp > 1 and "dropout" in case.task.traits))
 
 
 def depends_on_split(task):
@@ -28,6 +28,32 @@ def build(task, seed):
     return task.model(), data
 
 
+class LayerWise(torch.optim.Optimizer):
+    """LARS, or LAMB if `betas` are given, as in their papers. Vectors get no trust ratio."""
+
+    def __init__(self, groups, **defaults):
+        super().__init__(groups, defaults)
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for w in (each for each in group["params"] if each.grad is not None):
+                (self._lamb if "betas" in group else self._lars)(w, w.grad, self.state[w], group)
+
+    def _lars(self, w, g, state, group):
+        decay, has_ratio = group["weight_decay"], w.ndim > 1 and w.any() and g.any()
+        ratio = 0.02 * w.norm() / (g.norm() + decay * w.norm()) if has_ratio else 1
+        state["v"] = group["momentum"] * state.get("v", 0) + group["lr"] * ratio * (g + decay * w)
+        w -= state["v"]
+
+    def _lamb(self, w, g, state, group):
+        (one, two), t = group["betas"], state.get("t", 0) + 1
+        m, v = one * state.get("m", 0) + (1 - one) * g, two * state.get("v", 0) + (1 - two) * g * g
+        state.update(t=t, m=m, v=v)
+        r = m / (1 - one**t) / ((v / (1 - two**t)).sqrt() + group["eps"]) + group["weight_decay"] * w
+        w -= group["lr"] * (w.norm() / r.norm() if w.ndim > 1 and w.any() and r.any() else 1) * r
+
+
 def optimizer_of(module, config):
     trained = [each for each in module.parameters() if each.requires_grad]
     groups = [
@@ -38,14 +64,16 @@ def optimizer_of(module, config):
     def given(value, default):
         return default if value < 0 else value
 
-    if config.optimizer in ("adam", "adamw"):
+    if config.optimizer in ("adam", "adamw", "lamb"):
         betas = given(config.momentum, 0.9), given(config.beta2, 0.999)
-        kind = torch.optim.Adam if config.optimizer == "adam" else torch.optim.AdamW
+        kind = {"adam": torch.optim.Adam, "adamw": torch.optim.AdamW, "lamb": LayerWise}[config.optimizer]
         return kind(groups, betas=betas, eps=config.epsilon)
     if config.optimizer == "rmsprop":
         alpha, momentum = given(config.beta2, 0.99), given(config.momentum, 0.0)
         return torch.optim.RMSprop(groups, alpha=alpha, eps=config.epsilon, momentum=momentum)
     momentum = 0.0 if config.optimizer == "sgd" else given(config.momentum, 0.9)
+    if config.optimizer == "lars":
+        return LayerWise(groups, momentum=momentum)
     return torch.optim.SGD(groups, momentum=momentum, nesterov=config.optimizer == "nesterov")
 
 
@@ -112,6 +140,9 @@ def train(case, config, log):
                 torch.nn.utils.clip_grad_norm_(module.parameters(), config.clip)
             for group in optimizer.param_groups:
                 group["lr"] = row.learning_rate
+                if config.policy == "one-cycle":
+                    momentum = 0.95 - 0.1 * row.learning_rate / config.learning_rate
+                    group |= {"betas": (momentum, group["betas"][1])} if "betas" in group else {"momentum": momentum}
             optimizer.step()
         assert len(order) == (len(training) % config.batch if config.drop_last else 0), "an epoch has other samples"
         scores += [evaluate(case.task, module, each, config.batch)[0] for each in evaluated]
