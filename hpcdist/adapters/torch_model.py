@@ -117,7 +117,7 @@ class TorchModel(Model):
         self.feeder = Feeder(module, criterion.name == "auto", findings.inputs, findings.targets)
         self.least_batch, self.depends_on_split = findings.least_batch, findings.depends_on_split
         self.pipeline_obstacle, self.notes = findings.pipeline_obstacle, findings.notes
-        self.rewritten, self.used = set(), set()
+        self.rewritten, self.used, self._targets_per_sample = set(), set(), findings.targets_per_sample
         self._stateful = {
             f"{path}._extra_state".lstrip("."): each
             for path, each in module.named_modules(remove_duplicate=False)
@@ -198,12 +198,16 @@ class TorchModel(Model):
 
     def _run(self, weights: Arrays, call: Call) -> tuple[Result, Any]:
         with self._whole.bound(weights):
-            found = self._criterion.run(self.module, call)
+            result, output = self._criterion.run(self.module, call)
         for name, (parameter, values) in self._frozen.items():
             if parameter.data_ptr() != values.data_ptr():
                 parameter.data = values.copy_(parameter.data)
                 self.rewritten.add(name)
-        return found
+        return self._in_samples(result), output
+
+    def _in_samples(self, result: Result) -> Result:
+        """Scale a loss's weight to about the number of samples, which keeps summed gradients within float16's range."""
+        return result._replace(weight=result.weight / self._targets_per_sample)
 
     def evaluate_batch(self, parameters: np.ndarray, x: np.ndarray, y: np.ndarray, keep: bool) -> tuple[Tally, Any]:
         """Evaluate a batch in one forward pass; see `Model.evaluate_batch`."""
@@ -235,7 +239,7 @@ class TorchModel(Model):
             return *Tally(), NO_SAMPLES
         given = to_tensor(output)
         given = given.to(torch.promote_types(given.dtype, torch.float32)).requires_grad_()
-        result = self._criterion(given.clone(), self.feeder(x, y))
+        result = self._in_samples(self._criterion(given.clone(), self.feeder(x, y)))
         if result.weight and result.mean.requires_grad:  # it does not during evaluation
             (result.mean * result.weight).backward()
         return *_tally(result), to_numpy(torch.zeros_like(given) if given.grad is None else given.grad)

@@ -26,11 +26,12 @@ TOLERANCE = 1e-3  # relative difference between losses that is not rounding
 
 @dataclass(frozen=True)
 class Findings:
-    """What a trial has shown.
+    """The results of a `Trial`.
 
     Attributes:
         inputs: The conversion that the inputs need.
         targets: The conversion that the targets need.
+        targets_per_sample: The loss's denominator per sample, in the first samples.
         least_batch: 2 if the module cannot train on one sample alone, and otherwise 1.
         depends_on_split: Whether the losses depend on how a batch is split among ranks and micro-batches.
         pipeline_obstacle: Why the module cannot be cut into pipeline stages, or "".
@@ -39,6 +40,7 @@ class Findings:
 
     inputs: Conversion = Conversion.NONE
     targets: Conversion = Conversion.NONE
+    targets_per_sample: float = 1.0
     least_batch: int = 1
     depends_on_split: bool = False
     pipeline_obstacle: str = ""
@@ -113,7 +115,7 @@ class Trial:
                 for name, each in {"inputs": inputs, "targets": targets}.items()
                 if each is not Conversion.NONE and self._data.nbytes is None
             ]
-            return Findings(inputs, targets, notes=notes), whole
+            return Findings(inputs, targets, whole.weight / len(self._indices) or 1.0, notes=notes), whole
         raise errors[Conversion.USUAL, Conversion.CLASSES]
 
     def _needs_two(self) -> bool:

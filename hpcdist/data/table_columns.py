@@ -144,7 +144,7 @@ class Texts:
 
 @dataclass
 class Statistics:
-    """What a column's values are like in the training rows, or in all rows of a table that is only evaluated.
+    """Statistics of a column's values in the training rows, or in all rows of a table that is only evaluated.
 
     Attributes:
         rows: The number of these rows.

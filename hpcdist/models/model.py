@@ -29,7 +29,7 @@ class Tally(NamedTuple):
     Attributes:
         loss: The sum of the losses.
         correct: The number of correct predictions, or NaN if the model does not classify.
-        weight: The denominator of the mean loss: the number of samples, or of targets such as tokens.
+        weight: The denominator of the mean loss: the number of samples, or a multiple of the number of targets.
         labelled: The denominator of the accuracy.
     """
 

@@ -2,6 +2,9 @@
 
 On either signal, mpirun kills its ranks within a second. It therefore runs with both blocked, and this process sends
 SIGTERM to the ranks itself. SIGHUP makes mpirun end the job in its own way, and remove its files.
+
+This process must have only one thread. If it is killed, the kernel sends mpirun a SIGHUP for each of its threads, and
+after a repeated one mpirun exits without ending its ranks.
 """
 
 from __future__ import annotations
@@ -9,7 +12,6 @@ from __future__ import annotations
 import logging
 import math
 import os
-import select
 import shutil
 import signal
 import subprocess
@@ -54,7 +56,7 @@ def run(argv: Sequence[str], environment: Mapping[str, str], reads_terminal: boo
     with handled([*STOPS, *forwarded, signal.SIGCHLD], lambda number, frame: None):
         job = _Job(argv, environment, reads_terminal)
         while job.mpirun.poll() is None:
-            if select.select([signals], [], [], POLL if job.request else None)[0]:
+            if job.output.wait([signals], POLL if job.request else math.inf):
                 for number in os.read(signals, 256):
                     job.receive(number)
             if job.request:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import select
-import threading
+from collections.abc import Sequence
+from time import monotonic
 
 from hpcdist.errors import STOPPED
 
@@ -18,7 +20,7 @@ HOLD = 1.0  # seconds to wait for the rest of what may be a banner
 
 
 class Relay:
-    """Copies what is written to a pipe to this process's stderr, in a thread.
+    """Copies what is written to a pipe to this process's stderr, whenever the caller waits in `wait`.
 
     The banner about a nonzero exit code is left out after a stop on request, and after a rank's own `Error:` line.
 
@@ -33,43 +35,60 @@ class Relay:
         is_shared = os.path.sameopenfile(1, 2) and not os.isatty(1)  # mpirun asks its stdout for the terminal's size
         self.stdout = self.stderr if is_shared else None
         self.stopping = self._explained = False
-        self._thread = threading.Thread(target=self._copy, name="hpcdist output", daemon=True)
+        self._held, self._pending, self._release_at, self._is_open = b"", bytearray(), math.inf, True
 
     def start(self) -> None:
-        """Start copying. Call this after mpirun has been started."""
+        """Give up this process's own copy of the pipe. Call this after mpirun has been started."""
         os.close(self.stderr)
-        self._thread.start()
+
+    def wait(self, others: Sequence[int], seconds: float) -> list[int]:
+        """Copy some output, waiting up to `seconds`. Return those of the descriptors `others` that have input."""
+        sources = [self._source] if self._is_open and not self._pending else []
+        limit = max(0.0, min(seconds, self._release_at - monotonic()))
+        readable, writable, _ = select.select(
+            [*others, *sources], [2] if self._pending else [], [], limit if limit < math.inf else None
+        )
+        if writable:
+            self._write()
+        if sources and self._source in readable:
+            self._read()
+        elif monotonic() >= self._release_at:
+            self._queue(self._held, b"")
+        return [each for each in others if each in readable]
 
     def finish(self) -> None:
-        """Wait until all output has been copied."""
-        self._thread.join()
+        """Copy the rest of the output."""
+        while self._is_open or self._pending:
+            self.wait((), math.inf)
 
     def _filtered(self, output: bytes) -> bytes:
         self._explained |= b"\nError: " in b"\n" + output
         is_known = self.stopping or self._explained
         return BANNER.sub(lambda banner: b"" if is_known or int(banner[1]) == STOPPED else banner[0], output)
 
-    def _copy(self) -> None:
-        held = b""
-        try:
-            while more := os.read(self._source, PIPE_BYTES):
-                output, held = self._filtered(held + more), b""
-                if start := UNFINISHED.search(output):
-                    output, held = output[: start.start()], start[0]
-                _write(output)
-                if held and not select.select([self._source], [], [], HOLD)[0]:
-                    _write(held)
-                    held = b""
-            _write(held)
-        except OSError:  # the reader has gone; closing the pipe passes that on to mpirun
+    def _queue(self, output: bytes, held: bytes) -> None:
+        self._pending += output
+        self._held, self._release_at = held, monotonic() + HOLD if held else math.inf
+
+    def _read(self) -> None:
+        more = os.read(self._source, PIPE_BYTES)
+        output = self._filtered(self._held + more)
+        cut = start.start() if more and (start := UNFINISHED.search(output)) else len(output)
+        self._queue(output[:cut], output[cut:])
+        if not more:
+            self._close()
+
+    def _write(self) -> None:
+        try:  # a writable pipe takes this much without blocking, so that signals are still passed on
+            del self._pending[: os.write(2, self._pending[: select.PIPE_BUF])]
+        except BlockingIOError:  # another process has made the shared descriptor non-blocking, and filled it
             pass
-        finally:
+        except OSError:  # the reader has gone; closing the pipe passes that on to mpirun
+            self._queue(b"", b"")
+            self._pending.clear()
+            self._close()
+
+    def _close(self) -> None:
+        if self._is_open:
             os.close(self._source)
-
-
-def _write(output: bytes) -> None:
-    while output:
-        try:
-            output = output[os.write(2, output) :]
-        except BlockingIOError:  # another process has made the shared descriptor non-blocking
-            select.select([], [2], [])
+            self._is_open = False

@@ -67,7 +67,7 @@ def learning_rate_jump_warnings(
         seen: Number of samples processed so far.
         samples: Size of the training set.
     """
-    before = Config.after(stored, {name: getattr(config, name) for name in CODE_SETTINGS})
+    before = Config.after(stored, {name: getattr(config, name) for name in (*CODE_SETTINGS, "minimize")})
     then, now = (each.policy_for(samples).at(step, seen).rate for each in (before, config))
     if seen < before.epochs * samples and not 1 / JUMP <= now / max(then, 1e-300) <= JUMP:
         yield (

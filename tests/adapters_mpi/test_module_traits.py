@@ -32,6 +32,12 @@ def data():
 def doubles():
     return [[(x.double().numpy(), np.int32(y)) for x, y in each] for each in data()][0]
 
+def dense():
+    return [(x, x[:1].expand(4096) * 3) for x in X]
+
+def wide():
+    return nn.Sequential(nn.Linear(4, 2), nn.Linear(2, 4096))
+
 def split():
     return torch.utils.data.random_split(data()[0], [16, 9, 8])
 
@@ -160,6 +166,11 @@ def test_dtypes_that_pytorch_refuses_are_converted_with_a_note(shared, own):
 def test_the_list_from_random_split_is_taken_for_the_splits(shared, own):
     log = train(shared, **own("linear", data="split"))
     assert (len(log), [*log[-1].scores]) == (4, ["validation", "test"])
+
+
+def test_many_targets_per_sample_do_not_overflow_float16(shared, own):
+    log = train(shared, precision="float16", loss_scale=1024.0, learning_rate=0.01, **own("wide", data="dense"))
+    assert all(row.learning_rate for row in log)
 
 
 def test_a_loss_may_state_its_denominator(shared, own):

@@ -149,6 +149,7 @@ def test_script_does_not_continue_after_its_program_has_stopped(tmp_path):
 @pytest.mark.parametrize("kill", [pytest.param(os.kill, marks=pytest.mark.long), os.killpg])
 def test_sigkill_leaves_nothing_running(tmp_path, kill):
     with running(tmp_path, "--", *HANDLING) as job:
+        assert psutil.Process(job.pid).num_threads() == 1, "mpirun would get several signals"
         kill(job.pid, signal.SIGKILL)
         assert job.wait(PATIENCE) == -signal.SIGKILL
 

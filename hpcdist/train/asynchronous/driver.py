@@ -181,7 +181,7 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
         raise ArgumentError("--spares requires a fault-tolerant job; launch it with hpcdist run --survive")
     on_root(comm, lambda: check_folders(begun.config))
     with open_data(comm, begun.config, stored=begun.checkpoint.facts if begun.checkpoint else None) as examined:
-        model = on_all(comm, lambda: _checked_model(begun.config, examined, comm.size))
+        model = on_all(comm, lambda: _checked_model(begun.config, examined, comm))
         fence = on_root(comm, lambda: claim(begun.config.checkpoints))
     start = on_root(comm, lambda: begin(settings, fence))
     config = start.config
@@ -213,11 +213,12 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
     return on_all(comm, serve)
 
 
-def _checked_model(config: Config, data: Dataset, ranks: int) -> Model:
+def _checked_model(config: Config, data: Dataset, comm: MPI.Intracomm) -> Model:
     """Build the model, and raise `ValueError` if it cannot be trained, evaluated or saved with these settings."""
     model = model_of(config, data)
-    RoleFactory(RoleAssignment.of(config, ranks), config, model, data, lambda rank, message: None).check()
-    Evaluator(MPI.COMM_SELF, config, model, data).check()
+    RoleFactory(RoleAssignment.of(config, comm.size), config, model, data, lambda rank, message: None).check()
+    if comm.rank == 0:  # only this rank evaluates
+        Evaluator(MPI.COMM_SELF, config, model, data).check()
     model_facts(model)
     return model
 
@@ -231,7 +232,7 @@ def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], console: Conso
         def describe() -> None:
             cast, model = (
                 RoleAssignment.of(start.config, comm.size),
-                _checked_model(start.config, data, comm.size),
+                _checked_model(start.config, data, comm),
             )
             _describe(RoleFactory(cast, start.config, model, data, lambda rank, message: None), start, console, threads)
             for line in start.config.to_toml().split("\n"):
