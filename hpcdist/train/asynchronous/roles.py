@@ -128,8 +128,13 @@ class RoleFactory:
         return sorted({*range(epoch, end + 1, epoch), *(range(every, end, every) if every else ())})
 
     def check(self) -> None:
-        """Raise `ConfigError` if the workers' batches would be too small for the model."""
+        """Raise `ConfigError` if the workers' batches would be too small, or clients cannot be formed."""
         config, least, samples = self.config, self.model.least_batch, self.data.sizes["train"]
+        if config.waits.clients and self.data.read("train", np.zeros(1, int))[1].ndim != 1:
+            raise ConfigError(
+                f"--preset {config.preset} assigns samples to clients by their label, but those of {config.data} do "
+                "not have a single one; choose a preset without clients, such as local-sgd"
+            )
         if least > 1 and min(config.batch // self.cast.workers, samples // (config.waits.clients or 1)) < least:
             raise ConfigError(
                 f"{config.model} cannot train on fewer than {least} samples, for example because of BatchNorm; raise "
