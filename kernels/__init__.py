@@ -1,1 +1,1 @@
-"""Arithmetic on buffers: Numba-compiled CPU loops, CUDA kernels, and their NumPy reference implementations."""
+"""Arithmetic on buffers: C extensions for the CPU, CUDA kernels, and their NumPy reference implementations."""

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import cache
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.kernels.jit import compiled_function
+from hpcdist.kernels.host_loops import loops_for
 
 PIECE = 1 << 18  # bytes of rows summed at a time, few enough to stay in cache
 LARGE = 1 << 22  # minimum total bytes for non-temporal stores; this much would be evicted before it is read
@@ -42,10 +41,10 @@ def spread_rows(source: NDArray, *parts: RowSumPart) -> None:
     This is the unweighted transpose of `sum_rows`. The compiled loop reads each source row once and uses non-temporal
     stores for large outputs, so the destination memory is not read first.
     """
-    if loop := _loop("spread"):
-        nbytes, table = source.shape[1] * source.itemsize, _table(parts)
+    if loops := _loops_for(source, parts):
+        nbytes = source.shape[1] * source.itemsize
         large = nbytes >= LONG and nbytes * sum(len(sums.where) for _, sums in parts) >= LARGE
-        loop(source.ctypes.data, len(source), nbytes, table.ctypes.data, len(parts), large)
+        loops.spread_rows(source, nbytes, tuple((matrix, *_indices(sums)) for matrix, sums in parts), large)
         return
     for matrix, sums in parts:
         matrix[sums.where] = source.repeat(sums.terms, axis=0)
@@ -60,10 +59,9 @@ def sum_rows(out: NDArray, *parts: RowSumPart) -> None:
     the first are rounded to the dtype of `out`, as if they had been sent. The result therefore does not depend on which
     rank computes them. The compiled loop and the NumPy fallback give bitwise-identical results.
     """
-    if loop := _loop(out.dtype.name):
-        typed = [(matrix, sums._replace(weight=sums.weight.astype(out.dtype, copy=False))) for matrix, sums in parts]
-        table, scratch = _table(typed), np.empty(out.shape[1], out.dtype)
-        loop(out.ctypes.data, *out.shape, table.ctypes.data, len(parts), scratch.ctypes.data)
+    if out.dtype in (np.float32, np.float64) and (loops := _loops_for(out, parts)):
+        typed = tuple((matrix, *_indices(sums), np.ascontiguousarray(sums.weight, out.dtype)) for matrix, sums in parts)
+        loops.sum_rows(out, np.empty(out.shape[1], out.dtype), typed)
     else:
         summed(out, *parts)
 
@@ -95,12 +93,12 @@ def _partial(part: RowSumPart, piece: slice, wide: np.dtype) -> NDArray:
     return total
 
 
-def _table(parts: Sequence[RowSumPart]) -> NDArray[np.int64]:
-    """Return the argument table for the compiled loops: the four array addresses of each (matrix, `Sums`) pair."""
-    return np.array([[array.ctypes.data for array in (matrix, *sums)] for matrix, sums in parts], np.int64)
+def _indices(sums: Sums) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    return np.ascontiguousarray(sums.where, np.int64), np.ascontiguousarray(sums.terms, np.int64)
 
 
-@cache
-def _loop(name: str) -> Callable[..., int] | None:
-    """Return the compiled loop for "spread" or for sums of the named dtype, or None if there is none."""
-    return compiled_function("kernels.row_loops", name) if name in ("spread", "float32", "float64") else None
+def _loops_for(rows: NDArray, parts: Sequence[RowSumPart]) -> Any:
+    """Return the C loops if they are available and every matrix has the dtype and width of `rows`, or else None."""
+    matrices = [matrix for matrix, _ in parts]
+    is_uniform = all(matrix.dtype == rows.dtype and matrix.shape[1:] == rows.shape[1:] for matrix in matrices)
+    return loops_for(rows, *matrices) if is_uniform and rows.shape[1] else None

@@ -77,8 +77,8 @@ class Levels(Codec):
         with np.errstate(all="ignore"):
             scales[...] = self._narrow(self._largest(values) / np.float32(-self.most))
             steps, drawn = self._wide(scales), self._drawn(count)
-            chance = 0 if drawn is None else drawn
-            if not compiled("to_levels", values, count, self.block, steps, codes, self.base, chance):
+            chance = () if drawn is None else (drawn,)
+            if not compiled("to_levels", values, self.block, steps, codes, self.base, *chance):
                 codes[:count] = self._codes(values, steps, drawn)
         pack(codes, self.base, words)
 
@@ -89,14 +89,14 @@ class Levels(Codec):
             Digits(values, words, self.base, self.digits).decode_levels(scales, self.block, self._shift)
             return
         steps, codes = self._wide(scales), unpack(words, self.base)
-        if not compiled("from_levels", values, len(values), self.block, steps, codes, self.base):
+        if not compiled("from_levels", values, self.block, steps, codes, self.base):
             rows = (codes.reshape(-1, self.block) - self.most) * steps + np.float32(0)  # adding 0 turns -0 into +0
             values[...] = rows.reshape(-1)[: len(values)]
 
     def _largest(self, values: Floats) -> Floats:
         """Return the value of largest magnitude in each block. NaN counts as largest, and -x wins a tie with x."""
         found = np.empty(-(-len(values) // self.block), np.float32)
-        if compiled("largest", values, len(values), self.block, found):
+        if compiled("largest", values, self.block, found):
             return found
         rows = rows_of(values, self.block).view(np.uint32)
         most = (rows << 1 | rows >> 31).max(axis=1)  # rotate the sign into the lowest bit

@@ -40,7 +40,7 @@ class OneBit(Codec):
             Digits(values, words, 3, digits_in(3)).encode_signs(means, BLOCK)
             return
         codes = codes_for(len(values), words, 3)
-        if not compiled("to_signs", values, len(values), BLOCK, means, codes):
+        if not compiled("to_signs", values, BLOCK, means, codes):
             rows = rows_of(values, BLOCK)
             signs = rows > 0, rows < 0
             codes[...] = (signs[0] + 2 * signs[1].view(np.uint8)).reshape(-1)
@@ -57,7 +57,7 @@ class OneBit(Codec):
             Digits(values, words, 3, digits_in(3)).decode_signs(means, BLOCK)
             return
         codes = unpack(words, 3).reshape(len(means), BLOCK)
-        if not compiled("from_signs", values, len(values), BLOCK, means, codes):
+        if not compiled("from_signs", values, BLOCK, means, codes):
             positive, negative = means.T[:, :, np.newaxis]
             with np.errstate(invalid="ignore"):
                 rows = (codes == 1) * positive + (codes == 2) * negative

@@ -7,24 +7,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from functools import cache
 
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.kernels.jit import compiled_function
+from hpcdist.kernels.host_loops import loops_for
 
 WORD = 8  # bytes
-TILE = 1024  # words per tile in the compiled loops; sized for the L1 cache
 
 
-@cache
-def loop(name: str) -> Callable[..., int] | None:
-    """Return the compiled function `name` from `kernels.level_loops`, or None if compiled code is unavailable.
+def loop(name: str) -> Callable[..., None] | None:
+    """Return the function `name` of the C extension `kernels._loops`, or None if compiled code is unavailable.
 
     The compiled functions give the same bits as the NumPy fallbacks and are several times as fast.
     """
-    return compiled_function("kernels.level_loops", name)
+    return getattr(loops_for(), name, None)
 
 
 def digits_in(base: int) -> int:
@@ -33,15 +30,15 @@ def digits_in(base: int) -> int:
 
 
 def compiled(name: str, *arguments: NDArray | int) -> bool:
-    """Try to call the compiled function `name` of `kernels.level_loops`, and return whether it ran.
+    """Try to call the compiled function `name` of `kernels._loops`, and return whether it ran.
 
     It does not run if compiled code is unavailable, or if an array is misaligned or not contiguous. The caller must
     then fall back to NumPy.
     """
     arrays = (each for each in arguments if isinstance(each, np.ndarray))
-    if not (call := loop(name)) or not all(each.flags.aligned and each.flags.c_contiguous for each in arrays):
+    if not (call := loop(name)) or not loops_for(*arrays):
         return False
-    call(*(each.ctypes.data if isinstance(each, np.ndarray) else each for each in arguments))
+    call(*arguments)
     return True
 
 
@@ -68,7 +65,7 @@ def pack(codes: NDArray[np.float32], base: int, words: NDArray[np.uint64]) -> No
     The first `len(words)` codes become the most significant digits of the words, the next ones the second digits, and
     so on.
     """
-    if not compiled("pack", codes, words, len(words), digits_in(base), base, TILE):
+    if not compiled("pack", codes, words, digits_in(base), base):
         words[...] = 0
         for digit in codes.reshape(digits_in(base), len(words)):
             words *= np.uint64(base)
@@ -78,7 +75,7 @@ def pack(codes: NDArray[np.float32], base: int, words: NDArray[np.uint64]) -> No
 def unpack(words: NDArray[np.uint64], base: int) -> NDArray[np.float32]:
     """Return the base-`base` digits of the 64-bit `words` as a flat float32 array. This is the inverse of `pack`."""
     codes = np.empty((digits_in(base), len(words)), np.float32)
-    if not compiled("unpack", codes, words, len(words), len(codes), base, TILE, np.empty((2, TILE))):
+    if not compiled("unpack", codes, words, len(codes), base):
         left, by = words, np.uint64(base)
         for digit in codes[::-1]:
             higher = left // by

@@ -15,10 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.device.accelerator import Accelerator, DeviceArray
-from hpcdist.device.buffers import address_of
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.kernels.average import WIDENED_DTYPES, joined, split_up
-from hpcdist.kernels.jit import compiled_function
+from hpcdist.kernels.host_loops import loops_for
 from hpcdist.kernels.reduce import HALF_FLOATS, LOGICAL
 
 
@@ -68,13 +67,11 @@ def host_conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) ->
 
     The arrays are flat. The functions use compiled code where it exists and the arrays are aligned, and else NumPy.
     """
-    if buffer.dtype.name not in WIDENED_DTYPES or room.dtype == bool:
+    name = buffer.dtype.name
+    if name not in WIDENED_DTYPES or room.dtype == bool or not (loops := loops_for(room, buffer, out)):
         return _numpy_conversions(room, buffer, out, size)
-    enter, leave = (compiled_function("kernels.widen_loops", name) for name in ("enter", "leave"))
-    if not (enter and leave and buffer.flags.aligned and out.flags.aligned):
-        return _numpy_conversions(room, buffer, out, size)
-    kind, at, count = WIDENED_DTYPES.index(buffer.dtype.name), address_of(room), buffer.size
-    return partial(enter, kind, at, address_of(buffer), count), partial(leave, kind, at, address_of(out), count, size)
+    kind = WIDENED_DTYPES.index(name)
+    return partial(loops.widen, kind, room, buffer), partial(loops.narrow, kind, room, out, size)
 
 
 def _numpy_conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Conversions:

@@ -322,7 +322,7 @@ def test_row_sums_are_bitwise_identical_across_implementations(dtype):
 )  # the last case bypasses the caches
 def test_spread_rows_writes_only_the_target_rows(monkeypatch, count, width, plain):
     if plain:
-        monkeypatch.setattr("hpcdist.kernels.rows._loop", lambda name: None)
+        monkeypatch.setattr("hpcdist.kernels.host_loops._module", lambda: None)
     rng, source, parts = np.random.default_rng(0), np.arange(count * width, dtype=np.float32).reshape(-1, width), []
     for terms in rng.integers(0, 4, (2, count)):
         where = rng.permutation(terms.sum() + 5)[5:]

@@ -1,0 +1,53 @@
+"""Build the C extensions. The rest of the package is described in setup.cfg."""
+
+import os
+from glob import glob
+from pathlib import Path
+
+import numpy as np
+from setuptools import Extension, setup
+from setuptools.command.build_ext import build_ext
+
+KERNELS = "hpcdist/kernels"  # a symbolic link in a checkout, and a directory in an sdist
+# Fused multiply-adds would change the bits of results. Vector instructions are selected at run time.
+FLAGS = ["-std=c11", "-O3", "-ffp-contract=off", "-fopenmp-simd", "-fvisibility=hidden", "-Wall", "-Wextra"]
+# GCC vectorizes floor() and selections between floats only without trapping math. Neither flag changes a result.
+LOOP_FLAGS = ["-fno-trapping-math", "-funroll-loops"]
+
+
+def extension(name: str, folder: str, *flags: str) -> Extension:
+    """Describe the extension built from the C files in `folder`. It may fail to build, unless HPCDIST_COMPILED=1."""
+    return Extension(
+        f"hpcdist.kernels.{name}",
+        sorted(glob(f"{KERNELS}/{folder}/*.c")),
+        depends=[*sorted(glob(f"{KERNELS}/*/*.h")), "setup.py"],
+        include_dirs=[np.get_include()],
+        libraries=["m"],
+        extra_compile_args=[*FLAGS, *flags],
+        optional=os.environ.get("HPCDIST_COMPILED") != "1",
+    )
+
+
+class BuildChanged(build_ext):
+    """Skip in-place extensions that are up to date, because several environments can share one checkout."""
+
+    def run(self) -> None:
+        """Build the extensions. An outdated one is removed first, so that it is not used if its build fails."""
+        declared = self.extensions
+        if self.inplace:
+            self.extensions = [ext for ext in declared if self.force or self._is_outdated(ext)]
+            for ext in self.extensions:
+                Path(self.get_ext_fullpath(ext.name)).unlink(missing_ok=True)
+        super().run()
+        self.extensions = declared
+
+    def _is_outdated(self, ext: Extension) -> bool:
+        built = Path(self.get_ext_fullpath(ext.name))
+        newest = max(os.path.getmtime(path) for path in (*ext.sources, *ext.depends))
+        return not built.exists() or built.stat().st_mtime < newest
+
+
+setup(
+    ext_modules=[extension("_engine", "engine"), extension("_loops", "array_loops", *LOOP_FLAGS)],
+    cmdclass={"build_ext": BuildChanged},
+)
