@@ -8,51 +8,17 @@ indirectly.
 from __future__ import annotations
 
 import heapq
-import os
-from collections.abc import Callable
 from functools import partial
-from importlib.util import find_spec
-from typing import Any, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.kernels.machine_code import folder_of
+from hpcdist.simulate.compilation import entry_point, inner
 from hpcdist.simulate.flows import QUEUES, YIELDS, Resources, TaskResults, Tasks
 
-
-def _plain(function: Callable) -> Any:
-    """Return `function` unchanged: the no-op decorator that replaces JIT compilation if Numba is not installed."""
-    return function
-
-
-def _compiled(function: Callable) -> Any:
-    """JIT-compile the simulator's entry function with Numba, and cache the machine code on disk if possible.
-
-    Numba's memory-management runtime stays enabled, because the simulator uses lists.
-    """
-    import numba
-
-    config: Any = numba.config  # its attributes are created dynamically from the environment
-    compile_it = partial(numba.njit, f"void({', '.join(8 * ['float64[::1]'] + 9 * ['int64[::1]'])})", nogil=True)
-    before = config.CACHE_DIR
-    try:
-        folder = folder_of("simulate.flow_loops") / f"numba-{os.geteuid()}"
-        folder.mkdir(0o700, exist_ok=True)  # Numba's own files and directories follow the umask
-        config.CACHE_DIR = str(folder)  # Numba's default cache misses edits to `flows`
-        return compile_it(cache=True)(function)
-    except OSError:
-        return compile_it()(function)
-    finally:
-        config.CACHE_DIR = before
-
-
-inner: Any = _plain
-compiled: Any = _plain
-if find_spec("numba"):
-    from hpcdist.kernels.native import inner
-
-    compiled = _compiled
+compiled = partial(entry_point, f"void({', '.join(8 * ['float64[::1]'] + 9 * ['int64[::1]'])})")
 
 WAITS, STARTS, WORKS, QUEUED, DONE = range(5)
 SAME = 1e-12  # relative tolerance within which two times or two rates are equal
@@ -406,6 +372,12 @@ def _play(
         np.full(count, -1),
     )
     _run(tasks, Resources(rate, burst, saved), now, TaskResults(start, end, cause, limit))
+
+
+def cache_folder() -> Path | None:
+    """Return the directory in which the compiled simulator is cached, or None if it is not cached."""
+    folder = _play.stats.cache_path if hasattr(_play, "stats") else None
+    return Path(folder) if folder else None
 
 
 def play(tasks: Tasks, resources: Resources) -> TaskResults:
