@@ -46,7 +46,7 @@ SUBCOMMANDS = {
         "Inject rank failures into an all-reduce and report the outcome.",
     ),
     "doctor": ("hpcdist.doctor.command:doctor", "Diagnose problems in a job's set-up."),
-    "precompile": ("hpcdist.kernels.precompile:precompile", "Compile the machine code before the first job."),
+    "precompile": ("hpcdist.cli.precompile:precompile", "Check the C extensions, and compile the simulator."),
     "gpu-report": ("hpcdist.doctor.gpu_report:gpu_report", "Check a GPU node, and write one report."),
     "cluster": ("hpcdist.cli.cluster:cluster", "Manage virtual hosts with rate-limited links on this machine."),
 }

@@ -342,4 +342,4 @@ def _explain(ranks: int, nbytes: int, nodes: tuple[int, ...], table: Selection |
     asked = table.path if table else "ignored, because cost parameters were given" if ignored else "none"
     click.echo(printable(f"auto: {choice.algorithm}, because {choice.why} (table: {asked})"))
     if len(set(nodes)) == 1 < ranks:
-        click.echo("on one node, auto uses the shared algorithm if Numba is installed, unless a table overrides it")
+        click.echo("on one node, auto uses the shared algorithm if the C extension loads, unless a table overrides it")

@@ -1,4 +1,4 @@
-"""MPI library checks: version, thread level, transports and ULFM fault tolerance, and whether Numba is in use.
+"""MPI library checks: version, thread level, transports and ULFM fault tolerance, and whether the C engine loads.
 
 Successful ULFM calls do not show that a job survives a rank failure, because they also succeed without fault tolerance
 as long as no rank dies. Without `--with-ft ulfm`, Open MPI 5 still revokes and shrinks communicators, but mpirun aborts
@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from importlib.util import find_spec
 
 import psutil
 from mpi4py import MPI
 
-from hpcdist.doctor.finding import OK, WARN, Finding
+from hpcdist.doctor.finding import FAIL, OK, WARN, Finding
 from hpcdist.doctor.job import Job
-from hpcdist.kernels.jit import COST, SWITCH, remedy
+from hpcdist.kernels.extension import COST, ENGINE, SWITCH, Loaded, load, remedy
 from hpcdist.mpi.cvars import text_of, value_of
 from hpcdist.mpi.failures import can_revoke
 from hpcdist.mpi.launcher import maker
@@ -46,26 +45,20 @@ def check(job: Job) -> list[Finding]:
     return [
         Finding(OK, "MPI", f"{library_name()}, standard {'.'.join(map(str, MPI.Get_version()))}"),
         judge_threads(thread, os.environ),
-        judge_executor(find_spec("numba") is not None, os.environ.get(SWITCH)),
+        judge_executor(load(ENGINE)),
         judge_transports(chosen),
         judge_tolerance(maker(MPI.Get_library_version()), revoke, enabled, launcher),
     ]
 
 
-def judge_executor(numba: bool, said: str | None) -> Finding:
-    """Report whether all-reduces in host memory run as Numba-compiled code, and warn if they run as plain Python.
-
-    `numba` tells whether Numba is installed. `said` is the value of the environment variable HPCDIST_COMPILED.
-    """
-    if numba and said != "0":
-        return Finding(OK, "executor", "compiled (Numba is installed)")
-    return Finding(
-        WARN,
-        "executor",
-        "plain Python",
-        f"{f'{SWITCH}={said}' if numba else 'Numba is not installed'}, and {COST}",
-        remedy(numba),
-    )
+def judge_executor(engine: Loaded) -> Finding:
+    """Report whether collectives in host memory run in the C extension, given the result of loading it."""
+    if engine.module is not None:
+        return Finding(OK, "executor", "compiled (C extension)")
+    if engine.error:
+        return Finding(FAIL, "executor", "unusable", engine.error, f"correct this, or unset {SWITCH}")
+    cause = f"{SWITCH}=0" if os.environ.get(SWITCH) == "0" else "the C extension was not built"
+    return Finding(WARN, "executor", "plain Python", f"{cause}, so {COST}", remedy())
 
 
 def judge_threads(level: int, environment: Mapping[str, str]) -> Finding:

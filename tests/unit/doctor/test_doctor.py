@@ -32,6 +32,7 @@ from hpcdist.doctor.job import CheckWatchdog, RankPlacement
 from hpcdist.doctor.memory import HostMemory
 from hpcdist.doctor.mounts import Mount
 from hpcdist.doctor.network import Link
+from hpcdist.kernels.extension import REBUILD, Loaded
 from hpcdist.mpi import launcher
 from hpcdist.mpi import library as loaded
 from hpcdist.mpi.cvars import text_of, value_of
@@ -188,18 +189,18 @@ def test_thread_level_below_multiple_warns_only_if_the_watchdog_needs_it():
 
 
 @pytest.mark.parametrize(
-    ("numba", "said", "level", "words"),
+    ("engine", "switch", "level", "advice"),
     [
-        (True, None, OK, None),
-        (True, "1", OK, None),
-        (True, "0", WARN, "unset HPCDIST_COMPILED"),
-        (False, None, WARN, "pip install 'hpcdist[fast]'"),
+        (Loaded(object()), "", OK, ""),
+        (Loaded(None), "0", WARN, "unset HPCDIST_COMPILED"),
+        (Loaded(None), "", WARN, REBUILD),
+        (Loaded(None, "there is no compiled code"), "1", FAIL, "correct this, or unset HPCDIST_COMPILED"),
     ],
 )
-def test_uncompiled_executor_warns(numba, said, level, words):
-    found = library.judge_executor(numba, said)
-    assert found.level == level
-    assert found.todo == (words or "")
+def test_uncompiled_executor_warns(monkeypatch, engine, switch, level, advice):
+    monkeypatch.setenv("HPCDIST_COMPILED", switch)
+    found = library.judge_executor(engine)
+    assert (found.level, found.todo) == (level, advice)
 
 
 @pytest.mark.parametrize(
