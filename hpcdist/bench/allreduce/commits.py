@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import shutil
 import subprocess
 import sys
@@ -27,6 +28,7 @@ from hpcdist.bench.harness.launch import LocalMachine, Place
 from hpcdist.bench.harness.peers import NEW, OLD, Peer
 from hpcdist.bench.harness.processes import output_tail
 from hpcdist.cluster import plan
+from hpcdist.kernels.extension import SWITCH
 
 PART = COMMITS
 SECONDS = 300.0
@@ -77,9 +79,20 @@ def commits(old: str, folder: Path) -> list[Peer]:
     commit = _git("rev-parse", "--short", "--verify", "--end-of-options", f"{old}^{{commit}}").decode().strip()
     with tarfile.open(fileobj=io.BytesIO(_git("archive", commit))) as archive:
         archive.extractall(folder / OLD, filter="data")
+    if (folder / OLD / "setup.py").exists():  # without its C extensions, the commit would run as plain Python
+        _build_extensions(folder / OLD)
     shutil.copytree(ROOT / "hpcdist", folder / NEW / "hpcdist", ignore=shutil.ignore_patterns("__pycache__"))
     versions = {OLD: commit, NEW: _git("describe", "--always", "--dirty", "--exclude=*").decode().strip()}
     return [Peer(name, Path(sys.executable), words, folder / name) for name, words in versions.items()]
+
+
+def _build_extensions(source: Path) -> None:
+    """Compile the C extensions of an exported commit in place, without installing it into this environment."""
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--ignore-installed"]
+    command = [*pip, "--prefix", str(source / "build"), "--editable", str(source)]
+    done = subprocess.run(command, env={**os.environ, SWITCH: "1"}, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise click.ClickException(f"cannot build the C extensions of the old commit: {output_tail(done.stderr)}")
 
 
 def _git(*words: str) -> bytes:

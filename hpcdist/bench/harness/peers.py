@@ -21,7 +21,7 @@ ASK_MPI = """
 import importlib.metadata, json, mpi4py
 mpi4py.rc.initialize = False
 from mpi4py import MPI
-versions = {name: importlib.metadata.version(name) for name in ("mpi4py", "numpy", "hpcdist", "numba")}
+versions = {name: importlib.metadata.version(name) for name in ("mpi4py", "numpy", "hpcdist")}
 library = " ".join(MPI.Get_library_version().replace("\\0", "").splitlines()[0].split(",")[0].split())
 print(json.dumps({"library": library, **versions}))
 """

@@ -40,7 +40,7 @@ def main(folder: str, path: str) -> None:
     assert Path(hpcdist.__file__).is_relative_to(folder)
     task = task_of(path)
     once = SimpleNamespace(**{**vars(task), "most": 1, "least": 1})
-    measure(hpcdist.plan, 8, once)  # trigger JIT compilation before timing
+    measure(hpcdist.plan, 8, once)  # keep one-time set-up out of the timings
     write(task, comm.rank, (measure(hpcdist.plan, nbytes, task) for nbytes in task.sizes))
 
 
