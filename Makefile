@@ -21,7 +21,8 @@ Getting started
   make demo            install into $(VENV), then train, resume and tune on 4 ranks
   make test            the tests that need only one machine (test-unit, test-mpi, ... run parts of it)
   make docs            build the manual and the API reference into site/
-  make checks          formatting, lint, types, import layers, CUDA compilation, the manual
+  make checks          formatting, lint, types, import layers, C and CUDA compilation, the manual
+  make extensions      compile the C extensions in place, and show the compiler's errors
   make clean           remove everything that the other targets made
 More tests, all run by .ci/run
   make test-long       killed training runs, the doctor, the manual's examples, CUDA kernels on the host
@@ -54,32 +55,45 @@ help:
 # Tests start thousands of processes, and each would otherwise compile all sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-# $(call debian,PROGRAMS,PACKAGES): as root, install the packages if one of the programs is missing.
+# $(call debian,PROGRAMS,PACKAGES): as root, install the packages if one of the programs or files is missing.
 define debian
-@for program in $(1); do PATH="$$PATH:/usr/sbin:/sbin" command -v $$program >/dev/null || missing=yes; done; \
+@for program in $(1); do PATH="$$PATH:/usr/sbin:/sbin" command -v $$program >/dev/null || \
+	    [ -e $$program ] || missing=yes; done; \
 	if [ "$$missing" ] && [ "$$(id -u)" = 0 ]; then \
 	    apt-get update && apt-get install -y --no-install-recommends $(2); fi
 endef
 
 # --- Environments ---
 
+# All environments share the C extensions in kernels/. The first one to be installed after a change compiles them.
+PROJECT := setup.cfg pyproject.toml setup.py $(wildcard kernels/*/*.[ch])
+
+# Install what compiling needs, if possible. Without it, hpcdist runs as plain Python.
+sysconfig = $(shell $(PYTHON) -c 'import sysconfig; print(sysconfig.$(1))')
+define compiler
+-$(call debian,gcc /usr/include/stdio.h,gcc libc6-dev)
+-$(call debian,$(call sysconfig,get_path("include"))/Python.h,python$(call sysconfig,get_python_version())-dev)
+endef
+
 # mpi4py finds the MPI library at run time, so one wheel serves Open MPI, MPICH and a cluster's own. --no-compile saves
 # half a minute: Python compiles only the files that are imported.
 comma := ,
-$(STAMP): setup.cfg pyproject.toml
+$(STAMP): $(PROJECT)
 	@echo "== Installing into $(VENV)"
+	$(compiler)
 	@$(PYTHON) -m venv $(VENV)
 	@$(BIN)/python $(PIP) --no-compile --editable '.[digits,test$(if $(filter-out none,$(MPI)),$(comma)$(MPI))]'
 	@touch $@
 
-$(VENV)/.installed-lint: $(STAMP)
+$(VENV)/.installed-lint: setup.cfg | $(STAMP)
 	$(BIN)/python $(PIP) --no-compile --editable '.[lint,docs]'
 	touch $@
 
 # PyTorch has its own environment because of its size. Where the default package index has only the CUDA build, set
 # TORCH_OPTIONS to the pip options that select the CPU build.
 TORCH_OPTIONS ?=
-$(TORCH)/.installed: setup.cfg pyproject.toml
+$(TORCH)/.installed: $(PROJECT)
+	$(compiler)
 	$(PYTHON) -m venv $(TORCH)
 	$(TORCH)/bin/python $(PIP) --no-compile $(TORCH_OPTIONS) torch==2.13.0
 	$(TORCH)/bin/python $(PIP) --no-compile --editable '.[openmpi,test]' expecttest
@@ -88,18 +102,20 @@ $(TORCH)/.installed: setup.cfg pyproject.toml
 # The real CuPy and NVRTC on an emulation of CUDA. The emulation supports what these versions call and generate.
 CUPY_PINS := cupy-cuda13x==14.2.0 nvidia-cuda-nvrtc==13.0.88 nvidia-cuda-runtime==13.0.96 nvidia-cuda-crt==13.0.88 \
     'Cython>=3.1,<4'
-$(CUPY)/.installed: setup.cfg pyproject.toml
+$(CUPY)/.installed: $(PROJECT)
+	$(compiler)
 	$(call debian,g++ nm,g++ binutils)
 	$(PYTHON) -m venv $(CUPY)
 	$(CUPY)/bin/python $(PIP) --no-compile --editable '.[openmpi,digits,test]' $(CUPY_PINS)
 	touch $@
 
-$(CUPY)/.emulated: $(CUPY)/.installed tests/cuda_emulation/build.py $(wildcard tests/cuda_emulation/*/*.*)
+$(CUPY)/.emulated: setup.cfg tests/cuda_emulation/build.py $(wildcard tests/cuda_emulation/*/*.*) | $(CUPY)/.installed
 	$(CUPY)/bin/python tests/cuda_emulation/build.py
 	touch $@
 
 # MPICH has no ULFM, so it exercises the other way of tolerating rank failures.
-$(MPICH)/.installed: setup.cfg pyproject.toml
+$(MPICH)/.installed: $(PROJECT)
+	$(compiler)
 	$(PYTHON) -m venv $(MPICH)
 	$(MPICH)/bin/python $(PIP) --no-compile --editable '.[mpich,test]'
 	touch $@
@@ -108,7 +124,8 @@ $(MPICH)/.installed: setup.cfg pyproject.toml
 # that mpi4py can stay a wheel, and bypasses pip's cache, which would mix it up with other builds of h5py.
 HDF5_DEV   := libhdf5-openmpi-dev libopenmpi-dev openmpi-bin hdf5-tools pkg-config gcc libc6-dev
 HDF5_BUILD := HDF5_MPI=ON HDF5_PKGCONFIG_NAME=hdf5-openmpi H5PY_SETUP_REQUIRES=0 CC=mpicc.openmpi CFLAGS="-O1 -g0"
-$(MPIO)/.installed: setup.cfg pyproject.toml
+$(MPIO)/.installed: $(PROJECT)
+	$(compiler)
 	$(call debian,mpicc.openmpi h5pcc.openmpi h5dump pkg-config gcc,$(HDF5_DEV))
 	pkg-config --exists hdf5-openmpi || { echo "HDF5 for Open MPI is missing; as root: apt-get install $(HDF5_DEV)" >&2; exit 1; }
 	$(PYTHON) -m venv $(MPIO)
@@ -119,11 +136,15 @@ $(MPIO)/.installed: setup.cfg pyproject.toml
 	$(MPIO)/bin/python -c 'import h5py; exit(not h5py.get_config().mpi and "this h5py has no MPI: remove $(MPIO)")'
 	touch $@
 
-.PHONY: test-environment parallel-hdf5 clean
+.PHONY: test-environment parallel-hdf5 extensions clean
 test-environment: $(STAMP)
 parallel-hdf5: $(MPIO)/.installed
 
+extensions: $(STAMP)
+	HPCDIST_COMPILED=1 $(BIN)/python $(PIP) --no-compile --no-deps --editable .
+
 clean:
+	rm -f kernels/*.so
 	rm -rf $(VENV) $(MPIO) $(MPICH) $(TORCH) $(CUPY) $(BENCH) $(DEMO) site build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache
 
 # --- Demo and documentation ---
@@ -168,16 +189,25 @@ figures: $(STAMP)
 
 # --- Static checks ---
 
-.PHONY: checks lint check-kernels
+.PHONY: checks lint lint-c check-kernels
 checks: $(VENV)/.installed-lint
 	$(MAKE) --no-print-directory --jobs=2 --output-sync lint check-kernels docs
 
-lint: $(VENV)/.installed-lint
+lint: $(VENV)/.installed-lint lint-c
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/shellcheck jobscripts/*.sbatch
+
+# The headers of Python and NumPy count as system headers, so that their warnings are not reported.
+C_FILES = $(shell find kernels $(wildcard tests/native) -name '*.[ch]' | sort)
+C_FLAGS = -std=c11 -ffp-contract=off -fopenmp-simd -Wall -Wextra -Wpedantic -Werror -Ikernels/engine $(shell $(BIN)/python -c \
+    'import numpy, sysconfig; print("-isystem", sysconfig.get_path("include"), "-isystem", numpy.get_include())')
+lint-c: $(VENV)/.installed-lint
+	$(BIN)/clang-format --dry-run -Werror $(C_FILES)
+	$(BIN)/clang-tidy --quiet $(filter %.c,$(C_FILES)) -- $(C_FLAGS)
+	for source in $(filter %.c,$(C_FILES)); do $(CC) $(C_FLAGS) -O2 -c -o /dev/null $$source || exit 1; done
 
 # Compile the CUDA kernels for several GPU generations, with warnings as errors. This needs nvcc but no GPU.
 NVCC  ?= nvcc
@@ -219,7 +249,6 @@ test: $(STAMP)
 
 compiled-code: $(STAMP)
 	$(HPCDIST) precompile
-	$(BIN)/python -c 'import hpcdist.simulate.flow_loops'
 
 test-local: $(STAMP)
 	$(call in_parallel,$(MARKS) $(LOCAL))
@@ -349,7 +378,8 @@ PEER_monarch := torchmonarch
 BENCH_PEERS  := $(foreach peer,openmpi mpich impi,$(BENCH)/$(peer)/.installed)
 CLIENT_PEERS := $(foreach peer,ray dask monarch,$(BENCH)/$(peer)/.installed)
 
-$(BENCH_PEERS): $(BENCH)/%/.installed: setup.cfg pyproject.toml
+$(BENCH_PEERS): $(BENCH)/%/.installed: $(PROJECT)
+	$(compiler)
 	mkdir -p $(BENCH)
 	{ $(PYTHON) -m venv $(BENCH)/$* && \
 	  $(BENCH)/$*/bin/python $(PIP) $(PEER_$*) && \
