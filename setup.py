@@ -41,6 +41,11 @@ class BuildChanged(build_ext):
         super().run()
         self.extensions = declared
 
+    def build_extension(self, ext: Extension) -> None:
+        """Compile one extension, and never reuse the result of an earlier build in build/."""
+        Path(self.get_ext_fullpath(ext.name)).unlink(missing_ok=True)
+        super().build_extension(ext)
+
     def _is_outdated(self, ext: Extension) -> bool:
         built = Path(self.get_ext_fullpath(ext.name))
         newest = max(os.path.getmtime(path) for path in (*ext.sources, *ext.depends))
