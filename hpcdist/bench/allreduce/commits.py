@@ -79,7 +79,7 @@ def commits(old: str, folder: Path) -> list[Peer]:
     commit = _git("rev-parse", "--short", "--verify", "--end-of-options", f"{old}^{{commit}}").decode().strip()
     with tarfile.open(fileobj=io.BytesIO(_git("archive", commit))) as archive:
         archive.extractall(folder / OLD, filter="data")
-    if (folder / OLD / "setup.py").exists():  # without its C extensions, the commit would run as plain Python
+    if (folder / OLD / "setup.py").exists() and os.environ.get(SWITCH) != "0":
         _build_extensions(folder / OLD)
     shutil.copytree(ROOT / "hpcdist", folder / NEW / "hpcdist", ignore=shutil.ignore_patterns("__pycache__"))
     versions = {OLD: commit, NEW: _git("describe", "--always", "--dirty", "--exclude=*").decode().strip()}
