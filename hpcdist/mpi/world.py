@@ -1,4 +1,7 @@
-"""Start-up checks for MPI_COMM_WORLD, job termination on errors, and discovery of which ranks share a node."""
+"""Start-up checks for MPI_COMM_WORLD, job termination on errors, and discovery of which ranks share a node.
+
+Every collective needs this module, so click and the launcher code are imported only by the functions that use them.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +17,11 @@ from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Any, NoReturn
 
-import click
 from mpi4py import MPI
 
 from hpcdist.errors import AgreedError, LaunchError
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.mpi.failures import revoke_with_parent, survives
-from hpcdist.mpi.launcher import started
-from hpcdist.mpi.supervisor import is_supervised
 
 logger = logging.getLogger(__name__)
 
@@ -38,6 +38,8 @@ def world() -> MPI.Intracomm:
         LaunchError: If the launcher started several processes but each has a world of size 1, or if the job was started
             with `--survive` and the MPI library has no ULFM.
     """
+    from hpcdist.mpi.supervisor import is_supervised
+
     check_launcher(MPI.COMM_WORLD.size, dict(os.environ))
     if is_supervised() and not survives():
         raise LaunchError(
@@ -56,6 +58,8 @@ def run_on_world(work: Callable[[MPI.Intracomm], int]) -> NoReturn:
     If the ranks received different options or `work` raises `AgreedError`, rank 0 prints the error and all ranks exit
     with code 1.
     """
+    import click
+
     try:
         comm = world()
     except LaunchError as error:
@@ -81,6 +85,8 @@ def check_launcher(size: int, environment: dict[str, str]) -> None:
     Raises:
         LaunchError: If the launcher started several processes but `size` is 1, unless HPCDIST_ALLOW_SINGLETON=1.
     """
+    from hpcdist.mpi.launcher import started
+
     found = started(environment)
     if size == 1 and environment.get(ALLOW) != "1" and found and found.processes > 1:
         library = MPI.Get_library_version().split(",")[0].split("\n")[0].strip()

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import re
-
-from hpcdist.util.parameters import Parsed
+from typing import Any
 
 UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
@@ -45,4 +44,10 @@ def format_bytes(nbytes: float) -> str:
     return f"{value:.4g} {UNITS[unit]}"
 
 
-BYTES = Parsed("bytes", parse_bytes)  # click parameter type for all size options
+def __getattr__(name: str) -> Any:
+    """Create `BYTES`, the click parameter type for all size options, on first use: only commands need click."""
+    if name != "BYTES":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from hpcdist.util.parameters import Parsed
+
+    return globals().setdefault(name, Parsed("bytes", parse_bytes))
