@@ -14,8 +14,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpcdist.util import typed_json
-from hpcdist.util.atomic_files import write_text
 from hpcdist.util.caches import is_trusted, protect, user_cache
 
 ENVIRONMENT = "HPCDIST_CUDA_AWARE"
@@ -121,7 +119,9 @@ def read(cache: Path) -> dict[str, bool]:
 
 def remember(library: str, environment: Mapping[str, str], aware: bool) -> None:
     """Record in the user's cache file whether this MPI library is CUDA-aware in this environment."""
+    from hpcdist.util import atomic_files, typed_json  # ranks only read the file, and should not load msgspec
+
     cache = cache_file(environment)
     current = {name: each for name, each in read(cache).items() if CUPY in name}  # other keys may contain a secret
-    write_text(cache, typed_json.text({**current, key(library, environment): aware}))
+    atomic_files.write_text(cache, typed_json.text({**current, key(library, environment): aware}))
     protect(cache)

@@ -7,7 +7,6 @@ queries that CuPy lacks: which allocation contains an address, and whether CUDA 
 from __future__ import annotations
 
 import ctypes
-import uuid
 from dataclasses import dataclass
 from functools import cache
 from itertools import permutations
@@ -123,6 +122,8 @@ def unshareable(address: int) -> str | None:
 
 def unique_name(number: int) -> str:
     """Return the UUID of the visible GPU with index `number`. Each MIG instance has its own UUID."""
+    import uuid
+
     found = (ctypes.c_ubyte * 16)()
     _call("cuDeviceGetUuid_v2", ctypes.byref(found), _handle(number))
     return str(uuid.UUID(bytes=bytes(found)))

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import csv
 import io
 import os
 import re
-import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -46,7 +44,7 @@ def replacing(path: Path, parents: bool = True) -> Iterator[Path]:
     if parents:
         path.parent.mkdir(parents=True, exist_ok=True)
     # The suffix stays last, since writers such as matplotlib choose the format by it.
-    draft = path.with_name(f".{path.stem}.{uuid.uuid4().hex[:DIGITS]}{path.suffix}")
+    draft = path.with_name(f".{path.stem}.{os.urandom(DIGITS // 2).hex()}{path.suffix}")
     try:
         yield draft
         fsync(draft)
@@ -72,6 +70,8 @@ def write_csv(path: Path, names: Sequence[str], rows: Iterable[Mapping[str, Any]
 
     Text that a spreadsheet would run as a formula gets a leading apostrophe. Numbers are written unchanged.
     """
+    import csv
+
     text = io.StringIO()
     writer = csv.DictWriter(text, names, lineterminator="\n")
     writer.writeheader()

@@ -7,13 +7,9 @@ line ending. Every error is a `TextFileError` of one line that names the file, a
 from __future__ import annotations
 
 import codecs
-import difflib
-import gzip
 import io
 import json
 import re
-import tomllib
-import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -55,6 +51,9 @@ def open_bytes(path: Path) -> Iterator[IO[bytes]]:
         if not raw.peek(2).startswith(_GZIP):
             yield raw
             return
+        import gzip
+        import zlib
+
         try:
             with gzip.GzipFile(fileobj=raw) as unpacked:
                 yield io.BufferedReader(unpacked)
@@ -128,6 +127,8 @@ def parse_json(text: str, where: object) -> Any:
 
 def parse_toml(text: str, where: object) -> dict[str, Any]:
     """Parse TOML. `where` names the file in a `TextFileError`, which also gives the line."""
+    import tomllib
+
     return _parsed(tomllib.loads, text, where, "TOML")
 
 
@@ -142,6 +143,8 @@ def _parsed(parse: Callable[[str], Any], text: str, where: object, language: str
 
 def suggestion(word: str, known: Iterable[str]) -> str:
     """Return a hint for an error about the unknown key `word`: "did you mean X?", or else a list of the valid keys."""
+    import difflib
+
     names = list(known)
     close = difflib.get_close_matches(word.lower().replace("-", "_"), names, n=1)
     if close:

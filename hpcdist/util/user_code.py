@@ -6,7 +6,6 @@ This executes the file, so the name must come from the command line or a config 
 from __future__ import annotations
 
 import importlib.util
-import random
 import sys
 import traceback
 from collections.abc import Callable
@@ -85,6 +84,8 @@ def call_seeded(name: str, seed: int, **arguments: Any) -> Any:
 
 def seed_generators(*key: int | bytes) -> None:
     """Seed the global generators of Python, NumPy and PyTorch as a function of `key`, without importing PyTorch."""
+    import random
+
     seed = xxhash.xxh32_intdigest(b" ".join(each if isinstance(each, bytes) else b"%d" % each for each in key))
     random.seed(seed)
     np.random.seed(seed)  # noqa: NPY002, the user's code may draw from the global generator
