@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import atexit
 import os
-import secrets
 import signal
 import socket
 import sys
@@ -22,8 +21,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from itertools import takewhile
 from typing import Any, NamedTuple
-
-import psutil
 
 from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.util.deadlines import map_within
@@ -44,6 +41,7 @@ LIBRARY_PATHS = (PACKAGE, *map(sysconfig.get_path, ("stdlib", "purelib", "platli
 
 WAITS, BUSY, STOPPED, DEAD, MUTE, CUT = "waits", "busy", "stopped", "dead", "mute", "cut"
 FINISHED, UNKNOWN = "finished", "unknown"
+PROCESS_STATES = {b"T": STOPPED, b"t": STOPPED, b"Z": DEAD}  # in /proc: stopped, stopped by a debugger, zombie
 MAX_NAMED = 8  # ranks or hosts that a diagnosis names for each kind of fault
 DESCRIPTIONS = {
     DEAD: "is gone: it was killed, or has ended",
@@ -102,7 +100,7 @@ class OutOfBand:
 
     def __init__(self) -> None:
         self.known: dict[int, Peer] = {}
-        self._secret = secrets.token_hex()
+        self._secret = os.urandom(32).hex()
         self._diagnosing = threading.Lock()
         self._diagnosis: tuple[float, str] = (-CACHE_SECONDS, "")
 
@@ -308,11 +306,11 @@ def own_state() -> State:
 def _process(number: int) -> str | None:
     """Return STOPPED or DEAD if the local process with PID `number` is in that state, otherwise None."""
     try:
-        status = psutil.Process(number).status()
-    except psutil.NoSuchProcess:
+        with open(f"/proc/{number:d}/stat", "rb") as file:
+            fields = file.read().rpartition(b")")[2].split()  # the state follows the name, which may contain anything
+    except (FileNotFoundError, ProcessLookupError):
         return DEAD
-    words = {psutil.STATUS_STOPPED: STOPPED, psutil.STATUS_TRACING_STOP: STOPPED, psutil.STATUS_ZOMBIE: DEAD}
-    return words.get(status)
+    return PROCESS_STATES.get(fields[0]) if fields else DEAD
 
 
 def verdict(states: Mapping[Peer, State], reached: Mapping[Peer, str]) -> str:

@@ -1,15 +1,18 @@
-"""Network interfaces of this host: traffic counters, addresses, and the route to a file server."""
+"""Network interfaces of this host: traffic counters, addresses, and the route to a file server.
+
+Every rank calls `addresses` and `tcp_server` at start-up. They load psutil only if HPCDIST_INTERFACE is set.
+"""
 
 from __future__ import annotations
 
+import ctypes
 import fnmatch
 import os
 import re
 import socket
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-
-import psutil
 
 INTERFACE = "HPCDIST_INTERFACE"
 WORDS = 4  # InfiniBand data counters count 4-byte words
@@ -22,8 +25,27 @@ class InterfaceError(ValueError):
     """HPCDIST_INTERFACE names no usable network interface of this host."""
 
 
+class _SocketAddress(ctypes.Structure):
+    """The first fields of Linux's `struct sockaddr_in`."""
+
+    _fields_ = (("family", ctypes.c_ushort), ("port", ctypes.c_uint16), ("ipv4", ctypes.c_ubyte * 4))
+
+
+class _InterfaceAddress(ctypes.Structure):
+    """The first fields of `struct ifaddrs`."""
+
+    _fields_ = (
+        ("next", ctypes.c_void_p),
+        ("name", ctypes.c_char_p),
+        ("flags", ctypes.c_uint),
+        ("address", ctypes.POINTER(_SocketAddress)),
+    )
+
+
 def traffic() -> dict[str, tuple[int, int]]:
     """Return the bytes (sent, received) since boot for each interface and InfiniBand port, except loopback."""
+    import psutil
+
     found = {name: (each.bytes_sent, each.bytes_recv) for name, each in psutil.net_io_counters(pernic=True).items()}
     found.pop("lo", None)
     for port in sorted(PORTS.glob("*/ports/*")):  # RDMA bypasses the kernel's interface counters
@@ -48,6 +70,8 @@ def since(before: dict[str, tuple[int, int]]) -> dict[str, dict[str, int]]:
 
 def names() -> list[str]:
     """Return the sorted names of all network interfaces."""
+    import psutil
+
     return sorted(psutil.net_if_addrs())
 
 
@@ -55,8 +79,23 @@ def addresses() -> tuple[str, ...]:
     """Return the addresses of hpcdist's ports: that of HPCDIST_INTERFACE, or all IPv4 addresses except loopback."""
     if chosen := chosen_address():
         return (chosen,)
-    ends = (end.address for card in psutil.net_if_addrs().values() for end in card if end.family == socket.AF_INET)
-    return tuple(each for each in ends if not each.startswith("127."))
+    return tuple(each for each in _ipv4_addresses() if not each.startswith("127."))
+
+
+def _ipv4_addresses() -> Iterator[str]:
+    """Yield the IPv4 addresses of all interfaces, from getifaddrs(3)."""
+    libc, first = ctypes.CDLL(None, use_errno=True), ctypes.c_void_p()
+    if libc.getifaddrs(ctypes.byref(first)):
+        raise OSError(ctypes.get_errno(), f"cannot list the network interfaces: {os.strerror(ctypes.get_errno())}")
+    try:
+        pointer = first.value
+        while pointer:
+            entry = _InterfaceAddress.from_address(pointer)
+            if entry.address and entry.address.contents.family == socket.AF_INET:
+                yield socket.inet_ntoa(bytes(entry.address.contents.ipv4))
+            pointer = entry.next
+    finally:
+        libc.freeifaddrs(first)
 
 
 def chosen_address() -> str:
@@ -70,6 +109,8 @@ def chosen_address() -> str:
     """
     if not (wanted := os.environ.get(INTERFACE, "")):
         return ""
+    import psutil
+
     cards = psutil.net_if_addrs()
     for name in (name for pattern in wanted.split(",") for name in fnmatch.filter(sorted(cards), pattern.strip())):
         for family in (socket.AF_INET, socket.AF_INET6):
@@ -103,6 +144,8 @@ def server_of(source: str) -> str:
 
 def interface_for_host(host: str) -> str:
     """Return the name of the interface that routes to `host`, or "" if it is unknown. Sends nothing to `host`."""
+    import psutil
+
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind, protocol) as probe:

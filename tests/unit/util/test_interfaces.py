@@ -1,5 +1,7 @@
 """Network interfaces: the file server of a path, the route to it, and traffic counters."""
 
+import socket
+
 import psutil
 import pytest
 
@@ -51,3 +53,10 @@ def test_the_doctor_reports_a_shared_network():
     assert apart.found == "file server nas via eth1, other ranks via ib0"
     (together,) = judge_routes({"n1": ("nas", "ib0", "ib0")})
     assert "share this interface: use --checkpoint-rate" in together.found
+
+
+def test_addresses_are_those_that_psutil_lists(monkeypatch):
+    monkeypatch.delenv("HPCDIST_INTERFACE", raising=False)
+    listed = [end.address for ends in psutil.net_if_addrs().values() for end in ends if end.family == socket.AF_INET]
+    assert sorted(interfaces._ipv4_addresses()) == sorted(listed)
+    assert sorted(interfaces.addresses()) == sorted(each for each in listed if not each.startswith("127."))
