@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import json
 import mmap
 import os
-import secrets
 import socket
 import weakref
 from array import array
@@ -19,7 +19,6 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
-import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
@@ -83,10 +82,18 @@ class Shared(NamedTuple):
     problems: list[str | None]
 
 
-class _Offer(msgspec.Struct, array_like=True):
+class _Offer(NamedTuple):
     problem: str | None
     address: bytes
     token: int
+
+    def encode(self) -> bytes:
+        return json.dumps([self.problem, self.address.hex(), self.token]).encode()
+
+    @classmethod
+    def decode(cls, message: bytes) -> _Offer:
+        problem, address, token = json.loads(message)
+        return cls(problem, bytes.fromhex(address), token)
 
 
 def whole_pages(nbytes: int) -> int:
@@ -132,8 +139,8 @@ def share(
                 descriptor = -1 if index else _create(nbytes * len(members), stack)
         except OSError as error:
             problem = _failure(what, error)
-        decode = msgspec.msgpack.Decoder(_Offer).decode
-        offers = [*map(decode, allgather(msgspec.msgpack.encode(_Offer(problem, address, secrets.randbits(62)))))]
+        token = int.from_bytes(os.urandom(8)) >> 2  # 62 random bits
+        offers = [*map(_Offer.decode, allgather(_Offer(problem, address, token).encode()))]
         if any(each.problem for each in offers):
             return Shared(None, offers[0].token, [each.problem for each in offers])
         try:

@@ -10,11 +10,10 @@ import resource
 from collections.abc import Iterator
 from pathlib import Path
 
-import psutil
-
 from hpcdist.util.sizes import format_bytes
 
 CONTROL_GROUPS = Path("/sys/fs/cgroup")
+MEMINFO = Path("/proc/meminfo")
 UNLIMITED = 1 << 62  # bytes; cgroup v1 reports "no limit" as a number near 2^63
 
 
@@ -34,7 +33,17 @@ def available_memory(root: Path = CONTROL_GROUPS, groups: str | None = None) -> 
     The page cache counts as free because the kernel can reclaim it. The arguments are the same as for `quota`.
     """
     left = [free for folder in _folders("memory", root, groups) for free in _free_memory(folder)]
-    return max(0, min([psutil.virtual_memory().available, *left]))
+    return max(0, min([_available_on_host(), *left]))
+
+
+def _available_on_host() -> int:
+    """Return the host's available memory in bytes. Every rank asks at start-up, so psutil is only the fallback."""
+    kib = {fields[0]: int(fields[1]) for fields in map(str.split, MEMINFO.read_text(encoding="utf-8").splitlines())}
+    if 0 < kib.get("MemAvailable:", 0) <= kib["MemTotal:"]:
+        return kib["MemAvailable:"] << 10
+    import psutil  # it estimates the value where an old kernel or a container reports none, or a wrong one
+
+    return psutil.virtual_memory().available
 
 
 def allocatable_memory() -> int:
@@ -42,6 +51,8 @@ def allocatable_memory() -> int:
     limit = resource.getrlimit(resource.RLIMIT_AS)[0]
     if limit == resource.RLIM_INFINITY:
         return available_memory()
+    import psutil
+
     return max(0, min(available_memory(), limit - psutil.Process().memory_info().vms))
 
 

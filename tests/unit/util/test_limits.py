@@ -3,6 +3,7 @@
 import psutil
 import pytest
 
+from hpcdist.util import cgroups
 from hpcdist.util.cgroups import available_memory, quota
 
 GIB = 1 << 30
@@ -10,10 +11,12 @@ FREE = 64 * GIB
 
 
 @pytest.fixture(autouse=True)
-def host(monkeypatch):
-    """A host with much memory."""
-    memory = psutil.virtual_memory()._replace(available=FREE)
-    monkeypatch.setattr(psutil, "virtual_memory", lambda: memory)
+def meminfo(monkeypatch, tmp_path):
+    """The /proc/meminfo of a host with much memory."""
+    path = tmp_path / "meminfo"
+    path.write_text(f"MemTotal: {2 * FREE >> 10} kB\nMemAvailable: {FREE >> 10} kB\nHugePages_Total: 0\n")
+    monkeypatch.setattr(cgroups, "MEMINFO", path)
+    return path
 
 
 def group(folder, **files):
@@ -33,6 +36,14 @@ def test_the_lowest_quota_of_nested_cgroups_applies(tmp_path):
     (folder / "cpu.cfs_quota_us").write_text("50000\n")
     (folder / "cpu.cfs_period_us").write_text("100000\n")
     assert quota(tmp_path, "3:cpu,cpuacct:/job\n2:memory:/\n") == 0.5
+
+
+@pytest.mark.parametrize("line", ["", "MemAvailable: 0 kB\n", "MemAvailable: 9 kB\n"])
+def test_available_memory_is_estimated_if_the_kernel_reports_none_or_too_much(monkeypatch, tmp_path, meminfo, line):
+    meminfo.write_text(f"MemTotal: 8 kB\n{line}")
+    memory = psutil.virtual_memory()._replace(available=GIB)
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: memory)
+    assert available_memory(tmp_path, "0::/\n") == GIB
 
 
 def test_the_quota_of_this_process_can_be_read():
