@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
 from itertools import filterfalse
+from typing import TYPE_CHECKING
 
 from hpcdist.algorithms import ALLREDUCE, SHARED, allreduce, is_allowed, layered
 from hpcdist.algorithms.custom import ALLOW_CODE
@@ -23,9 +24,12 @@ from hpcdist.errors import ArgumentError
 from hpcdist.schedule.ir import Schedule
 from hpcdist.simulate import cost
 from hpcdist.tuning.by_size import MANY_RANKS
-from hpcdist.tuning.table import Choice, Selection, format_memory, format_nodes
+from hpcdist.tuning.choice import Choice, format_memory, format_nodes
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import printable
+
+if TYPE_CHECKING:
+    from hpcdist.tuning.table import Selection
 
 ENVIRONMENT = "HPCDIST_SELECTION"
 
@@ -52,6 +56,10 @@ def load_selection(table: Selection | str | os.PathLike[str] | None) -> Selectio
         ValueError: If the file is not a valid selection table.
         TypeError: If `table` is not a `Selection`, a path or None.
     """
+    if table is None and not os.environ.get(ENVIRONMENT):
+        return None
+    from hpcdist.tuning.table import Selection  # loads msgspec
+
     if not isinstance(table, Selection | str | os.PathLike | None):
         raise TypeError(f"selection must be a Selection, a file path or None, got {table!r:.60}")
     if isinstance(table, Selection):  # the user may have allowed a name since the table was loaded

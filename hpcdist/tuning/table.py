@@ -35,6 +35,7 @@ from hpcdist.compat.formats import NewerFormatError, refuse_newer
 from hpcdist.device.paths import AWARE, HOST, PEER, STAGED, current_name
 from hpcdist.kernels.reduce import DTYPES, HOST_DTYPES
 from hpcdist.simulate import cost
+from hpcdist.tuning.choice import Choice, format_memory, format_nodes
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import parse_json, read_text
@@ -42,15 +43,6 @@ from hpcdist.util.text_files import parse_json, read_text
 FORMAT = 1
 PATHS = (HOST, STAGED, AWARE, PEER)
 Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-
-
-@dataclass(frozen=True)
-class Choice:
-    """The algorithm that "auto" resolved to, with the reason. A segment size of None is left to the executor."""
-
-    algorithm: str
-    segment_nbytes: int | None
-    why: str
 
 
 class Bracket(msgspec.Struct, frozen=True):
@@ -191,16 +183,6 @@ class Selection:
         stand_in = "" if rule.dtype == dtype else f", of the same width as {dtype},"
         where, memory = f"{rule.size} ranks on {format_nodes(rule.nodes)}", format_memory(rule.memory, rule.path)
         return f"{self.path} selects it for {where} and {rule.dtype}{stand_in} buffers {sizes}{memory}"
-
-
-def format_nodes(number: int) -> str:
-    """Format a node count, such as "1 node" or "2 nodes"."""
-    return f"{number} node" if number == 1 else f"{number} nodes"
-
-
-def format_memory(memory: str, path: str) -> str:
-    """Return a suffix such as " in cuda memory, path peer" for messages, or "" for host memory."""
-    return "" if memory == HOST else f" in {memory} memory, path {path}"
 
 
 # --- reading ---
