@@ -135,7 +135,8 @@ class _Analysis:
         `sums[i]` is a flat (rank, chunk) index, and `src[i]` is a rank that sends to it.
         """
         size = self.schedule.size
-        _, adding = np.unique(np.unique(sums * size + src) // size, return_counts=True)
+        pairs, _ = np.unique(sums * size + src, return_counts=True)  # without counts, it imports the large numpy.ma
+        _, adding = np.unique(pairs // size, return_counts=True)
         return bool((adding == size - 1).all())
 
     def _check_input_reads(self, number: int, rows: Ints, cells: Ints) -> None:

@@ -218,7 +218,7 @@ def predict(
     """
     per_chunk = nbytes / schedule.chunks
     node = np.arange(schedule.size) if topology is None else np.asarray(topology, np.int64)
-    nodes = len(np.unique(node))
+    nodes = len(set(node.tolist()))  # a plain np.unique imports numpy.ma, which is slow to load
     if schedule.alike and nodes in (1, schedule.size):
         # all ranks send and receive the same in each step, so none ever waits
         model = model if nodes == schedule.size else model.inside()
