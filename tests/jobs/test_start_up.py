@@ -1,0 +1,39 @@
+"""Importing hpcdist and running an all-reduce loads no heavy module that the call does not need."""
+
+import json
+import os
+import subprocess
+import sys
+
+NOT_NEEDED = {
+    *("click", "psutil", "numpy.ma", "torch"),
+    *("csv", "difflib", "gzip", "subprocess", "tomllib"),
+    *("hpcdist.mpi.launcher", "hpcdist.mpi.supervisor", "hpcdist.util.parameters"),
+}
+
+SCRIPT = """
+import json
+import sys
+from pathlib import Path
+
+import numpy as np
+from mpi4py import MPI
+
+before = set(sys.modules)
+import hpcdist
+
+hpcdist.allreduce(MPI.COMM_WORLD, np.ones(1000, np.float32))
+Path(sys.argv[1], f"{MPI.COMM_WORLD.rank}.json").write_text(json.dumps([*set(sys.modules) - before]))
+"""
+
+
+def test_the_first_allreduce_loads_no_heavy_module(tmp_path):
+    launch = [sys.executable, "-m", "hpcdist", "run", "-n", "2", "--", sys.executable, "-c", SCRIPT, tmp_path]
+    chosen = ("HPCDIST_INTERFACE", "HPCDIST_SELECTION")  # each needs more modules
+    environment = {name: value for name, value in os.environ.items() if name not in chosen}
+    done = subprocess.run(launch, env=environment | {"HPCDIST_COMPILED": "0"}, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    for rank in range(2):
+        loaded = set(json.loads((tmp_path / f"{rank}.json").read_text()))
+        assert "hpcdist.collectives.calls" in loaded
+        assert sorted(loaded & NOT_NEEDED) == []
