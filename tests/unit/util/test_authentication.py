@@ -1,8 +1,9 @@
 """The handshake's HMAC equals the standard library's."""
 
-import hashlib
 import hmac
 import random
+import runpy
+import sys
 
 import pytest
 
@@ -24,6 +25,9 @@ def test_digests_are_compared_by_value():
     assert not compare_digest(b"abc", b"ab")
 
 
-def test_an_interpreter_without_the_builtin_functions_uses_the_public_ones():
-    assert authentication._builtin("_absent", "sha256", "hashlib") is hashlib.sha256
-    assert authentication._builtin("math", "_compare_digest", "hmac") is hmac.compare_digest
+def test_an_interpreter_without_the_builtin_hash_uses_openssl(monkeypatch):
+    for name in ("_sha2", "_sha256"):
+        monkeypatch.setitem(sys.modules, name, None)
+    names = runpy.run_path(authentication.__file__)
+    assert names["compare_digest"] is hmac.compare_digest
+    assert names["hmac_sha256"](b"key", b"message") == hmac.digest(b"key", b"message", "sha256")
