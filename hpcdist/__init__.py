@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from hpcdist import algorithms
     from hpcdist.algorithms import register
     from hpcdist.collectives.calls import (
-        Plan,
         allgather,
         allreduce,
         alltoall,
@@ -44,6 +43,7 @@ if TYPE_CHECKING:
         scatter,
     )
     from hpcdist.collectives.graphs import GraphPlan, plan_graph, reshard
+    from hpcdist.collectives.plan import Plan
     from hpcdist.device.local import select_gpu
     from hpcdist.dropin.communicator import wrap
     from hpcdist.errors import AgreedError, ArgumentError, GraphError, HostError, LaunchError, ScheduleError
@@ -69,9 +69,10 @@ _WITHOUT_MPI = {
 _WITH_MPI = {
     "collectives.calls": (
         *("allgather", "allreduce", "alltoall", "barrier", "bcast", "gather", "reduce", "reduce_scatter", "scatter"),
-        *("Plan", "empty", "own_part", "plan", "release"),
+        *("empty", "own_part", "plan", "release"),
     ),
     "collectives.graphs": ("GraphPlan", "plan_graph", "reshard"),
+    "collectives.plan": ("Plan",),
     "dropin.communicator": ("wrap",),
     "faults.replication.replicated": ("Replicated",),
     "faults.resilient": ("Resilient",),

@@ -1,14 +1,14 @@
 """NumPy implementations of element-wise reductions, averaging and copies on host buffers.
 
-A float16 or bfloat16 sum is computed in float32 and rounded once per addition, as in NumPy and ml_dtypes. `half_loops`
-has faster compiled loops with bitwise-identical results.
+A float16 or bfloat16 sum is computed in float32 and rounded once per addition, as in NumPy and ml_dtypes.
+engine/reduce.c gives the bits of `combine_in_order`, except that it may keep the other one of two NaNs.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import partial, reduce
 
 import ml_dtypes
 import numpy as np
@@ -90,7 +90,7 @@ def combination(op: str, left: NDArray, right: NDArray, out: NDArray) -> Callabl
 
 
 def copy(target: NDArray, source: NDArray) -> None:
-    """Copy between non-overlapping arrays of equal size and dtype, avoiding slow memcpy cases (see `copy_loops`)."""
+    """Copy between non-overlapping arrays of equal size and dtype, avoiding slow memcpy cases (see engine/vectors.h)."""
     further = (target.ctypes.data - source.ctypes.data) % PAGE
     if 0 < further < LINE and SLOW.start <= source.nbytes < SLOW.stop and source.itemsize <= 8:
         number = f"u{source.itemsize}"
@@ -115,14 +115,22 @@ def average(total: NDArray, size: float) -> None:
     np.divide(total, np.asarray(size, wide), out=total, casting="unsafe")
 
 
-def combine_in_order(op: str, sources: Sequence[NDArray], targets: Sequence[NDArray], divisor: float = 1) -> None:
+def combine_in_order(
+    op: str,
+    sources: Sequence[NDArray],
+    targets: Sequence[NDArray],
+    divisor: float = 1,
+    factors: Sequence[float] | None = None,
+) -> None:
     """Reduce `sources` element-wise from left to right and write the result to every target.
 
     All arrays must have the same dtype and size, and a target may also be a source. 16-bit floats accumulate in float32
     and are rounded once. A floating-point sum is divided by `divisor` in two stages (`split_divisor`): each source is
     scaled before it is added and the sum is divided by the rest, so the average of finite values is finite.
+    `factors` gives each source's scale instead, and the sum is then divided by `divisor` itself.
     """
     factor, rest = split_divisor(divisor)
+    factors, rest = ([factor] * len(sources), rest) if factors is None else (factors, divisor)
     dtype, count = sources[0].dtype, sources[0].size
     wide = np.dtype(np.float32) if dtype in HALF_FLOATS else dtype
     length = PIECE // wide.itemsize
@@ -130,8 +138,7 @@ def combine_in_order(op: str, sources: Sequence[NDArray], targets: Sequence[NDAr
         for first in range(0, count, length):
             piece = slice(first, first + length)
             pieces = [source[piece].astype(wide, copy=False) for source in sources]
-            if factor != 1:
-                pieces = [each * wide.type(factor) for each in pieces]
+            pieces = [each if by == 1 else each * wide.type(by) for each, by in zip(pieces, factors, strict=True)]
             total = _combined(binary(op or "sum"), pieces)
             if rest != 1:
                 average(total, rest)
@@ -146,7 +153,16 @@ def _combined(combine: np.ufunc, pieces: Sequence[NDArray]) -> NDArray:
     """
     if len(pieces) == 1:
         return pieces[0].copy()
+    if combine is np.multiply and pieces[0].dtype.kind == "c":
+        return reduce(_complex_product, pieces)
     total = combine(pieces[0], pieces[1])
     for other in pieces[2:]:
         total = combine(total, other, out=total) if len(total) > 1 else combine(total, other)
     return total
+
+
+def _complex_product(a: NDArray, b: NDArray) -> NDArray:
+    """Multiply without the fused multiply-adds that NumPy uses on some CPUs, so that all CPUs give the same bits."""
+    product = np.empty_like(a)
+    product.real, product.imag = a.real * b.real - a.imag * b.imag, a.real * b.imag + a.imag * b.real
+    return product

@@ -21,7 +21,7 @@ __all__ = ["pytest_collection_modifyitems"]
 LIMIT = float(os.environ.get("HPCDIST_TEST_TIMEOUT", "300"))
 NEEDS = {
     "digits": ("sklearn", "needs scikit-learn for the digits dataset"),
-    "compiled": ("numba", "needs Numba"),
+    "compiled": ("hpcdist.kernels._engine", "needs the C extensions"),
 }
 TERMINAL = pytest.StashKey[int]()
 FOLDER = pytest.StashKey[str]()

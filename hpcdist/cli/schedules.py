@@ -18,6 +18,7 @@ from hpcdist.algorithms import limits
 from hpcdist.algorithms.limits import MAX_INTERLEAVED_RANKS
 from hpcdist.compat.formats import refuse_newer
 from hpcdist.errors import ScheduleError
+from hpcdist.executor.unbound.interleavings import check_host_programs
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.verify import verify
 from hpcdist.simulate import cost
@@ -153,7 +154,9 @@ def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> N
             schedule = _make(name, size, topology)
             try:
                 verify(schedule)
-                checked += check_all_modes(schedule, topology or [0] * size) if size <= MAX_INTERLEAVED_RANKS else 0
+                if size <= MAX_INTERLEAVED_RANKS:
+                    nodes = topology or [0] * size
+                    checked += check_all_modes(schedule, nodes) + check_host_programs(schedule, nodes)
             except ScheduleError as error:
                 click.ClickException(str(error)).show()  # lists the schedule, so it is not reduced to one line
                 sys.exit(1)

@@ -1,9 +1,10 @@
-"""Validate the arrays of a blocking call, and turn them into contiguous ranges of the collective's whole array."""
+"""Validate the arrays of a blocking call or a plan, and turn them into ranges of the collective's whole array."""
 
 from __future__ import annotations
 
 import operator
 from dataclasses import dataclass, replace
+from enum import IntEnum
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -13,13 +14,38 @@ from numpy.typing import NDArray
 from hpcdist.algorithms import settled
 from hpcdist.collectives.signature import REDUCING, Signature, problem_of_memories, problem_of_root
 from hpcdist.device import Accelerator, accelerator_of
-from hpcdist.device.buffers import address_of, problem_with_dtype, problem_with_type
+from hpcdist.device.buffers import address_of, problem_with, problem_with_dtype, problem_with_type
 from hpcdist.device.foreign import as_array, as_operand
 from hpcdist.device.paths import AUTO, asked_for
-from hpcdist.executor.unbound.entry import Form, Holds
+from hpcdist.executor.unbound.arguments import RunArguments
 from hpcdist.kernels.reduce import HOST_DTYPES
 from hpcdist.schedule.layout import part
 from hpcdist.transport.mpi import MpiTransport
+
+
+class Holds(IntEnum):
+    """The elements of a collective's whole array that an argument holds on this rank."""
+
+    NOTHING = 0  # the argument is ignored
+    WHOLE = 1
+    PART = 2  # this rank's chunk
+
+
+class Form(NamedTuple):
+    """The roles of this rank's two array arguments.
+
+    Attributes:
+        buffer: The elements that `buffer` holds.
+        out: The elements that `out` holds.
+        in_place: Whether the result is written to `buffer`.
+        even: Whether all chunks must have the same size, unless the caller passes counts.
+    """
+
+    buffer: Holds
+    out: Holds
+    in_place: bool = False
+    even: bool = False
+
 
 NOTHING, WHOLE, PART = Holds
 PER_RANK = "different on each rank"  # stands for the counts of an all-to-all in its signature
@@ -79,7 +105,15 @@ class ValidCall:
         counts: tuple[int, ...] | str | None = None
         if self.starts:
             count, counts = (0, PER_RANK) if self.has_own_counts else (count, tuple(np.diff(self.starts[0]).tolist()))
-        return Signature(self.collective, count, str(self.dtype), self.op, self.algorithm, self.root, counts=counts)
+        how = self.op, self.algorithm, self.root
+        return Signature(self.collective, count, str(self.dtype), *how, counts=counts, itemsize=self.dtype.itemsize)
+
+    def run_arguments(self, largest: int = 0) -> RunArguments:
+        """Return the addresses of the host arrays. `largest` is the largest of any rank's unequal counts."""
+        arrays = (self.source, self.source_first), (self.target, self.target_first)
+        bases = [address_of(each) - first * each.itemsize for each, first in arrays if each is not None] or [0]
+        starts = map(address_of, self.starts) if self.starts else iter((0, 0))
+        return RunArguments(bases[0], bases[-1], next(starts), next(starts), self.count, largest)
 
     @property
     def has_own_counts(self) -> bool:
@@ -145,7 +179,7 @@ def form_of(collective: str, is_root: bool, has_out: bool) -> Form:
 
 
 def validated(given: Arguments, transport: MpiTransport) -> ValidCall:
-    """Check this rank's arrays, root and counts. Arrays that are strided or unaligned are copied.
+    """Check this rank's arrays, root and counts. Strided arrays are copied.
 
     Raises:
         InvalidCallError: If an argument is invalid.
@@ -172,6 +206,27 @@ def validated(given: Arguments, transport: MpiTransport) -> ValidCall:
     own = _measure(call, given, buffer, out, transport)
     _attach(call, buffer, out, own)
     return call
+
+
+def validated_for_plan(given: Arguments, transport: MpiTransport) -> ValidCall:
+    """Like `validated`, but for arrays that stay bound. They must be contiguous, and may be whole in place of a part."""
+    _refuse(
+        problem_of_root(
+            operator.index(given.root) if isinstance(given.root, np.integer) else given.root, transport.size
+        )
+    )
+    form = form_of(given.collective, given.root == transport.rank, given.out is not None)
+    for name, array, holds in zip(("buffer", "out"), given[1:3], form[:2], strict=True):
+        if holds and hasattr(array, "flags") and not array.flags.c_contiguous:
+            _refuse(problem_with(name, array, False, HOST_DTYPES | {str(array.dtype): array.dtype}))
+    shapes = {getattr(array, "shape", None) for array in given[1:3]}
+    if given.collective in ("allgather", "reduce_scatter") and len(shapes) == 1 and None not in shapes:
+        whole = given.buffer if form.buffer is PART else given.out
+        own = part(whole.size, transport.rank, transport.size)
+        if given.counts is not None:
+            own = slice(*_starts("counts", given.counts, transport.size)[transport.rank :][:2].tolist())
+        given = given._replace(**{"buffer" if form.buffer is PART else "out": whole.reshape(-1)[own]})
+    return validated(given, transport)
 
 
 def _refuse(problem: str | None) -> None:
@@ -235,22 +290,18 @@ def _measure(call: ValidCall, given: Arguments, buffer: Any, out: Any, transport
     return own
 
 
-def _is_usable(array: Any) -> bool:
-    return bool(array.flags.c_contiguous and getattr(array.flags, "aligned", True))  # CuPy has no such flag
-
-
 def _attach(call: ValidCall, buffer: Any, out: Any, own: slice) -> None:
-    """Set the source and target of `call` to flat, contiguous, aligned versions of the arrays."""
+    """Set the source and target of `call` to flat, contiguous versions of the arrays."""
     form = call.form
     if form.buffer:
-        usable = buffer if _is_usable(buffer) else buffer.copy()
+        usable = buffer if buffer.flags.c_contiguous else buffer.copy()
         call.source, call.source_first = usable.reshape(-1), own.start if form.buffer is PART else 0
         if form.in_place:
             scattered = call.collective == "reduce_scatter"
             call.target, call.target_first = (call.source[own], own.start) if scattered else (call.source, 0)
             call.staged = None if usable is buffer else (buffer, usable)
     if form.out:
-        usable = out if _is_usable(out) else np.empty_like(out, order="C")
+        usable = out if out.flags.c_contiguous else np.empty_like(out, order="C")
         call.target, call.target_first = usable.reshape(-1), own.start if form.out is PART else 0
         call.staged = None if usable is out else (out, usable)
         if call.source is not None and np.may_share_memory(call.source, call.target):

@@ -14,60 +14,69 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives.arguments import Arguments, DeviceCall, InvalidCallError, PlannedCall, ValidCall, validated
-from hpcdist.collectives.device_calls import DeviceCalls
-from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, NO_FLAGS, NOT_ONE_NODE, Table, is_shared
-from hpcdist.collectives.plan_cache import PlanCache
-from hpcdist.collectives.programs import CallKind, Programs, SizeClass, identity_of
+from hpcdist.collectives.facts import (
+    FAULT_TOLERANT_JOB,
+    NO_FLAGS,
+    NOT_ONE_NODE,
+    Table,
+    agreed_on_engine,
+    engine_here,
+    is_shared,
+)
+from hpcdist.collectives.programs import conversions_for, identity_of
 from hpcdist.collectives.signature import Signature, compare
+from hpcdist.collectives.size_classes import MAX_RIDING, CallKind, SizeClass, SizeClasses
+from hpcdist.device.buffers import address_of
 from hpcdist.device.host_arrays import as_numpy
 from hpcdist.device.paths import AUTO
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.executor.averaged import host_conversions
-from hpcdist.executor.unbound import shared
-from hpcdist.executor.unbound.entry import Entry
-from hpcdist.executor.unbound.executor import ENTER, UnboundExecutor, UnequalChunks, load_machine_code
-from hpcdist.executor.unbound.state import REFUSED
-from hpcdist.kernels.jit import compiled_or_none
-from hpcdist.kernels.machine_code import code_of
+from hpcdist.executor.unbound.arguments import MISMATCH, REFUSED, RunArguments
+from hpcdist.executor.unbound.banks import BANK_NBYTES, Banks, buffer_nbytes, neighbors_of
+from hpcdist.executor.unbound.executor import Executor
+from hpcdist.kernels.extension import ENGINE, load
 from hpcdist.mpi.collective_errors import raise_together
 from hpcdist.mpi.failures import survives
-from hpcdist.transport.cross_memory import Probe, own_probe
+from hpcdist.transport.cross_memory import Probe, can_read, own_probe
 from hpcdist.transport.mpi import MpiTransport, transport_of
-from hpcdist.transport.shared_memory import SharedMemoryError, memory_of, pool_of
+from hpcdist.transport.shared_memory import Memory, SharedMemoryError, memory_of, pool_of
 from hpcdist.tuning.auto import load_selection
+from hpcdist.util.watchdog import WATCHDOG
+
+if TYPE_CHECKING:
+    from hpcdist.collectives.device_calls import DeviceCalls
+    from hpcdist.collectives.plan_cache import PlanCache
 
 MAX_PROGRAMS = 1024  # per communicator; a rank that exceeds this drops them all
-ZERO_COPY_FROM = 1 << 17  # bytes; from here, a bound plan on `hpcdist.empty` arrays is worth its set-up
-MAX_BOUNCE_BUFFERS = 64  # per process; the blocking calls of further communicators send messages
+ZERO_COPY_FROM = 1 << 17  # bytes; above this, a bound plan on `hpcdist.empty` arrays is worth its set-up
+BOUNCE_BUFFER = -1  # its ID, which is no plan's tag
 READ_TABLE = identity_of("read the selection table")
 
 _handleof: Callable[[Any], int] = MPI._handleof
 _BY_HANDLE: dict[int, BlockingCalls] = {}
-_bouncing: set[MpiTransport] = set()  # those whose blocking calls have a bounce buffer
+_ENGINES: dict[int, Any] = {}  # the compiled ones, by the communicator's handle
 
 
-def run(comm: MPI.Intracomm, name: str, buffer: Any, out: Any, typed: Any, op: Any, algorithm: Any, root: Any) -> None:
-    """Run the collective `name` with equal counts, through compiled code if possible. Collective over `comm`.
+def _refuse(*_: object) -> int:
+    return REFUSED
 
-    `typed` is `buffer` or `out`, whichever every rank must pass.
-    """
-    try:
-        calls = _BY_HANDLE[_handleof(comm)]
-        entry = calls.entries[name, op, algorithm, root, out is None, typed.dtype]
-    except (AttributeError, KeyError, TypeError):
-        calls, code = calls_of(comm), REFUSED
-    else:
-        code = calls.enter(entry.address, id(buffer), id(out))
-        if not code:
-            return
-    given = Arguments(name, buffer, out, op, algorithm, root)
+
+# Takes (comm, collective, buffer, out, op, algorithm, root), and runs a call with equal counts if compiled code knows
+# its kind. Unless it returns 0, the caller must pass the result and the same arguments to `complete`.
+enter: Callable[..., int] = _refuse
+if _extension := load(ENGINE).module:
+    enter = _extension.Dispatcher(_handleof, _ENGINES).enter
+
+
+def complete(code: int, comm: MPI.Intracomm, *arguments: Any) -> None:
+    """Run or finish the call for which `enter` has returned `code`. Collective over `comm`."""
+    calls, given = calls_of(comm), Arguments(*arguments)
     if code == REFUSED:
         calls.run(given)
     elif not calls.executor.finish(code, given):
@@ -78,14 +87,24 @@ def calls_of(comm: MPI.Intracomm) -> BlockingCalls:
     """Return the state of a communicator's blocking calls. The first call is collective over `comm`."""
     transport, handle = transport_of(comm), _handleof(comm)
     if handle not in _BY_HANDLE:
-        _BY_HANDLE[handle] = BlockingCalls(transport)
+        calls = _BY_HANDLE[handle] = BlockingCalls(transport)
         transport.on_free.append(partial(_BY_HANDLE.pop, handle))
+        if calls.executor.compiled:
+            _ENGINES[handle] = calls.executor.engine
+            transport.on_free.append(partial(_ENGINES.pop, handle))
     return _BY_HANDLE[handle]
 
 
 def existing_calls_of(comm: MPI.Intracomm) -> BlockingCalls | None:
     """Return the state of a communicator's blocking calls, or None if it has made none."""
     return _BY_HANDLE.get(_handleof(comm))
+
+
+class _UnequalCounts(NamedTuple):
+    """The elements in the largest chunk of any rank, and what the ranks compare in place of the count."""
+
+    largest: int
+    key: int
 
 
 class _Answer(NamedTuple):
@@ -102,12 +121,10 @@ class BlockingCalls:
     """The executor, programs and cached plans of one communicator.
 
     Attributes:
-        executor: Runs the programs and the same-call check.
+        executor: Runs the programs.
         programs: The programs for host arrays.
-        plans: The bound plans for large arrays in shared memory.
-        on_device: Runs the calls on device arrays.
-        entries: The compiled entry for each (collective, op, algorithm, root, whether `out` is None, dtype).
-        enter: Compiled function of (address of an entry, id of `buffer`, id of `out`); see `entry_loops.enter`.
+        is_one_node: Whether all ranks share memory.
+        enter: Like the module's `enter`, without the communicator.
     """
 
     def __init__(self, transport: MpiTransport, zero_copy: bool = True) -> None:
@@ -119,38 +136,78 @@ class BlockingCalls:
             AgreedError: On all ranks, if HPCDIST_COMPILED is invalid or cannot be satisfied on some rank.
         """
         self.transport, self._zero_copy = transport, zero_copy
-        compiled, not_bounced, probes = _agree_on_means(transport)
-        bounce = None
-        try:
-            bounce = None if not_bounced else _bounce_buffer(transport)
-        except SharedMemoryError as error:
-            not_bounced = error.reason
-        self.executor = UnboundExecutor(transport, compiled, bounce)
-        if bounce is not None:
-            self.executor.allow_single_copy(probes)
-        self.programs = Programs(self.executor, not_bounced)
-        self.plans = PlanCache(transport, self.executor.same_call)
-        self.on_device = DeviceCalls(transport, self.executor.same_call)
-        self.entries: dict[tuple, Entry] = {}
-        self.enter: Callable[..., int] = code_of(*ENTER).call if compiled else lambda *_: REFUSED
+        answers = transport.exchange((engine_here(), own_probe()), "prepare for blocking calls")
+        compiled = agreed_on_engine([engine for engine, _ in answers])
+        banks, has_banks, not_bounced = _share_memory(transport, compiled)
+        probes = [answers[rank][1] for rank in banks.node.ranks] if banks else []
+        if banks:
+            banks.processes = [probe.process for probe in probes]
+        self.is_one_node = not not_bounced
+        payload_nbytes = 0 if self.is_one_node else MAX_RIDING
+        self.executor = Executor(transport, transport.take_tag(), compiled, banks, payload_nbytes=payload_nbytes)
+        self.programs = SizeClasses(self.executor, not_bounced, has_banks)
+        self.enter: Callable[..., int] = self.executor.engine.enter if compiled else _refuse
+        self._bare_check = self.executor.load(self.programs.bare_check("a blocking call", 1))
+        self._entries: set[tuple] = set()
         self._has_read_table = False
         self._trouble: Exception | None = None  # why this rank could not take part in the current call
+        WATCHDOG.watch(self.executor)
         transport.on_free.append(self._free)
+        if banks and not (self.is_one_node and self._all_can_read(probes)):
+            banks.processes = None
+
+    def _all_can_read(self, probes: Sequence[Probe]) -> bool:
+        """Return whether every rank can read the private memory of all others, given their probes. Collective."""
+        readable = all(map(can_read, probes))
+        return self.same_call(int(readable)) and readable
+
+    @cached_property
+    def plans(self) -> PlanCache:
+        """The bound plans for large arrays in shared memory."""
+        from hpcdist.collectives.plan_cache import PlanCache
+
+        return PlanCache(self.transport, self.same_call)
+
+    @cached_property
+    def on_device(self) -> DeviceCalls:
+        """Runs the calls on device arrays."""
+        from hpcdist.collectives.device_calls import DeviceCalls
+
+        return DeviceCalls(self.transport, self.same_call)
 
     def _free(self) -> None:
-        self.entries.clear()
+        self._drop_entries()
         self.executor.close()
 
+    def clear_plans(self) -> None:
+        """Free the cached plans, and with them their references to arrays in shared memory. Collective."""
+        if "plans" in vars(self):
+            self.plans.clear()
+
     def release(self) -> None:
-        """Drop the programs, their scratch memory and the selection table. All ranks must call this."""
+        """Drop the plans, the programs, their scratch memory and the selection table. Collective."""
         self.executor.require_idle()
-        self.on_device.release()
+        self.clear_plans()
+        if "on_device" in vars(self):
+            self.on_device.release()
         self._drop_programs()
         self._has_read_table = False
 
+    def _drop_entries(self) -> None:
+        self._entries.clear()
+        if self.executor.compiled:
+            self.executor.engine.clear_entries()
+
     def _drop_programs(self) -> None:
-        self.entries.clear()
+        self._drop_entries()
         self.programs.clear()
+
+    def same_call(self, key: int = MISMATCH) -> bool:
+        """Return whether all ranks pass the same non-negative `key`. The default matches nothing. Collective.
+
+        This takes the place of a call's own check, so other ranks may be running any program meanwhile.
+        """
+        return self.executor.run(self._bare_check, RunArguments(key=key))
 
     # --- calls that succeed ---
 
@@ -167,7 +224,7 @@ class BlockingCalls:
         try:
             call = validated(given, self.transport)
         except (InvalidCallError, MemoryError):
-            return self.executor.same_call()
+            return self.same_call()
         if isinstance(call, DeviceCall):
             return self.on_device.attempt(call)
         if planned := self._for_plan(call):
@@ -177,14 +234,9 @@ class BlockingCalls:
     def _attempt_compiled(self, given: Arguments) -> bool | None:
         """Try the compiled entry with NumPy views of the arrays. Return None if it does not take them."""
         collective, buffer, out, op, algorithm, root, counts, out_counts = given
-        if counts is not None or out_counts is not None:
+        if counts is not None or out_counts is not None or not self._entries:
             return None
-        buffer, out = as_numpy(buffer), as_numpy(out)
-        try:
-            entry = self.entries[collective, op, algorithm, root, out is None, typed_by(collective, buffer, out).dtype]
-        except (AttributeError, KeyError, TypeError):
-            return None
-        code = self.enter(entry.address, id(buffer), id(out))
+        code = self.enter(collective, as_numpy(buffer), as_numpy(out), op, algorithm, root)
         return None if code == REFUSED else not code or self.executor.finish(code, given)
 
     def _for_plan(self, call: ValidCall) -> PlannedCall | None:
@@ -192,8 +244,8 @@ class BlockingCalls:
         if isinstance(call, DeviceCall) or not self._may_be_zero_copy(call):
             return None
         assert call.target is not None
-        needs_zero_copy = call.algorithm != AUTO and not self.executor.buffers
-        if needs_zero_copy or (call.target.nbytes >= ZERO_COPY_FROM and memory_of(call.target)):
+        needs_zero_copy = call.algorithm != AUTO and not self.is_one_node
+        if needs_zero_copy or (call.target.nbytes > ZERO_COPY_FROM and memory_of(call.target)):
             return PlannedCall(call.signature, call.source, None if call.form.in_place else call.target)
         return None
 
@@ -206,21 +258,23 @@ class BlockingCalls:
         kind = CallKind(call.collective, call.dtype, call.op, call.algorithm, call.root)
         self._trouble = None
         if kind.uses_table and not self._has_read_table:
-            if not self.executor.same_call(READ_TABLE):
+            if not self.same_call(READ_TABLE):
                 return False
             self.read_table()
-        chunks = None
-        if call.starts and not (chunks := self._unequal_chunks(call.collective, *call.starts)):
-            return False
+        counts = _UnequalCounts(0, call.count)
+        if call.starts:
+            if not (unequal := self._unequal_counts(call.collective, *call.starts)):
+                return False
+            counts = unequal
         try:
-            size_class = self._size_class(kind, chunks.largest * self.transport.size if chunks else call.count)
-            source, target, convert_back = self._converted(call, size_class)
+            size_class = self._size_class(kind, counts.largest * self.transport.size if call.starts else call.count)
+            arguments, convert_back = self._converted(call, size_class, counts)
         except Exception as error:
             self._trouble = error
-            return self.executor.same_call()
-        if self.executor.compiled and not (chunks or size_class.accumulator):
+            return self.same_call()
+        if self.executor.compiled and not (call.starts or size_class.accumulator):
             self._add_entry(call, given, size_class)
-        if not self.executor.run(size_class.program, source, target, call.count, chunks, (call, convert_back)):
+        if not self.executor.run(size_class.loaded, arguments, (call, convert_back)):
             return False
         convert_back()
         call.copy_back()
@@ -248,37 +302,36 @@ class BlockingCalls:
             self._drop_programs()
         return self.programs.get(kind, count)
 
-    def _converted(self, call: ValidCall, size_class: SizeClass) -> tuple[int, int, Callable[[], object]]:
-        """Return the source and target addresses for the executor, and a function that completes the output."""
+    def _converted(
+        self, call: ValidCall, size_class: SizeClass, counts: _UnequalCounts
+    ) -> tuple[RunArguments, Callable[[], object]]:
+        """Return the arguments for the executor, and a function that completes the output."""
+        arguments = call.run_arguments(counts.largest)._replace(key=counts.key)
         if size_class.accumulator is None:
-            arrays = ((call.source, call.source_first), (call.target, call.target_first))
-            bases = [MPI.Get_address(_bytes(a)) - first * a.itemsize for a, first in arrays if a is not None] or [0]
-            return bases[0], bases[-1], tuple
-        assert call.source is not None
-        each, dtype, _ = size_class.accumulator
-        room, size = np.empty(each * call.count, dtype), self.transport.size
-        host_conversions(room, call.source, call.source, size)[0]()
-        target = call.source[:0] if call.target is None else call.target
-        delivered = room[each * call.target_first :][: each * target.size]
-        leave = host_conversions(delivered, target, target, size)[1]
-        address = MPI.Get_address(_bytes(room))
-        return address, address, lambda: (room, leave())  # the closure keeps `room` alive
+            return arguments, tuple
+        wide = np.empty(size_class.accumulator.each * call.count, size_class.accumulator.dtype)
+        fill, deliver = conversions_for(call, wide, self.transport.size)
+        fill()
+        address = address_of(wide)
+        return arguments._replace(source=address, target=address), lambda: (wide, deliver())  # keeps `wide` alive
 
     def _add_entry(self, call: ValidCall, given: Arguments, size_class: SizeClass) -> None:
-        key = call.collective, given.op, given.algorithm, call.root, given.out is None, call.dtype
+        """Let compiled code take further calls of this kind and size class."""
+        key = call.collective, call.dtype, None if given.out is None else True, given.op, given.algorithm, call.root
         try:
-            entry = self.entries.get(key)
-        except TypeError:  # a schedule with a list of steps is not hashable
+            if (key, size_class.smallest) in self._entries:
+                return
+        except TypeError:  # a schedule with a list of steps may change
             return
-        if entry is None:
-            zero_copy_from = ZERO_COPY_FROM // call.dtype.itemsize if self._may_be_zero_copy(call) else 1 << 62
-            where = self.executor.address, self.transport.rank, self.transport.size
-            entry = self.entries[key] = Entry(*where, call.dtype.itemsize, call.form, zero_copy_from)
-        entry.add(size_class.smallest, size_class.largest, size_class.program.stages[0].address)
+        self._entries.add((key, size_class.smallest))
+        is_large = size_class.largest * call.dtype.itemsize > ZERO_COPY_FROM
+        refused = Memory if is_large and self._may_be_zero_copy(call) else None
+        limits = size_class.smallest, size_class.largest, self.transport.rank, self.transport.size
+        self.executor.engine.add_entry(key, size_class.loaded, refused, call.form, *limits)
 
     # --- unequal counts ---
 
-    def _unequal_chunks(self, collective: str, source: NDArray, target: NDArray) -> UnequalChunks | None:
+    def _unequal_counts(self, collective: str, source: NDArray, target: NDArray) -> _UnequalCounts | None:
         """Describe chunks with the offsets `source` and `target`. Return None if the ranks turn out to disagree.
 
         Each rank of an all-to-all knows only its own counts, so the ranks first all-gather two numbers: their largest
@@ -287,16 +340,16 @@ class BlockingCalls:
         sent, received = np.diff(source), np.diff(target)
         largest = int(max(sent.max(), received.max()))
         if collective != "alltoall":
-            return UnequalChunks(source, target, largest, identity_of(source.tobytes()))
+            return _UnequalCounts(largest, identity_of(source.tobytes()))
         numbers = np.zeros((self.transport.size, 2), np.int64)
         to_each, from_each = self._pair_hashes
         numbers[self.transport.rank] = largest, np.sum(sent * to_each - received * from_each)
         kind = CallKind("allgather", numbers.dtype, "sum", AUTO, purpose="the counts of an all-to-all")
-        address = MPI.Get_address(numbers)
-        program = self._size_class(kind, numbers.size).program
-        if not self.executor.run(program, address, address, numbers.size, arrays=numbers) or numbers[:, 1].sum():
+        address, program = address_of(numbers), self._size_class(kind, numbers.size).loaded
+        arguments = RunArguments(address, address, length=numbers.size)
+        if not self.executor.run(program, arguments, numbers) or numbers[:, 1].sum():
             return None
-        return UnequalChunks(source, target, int(numbers[:, 0].max()), -1)
+        return _UnequalCounts(int(numbers[:, 0].max()), 0)
 
     @cached_property
     def _pair_hashes(self) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
@@ -324,7 +377,7 @@ class BlockingCalls:
             raise AgreedError(f"the ranks made the same {given.collective} call, but built different programs for it")
 
     def _has_program_for(self, call: ValidCall) -> bool:
-        return call.algorithm == AUTO or self.executor.buffers is not None
+        return call.algorithm == AUTO or self.is_one_node
 
     def _agree(self, given: Arguments) -> tuple[ValidCall, list[_Answer]]:
         """Raise the same error on all ranks unless their calls are valid and equal. Collective."""
@@ -356,35 +409,24 @@ class BlockingCalls:
         return call, answers
 
 
-def typed_by(collective: str, buffer: Any, out: Any) -> Any:
-    """Return the argument that determines a call's dtype. The other one may be ignored on this rank."""
-    return out if out is not None and collective in ("bcast", "scatter") else buffer
+def _share_memory(transport: MpiTransport, compiled: bool) -> tuple[Banks | None, bool, str | None]:
+    """Allocate the banks of a communicator's blocking calls. Collective.
 
-
-def _bytes(array: NDArray) -> NDArray[np.uint8]:
-    """View a flat array as bytes, because some dtypes, such as bfloat16, do not support the buffer protocol."""
-    return array.view(np.uint8)
-
-
-def _agree_on_means(transport: MpiTransport) -> tuple[bool, str | None, Sequence[Probe]]:
-    """Return whether all ranks have compiled code, any reason against bounce buffers, and their probes. Collective."""
-    one_node = len(set(transport.topology)) == 1 < transport.size <= shared.MAX_RANKS
-    not_bounced = FAULT_TOLERANT_JOB if survives() else None if one_node else NOT_ONE_NODE
-    loaded, problem = compiled_or_none(partial(load_machine_code, not not_bounced))
-    answers = transport.exchange((problem, bool(loaded), own_probe()), "prepare for blocking calls")
-    problems, compiled, probes = zip(*answers, strict=True)
-    raise_together(problems)
-    return all(compiled), not_bounced or (None if all(compiled) else NO_FLAGS), probes
-
-
-def _bounce_buffer(transport: MpiTransport) -> NDArray[np.uint8]:
-    """Allocate the bounce buffer of a communicator's blocking calls, or raise `SharedMemoryError`. Collective."""
-    is_full = len(_bouncing) >= MAX_BOUNCE_BUFFERS
-    refusal = f"{MAX_BOUNCE_BUFFERS} other communicators have one; free some" if is_full else None
-    memory = pool_of(transport).allocate(shared.NBYTES, "a bounce buffer", refusal)
-    _bouncing.add(transport)
-    transport.on_free.append(partial(_bouncing.discard, transport))
-    return memory
+    Returns:
+        The banks, unless this rank is alone on its node; whether the other nodes have theirs; and the reason why a
+        whole collective cannot pass through them, or None if it can.
+    """
+    nodes = len(set(transport.topology))
+    not_bounced = FAULT_TOLERANT_JOB if survives() else NOT_ONE_NODE if nodes == transport.size else None
+    if not_bounced or not compiled:
+        return None, False, not_bounced or NO_FLAGS
+    try:
+        memory = pool_of(transport).bounce_buffer(BOUNCE_BUFFER, buffer_nbytes(BANK_NBYTES), is_optional=True)
+    except SharedMemoryError as error:
+        return None, False, error.reason
+    neighbors = neighbors_of(transport.rank, transport.topology)
+    banks = Banks(transport, neighbors, memory, BANK_NBYTES) if len(neighbors) > 1 else None
+    return banks, True, NOT_ONE_NODE if nodes > 1 else None
 
 
 def _compare_counts(counts: Sequence[tuple[list[int], list[int]]]) -> None:

@@ -10,43 +10,37 @@ from __future__ import annotations
 import gc
 import math
 import operator
-import warnings
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from mpi4py import MPI
 from numpy.typing import DTypeLike, NDArray
 
-from hpcdist.algorithms import BY_COLLECTIVE, SHARED, settled
-from hpcdist.collectives import facts as rank_facts
 from hpcdist.collectives.arguments import Arguments
-from hpcdist.collectives.blocking import calls_of, existing_calls_of, run
-from hpcdist.collectives.decide import decide
+from hpcdist.collectives.blocking import calls_of, complete, enter, existing_calls_of
 from hpcdist.collectives.facts import Table
-from hpcdist.collectives.plan import Collective, Plan
-from hpcdist.collectives.signature import REDUCING, Signature, agree_on, problem_of, signature_of
-from hpcdist.device import accelerator_of
-from hpcdist.device.foreign import as_array, as_operand
-from hpcdist.device.paths import AUTO, asked_for
-from hpcdist.executor.intranode.in_place import compiled_on_all
+from hpcdist.collectives.signature import Signature, agree_on
+from hpcdist.device.foreign import as_array
+from hpcdist.device.paths import AUTO
 from hpcdist.kernels.reduce import HOST_DTYPES
 from hpcdist.schedule.ir import Schedule
 from hpcdist.transport.mpi import transport_of
-from hpcdist.transport.shared_memory import SharedMemoryError, pool_of
+from hpcdist.transport.shared_memory import pool_of
 from hpcdist.util.sizes import format_bytes
 
+if TYPE_CHECKING:
+    from hpcdist.collectives.plan import Plan
+
 Counts = Sequence[int] | None
-_NO_DATA = np.empty(0, np.uint8)
 
 # --- plans ---
 
 
 def plan(
     comm: MPI.Intracomm,
-    buffer: NDArray,
-    out: NDArray | None = None,
+    buffer: Any,
+    out: Any = None,
     *,
     algorithm: str | Schedule = "auto",
     op: str = "sum",
@@ -56,6 +50,9 @@ def plan(
     path: str = AUTO,
     collective: str = "allreduce",
     codec: str = "",
+    root: int = 0,
+    counts: Counts = None,
+    out_counts: Counts = None,
 ) -> Plan:
     """Create a persistent all-reduce (or other collective) that is bound to its buffers and can run many times.
 
@@ -84,10 +81,14 @@ def plan(
         path: Data path for device buffers: "staged" (through host memory), "aware" (CUDA-aware MPI), "peer" (direct
             access to peer memory on one node) or "auto". "auto" uses HPCDIST_PATH if set, and otherwise the first of
             peer, aware and staged that is known to work.
-        collective: "allreduce", "reduce_scatter", "allgather", "bcast", "reduce" or "alltoall". The root is rank
-            0. Their algorithms are those of the blocking calls, but only "allreduce" has "shared".
+        collective: The name of any blocking call except `barrier`. `buffer`, `out` and `algorithm` are as in that call,
+            but "allgather" and "reduce_scatter" also take two whole arrays. On a device, all arrays must be whole, and
+            there is no "gather" or "scatter".
         codec: Compression to apply at every hop, from `hpcdist.codecs.CODECS`, such as "blockwise8" or "topk:0.001".
             Only for float32 sums. Error feedback carries the compression error into the next run.
+        root: The root rank, if the collective has one.
+        counts: Unequal counts, as in the blocking call.
+        out_counts: For an all-to-all with `counts`, the number of elements that this rank receives from each rank.
 
     Returns:
         The plan. Call it to run the collective, and call `Plan.close` on all ranks to free it.
@@ -95,55 +96,12 @@ def plan(
     Raises:
         ArgumentError: On all ranks, if any rank's arguments are invalid or the ranks' arguments differ.
         AgreedError: On all ranks, if any rank cannot bind its buffers, for example because it is out of memory or
-            because HPCDIST_COMPILED=1 is set and Numba is unavailable.
+            because HPCDIST_COMPILED=1 is set and the C extension is missing.
     """
-    transport = transport_of(comm)
-    nodes, no_topology = _node_numbers(topology)
-    buffer, out = (as_operand(each, op) if collective in REDUCING else as_array(each) for each in (buffer, out))
-    device = accelerator_of(buffer)
-    signature = signature_of(
-        collective,
-        buffer,
-        op,
-        settled(algorithm, transport.size, nodes or transport.topology)
-        if collective == "allreduce"
-        else _known_or_first(collective, str(algorithm)),
-        segment_nbytes=segment_nbytes,
-        topology=nodes,
-        path=str(asked_for(path) if device else path),
-        codec=str(codec),
-    )
-    problem = no_topology or problem_of(signature, transport, buffer, out)
-    facts, table, _ = rank_facts.gather(transport, signature, problem, buffer, out, selection)
-    decision = decide(facts, table)
-    try:
-        return Collective(transport, decision).bind_together(buffer, out)
-    except SharedMemoryError as error:
-        if not decision.bounced:
-            raise
-        facts = replace(facts, not_bounced=error.reason)
-    return Collective(transport, decide(facts, table)).bind_together(buffer, out)
+    from hpcdist.collectives.planning import PlanOptions, make_plan  # blocking calls start faster without it
 
-
-def _known_or_first(collective: str, algorithm: str) -> str:
-    """Replace an unknown algorithm for bcast, reduce or alltoall with the one that releases ran for any name."""
-    known = BY_COLLECTIVE[collective] if collective in ("bcast", "reduce", "alltoall") else None
-    if not known or algorithm in (AUTO, SHARED, *known):
-        return algorithm
-    first = next(iter(known))
-    warnings.warn(
-        f"{collective} has no algorithm {algorithm!r}, so {first!r} is used; choose from {AUTO}, {', '.join(known)}",
-        stacklevel=3,
-    )
-    return first
-
-
-def _node_numbers(topology: Any) -> tuple[tuple[int, ...] | None, str | None]:
-    """Convert the user's `topology` (each rank's node number) to a tuple. Return (tuple or None, error or None)."""
-    try:
-        return None if topology is None else tuple(topology), None
-    except TypeError as error:
-        return None, f"the topology must be node numbers, one per rank, not {topology!r:.60}: {error}"
+    given = Arguments(collective, buffer, out, op, algorithm, root, counts, out_counts)
+    return make_plan(transport_of(comm), given, PlanOptions(segment_nbytes, topology, selection, path, codec))
 
 
 # --- arrays in shared memory ---
@@ -174,8 +132,7 @@ def empty(shape: int | Sequence[int], dtype: DTypeLike, comm: MPI.Intracomm) -> 
     sizes, element, problem = _shape_and_dtype(shape, dtype)
     agree_on(transport, Signature("empty", math.prod(sizes), element.name, "", ""), problem)
     if calls := existing_calls_of(comm):
-        calls.plans.clear()
-    compiled_on_all(transport)
+        calls.clear_plans()
     nbytes = math.prod(sizes) * element.itemsize
     memory = pool_of(transport).allocate(nbytes, f"an array of {format_bytes(nbytes)}")
     return memory.view(element).reshape(sizes)
@@ -196,7 +153,6 @@ def release(comm: MPI.Intracomm) -> int:
     """
     transport = transport_of(comm)
     if calls := existing_calls_of(comm):
-        calls.plans.clear()
         calls.release()
     gc.collect()
     transport.take_back(transport.exchange(frozenset(transport.dropped), "release arrays"))
@@ -251,7 +207,8 @@ def allreduce(
         ArgumentError: On all ranks, if any rank's arguments are invalid or the ranks' arguments differ.
         AgreedError: On all ranks, if any rank cannot set the call up, for example because it is out of memory.
     """
-    run(comm, "allreduce", buffer, out, buffer, op, algorithm, 0)
+    if code := enter(comm, "allreduce", buffer, out, op, algorithm, 0):
+        complete(code, comm, "allreduce", buffer, out, op, algorithm, 0)
     return buffer if out is None else out
 
 
@@ -295,7 +252,8 @@ def reduce_scatter(
         `out` if given, otherwise this rank's part of `buffer` as a flat array.
     """
     if counts is None:
-        run(comm, "reduce_scatter", buffer, out, buffer, op, algorithm, 0)
+        if code := enter(comm, "reduce_scatter", buffer, out, op, algorithm, 0):
+            complete(code, comm, "reduce_scatter", buffer, out, op, algorithm, 0)
         return own_part(as_array(buffer), comm.rank, comm.size) if out is None else out
     calls_of(comm).run(Arguments("reduce_scatter", buffer, out, op, algorithm, counts=counts))
     return as_array(buffer).reshape(-1)[sum(counts[: comm.rank]) :][: counts[comm.rank]] if out is None else out
@@ -319,7 +277,8 @@ def allgather(
         `out` if given, otherwise `buffer`.
     """
     if counts is None:
-        run(comm, "allgather", buffer, out, buffer, "sum", algorithm, 0)
+        if code := enter(comm, "allgather", buffer, out, "sum", algorithm, 0):
+            complete(code, comm, "allgather", buffer, out, "sum", algorithm, 0)
     else:
         calls_of(comm).run(Arguments("allgather", buffer, out, algorithm=algorithm, counts=counts))
     return buffer if out is None else out
@@ -340,9 +299,9 @@ def bcast(comm: MPI.Intracomm, buffer: Any, root: int = 0, *, out: Any = None, a
     Returns:
         `out` if given, otherwise `buffer`.
     """
-    result = buffer if out is None else out
-    run(comm, "bcast", buffer, out, result, "sum", algorithm, root)
-    return result
+    if code := enter(comm, "bcast", buffer, out, "sum", algorithm, root):
+        complete(code, comm, "bcast", buffer, out, "sum", algorithm, root)
+    return buffer if out is None else out
 
 
 def reduce(
@@ -364,7 +323,8 @@ def reduce(
     Returns:
         `out` if given, otherwise `buffer`.
     """
-    run(comm, "reduce", buffer, out, buffer, op, algorithm, root)
+    if code := enter(comm, "reduce", buffer, out, op, algorithm, root):
+        complete(code, comm, "reduce", buffer, out, op, algorithm, root)
     return buffer if out is None else out
 
 
@@ -387,7 +347,8 @@ def gather(
         `out`.
     """
     if counts is None:
-        run(comm, "gather", buffer, out, buffer, "sum", algorithm, root)
+        if code := enter(comm, "gather", buffer, out, "sum", algorithm, root):
+            complete(code, comm, "gather", buffer, out, "sum", algorithm, root)
     else:
         calls_of(comm).run(Arguments("gather", buffer, out, "sum", algorithm, root, counts))
     return out
@@ -412,7 +373,8 @@ def scatter(
         `out`.
     """
     if counts is None:
-        run(comm, "scatter", buffer, out, buffer if out is None else out, "sum", algorithm, root)
+        if code := enter(comm, "scatter", buffer, out, "sum", algorithm, root):
+            complete(code, comm, "scatter", buffer, out, "sum", algorithm, root)
     else:
         calls_of(comm).run(Arguments("scatter", buffer, out, "sum", algorithm, root, counts))
     return out
@@ -443,7 +405,8 @@ def alltoall(
         `out`.
     """
     if counts is None and out_counts is None:
-        run(comm, "alltoall", buffer, out, buffer, "sum", algorithm, 0)
+        if code := enter(comm, "alltoall", buffer, out, "sum", algorithm, 0):
+            complete(code, comm, "alltoall", buffer, out, "sum", algorithm, 0)
     else:
         calls_of(comm).run(Arguments("alltoall", buffer, out, "sum", algorithm, 0, counts, out_counts))
     return out
@@ -455,4 +418,5 @@ def barrier(comm: MPI.Intracomm) -> None:
     Raises:
         ArgumentError: On all ranks, if some ranks are in another blocking call of hpcdist.
     """
-    run(comm, "barrier", _NO_DATA, None, _NO_DATA, "sum", "auto", 0)
+    if code := enter(comm, "barrier", None, None, "sum", "auto", 0):
+        complete(code, comm, "barrier", None, None, "sum", "auto", 0)

@@ -14,11 +14,10 @@ from hpcdist.collectives.signature import REDUNDANT, Signature
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.errors import ArgumentError
-from hpcdist.executor.intranode.bounce_layout import SMALL
 from hpcdist.schedule.lower import SEGMENT, segment_between_hosts
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
-from hpcdist.tuning.auto import resolve
-from hpcdist.tuning.by_size import choose_messages
+from hpcdist.tuning.auto import BOUNCED, resolve
+from hpcdist.tuning.by_size import choose_messages, prefers_shared_memory
 from hpcdist.tuning.table import Choice, Selection
 from hpcdist.util.sizes import format_bytes
 
@@ -27,6 +26,8 @@ from hpcdist.util.sizes import format_bytes
 # enough to amortize the launch of a copy. Peer copies use one fast link and cost two MPI messages per segment.
 SEGMENTS = {HOST: SEGMENT, STAGED: 1 << 20, AWARE: 1 << 22, PEER: 1 << 24}
 LARGEST_MESSAGE = 1 << 30  # bytes; many MPI libraries limit counts to 2**31 - 1
+EXPLICIT = "it was requested explicitly"
+SMALL = 4096  # bytes; up to here, bounce buffers beat shared arrays
 LEAST_WITHOUT_FLAGS = 1 << 13  # bytes; below this, messages beat shared arrays unless barriers are compiled
 
 
@@ -43,6 +44,7 @@ class Decision:
         path: Data path: "host" for host memory; "staged", "aware" (CUDA-aware MPI) or "peer" for GPU memory.
         why_path: Human-readable reason for the choice of path.
         bounced: Whether the data passes through shared bounce buffers, which requires all ranks to be on one node.
+        compiled: Whether all ranks have the C engine.
     """
 
     signature: Signature
@@ -53,6 +55,12 @@ class Decision:
     path: str
     why_path: str
     bounced: bool
+    compiled: bool = False
+
+    @property
+    def is_explicit(self) -> bool:
+        """Whether the caller has named the algorithm."""
+        return self.why == EXPLICIT
 
 
 @dataclass(frozen=True)
@@ -87,7 +95,7 @@ def decide(facts: Facts, table: Selection | None) -> Decision:
     name, segment, why = _algorithm(facts, table, sharing, path)
     if is_shared(name) and sharing.hindrance:
         instead = "Choose another algorithm."
-        if path == HOST:
+        if path == HOST and facts.signature.call == "allreduce":
             instead = (
                 "Allocate buffers with hpcdist.empty(shape, dtype, comm) on all ranks or choose another algorithm."
             )
@@ -97,7 +105,7 @@ def decide(facts: Facts, table: Selection | None) -> Decision:
     segments = _segments(facts, path, segment)
     bounced = sharing.bounced and is_shared(name)
     signature = replace(facts.signature, algorithm=name)
-    return Decision(signature, facts.topology, *segments, why, path, why_path, bounced)
+    return Decision(signature, facts.topology, *segments, why, path, why_path, bounced, bool(facts.compiled))
 
 
 def _sharing(facts: Facts, path: str, why_path: str) -> Sharing:
@@ -110,6 +118,8 @@ def _sharing(facts: Facts, path: str, why_path: str) -> Sharing:
     if path != HOST:
         return Sharing(None if path == PEER else f"the data path is {path}: {why_path}")
     in_place, bounced = facts.not_in_place, facts.not_bounced
+    if facts.signature.call != "allreduce":
+        return Sharing(f"bounce buffers are unavailable: {bounced}") if bounced else Sharing(None, bounced=True)
     if in_place is None and (bounced or facts.nbytes > SMALL):
         return Sharing(None)
     remark = None if in_place in (None, NO_SHARED_BUFFERS) else f"zero-copy is unavailable: {in_place}"
@@ -126,8 +136,10 @@ def _algorithm(facts: Facts, table: Selection | None, sharing: Sharing, path: st
     """Resolve the requested algorithm and return (name, segment size in bytes or None, reason)."""
     signature, topology = facts.signature, facts.topology
     if signature.algorithm != AUTO:
-        return signature.algorithm, signature.segment_nbytes, "it was requested explicitly"
+        return signature.algorithm, signature.segment_nbytes, EXPLICIT
     if signature.call != "allreduce":
+        if sharing.bounced and prefers_shared_memory(signature.call, len(topology), facts.nbytes):
+            return algorithms.SHARED, signature.segment_nbytes, BOUNCED
         choice = choose_messages(signature.call, len(topology), facts.nbytes)
         return choice.algorithm, signature.segment_nbytes, choice.why
     if not sharing.hindrance and (slow := _too_small(facts)):
@@ -145,10 +157,10 @@ def _algorithm(facts: Facts, table: Selection | None, sharing: Sharing, path: st
 
 
 def _too_small(facts: Facts) -> str | None:
-    """Return why messages beat shared memory if the buffer is small and Numba is unavailable; otherwise None."""
+    """Return why messages beat shared memory if the buffer is small and there is no C engine; otherwise None."""
     if facts.device or facts.nbytes >= LEAST_WITHOUT_FLAGS or facts.compiled:
         return None
-    return f"messages are faster for {format_bytes(facts.nbytes)} when Numba's compiled barriers are unavailable"
+    return f"messages are faster for {format_bytes(facts.nbytes)} without the compiled engine's barriers"
 
 
 def _in_memory(choice: Choice, in_place: bool) -> tuple[str, str]:

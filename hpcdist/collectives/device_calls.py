@@ -43,7 +43,7 @@ class DeviceCalls:
     """Runs one communicator's blocking calls on device arrays."""
 
     def __init__(self, transport: MpiTransport, same_call: Callable[..., bool]) -> None:
-        """`same_call` is the communicator's check that all ranks make the same call; see `UnboundExecutor`."""
+        """`same_call` is the communicator's check that all ranks make the same call; see `BlockingCalls`."""
         self._transport, self._same_call = transport, same_call
         self.plans = PlanCache(transport, same_call)
         self._workspace: Workspace | None = None

@@ -19,7 +19,7 @@ from hpcdist.device.cuda import CudaAccelerator
 from hpcdist.device.local import GpuAssignment, gpu_assignment, needlessly_shared
 from hpcdist.device.paths import AUTO, PEER
 from hpcdist.errors import ArgumentError
-from hpcdist.executor.intranode.in_place import agree_on_compiled, compiled_here
+from hpcdist.executor.unbound.executor import load_engine
 from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.mpi.failures import survives
 from hpcdist.mpi.library import libraries
@@ -33,7 +33,7 @@ Places = tuple[Place | None, Place | None]  # locations in `empty` arrays of the
 
 NOT_ONE_NODE = "the ranks are on several nodes, or there is only one rank"
 FAULT_TOLERANT_JOB = "a fault-tolerant job cannot use shared-memory barriers, which would hang on a failed rank"
-NO_FLAGS = "they need compiled code on all ranks: check that Numba is installed, and check HPCDIST_COMPILED"
+NO_FLAGS = "they need compiled code on all ranks: run hpcdist precompile to see why it is missing"
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class Facts:
         topology: Node number of each rank, as passed to the algorithm. The caller may override it.
         hosts: Actual node number of each rank.
         sent_at_once: Eager limit in bytes for messages to other hosts, or None.
-        compiled: Whether all ranks can use Numba-compiled code, or None if this has not been determined.
+        compiled: Whether all ranks have the C engine.
         not_in_place: Reason why the ranks cannot access each other's arrays directly, or None if they can.
         not_bounced: Reason why bounce buffers cannot be used, or None if they can.
         device: Inputs to the choice of data path for device memory, or None for host memory.
@@ -92,6 +92,22 @@ class _RankInfo:
 def is_shared(algorithm: object) -> bool:
     """Return whether `algorithm` is "shared" or "shared:OUTER", which access other ranks' memory directly."""
     return str(algorithm).partition(":")[0] == algorithms.SHARED
+
+
+def engine_here() -> tuple[bool, str | None]:
+    """Return whether this rank can use the C engine, and an error message about HPCDIST_COMPILED or None."""
+    module, error = load_engine()
+    return module is not None, error
+
+
+def agreed_on_engine(answers: Sequence[tuple[bool, str | None]]) -> bool:
+    """Return whether all ranks can use the C engine, given each one's `engine_here`.
+
+    Raises:
+        AgreedError: If HPCDIST_COMPILED is invalid or cannot be satisfied on some rank.
+    """
+    raise_together([error for _, error in answers])
+    return all(has_engine for has_engine, _ in answers)
 
 
 def places_of(call: str, algorithm: object, buffer: Any, out: Any) -> Places | None:
@@ -142,14 +158,13 @@ def gather(
     transport.take_back([each.dropped for each in answers])
     if answers[0].no_table:
         raise ArgumentError(answers[0].no_table)
-    if places is not None or signature.codec:
-        agree_on_compiled(transport, [each.compiled for each in answers])
+    compiled = agreed_on_engine([each.compiled for each in answers])
     topology = transport.topology if signature.topology is None else signature.topology
     alike = len({(each.places, each.unshareable) for each in answers}) == 1
     not_in_place = not_bounced = None
     if device is None:
         not_in_place = _not_in_place(transport, buffer if out is None else out, answers, topology)
-        not_bounced = _not_bounced(transport, topology)
+        not_bounced = _not_bounced(transport, topology, compiled)
     if survives():
         not_in_place = not_in_place or FAULT_TOLERANT_JOB
         not_bounced = not_bounced or FAULT_TOLERANT_JOB
@@ -158,7 +173,7 @@ def gather(
         topology,
         transport.topology,
         transport.sent_at_once,
-        transport.compiled,
+        compiled,
         not_in_place,
         not_bounced,
         _device_facts(transport, device, buffer, out, answers) if device else None,
@@ -179,7 +194,7 @@ def _local_info(
     dropped = frozenset(transport.dropped)
     if problem:
         return _RankInfo(signature, problem, dropped=dropped)
-    compiled = compiled_here(transport) if places is not None or signature.codec else (False, None)
+    compiled = (False, None) if device else engine_here()
     unshareable = aware = selection = no_table = None
     if device is not None:
         unshareable = next(filter(None, (device.unshareable(each) for each in arrays if accelerator_of(each))), None)
@@ -209,11 +224,11 @@ def _not_in_place(
     return why_not_shared(transport, result, results, topology)
 
 
-def _not_bounced(transport: MpiTransport, topology: Sequence[int]) -> str | None:
+def _not_bounced(transport: MpiTransport, topology: Sequence[int], compiled: bool) -> str | None:
     """Return why bounce buffers cannot be used, or None if they can."""
     if not len(set(topology)) == len(set(transport.topology)) == 1 < transport.size:
         return NOT_ONE_NODE
-    return None if transport.compiled else NO_FLAGS
+    return None if compiled else NO_FLAGS
 
 
 # --- device memory ---

@@ -12,27 +12,25 @@ from mpi4py import MPI
 from numpy.typing import DTypeLike, NDArray
 
 from hpcdist.codecs import codec_of
+from hpcdist.collectives.arguments import Arguments, validated_for_plan
 from hpcdist.collectives.decide import Decision
 from hpcdist.collectives.facts import is_shared
-from hpcdist.collectives.signature import schedule_of
+from hpcdist.collectives.host_plans import HostPlans
+from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.compat.deprecation import Renamed, warn_deprecated
 from hpcdist.device import Accelerator, accelerator_of
 from hpcdist.device.accelerator import idle, trim
 from hpcdist.device.buffers import address_of
 from hpcdist.device.paths import HOST, PEER, STAGED
 from hpcdist.errors import AgreedError
-from hpcdist.executor.averaged import Averaged, accumulator_format
+from hpcdist.executor.averaged import AccumulatorFormat, Averaged, accumulator_format
 from hpcdist.executor.bind import BoundProgram, allocate_scratch
-from hpcdist.executor.intranode import bounce_layout
-from hpcdist.executor.intranode.bounce_buffers import BouncedProgram
 from hpcdist.executor.intranode.gpu_peer_memory import PeerMemoryProgram
-from hpcdist.executor.intranode.in_place import peers_in_place
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.executor.progress_thread import AUTO, BackgroundRun
 from hpcdist.kernels.reduce import HOST_DTYPES
 from hpcdist.mpi.collective_errors import on_all, raise_together
 from hpcdist.schedule.chunk_map import ChunkMap
-from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.program import Program
 from hpcdist.schedule.reach import Reach, reach
@@ -41,8 +39,7 @@ from hpcdist.transport.coded import CodedTransport
 from hpcdist.transport.coded_device import DeviceCodedTransport
 from hpcdist.transport.cuda_ipc import IpcTransport
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.transport.shared_memory import memory_of, pool_of
-from hpcdist.util.sizes import format_bytes
+from hpcdist.transport.shared_memory import memory_of
 
 Scratch = Callable[[str, int, DTypeLike, bool], NDArray]  # (purpose, count, dtype, whether pinned) -> array
 CACHED_BUFFERS = 4  # arrays that stay bound for each cached collective
@@ -82,6 +79,7 @@ class Plan:
         self.in_shared_memory = any(map(memory_of, (buffer, out)))
         self.bound = collective.bound(buffer, out)
         self.executor = self.bound.executor
+        self._shortcut = self.bound.shortcut()
         self._background = BackgroundRun(self.bound, self.topology, self.accelerator)
         tag = None if collective.identity else collective.tag  # the plans of a blocking call share its tag
         self._dropping = weakref.finalize(self.bound, drop, collective.transport, tag, self.bound.requests)
@@ -91,7 +89,8 @@ class Plan:
 
     def __call__(self) -> None:
         """Run the collective and block until the result is ready. All ranks must run the plan."""
-        self.bound()
+        if code := self._shortcut():
+            self.bound.finish_shortcut(code)
 
     def checked(self) -> bool:
         """Run the plan and return True. Deprecated: call the plan itself."""
@@ -258,14 +257,12 @@ class Collective:
         self._starts, self._scratch = starts, scratch
         self.transport, self.decision, self.signature = transport, decision, decision.signature
         self.shared = is_shared(self.signature.algorithm)
-        self.schedule = self._schedule()
-        self.room = accumulator_format(
-            HOST_DTYPES[self.signature.dtype], self.signature.op, decision.bounced or self._at_once
-        )
+        self.schedule = chosen_schedule(decision)
         self._accumulators: dict[str, NDArray] = {}  # by device
         self._programs: dict[bool, Program] = {}  # by `reads_input`
         self.tag = transport.take_tag()
         self.identity = identity
+        self._host = HostPlans(transport, decision, self.schedule, self.tag)
         self.plans: dict[tuple[int, int], Plan] = {}
         self.last_call = 0  # sequence number of the last blocking call that used it, for LRU eviction
         self._inboxes: dict[str, NDArray] = {}  # by device
@@ -275,28 +272,18 @@ class Collective:
         """Convert `nbytes` to a number of elements, at least 1, of the dtype in which the reduction is computed."""
         return max(1, nbytes // self.room.dtype.itemsize)
 
-    def _schedule(self) -> Schedule:
-        if self.decision.bounced:
-            return bounce_layout.schedule(self.transport.size, self.signature.nbytes)
-        return schedule_of(self.signature, self.transport.size, self.decision.topology)
+    @cached_property
+    def room(self) -> AccumulatorFormat:
+        """The format in which device arrays are reduced."""
+        return accumulator_format(HOST_DTYPES[self.signature.dtype], self.signature.op, at_once=False)
 
     @cached_property
     def _reach(self) -> Reach:
-        """The ranks whose memory this rank accesses directly."""
-        if not self.shared:
-            return Reach()
-        all_ranks, nodes, rank = range(self.transport.size), self.decision.topology, self.transport.rank
-        if self.decision.path == HOST:
-            return reach(self.schedule, [other for other in all_ranks if nodes[other] == nodes[rank]])
-        return reach(self.schedule, all_ranks)
-
-    @property
-    def _at_once(self) -> bool:
-        """Whether all ranks' inputs are summed in a single pass over shared host memory. Never true for GPU buffers."""
-        return self._reach.at_once and self.decision.path == HOST
+        """The ranks whose device memory this rank accesses directly."""
+        return reach(self.schedule, range(self.transport.size)) if self.shared else Reach()
 
     def program(self, reads_input: bool) -> Program:
-        """Return this rank's sends, receives and reductions for the schedule, computing them on first use.
+        """Return this rank's operations for device arrays or a codec, computing them on first use.
 
         With `reads_input`, they read from a separate input array instead of working in place.
         """
@@ -326,7 +313,6 @@ class Collective:
             average=self.room.op == "avg",
             reachable=self._reach,
             reads_input=reads_input,
-            at_once=self._at_once,
         )
 
     def _inbox(self, program: Program, buffer: NDArray, device: Accelerator | None) -> NDArray:
@@ -338,14 +324,9 @@ class Collective:
             self._inboxes[key] = allocate_scratch(program, buffer.dtype, device)
         return self._inboxes[key]
 
-    @cached_property
-    def bounce_buffer(self) -> NDArray[np.uint8]:
-        """The bounce buffer that all plans of this collective share. The first access is a collective call."""
-        return pool_of(self.transport).bounce_buffer(self.tag, bounce_layout.nbytes_for(self.signature.nbytes))
-
     def forget_scratch(self) -> None:
         """Drop the references to the bounce buffer and other scratch memory, so that it can be released."""
-        self.__dict__.pop("bounce_buffer", None)
+        self._host.forget_memory()
         self._inboxes.clear()
         self._accumulators.clear()
 
@@ -353,50 +334,45 @@ class Collective:
 
     def bound(self, buffer: NDArray, out: NDArray | None) -> Bound:
         """Return an executor for `buffer` and `out`, with a wider accumulator array if an average needs one."""
+        signature = self.signature
+        if self.decision.path == HOST and not signature.codec:
+            counts = [np.diff(starts) for starts in self._starts] if self._starts else [None, None]
+            given = Arguments(signature.call, buffer, out, signature.op, AUTO, signature.root, *counts)
+            return self._host.bind(validated_for_plan(given, self.transport))
         if self.room == (1, HOST_DTYPES[self.signature.dtype], self.signature.op):
             return self._reduced(buffer, out)
         device = accelerator_of(buffer)
+        assert device  # codecs need no accumulator
         room = self._accumulator(device)
         result = buffer if out is None else out
         return Averaged(self._reduced(room, None), room, buffer, result, self.transport.size, device)
 
-    def _accumulator(self, device: Accelerator | None) -> NDArray:
-        """Return the wider array in which an average is summed, shared by all plans of this collective on `device`.
-
-        The first call is collective if the array is allocated in shared memory.
-        """
-        key, count = device.identity if device else HOST, self.room.each * self.signature.count
+    def _accumulator(self, device: Accelerator) -> NDArray:
+        """Return the wider array in which an average is summed, shared by all plans of this collective on `device`."""
+        key, count = device.identity, self.room.each * self.signature.count
         if key not in self._accumulators:
             if self._scratch:
                 self._accumulators[key] = self._scratch("accumulator", count, self.room.dtype, False)
-            elif device:
-                self._accumulators[key] = idle(device, count, self.room.dtype)
-            elif self.shared and not self.decision.bounced:
-                nbytes = count * self.room.dtype.itemsize
-                memory = pool_of(self.transport).allocate(nbytes, f"an average's accumulator of {format_bytes(nbytes)}")
-                self._accumulators[key] = memory.view(self.room.dtype)
             else:
-                self._accumulators[key] = np.empty(count, self.room.dtype)
+                self._accumulators[key] = idle(device, count, self.room.dtype)
         return self._accumulators[key]
 
     def _reduced(self, buffer: NDArray, out: NDArray | None) -> Bound:
         """Choose and create the executor for `buffer` and `out`, which must need no conversion to a wider dtype."""
         op, tag, transport = self.room.op, self.tag, self.transport
         result = buffer if out is None else out
-        if self.decision.bounced:
-            return BouncedProgram(self.schedule, transport, buffer, result, op, self.bounce_buffer)
         device = accelerator_of(buffer)
         if self.shared and device:
             transport.exported.setdefault(tag, []).extend((buffer, result))
             return PeerMemoryProgram(self.program(out is not None), transport, buffer, result, op, tag)
-        program = self.program(self.shared and out is not None and memory_of(buffer) is not None)
+        program = self.program(False)
         carrier = self.carrier(device)
         if self.signature.codec:
             starts = [program.chunk_map.start(chunk) for chunk in range(self.schedule.chunks + 1)]
             coded = carrier, codec_of(self.signature.codec), starts
             is_staged = self.decision.path == STAGED
             carrier = DeviceCodedTransport(*coded, device, is_staged) if device else CodedTransport(*coded)
-        source = buffer if program.reads_input or self.schedule.input_chunks else None
+        source = buffer if self.schedule.input_chunks else None
         return BoundProgram(
             program,
             carrier,
@@ -407,7 +383,6 @@ class Collective:
             tag=tag,
             inbox=self._inbox(program, buffer, device),
             accelerator=device,
-            peers=peers_in_place(transport, program.reachable, tag, result, source) if self.shared else None,
         )
 
     def carrier(self, device: Accelerator | None) -> Transport:
@@ -424,8 +399,6 @@ class Collective:
         """
         plan, failure = None, None
         try:
-            if self.shared and self.decision.path == HOST and not self.decision.bounced:
-                pool_of(self.transport).flag(self.tag).fill(0)  # the tag's last plan may have left unequal counts
             plan = Plan(self, buffer, out)
         except AgreedError:
             self.transport.return_tag(self.tag)
@@ -479,5 +452,6 @@ class Collective:
 
 
 def addresses_of(buffer: NDArray, out: NDArray | None) -> tuple[int, int]:
-    """Return the addresses of `buffer` and `out` (-1 if `out` is None), as the key of a cached plan."""
-    return address_of(buffer), -1 if out is None else address_of(out)
+    """Return the addresses of `buffer` and `out` (-1 for one that is no array), as the key of a cached plan."""
+    first, second = (address_of(each) if hasattr(each, "flags") else -1 for each in (buffer, out))
+    return first, second

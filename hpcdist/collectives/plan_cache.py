@@ -1,4 +1,4 @@
-"""Bound plans for the blocking calls that cannot run unbound programs: zero-copy all-reduces, and `device_calls`.
+"""Bound plans for the blocking calls that need fixed addresses: zero-copy all-reduces, and `device_calls`.
 
 Such a plan contains addresses, which the other ranks of a node may have mapped too, so it keeps its arrays alive until
 it is evicted. A call with a new count makes all ranks exchange their arguments.
@@ -32,7 +32,7 @@ class PlanCache:
     """
 
     def __init__(self, transport: MpiTransport, same_call: Callable[..., bool]) -> None:
-        """`same_call` is the communicator's check that all ranks make the same call; see `UnboundExecutor`."""
+        """`same_call` is the communicator's check that all ranks make the same call; see `BlockingCalls`."""
         self.collectives: dict[tuple, Collective] = {}
         self._transport, self._same_call = transport, same_call
         self._calls = 0

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from itertools import chain
 from typing import Any
 
 import numpy as np
 
 from hpcdist import algorithms
-from hpcdist.codecs import codec_of
 from hpcdist.device import accelerator_of, problem_with
 from hpcdist.device.buffers import address_of
 from hpcdist.device.paths import AUTO, HOST
@@ -23,7 +22,16 @@ from hpcdist.transport.mpi import MpiTransport
 
 MOST_INT32 = 1 << 15  # maximum number of ranks for which the low 16-bit halves of an int32 average sum without overflow
 REDUNDANT = ("recursive_doubling",)  # algorithms in which several ranks send the same partial sums
-CALLS = ("allreduce", "reduce_scatter", "allgather", "bcast", "reduce", "alltoall")  # those that have plans
+CALLS = (
+    "allreduce",
+    "reduce_scatter",
+    "allgather",
+    "bcast",
+    "reduce",
+    "gather",
+    "scatter",
+    "alltoall",
+)  # those that have plans
 REDUCING = ("allreduce", "reduce_scatter", "reduce")
 
 
@@ -32,7 +40,8 @@ class Signature:
     """The arguments of a collective call that must be equal on all ranks. Buffer addresses are excluded.
 
     `memory` is "host" or the kind of device that holds the buffer. `path` is the requested way to move GPU data.
-    `counts` holds each rank's number of elements if the caller passed unequal counts.
+    `counts` holds each rank's number of elements if the caller passed unequal counts. `itemsize` is needed only for
+    a dtype that cannot be reduced.
     """
 
     call: str
@@ -47,10 +56,13 @@ class Signature:
     path: str = AUTO
     codec: str = ""
     counts: tuple[int, ...] | str | None = None
+    itemsize: int = field(default=0, compare=False, repr=False)
 
     @property
     def nbytes(self) -> int:
-        """Size in bytes of the data that is reduced. Integer averages take more space than the buffer."""
+        """Size in bytes of the data that is communicated. Integer averages take more space than the buffer."""
+        if self.call not in REDUCING:
+            return self.count * (self.itemsize or HOST_DTYPES[self.dtype].itemsize)
         room = accumulator_format(HOST_DTYPES[self.dtype], self.op, at_once=True)
         return self.count * room.each * room.dtype.itemsize
 
@@ -78,7 +90,7 @@ def schedule_of(signature: Signature, size: int, topology: Sequence[int]) -> Sch
 
 def problem_of(signature: Signature, transport: MpiTransport, buffer: Any, out: Any) -> str | None:
     """Return an error message for this rank's first invalid argument, or None if all are valid."""
-    problems = chain(_buffer_problems(signature.call, buffer, out), _plan_problems(signature, transport))
+    problems = chain(_buffer_problems(signature.call, buffer, out), plan_problems(signature, transport))
     return next(problems, None) or problem_of_options(signature, transport)
 
 
@@ -92,7 +104,7 @@ def problem_of_options(signature: Signature, transport: MpiTransport) -> str | N
     op = signature.op
     if op not in HOST_OPS:
         return f"there is no operation {op!r}; choose from {', '.join(HOST_OPS)}"
-    if op not in (defined := ops_for(HOST_DTYPES[signature.dtype])):
+    if signature.call in REDUCING and op not in (defined := ops_for(HOST_DTYPES[signature.dtype])):
         return f"op={op!r} is not supported for {signature.dtype}; choose from {', '.join(defined)}"
     if op == "avg" and signature.dtype == "int32" and transport.size > MOST_INT32:
         return f"op='avg' on int32 supports at most {MOST_INT32} ranks, got {transport.size}; use int64"
@@ -105,9 +117,9 @@ def problem_of_options(signature: Signature, transport: MpiTransport) -> str | N
 
 
 def problem_of_sharing(signature: Signature) -> str | None:
-    """Return an error message if a plan is to run "shared" for another collective than all-reduce, otherwise None."""
-    if signature.call != "allreduce" and signature.algorithm == algorithms.SHARED:
-        return f"algorithm='shared' supports {signature.call} only as a blocking call on host arrays; use 'auto'"
+    """Return an error message if device arrays are to run "shared" in another collective than all-reduce."""
+    if signature.call != "allreduce" and signature.algorithm == algorithms.SHARED and signature.memory != HOST:
+        return f"algorithm='shared' supports {signature.call} only on host arrays; use 'auto'"
     return None
 
 
@@ -151,11 +163,8 @@ def _overlap(buffer: Any, out: Any) -> bool:
     return first < second + out.nbytes and second < first + buffer.nbytes
 
 
-def _plan_problems(signature: Signature, transport: MpiTransport) -> Iterator[str]:
-    if signature.call not in CALLS:
-        yield f"there is no collective {signature.call!r} for plans; choose from {', '.join(CALLS)}"
-    if signature.call == "alltoall" and signature.count % transport.size:
-        yield f"an all-to-all of {signature.count} elements cannot be split into {transport.size} equal parts"
+def plan_problems(signature: Signature, transport: MpiTransport) -> Iterator[str]:
+    """Yield the error messages about the arguments that only plans have."""
     if signature.memory == HOST and signature.path != AUTO:
         yield f"path={signature.path!r} is for buffers in device memory, and buffer is in host memory"
     if problem := problem_of_sharing(signature):
@@ -172,6 +181,8 @@ def _plan_problems(signature: Signature, transport: MpiTransport) -> Iterator[st
 
 def _codec_problems(signature: Signature) -> Iterator[str]:
     """Yield the reasons why the requested codec cannot be used for this call."""
+    from hpcdist.codecs import codec_of
+
     if (signature.call, signature.op, signature.dtype) != ("allreduce", "sum", "float32"):
         what = f"{signature.call} with op={signature.op!r} on {signature.dtype}"
         yield f"codecs support only allreduce with op='sum' on float32, got {what}"
@@ -190,7 +201,7 @@ def compare(signatures: Sequence[Signature]) -> None:
     """Raise `ArgumentError` if the ranks passed different arguments to a collective, listing them by rank."""
     if len(set(signatures)) == 1:
         return
-    differing = [f.name for f in fields(Signature) if len({getattr(s, f.name) for s in signatures}) > 1]
+    differing = [f.name for f in fields(Signature) if f.compare and len({getattr(s, f.name) for s in signatures}) > 1]
     text = format_rank_messages(
         [", ".join(f"{name}={getattr(each, name)!r}" for name in differing) for each in signatures]
     )

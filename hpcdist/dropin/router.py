@@ -7,6 +7,7 @@ buffers hpcdist cannot use makes that check fail, and all ranks then call the li
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,7 @@ from hpcdist.dropin import requests
 from hpcdist.dropin.messages import INVALID
 from hpcdist.dropin.report import BUFFERS, FASTER, NOT_COVERED, SERVED, Report
 from hpcdist.dropin.requests import DTYPES, OPS, Position, Request
-from hpcdist.executor.unbound.state import REFUSED
+from hpcdist.executor.unbound.arguments import REFUSED
 from hpcdist.kernels.reduce import LOGICAL
 from hpcdist.mpi.failures import survives
 from hpcdist.transport.mpi import MpiTransport
@@ -46,7 +47,7 @@ class Router:
         self._at = Position(comm.rank, comm.size)
         self._limits = ON_ONE_NODE  # until the set-up has shown where the ranks are
         self._calls: BlockingCalls | None = None
-        self._entries: dict[tuple, Any] = {}
+        self._enter: Callable[..., int] = lambda *_: REFUSED
         self._usable = comm.size > 1 and not survives()  # a revoked communicator must interrupt its collectives
         self._calls_to_skip = 0 if always or comm == MPI.COMM_WORLD else SHORT_LIVED
 
@@ -65,10 +66,11 @@ class Router:
                 buffer, out = _plain(sendbuf), _plain(recvbuf)
             else:
                 buffer, out = sendbuf, recvbuf
-            entry = self._entries["allreduce", OPS[op.handle], "auto", 0, sendbuf is MPI.IN_PLACE, buffer.dtype]
+            name = OPS[op.handle]
         except (AttributeError, KeyError, TypeError, ValueError):
             return self.serve("Allreduce", sendbuf, recvbuf, op)
-        code = self._enter(entry.address, id(buffer), id(out))
+        is_valid = out is not None or sendbuf is MPI.IN_PLACE
+        code = self._enter("allreduce", buffer, out, name, "auto", 0) if is_valid else REFUSED
         if code == REFUSED:
             return self.serve("Allreduce", sendbuf, recvbuf, op)
         ran = not code or self._finish(code, (buffer, out))
@@ -101,7 +103,7 @@ class Router:
         if self._calls is None or not self._is_faster(method, request):
             return FASTER if self._usable else NOT_COVERED
         if request.prepare is None:
-            self._calls.executor.same_call()
+            self._calls.same_call()
             return BUFFERS
         given, finish = request.prepare()
         if not self._calls.attempt(given):
@@ -128,8 +130,8 @@ class Router:
             self._calls = calls
             _served.add(self)
             calls.read_table()
-        self._entries, self._enter, self._finish = calls.entries, calls.enter, calls.executor.finish
-        if not calls.executor.buffers:
+        self._enter, self._finish = calls.enter, calls.executor.finish
+        if not calls.is_one_node:
             self._limits = BETWEEN_NODES if calls.executor.compiled and len(set(calls.transport.topology)) > 1 else {}
 
 

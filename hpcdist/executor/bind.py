@@ -1,85 +1,29 @@
-"""Bind a rank's program (its sends, receives and reductions) to buffers and a transport, to run it many times.
+"""Bind a rank's program to buffers and to the requests of any transport, to run it many times.
 
-Binding turns the program into a flat list of calls (start a message, wait for a message, reduce a range). A run is one
-pass over this list, with no lookups, slicing or allocation. A runner executes the list: in plain Python (`python`), in
-compiled code if Numba is installed (`compiled`), or in dependency order for device memory (`gpu_streams`).
+This serves what the engine in `unbound` cannot: device memory, messages that a codec transforms, and transports other
+than MPI. Binding turns the program into a flat list of calls (start a message, wait for a message, reduce a range). A
+runner executes the list: in order (`python`), or in dependency order for device memory (`gpu_streams`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
-from functools import partial
+from dataclasses import replace
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from hpcdist.device.accelerator import Accelerator, DeviceArray, Stream, idle
-from hpcdist.executor.calls import Call, Runner, fused
-from hpcdist.executor.compiled import ADVANCE, CompiledRunner
+from hpcdist.executor.calls import Call, Runner
 from hpcdist.executor.gpu_streams import DeviceRunner, prepare
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.executor.python import PythonRunner
 from hpcdist.executor.stream_order import DeviceRequest, enqueuing, start_and_wait
-from hpcdist.kernels.jit import compiled_or_none
-from hpcdist.kernels.loops import loop
-from hpcdist.kernels.machine_code import code_of
 from hpcdist.schedule.order import ExecutorAction, in_order
-from hpcdist.schedule.program import HERE, Location, Memory, Operation, OpKind, Program
+from hpcdist.schedule.program import Memory, Operation, OpKind, Program
 from hpcdist.transport import Request, Transport
-from hpcdist.transport.barrier import FlagBarrier
 from hpcdist.transport.coded import CodedTransport
 from hpcdist.transport.coded_device import DeviceCodedTransport
-
-
-def runner_for(calls: Sequence[Call]) -> Runner:
-    """Return an interpreter for a rank's list of sends, receives and reductions: compiled if possible, else Python.
-
-    HPCDIST_COMPILED=0 forces the Python runner; HPCDIST_COMPILED=1 makes a failure to load compiled code an error.
-
-    Raises:
-        RuntimeError: If HPCDIST_COMPILED has an invalid value, or is 1 and Numba does not work.
-    """
-    compiled, problem = compiled_or_none(partial(_compiled_for, calls))
-    if problem:
-        raise RuntimeError(problem)
-    return compiled(calls) if compiled else PythonRunner(calls)
-
-
-def _compiled_for(calls: Sequence[Call]) -> Callable[[Sequence[Call]], Runner] | None:
-    """Load the compiled code that `calls` need and return the `CompiledRunner` class.
-
-    Return None if compiled code cannot execute these calls, for example because an array is unaligned.
-    """
-    requests = [call.request for call in calls if call.request]
-    native = bool(requests) and all(request.native or isinstance(request, FlagBarrier) for request in requests)
-    if not native or not all(array.flags.aligned for call in calls for array in call.arrays):
-        return None
-    code_of(*ADVANCE)
-    for call in calls:
-        if call.op and call.is_plain:
-            loop(call.op, call.targets[0].dtype)
-    return CompiledRunner
-
-
-@dataclass(frozen=True)
-class Peers:
-    """Direct access to the memory of the other ranks on this node.
-
-    Attributes:
-        memories: Memory of each peer, by rank.
-        barrier: Creates a barrier request over the peers. Its argument describes, for watchdog reports, the state
-            that each rank has reached on arrival.
-        keep: Objects that must stay alive while the memories are in use.
-    """
-
-    memories: dict[int, Memory]
-    barrier: Callable[[str], Request]
-    keep: tuple[object, ...] = field(default=())
-
-
-# For watchdog reports: the state of a rank that has reached the first barrier, or a later one.
-READY, WRITTEN = "its input ready", "its part written"
 
 
 def allocate_scratch(
@@ -107,7 +51,7 @@ class BoundProgram(Bound):
     """One rank's sends, receives and reductions for a collective, bound to buffers and ready to run repeatedly.
 
     Attributes:
-        executor: Name of the runner: "python", "compiled" or "gpu_streams".
+        executor: Name of the runner: "python" or "gpu_streams".
         transport: Transport that carries the messages.
     """
 
@@ -123,7 +67,6 @@ class BoundProgram(Bound):
         copy_from: NDArray | DeviceArray | None = None,
         inbox: NDArray | DeviceArray | None = None,
         accelerator: Accelerator | None = None,
-        peers: Peers | None = None,
     ) -> None:
         """Bind `program` to the buffers and create its message requests.
 
@@ -138,18 +81,18 @@ class BoundProgram(Bound):
             copy_from: Array to copy into `buffer` at the start of each run, for an out-of-place result.
             inbox: Scratch buffer from `allocate_scratch`, to share it between bindings that never run concurrently.
             accelerator: Device that holds the arrays, or None for host memory.
-            peers: Ranks whose memory the program accesses directly, if any.
 
         Raises:
-            ValueError: If `op` does not match `program.average`, or if the program needs `peers` and none are given.
+            ValueError: If `op` does not match `program.average`, or if the program accesses other ranks' memory.
         """
         if (op == "avg") != program.average:
             raise ValueError(f"op={op!r} requires a program lowered with average={op == 'avg'}, got {program.average}.")
+        if program.reachable:
+            raise ValueError(f"{program.name} accesses other ranks' memory, but a transport carries only messages.")
         self.program, self.op, self.tag = program, op, tag
         self.dtype = buffer.dtype if accelerator is None else accelerator.dtype_of(buffer)
-        self.transport, self._peers = transport, peers
+        self.transport = transport
         self.requests: list[Request] = []
-        self._barriers = 0
         self.inbox = allocate_scratch(program, buffer.dtype, accelerator) if inbox is None else inbox
         self._memory = Memory(buffer, source, self.inbox)
         copy = Call(ExecutorAction.DO)
@@ -160,8 +103,8 @@ class BoundProgram(Bound):
         sent = sum(operation.count for operation in program.operations if operation.kind is OpKind.SEND)
         self.payload = transport.payload if isinstance(transport, CodedTransport) else sent * self.dtype.itemsize
         if accelerator is None:
-            self._calls = [copy] * bool(copy.sources) + fused(self._ordered(calls))
-            self._runner: Runner = runner_for(self._calls)
+            self._calls = [copy] * bool(copy.sources) + self._ordered(calls)
+            self._runner: Runner = PythonRunner(self._calls)
         else:
             if any(call.op for call in calls):
                 prepare(accelerator, op, self.dtype)
@@ -177,12 +120,10 @@ class BoundProgram(Bound):
     def _call(self, operation: Operation) -> Call:
         """Bind one operation of the program to its arrays or request, and return it as an executable `Call`.
 
-        For a message or a barrier, the call only starts it; the wait is added later.
+        For a message, the call only starts it; the wait is added later.
         """
         kind = operation.kind
-        if kind is OpKind.BARRIER:
-            return Call(ExecutorAction.START, operation, self._barrier())
-        mine = self._view(Location(operation.owner, operation.start), operation.count)
+        mine = self._memory.view(operation.start, operation.count)
         if kind in (OpKind.SEND, OpKind.RECV):
             transport: Transport = self.transport
             if isinstance(transport, CodedTransport):  # the codec needs the elements' offset in the buffer
@@ -194,19 +135,9 @@ class BoundProgram(Bound):
             self.transport.changes(operation.start, operation.stop)
         if kind is OpKind.DIVIDE:
             return Call(ExecutorAction.DO, operation, sources=(mine,), targets=(mine,), divisor=operation.divisor)
-        sources = tuple(self._view(place, operation.count) for place in operation.operands)
+        sources = tuple(self._memory.view(place.start, operation.count) for place in operation.operands)
         op = self.op if kind is OpKind.REDUCE else ""
         return Call(ExecutorAction.DO, operation, op=op, sources=sources, targets=(mine,), divisor=operation.divisor)
-
-    def _barrier(self) -> Request:
-        if self._peers is None:
-            raise ValueError(f"{self.program.schedule.name} accesses other ranks' memory, so `peers` is required.")
-        self._barriers += 1
-        return self._peers.barrier(READY if self._barriers == 1 else WRITTEN)
-
-    def _view(self, place: Location, count: int) -> NDArray:
-        memory = self._memory if place.rank == HERE else self._peers.memories[place.rank]  # type: ignore[union-attr]
-        return memory.view(place.start, count)
 
     def _ordered(self, calls: Sequence[Call]) -> list[Call]:
         """Return `calls` in execution order, with the wait for each message inserted as late as possible."""
@@ -238,7 +169,7 @@ class BoundProgram(Bound):
     _run_whole = _complete
 
     def _forget(self) -> None:
-        self._calls, self._runner, self._peers = [], PythonRunner(()), None
+        self._calls, self._runner = [], PythonRunner(())
         self.inbox = np.empty(0, self.dtype)
         self._memory = Memory(self.inbox)
 
@@ -258,8 +189,6 @@ class BoundProgram(Bound):
         if call is None or op is None:
             return f"{where} is between two runs"
         step = f"step {op.step} of {len(schedule.steps)}"
-        if op.kind is OpKind.BARRIER:
-            return f"{where}, {step}: waits for {call.request.waits_for()}"  # type: ignore[union-attr]
         direction = "to" if op.kind is OpKind.SEND or op.start >= self.program.outbox_start else "from"
         nbytes = op.count * self.dtype.itemsize
         return f"{where}, {step}: {op.kind.value} {nbytes} bytes {direction} rank {op.peer}"

@@ -227,8 +227,6 @@ def _computes(call: Call) -> bool:
 class _Turn:
     """Wraps a predicate as a request, so that the executor can wait for it to become true as it waits for a message."""
 
-    native = None
-
     def __init__(self, test: Callable[[], bool]) -> None:
         self.test, self.wait = test, partial(wait_until, test)
         self.start = self.free = _nothing

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Protocol
 
 from numpy.typing import NDArray
 
-from hpcdist.device.buffers import address_of
 from hpcdist.schedule.order import ExecutorAction
-from hpcdist.schedule.program import HERE, Operation, OpKind
+from hpcdist.schedule.program import Operation
 from hpcdist.transport import Request
 
 
@@ -47,37 +46,6 @@ class Call:
     def is_plain(self) -> bool:
         """Whether the call is a simple copy or two-operand reduction, with one target and no divisor."""
         return len(self.targets) == 1 and self.divisor == 1 and len(self.sources) == (2 if self.op else 1)
-
-
-def fused(calls: Sequence[Call]) -> list[Call]:
-    """Merge each reduction that reads other ranks' memory with the copies of its result that follow it.
-
-    The merged call writes all targets in one pass over memory.
-    """
-    done: list[Call] = []
-    for call in calls:
-        last = done[-1] if done else None
-        if last is None or not _can_fuse(last, call):
-            done.append(call)
-        else:
-            done[-1] = replace(last, targets=last.targets + call.targets)
-    return done
-
-
-def _can_fuse(last: Call, call: Call) -> bool:
-    """Return whether `call` copies the result of `last`, and `last` is a reduction over peer memory.
-
-    Reductions of received messages are never fused: fusing would skip one rounding of a 16-bit type on only some of
-    the ranks that compute the same sum.
-    """
-    made, next_ = last.operation, call.operation
-    if made is None or next_ is None or not any(place.rank != HERE for place in made.operands) or not last.op:
-        return False
-    return next_.kind is OpKind.COPY and _same(last.targets[0], call.sources[0])
-
-
-def _same(one: NDArray, other: NDArray) -> bool:
-    return address_of(one) == address_of(other) and one.nbytes == other.nbytes
 
 
 class Runner(Protocol):

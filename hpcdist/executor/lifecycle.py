@@ -6,7 +6,7 @@ An executor that has failed or been freed cannot run again.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 
 from hpcdist.transport import Request
 from hpcdist.util.watchdog import WATCHDOG
@@ -84,6 +84,14 @@ class Bound(ABC):
             raise
         self._state = IDLE
         return None
+
+    def shortcut(self) -> Callable[[], object]:
+        """Return the fastest way to a blocking run. If it returns a true value, pass that to `finish_shortcut`."""
+        return self
+
+    def finish_shortcut(self, code: object) -> None:
+        """Complete a run that the function from `shortcut` has left unfinished."""
+        raise TypeError(f"{type(self).__name__} has no shortcut that could return {code!r}")
 
     def start(self) -> None:
         """Start the collective or graph, and make as much progress as possible without blocking."""

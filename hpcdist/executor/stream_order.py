@@ -19,8 +19,6 @@ from hpcdist.transport import Request
 class DeviceRequest:
     """A `Request` that enqueues device work and completes when the event recorded after that work does."""
 
-    native = None
-
     def __init__(self, submit: Callable[[], Event], poll: Callable[[], object] = lambda: None) -> None:
         """`submit` enqueues the work. `wait` calls `poll` repeatedly, which may drive MPI progress."""
         self._submit, self._poll = submit, poll
@@ -69,8 +67,6 @@ def enqueuing(stream: Stream, call: Call) -> Call:
 class StagedSend:
     """A send of device `memory`. `request` sends the pinned array `staging`, after `stream` has filled it."""
 
-    native = None
-
     def __init__(self, request: Request, stream: Stream, memory: DeviceArray, staging: NDArray) -> None:
         self._request, self._stream, self._arrays = request, stream, (staging, memory)
         self.test, self.wait, self.free = request.test, request.wait, request.free
@@ -84,8 +80,6 @@ class StagedSend:
 
 class StagedReceive:
     """A receive into device `memory`. `request` fills the pinned array `staging`, which `stream` then copies."""
-
-    native = None
 
     def __init__(self, request: Request, stream: Stream, memory: DeviceArray, staging: NDArray) -> None:
         self._request, self._copy = request, partial(stream.copy, memory, staging)

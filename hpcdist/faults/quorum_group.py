@@ -25,7 +25,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives.decide import decide
-from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, Facts
+from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, Facts, engine_here
 from hpcdist.collectives.plan import Collective, Plan
 from hpcdist.collectives.signature import problem_of, signature_of
 from hpcdist.errors import ArgumentError
@@ -35,11 +35,9 @@ from hpcdist.faults.retry import FaultTolerantGroup
 from hpcdist.mpi.collective_errors import on_root
 from hpcdist.mpi.failures import survives
 from hpcdist.mpi.world import numbered
-from hpcdist.transport import Request
 from hpcdist.transport.mpi import MpiTransport, transport_of
 from hpcdist.tuning.auto import load_selection
 from hpcdist.util import watchdog
-from hpcdist.util.backoff import wait_until
 
 logger = logging.getLogger(__name__)
 
@@ -126,9 +124,8 @@ class QuorumGroup(FaultTolerantGroup):
         signature = signature_of("allreduce", memory, op, algorithm)
         if problem := problem_of(signature, transport, memory, None):
             raise ArgumentError(problem)
-        facts = Facts(
-            signature, transport.topology, transport.topology, None, False, FAULT_TOLERANT_JOB, FAULT_TOLERANT_JOB
-        )
+        nodes, (compiled, _) = transport.topology, engine_here()  # both engines send the same messages
+        facts = Facts(signature, nodes, nodes, None, compiled, FAULT_TOLERANT_JOB, FAULT_TOLERANT_JOB)
         return _IsolatedAllReduce(Plan(Collective(transport, decide(facts, self._table)), memory, None), memory, buffer)
 
     def _check_aborted(self) -> None:
@@ -186,29 +183,8 @@ class _SubsetTransport(MpiTransport):
         vars(self).update(vars(whole))
         self.rank, self.size = ranks.index(whole.rank), len(ranks)
         self.topology = numbered([whole.topology[rank] for rank in ranks])
-        self._ranks, self._tag, self._check_aborted = ranks, 1 + tag % (self._last_tag - 1), look
+        self.peers, self._tag, self.check_aborted = ranks, 1 + tag % (self._last_tag - 1), look
 
     def take_tag(self) -> int:
         """Return the MPI tag for this transport's messages. It is always the same, because one all-reduce owns it."""
         return self._tag
-
-    def send(self, memory: NDArray, peer: int, tag: int) -> _AbortableRequest:
-        """Create a persistent send whose wait can be aborted."""
-        return _AbortableRequest(super().send(memory, self._ranks[peer], tag), self._check_aborted)
-
-    def receive(self, memory: NDArray, peer: int, tag: int) -> _AbortableRequest:
-        """Create a persistent receive whose wait can be aborted."""
-        return _AbortableRequest(super().receive(memory, self._ranks[peer], tag), self._check_aborted)
-
-
-class _AbortableRequest:
-    """A wrapper for an MPI request whose `wait` raises instead of hanging when a rank has failed."""
-
-    native = None
-
-    def __init__(self, request: Request, look: Callable[[], None]) -> None:
-        self.start, self.test, self.free, self._check_aborted = request.start, request.test, request.free, look
-
-    def wait(self) -> None:
-        """Block until the request completes. Raise `RoundAbortedError` if a rank failure aborts the all-reduce."""
-        wait_until(lambda: self.test() or self._check_aborted())

@@ -15,6 +15,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives import calls
+from hpcdist.collectives.plan import Plan
 from hpcdist.errors import ArgumentError
 from hpcdist.faults.quorum_group import QuorumGroup
 from hpcdist.faults.retry import FaultTolerantGroup
@@ -61,7 +62,7 @@ class Resilient(FaultTolerantGroup):
         self.comm.Set_errhandler(MPI.ERRORS_RETURN)
         self.ranks = list(range(comm.size))
 
-    def bind(self, buffer: NDArray, op: str, algorithm: str) -> calls.Plan:
+    def bind(self, buffer: NDArray, op: str, algorithm: str) -> Plan:
         """Plan an in-place all-reduce over the surviving ranks, without retry."""
         return calls.plan(self.comm, buffer, op=op, algorithm=algorithm)
 

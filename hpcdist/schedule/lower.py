@@ -113,6 +113,7 @@ class _Lowering:
         reach: Reach,
         average: bool,
         at_once: bool,
+        steps: Sequence[int],
     ) -> None:
         self.schedule, self.rank, self.chunk_map, self.segments, self.staged = (
             schedule,
@@ -122,7 +123,7 @@ class _Lowering:
             staged,
         )
         self.reach, self._smallest_segment = reach, min(segments)
-        rows_of = dict(schedule.rows_of(rank))
+        rows_of = {number: rows for number in steps if len(rows := schedule.steps[number].rows_of(rank))}
         numbers = sorted({*rows_of, *reach.barriers})
         self.steps = [(number, self._messages(rows_of.get(number, NO_ROWS))) for number in numbers]
         self.incoming = [self._incoming(number, messages) for number, messages in self.steps]
@@ -132,8 +133,8 @@ class _Lowering:
         self.operations: list[Operation] = []
         self.barrier: int | None = None  # index of the most recent barrier
         self.at_once = average and at_once
-        self._prescale = 1 << (schedule.size - 1).bit_length() if average and not at_once else 1
-        self.sums = self._sums() if schedule.size % self._prescale else {}
+        self._prescale = prescale_for(schedule.size) if average and not at_once else 1
+        self.sums = completed_sums(schedule, rank) if schedule.size % self._prescale else {}
 
     def _messages(self, rows: Rows) -> list[_Message]:
         """Convert the transfers of a step to messages, dropping empty ones."""
@@ -335,20 +336,6 @@ class _Lowering:
             for begin, end in self.hazards[HERE].unwritten(start, start + count):
                 self._divide(step, begin, end, self._prescale)
 
-    def _sums(self) -> dict[int, NDArray[np.bool_]]:
-        """Return {step: chunk mask} for the chunks whose final sum this rank completes in each step."""
-        chunks = self.schedule.chunks
-        last, adds = np.full(chunks, -1), np.zeros(chunks, bool)
-        for number, messages in self.steps:
-            for m in messages:
-                if m.row.dst == self.rank:
-                    written = slice(m.row.dst_chunk, m.row.dst_chunk + m.row.count)
-                    last[written], adds[written] = number, m.row.reduce
-        owner = self.schedule.contract.owner
-        if owner is not None:  # the owner divides, even if it receives a sum that another rank completed
-            adds = (last >= 0) & (np.asarray(owner) == self.rank)
-        return {number: adds & (last == number) for number in set(last[adds].tolist())}
-
     def _divide_sums(self, step: int) -> None:
         """Turn the sums completed in `step` into averages, allowing for the scaling already applied to their terms."""
         if step in self.sums:
@@ -396,6 +383,25 @@ class _Lowering:
         self.operations.append(Operation(kind, step, start, start + count, after=after, **more))
 
 
+def prescale_for(size: int) -> int:
+    """Return the power of two by which each of `size` contributions to an average is divided before it is added."""
+    return 1 << (size - 1).bit_length()
+
+
+def completed_sums(schedule: Schedule, rank: int) -> dict[int, NDArray[np.bool_]]:
+    """Return {step: chunk mask} for the chunks whose final sum `rank` completes in each step."""
+    last, adds = np.full(schedule.chunks, -1), np.zeros(schedule.chunks, bool)
+    for number, rows in schedule.rows_of(rank):
+        for row in rows:
+            if row.dst == rank:
+                written = slice(row.dst_chunk, row.dst_chunk + row.count)
+                last[written], adds[written] = number, row.reduce
+    owner = schedule.contract.owner
+    if owner is not None:  # the owner divides, even if it receives a sum that another rank completed
+        adds = (last >= 0) & (np.asarray(owner) == rank)
+    return {number: adds & (last == number) for number in set(last[adds].tolist())}
+
+
 def _two_boxes(wanted: Sequence[dict[Any, int]]) -> tuple[int, int]:
     """Return the sizes of two staging buffers that steps use alternately, given each step's message sizes."""
     needs = [sum(counts.values()) for counts in wanted if counts]
@@ -434,6 +440,7 @@ def lower(
     reachable: Reach = NO_DIRECT_ACCESS,
     reads_input: bool = False,
     at_once: bool = False,
+    steps: Sequence[int] | None = None,
 ) -> Program:
     """Translate a schedule into one rank's program: its sends, receives and local operations, with dependencies.
 
@@ -451,6 +458,7 @@ def lower(
             buffer. Ignored if the schedule does not allow it; check `Program.reads_input`.
         at_once: Whether a REDUCE operation may also divide its result. If all ranks access each other's memory, an
             average then needs no pre-division.
+        steps: The steps to translate, in ascending order. Default: all.
 
     Returns:
         The program of `rank`.
@@ -468,7 +476,8 @@ def lower(
     reads_input = reads_input and reachable.input_is_read and (at_once or not divides)
     if reads_input:
         chunk_map = replace(chunk_map, input_chunks=chunk_map.chunks, input_count=chunk_map.count)
-    lowering = _Lowering(schedule, rank, chunk_map, segments, staged, reachable, divides, at_once)
+    steps = range(len(schedule.steps)) if steps is None else steps
+    lowering = _Lowering(schedule, rank, chunk_map, segments, staged, reachable, divides, at_once, steps)
     inbox, outbox = sum(lowering.inboxes), sum(lowering.outboxes)
     operations = lowering.run()
     return Program(

@@ -9,10 +9,13 @@ from dataclasses import replace
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.executor.bind import BoundProgram
-from hpcdist.schedule.chunk_map import ChunkMap
+from hpcdist.collectives.facts import engine_here
+from hpcdist.device.buffers import address_of
+from hpcdist.executor.unbound.arguments import Elements, RunArguments, TypedProgram
+from hpcdist.executor.unbound.bound import HostRun
+from hpcdist.executor.unbound.executor import Executor
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step
-from hpcdist.schedule.lower import lower
+from hpcdist.schedule.stages import Sizes, lower_unbound
 from hpcdist.simulate.cost import Model
 from hpcdist.sweep.measure import sample
 from hpcdist.transport.mpi import transport_of
@@ -154,7 +157,7 @@ def _seconds_of(comm: MPI.Intracomm, ways: Sequence[Steps], nbytes: int) -> list
     return seconds
 
 
-def _forwarding_program(comm: MPI.Intracomm, steps: Steps, nbytes: int) -> BoundProgram:
+def _forwarding_program(comm: MPI.Intracomm, steps: Steps, nbytes: int) -> HostRun:
     """Build a callable that sends messages of `nbytes` in the pattern `steps`, for timing the network.
 
     Each step forwards the data received in the previous step, and nothing is reduced.
@@ -164,8 +167,10 @@ def _forwarding_program(comm: MPI.Intracomm, steps: Steps, nbytes: int) -> Bound
     schedule = Schedule("passing on", comm.size, chunks, [_step(to, number % 2) for number, to in enumerate(steps)])
     buffer = np.zeros(chunks * nbytes // 4, np.float32)
     segment = (transport.sent_at_once or LARGE) // 4
-    program = lower(schedule, comm.rank, ChunkMap.near_equal(schedule, buffer.size), segment)
-    return BoundProgram(program, transport, buffer, tag=transport.take_tag())
+    code = lower_unbound(schedule, comm.rank, Sizes(buffer.size, buffer.itemsize, [segment] * comm.size))
+    program = TypedProgram(code, Elements.moved(buffer.itemsize), "a measurement")
+    arguments = RunArguments(address_of(buffer), address_of(buffer), length=buffer.size)
+    return HostRun(Executor(transport, transport.take_tag(), engine_here()[0]), program, arguments, buffer)
 
 
 def _step(receivers: Sequence[Ints], old: int) -> Step:

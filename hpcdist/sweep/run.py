@@ -7,7 +7,6 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import closing, nullcontext, suppress
-from importlib.util import find_spec
 from itertools import chain, groupby
 from pathlib import Path
 from typing import Any
@@ -17,13 +16,12 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.algorithms import SHARED, SPARING
-from hpcdist.collectives.decide import is_shared
+from hpcdist.collectives.facts import agreed_on_engine, engine_here, is_shared
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import HOST, PEER
 from hpcdist.executor.gpu_streams import DeviceRunner
-from hpcdist.executor.intranode.in_place import compiled_on_all
 from hpcdist.executor.python import PythonRunner
-from hpcdist.kernels.jit import COST, remedy
+from hpcdist.kernels.extension import COST, remedy
 from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import agree, format_ranks
 from hpcdist.mpi.world import topology_of
@@ -35,7 +33,6 @@ from hpcdist.sweep.interrupt import Interrupt
 from hpcdist.sweep.measure import Bench, Case, skip_reason
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.slow_links import slow_ranks
-from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.auto import resolve
 from hpcdist.tuning.table import Choice, Selection
 from hpcdist.util.display import Progress
@@ -60,7 +57,7 @@ class Sweep:
             self.notes.append(f"slow links detected at {format_ranks(slow)}; also measuring {SPARING}")
         executor = executor_of(comm, accelerator)
         if executor == PythonRunner.name:
-            self.notes.append(f"{COST}; {remedy(all(comm.allgather(find_spec('numba') is not None)))}")
+            self.notes.append(f"{COST}; {comm.bcast(remedy())}")
         self.runs: dict[tuple, list[record.Record]] = defaultdict(list)  # per case, one record for each run
         self.paths = paths.find(comm, accelerator, options.path) if accelerator else paths.on_host(comm)
         self.model = model.fit(comm, self.topology)
@@ -344,4 +341,4 @@ def executor_of(comm: MPI.Intracomm, accelerator: Accelerator | None) -> str:
     """Return which executor (compiled, Python or GPU) sends a plan's messages. Collective over `comm`."""
     if accelerator:
         return DeviceRunner.name
-    return "compiled" if compiled_on_all(transport_of(comm)) else PythonRunner.name
+    return "compiled" if agreed_on_engine(comm.allgather(engine_here())) else PythonRunner.name

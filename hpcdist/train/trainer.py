@@ -23,6 +23,7 @@ from hpcdist.checkpoint.sharded_saving import gathered
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives import calls
 from hpcdist.collectives.decide import is_shared
+from hpcdist.collectives.plan import Plan
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.data.dataset import Dataset
 from hpcdist.device.host import CPU, Host
@@ -218,7 +219,7 @@ class Trainer:
                 raise
             return self._reducer(fresh)
 
-    def _score_plan(self) -> calls.Plan:
+    def _score_plan(self) -> Plan:
         """Create the plan that all-reduces each step's scalars. Collective.
 
         They are the batch's tally, the stop request, the squared gradient norm, and which layers got a gradient.
@@ -242,7 +243,7 @@ class Trainer:
     # --- progress ---
 
     @property
-    def plan(self) -> calls.Plan:
+    def plan(self) -> Plan:
         """The all-reduce plan of the first gradient bucket."""
         return self.reducer.sums[0].plan
 

@@ -3,47 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from numpy.typing import NDArray
 
 
-@dataclass(frozen=True, slots=True)
-class Library:
-    """Function addresses and constants that compiled code needs in order to call the MPI library directly.
-
-    The functions are MPI_Isend, MPI_Irecv, MPI_Start, MPI_Test and MPI_Get_count.
-    """
+class Library(NamedTuple):
+    """What the C engine needs in order to call the MPI library: four functions' addresses, and the handle of MPI_BYTE."""
 
     isend: int
     irecv: int
-    start: int
     test: int
     get_count: int
-    byte: int  # the MPI_BYTE handle
-    status_nbytes: int
-    yields: bool  # whether a waiting rank yields its core after each poll
-    error: Callable[[int], Exception]  # builds the exception for an MPI error code
-
-
-@dataclass(frozen=True, slots=True)
-class Native:
-    """The MPI handle and arguments behind a send or receive, with which compiled code calls MPI directly.
-
-    Attributes:
-        library: The MPI library that owns the request.
-        address: Address of the MPI_Request handle.
-        due: Expected size of a receive in bytes; -1 for a send.
-        message: For a send, the arguments of MPI_Isend that precede the request handle.
-        owner: The Python object that keeps the handle alive.
-    """
-
-    library: Library
-    address: int
-    due: int
-    message: tuple[int, ...]
-    owner: object
+    has_int_handles: bool
+    byte: int
 
 
 class Request(Protocol):
@@ -51,13 +24,7 @@ class Request(Protocol):
 
     After `start`, the buffer belongs to the transport until `wait` returns or `test` returns True. For a receive, both
     raise TransferError if the message does not have exactly the expected size.
-
-    Compiled code bypasses these methods and calls MPI directly if the request has a raw MPI handle (`native`).
     """
-
-    @property
-    def native(self) -> Native | None:
-        """The raw MPI request for compiled code, or None if there is none."""
 
     @property
     def start(self) -> Callable[[], None]:

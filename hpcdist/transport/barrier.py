@@ -1,18 +1,13 @@
-"""Intra-node barriers, over messages or shared-memory flags, that also make each rank's writes visible to the others.
-
-A barrier is a `Request`: start it, then test or wait for completion.
-"""
+"""A barrier over messages that is a `Request`: start it, then test or wait for completion."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Protocol
 
 import numpy as np
-from numpy.typing import NDArray
 
-from hpcdist.kernels.machine_code import code_of
-from hpcdist.transport import Request, Transport, barrier_flags
+from hpcdist.transport import Request, Transport
 
 
 class Barrier(Request, Protocol):
@@ -28,8 +23,6 @@ class MessageBarrier:
     In round k, each rank sends an empty message to the rank 2**k places ahead and receives one from 2**k places behind.
     The MPI library orders memory as it passes a message, so a rank sees what the others wrote before the barrier.
     """
-
-    native = None
 
     def __init__(self, transport: Transport, ranks: Sequence[int], tag: int, what: str) -> None:
         """Create the persistent sends and receives for all rounds of the dissemination barrier.
@@ -89,46 +82,3 @@ class MessageBarrier:
         for bound in (self._receives, self._sends):
             for request in bound:
                 request.free()
-
-
-class FlagBarrier:
-    """A barrier in which each rank increments its own shared-memory flag and polls the others. Requires Numba.
-
-    Attributes:
-        job: The barrier's state array, which compiled code uses instead of the methods.
-        meanwhile: Called periodically during a wait, because other ranks may need this rank to progress a message.
-    """
-
-    native = None
-
-    def __init__(
-        self, job: NDArray[np.int64], ranks: Sequence[int], what: str, meanwhile: Callable[[], object]
-    ) -> None:
-        """Create a barrier over `ranks` from the state array `job`, as built by `barrier_flags.job`.
-
-        `what` completes the phrase "waits for rank N to have ..." in hang reports. `meanwhile` is called periodically
-        during a wait.
-        """
-        self.job, self.meanwhile = job, meanwhile
-        self._address, self._ranks, self._what = job.ctypes.data, ranks, what
-        self._begin, self._is_over = (code_of("transport.barrier_loops", name).call for name in ("begin", "is_over"))
-
-    def start(self) -> None:
-        """Enter the barrier by incrementing this rank's flag."""
-        self._begin(self._address)
-
-    def test(self) -> bool:
-        """Poll the flags once and return whether all ranks have arrived."""
-        return bool(self._is_over(self._address, 1))
-
-    def wait(self) -> None:
-        """Poll the flags until all ranks have arrived."""
-        while not self._is_over(self._address, barrier_flags.MAX_POLLS):
-            self.meanwhile()
-
-    def waits_for(self) -> str:
-        """Describe, for hang reports, the first rank that has not been seen to reach the barrier."""
-        return f"rank {barrier_flags.late(self.job, self._ranks)} to have {self._what}"
-
-    def free(self) -> None:
-        """Do nothing: the barrier holds no resources."""

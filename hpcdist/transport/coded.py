@@ -153,8 +153,6 @@ class CodedView:
 class _Coded:
     """A request with hooks that run before it starts and after it completes."""
 
-    native = None
-
     def __init__(
         self, request: Request, before: Callable[[], None] = lambda: None, after: Callable[[], None] = lambda: None
     ) -> None:

@@ -89,8 +89,6 @@ class DeviceCodedTransport(CodedTransport):
 class _Message:
     """A request that does device work before or after the transfer of `request`."""
 
-    native = None
-
     def __init__(
         self,
         request: Request,

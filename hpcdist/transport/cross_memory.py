@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import ctypes
 import os
-import secrets
 from typing import Any, NamedTuple
 
-_TOKEN = ctypes.c_uint64(secrets.randbits(64))
+_TOKEN = ctypes.c_uint64(int.from_bytes(os.urandom(8)))
 
 
 class Probe(NamedTuple):
@@ -29,18 +28,13 @@ def own_probe() -> Probe:
     return Probe(os.getpid(), ctypes.addressof(_TOKEN), _TOKEN.value)
 
 
-def reader_address() -> int:
-    """Return the address of `process_vm_readv`, or 0 if the C library has no such function."""
-    function: Any = getattr(ctypes.CDLL(None), "process_vm_readv", None)
-    return ctypes.cast(function, ctypes.c_void_p).value or 0
-
-
 def can_read(probe: Probe) -> bool:
     """Return whether this process can read the memory of the process that made `probe`."""
-    if not (address := reader_address()):
+    read: Any = getattr(ctypes.CDLL(None), "process_vm_readv", None)
+    if read is None:
         return False
+    read.restype, read.argtypes = ctypes.c_ssize_t, [ctypes.c_size_t] * 6
     found, vector = ctypes.c_uint64(), ctypes.c_size_t * 2
     local, remote = vector(ctypes.addressof(found), 8), vector(probe.address, 8)
-    read = ctypes.CFUNCTYPE(ctypes.c_ssize_t, *[ctypes.c_size_t] * 6)(address)
     nbytes = read(probe.process, ctypes.addressof(local), 1, ctypes.addressof(remote), 1, 0)
     return nbytes == 8 and found.value == probe.token

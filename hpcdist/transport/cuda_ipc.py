@@ -85,7 +85,6 @@ class IpcTransport:
 
 
 class _Request:
-    native = None
     test: Callable[[], bool]
 
     def wait(self) -> None:
@@ -230,8 +229,6 @@ class TokenBarrier:
         self._requests: list[Request] = [transport.receive(self.tokens[rank], rank, tag) for rank in self._peers]
         self._requests += [transport.send(token, rank, tag) for rank in self._peers]
         self._at = 0
-
-    native = None
 
     def start(self) -> None:
         """Post the receives and send this rank's IPC handles to all other ranks."""

@@ -61,8 +61,6 @@ class KeyedReceive:
     TransferError.
     """
 
-    native = None
-
     def __init__(self, transport: KeyedTransport, expected: NDArray, memory: NDArray, peer: int, tag: int) -> None:
         self._expected, self._got = expected, np.zeros_like(expected)
         self._request = transport.receive_keyed(self._got, memory, peer, tag)
@@ -120,8 +118,6 @@ class CountedRequest:
         count: One-element array with the number of items to transfer.
         each: Elements of `memory` per item.
     """
-
-    native = None
 
     def __init__(self, bind: Callable[[NDArray], Request], memory: NDArray, count: NDArray, each: int) -> None:
         self._bind, self._memory, self._count, self._each = bind, memory, count, each

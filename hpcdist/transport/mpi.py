@@ -19,7 +19,7 @@ from hpcdist.mpi.large_messages import LARGEST_COUNT, as_bytes
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.mpi.quirks import eager_limit, own_limit, yields_when_idle
 from hpcdist.mpi.world import abort_on_error, leader_of, node_of, numbered
-from hpcdist.transport import Library, Native, Request, TransferError
+from hpcdist.transport import Library, Request, TransferError
 from hpcdist.util import watchdog
 from hpcdist.util.interfaces import InterfaceError
 
@@ -36,7 +36,12 @@ class MpiTransport:
 
     Attributes:
         on_free: Functions that higher layers register to release their state when the communicator is freed.
+        peers: If the transport covers only some ranks of `comm`, the number in `comm` of each of its ranks.
+        check_aborted: If set, waits call it often and back off. It raises an exception to abandon the wait.
     """
+
+    peers: Sequence[int] | None = None
+    check_aborted: Callable[[], object] | None = None
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         comm = getattr(comm, "unwrapped", comm)  # set-up must not run through `hpcdist.wrap`
@@ -44,7 +49,6 @@ class MpiTransport:
         self.rank, self.size = comm.rank, comm.size
         self.node = node_of(self.comm)
         limit = own_limit() if self.node.size < self.size else 0
-        self.compiled: bool | None = None  # whether all ranks have compiled code; None until agreed
         peer = problem = None
         try:
             peer = OUT_OF_BAND.peer(MPI.COMM_WORLD.rank)
@@ -70,12 +74,8 @@ class MpiTransport:
 
     def send(self, memory: NDArray, peer: int, tag: int) -> Request:
         """Create a persistent send. `memory` may be a device array if MPI is CUDA-aware."""
-        native = None
-        if isinstance(memory, np.ndarray):
-            message = (address_of(memory), memory.nbytes, MPI.BYTE, peer, tag, self.comm)
-            native = _native(MPI.Request(), memory.nbytes, message)
         with as_bytes(_flat(memory)) as content:
-            return _Send(self.comm.Send_init(content, peer, tag), native)
+            return _Send(self.comm.Send_init(content, peer, tag))
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
         """Create a persistent receive that checks the size of the message."""
@@ -84,7 +84,7 @@ class MpiTransport:
 
     def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Send:
         """Create a persistent send of the identifying header `key` and the host array `memory`, as one message."""
-        return _Send(_joined(self.comm.Send_init, key, memory, peer, tag), None, (key, memory))
+        return _Send(_joined(self.comm.Send_init, key, memory, peer, tag), (key, memory))
 
     def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Receive:
         """Create a persistent receive of an identifying header into `key` and of the payload into `memory`."""
@@ -175,14 +175,10 @@ def _joined(bind: Callable[..., MPI.Prequest], key: NDArray, memory: NDArray, pe
 
 
 class _Send:
-    """A persistent send that exposes the MPI request's bound methods directly, to save a Python call.
+    """A persistent send that exposes the MPI request's bound methods directly, to save a Python call."""
 
-    Compiled code uses MPI_Isend instead: Open MPI completes a short persistent send only after the receiver's
-    acknowledgement, 0.1 to 0.5 us later.
-    """
-
-    def __init__(self, request: MPI.Prequest, native: Native | None, keep: object = None) -> None:
-        self.native, self.keep = native, keep
+    def __init__(self, request: MPI.Prequest, keep: object = None) -> None:
+        self.keep = keep
         self.start: Callable[[], None] = request.Start
         self.wait: Callable[[], object] = request.Wait
         self.test: Callable[[], bool] = request.Test
@@ -193,7 +189,7 @@ class _Receive:
     """A persistent receive that raises TransferError for a short message. MPI itself reports one that is too long."""
 
     def __init__(self, request: MPI.Prequest, nbytes: int, peer: int, keep: object = None) -> None:
-        self.native, self.keep = _native(request, nbytes), keep
+        self.keep = keep
         self.start: Callable[[], None] = request.Start
         self.free: Callable[[], None] = request.Free
         status = MPI.Status()
@@ -220,27 +216,19 @@ class _Receive:
 
 @cache
 def native_library() -> Library | None:
-    """Locate the C functions of mpi4py's MPI library; return None if they are missing or belong to another MPI."""
-    loaded = ctypes.CDLL(MPI.__file__)  # symbol lookup includes the libraries that mpi4py links to
-    version, length = ctypes.create_string_buffer(MPI.MAX_LIBRARY_VERSION_STRING), ctypes.c_int()
-    try:
-        loaded.MPI_Get_library_version(version, ctypes.byref(length))
-        functions = (loaded.MPI_Isend, loaded.MPI_Irecv, loaded.MPI_Start, loaded.MPI_Test, loaded.MPI_Get_count)
-    except AttributeError:
-        return None
-    if version.value.decode() != MPI.Get_library_version().rstrip("\0"):
-        return None
-    isend, irecv, start, test, get_count = (ctypes.cast(function, ctypes.c_void_p).value or 0 for function in functions)
-    numbers = handle_word(MPI.BYTE), MPI._sizeof(MPI.Status)
-    return Library(isend, irecv, start, test, get_count, *numbers, yields_when_idle(), MPI.Exception)
+    """Locate the C functions that mpi4py calls, or return None if one is missing.
 
-
-def _native(request: MPI.Request, nbytes: int, message: tuple[Any, ...] = ()) -> Native | None:
-    library = native_library()
-    if library is None or nbytes > LARGEST_COUNT:
-        return None
-    words = tuple(word if isinstance(word, int) else handle_word(word) for word in message)
-    return Native(library, MPI._addressof(request), -1 if message else nbytes, words, request)
+    As for mpi4py, a global symbol comes first. It may belong to a profiler that was loaded with LD_PRELOAD.
+    """
+    scopes = ctypes.CDLL(None), ctypes.CDLL(MPI.__file__)  # the second includes the libraries that mpi4py links to
+    addresses = []
+    for name in ("MPI_Isend", "MPI_Irecv", "MPI_Test", "MPI_Get_count"):
+        function = next((getattr(scope, name) for scope in scopes if hasattr(scope, name)), None)
+        if function is None:
+            return None
+        addresses.append(ctypes.cast(function, ctypes.c_void_p).value or 0)
+    isend, irecv, test, get_count = addresses
+    return Library(isend, irecv, test, get_count, MPI._sizeof(MPI.Comm) == 4, handle_word(MPI.BYTE))
 
 
 def handle_word(thing: Any) -> int:

@@ -21,9 +21,11 @@ from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import format_ranks, raise_together
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.node_memory import Block, share, whole_pages
+from hpcdist.util.sizes import format_bytes
 
-LINE = 128  # bytes per flag: two cache lines, because CPUs prefetch them in pairs
+LINE = 128  # bytes per plan for flags: two cache lines
 SLOTS = 512  # flags per page
+BOUNCE_BUDGET = 64 << 20  # bytes per process
 NO_SHARED_BUFFERS = "no rank's result buffer was allocated with hpcdist.empty"
 
 
@@ -92,6 +94,7 @@ class SharedMemoryPool:
         self.allocations: list[Allocation] = []
         self._pages: list[NDArray[np.uint8]] = []  # pages of flags, indexed by plan tag
         self._bounce_buffers: dict[int, NDArray[np.uint8]] = {}  # by buffer ID
+        _POOLS.add(self)
 
     def flag(self, tag: int) -> NDArray[np.uint8]:
         """Return the shared memory that holds this rank's barrier counter for the plan with message tag `tag`.
@@ -103,13 +106,19 @@ class SharedMemoryPool:
             self._pages.append(self.allocate(SLOTS * LINE, f"a page of {SLOTS} flags"))
         return self._pages[page][slot * LINE : (slot + 1) * LINE]
 
-    def bounce_buffer(self, number: int, nbytes: int) -> NDArray[np.uint8]:
+    def bounce_buffer(self, number: int, nbytes: int, is_optional: bool) -> NDArray[np.uint8]:
         """Return this rank's bounce buffer with the ID `number`, of at least `nbytes` bytes.
 
-        Collective if it must be allocated; see `allocate`.
+        Collective if it must be allocated; see `allocate`. That fails if the buffer `is_optional` and the bounce
+        buffers of all communicators of a process would exceed `BOUNCE_BUDGET`.
         """
         if number not in self._bounce_buffers or self._bounce_buffers[number].nbytes < nbytes:
-            self._bounce_buffers[number] = self.allocate(whole_pages(nbytes), "a bounce buffer")
+            taken = sum(each.nbytes for pool in [*_POOLS] for each in [*pool._bounce_buffers.values()])
+            is_over = is_optional and taken + nbytes > BOUNCE_BUDGET
+            refusal = (
+                f"other plans and communicators have {format_bytes(taken)} of them; free some" if is_over else None
+            )
+            self._bounce_buffers[number] = self.allocate(whole_pages(nbytes), "a bounce buffer", refusal)
         return self._bounce_buffers[number]
 
     def forget_bounce_buffers(self, numbers: Iterable[int]) -> None:
@@ -155,6 +164,7 @@ class SharedMemoryPool:
         self._bounce_buffers.clear()
         self.allocations.clear()
         self.group.Free()
+        _POOLS.discard(self)
 
     def position(self, transport: MpiTransport) -> list[tuple[int, int]] | None:
         """Return (node number, rank within that node) for each rank of `transport`.
@@ -170,6 +180,9 @@ class SharedMemoryPool:
             return None
         nodes = self.transport.topology
         return [(nodes[rank], nodes[:rank].count(nodes[rank])) for rank in ranks]
+
+
+_POOLS: set[SharedMemoryPool] = set()  # of the communicators that have not been freed
 
 
 def pool_of(transport: MpiTransport) -> SharedMemoryPool:

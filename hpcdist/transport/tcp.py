@@ -242,8 +242,6 @@ class TcpTransport:
 class _Message:
     """Base class of persistent TCP sends and receives."""
 
-    native = None
-
     def __init__(self, transport: TcpTransport, peer: Peer, tag: int, parts: tuple[NDArray, NDArray]) -> None:
         self.transport, self.peer, self.tag, self.parts = transport, peer, tag, parts
         self.nbytes = sum(part.nbytes for part in parts)

@@ -75,8 +75,6 @@ NO_KEY = np.empty(0, np.uint8)
 
 
 class _Message:
-    native = None
-
     def __init__(self, world: ThreadWorld, pair: tuple[int, int, int], memory: NDArray, key: NDArray = NO_KEY) -> None:
         self.world, self.pair, self.memory, self.key = world, pair, memory, key
         self.complete = True

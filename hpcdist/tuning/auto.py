@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from hpcdist.tuning.table import Selection
 
 ENVIRONMENT = "HPCDIST_SELECTION"
+BOUNCED = "all ranks are on one node and can use shared-memory bounce buffers"
 
 # Only a selection table may choose these. The cost model favours them for many large buffers, but circulant measured
 # slower than ring at a few MiB over TCP, and the trees are untested at the hundreds of ranks that they target.
@@ -123,7 +124,7 @@ def _blocked_message(table: str, name: str) -> str:
 
 def _without_rule(size: int, topology: Sequence[int], nbytes: int, model: cost.Model, bounced: bool) -> Choice:
     if bounced:
-        return Choice(SHARED, None, "all ranks are on one node and can use shared-memory bounce buffers")
+        return Choice(SHARED, None, BOUNCED)
     return choose_by_cost_model(size, topology, nbytes, model)
 
 

@@ -5,7 +5,7 @@ Sizes are those of a collective's whole array, in bytes. docs/algorithms.md list
 
 from __future__ import annotations
 
-from hpcdist.tuning.table import Choice
+from hpcdist.tuning.choice import Choice
 from hpcdist.util.sizes import format_bytes
 
 RIDING = 1 << 13  # up to here, a blocking call between nodes sends its data with the same-call check
@@ -34,9 +34,11 @@ def prefers_single_copy(collective: str, size: int, nbytes: int) -> bool:
 
     If many ranks read the same chunk, its one extra copy matters little, and they would contend for its page locks.
     """
-    if collective in ("allreduce", "reduce_scatter") or (collective in ("bcast", "allgather") and size > FEW_RANKS):
+    if collective in ("allreduce", "reduce_scatter", "reduce") or (
+        collective in ("bcast", "allgather") and size > FEW_RANKS
+    ):
         return False
-    return nbytes > SINGLE_COPY * (1 if collective in ("bcast", "reduce") else size)
+    return nbytes > SINGLE_COPY * (1 if collective == "bcast" else size)
 
 
 def choose_messages(collective: str, size: int, nbytes: int) -> Choice:

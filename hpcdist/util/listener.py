@@ -6,8 +6,9 @@ Traffic is not encrypted, so use these connections only on a trusted cluster net
 
 from __future__ import annotations
 
+import hmac
 import json
-import os
+import secrets
 import socket
 import threading
 import time
@@ -16,7 +17,6 @@ from contextlib import suppress
 from struct import Struct
 from typing import Any, NamedTuple
 
-from hpcdist.util.authentication import compare_digest, hmac_sha256
 from hpcdist.util.interfaces import addresses, chosen_address, tcp_server
 
 LIMIT = 10.0  # default timeout in seconds for authentication and for a reply
@@ -184,12 +184,12 @@ def authenticate(connection: socket.socket, secret: bytes, listens: bool) -> Non
     Raises:
         OSError: If the peer does not know the secret or has disconnected.
     """
-    mine = os.urandom(NONCE)
+    mine = secrets.token_bytes(NONCE)
     connection.sendall(mine)
     theirs = _receive_exactly(connection, NONCE)
     both = theirs + mine if listens else mine + theirs
     connection.sendall(_proof(secret, listens, both))
-    if not compare_digest(_receive_exactly(connection, NONCE), _proof(secret, not listens, both)):
+    if not hmac.compare_digest(_receive_exactly(connection, NONCE), _proof(secret, not listens, both)):
         raise PermissionError("authentication failed: the peer does not know this run's shared secret.")
 
 
@@ -198,7 +198,7 @@ def _proof(secret: bytes, listens: bool, nonces: bytes) -> bytes:
 
     It covers the sender's role (server or client), so that a peer cannot send the same answer back as its own.
     """
-    return hmac_sha256(secret, bytes([listens]) + nonces)
+    return hmac.digest(secret, bytes([listens]) + nonces, "sha256")
 
 
 def write(connection: socket.socket, value: Any) -> None:

@@ -20,7 +20,7 @@ from hpcdist.bench.crash import chain, job
 from hpcdist.bench.crash.job import log
 from hpcdist.bench.crash.record import CrashSection
 from hpcdist.checkpoint import committed, inspect
-from hpcdist.kernels.jit import SWITCH
+from hpcdist.kernels.extension import SWITCH
 
 pytestmark = [pytest.mark.long, pytest.mark.digits]
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from hpcdist.kernels.jit import SWITCH
+from hpcdist.kernels.extension import SWITCH
 
 PATIENCE = 60.0  # seconds; a job that takes longer is considered hung
 COMMAND = [sys.executable, "-m", "hpcdist"]

@@ -7,18 +7,15 @@ from memories import HostMemory
 from ranks import comm, pytest_collection_finish, pytest_configure, pytest_runtest_makereport
 from train_folders import shared
 
-from hpcdist.kernels.machine_code import code_of
-
 __all__ = ["comm", "pytest_collection_finish", "pytest_configure", "pytest_runtest_makereport", "shared"]
 
 
 @pytest.fixture
 def lose_compiled_code(monkeypatch):
-    """Return a function that simulates an installation without Numba."""
+    """Return a function that simulates an installation without the C engine."""
 
     def lose(patch=monkeypatch):
-        patch.setitem(sys.modules, "llvmlite.binding", None)
-        code_of.cache_clear()
+        patch.setitem(sys.modules, "hpcdist.kernels._engine", None)
 
     return lose
 

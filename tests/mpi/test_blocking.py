@@ -20,9 +20,7 @@ import hpcdist
 from hpcdist.collectives import blocking
 from hpcdist.collectives.blocking import calls_of
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.executor.unbound import executor
-from hpcdist.executor.unbound.messages import MessageStage
-from hpcdist.kernels.jit import SWITCH
+from hpcdist.kernels.extension import SWITCH
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.transport import node_memory
 from hpcdist.transport.mpi import transport_of
@@ -38,16 +36,18 @@ PLAIN = ("plain",)
 several_ranks = pytest.mark.mpi(min_size=2)
 
 
-@pytest.fixture(params=["one node", "no single copy", "two nodes", "python"])
+@pytest.fixture(params=["one node", "no single copy", "two nodes", "a node each", "python"])
 def medium(request, comm, monkeypatch):
     """Set `comm` up for one way of moving data. "two nodes" also has short segments, so that chunks take several."""
     if request.param == "no single copy":
-        monkeypatch.setattr(executor, "can_read", lambda probe: RANK != LAST)
+        monkeypatch.setattr(blocking, "can_read", lambda probe: RANK != LAST)
     if request.param == "python":
         monkeypatch.setenv(SWITCH, "0")
     if request.param == "two nodes":
         transport = transport_of(comm)
         transport.topology, transport.sent_at_once = tuple(rank % 2 for rank in range(SIZE)), 20_000
+    if request.param == "a node each":
+        transport_of(comm).topology = tuple(range(SIZE))
     return request.param
 
 
@@ -60,11 +60,11 @@ def error_of(comm, call, kind=ArgumentError):
     return str(raised.value)
 
 
-def stages_of(comm, count):
-    """Return the stages that the communicator's only kind of call runs for `count` elements."""
+def schedule_name(comm, count):
+    """Return the name of the schedule that the communicator's only kind of call runs for `count` elements."""
     programs = calls_of(comm).programs
     (kind,) = programs._classes
-    return programs.get(kind, count).program.stages
+    return programs.get(kind, count).program.code.schedule.name
 
 
 # --- results ---
@@ -217,11 +217,11 @@ def test_size_classes_end_where_the_brackets_of_the_selection_table_end(comm, mo
     monkeypatch.setenv(ENVIRONMENT, str(tmp_path / "table.json"))
     for count, name in ((125, "tree"), (126, "ring"), (625, "ring"), (626, "halving_doubling"), (124, "tree")):
         run(comm, Case("allreduce", count))
-        assert stages_of(comm, count)[-1].schedule.name == name
+        assert schedule_name(comm, count) == name
     monkeypatch.delenv(ENVIRONMENT)
     hpcdist.release(comm)
     run(comm, Case("allreduce", 125))
-    assert stages_of(comm, 125)[-1].schedule.name != "tree"
+    assert schedule_name(comm, 125) != "tree"
 
 
 def test_unusable_selection_table_is_reported_until_it_is_repaired(comm, monkeypatch, tmp_path):
@@ -235,14 +235,12 @@ def test_unusable_selection_table_is_reported_until_it_is_repaired(comm, monkeyp
 
 
 @several_ranks
-@pytest.mark.parametrize("medium", ["two nodes"], indirect=True)
+@pytest.mark.parametrize("medium", ["two nodes", "a node each"], indirect=True)
 @pytest.mark.parametrize("collective", [name for name in COLLECTIVES if name != "alltoall"])
 def test_small_payload_rides_with_the_check_between_nodes(comm, medium, collective):
-    for count, names in ((6 * SIZE, ["recursive_doubling"]), (60_000 * SIZE, ["recursive_doubling", None])):
+    for count, rides in ((6 * SIZE, True), (60_000 * SIZE, False)):
         run(comm, Case(collective, count))
-        stages = stages_of(comm, count)
-        assert all(isinstance(stage, MessageStage) for stage in stages)
-        assert [stage.schedule.name for stage in stages[:1]] + [None] * (len(stages) - 1) == names
+        assert (schedule_name(comm, count) == "recursive_doubling") == rides
 
 
 @several_ranks
@@ -361,7 +359,7 @@ def test_rank_that_cannot_allocate_scratch_memory_raises_on_all(comm, monkeypatc
 
     hpcdist.allreduce(comm, np.zeros(7, np.int64))
     if RANK == LAST:
-        monkeypatch.setattr(calls_of(comm).executor, "program", exhausted)
+        monkeypatch.setattr(calls_of(comm).executor, "load", exhausted)
     said = error_of(comm, lambda: hpcdist.allreduce(comm, np.zeros(9000), algorithm="ring"), AgreedError)
     assert said == f"rank {LAST}: the call cannot be set up: MemoryError: no scratch memory"
 
@@ -374,7 +372,7 @@ def test_interrupted_call_keeps_its_array_alive_and_blocks_further_calls(comm, m
 
     hpcdist.allreduce(comm, np.zeros(4))
     if RANK == 0:
-        monkeypatch.setattr(calls_of(comm).executor, "_drive_mpi", interrupted)
+        monkeypatch.setattr(calls_of(comm).executor, "drive_mpi", interrupted)
         buffer = np.zeros(4)
         kept = weakref.ref(buffer)
         with pytest.raises(KeyboardInterrupt):

@@ -13,11 +13,12 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist import algorithms
+from hpcdist.collectives.decide import SMALL
 from hpcdist.errors import ArgumentError
-from hpcdist.executor.intranode import bounce_job, bounce_layout
-from hpcdist.kernels.jit import SWITCH
+from hpcdist.executor.unbound.banks import BANK_NBYTES, bank_nbytes_for, buffer_nbytes
+from hpcdist.kernels.extension import SWITCH
 from hpcdist.kernels.reduce import DTYPES, OPS, binary
-from hpcdist.transport import node_memory
+from hpcdist.transport import node_memory, shared_memory
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.table import Bracket, Rule, Selection
 
@@ -42,8 +43,8 @@ def around(nbytes, itemsize):
 @pytest.mark.parametrize("dtype", DTYPES if WHOLE else ["int32", "bfloat16", "float64"])  # one per item size
 def test_result_is_bitwise_equal_to_a_reduction_in_rank_order(comm, dtype):
     itemsize = DTYPES[dtype].itemsize
-    few = {0, 1, SIZE - 1, SIZE + 1, *around(bounce_layout.SMALL, itemsize), 3 * bounce_layout.PIECE // itemsize + 1}
-    more = set() if SELECTED else around(bounce_layout.PIECE, itemsize) | around(3 * bounce_layout.PIECE, itemsize)
+    few = {0, 1, SIZE - 1, SIZE + 1, *around(SMALL, itemsize), 3 * BANK_NBYTES // itemsize + 1}
+    more = set() if SELECTED else around(BANK_NBYTES, itemsize) | around(3 * BANK_NBYTES, itemsize)
     for count in sorted(few | more):
         for op in OPS if count == SIZE + 1 or (WHOLE and count < 3000) else OPS[count % 5 :][:1]:
             values = distinct(SIZE, count, dtype, op)
@@ -99,24 +100,23 @@ def test_multidimensional_and_unaligned_arrays_are_reduced(comm):
             np.testing.assert_array_equal(buffer.reshape(-1), in_order(values, "sum"))
 
 
-def test_both_copy_methods_give_the_same_result_over_many_pieces(comm):
-    """With this many pieces, each copy method is tried several times and at different points of a run."""
-    values = distinct(SIZE, 5 * bounce_layout.PIECE // 8 + 3, "int64")
+def test_many_runs_of_more_rounds_than_banks_are_right(comm):
+    values = distinct(SIZE, 15 * BANK_NBYTES // 8 + 3, "int64")
     buffer, total = np.zeros_like(values[0]), values.sum(axis=0)
     plan = hpcdist.plan(comm, buffer)
-    for _ in range(3 * bounce_job.EVERY // 6):
-        buffer[:] = values[RANK]
+    for run in range(20):
+        buffer[:] = values[RANK] + run
         plan()
-        assert np.array_equal(buffer, total)
+        assert np.array_equal(buffer, total + SIZE * run)
 
 
 def test_small_shared_arrays_also_use_bounce_buffers(comm):
-    for count in (1, bounce_layout.SMALL // 8, bounce_layout.SMALL // 8 + 1):
+    for count in (1, SMALL // 8, SMALL // 8 + 1):
         values = distinct(SIZE, count, "int64")
         buffer = hpcdist.empty(count, "int64", comm)
         plan = hpcdist.plan(comm, buffer)
         assert plan.algorithm == "shared"
-        assert (plan.executor == "bounce_buffers") == (buffer.nbytes <= bounce_layout.SMALL)
+        assert (plan.executor == "bounce_buffers") == (buffer.nbytes <= SMALL)
         for _ in range(5):
             buffer[:] = values[RANK]
             plan()
@@ -157,7 +157,7 @@ def test_plans_started_in_different_orders_do_not_interfere(comm):
 
 def test_blocking_calls_of_all_sizes_share_one_bounce_buffer(comm):
     luck, late = random.Random(0), random.Random(RANK)
-    hpcdist.allreduce(comm, np.zeros(bounce_layout.PIECE))
+    hpcdist.allreduce(comm, np.zeros(BANK_NBYTES))
     allocations = len(transport_of(comm).home.allocations)
     for _ in range(150):
         count, op = luck.choice([1, 500, 5000, 40_000, 150_000]), luck.choice(["sum", "max"])
@@ -183,7 +183,7 @@ def test_larger_call_does_not_invalidate_the_bounce_buffer_of_smaller_calls(comm
 
 
 def test_bounce_buffer_of_a_closed_plan_is_reused(comm):
-    hpcdist.plan(comm, np.zeros(bounce_layout.PIECE)).close()
+    hpcdist.plan(comm, np.zeros(BANK_NBYTES)).close()
     allocations = len(transport_of(comm).home.allocations)
     for count in (10, 5000, 100_000, 10):
         values = distinct(SIZE, count, "int64")
@@ -204,7 +204,7 @@ def test_release_frees_the_bounce_buffers_of_closed_plans(comm):
     assert hpcdist.release(comm) == 0
     for plan in plans:
         plan.close()
-    assert hpcdist.release(comm) >= 3 * bounce_layout.PIECE
+    assert hpcdist.release(comm) >= 3 * BANK_NBYTES
     assert len(transport_of(comm).home.allocations) == 0
     hpcdist.allreduce(comm, np.zeros(5000))
 
@@ -218,7 +218,7 @@ def test_auto_selects_bounce_buffers_on_one_node_and_reports_why(comm):
     assert hpcdist.plan(comm, np.zeros(5), topology=SEVERAL).algorithm in algorithms.ALLREDUCE
 
 
-def test_auto_falls_back_to_messages_without_numba(comm, monkeypatch):
+def test_auto_falls_back_to_messages_without_compiled_code(comm, monkeypatch):
     monkeypatch.setenv(SWITCH, "0")
     plan = hpcdist.plan(comm, np.zeros(5000))
     assert plan.algorithm in algorithms.ALLREDUCE
@@ -241,7 +241,7 @@ def test_full_shared_memory_reuses_a_free_bounce_buffer_or_falls_back_to_message
         hpcdist.plan(comm, np.zeros(5000), algorithm="shared")
 
 
-@pytest.mark.parametrize("bytes_free", [1000, bounce_layout.nbytes_for(8 * 8000) - 1])
+@pytest.mark.parametrize("bytes_free", [1000, buffer_nbytes(bank_nbytes_for(8 * 8000, SIZE)) - 1])
 def test_auto_falls_back_to_messages_if_the_flags_do_not_fit(comm, monkeypatch, bytes_free):
     """Shared memory is too small either for the buffer itself or for the buffer and the flags together."""
     monkeypatch.setattr(node_memory, "available_memory", lambda: (node_memory.RESERVE + bytes_free) * SIZE)
@@ -249,6 +249,12 @@ def test_auto_falls_back_to_messages_if_the_flags_do_not_fit(comm, monkeypatch, 
     assert plan.algorithm in algorithms.ALLREDUCE
     assert "bounce buffers are unavailable: a bounce buffer takes" in plan.why
     plan()
+
+
+def test_auto_sends_messages_once_the_bounce_buffers_of_a_process_fill_their_budget(comm, monkeypatch):
+    monkeypatch.setattr(shared_memory, "BOUNCE_BUDGET", 0 if RANK == LAST else 1 << 30)
+    assert "other plans and communicators have" in hpcdist.plan(comm, np.zeros(5000)).why
+    assert hpcdist.plan(comm, np.zeros(5000), algorithm="shared").executor == "bounce_buffers"
 
 
 def table(algorithm):
@@ -284,7 +290,7 @@ def test_watchdog_names_the_awaited_rank(comm, tmp_path, count):
     assert plan.bound.progress() is None
 
     def look():
-        while plan.bound.progress() is None or not re.search(f"rank {LAST} to have reached", plan.bound.describe()):
+        while plan.bound.progress() is None or not re.search(f"rank {LAST} to have started", plan.bound.describe()):
             time.sleep(0.001)
         seen.with_suffix(".new").write_text(plan.bound.describe())
         seen.with_suffix(".new").rename(seen)
@@ -294,8 +300,7 @@ def test_watchdog_names_the_awaited_rank(comm, tmp_path, count):
     while RANK == LAST and not seen.exists():
         time.sleep(0.001)
     plan()
-    pieces = max(1, -(-8 * count // bounce_layout.PIECE))
-    name = "one_shot" if 8 * count <= bounce_layout.SMALL else f"two_shot:{pieces}"
-    wanted = f"{name} (sum, float64, run 1): waits for rank {LAST} to have reached piece 1 of {pieces}"
+    name = "one_shot" if 8 * count <= SMALL else "two_shot:1"
+    wanted = f"{name} (sum, float64, {8 * count} bytes, run 1), waits for rank {LAST} to have started"
     assert wanted in seen.read_text()
     assert plan.bound.progress() is None

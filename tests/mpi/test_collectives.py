@@ -52,7 +52,9 @@ def test_plan_reports_its_algorithm_segment_size_topology_and_reason(comm):
 def test_segment_size_rounds_down_to_at_least_one_element(comm, nbytes):
     buffer = np.full(50, RANK + 1)
     plan = hpcdist.plan(comm, buffer, algorithm="ring", segment_nbytes=nbytes)
-    assert {operation.count for operation in plan.bound.program.operations} == {1}
+    assert {
+        (stage.capacity, each.units) for stage in plan.bound.program.code.stages for each in stage.instructions
+    } <= {(1, 0), (1, 1)}
     plan()
     assert (buffer == SIZE * (SIZE + 1) // 2).all()
 

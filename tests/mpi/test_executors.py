@@ -1,35 +1,23 @@
 """The Python and compiled executors over MPI give identical results and errors."""
 
-from importlib.util import find_spec
-
 import numpy as np
 import pytest
-from buffers import bits, distinct, special
+from buffers import bits, bits_of_numbers, distinct, special
 from mpi4py import MPI
 
 import hpcdist
 from hpcdist import algorithms
 from hpcdist.errors import AgreedError
-from hpcdist.executor.bind import BoundProgram
-from hpcdist.kernels.jit import SWITCH
+from hpcdist.kernels.extension import SWITCH
 from hpcdist.kernels.reduce import DTYPES, OPS
-from hpcdist.schedule.chunk_map import ChunkMap
-from hpcdist.schedule.lower import lower
 from hpcdist.transport import TransferError
-from hpcdist.transport.mpi import LARGEST_COUNT, _native, transport_of
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.compiled]
 
 COMM = MPI.COMM_WORLD
 RANK, SIZE = COMM.rank, COMM.size
 EXECUTORS = {"python": "0", "compiled": "1"}
 BY_MESSAGES = [name for name in algorithms.ALLREDUCE if name != "shared"]
-
-
-@pytest.fixture(autouse=True)
-def need_numba(request):
-    if "without_numba" not in request.node.name and not find_spec("numba"):
-        pytest.skip("there is no Numba")
 
 
 def values(dtype, count):
@@ -46,7 +34,7 @@ def result(comm, executor, monkeypatch, array, **how):
     monkeypatch.setenv(SWITCH, EXECUTORS[executor])
     array = array.copy()
     plan = hpcdist.plan(comm, array, **how)
-    assert plan.executor == (executor if SIZE > 1 and array.size else "python")
+    assert plan.executor == executor
     plan()
     plan.close()
     return array
@@ -59,12 +47,10 @@ def result(comm, executor, monkeypatch, array, **how):
 def test_both_executors_compute_the_same_bits(comm, monkeypatch, dtype, op):
     for name in BY_MESSAGES:
         for count, segment in ((0, 0), (1, 0), (257, 64), (5000, 0)):
-            if count and count < SIZE and name != "recursive_doubling":
-                continue  # a rank without a message has nothing to compile
             array = values(dtype, count)
             how = {"algorithm": name, "op": op, "segment_nbytes": segment}
             one, other = (result(comm, executor, monkeypatch, array, **how) for executor in EXECUTORS)
-            np.testing.assert_array_equal(bits(one), bits(other))
+            np.testing.assert_array_equal(bits_of_numbers(one), bits_of_numbers(other))
 
 
 @pytest.mark.every_size
@@ -90,26 +76,26 @@ def test_plan_can_be_rerun_blocking_or_nonblocking(comm, monkeypatch, executor):
 
 @pytest.mark.every_size
 @pytest.mark.mpi(min_size=2)
-def test_ranks_can_use_different_executors(comm, monkeypatch):
+def test_a_rank_without_compiled_code_makes_all_use_python(comm, monkeypatch):
     monkeypatch.setenv(SWITCH, str(RANK % 2))
     for dtype in ("float32", "bfloat16"):
         array = values(dtype, 3001)
-        hpcdist.plan(comm, array, algorithm="halving_doubling")()
+        plan = hpcdist.plan(comm, array, algorithm="halving_doubling")
+        plan()
+        assert plan.executor == "python"
         np.testing.assert_array_equal(bits(array), comm.bcast(bits(array)))
 
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("executor", EXECUTORS)
 def test_message_of_the_wrong_length_raises(monkeypatch, executor):
-    """Bind the program directly, because `plan` would reject the mismatched counts first."""
+    """Change the length of a bound plan, because `plan` would reject the mismatched counts first."""
     monkeypatch.setenv(SWITCH, EXECUTORS[executor])
     pair = COMM.Split(0 if RANK < 2 else MPI.UNDEFINED)
     if pair == MPI.COMM_NULL:
         return
-    transport = transport_of(pair)
-    buffer = np.zeros(4 + pair.rank)
-    program = lower(algorithms.recursive_doubling(2), pair.rank, ChunkMap(1, buffer.size), 1 << 20)
-    bound = BoundProgram(program, transport, buffer)
+    bound = hpcdist.plan(pair, np.zeros(5), algorithm="recursive_doubling").bound
+    bound._executor.engine.bind(bound._executor.load(bound.program), bound._arguments._replace(length=4 + pair.rank))
     assert bound.executor == executor
     if pair.rank == 1:
         with pytest.raises(TransferError, match="rank 0 sent 32 bytes but 40 were expected"):
@@ -122,7 +108,9 @@ def test_message_of_the_wrong_length_raises(monkeypatch, executor):
 
 
 @pytest.mark.mpi(min_size=2)
-def test_without_numba_python_executor_is_used_unless_compiled_code_is_required(comm, monkeypatch, lose_compiled_code):
+def test_without_the_extension_python_executor_is_used_unless_compiled_code_is_required(
+    comm, monkeypatch, lose_compiled_code
+):
     lose_compiled_code()
     monkeypatch.delenv(SWITCH, raising=False)
     plan = hpcdist.plan(comm, np.zeros(100), algorithm="ring")
@@ -138,7 +126,7 @@ def test_without_numba_python_executor_is_used_unless_compiled_code_is_required(
 @pytest.mark.parametrize(
     ("call", "known", "said"),
     [
-        (hpcdist.plan, False, "the buffers cannot be bound"),
+        (hpcdist.plan, False, f"{SWITCH}=1, but there is no compiled code"),
         (hpcdist.allreduce, True, "the call cannot be set up"),
         (hpcdist.allreduce, False, f"{SWITCH}=1, but there is no compiled code"),
     ],
@@ -157,39 +145,28 @@ def test_bind_failure_on_one_rank_raises_on_all(comm, monkeypatch, lose_compiled
     assert (buffer == SIZE).all()
 
 
-@pytest.mark.parametrize("switch", ["", "1"])
-def test_compiled_flags_missing_on_one_rank_are_disabled_on_all(comm, monkeypatch, lose_compiled_code, switch):
-    monkeypatch.setenv(SWITCH, switch)
+def test_a_plan_with_a_codec_also_requires_compiled_code_if_told_to(comm, monkeypatch, lose_compiled_code):
+    monkeypatch.setenv(SWITCH, "1")
     if RANK == SIZE - 1:
         lose_compiled_code()
-    if switch:
-        with pytest.raises(AgreedError, match=f"^rank {SIZE - 1}: {SWITCH}=1, but there is no compiled code"):
-            hpcdist.empty(100, "float16", comm)
-    else:
-        hpcdist.empty(100, "float16", comm)
-        assert not transport_of(comm).compiled
+    with pytest.raises(AgreedError, match=f"^rank {SIZE - 1}: {SWITCH}=1, but there is no compiled code"):
+        hpcdist.plan(comm, np.ones(100, np.float32), algorithm="ring", codec="blockwise8")
 
 
 @pytest.mark.mpi(min_size=2)
-def test_unaligned_arrays_use_the_python_executor(comm, monkeypatch):
+def test_unaligned_arrays_use_the_compiled_executor(comm, monkeypatch):
     monkeypatch.setenv(SWITCH, "1")
     array = np.frombuffer(bytearray(8 * 100 + 1), np.int64, offset=1)
     array[:] = RANK
     plan = hpcdist.plan(comm, array, algorithm="ring")
-    assert plan.executor == "python"
+    assert plan.executor == "compiled"
     plan()
     assert (array == SIZE * (SIZE - 1) // 2).all()
 
 
-def test_byte_counts_above_int_max_have_no_native_request():
-    request = MPI.Request()
-    assert _native(request, LARGEST_COUNT)
-    assert _native(request, LARGEST_COUNT + 1) is None
-
-
-def test_compiled_switch_must_be_0_or_1_with_or_without_numba(comm, monkeypatch):
+def test_compiled_switch_must_be_0_or_1(comm, monkeypatch):
     monkeypatch.setenv(SWITCH, "yes")
     with pytest.raises(AgreedError, match=f"{SWITCH} must be 0 or 1, not 'yes'"):
         hpcdist.plan(comm, np.zeros(100), algorithm="ring")
     with pytest.raises(AgreedError, match=f"{SWITCH} must be 0 or 1, not 'yes'"):
-        hpcdist.empty(100, "float64", comm)
+        hpcdist.allreduce(comm, np.zeros(100))

@@ -18,7 +18,7 @@ from hpcdist import algorithms
 from hpcdist.collectives import blocking
 from hpcdist.collectives.decide import LEAST_WITHOUT_FLAGS
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.kernels.jit import SWITCH
+from hpcdist.kernels.extension import SWITCH
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.transport import node_memory, shared_memory
 from hpcdist.transport.mpi import transport_of
@@ -39,11 +39,11 @@ NODES = {
 
 @pytest.fixture(params=["flags", "messages"])
 def waiting(request, monkeypatch):
-    """Select how ranks synchronize: with compiled flags, or with messages as they do without Numba."""
+    """Select how ranks synchronize: with compiled flags, or with messages as they do without the C engine."""
     if request.param == "messages":
         monkeypatch.setenv(SWITCH, "0")
-    elif importlib.util.find_spec("numba") is None:
-        pytest.skip("needs Numba")
+    elif importlib.util.find_spec("hpcdist.kernels._engine") is None:
+        pytest.skip("needs the C extensions")
     return request.param
 
 
@@ -349,7 +349,7 @@ def test_mismatched_shared_arrays_fall_back_and_report_why(comm, waiting, kind):
 @pytest.mark.parametrize("kind", WHY)
 def test_blocking_calls_recheck_array_placement_every_time(comm, waiting, monkeypatch, kind):
     values = distinct(SIZE, 10_000, "int64")
-    monkeypatch.setattr(blocking, "ZERO_COPY_FROM", 80_000)
+    monkeypatch.setattr(blocking, "ZERO_COPY_FROM", 1 << 16)
     alike, different = hpcdist.empty(10_000, "int64", comm), unequal(kind, comm)
     for _ in range(3):
         for buffer in (alike, different, np.empty(10_000, np.int64), different, alike[:], alike[::-1][::-1]):
@@ -377,8 +377,8 @@ def test_shared_algorithm_is_rejected_for_ordinary_arrays(comm, waiting):
             ArgumentError, match=r"no rank's result buffer was allocated with hpcdist\.empty; and .*Allocate"
         ):
             call()
-    with pytest.raises(ArgumentError, match="supports reduce_scatter only as a blocking call"):
-        hpcdist.plan(comm, np.zeros(5), algorithm="shared", collective="reduce_scatter")
+    with pytest.raises(ArgumentError, match="bounce buffers are unavailable: the ranks are on several nodes"):
+        hpcdist.plan(comm, np.zeros(5), algorithm="shared", collective="reduce_scatter", topology=several)
 
 
 @pytest.mark.mpi(min_size=2)
@@ -649,7 +649,8 @@ def mappings():
 @pytest.mark.mpi(min_size=2)
 def test_communicators_are_freed_in_any_order_and_hold_bounded_memory(monkeypatch):
     gc.collect()
-    monkeypatch.setattr(blocking, "MAX_BOUNCE_BUFFERS", len(blocking._bouncing) + 2)
+    taken = sum(each.nbytes for pool in shared_memory._POOLS for each in pool._bounce_buffers.values())
+    monkeypatch.setattr(shared_memory, "BOUNCE_BUDGET", taken + (2 << 20))
     hpcdist.barrier(comms := COMM.Dup())  # opens what all communicators share
     comms.Free()
     before, descriptors = mappings(), len(os.listdir("/proc/self/fd"))
@@ -692,7 +693,7 @@ def test_watchdog_describes_the_waiting_run(comm, tmp_path, topology):
     assert plan.bound.progress() is None
 
     def look():
-        while plan.bound.progress() is None or not re.search("have its input ready|receive", plan.bound.describe()):
+        while plan.bound.progress() is None or not re.search("have started|receive", plan.bound.describe()):
             time.sleep(0.001)
         seen.with_suffix(".new").write_text(plan.bound.describe())
         seen.with_suffix(".new").rename(seen)
@@ -702,6 +703,6 @@ def test_watchdog_describes_the_waiting_run(comm, tmp_path, topology):
     while RANK == LAST and not seen.exists():
         time.sleep(0.001)
     plan()
-    assert f"rank 0 of {SIZE} in shared (sum, float64, 80000 bytes, run 1), step" in seen.read_text()
+    assert f"rank 0 of {SIZE} in shared (sum, float64, 80000 bytes, run 1), " in seen.read_text()
     assert plan.bound.progress() is None
     assert "between two runs" in plan.bound.describe()

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
-from itertools import cycle
 
 import numpy as np
 from mpi4py import MPI
@@ -16,11 +15,10 @@ from hpcdist.bench.faults.report import EVEN, RING, SEEN, SHADOW, SLOW, SPARING,
 from hpcdist.bench.harness import rank_results
 from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, together
-from hpcdist.executor.bind import BoundProgram
-from hpcdist.executor.python import PythonRunner
+from hpcdist.executor.unbound.arguments import PENDING
+from hpcdist.executor.unbound.bound import HostRun
 
 COMPUTE = 0.05  # compute seconds per step in the shadow-rank benchmark
-MANY = 50  # runner instances per variant
 Calls = Mapping[str, Callable[[], object]]
 
 
@@ -58,29 +56,21 @@ def slow(comm: MPI.Intracomm, buffer: NDArray) -> Calls:
     }
 
 
-class _UntrackedRunner(PythonRunner):
-    """Baseline all-reduce executor that does not record its progress for the hang-detection watchdog."""
-
-    def _run_rest(self) -> None:
-        for function in self._functions:
-            function()
-
-
 def seen(comm: MPI.Intracomm, buffer: NDArray) -> Calls:
     """Return two all-reduces to compare, with and without progress tracking for hang detection. Collective over `comm`.
 
-    Each variant cycles through many executor objects, because an object's memory address affects its speed by 1 to 2 %.
+    The second calls the plan's engine directly, which the watchdog does not see.
     """
     plan = hpcdist.plan(comm, buffer, algorithm=RING)
-    bound = plan.bound
-    assert isinstance(bound, BoundProgram)
+    assert isinstance(plan.bound, HostRun)
+    engine = plan.bound._executor.engine
 
-    def add(runners: Iterator[PythonRunner]) -> None:
-        bound._runner = next(runners)
-        plan()
+    def untracked() -> None:
+        code = engine.run()
+        while code == PENDING:
+            code = engine.resume(True)
 
-    kinds = {WITHOUT: _UntrackedRunner, WITH: PythonRunner}
-    return {name: partial(add, cycle([kind(bound._calls) for _ in range(MANY)])) for name, kind in kinds.items()}
+    return {WITHOUT: untracked, WITH: plan}
 
 
 MAKE = {SHADOW: shadow, SLOW: slow, SEEN: seen}

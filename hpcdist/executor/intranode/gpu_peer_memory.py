@@ -12,7 +12,7 @@ from functools import partial
 import numpy as np
 
 from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, accelerator_of
-from hpcdist.executor.bind import READY, WRITTEN, allocate_scratch
+from hpcdist.executor.bind import allocate_scratch
 from hpcdist.executor.calls import Call
 from hpcdist.executor.gpu_streams import prepare
 from hpcdist.executor.lifecycle import Bound
@@ -24,6 +24,9 @@ from hpcdist.transport import Request
 from hpcdist.transport.barrier import Barrier, MessageBarrier
 from hpcdist.transport.cuda_ipc import TOKEN, PeerMemory, TokenBarrier, packed
 from hpcdist.transport.mpi import MpiTransport, give_mpi_a_turn
+
+# For watchdog reports: the state of a rank that has reached the first barrier, or a later one.
+READY, WRITTEN = "its input ready", "its part written"
 
 
 class PeerMemoryProgram(Bound):

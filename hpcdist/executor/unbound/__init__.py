@@ -1,12 +1,11 @@
-"""The executor of blocking calls, whose programs take their buffers and element count at run time.
-
-A call runs one or two *stages*. The first always checks that all ranks make the same call, and may carry the data too.
+"""The engine for host arrays, which runs the unbound programs of blocking calls and of plans.
 
 | Module | Contents |
 |---|---|
-| `executor` | The state of one communicator, and the loop that waits for a call to complete |
-| `state` | The layout of the integer tables that compiled code reads |
-| `entry`, `entry_loops` | The compiled path from NumPy arrays to the program for their size |
-| `messages`, `message_loops`, `message_python` | The stage that runs a schedule with MPI messages |
-| `shared`, `shared_loops` | The stages that run a schedule through shared memory |
+| `arguments` | What an engine is given: a program with its data type, the memory of a node, and the arguments of a run |
+| `reference` | The interpreter in Python, with explicit mpi4py calls. kernels/engine/ has the same in C |
+| `executor` | Chooses the interpreter, waits for its runs, and reports errors and hangs |
+| `banks` | The shared memory of a communicator or a plan |
+| `bound` | A program with fixed arguments, as a plan uses it |
+| `interleavings` | Runs all ranks' programs in one process and in random order, to find races and deadlocks |
 """

@@ -1,286 +1,224 @@
-"""The executor of one communicator's blocking calls."""
+"""Run unbound programs on the C engine or its Python reference: wait for them, and report errors and hangs."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
-from itertools import pairwise
-from typing import NamedTuple
-from weakref import WeakValueDictionary
+from typing import Any
 
 import numpy as np
 from mpi4py import MPI
-from numpy.typing import NDArray
 
-from hpcdist.algorithms import recursive_doubling
 from hpcdist.device.buffers import address_of
-from hpcdist.executor.compiled import COUNT, DONE, HEAD, PATIENCE, PENDING, POSITION, WRONG_LENGTH, header_of
-from hpcdist.executor.unbound import messages, shared
-from hpcdist.executor.unbound import state as words
-from hpcdist.executor.unbound.entry import check_array_layout
-from hpcdist.executor.unbound.message_python import PythonRun
-from hpcdist.executor.unbound.messages import MAX_RIDING, MessageStage
-from hpcdist.executor.unbound.shared import BounceBuffers, DirectStage
-from hpcdist.executor.unbound.stage import Elements, Stage
-from hpcdist.kernels.machine_code import code_of
-from hpcdist.schedule.ir import Schedule
-from hpcdist.schedule.layout import near_equal
-from hpcdist.schedule.unbound import with_check
+from hpcdist.executor.unbound.arguments import (
+    DIFFERENT,
+    DONE,
+    PENDING,
+    REFUSED,
+    UNREADABLE,
+    WRONG_LENGTH,
+    Layout,
+    Neighbor,
+    Position,
+    RunArguments,
+    TypedProgram,
+)
+from hpcdist.executor.unbound.banks import Banks
+from hpcdist.executor.unbound.reference import ReferenceEngine
+from hpcdist.kernels.extension import ENGINE, Loaded, load
+from hpcdist.schedule.unbound import CHECK_HEADER, Action
 from hpcdist.transport import TransferError
-from hpcdist.transport.cross_memory import Probe, can_read, reader_address
 from hpcdist.transport.mpi import MpiTransport, handle_word, native_library
-from hpcdist.util.watchdog import WATCHDOG
 
-ENTER, RESUME = (("executor.unbound.entry_loops", name) for name in ("enter", "resume"))
+CHECK_NAME = "the check that all ranks make the same call"  # shown in watchdog reports
 INTERRUPTED = "an earlier call on this communicator was interrupted or is still running, so the ranks are out of sync"
+PATIENCE_NS = 50_000_000  # of waiting for a message before Python gets to handle signals
 
-_IN_FLIGHT: list[object] = []  # keeps the memory of failed calls alive, because their messages may still arrive
-
-
-def load_machine_code(one_node: bool) -> bool:
-    """Load the compiled code that every blocking call needs, and return True. Raise an exception if that fails."""
-    check_array_layout()
-    if native_library() is None:
-        raise ImportError("the C functions of mpi4py's MPI library were not found")
-    for function in (ENTER, RESUME, shared.DIRECT if one_node else messages.RUN):
-        code_of(*function)
-    return True
+_IN_FLIGHT: list[object] = []  # keeps the memory of failed runs alive, because their messages may still arrive
 
 
-class CallProgram:
-    """The stages of a blocking call, for one collective, dtype, operator and size class.
+def load_engine() -> Loaded:
+    """Return the C extension, unless it is disabled or missing, or cannot call this MPI library."""
+    loaded = load(ENGINE)
+    return loaded if loaded.module is None or native_library() else Loaded(None)
+
+
+class Executor:
+    """Runs one program at a time, with one message tag. It keeps no reference to the arrays of a completed run.
 
     Attributes:
-        stages: The stages, in execution order. The first includes the check that all ranks make the same call.
-        name: Description of the call, for hang reports.
+        compiled: Whether the engine is the C extension.
+        banks: The shared memory of this node, or None if the ranks only exchange messages.
+        engine: The interpreter.
     """
 
-    def __init__(self, stages: Sequence[Stage], identity: int, name: str) -> None:
-        """Link `stages`. The call runs only if the programs of all ranks have the same non-negative `identity`."""
-        self.stages, self.name = stages, name
-        stages[0].table[words.IDENTITY] = identity
-        for stage, following in pairwise(stages):
-            stage.table[words.NEXT] = following.address
-
-
-class UnequalChunks(NamedTuple):
-    """The chunk boundaries of a call with unequal counts.
-
-    Attributes:
-        source: Element offset of each chunk of the input, followed by the total.
-        target: The same for the output.
-        largest: Elements in the largest chunk of any rank.
-        key: A number that must be equal on all ranks, which they compare in place of the count.
-    """
-
-    source: NDArray[np.int64]
-    target: NDArray[np.int64]
-    largest: int
-    key: int
-
-
-class UnboundExecutor:
-    """Runs the programs of one communicator's blocking calls, one at a time. It keeps no reference to any array.
-
-    Attributes:
-        compiled: Whether programs run as machine code.
-        buffers: The bounce buffers, or None if the ranks can only exchange messages.
-        single_copy: Whether the ranks can read each other's arrays directly.
-        state: The state of the running call; see `state`.
-        address: Address of `state`.
-    """
-
-    def __init__(self, transport: MpiTransport, compiled: bool, bounce: NDArray[np.uint8] | None) -> None:
-        """Set up the executor. All ranks must do so in the same order relative to their plans, as it takes a tag.
+    def __init__(
+        self,
+        transport: MpiTransport,
+        tag: int,
+        compiled: bool,
+        banks: Banks | None = None,
+        arrays: Sequence[tuple[int, int]] = (),
+        payload_nbytes: int = 0,
+    ) -> None:
+        """Set up an engine. This does not communicate.
 
         Args:
             transport: Transport of the communicator.
-            compiled: Whether `load_machine_code` succeeded on all ranks.
-            bounce: A zero-filled shared allocation of `shared.NBYTES` bytes, or None.
+            tag: Tag of all messages.
+            compiled: Whether to use the C extension, which `load_engine` must have found. Banks need it.
+            banks: The shared memory of this node.
+            arrays: The addresses of each neighbor's input and output, if programs access them directly.
+            payload_nbytes: The most data that can ride with a check message.
         """
-        self.transport, self.compiled = transport, compiled
-        self.buffers = None if bounce is None else BounceBuffers(transport, bounce)
-        library = native_library()
-        self._status = np.zeros(library.status_nbytes if library else 0, np.uint8)
-        self._checks = np.zeros((2, words.CHECK_HEADER + (0 if self.buffers else MAX_RIDING)), np.uint8)
+        self.transport, self.compiled, self.banks = transport, compiled, banks
+        self._checks = np.zeros((2, CHECK_HEADER + payload_nbytes), np.uint8)
         self._scratch = np.empty(0, np.uint8)
-        self.state = state = np.zeros(words.STATE_WORDS, np.int64)
-        state[:HEAD] = header_of(library, self._status)
-        state[[words.IRECV, words.COMM]] = library.irecv if library else 0, handle_word(transport.comm)
-        state[words.TAG] = tag = transport.take_tag()
-        state[[words.SENT_CHECK, words.RECEIVED_CHECK]] = [*map(address_of, self._checks)]
-        state[words.BARRIER] = address_of(self.buffers.barrier) if self.buffers else 0
-        self.address, self._words = address_of(state), state.data  # a memoryview is faster to index than an array
-        self._resume: Callable[[], int] = partial(code_of(*RESUME).call, self.address) if compiled else int
+        self._tag, self._layout = tag, self._laid_out(arrays)
+        self.engine: Any = self._compiled_engine() if compiled else self.reference_engine()
+        self.engine.patience_ns = PATIENCE_NS
         # A probe that finds a message returns without driving MPI, so this one looks for a tag that nothing sends.
-        self._drive_mpi = partial(transport.comm.Iprobe, MPI.ANY_SOURCE, transport.answering(tag))
-        self._programs: WeakValueDictionary[int, CallProgram] = WeakValueDictionary()  # by the address of each stage
-        self._bare_check = self.program([self.check_stage()], words.INVALID, "a blocking call")
-        self.single_copy = False
+        self.drive_mpi = partial(transport.comm.Iprobe, MPI.ANY_SOURCE, transport.answering(tag))
         self._rest: Callable[[Hashable], object] | None = None
-        WATCHDOG.watch(self)
+        self._position: Position | None = None
+
+    def _laid_out(self, arrays: Sequence[tuple[int, int]]) -> Layout:
+        banks, checks = self.banks, (*map(address_of, self._checks), self._checks.shape[1])
+        if banks is None:
+            neighbors = tuple(Neighbor(0, *pair) for pair in arrays)
+            return Layout(neighbors, 0, 0, 0, self.transport.crowded, *checks)  # type: ignore[call-arg]
+        count, node = len(banks.addresses), banks.node
+        columns = zip(banks.addresses, arrays or [(0, 0)] * count, banks.processes or [0] * count, strict=True)
+        neighbors = tuple(Neighbor(address, *pair, process) for address, pair, process in columns)
+        return Layout(neighbors, node.me, node.bank_nbytes, address_of(banks.turns), self.transport.crowded, *checks)  # type: ignore[call-arg]
+
+    def _compiled_engine(self) -> Any:
+        from hpcdist.kernels import _engine
+
+        library = native_library()
+        assert library
+        return _engine.Engine((*library, handle_word(self.transport.comm), self._tag), self._layout)
+
+    def reference_engine(self) -> ReferenceEngine:
+        """Return a new Python interpreter for the same memory and messages."""
+        engine = ReferenceEngine(self.transport.comm, self._tag, MPI.Status(), self._layout)
+        engine.scratch, engine.patience_ns = address_of(self._scratch), PATIENCE_NS
+        return engine
 
     @property
     def runs(self) -> int:
-        """The number of calls so far, including the running one. It is the same on ranks that are in step."""
-        return self._words[words.RUNS]
+        """The number of runs so far, including the current one. It is the same on ranks that are in step."""
+        return int(self.engine.runs)
 
     def wait_with(self, rest: Callable[[Hashable], object], poll_ns: int) -> None:
-        """Call `rest` whenever a call has polled in vain, which for a message means `poll_ns` nanoseconds.
+        """Call `rest` whenever a run has polled in vain, which for a message means `poll_ns` nanoseconds.
 
-        `rest` gets a value that changes as the call advances. It may sleep, or raise an exception to abandon the call.
+        `rest` gets a value that changes as the run advances. It may sleep, or raise an exception to abandon the run.
         """
-        self._rest, self._words[PATIENCE] = rest, poll_ns
+        self._rest, self.engine.patience_ns = rest, poll_ns
 
-    def _rest_once(self) -> None:
-        if self._rest:
-            self._rest((self._words[words.RUNS], self._words[words.STAGE], self._words[POSITION]))
-
-    def allow_single_copy(self, probes: Sequence[Probe]) -> None:
-        """Enable single-copy stages if every rank can read the memory of all others, given their probes. Collective."""
-        readable = all(map(can_read, probes))
-        self.single_copy = self.same_call(int(readable)) and readable
-        self._processes = np.array([probe.process for probe in probes], np.int64)
-        self.state[[words.READER, words.PROCESSES]] = reader_address(), address_of(self._processes)
-
-    def check_stage(self, riding: Schedule | None = None, elements: Elements | None = None) -> Stage:
-        """Return a stage that checks that all ranks make the same call.
-
-        If the ranks exchange messages, a collective of at most `MAX_RIDING` bytes can ride with the check. `riding` is
-        any of its schedules, and `elements` describes its data.
-        """
-        size, elements = self.transport.size, elements or Elements.moved(1)
-        if self.buffers:
-            return DirectStage(self.buffers, Schedule("check", size, 1, ()), elements)
-        program = with_check(recursive_doubling(size), self.transport.rank, riding, elements.op == "avg")
-        return MessageStage(program, elements, riding.chunks if riding else 1, self.compiled)
-
-    def program(self, stages: Sequence[Stage], identity: int, name: str) -> CallProgram:
-        """Link `stages` into a program for this executor, and enlarge the scratch buffer if they need more."""
-        needed = max(stage.scratch_nbytes for stage in stages)
-        if needed > self._scratch.nbytes:
-            self._scratch = np.empty(needed, np.uint8)
-            self.state[words.SCRATCH] = address_of(self._scratch)
-        program = CallProgram(stages, identity, name)
-        self._programs.update({stage.address: program for stage in stages})
-        return program
+    def load(self, program: TypedProgram) -> Any:
+        """Return `program` in the form that the engine takes, and enlarge the scratch buffer if it needs more."""
+        self.require_idle()
+        if program.scratch_nbytes > self._scratch.nbytes:
+            self._scratch = np.empty(program.scratch_nbytes, np.uint8)
+            self.engine.scratch = address_of(self._scratch)
+        return program.compiled() if self.compiled else program
 
     def drop_scratch(self) -> None:
         """Free the scratch buffer. The caller must have dropped all programs."""
         self._scratch = np.empty(0, np.uint8)
 
     def close(self) -> None:
-        """Drop the references to the bounce buffers, so that their memory can be freed. No call may follow."""
-        if self.buffers:
-            self.buffers.memory = None
+        """Free the requests of an interrupted run, and let go of the shared memory. No run may follow."""
+        self.engine.unbind()
+        for handle in self.engine.abandon():
+            if (request := MPI.Request.fromhandle(handle)) and not MPI.Is_finalized():
+                request.Free()
+        if not self.engine.running:
+            self.banks = None
+            self.drop_scratch()
 
     def require_idle(self) -> None:
-        """Raise RuntimeError if a call has started and not ended."""
-        if self._words[words.STAGE]:
+        """Raise RuntimeError if a run has started and not ended."""
+        if self.engine.running:
             raise RuntimeError(f"{INTERRUPTED}; end the job")
 
-    def same_call(self, identity: int = words.INVALID) -> bool:
-        """Return whether all ranks pass the same `identity`. The default matches nothing. Collective.
+    def run(self, program: Any, arguments: RunArguments, owners: object = None) -> bool:
+        """Run a program from `load` to its end, and return whether all ranks made the same call. Collective.
 
-        This takes the place of a call's first stage, so other ranks may be running any program meanwhile.
-        """
-        self._bare_check.stages[0].table[words.IDENTITY] = identity
-        return self.run(self._bare_check, 0, 0, 0)
-
-    def run(
-        self,
-        program: CallProgram,
-        source: int,
-        target: int,
-        count: int,
-        chunks: UnequalChunks | None = None,
-        arrays: object = None,
-    ) -> bool:
-        """Run `program` if all ranks make the same call, and return whether they do. Collective.
-
-        Args:
-            program: The program for the call's size class.
-            source: Address that element 0 of the whole array has, or would have, in the input.
-            target: The same for the output.
-            count: Length of the whole array.
-            chunks: The chunk boundaries, unless they are near-equal.
-            arrays: The owners of the memory, which are kept alive if the call fails.
+        `owners` are the objects that hold the memory of `arguments`. They are kept alive if the run fails.
         """
         self.require_idle()
-        state = self._words
-        state[words.SOURCE], state[words.TARGET], state[words.ELEMENTS] = source, target, count
-        if chunks:
-            state[words.SOURCE_STARTS], state[words.TARGET_STARTS] = map(MPI.Get_address, chunks[:2])
-            state[words.LARGEST], state[words.KEY] = chunks.largest, chunks.key
-        else:
-            state[words.SOURCE_STARTS], state[words.TARGET_STARTS], state[words.KEY] = 0, 0, count
-        state[words.RUNS] += 1
-        state[POSITION], state[words.STAGE] = 0, program.stages[0].address
-        if self.compiled:
-            return self.finish(self._resume(), (arrays, chunks))
-        try:
-            return self._run_in_python(program, count, chunks)
-        except BaseException:
-            _IN_FLIGHT.append((self, arrays))
-            raise
+        self.engine.bind(program, arguments)
+        self.engine.begin()
+        return self.finish(None, owners)
 
-    def finish(self, code: int, arrays: object) -> bool:
-        """Complete the call for which compiled code returned `code`, and return whether all ranks made the same call.
-
-        `arrays` holds the owners of the call's memory, which are kept alive if the call fails.
-        """
+    def finish(self, code: int | None, owners: object) -> bool:
+        """Complete the run whose last result was `code`, or that has just begun. Otherwise act like `run`."""
         try:
+            code = self.engine.resume(True) if code is None else code
             while code == PENDING:
-                self._drive_mpi()  # other ranks may be blocked in MPI until this rank makes progress
-                self._rest_once()
-                code = self._resume()
-            if code not in (DONE, words.DIFFERENT):
-                raise self._error(code)
+                self._position = position = Position(*self.engine.position())
+                self.drive_mpi()  # other ranks may be blocked in MPI until this rank makes progress
+                if self._rest:
+                    self._rest((self.runs, position[2:5]))
+                code = self.engine.resume(True)
+            if code not in (DONE, DIFFERENT):
+                raise self.error(code)
         except BaseException:
-            _IN_FLIGHT.append((self, self._running(), arrays))
+            _IN_FLIGHT.append((self, owners))
             raise
-        return code != words.DIFFERENT
+        self._position = None
+        return code == DONE
 
-    def _run_in_python(self, program: CallProgram, count: int, chunks: UnequalChunks | None) -> bool:
-        same, rest = True, self._rest_once if self._rest else None
-        for stage in program.stages:
-            assert isinstance(stage, MessageStage)
-            self._words[words.STAGE] = stage.address
-            even = near_equal(count, int(stage.table[words.CHUNKS]))
-            starts = (chunks.source.tolist(), chunks.target.tolist()) if chunks else (even, even)
-            if not (same := PythonRun(stage, self.state, self.transport.comm, starts[0], starts[1], rest)()):
-                break
-        self._words[words.STAGE] = 0
-        return same
-
-    def _running(self) -> tuple[CallProgram, Stage] | None:
-        address = self._words[words.STAGE]
-        program = self._programs.get(address)
-        return (program, next(stage for stage in program.stages if stage.address == address)) if program else None
-
-    def _error(self, code: int) -> Exception:
-        running = self._running()
-        if code == WRONG_LENGTH and running and isinstance(running[1], MessageStage):
-            receive, due = running[1].awaited(self.state)
-            return TransferError.of(self._words[COUNT], due, receive.peer)
-        if code == words.UNREADABLE:
+    def error(self, code: int) -> Exception:
+        """Return the exception for the result of a failed run."""
+        if code == WRONG_LENGTH:
+            position = Position(*self.engine.position())
+            return TransferError.of(position.arrived, position.due, position.awaited.peer)
+        if code == UNREADABLE:
             return TransferError(
                 "the kernel refused to read the array of another rank, which may have ended, or may have passed "
                 "memory-mapped device memory; copy such arrays first, or choose an algorithm that sends messages"
             )
-        return MPI.Exception(code)
+        return RuntimeError(f"{INTERRUPTED}; end the job") if code == REFUSED else MPI.Exception(code)
+
+    # --- hang reports ---
+
+    def position(self) -> Position | None:
+        """Return where the run is, or was last seen waiting if another thread is advancing it. None between runs."""
+        if not self.engine.running:
+            return None
+        current = self.engine.position()
+        return Position(*current) if current else self._position
 
     def progress(self) -> Hashable | None:
-        """Return a value that changes as the running call advances, or None between calls. For the watchdog."""
-        return (self._words[words.RUNS], self.describe(), self._words[POSITION]) if self._running() else None
+        """Return a value that changes as the run advances, or None between runs. For the watchdog."""
+        position = self.position()
+        return position and (self.runs, position[2:5])
 
     def describe(self) -> str:
-        """Return one line for hang reports that names the running call and what this rank is waiting for."""
-        where, running = f"rank {self.transport.rank} of {self.transport.size}", self._running()
-        if running is None:
+        """Return one line that names the running blocking call and what this rank is waiting for."""
+        where, position = f"rank {self.transport.rank} of {self.transport.size}", self.position()
+        if position is None:
             return f"{where} is between two blocking calls"
-        program, stage = running
-        nbytes = self._words[words.ELEMENTS] * program.stages[-1].elements.itemsize
-        return (
-            f"{where} in {program.name} ({nbytes} bytes, call {self._words[words.RUNS]}): {stage.waits_for(self.state)}"
-        )
+        nbytes = position.length * position.program.elements.itemsize
+        return f"{where} in {position.program.name} ({nbytes} bytes, call {self.runs}): {self.waits_for(position)}"
+
+    def waits_for(self, position: Position) -> str:
+        """Describe the step, and the message or the rank that a run is waiting for."""
+        instruction, steps = position.awaited, len(position.program.code.schedule.steps)
+        action, peer, step = instruction.action, instruction.peer, f"step {instruction.step} of {steps}"
+        if action in (Action.MEET, Action.AWAIT, Action.AWAIT_BANK) and self.banks:
+            piece = f", piece {position.round + 1} of {position.rounds}" * (position.rounds > 1)
+            reached = "started" if action is Action.MEET and not instruction.step else f"reached {step}{piece}"
+            return f"waits for rank {self.banks.node.ranks[peer]} to have {reached}"
+        check = CHECK_NAME if position.program.identity else "a barrier"
+        what = {
+            Action.SEND: f"{step}: send {position.due} bytes to rank {peer}",
+            Action.RECEIVE: f"{step}: receive {position.due} bytes from rank {peer}",
+            Action.SEND_CHECK: f"{check}: send to rank {peer}",
+            Action.RECEIVE_CHECK: f"{check}: receive from rank {peer}",
+        }
+        return what.get(action, f"{step}: {action.name.lower()}")

@@ -16,7 +16,6 @@ import click
 
 from hpcdist import algorithms
 from hpcdist.faults.injection.injector import KILL, STOP, Injector, inject_faults
-from hpcdist.kernels.jit import SWITCH
 from hpcdist.mpi.launcher import environment, find, launch, own_memory
 from hpcdist.util import atomic_files
 from hpcdist.util.lazy_group import CONTEXT
@@ -215,7 +214,6 @@ def run_with_faults(
         task, found = Path(folder) / "task.json", Path(folder) / "found.json"
         task.write_text(json.dumps({"nbytes": nbytes, "calls": calls, "slow": slow, "out": str(found)}))
         argv, where = launch_command(ranks, [sys.executable, "-m", "hpcdist.faults.injection.job", str(task)])
-        where.setdefault(SWITCH, "0")  # skip compiled kernels, which take seconds to load
         if any(how == STOP for call in calls for how, _ in call["events"].values()):
             where |= {"HPCDIST_TIMEOUT": str(EVICT_TIMEOUT), "HPCDIST_TIMEOUT_ACTION": "evict"}
         try:

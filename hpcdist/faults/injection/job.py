@@ -16,7 +16,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives.plan import Plan
-from hpcdist.executor.bind import BoundProgram
+from hpcdist.executor.unbound.bound import HostRun
 from hpcdist.faults.injection.injector import SIGNALS
 from hpcdist.faults.resilient import Resilient
 from hpcdist.faults.retry import FaultTolerantGroup, ResilientPlan
@@ -46,13 +46,13 @@ def _insert(plan: ResilientPlan, step: int, function: Callable[[], object]) -> N
         bound.insert(step, function)
 
 
-def _program(plan: ResilientPlan) -> BoundProgram | None:
+def _program(plan: ResilientPlan) -> HostRun | None:
     """Return the executor program inside a fault-tolerant plan, so that faults can be inserted between its steps.
 
     Return None if the plan does not execute a schedule step by step.
     """
     bound = getattr(plan.bound, "plan", plan.bound)
-    return bound.bound if isinstance(bound, Plan) and isinstance(bound.bound, BoundProgram) else None
+    return bound.bound if isinstance(bound, Plan) and isinstance(bound.bound, HostRun) else None
 
 
 def _allreduce(world: FaultTolerantGroup, values: Sequence[float], op: str) -> list[float]:

@@ -40,8 +40,6 @@ class GroupTransport:
 
 
 class _Message:
-    native = None
-
     def __init__(self, replica: Replica, key: Key, memory: Bytes, peer: int = -1) -> None:
         self.replica, self.key, self.memory, self.peer = replica, key, memory, peer
 

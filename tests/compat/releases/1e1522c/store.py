@@ -3,12 +3,11 @@
 import sys
 from pathlib import Path
 
-import numpy as np
-from mpi4py import MPI
-
 import hpcdist.checkpoint
+import numpy as np
 from hpcdist.checkpoint import PerRank, Sharded, Store
 from hpcdist.schedule.layout import Layout
+from mpi4py import MPI
 
 FACTS = {"learning_rate": 0.1, "note": "größer", "best": float("inf")}
 

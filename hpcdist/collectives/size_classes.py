@@ -1,0 +1,174 @@
+"""The programs of a communicator's blocking calls: one for each kind of call and size class, built on first use."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcdist import algorithms
+from hpcdist.collectives.decide import Decision, decide
+from hpcdist.collectives.facts import Facts
+from hpcdist.collectives.programs import Format, chosen_schedule, identity_of, lowered, sizes_for
+from hpcdist.collectives.signature import REDUCING, Signature, problem_of_options
+from hpcdist.device.paths import AUTO
+from hpcdist.errors import ArgumentError
+from hpcdist.executor.averaged import AccumulatorFormat
+from hpcdist.executor.unbound.arguments import Elements, TypedProgram
+from hpcdist.executor.unbound.executor import Executor
+from hpcdist.schedule.ir import Schedule
+from hpcdist.schedule.stages import CheckPattern, riding_with_check, with_check
+from hpcdist.schedule.unbound import UnboundProgram
+from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
+from hpcdist.tuning import by_size
+from hpcdist.tuning.auto import load_selection
+from hpcdist.tuning.table import Selection
+
+SMALLEST_CLASS = 4096  # bytes; the upper limits of the size classes are the powers of two from here up
+MAX_RIDING = 1 << 15  # bytes that can ride with the same-call check; below the eager limits of TCP transports
+
+
+class CallKind(NamedTuple):
+    """The arguments that select a program, except for the size.
+
+    `purpose` distinguishes hpcdist's own auxiliary calls from those of the user.
+    """
+
+    collective: str
+    dtype: np.dtype
+    op: str
+    algorithm: str
+    root: int = 0
+    purpose: str = ""
+
+    @property
+    def uses_table(self) -> bool:
+        """Whether a selection table can choose the algorithm."""
+        return self.collective == "allreduce" and self.algorithm == AUTO
+
+    def signature(self, count: int) -> Signature:
+        """Describe a call of `count` elements for validation and for the choice of algorithm."""
+        collective, dtype, op, algorithm, root, _ = self
+        return Signature(collective, count, dtype.name, op, algorithm, root, itemsize=dtype.itemsize)
+
+
+class SizeClass(NamedTuple):
+    """The program that serves one kind of call for `smallest` to `largest` elements.
+
+    `loaded` is the program in the engine's form. `accumulator` is the format to which the caller must convert the
+    data first, or None if it needs no conversion.
+    """
+
+    smallest: int
+    largest: int
+    program: TypedProgram
+    loaded: Any
+    accumulator: AccumulatorFormat | None
+
+
+class SizeClasses:
+    """The programs of one communicator's blocking calls.
+
+    Attributes:
+        table: The selection table for all-reduce, if any.
+    """
+
+    def __init__(self, executor: Executor, not_bounced: str | None, has_banks: bool) -> None:
+        """Start without programs.
+
+        Args:
+            executor: Runs the programs.
+            not_bounced: The reason why a whole collective cannot pass through shared memory, or None if it can.
+            has_banks: Whether the ranks of every node with several ranks share memory.
+        """
+        self.table: Selection | None = None
+        self._executor, self._transport, self._not_bounced = executor, executor.transport, not_bounced
+        self._has_banks = has_banks
+        self._classes: dict[CallKind, list[SizeClass]] = {}
+
+    def __len__(self) -> int:
+        return sum(map(len, self._classes.values()))
+
+    def clear(self) -> None:
+        """Drop all programs, and the scratch buffer that they share."""
+        self._classes.clear()
+        self._executor.drop_scratch()
+
+    @cached_property
+    def _check(self) -> CheckPattern:
+        banks, nodes = self._executor.banks, self._transport.topology
+        first = {node: rank for rank, node in reversed([*enumerate(nodes)])}
+        leaders = sorted(first.values()) if self._has_banks else range(len(nodes))
+        return CheckPattern(banks.node if banks else None, leaders, algorithms.recursive_doubling(len(leaders)))
+
+    def bare_check(self, name: str, identity: int) -> TypedProgram:
+        """Return a program that only checks that all ranks make the same call."""
+        nothing = UnboundProgram(Schedule(name, self._transport.size, 1, ()), ())
+        return TypedProgram(with_check(nothing, self._check, self._transport.rank), Elements.moved(1), name, identity)
+
+    def get(self, kind: CallKind, count: int) -> SizeClass:
+        """Return the size class of a call of `count` elements, building its program if this is the first such call.
+
+        Raises:
+            ArgumentError: On this rank only, if the operator or the algorithm is invalid.
+        """
+        for known in self._classes.get(kind, ()):
+            if known.smallest <= count <= known.largest:
+                return known
+        if kind.collective != "barrier" and (problem := problem_of_options(kind.signature(0), self._transport)):
+            raise ArgumentError(problem)
+        smallest, largest = self._limits(kind, count)
+        identity = identity_of(*kind._replace(dtype=str(kind.dtype)), largest)  # type: ignore[arg-type]
+        program, accumulator = self._build(kind, largest, identity)
+        made = SizeClass(smallest, largest, program, self._executor.load(program), accumulator)
+        self._classes.setdefault(kind, []).append(made)
+        return made
+
+    def _limits(self, kind: CallKind, count: int) -> tuple[int, int]:
+        """Return the smallest and the largest count of the size class of `count`.
+
+        Classes end at powers of two, and wherever a size range of the selection table ends.
+        """
+        each = kind.signature(1).nbytes
+        nbytes = count * each
+        above = max(SMALLEST_CLASS, 1 << (nbytes - 1).bit_length())
+        ends = [above, above // 2 if above > SMALLEST_CLASS else -1]
+        if kind.uses_table and self.table:
+            ends += self.table.limits(self._transport.size, len(set(self._transport.topology)), kind.dtype.name)
+        return max(end for end in ends if end < nbytes) // each + 1, min(end for end in ends if end >= nbytes) // each
+
+    def _build(self, kind: CallKind, count: int, identity: int) -> tuple[TypedProgram, AccumulatorFormat | None]:
+        """Return the program for up to `count` elements, and the conversion that it needs."""
+        if kind.collective == "barrier":
+            return self.bare_check("barrier", identity), None
+        transport, signature = self._transport, kind.signature(count)
+        nodes, compiled = transport.topology, self._executor.compiled
+        facts = Facts(signature, nodes, nodes, transport.sent_at_once, compiled, NO_SHARED_BUFFERS, self._not_bounced)
+        decision = decide(facts, self.table and load_selection(self.table))
+        elements, accumulator = Format.of(kind.collective, kind.dtype, kind.op, at_once=decision.bounced)
+        if self._rides(signature, decision, count * elements.itemsize):
+            sizes = sizes_for(transport, decision, count, elements.itemsize)
+            code = riding_with_check(self._direct(kind), self._check, transport.rank, sizes, elements.op == "avg")
+        else:
+            code = lowered(transport, decision, chosen_schedule(decision), count, elements, self._executor.banks)
+            code = with_check(code, self._check, transport.rank)
+        name = code.schedule.name
+        what = f"{kind.collective} by {name}, {kind.op} of {kind.dtype}" if kind.collective in REDUCING else name
+        return TypedProgram(code, elements, what, identity), accumulator
+
+    def _direct(self, kind: CallKind) -> Schedule:
+        """Return the single-step schedule of a collective."""
+        if kind.collective == "allreduce":
+            return algorithms.one_shot(self._transport.size)
+        return algorithms.for_collective(kind.collective, "direct", self._transport.size, kind.root)
+
+    def _rides(self, signature: Signature, decision: Decision, nbytes: int) -> bool:
+        """Return whether a call's `nbytes` bytes are sent with the messages of the same-call check."""
+        if not self._not_bounced or signature.call == "alltoall" or nbytes > MAX_RIDING:
+            return False
+        size, nodes = self._transport.size, len(set(self._transport.topology))
+        ruled = signature.call == "allreduce" and self.table and self.table.choose(size, nodes, signature.dtype, nbytes)
+        small = signature.algorithm == AUTO and not ruled and nbytes <= by_size.RIDING
+        is_check = decision.signature.algorithm == "recursive_doubling" and len(self._check.leaders) == size
+        return small or is_check

@@ -1,0 +1,176 @@
+"""The arguments and results of an engine. The C extension reads these named tuples by position."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from hpcdist.schedule.layout import near_equal
+from hpcdist.schedule.unbound import Action, Instruction, UnboundProgram
+
+if TYPE_CHECKING:
+    from hpcdist.kernels._engine import Program
+
+# The results of a run. Positive values are error codes of MPI.
+DONE = 0
+PENDING = -1  # it waits for another rank
+DIFFERENT = -2  # the ranks make different calls; no output was written
+REFUSED = -3  # it has not started
+WRONG_LENGTH = -4  # of a received message
+UNREADABLE = -5  # the kernel refused to read the array of another rank
+
+MISMATCH = -1  # the key of a call that matches no other, not even one with this key
+ALIGNMENT = 128  # bytes
+
+
+class Elements(NamedTuple):
+    """The size of an array's elements, and how they are reduced.
+
+    Attributes:
+        itemsize: Bytes per element. Chunk boundaries never split an element.
+        dtype: Type of the numbers that are reduced. An element can consist of several.
+        op: The reduction operator. "avg" is a sum in a program that also divides.
+    """
+
+    itemsize: int
+    dtype: np.dtype
+    op: str
+
+    @classmethod
+    def moved(cls, itemsize: int) -> Elements:
+        """Describe elements that are only moved. While they ride with a check, a bitwise OR merges their bytes."""
+        return cls(itemsize, np.dtype(np.uint8), "bor")
+
+
+class TypedProgram(NamedTuple):
+    """A program together with the data that it processes.
+
+    Attributes:
+        code: The stages.
+        elements: The data.
+        name: Description of the collective, for hang reports.
+        identity: A non-negative hash of the call's arguments, which the ranks compare.
+    """
+
+    code: UnboundProgram
+    elements: Elements
+    name: str
+    identity: int = 0
+
+    @property
+    def inbox_offset(self) -> int:
+        """Bytes from the start of the scratch buffer, which holds the WORK region, to the INBOX region."""
+        return -(-self.code.work * self.elements.itemsize // ALIGNMENT) * ALIGNMENT
+
+    @property
+    def scratch_nbytes(self) -> int:
+        """The size of the scratch buffer."""
+        return self.inbox_offset + self.code.inbox * self.elements.itemsize
+
+    def compiled(self) -> Program:
+        """Return the program for the C engine."""
+        from hpcdist.kernels._engine import Program
+
+        itemsize, dtype, op = self.elements
+        op = "sum" if op == "avg" else op
+        return Program(self, self.code.stages, dtype.name, op, itemsize, self.inbox_offset, self.identity)
+
+    def sent_nbytes(self, count: int, starts: tuple[list[int], list[int]] | None = None) -> int:
+        """Return the bytes sent in messages, for `count` elements or for the chunk offsets of input and output."""
+        elements = 0
+        for stage in self.code.stages:
+            offsets = starts or (near_equal(count, stage.chunks),) * 2
+            for each in stage.instructions:
+                if each.action is Action.SEND:
+                    unit, own = each.extent.unit, offsets[bool(each.extent.region)]
+                    elements += stage.offset(unit + each.units, own) - stage.offset(unit, own)
+        return elements * self.elements.itemsize
+
+
+class Neighbor(NamedTuple):
+    """The addresses in this process of a neighbor's banks and shared arrays, and the neighbor's process ID."""
+
+    banks: int = 0
+    source: int = 0
+    target: int = 0
+    process: int = 0
+
+
+class Layout(NamedTuple):
+    """The memory that an engine works with, apart from the arrays of a run and its scratch buffer.
+
+    Attributes:
+        neighbors: The ranks of this node.
+        me: This rank's index in `neighbors`.
+        bank_nbytes: The size of a bank.
+        turns: Address of two 64-bit counts of this rank's turns: in the entry banks and in the ring banks.
+        shares_core: Whether a waiting rank yields its core after each poll.
+        outgoing: Address of the outgoing check message.
+        incoming: Address of the incoming one.
+        check_nbytes: The size of each.
+    """
+
+    neighbors: tuple[Neighbor, ...]
+    me: int
+    bank_nbytes: int
+    turns: int
+    shares_core: bool
+    outgoing: int
+    incoming: int
+    check_nbytes: int
+
+
+class RunArguments(NamedTuple):
+    """The arguments of one run.
+
+    Attributes:
+        source: Address that element 0 of the whole array has, or would have, in the input.
+        target: The same for the output.
+        source_starts: Address of the input's chunk offsets (int64) followed by the total, or 0 for near-equal chunks.
+        target_starts: The same for the output.
+        length: Elements in the whole array.
+        largest: With unequal chunks, the elements in the largest chunk of any rank.
+        key: What the ranks compare besides the program's identity, or MISMATCH.
+    """
+
+    source: int = 0
+    target: int = 0
+    source_starts: int = 0
+    target_starts: int = 0
+    length: int = 0
+    largest: int = 0
+    key: int = 0
+
+
+class Position(NamedTuple):
+    """Where a run waits, or has failed.
+
+    Attributes:
+        program: The program.
+        length: Elements in the whole array.
+        stage: Index of the stage.
+        instruction: Index of the instruction.
+        round: Index of the round.
+        rounds: The stage's number of rounds.
+        due: The size in bytes of the awaited message.
+        arrived: After WRONG_LENGTH, its real size.
+    """
+
+    program: TypedProgram
+    length: int
+    stage: int
+    instruction: int
+    round: int
+    rounds: int
+    due: int
+    arrived: int
+
+    @property
+    def awaited(self) -> Instruction:
+        """The instruction, or the one that started the message that it waits for."""
+        *earlier, current = self.program.code.stages[self.stage].instructions[: self.instruction + 1]
+        if current.action is not Action.WAIT:
+            return current
+        starts = Action.SEND, Action.RECEIVE, Action.SEND_CHECK, Action.RECEIVE_CHECK
+        return next(each for each in reversed(earlier) if each.action in starts and each.number == current.number)

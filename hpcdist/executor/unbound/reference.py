@@ -1,0 +1,305 @@
+"""The interpreter of unbound programs in Python, with mpi4py's Isend, Irecv and Test and with NumPy.
+
+It defines what the C extension must do, and replaces it where that is missing. Python has no atomic operations, so
+programs that use flags may run here only if all their ranks are in one process.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from collections.abc import Callable, Generator, Iterator
+from time import monotonic_ns
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpcdist.executor.unbound.arguments import (
+    DIFFERENT,
+    DONE,
+    MISMATCH,
+    PENDING,
+    REFUSED,
+    WRONG_LENGTH,
+    Layout,
+    Position,
+    RunArguments,
+    TypedProgram,
+)
+from hpcdist.kernels.reduce import HALF_FLOATS, combination, combine_in_order, copy
+from hpcdist.schedule.layout import near_equal
+from hpcdist.schedule.program import HERE
+from hpcdist.schedule.unbound import (
+    BANK_HEADER,
+    CACHE_LINE,
+    CHECK_HEADER,
+    ENTRY_BANKS,
+    FLAG_AND_STAMP,
+    LAST_PHASE,
+    RING_BANKS,
+    Action,
+    Instruction,
+    Place,
+    Region,
+    Stage,
+)
+
+_WRITABLE = 0x200  # PyBUF_WRITE
+_view_at = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_ssize_t, ctypes.c_ssize_t, ctypes.c_int)(
+    ("PyMemoryView_FromMemory", ctypes.pythonapi)
+)
+
+
+def words_at(address: int, count: int) -> memoryview:
+    """Return a writable view of `count` signed 64-bit integers."""
+    return _view_at(address, 8 * count, _WRITABLE).cast("q")
+
+
+class ReferenceEngine:
+    """Runs one program at a time. It has the methods of `kernels._engine.Engine`, which documents them.
+
+    Attributes:
+        hooks: Functions to call before instructions, by (stage, instruction). Fault injection uses them.
+    """
+
+    def __init__(self, comm: Any, tag: int, status: Any, layout: Layout) -> None:
+        """Send on the mpi4py communicator `comm` with `tag`. `status` is an `MPI.Status` for the engine's own use."""
+        self._comm, self._tag, self._status, self._layout = comm, tag, status, layout
+        self.runs = self.scratch = self.patience_ns = 0
+        self.running = self._is_bound = False
+        self.hooks: dict[tuple[int, int], Callable[[], object]] = {}
+        self._messages: dict[int, tuple[Any, int, bool]] = {}  # by index: the request, its size, whether that is exact
+        self._at = 0, 0, 0, 1
+        self._due = self._arrived = 0
+
+    def bind(self, program: TypedProgram, arguments: RunArguments) -> None:
+        """Set the program and the arguments of the following runs."""
+        self._program, self._arguments, self._is_bound = program, arguments, True
+
+    def unbind(self) -> None:
+        """Refuse further runs until the next `bind`."""
+        self._is_bound = False
+
+    def begin(self) -> int:
+        """Start a run without executing anything."""
+        if self.running or not self._is_bound:
+            return REFUSED
+        self.runs += 1
+        self.running, self._waits = True, self._execute()
+        return PENDING
+
+    def run(self) -> int:
+        """Start a run and resume it."""
+        return self.resume(True) if self.begin() == PENDING else REFUSED
+
+    def resume(self, block: bool) -> int:
+        """Continue the run until it ends, or has waited for `patience_ns` (if `block`) or at all."""
+        deadline = monotonic_ns() + self.patience_ns * block
+        try:
+            with np.errstate(all="ignore"):
+                while self.running:
+                    if next(self._waits):
+                        if monotonic_ns() >= deadline:
+                            return PENDING
+                        if self._layout.shares_core:
+                            os.sched_yield()
+        except StopIteration as end:
+            self.running = end.value not in (DONE, DIFFERENT)
+            return int(end.value)
+        return DONE
+
+    def position(self) -> Position | None:
+        """Return where the run is, or None if there is none."""
+        if not self.running:
+            return None
+        return Position(self._program, self._arguments.length, *self._at, self._due, self._arrived)
+
+    def abandon(self) -> list[int]:
+        """Forget the messages in flight, and return the handles of their requests."""
+        return [self._messages.pop(number)[0].handle for number in [*self._messages]]
+
+    # --- stages and rounds ---
+
+    def _execute(self) -> Generator[bool, None, int]:
+        """Run the program and return its result. Yield True after a failed poll, and False after each instruction."""
+        key = self._arguments.key
+        self._stamp = MISMATCH if key == MISMATCH else (self._program.identity + key * 0x9E3779B97F4A7C15) % 2**63
+        for index, stage in enumerate(self._program.code.stages):
+            rounds = self._begin_stage(stage)
+            for self._round in range(rounds):
+                if self._round:
+                    self._take_turn(1, ENTRY_BANKS, RING_BANKS)
+                for position, instruction in enumerate(stage.instructions):
+                    self._at = index, position, self._round, rounds
+                    self.hooks.get((index, position), tuple)()
+                    if instruction.action >= Action.LEAVE and self._stamp == MISMATCH:
+                        break
+                    if code := (yield from self._instruction(instruction)):
+                        return code
+                    yield False
+                else:
+                    continue
+                if instruction.action is Action.VERDICT:
+                    return DIFFERENT
+                break
+        return DONE
+
+    def _begin_stage(self, stage: Stage) -> int:
+        """Compute the chunk offsets and the layout of the cells, and return the number of rounds."""
+        arguments, self._stage = self._arguments, stage
+        self._starts = [
+            words_at(at, stage.chunks * stage.merged + 1)[:: stage.merged].tolist()
+            if at
+            else near_equal(arguments.length, stage.chunks)
+            for at in (arguments.source_starts, arguments.target_starts)
+        ]
+        if stage.uses_banks:
+            self._take_turn(0, 0, ENTRY_BANKS)
+        self._first_cell, self._cell_nbytes = FLAG_AND_STAMP, 8
+        if not stage.cells:
+            return 1
+        largest = arguments.largest * stage.merged if arguments.target_starts else -(-arguments.length // stage.chunks)
+        nbytes = min(largest, stage.capacity) * self._program.elements.itemsize
+        self._cell_nbytes = nbytes if nbytes <= CACHE_LINE else -(-nbytes // CACHE_LINE) * CACHE_LINE
+        if FLAG_AND_STAMP + stage.cells * self._cell_nbytes > BANK_HEADER:
+            self._first_cell = BANK_HEADER
+        return max(1, -(-largest // stage.capacity))
+
+    def _take_turn(self, kind: int, first: int, banks: int) -> None:
+        turns = words_at(self._layout.turns, 2)
+        self._turn = turns[kind] = turns[kind] + 1
+        self._bank = (first + self._turn % banks) * self._layout.bank_nbytes
+
+    # --- memory ---
+
+    def _bank_of(self, neighbor: int) -> int:
+        return self._layout.neighbors[self._layout.me if neighbor == HERE else neighbor].banks + self._bank
+
+    def _offset(self, region: Region, unit: int, rounds_ahead: int = 0) -> int:
+        starts = self._starts[region is not Region.SOURCE]
+        return self._stage.offset(unit, starts, self._round + rounds_ahead) * self._program.elements.itemsize
+
+    def _address(self, place: Place, skip: int = 0) -> int:
+        """Return the address of the unit that is `skip` units into `place`."""
+        region, unit, layout = place.region, place.unit + skip, self._layout
+        if region is Region.BANK:
+            return self._bank_of(place.neighbor) + self._first_cell + unit * self._cell_nbytes
+        if region is Region.INBOX:
+            unit_nbytes = self._stage.capacity * self._program.elements.itemsize
+            return self.scratch + self._program.inbox_offset + unit * unit_nbytes
+        arrays = self._arguments if place.neighbor == HERE else layout.neighbors[place.neighbor]
+        checks = layout.outgoing + CHECK_HEADER, layout.incoming + CHECK_HEADER
+        return (arrays.source, arrays.target, self.scratch, 0, *checks)[region] + self._offset(region, unit)
+
+    def _ranges(self, instruction: Instruction) -> Iterator[tuple[int, int]]:
+        """Yield (units to skip, bytes) for each contiguous part of an instruction's range."""
+        region, first = instruction.extent[:2]
+        if not self._stage.cells:
+            yield 0, self._offset(region, first + instruction.units) - self._offset(region, first)
+            return
+        for skip in range(instruction.units):
+            yield skip, self._offset(region, first + skip, 1) - self._offset(region, first + skip)
+
+    def memory(self, address: int, nbytes: int, writes: bool) -> NDArray[np.uint8]:
+        """Return the bytes that an instruction reads or `writes`. The interleaving checker overrides this."""
+        return np.frombuffer(_view_at(address, nbytes, _WRITABLE), np.uint8)
+
+    # --- instructions ---
+
+    def _instruction(self, instruction: Instruction) -> Generator[bool, None, int]:
+        action, layout = instruction.action, self._layout
+        if action is Action.COMBINE:
+            for skip, nbytes in self._ranges(instruction):
+                if nbytes:
+                    self._combine(instruction, skip, nbytes)
+        elif action is Action.WAIT:
+            return (yield from self._wait(instruction.number))
+        elif action is Action.SIGNAL:
+            self.signal(words_at(self._bank_of(HERE), 2), self._turn * (LAST_PHASE + 1) + instruction.number)
+        elif action is Action.AWAIT or (action is Action.MEET and not self._round):
+            yield from self._await(instruction, self._turn)
+        elif action is Action.AWAIT_BANK and self._round > RING_BANKS:
+            yield from self._await(instruction, self._turn - RING_BANKS)
+        elif action is Action.OFFER:
+            cell = self.memory(self._address(instruction.targets[0]), 8, True)
+            cell.view(np.int64)[0] = self._address(instruction.operands[0])
+        elif action is Action.COMPARE and words_at(layout.incoming, 1)[0] != self._stamp:
+            self._stamp = MISMATCH
+        elif action in (
+            Action.SEND,
+            Action.RECEIVE,
+            Action.SEND_CHECK,
+            Action.RECEIVE_CHECK,
+            Action.ZERO,
+            Action.FETCH,
+        ):
+            self._move(instruction, next(self._ranges(instruction))[1])
+        return DONE
+
+    def _move(self, instruction: Instruction, nbytes: int) -> None:
+        action, layout = instruction.action, self._layout
+        if action is Action.SEND_CHECK:
+            words_at(layout.outgoing, 1)[0] = self._stamp
+            self._start(instruction, self._comm.Isend, self.memory(layout.outgoing, CHECK_HEADER + nbytes, False))
+        elif action is Action.RECEIVE_CHECK:  # a rank in another call may send any size
+            self._start(instruction, self._comm.Irecv, self.memory(layout.incoming, layout.check_nbytes, True))
+        elif nbytes and action is Action.SEND:
+            source = self.memory(self._address(instruction.operands[0]), nbytes, False)
+            self._start(instruction, self._comm.Isend, source)
+        elif nbytes:
+            target = self.memory(self._address(instruction.targets[0]), nbytes, True)
+            if action is Action.RECEIVE:
+                self._start(instruction, self._comm.Irecv, target)
+            elif action is Action.ZERO:
+                target.fill(0)
+            else:  # all ranks are in this process
+                offered = self.memory(self._address(instruction.operands[0]), 8, False).view(np.int64)[0]
+                copy(target, self.memory(int(offered), nbytes, False))
+
+    def _start(self, instruction: Instruction, start: Callable[..., Any], memory: NDArray[np.uint8]) -> None:
+        request = start([memory, "B"], instruction.peer, self._tag)
+        self._messages[instruction.number] = request, memory.nbytes, instruction.action is Action.RECEIVE
+
+    def _wait(self, number: int) -> Generator[bool, None, int]:
+        if number not in self._messages:  # an empty message is skipped at both ends
+            return DONE
+        request, self._due, is_exact = self._messages[number]
+        while not request.Test(self._status):
+            yield True
+        del self._messages[number]
+        self._arrived = self._status.Get_count() if is_exact else self._due
+        return DONE if self._arrived == self._due else WRONG_LENGTH
+
+    def _combine(self, instruction: Instruction, skip: int, nbytes: int) -> None:
+        _, dtype, op = self._program.elements
+        sources = [self._address(place, skip) for place in instruction.operands]
+        factors = [place.factor for place in instruction.operands]
+        is_unscaled = instruction.divisor == 1 and set(factors) == {1}
+        is_copy = is_unscaled and len(sources) == 1
+        addresses = (self._address(place, skip) for place in instruction.targets)
+        targets = [self.memory(at, nbytes, True).view(dtype) for at in addresses if not is_copy or at != sources[0]]
+        operands = [self.memory(at, nbytes, False).view(dtype) for at in sources]
+        if is_copy:
+            for target in targets:
+                copy(target, operands[0])
+        elif is_unscaled and (len(sources), len(targets)) == (2, 1) and dtype.kind != "c" and dtype not in HALF_FLOATS:
+            combination(op, operands[0], operands[1], targets[0])()  # needs no temporary arrays
+        else:
+            combine_in_order(op, operands, targets, instruction.divisor, factors)
+
+    def signal(self, header: memoryview, flag: int) -> None:
+        """Store the stamp and the flag in this rank's bank. The interleaving checker overrides this."""
+        header[1], header[0] = self._stamp, flag
+
+    def has_reached(self, header: memoryview, goal: int, address: int) -> bool:
+        """Poll the flag in the bank at `address`. The interleaving checker overrides this."""
+        return header[0] >= goal
+
+    def _await(self, instruction: Instruction, turn: int) -> Iterator[bool]:
+        address = self._bank_of(instruction.peer)
+        header = words_at(address, 2)
+        while not self.has_reached(header, turn * (LAST_PHASE + 1) + instruction.number, address):
+            yield True
+        if instruction.action is Action.MEET and header[1] != self._stamp:
+            self._stamp = MISMATCH

@@ -1,0 +1,143 @@
+"""Turn the operations that `lower` generates into a stage of an unbound program, in their static order."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcdist.kernels.reduce import split_divisor
+from hpcdist.schedule.chunk_map import ChunkMap
+from hpcdist.schedule.ir import Schedule
+from hpcdist.schedule.order import ExecutorAction, in_order
+from hpcdist.schedule.program import HERE, Location, Operation, OpKind, Program
+from hpcdist.schedule.unbound import Action, Contents, Instruction, Place, Region, Stage, copies
+
+# Returns the instructions of a barrier, given the number of earlier barriers, the step and a free message index.
+Barrier = Callable[[int, int, int], list[Instruction]]
+
+
+class Units(NamedTuple):
+    """The units in which a schedule is lowered.
+
+    Attributes:
+        chunk_map: The offsets of the chunks, in units.
+        segments: The maximum message size for each peer, in units.
+        per_chunk: Units per chunk.
+        capacity: Maximum number of elements in a unit.
+    """
+
+    chunk_map: ChunkMap
+    segments: list[int]
+    per_chunk: int
+    capacity: int
+
+    @classmethod
+    def of(cls, schedule: Schedule, count: int, segments: Sequence[int]) -> Units:
+        """Choose the units for up to `count` elements. The smallest of `segments` must be the same on all ranks."""
+        largest_chunk = max(1, -(-count // schedule.chunks))
+        capacity = min(largest_chunk, min(segments))
+        per_chunk = -(-largest_chunk // capacity)
+        chunk_map = ChunkMap.near_equal(schedule, schedule.chunks * per_chunk, schedule.input_chunks * per_chunk)
+        return cls(chunk_map, [segment // capacity for segment in segments], per_chunk, capacity)
+
+
+def message_stage(program: Program, units: Units, contents: Contents, barrier: Barrier | None = None) -> Stage:
+    """Return the stage for `program`, which was lowered in `units`, and update `contents`.
+
+    A program that accesses its neighbors' arrays needs a `barrier`, and all of its data must be in the output already.
+    """
+    translation = _Translation(program, units, contents, barrier)
+    instructions = translation.run()
+    contents.written[:] = translation.written.reshape(-1, units.per_chunk).all(axis=1)
+    uses_banks = any(instruction.action is Action.SIGNAL for instruction in instructions)
+    return Stage(instructions, program.schedule.chunks, 1, units.per_chunk, units.capacity, uses_banks=uses_banks)
+
+
+class _Translation:
+    """Assigns the ranges of a program's operations to regions.
+
+    Attributes:
+        written: `Contents.written`, for each unit.
+    """
+
+    def __init__(self, program: Program, units: Units, contents: Contents, barrier: Barrier | None) -> None:
+        self._program, self._units, self._home, self._barrier = program, units, contents.home, barrier
+        self.written = np.repeat(contents.written, units.per_chunk)
+        self._instructions: list[Instruction] = []
+        self._messages: dict[int, int] = {}  # the index of each started message, by operation
+        self._barriers = 0
+
+    def run(self) -> tuple[Instruction, ...]:
+        """Return the instructions in execution order."""
+        for act, number in in_order(self._program.operations):
+            op = self._program.operations[number]
+            if op.kind is OpKind.BARRIER:
+                if act is ExecutorAction.START and self._barrier:
+                    self._instructions += self._barrier(self._barriers, op.step, len(self._messages))
+                    self._barriers += 1
+            elif act is ExecutorAction.WAIT:
+                self._instructions.append(Instruction(Action.WAIT, op.step, number=self._messages[number]))
+            elif act is ExecutorAction.START:
+                self._instructions.append(self._message(op, self._messages.setdefault(number, len(self._messages))))
+            else:
+                self._compute(op)
+        return tuple(self._instructions)
+
+    def _message(self, op: Operation, number: int) -> Instruction:
+        if op.kind is OpKind.SEND:
+            place = self._read(op, Location(HERE, op.start))
+            return Instruction(Action.SEND, op.step, op.count, place, (place,), peer=op.peer, number=number)
+        extent = Place(Region.TARGET, op.row * self._units.per_chunk + op.segment * self._units.segments[op.peer])
+        return Instruction(Action.RECEIVE, op.step, op.count, extent, (), (self._write(op),), op.peer, number)
+
+    def _compute(self, op: Operation) -> None:
+        factor, divisor = split_divisor(op.divisor)
+        if op.kind is OpKind.DIVIDE and factor != 1 and not self._barrier:  # earlier stages scaled what they wrote
+            written = self.written[op.start : op.stop]
+            self._instructions += copies(op.step, ~written, Region.SOURCE, self._home, op.start, factor)
+            written[:] = True
+            return
+        places = op.operands or (Location(HERE, op.start),)
+        operands = tuple(self._read(op, place)._replace(factor=factor) for place in places)
+        target = self._write(op)
+        if op.kind is OpKind.COPY and self._continues_direct_sum(operands[0], op.count):
+            last = self._instructions.pop()
+            self._instructions.append(last._replace(targets=(*last.targets, target)))
+            return
+        extent = next(place for place in (target, *operands) if place.region is not Region.INBOX)
+        self._instructions.append(
+            Instruction(Action.COMBINE, op.step, op.count, extent, operands, (target,), divisor=divisor)
+        )
+
+    def _continues_direct_sum(self, source: Place, units: int) -> bool:
+        """Return whether the last instruction has reduced neighbors' arrays into `source`, and can write a copy too."""
+        last = self._instructions[-1] if self._instructions else None
+        if last is None or last.action is not Action.COMBINE or (last.targets[0], last.units) != (source, units):
+            return False
+        return len(last.operands) > 1 and any(place.neighbor != HERE for place in last.operands)
+
+    def _neighbor(self, rank: int) -> int:
+        return HERE if rank == HERE else self._program.reachable.index(rank)
+
+    def _write(self, op: Operation) -> Place:
+        if op.start >= self._program.inbox_start:
+            return Place(Region.INBOX, op.start - self._program.inbox_start)
+        self.written[op.start : op.stop] = True
+        return Place(self._home, op.start, self._neighbor(op.owner))
+
+    def _read(self, op: Operation, at: Location) -> Place:
+        """Return where the current data of a range is. A partly overwritten range is first completed from the input."""
+        start, neighbor = at.start, self._neighbor(at.rank)
+        if start >= self._program.inbox_start:
+            return Place(Region.INBOX, start - self._program.inbox_start)
+        if start >= len(self.written):
+            return Place(Region.SOURCE, start - len(self.written), neighbor)
+        written = self.written[start : start + op.count]
+        if not written.any():
+            return Place(Region.SOURCE, start)
+        if not written.all():
+            self._instructions += copies(op.step, ~written, Region.SOURCE, self._home, start)
+            written[:] = True
+        return Place(self._home, start, neighbor)

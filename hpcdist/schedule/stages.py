@@ -1,0 +1,245 @@
+"""Assemble the unbound program of one rank from stages: messages, shared memory, and the check of the call."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import groupby
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcdist.schedule.barriers import barrier_phases, flag_barrier, leader_groups, message_barrier
+from hpcdist.schedule.bounce import Transfers, bounce_stage, single_copy_stage
+from hpcdist.schedule.ir import Rows, Schedule
+from hpcdist.schedule.lower import completed_sums, lower, prescale_for
+from hpcdist.schedule.message_stage import Units, message_stage
+from hpcdist.schedule.reach import Reach
+from hpcdist.schedule.unbound import (
+    NOWHERE,
+    Action,
+    Contents,
+    Instruction,
+    Node,
+    Region,
+    Stage,
+    UnboundProgram,
+    copies,
+)
+
+
+class Sizes(NamedTuple):
+    """The sizes that a program is lowered for.
+
+    Attributes:
+        count: The program must serve arrays whose chunks are no larger than those of this many elements.
+        itemsize: Bytes per element.
+        segments: Maximum message size in elements for each peer. The smallest must be the same on all ranks.
+    """
+
+    count: int
+    itemsize: int
+    segments: Sequence[int]
+
+
+def lower_unbound(
+    schedule: Schedule,
+    rank: int,
+    sizes: Sizes,
+    average: bool = False,
+    node: Node | None = None,
+    single_copy: bool = False,
+) -> UnboundProgram:
+    """Translate a schedule into the unbound program of `rank`.
+
+    Args:
+        schedule: A verified schedule.
+        rank: The rank to generate the program for.
+        sizes: The sizes to serve.
+        average: Whether to divide the sums by the number of ranks.
+        node: If given, the steps in which no neighbor sends to or receives from another node use shared memory.
+        single_copy: Whether a schedule of one such step without reductions reads the neighbors' inputs directly.
+    """
+    local, delivered = dict(_local_steps(schedule, node)) if node else {}, schedule.delivered_to(rank)
+    average = average and schedule.size > 1
+    contents = Contents(np.zeros(schedule.chunks, bool), _home(schedule, rank, average))
+    if single_copy and node and len(local) == len(schedule.steps) == 1:
+        if stage := single_copy_stage(local[0], schedule.chunks, node, contents, delivered):
+            return UnboundProgram(schedule, (stage,))
+    stages, inbox = [], 0
+    for is_local, numbers in groupby(range(len(schedule.steps)), local.__contains__):
+        steps, stage = [*numbers], None
+        if is_local and node:
+            transfers = _transfers(schedule, rank, {number: local[number] for number in steps}, average)
+            stage = bounce_stage(transfers, node, contents, sizes.count, sizes.itemsize, Action.VERDICT)
+        if stage is None:
+            units = Units.of(schedule, sizes.count, sizes.segments)
+            program = lower(schedule, rank, units.chunk_map, units.segments, average=average, steps=steps)
+            stage, inbox = message_stage(program, units, contents), max(inbox, program.inbox * units.capacity)
+        stages.append(stage)
+    last = len(schedule.steps)
+    rest = [*copies(last, delivered & ~contents.written, Region.SOURCE, Region.TARGET)]
+    if contents.home is Region.WORK:
+        rest += copies(last, delivered & contents.written, Region.WORK, Region.TARGET)
+    stages = [stage for stage in (*stages, Stage(tuple(rest), schedule.chunks)) if stage.instructions]
+    places = (place for stage in stages for instruction in stage.instructions for place in instruction.targets)
+    work = sizes.count if any(place.region is Region.WORK for place in places) else 0
+    return UnboundProgram(schedule, tuple(stages), work, inbox)
+
+
+def _home(schedule: Schedule, rank: int, average: bool) -> Region:
+    """Return the region for intermediate results: the output if it has space for all of them, and otherwise WORK."""
+    delivered = schedule.delivered_to(rank)
+    if delivered.all():
+        return Region.TARGET
+    for _, rows in schedule.rows_of(rank):
+        for row in rows:
+            # A message is prepared in that region if it is scaled, or may be put together from input and results.
+            is_prepared = row.src == rank and (average or row.count > 1)
+            if row.dst == rank or is_prepared:
+                first = row.dst_chunk if row.dst == rank else row.src_chunk
+                if not delivered[first : first + row.count].all():
+                    return Region.WORK
+    return Region.TARGET
+
+
+def _local_steps(schedule: Schedule, node: Node) -> Iterator[tuple[int, Rows]]:
+    """Yield the steps in which the node's ranks exchange data only with each other, with ranks as neighbors."""
+    neighbor = np.full(schedule.size, -1)
+    neighbor[[*node.ranks]] = np.arange(len(node.ranks))
+    for number, step in enumerate(schedule.steps):
+        parts = []
+        for rank in [None] if len(node.ranks) == schedule.size else node.ranks:
+            rows = step.rows() if rank is None else step.rows_of(rank)
+            if (neighbor[rows.src] < 0).any() or (neighbor[rows.dst] < 0).any():
+                break
+            parts.append(rows if rank is None else rows.select(rows.dst == rank))
+        else:
+            if len(rows := Rows.concatenate(parts)):
+                yield number, replace(rows, src=neighbor[rows.src], dst=neighbor[rows.dst])
+
+
+def _transfers(schedule: Schedule, rank: int, steps: dict[int, Rows], average: bool) -> Transfers:
+    is_last = len(schedule.steps) - 1 in steps
+    needed = schedule.delivered_to(rank) if is_last else np.ones(schedule.chunks, bool)
+    transfers = Transfers(steps, schedule.chunks, schedule.input_chunks, needed, is_first=0 in steps)
+    if not average:
+        return transfers
+    prescale = prescale_for(schedule.size)
+    return replace(
+        transfers, factor=1 / prescale, sums=completed_sums(schedule, rank), divisor=schedule.size / prescale
+    )
+
+
+def lower_zero_copy(
+    schedule: Schedule,
+    rank: int,
+    sizes: Sizes,
+    reach: Reach,
+    barrier: Node | Schedule,
+    average: bool = False,
+    reads_input: bool = False,
+) -> UnboundProgram:
+    """Translate an all-reduce into a program in which the ranks of `reach` access each other's arrays directly.
+
+    Args:
+        schedule: A verified schedule.
+        rank: The rank to generate the program for.
+        sizes: The sizes to serve.
+        reach: The neighbors, and where they need barriers.
+        barrier: The node for barriers with flags, or the pattern for barriers with messages; see `message_barrier`.
+        average: Whether to divide the sums by the number of ranks.
+        reads_input: Whether the neighbors have separate inputs that they can read too.
+    """
+
+    def instructions(earlier: int, step: int, message: int) -> list[Instruction]:
+        if isinstance(barrier, Node):
+            return flag_barrier(barrier, 1 + earlier * barrier_phases(barrier), step)
+        return [each._replace(step=step) for each in message_barrier(barrier, reach.ranks, rank, first=message)]
+
+    units, everything = Units.of(schedule, sizes.count, sizes.segments), np.ones(schedule.chunks, bool)
+    options = {"average": average, "reads_input": reads_input, "at_once": True}
+    program = lower(schedule, rank, units.chunk_map, units.segments, reachable=reach, **options)  # type: ignore[arg-type]
+    stages = [message_stage(program, units, Contents(everything, Region.TARGET), instructions)]
+    if not program.reads_input:
+        stages.insert(0, Stage(tuple(copies(0, everything, Region.SOURCE, Region.TARGET)), schedule.chunks))
+    return UnboundProgram(schedule, tuple(stages), inbox=program.inbox * units.capacity)
+
+
+# --- the check that all ranks make the same call ---
+
+
+class CheckPattern(NamedTuple):
+    """The way in which the ranks of a communicator compare their calls: within each node, and between the nodes.
+
+    Attributes:
+        node: The ranks that share memory with this one, or None if there are none.
+        leaders: The ranks that send check messages: the first of each node.
+        between: Their all-reduce; see `message_barrier`.
+    """
+
+    node: Node | None
+    leaders: Sequence[int]
+    between: Schedule
+
+
+def with_check(program: UnboundProgram, pattern: CheckPattern, rank: int) -> UnboundProgram:
+    """Return `program` preceded by the check that all ranks make the same call. No output is written before it."""
+    stages = [*_check_between_nodes(pattern, rank, 0)]
+    if pattern.node and not (program.stages and program.stages[0].uses_banks):
+        stages.append(_barrier_stage(pattern.node, Action.VERDICT))
+    return program._replace(stages=(*stages, *program.stages))
+
+
+def riding_with_check(
+    payload: Schedule, pattern: CheckPattern, rank: int, sizes: Sizes, average: bool = False
+) -> UnboundProgram:
+    """Build the program of a small collective whose data is sent with the check between nodes.
+
+    The whole array is all-reduced, with zeros in the chunks that a rank does not supply, and each rank then copies out
+    its result. `payload` is any schedule of the collective; only its contract and chunks are used.
+    """
+    prescale, units, node = prescale_for(payload.size) if average else 1, payload.chunks, pattern.node
+    supplied = payload.supplied_by(rank)
+    load = [Instruction(Action.ZERO, 0, units, targets=(NOWHERE,))] * (not supplied.all())
+    load += copies(0, supplied, Region.SOURCE, Region.CHECK, factor=1 / prescale)
+    stages = [Stage(tuple(load), units), *_check_between_nodes(pattern, rank, units)]
+    if node:
+        up = [_to_leaders(groups) for groups in leader_groups(node)]
+        stages[1] = _payload_stage(up, node, units, sizes, Action.LEAVE)
+        stages.append(_payload_stage([rows.mirrored() for rows in reversed(up)], node, units, sizes, Action.VERDICT))
+    divisor = payload.size / prescale if average else 1.0
+    unload = copies(len(pattern.between.steps), payload.delivered_to(rank), Region.CHECK, Region.TARGET)
+    stages.append(Stage(tuple(each._replace(divisor=divisor) for each in unload), units))
+    return UnboundProgram(pattern.between, tuple(stages))
+
+
+def _barrier_stage(node: Node, *then: Action) -> Stage:
+    return Stage((*flag_barrier(node), *map(Instruction, then)), uses_banks=True)
+
+
+def _check_between_nodes(pattern: CheckPattern, rank: int, units: int) -> Iterator[Stage]:
+    """Yield the stages after which each node's leader knows the verdict. Its node's next barrier spreads that."""
+    if pattern.node and len(pattern.leaders) == 1:
+        return
+    if pattern.node:
+        yield _barrier_stage(pattern.node)
+    if rank in pattern.leaders:
+        instructions = message_barrier(pattern.between, pattern.leaders, rank, units)
+        yield Stage((*instructions, *[Instruction(Action.VERDICT)] * (not pattern.node)), max(1, units))
+
+
+def _to_leaders(groups: Sequence[Sequence[int]]) -> Rows:
+    pairs = [(member, group[0]) for group in groups for member in group[1:]]
+    return Rows.of([src for src, _ in pairs], [dst for _, dst in pairs], 0, reduce=True)
+
+
+def _payload_stage(steps: Sequence[Rows], node: Node, chunks: int, sizes: Sizes, on_mismatch: Action) -> Stage:
+    """Return a stage that moves the whole CHECK region between neighbors."""
+    everything = np.ones(chunks, bool)
+    whole = {number: replace(rows, count=rows.count * chunks) for number, rows in enumerate(steps) if len(rows)}
+    transfers, contents = Transfers(whole, chunks, 0, everything), Contents(everything.copy(), Region.CHECK)
+    stage = bounce_stage(transfers, node, contents, sizes.count, sizes.itemsize, on_mismatch)
+    if stage is None:
+        raise ValueError(f"banks of {node.bank_nbytes} bytes are too small for elements of {sizes.itemsize} bytes")
+    return stage

@@ -1,0 +1,76 @@
+"""The C interpreter of unbound programs. `hpcdist.executor.unbound.arguments` describes the tuples and the results.
+
+It trusts the addresses and the programs that it is given.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+class Program:
+    """A program in C structs. `description` is what `Engine.position` reports as the program."""
+
+    def __new__(
+        cls, description: object, stages: tuple, dtype: str, op: str, itemsize: int, inbox_offset: int, identity: int, /
+    ) -> Program: ...
+
+class Engine:
+    """Runs one program at a time. It releases the GIL for large arrays, and after waiting for two microseconds."""
+
+    runs: int  # that have started
+    running: bool  # from the start of a run until it completes; an error leaves it set
+    scratch: int  # address of the scratch buffer
+    patience_ns: int  # of waiting for a message before returning PENDING
+
+    def __new__(cls, mpi: tuple, layout: tuple, /) -> Engine:
+        """`mpi` is a `transport.Library`, followed by the communicator's handle and the tag."""
+
+    def bind(self, program: Program, arguments: tuple, /) -> None:
+        """Set the program and the arguments for `begin` and `run`."""
+
+    def unbind(self) -> None:
+        """Make `begin` and `run` return REFUSED until the next `bind`."""
+
+    def begin(self) -> int:
+        """Start a run without executing anything, and return PENDING or REFUSED."""
+
+    def resume(self, block: bool, /) -> int:
+        """Continue the run until it ends or has waited: for a while if `block`, and otherwise at all."""
+
+    def run(self) -> int:
+        """Begin a run and resume it, blocking."""
+
+    def position(self) -> tuple | None:
+        """Return the fields of a `Position`, or None between runs and while another thread advances the run."""
+
+    def abandon(self) -> list[int]:
+        """Forget the messages in flight, and return the handles of their requests."""
+
+    def add_entry(
+        self,
+        key: tuple,
+        program: Program,
+        refused: type | None,
+        form: tuple,
+        low: int,
+        high: int,
+        rank: int,
+        size: int,
+        /,
+    ) -> None:
+        """Let `enter` run `program` for `low` to `high` elements, unless an array's base is of the type `refused`.
+
+        `key` has the arguments of `enter`, with the dtype in place of `buffer`, and None for `out` if there is none.
+        """
+
+    def clear_entries(self) -> None:
+        """Remove all entries."""
+
+    def enter(self, collective: str, buffer: Any, out: Any, op: Any, algorithm: Any, root: Any, /) -> int:
+        """Act like `run` for a blocking call, or return REFUSED if no entry takes its arguments as they are."""
+
+class Dispatcher:
+    """Finds the engine of a communicator in `engines`, by the handle that `handle_of` returns."""
+
+    def __new__(cls, handle_of: Callable[[Any], int], engines: dict[int, Engine], /) -> Dispatcher: ...
+    def enter(self, comm: Any, collective: str, buffer: Any, out: Any, op: Any, algorithm: Any, root: Any, /) -> int:
+        """Call `Engine.enter`, or return REFUSED if `comm` has no engine."""

@@ -1,0 +1,127 @@
+"""The C engine gives the bits of the reference engine, for every dtype, operator, alignment and schedule."""
+
+import itertools
+import random
+
+import numpy as np
+import pytest
+from one_process import OneNode, aligned
+
+from hpcdist import algorithms
+from hpcdist.executor.unbound.arguments import DIFFERENT, DONE, Elements, TypedProgram
+from hpcdist.executor.unbound.interleavings import nodes_of
+from hpcdist.kernels.reduce import HALF_FLOATS, HOST_DTYPES, LOGICAL, ops_for
+from hpcdist.schedule.ir import Schedule
+from hpcdist.schedule.stages import Sizes, lower_unbound
+from hpcdist.schedule.unbound import Action, Instruction, Place, Region, Stage, UnboundProgram
+
+pytestmark = pytest.mark.compiled
+
+BANK = 16_384
+FLOATS = [name for name, dtype in HOST_DTYPES.items() if dtype.kind not in "biuc"]
+
+
+def engine_ops(dtype):
+    """Return the operators that reach an engine. Python converts the data for the others."""
+    return [op for op in ops_for(dtype) if op not in LOGICAL and (op != "avg" or dtype.name in FLOATS)]
+
+
+def random_bits(luck, dtype, shape):
+    """Return numbers that include infinities, NaNs, signed zeros, subnormals and ties."""
+    numbers = luck.integers(0, 256, (*shape, dtype.itemsize), np.uint8).view(dtype)[..., 0]
+    if dtype.kind == "b":
+        return luck.random(shape) < 0.5
+    if dtype.kind in "iu":
+        return numbers
+    usual = luck.choice([0.0, -0.0, 1.0, -1.0, 0.1, 3.0, np.inf, -np.inf, np.nan], shape).astype(dtype)
+    return np.where(luck.random(shape) < 0.5, numbers, usual)
+
+
+def assert_same_numbers(found, wanted):
+    """Compare bits, except those of NaNs."""
+    if found.dtype.kind == "c":
+        found, wanted = (each.view(np.finfo(each.dtype).dtype) for each in (found, wanted))
+    with np.errstate(invalid="ignore"):
+        is_nan = wanted != wanted
+        np.testing.assert_array_equal(found != found, is_nan)
+    assert found[~is_nan].tobytes() == wanted[~is_nan].tobytes()
+
+
+def results(schedule, inputs, op, compiled, shifts, seed=0):
+    """Return each rank's output. The arrays start `shifts` bytes after a page boundary."""
+    dtype, (size, count) = inputs.dtype, inputs.shape
+    nodes, sizes = nodes_of([0] * size, BANK), Sizes(count, dtype.itemsize, ())
+    codes = (lower_unbound(schedule, node.me, sizes, op == "avg", node) for node in nodes)
+    programs = [TypedProgram(code, Elements(dtype.itemsize, dtype, op), "") for code in codes]
+    sources, targets = ([aligned(shift + inputs[0].nbytes)[shift:].view(dtype) for _ in nodes] for shift in shifts)
+    for source, values in zip(sources, inputs, strict=True):
+        source[:] = values
+    OneNode(nodes, compiled)(programs, sources, sources if seed % 2 else targets, seed)
+    return np.array(sources if seed % 2 else targets)
+
+
+@pytest.mark.parametrize("dtype", HOST_DTYPES.values(), ids=HOST_DTYPES)
+def test_random_reductions_give_the_bits_of_the_reference(dtype):
+    luck, numbers = random.Random(dtype.name), np.random.default_rng(0)
+    for op, size in itertools.product(engine_ops(dtype), (2, luck.randrange(3, 6))):
+        schedule = luck.choice([algorithms.one_shot, algorithms.two_shot, algorithms.ring, algorithms.tree])(size)
+        inputs = random_bits(numbers, dtype, (size, luck.choice([1, 7, 67, 1500, 20_011])))
+        seed = luck.randrange(99)
+        found = results(schedule, inputs, op, True, (luck.randrange(99), luck.randrange(99)), seed)
+        assert len({each.tobytes() for each in found}) == 1, "the ranks differ"
+        assert_same_numbers(found, results(schedule, inputs, op, False, (0, 0), seed))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("op", ["sum", "avg", "prod", "max", "min"])
+@pytest.mark.parametrize("dtype", HALF_FLOATS, ids=str)
+def test_every_16_bit_number_gives_the_bits_of_the_reference(dtype, op):
+    every = np.arange(1 << 16, dtype=np.uint16).view(dtype)
+    others = [np.random.default_rng(0).permutation(every), *(np.full_like(every, each) for each in (-0.0, 2.0**-14))]
+    inputs = np.array([np.concatenate([every] * 3 + others), np.concatenate(others + [every] * 3)])
+    found, wanted = (results(algorithms.one_shot(2), inputs, op, compiled, (0, 0)) for compiled in (True, False))
+    assert_same_numbers(found, wanted)
+
+
+def test_copies_write_every_byte_and_no_other_at_any_offset():
+    whole = Place(Region.TARGET, 0)
+    stage = Stage((Instruction(Action.COMBINE, 0, 1, whole, (Place(Region.SOURCE, 0),), (whole,)),))
+    program = TypedProgram(UnboundProgram(Schedule("copy", 1, 1, ()), (stage,)), Elements.moved(1), "")
+    node, source = OneNode(nodes_of([0], BANK), True), aligned(80_000)
+    source[:] = np.random.default_rng(0).integers(1, 256, source.size)
+    offsets = 0, 1, 15, 16, 63, 64, 4095
+    for size, here, there in itertools.product((0, 1, 63, 1023, 1024, 1025, 1087, 65_537), offsets, offsets):
+        target = aligned(80_000)
+        node([program], [source[here:][:size]], [target[there:][:size]])
+        np.testing.assert_array_equal(target[there:][:size], source[here:][:size])
+        assert np.count_nonzero(target) == size
+
+
+@pytest.mark.parametrize("compiled", [True, False])
+@pytest.mark.parametrize("size", [2, 9, 70])
+def test_one_rank_in_another_call_stops_all_before_any_output_and_the_next_call_works(size, compiled):
+    nodes = nodes_of([0] * size, BANK)
+    node, bcast = OneNode(nodes, compiled), algorithms.for_collective("bcast", "tree", size)
+    programs = [
+        TypedProgram(lower_unbound(bcast, n.me, Sizes(9000, 8, ()), node=n), Elements.moved(8), "") for n in nodes
+    ]
+    for odd in (0, size // 2, size - 1, None):
+        arrays = [np.full(9000 - (rank == odd), rank) for rank in range(size)]
+        node.bind(programs, arrays, arrays)
+        assert set(node.run()) == {DONE if odd is None else DIFFERENT}
+        assert [set(each) for each in arrays] == [{0 if odd is None else rank} for rank in range(size)]
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        ({"action": 99}, "unknown action"),
+        ({"extent": Place(99, 0)}, "unknown region"),
+        ({"operands": ()}, "empty COMBINE"),
+    ],
+)
+def test_a_malformed_program_is_refused(change, said):
+    place = Place(Region.TARGET, 0)
+    stage = Stage((Instruction(Action.COMBINE, 0, 1, place, (place,), (place,))._replace(**change),))
+    with pytest.raises(ValueError, match=said):
+        TypedProgram(UnboundProgram(Schedule("", 1, 1, ()), (stage,)), Elements.moved(1), "").compiled()
