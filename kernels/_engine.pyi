@@ -36,8 +36,8 @@ class Engine:
     def resume(self, block: bool, /) -> int:
         """Continue the run until it ends or has waited: for a while if `block`, and otherwise at all."""
 
-    def run(self) -> int:
-        """Begin a run and resume it, blocking."""
+    def run(self, finish: Callable[[int], object], /) -> object:
+        """Begin a run and resume it, blocking. Unless its result is DONE, pass that to `finish`."""
 
     def position(self) -> tuple | None:
         """Return the fields of a `Position`, or None between runs and while another thread advances the run."""
@@ -66,11 +66,23 @@ class Engine:
         """Remove all entries."""
 
     def enter(self, collective: str, buffer: Any, out: Any, op: Any, algorithm: Any, root: Any, /) -> int:
-        """Act like `run` for a blocking call, or return REFUSED if no entry takes its arguments as they are."""
+        """Begin and resume a blocking call, or return REFUSED if no entry takes its arguments as they are."""
 
-class Dispatcher:
-    """Finds the engine of a communicator in `engines`, by the handle that `handle_of` returns."""
+class Shortcut:
+    """Calls `Engine.enter` in place of `function`; see `hpcdist.collectives.shortcut`."""
 
-    def __new__(cls, handle_of: Callable[[Any], int], engines: dict[int, Engine], /) -> Dispatcher: ...
-    def enter(self, comm: Any, collective: str, buffer: Any, out: Any, op: Any, algorithm: Any, root: Any, /) -> int:
-        """Call `Engine.enter`, or return REFUSED if `comm` has no engine."""
+    def __new__(
+        cls,
+        function: Callable[..., Any],
+        complete: Callable[..., object],
+        lookup: tuple[dict[int, Engine], type, int, int],
+        names: tuple[str, ...],
+        slots: bytes,
+        positional: int,
+        defaults: tuple,
+        returns: int,
+        /,
+    ) -> Shortcut:
+        """`lookup` has the engines by handle, the type of communicators, and the offset and size of their handles."""
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any: ...

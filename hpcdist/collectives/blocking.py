@@ -2,7 +2,7 @@
 
 A call takes one of three paths, which differ from rank to rank:
 
-1. Plain NumPy arrays whose kind of call and size class this rank has seen go straight to compiled code.
+1. Plain NumPy arrays whose kind of call and size class this rank has seen go straight to compiled code; see `shortcut`.
 2. Other host arrays are validated and converted in Python, and then run the same programs.
 3. Device arrays, and large arrays in shared memory, run bound plans; see `device_calls` and `plan_cache`.
 
@@ -12,6 +12,7 @@ their arguments, to raise the same error everywhere.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -40,7 +41,6 @@ from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.executor.unbound.arguments import MISMATCH, REFUSED, RunArguments
 from hpcdist.executor.unbound.banks import BANK_NBYTES, Banks, buffer_nbytes, neighbors_of
 from hpcdist.executor.unbound.executor import Executor
-from hpcdist.kernels.extension import ENGINE, load
 from hpcdist.mpi.collective_errors import raise_together
 from hpcdist.mpi.failures import survives
 from hpcdist.transport.cross_memory import Probe, can_read, own_probe
@@ -60,26 +60,17 @@ READ_TABLE = identity_of("read the selection table")
 
 _handleof: Callable[[Any], int] = MPI._handleof
 _BY_HANDLE: dict[int, BlockingCalls] = {}
-_ENGINES: dict[int, Any] = {}  # the compiled ones, by the communicator's handle
+ENGINES: dict[int, Any] = {}  # the compiled ones, by the communicator's handle
 
 
 def _refuse(*_: object) -> int:
     return REFUSED
 
 
-# Takes (comm, collective, buffer, out, op, algorithm, root), and runs a call with equal counts if compiled code knows
-# its kind. Unless it returns 0, the caller must pass the result and the same arguments to `complete`.
-enter: Callable[..., int] = _refuse
-if _extension := load(ENGINE).module:
-    enter = _extension.Dispatcher(_handleof, _ENGINES).enter
-
-
 def complete(code: int, comm: MPI.Intracomm, *arguments: Any) -> None:
-    """Run or finish the call for which `enter` has returned `code`. Collective over `comm`."""
+    """Finish a call that compiled code has left with the result `code`. Collective over `comm`."""
     calls, given = calls_of(comm), Arguments(*arguments)
-    if code == REFUSED:
-        calls.run(given)
-    elif not calls.executor.finish(code, given):
+    if not calls.executor.finish(code, given):
         calls.resolve(given)
 
 
@@ -90,8 +81,8 @@ def calls_of(comm: MPI.Intracomm) -> BlockingCalls:
         calls = _BY_HANDLE[handle] = BlockingCalls(transport)
         transport.on_free.append(partial(_BY_HANDLE.pop, handle))
         if calls.executor.compiled:
-            _ENGINES[handle] = calls.executor.engine
-            transport.on_free.append(partial(_ENGINES.pop, handle))
+            ENGINES[handle] = calls.executor.engine
+            transport.on_free.append(partial(ENGINES.pop, handle))
     return _BY_HANDLE[handle]
 
 
@@ -124,7 +115,7 @@ class BlockingCalls:
         executor: Runs the programs.
         programs: The programs for host arrays.
         is_one_node: Whether all ranks share memory.
-        enter: Like the module's `enter`, without the communicator.
+        enter: The C engine's method of that name, or a function that refuses every call.
     """
 
     def __init__(self, transport: MpiTransport, zero_copy: bool = True) -> None:
@@ -317,7 +308,14 @@ class BlockingCalls:
 
     def _add_entry(self, call: ValidCall, given: Arguments, size_class: SizeClass) -> None:
         """Let compiled code take further calls of this kind and size class."""
-        key = call.collective, call.dtype, None if given.out is None else True, given.op, given.algorithm, call.root
+        key = (
+            sys.intern(call.collective),
+            call.dtype,
+            None if given.out is None else True,
+            given.op,
+            given.algorithm,
+            call.root,
+        )
         try:
             if (key, size_class.smallest) in self._entries:
                 return

@@ -17,9 +17,10 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import DTypeLike, NDArray
 
-from hpcdist.collectives.arguments import Arguments
-from hpcdist.collectives.blocking import calls_of, complete, enter, existing_calls_of
+from hpcdist.collectives.arguments import NOTHING, PART, WHOLE, Arguments
+from hpcdist.collectives.blocking import calls_of, existing_calls_of
 from hpcdist.collectives.facts import Table
+from hpcdist.collectives.shortcut import with_shortcut
 from hpcdist.collectives.signature import Signature, agree_on
 from hpcdist.device.foreign import as_array
 from hpcdist.device.paths import AUTO
@@ -182,6 +183,7 @@ def _shape_and_dtype(shape: Any, dtype: Any) -> tuple[tuple[int, ...], np.dtype,
 # --- blocking calls ---
 
 
+@with_shortcut(WHOLE)
 def allreduce(
     comm: MPI.Intracomm, buffer: Any, op: str = "sum", algorithm: str | Schedule = "auto", *, out: Any = None
 ) -> Any:
@@ -207,8 +209,7 @@ def allreduce(
         ArgumentError: On all ranks, if any rank's arguments are invalid or the ranks' arguments differ.
         AgreedError: On all ranks, if any rank cannot set the call up, for example because it is out of memory.
     """
-    if code := enter(comm, "allreduce", buffer, out, op, algorithm, 0):
-        complete(code, comm, "allreduce", buffer, out, op, algorithm, 0)
+    calls_of(comm).run(Arguments("allreduce", buffer, out, op, algorithm))
     return buffer if out is None else out
 
 
@@ -227,6 +228,7 @@ def own_part(buffer: NDArray, rank: int, size: int) -> NDArray:
     return (buffer if buffer.ndim == 1 else buffer.reshape(-1))[count * rank // size : count * (rank + 1) // size]
 
 
+@with_shortcut(PART)
 def reduce_scatter(
     comm: MPI.Intracomm,
     buffer: Any,
@@ -251,14 +253,13 @@ def reduce_scatter(
     Returns:
         `out` if given, otherwise this rank's part of `buffer` as a flat array.
     """
-    if counts is None:
-        if code := enter(comm, "reduce_scatter", buffer, out, op, algorithm, 0):
-            complete(code, comm, "reduce_scatter", buffer, out, op, algorithm, 0)
-        return own_part(as_array(buffer), comm.rank, comm.size) if out is None else out
     calls_of(comm).run(Arguments("reduce_scatter", buffer, out, op, algorithm, counts=counts))
+    if counts is None:
+        return own_part(as_array(buffer), comm.rank, comm.size) if out is None else out
     return as_array(buffer).reshape(-1)[sum(counts[: comm.rank]) :][: counts[comm.rank]] if out is None else out
 
 
+@with_shortcut(WHOLE)
 def allgather(
     comm: MPI.Intracomm, buffer: Any, algorithm: str = "auto", *, out: Any = None, counts: Counts = None
 ) -> Any:
@@ -276,14 +277,11 @@ def allgather(
     Returns:
         `out` if given, otherwise `buffer`.
     """
-    if counts is None:
-        if code := enter(comm, "allgather", buffer, out, "sum", algorithm, 0):
-            complete(code, comm, "allgather", buffer, out, "sum", algorithm, 0)
-    else:
-        calls_of(comm).run(Arguments("allgather", buffer, out, algorithm=algorithm, counts=counts))
+    calls_of(comm).run(Arguments("allgather", buffer, out, algorithm=algorithm, counts=counts))
     return buffer if out is None else out
 
 
+@with_shortcut(WHOLE)
 def bcast(comm: MPI.Intracomm, buffer: Any, root: int = 0, *, out: Any = None, algorithm: str = "auto") -> Any:
     """Broadcast `buffer` from `root` to all ranks.
 
@@ -299,11 +297,11 @@ def bcast(comm: MPI.Intracomm, buffer: Any, root: int = 0, *, out: Any = None, a
     Returns:
         `out` if given, otherwise `buffer`.
     """
-    if code := enter(comm, "bcast", buffer, out, "sum", algorithm, root):
-        complete(code, comm, "bcast", buffer, out, "sum", algorithm, root)
+    calls_of(comm).run(Arguments("bcast", buffer, out, "sum", algorithm, root))
     return buffer if out is None else out
 
 
+@with_shortcut(WHOLE)
 def reduce(
     comm: MPI.Intracomm, buffer: Any, op: str = "sum", root: int = 0, *, out: Any = None, algorithm: str = "auto"
 ) -> Any:
@@ -323,11 +321,11 @@ def reduce(
     Returns:
         `out` if given, otherwise `buffer`.
     """
-    if code := enter(comm, "reduce", buffer, out, op, algorithm, root):
-        complete(code, comm, "reduce", buffer, out, op, algorithm, root)
+    calls_of(comm).run(Arguments("reduce", buffer, out, op, algorithm, root))
     return buffer if out is None else out
 
 
+@with_shortcut(NOTHING)
 def gather(
     comm: MPI.Intracomm, buffer: Any, out: Any, root: int = 0, *, counts: Counts = None, algorithm: str = "auto"
 ) -> Any:
@@ -346,14 +344,11 @@ def gather(
     Returns:
         `out`.
     """
-    if counts is None:
-        if code := enter(comm, "gather", buffer, out, "sum", algorithm, root):
-            complete(code, comm, "gather", buffer, out, "sum", algorithm, root)
-    else:
-        calls_of(comm).run(Arguments("gather", buffer, out, "sum", algorithm, root, counts))
+    calls_of(comm).run(Arguments("gather", buffer, out, "sum", algorithm, root, counts))
     return out
 
 
+@with_shortcut(NOTHING)
 def scatter(
     comm: MPI.Intracomm, buffer: Any, out: Any, root: int = 0, *, counts: Counts = None, algorithm: str = "auto"
 ) -> Any:
@@ -372,14 +367,11 @@ def scatter(
     Returns:
         `out`.
     """
-    if counts is None:
-        if code := enter(comm, "scatter", buffer, out, "sum", algorithm, root):
-            complete(code, comm, "scatter", buffer, out, "sum", algorithm, root)
-    else:
-        calls_of(comm).run(Arguments("scatter", buffer, out, "sum", algorithm, root, counts))
+    calls_of(comm).run(Arguments("scatter", buffer, out, "sum", algorithm, root, counts))
     return out
 
 
+@with_shortcut(NOTHING)
 def alltoall(
     comm: MPI.Intracomm,
     buffer: Any,
@@ -404,19 +396,15 @@ def alltoall(
     Returns:
         `out`.
     """
-    if counts is None and out_counts is None:
-        if code := enter(comm, "alltoall", buffer, out, "sum", algorithm, 0):
-            complete(code, comm, "alltoall", buffer, out, "sum", algorithm, 0)
-    else:
-        calls_of(comm).run(Arguments("alltoall", buffer, out, "sum", algorithm, 0, counts, out_counts))
+    calls_of(comm).run(Arguments("alltoall", buffer, out, "sum", algorithm, 0, counts, out_counts))
     return out
 
 
+@with_shortcut(NOTHING)
 def barrier(comm: MPI.Intracomm) -> None:
     """Block until all ranks of `comm` have called `barrier`.
 
     Raises:
         ArgumentError: On all ranks, if some ranks are in another blocking call of hpcdist.
     """
-    if code := enter(comm, "barrier", None, None, "sum", "auto", 0):
-        complete(code, comm, "barrier", None, None, "sum", "auto", 0)
+    calls_of(comm).run(Arguments("barrier", None, None))

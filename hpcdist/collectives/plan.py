@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
+from operator import attrgetter
 
 import numpy as np
 from mpi4py import MPI
@@ -43,6 +44,14 @@ from hpcdist.transport.shared_memory import memory_of
 
 Scratch = Callable[[str, int, DTypeLike, bool], NDArray]  # (purpose, count, dtype, whether pinned) -> array
 CACHED_BUFFERS = 4  # arrays that stay bound for each cached collective
+
+
+class _Run(property):
+    """Run the collective and block until the result is ready. All ranks must run the plan."""
+
+    # As a property, `plan()` reaches compiled code without a Python frame. This method serves `Plan.__call__(plan)`.
+    def __call__(self, plan: Plan, /) -> None:
+        plan._shortcut()
 
 
 class Plan:
@@ -87,10 +96,7 @@ class Plan:
         self._closed = False
         open_plans(collective.transport).add(self)
 
-    def __call__(self) -> None:
-        """Run the collective and block until the result is ready. All ranks must run the plan."""
-        if code := self._shortcut():
-            self.bound.finish_shortcut(code)
+    __call__ = _Run(attrgetter("_shortcut"))
 
     def checked(self) -> bool:
         """Run the plan and return True. Deprecated: call the plan itself."""

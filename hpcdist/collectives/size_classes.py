@@ -25,7 +25,7 @@ from hpcdist.tuning import by_size
 from hpcdist.tuning.auto import load_selection
 from hpcdist.tuning.table import Selection
 
-SMALLEST_CLASS = 4096  # bytes; the upper limits of the size classes are the powers of two from here up
+SMALLEST_CLASS = 256  # bytes; the upper limits of the size classes are the powers of two from here up
 MAX_RIDING = 1 << 15  # bytes that can ride with the same-call check; below the eager limits of TCP transports
 
 

@@ -86,12 +86,8 @@ class Bound(ABC):
         return None
 
     def shortcut(self) -> Callable[[], object]:
-        """Return the fastest way to a blocking run. If it returns a true value, pass that to `finish_shortcut`."""
+        """Return the fastest function that does the same as calling this object."""
         return self
-
-    def finish_shortcut(self, code: object) -> None:
-        """Complete a run that the function from `shortcut` has left unfinished."""
-        raise TypeError(f"{type(self).__name__} has no shortcut that could return {code!r}")
 
     def start(self) -> None:
         """Start the collective or graph, and make as much progress as possible without blocking."""

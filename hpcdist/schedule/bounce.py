@@ -21,7 +21,6 @@ from hpcdist.schedule.ir import Ints, Rows, each_chunk
 from hpcdist.schedule.unbound import (
     BANK_HEADER,
     CACHE_LINE,
-    FLAG_AND_STAMP,
     LAST_PHASE,
     Action,
     Contents,
@@ -30,12 +29,10 @@ from hpcdist.schedule.unbound import (
     Place,
     Region,
     Stage,
-    copies,
 )
 
 Mask = NDArray[np.bool_]
 SHORTEST_CELL = 256  # bytes; messages are faster than many rounds with shorter cells
-ADDRESS_NBYTES = 8
 
 
 @dataclass(frozen=True)
@@ -279,39 +276,3 @@ def _following(last: Instruction) -> Instruction:
     )
     count = len(last.operands)
     return last._replace(units=1, extent=extent, operands=tuple(places[:count]), targets=tuple(places[count:]))
-
-
-def single_copy_stage(rows: Rows, chunks: int, node: Node, contents: Contents, delivered: Mask) -> Stage | None:
-    """Return a stage in which the receivers of a single step copy straight from the senders' inputs.
-
-    The cells hold the inputs' addresses. A sender returns only after its readers have finished. Return None if the
-    step reduces or the banks are too small. No rank's output may overlap an input that others read.
-    """
-    if rows.reduce.any() or FLAG_AND_STAMP + chunks * ADDRESS_NBYTES > node.bank_nbytes:
-        return None
-    me, moves = node.me, _Moves.of(rows, 1)
-    outgoing, incoming = (moves.src == me) & (moves.dst != me), moves.dst == me
-    instructions = [
-        Instruction(Action.OFFER, operands=(Place(Region.SOURCE, chunk),), targets=(Place(Region.BANK, chunk),))
-        for chunk in np.unique(moves.src_chunk[outgoing] % chunks).tolist()
-    ]
-    instructions += [*flag_barrier(node), Instruction(Action.VERDICT)]
-    columns = moves.src[incoming], moves.src_chunk[incoming] % chunks, moves.dst_chunk[incoming]
-    own = []
-    for src, src_chunk, chunk in sorted(
-        np.transpose(columns).tolist(), key=lambda move: (move[0] - me) % len(node.ranks)
-    ):
-        target = Place(Region.TARGET, chunk)
-        if src == me:
-            own.append(Instruction(Action.COMBINE, 0, 1, target, (Place(Region.SOURCE, src_chunk),), (target,)))
-        else:
-            instructions.append(
-                Instruction(Action.FETCH, 0, 1, target, (Place(Region.BANK, src_chunk, src),), (target,))
-            )
-    contents.written[moves.dst_chunk[incoming]] = True
-    instructions += [Instruction(Action.SIGNAL, number=LAST_PHASE), *own]
-    instructions += copies(0, delivered & ~contents.written, Region.SOURCE, Region.TARGET)
-    contents.written |= delivered
-    readers = np.unique(moves.dst[outgoing]).tolist()
-    instructions += [Instruction(Action.AWAIT, peer=peer, number=LAST_PHASE) for peer in readers]
-    return Stage(tuple(instructions), chunks, uses_banks=True)

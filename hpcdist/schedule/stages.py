@@ -10,11 +10,12 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcdist.schedule.barriers import barrier_phases, flag_barrier, leader_groups, message_barrier
-from hpcdist.schedule.bounce import Transfers, bounce_stage, single_copy_stage
+from hpcdist.schedule.bounce import Transfers, bounce_stage
 from hpcdist.schedule.ir import Rows, Schedule
 from hpcdist.schedule.lower import completed_sums, lower, prescale_for
 from hpcdist.schedule.message_stage import Units, message_stage
 from hpcdist.schedule.reach import Reach
+from hpcdist.schedule.single_copy import lower_single_copy
 from hpcdist.schedule.unbound import (
     NOWHERE,
     Action,
@@ -58,14 +59,13 @@ def lower_unbound(
         sizes: The sizes to serve.
         average: Whether to divide the sums by the number of ranks.
         node: If given, the steps in which no neighbor sends to or receives from another node use shared memory.
-        single_copy: Whether a schedule of one such step without reductions reads the neighbors' inputs directly.
+        single_copy: Whether a direct schedule on one node reads the neighbors' inputs; see `single_copy`.
     """
-    local, delivered = dict(_local_steps(schedule, node)) if node else {}, schedule.delivered_to(rank)
     average = average and schedule.size > 1
+    if node and single_copy and (direct := lower_single_copy(schedule, node, sizes.count, sizes.itemsize, average)):
+        return direct
+    local, delivered = dict(_local_steps(schedule, node)) if node else {}, schedule.delivered_to(rank)
     contents = Contents(np.zeros(schedule.chunks, bool), _home(schedule, rank, average))
-    if single_copy and node and len(local) == len(schedule.steps) == 1:
-        if stage := single_copy_stage(local[0], schedule.chunks, node, contents, delivered):
-            return UnboundProgram(schedule, (stage,))
     stages, inbox = [], 0
     for is_local, numbers in groupby(range(len(schedule.steps)), local.__contains__):
         steps, stage = [*numbers], None

@@ -9,8 +9,8 @@ from hpcdist.tuning.choice import Choice
 from hpcdist.util.sizes import format_bytes
 
 RIDING = 1 << 13  # up to here, a blocking call between nodes sends its data with the same-call check
-ONE_SHOT = 1 << 14  # bytes that a rank reads from all others, up to which it reduces the whole array itself
-ALWAYS_ONE_SHOT = 1 << 12
+ONE_SHOT = 1 << 10  # bytes that a rank reads from all others, up to which it reduces the whole array itself
+ALWAYS_ONE_SHOT = 1 << 8
 SHORT_BLOCK = 1 << 15  # bytes per peer, up to which an all-to-all sends to all peers at once
 LATENCY_BOUND = {"bcast": 1 << 16, "reduce": 1 << 16, "allgather": 1 << 19, "reduce_scatter": 1 << 19}
 MANY_RANKS = 512  # above this, algorithms with one step or message per rank are avoided
@@ -20,7 +20,7 @@ SINGLE_COPY = 1 << 14  # bytes per chunk, above which a system call costs less t
 
 
 def is_one_shot(size: int, nbytes: int) -> bool:
-    """Return whether a blocking all-reduce through shared memory uses `one_shot` and not `two_shot`."""
+    """Return whether an all-reduce through shared memory uses `one_shot` and not `two_shot`."""
     return nbytes <= ALWAYS_ONE_SHOT or nbytes * (size - 1) <= ONE_SHOT
 
 
@@ -34,11 +34,11 @@ def prefers_single_copy(collective: str, size: int, nbytes: int) -> bool:
 
     If many ranks read the same chunk, its one extra copy matters little, and they would contend for its page locks.
     """
-    if collective in ("allreduce", "reduce_scatter", "reduce") or (
-        collective in ("bcast", "allgather") and size > FEW_RANKS
+    if collective in ("allreduce", "reduce_scatter") or (
+        collective in ("bcast", "allgather", "reduce") and size > FEW_RANKS
     ):
         return False
-    return nbytes > SINGLE_COPY * (1 if collective == "bcast" else size)
+    return nbytes > SINGLE_COPY * (1 if collective in ("bcast", "reduce") else size)
 
 
 def choose_messages(collective: str, size: int, nbytes: int) -> Choice:

@@ -9,12 +9,6 @@
 #define NPY_TARGET_VERSION NPY_2_0_API_VERSION
 #include <numpy/arrayobject.h>
 
-/* The arguments of `enter`. */
-enum { COLLECTIVE, BUFFER, OUT, OP, ALGORITHM, ROOT, ARGUMENTS };
-
-/* The elements of a collective's whole array that an argument holds on this rank. */
-enum { NOTHING, WHOLE, PART };
-
 /* The program for one kind of call and one size class. */
 struct Entry {
     PyObject *key; /* the arguments, with the dtype in place of `buffer`, and None for `out` if there is none */
@@ -81,6 +75,15 @@ static inline bool has_dtype(PyArrayObject *array, PyArray_Descr *dtype) {
     return own == dtype || (own->type_num == dtype->type_num && PyArray_EquivTypes(own, dtype));
 }
 
+/* PyArray_SIZE is a call into NumPy. */
+static inline int64_t size_of(PyArrayObject *array) {
+    int64_t size = 1;
+    for (int axis = 0; axis < PyArray_NDIM(array); axis++) {
+        size *= PyArray_DIM(array, axis);
+    }
+    return size;
+}
+
 /* Return the length of the whole array if the call is of the entry's kind, and otherwise -1. */
 static inline int64_t count_for(const Entry *entry, PyObject *const *arguments) {
     PyObject *const *key = ((PyTupleObject *)entry->key)->ob_item;
@@ -97,7 +100,7 @@ static inline int64_t count_for(const Entry *entry, PyObject *const *arguments) 
         if (!PyArray_CheckExact(array) || !has_dtype(array, (PyArray_Descr *)key[BUFFER])) {
             return -1;
         }
-        count = has_whole ? count : PyArray_SIZE(array) * (entry->holds[i] == PART ? entry->size : 1);
+        count = has_whole ? count : size_of(array) * (entry->holds[i] == PART ? entry->size : 1);
         has_whole |= entry->holds[i] == WHOLE;
     }
     bool fits = count >= entry->smallest && count <= entry->largest && is_same(key[ROOT], arguments[ROOT]) &&
@@ -113,7 +116,7 @@ static bool is_based_on(PyObject *object, PyObject *type) {
 }
 
 /* Set the address that element 0 of the whole array would have in argument `i`. Return whether the array is valid. */
-static inline bool locate(const Entry *entry, int i, PyArrayObject *array, Call *call) {
+static inline bool locate(const Entry *entry, int i, PyArrayObject *array, Part part, Call *call) {
     int flags = NPY_ARRAY_C_CONTIGUOUS | (i == TARGET || entry->is_in_place ? NPY_ARRAY_WRITEABLE : 0);
     if (!PyArray_CHKFLAGS(array, flags) ||
         (entry->shared_type != Py_None && is_based_on((PyObject *)array, entry->shared_type))) {
@@ -123,9 +126,8 @@ static inline bool locate(const Entry *entry, int i, PyArrayObject *array, Call 
     if (entry->holds[i] == WHOLE) {
         return true;
     }
-    int64_t first = call->count * entry->rank / entry->size;
-    call->arrays[i] -= first * PyArray_ITEMSIZE(array);
-    return PyArray_SIZE(array) == call->count * (entry->rank + 1) / entry->size - first;
+    call->arrays[i] -= part.first * PyArray_ITEMSIZE(array);
+    return size_of(array) == part.count;
 }
 
 /* Two arrays may overlap only if one is this rank's part of the other. */
@@ -139,13 +141,14 @@ static inline bool is_valid_pair(const Entry *entry, PyArrayObject *buffer, PyAr
     return !overlap || call->arrays[SOURCE] == call->arrays[TARGET];
 }
 
-static inline int run_entry(EngineObject *self, const Entry *entry, PyObject *const *arguments, int64_t count) {
+static inline int run_entry(EngineObject *self, const Entry *entry, PyObject *const *arguments, int64_t count,
+                            Part part) {
     PyArrayObject *buffer = (PyArrayObject *)arguments[BUFFER];
     PyArrayObject *out = (PyArrayObject *)arguments[OUT];
     const int *holds = entry->holds;
     Call call = {.count = count, .key = (uint64_t)count};
-    if ((entry->is_even && count % entry->size) || (holds[0] && !locate(entry, SOURCE, buffer, &call)) ||
-        (holds[1] && !locate(entry, TARGET, out, &call)) ||
+    if ((entry->is_even && count % entry->size) || (holds[0] && !locate(entry, SOURCE, buffer, part, &call)) ||
+        (holds[1] && !locate(entry, TARGET, out, part, &call)) ||
         (holds[0] && holds[1] && !is_valid_pair(entry, buffer, out, &call))) {
         return REFUSED;
     }
@@ -154,7 +157,7 @@ static inline int run_entry(EngineObject *self, const Entry *entry, PyObject *co
     return run_call(self, entry->program, &call);
 }
 
-static inline int enter(EngineObject *self, PyObject *const *arguments) {
+int enter(EngineObject *self, PyObject *const *arguments, Part *part) {
     for (int i = 0; !self->is_running && i < self->entry_count; i++) {
         int64_t count = count_for(&self->entries[i], arguments);
         if (count < 0) {
@@ -165,7 +168,10 @@ static inline int enter(EngineObject *self, PyObject *const *arguments) {
             self->entries[i] = self->entries[i / 2];
             self->entries[i / 2] = found;
         }
-        return run_entry(self, &self->entries[i / 2], arguments, count);
+        const Entry *entry = &self->entries[i / 2];
+        part->first = count * entry->rank / entry->size;
+        part->count = count * (entry->rank + 1) / entry->size - part->first;
+        return run_entry(self, entry, arguments, count, *part);
     }
     return REFUSED;
 }
@@ -174,64 +180,18 @@ PyObject *engine_enter(EngineObject *self, PyObject *const *arguments, Py_ssize_
     if (count != ARGUMENTS) {
         return PyErr_Format(PyExc_TypeError, "enter takes %d arguments", ARGUMENTS);
     }
-    return PyLong_FromLong(enter(self, arguments));
+    Part part;
+    return PyLong_FromLong(enter(self, arguments, &part));
 }
 
-/* --- finding the engine of a communicator --- */
-
-typedef struct {
-    PyObject ob_base;
-    PyObject *handle_of;
-    PyObject *engines;
-} DispatcherObject;
-
-static PyObject *dispatcher_enter(DispatcherObject *self, PyObject *const *arguments, Py_ssize_t count) {
-    if (count != 1 + ARGUMENTS) {
-        return PyErr_Format(PyExc_TypeError, "enter takes %d arguments", 1 + ARGUMENTS);
+PyObject *view_of(PyObject *whole, Part part) {
+    PyArrayObject *array = (PyArrayObject *)whole;
+    npy_intp length = (npy_intp)part.count;
+    char *first = PyArray_BYTES(array) + part.first * PyArray_ITEMSIZE(array);
+    PyArray_Descr *dtype = (PyArray_Descr *)Py_NewRef(PyArray_DESCR(array));
+    PyObject *view = PyArray_NewFromDescr(&PyArray_Type, dtype, 1, &length, NULL, first, NPY_ARRAY_WRITEABLE, NULL);
+    if (view && PyArray_SetBaseObject((PyArrayObject *)view, Py_NewRef(whole)) < 0) {
+        Py_CLEAR(view);
     }
-    PyObject *handle = PyObject_Vectorcall(self->handle_of, arguments, 1, NULL);
-    PyObject *engine = handle ? PyDict_GetItemWithError(self->engines, handle) : NULL;
-    Py_XDECREF(handle);
-    if (!engine || !Py_IS_TYPE(engine, &EngineType)) {
-        PyErr_Clear(); /* Python reports an invalid communicator */
-        return PyLong_FromLong(REFUSED);
-    }
-    Py_INCREF(engine);
-    int code = enter((EngineObject *)engine, arguments + 1);
-    Py_DECREF(engine);
-    return PyLong_FromLong(code);
+    return view;
 }
-
-static PyObject *dispatcher_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
-    PyObject *handle_of = NULL;
-    PyObject *engines = NULL;
-    if (!PyArg_ParseTuple(arguments, "OO!", &handle_of, &PyDict_Type, &engines)) {
-        return NULL;
-    }
-    DispatcherObject *self = (DispatcherObject *)type->tp_alloc(type, 0);
-    if (self) {
-        self->handle_of = Py_NewRef(handle_of);
-        self->engines = Py_NewRef(engines);
-    }
-    return (PyObject *)self;
-}
-
-static void dispatcher_dealloc(DispatcherObject *self) {
-    Py_DECREF(self->handle_of);
-    Py_DECREF(self->engines);
-    Py_TYPE(self)->tp_free(self);
-}
-
-static PyMethodDef dispatcher_methods[] = {
-    {"enter", (PyCFunction)(void (*)(void))dispatcher_enter, METH_FASTCALL, NULL},
-    {NULL, NULL, 0, NULL},
-};
-
-PyTypeObject DispatcherType = {
-    .ob_base = {PyObject_HEAD_INIT(NULL) 0},
-    .tp_name = "hpcdist.kernels._engine.Dispatcher",
-    .tp_basicsize = sizeof(DispatcherObject),
-    .tp_new = dispatcher_new,
-    .tp_dealloc = (destructor)dispatcher_dealloc,
-    .tp_methods = dispatcher_methods,
-};

@@ -106,9 +106,10 @@ static PyObject *engine_unbind(EngineObject *self, PyObject *Py_UNUSED(unused)) 
     Py_RETURN_NONE;
 }
 
-static PyObject *engine_run(EngineObject *self, PyObject *Py_UNUSED(unused)) {
+static PyObject *engine_run(EngineObject *self, PyObject *finish) {
     bool is_ready = self->is_bound && !self->is_running;
-    return PyLong_FromLong(is_ready ? run_call(self, self->program, &self->engine.call) : REFUSED);
+    int code = is_ready ? run_call(self, self->program, &self->engine.call) : REFUSED;
+    return code == DONE ? Py_NewRef(Py_None) : PyObject_CallFunction(finish, "i", code);
 }
 
 static PyObject *engine_begin(EngineObject *self, PyObject *Py_UNUSED(unused)) {
@@ -215,7 +216,7 @@ static void engine_dealloc(EngineObject *self) {
 #define METHOD(name, convention) {#name, (PyCFunction)(void (*)(void))engine_##name, convention, NULL}
 
 static PyMethodDef engine_methods[] = {
-    METHOD(bind, METH_VARARGS),         METHOD(unbind, METH_NOARGS),     METHOD(run, METH_NOARGS),
+    METHOD(bind, METH_VARARGS),         METHOD(unbind, METH_NOARGS),     METHOD(run, METH_O),
     METHOD(begin, METH_NOARGS),         METHOD(resume, METH_O),          METHOD(position, METH_NOARGS),
     METHOD(abandon, METH_NOARGS),       METHOD(add_entry, METH_VARARGS), METHOD(enter, METH_FASTCALL),
     METHOD(clear_entries, METH_NOARGS), {NULL, NULL, 0, NULL},
@@ -244,7 +245,7 @@ static PyModuleDef definition = {.m_base = PyModuleDef_HEAD_INIT, .m_name = "hpc
 PyMODINIT_FUNC PyInit__engine(void) {
     PyObject *module = import_numpy() < 0 ? NULL : PyModule_Create(&definition);
     if (module && (PyModule_AddType(module, &ProgramType) < 0 || PyModule_AddType(module, &EngineType) < 0 ||
-                   PyModule_AddType(module, &DispatcherType) < 0)) {
+                   PyModule_AddType(module, &ShortcutType) < 0)) {
         Py_CLEAR(module);
     }
     return module;

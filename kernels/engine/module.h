@@ -31,7 +31,7 @@ typedef struct {
 
 extern PyTypeObject ProgramType;
 extern PyTypeObject EngineType;
-extern PyTypeObject DispatcherType;
+extern PyTypeObject ShortcutType;
 
 /* Make space for running `program`, or set an exception and return false. The engine must not be running. */
 bool reserve_for(EngineObject *self, const Program *program);
@@ -40,6 +40,24 @@ bool reserve_for(EngineObject *self, const Program *program);
 int run_call(EngineObject *self, ProgramObject *program, const Call *call);
 
 /* --- entry.c --- */
+
+/* The arguments of `enter`. The collective's name must be interned. */
+enum { COLLECTIVE, BUFFER, OUT, OP, ALGORITHM, ROOT, ARGUMENTS };
+
+/* The elements of a collective's whole array that an argument holds on this rank. */
+enum { NOTHING, WHOLE, PART };
+
+/* This rank's chunk of the whole array. */
+typedef struct {
+    int64_t first;
+    int64_t count;
+} Part;
+
+/* Run a blocking call and set `part`, or return REFUSED if no entry takes the arguments as they are. */
+int enter(EngineObject *self, PyObject *const *arguments, Part *part);
+
+/* Return a flat view of a part of a writable, contiguous array. */
+PyObject *view_of(PyObject *whole, Part part);
 
 int import_numpy(void);
 PyObject *engine_add_entry(EngineObject *self, PyObject *arguments);

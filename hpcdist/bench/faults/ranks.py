@@ -65,12 +65,11 @@ def seen(comm: MPI.Intracomm, buffer: NDArray) -> Calls:
     assert isinstance(plan.bound, HostRun)
     engine = plan.bound._executor.engine
 
-    def untracked() -> None:
-        code = engine.run()
+    def finish(code: int) -> None:
         while code == PENDING:
             code = engine.resume(True)
 
-    return {WITHOUT: untracked, WITH: plan}
+    return {WITHOUT: partial(engine.run, finish), WITH: plan}
 
 
 MAKE = {SHADOW: shadow, SLOW: slow, SEEN: seen}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
+from functools import partial
 
 from hpcdist.executor.averaged import Conversions
 from hpcdist.executor.lifecycle import BLOCKED, IDLE, Bound
@@ -42,11 +43,10 @@ class HostRun(Bound):
 
     def shortcut(self) -> Callable[[], object]:
         """Return the C engine's own method for a blocking run, if the run needs no conversion."""
-        return self._executor.engine.run if self._is_direct else self
+        return partial(self._executor.engine.run, self._finish) if self._is_direct else self
 
-    def finish_shortcut(self, code: object) -> None:
-        """Complete a run for which the C engine's method returned `code`."""
-        assert isinstance(code, int)
+    def _finish(self, code: int) -> None:
+        """Complete a run for which the C engine's method has returned `code`."""
         if code == REFUSED:
             self()
             return

@@ -89,9 +89,10 @@ class ReferenceEngine:
         self.running, self._waits = True, self._execute()
         return PENDING
 
-    def run(self) -> int:
-        """Start a run and resume it."""
-        return self.resume(True) if self.begin() == PENDING else REFUSED
+    def run(self, finish: Callable[[int], object]) -> object:
+        """Begin a run and resume it. Unless its result is DONE, pass that to `finish`."""
+        code = self.resume(True) if self.begin() == PENDING else REFUSED
+        return None if code == DONE else finish(code)
 
     def resume(self, block: bool) -> int:
         """Continue the run until it ends, or has waited for `patience_ns` (if `block`) or at all."""
@@ -255,7 +256,8 @@ class ReferenceEngine:
                 target.fill(0)
             else:  # all ranks are in this process
                 offered = self.memory(self._address(instruction.operands[0]), 8, False).view(np.int64)[0]
-                copy(target, self.memory(int(offered), nbytes, False))
+                skip = instruction.extent.unit % self._stage.per_chunk * self._stage.capacity
+                copy(target, self.memory(int(offered) + skip * self._program.elements.itemsize, nbytes, False))
 
     def _start(self, instruction: Instruction, start: Callable[..., Any], memory: NDArray[np.uint8]) -> None:
         request = start([memory, "B"], instruction.peer, self._tag)

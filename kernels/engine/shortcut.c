@@ -1,0 +1,149 @@
+/* The type `Shortcut`: a public blocking call that runs without a Python frame if an entry takes its arguments. */
+#include "module.h"
+
+enum { COMM = ARGUMENTS, UNUSED, SLOTS }; /* follow the arguments of `enter`; an UNUSED parameter must be None */
+
+typedef struct {
+    PyObject ob_base;
+    vectorcallfunc vectorcall;
+    PyObject *attributes; /* its __dict__ */
+    PyObject *arguments;  /* of the constructor; it owns the objects below */
+    PyObject *function;   /* the same call in Python */
+    PyObject *complete;
+    PyObject *engines;
+    PyTypeObject *comm_type;
+    Py_ssize_t handle_offset;
+    Py_ssize_t handle_size;
+    PyObject *names; /* of the parameters */
+    const char *slots;
+    int positional;
+    PyObject *defaults[SLOTS]; /* NULL if the argument is required */
+    int returns;
+} ShortcutObject;
+
+static inline Py_ssize_t parameter_named(const ShortcutObject *self, PyObject *name) {
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(self->names); i++) {
+        if (PyTuple_GET_ITEM(self->names, i) == name) { /* the compiler interns keywords */
+            return i;
+        }
+    }
+    return -1;
+}
+
+/* Sort the arguments into `values`. Return false for any call that is not plainly valid. */
+static inline bool assign(const ShortcutObject *self, PyObject *const *given, Py_ssize_t count, PyObject *keywords,
+                          PyObject **values) {
+    memcpy((void *)values, (const void *)self->defaults, sizeof self->defaults);
+    if (count > self->positional) {
+        return false;
+    }
+    for (Py_ssize_t i = 0; i < count + (keywords ? PyTuple_GET_SIZE(keywords) : 0); i++) {
+        Py_ssize_t parameter = i < count ? i : parameter_named(self, PyTuple_GET_ITEM(keywords, i - count));
+        if ((i >= count && parameter < count) || (self->slots[parameter] == UNUSED && given[i] != Py_None)) {
+            return false;
+        }
+        values[(int)self->slots[parameter]] = given[i];
+    }
+    return values[COMM] && values[BUFFER] && values[OUT] && PyObject_TypeCheck(values[COMM], self->comm_type);
+}
+
+/* Return a borrowed reference to the engine of an mpi4py communicator, or NULL. */
+static inline PyObject *engine_of(const ShortcutObject *self, PyObject *comm) {
+    const char *field = (const char *)comm + self->handle_offset;
+    size_t value = self->handle_size == sizeof(unsigned) ? *(const unsigned *)field : *(const size_t *)field;
+    PyObject *handle = PyLong_FromSize_t(value);
+    PyObject *engine = handle ? PyDict_GetItemWithError(self->engines, handle) : NULL;
+    Py_XDECREF(handle);
+    return engine && Py_IS_TYPE(engine, &EngineType) ? engine : NULL;
+}
+
+static PyObject *shortcut_call(PyObject *object, PyObject *const *given, size_t flags, PyObject *keywords) {
+    const ShortcutObject *self = (ShortcutObject *)object;
+    PyObject *values[SLOTS];
+    bool is_valid = assign(self, given, PyVectorcall_NARGS(flags), keywords, values);
+    PyObject *engine = is_valid ? Py_XNewRef(engine_of(self, values[COMM])) : NULL;
+    Part part = {0, 0};
+    int code = engine ? enter((EngineObject *)engine, values, &part) : REFUSED;
+    Py_XDECREF(engine);
+    if (code == REFUSED) {
+        return PyErr_Occurred() ? NULL : PyObject_Vectorcall(self->function, given, flags, keywords);
+    }
+    if (code != DONE) {
+        PyObject *result =
+            PyObject_CallFunction(self->complete, "iOOOOOOO", code, values[COMM], values[COLLECTIVE], values[BUFFER],
+                                  values[OUT], values[OP], values[ALGORITHM], values[ROOT]);
+        if (!result) {
+            return NULL;
+        }
+        Py_DECREF(result);
+    }
+    if (values[OUT] != Py_None || self->returns == NOTHING) {
+        return Py_NewRef(values[OUT]);
+    }
+    return self->returns == WHOLE ? Py_NewRef(values[BUFFER]) : view_of(values[BUFFER], part);
+}
+
+static PyObject *shortcut_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
+    ShortcutObject *self = (ShortcutObject *)type->tp_alloc(type, 0);
+    PyObject *defaults = NULL;
+    Py_ssize_t slot_count = 0;
+    if (!self || !PyArg_ParseTuple(arguments, "OO(O!O!nn)O!y#iO!i", &self->function, &self->complete, &PyDict_Type,
+                                   &self->engines, &PyType_Type, &self->comm_type, &self->handle_offset,
+                                   &self->handle_size, &PyTuple_Type, &self->names, &self->slots, &slot_count,
+                                   &self->positional, &PyTuple_Type, &defaults, &self->returns)) {
+        Py_XDECREF(self);
+        return NULL;
+    }
+    if (PyTuple_GET_SIZE(defaults) != SLOTS || slot_count != PyTuple_GET_SIZE(self->names)) {
+        Py_DECREF(self);
+        return PyErr_Format(PyExc_ValueError, "a shortcut needs %d defaults, and a slot for each name", SLOTS);
+    }
+    for (int slot = 0; slot < SLOTS; slot++) {
+        PyObject *value = PyTuple_GET_ITEM(defaults, slot);
+        self->defaults[slot] = value == Py_Ellipsis ? NULL : value;
+    }
+    self->arguments = Py_NewRef(arguments);
+    self->vectorcall = shortcut_call;
+    return (PyObject *)self;
+}
+
+static void shortcut_dealloc(ShortcutObject *self) {
+    Py_XDECREF(self->attributes);
+    Py_XDECREF(self->arguments);
+    Py_TYPE(self)->tp_free(self);
+}
+
+/* Like a function, it binds as a method, and is pickled and shown by its name. */
+
+static PyObject *shortcut_get(PyObject *self, PyObject *instance, PyObject *Py_UNUSED(type)) {
+    return instance && instance != Py_None ? PyMethod_New(self, instance) : Py_NewRef(self);
+}
+
+static PyObject *shortcut_reduce(PyObject *self, PyObject *Py_UNUSED(unused)) {
+    return PyObject_GetAttrString(self, "__qualname__");
+}
+
+static PyObject *shortcut_repr(ShortcutObject *self) { return PyObject_Repr(self->function); }
+
+static PyMethodDef shortcut_methods[] = {{"__reduce__", shortcut_reduce, METH_NOARGS, NULL}, {NULL, NULL, 0, NULL}};
+
+static PyGetSetDef shortcut_properties[] = {
+    {"__dict__", PyObject_GenericGetDict, PyObject_GenericSetDict, NULL, NULL},
+    {NULL, NULL, NULL, NULL, NULL},
+};
+
+PyTypeObject ShortcutType = {
+    .ob_base = {PyObject_HEAD_INIT(NULL) 0},
+    .tp_name = "hpcdist.kernels._engine.Shortcut",
+    .tp_basicsize = sizeof(ShortcutObject),
+    .tp_flags = Py_TPFLAGS_HAVE_VECTORCALL,
+    .tp_new = shortcut_new,
+    .tp_dealloc = (destructor)shortcut_dealloc,
+    .tp_call = PyVectorcall_Call,
+    .tp_vectorcall_offset = offsetof(ShortcutObject, vectorcall),
+    .tp_dictoffset = offsetof(ShortcutObject, attributes),
+    .tp_descr_get = shortcut_get,
+    .tp_repr = (reprfunc)shortcut_repr,
+    .tp_methods = shortcut_methods,
+    .tp_getset = shortcut_properties,
+};
