@@ -4,6 +4,7 @@
 
 #include "vectors.h"
 
+enum { PREFETCHED = 4096 }; /* bytes; the hardware prefetches the rest */
 enum { LEFT_STAGE = -100 }; /* an instruction's result that does not leave this file */
 
 static inline int64_t least(int64_t a, int64_t b) { return a < b ? a : b; }
@@ -29,6 +30,9 @@ static inline int64_t part_start(const Call *call, const Stage *stage, Region re
 
 /* Return the element offset of a unit: a part of a chunk that is fixed, or that the round selects. */
 static inline int64_t unit_start(const Engine *engine, const Stage *stage, Region region, int64_t unit) {
+    if (engine->is_packed) {
+        return unit * engine->chunk_length;
+    }
     if (stage->per_chunk == 1) {
         return part_start(&engine->call, stage, region, unit, engine->round);
     }
@@ -84,6 +88,10 @@ static inline void combine_range(Engine *engine, const Stage *stage, const Instr
     }
     for (int i = 0; i < instruction->target_count; i++, place++) {
         engine->targets[i] = address_of(engine, stage, place, skip);
+    }
+    if (instruction->operand_count > 1 && place[-1].region == BANK) {
+        /* A sum usually replaces an operand, whose lines would otherwise be fetched to read and again to write. */
+        prefetch_to_write(engine->targets[instruction->target_count - 1], (size_t)least(nbytes, PREFETCHED));
     }
     reduce(&(Reduction){
         .type = engine->program->type,
@@ -211,6 +219,7 @@ static inline void lay_out_cells(Engine *engine, const Stage *stage) {
     int64_t nbytes = least(largest, stage->capacity) * engine->program->itemsize;
     engine->rounds = largest <= stage->capacity ? 1 : divide_up(largest, stage->capacity);
     engine->cell_nbytes = nbytes <= CACHE_LINE ? nbytes : divide_up(nbytes, CACHE_LINE) * CACHE_LINE;
+    engine->chunk_length = largest;
     engine->is_packed = engine->rounds == 1 && !call->starts[TARGET] && engine->cell_nbytes == nbytes &&
                         largest * stage->chunks == call->count;
     /* Tiny data arrives together with the flag. Other data keeps clear of the lines that ranks poll. */
@@ -222,6 +231,7 @@ static inline void begin_stage(Engine *engine, const Stage *stage) {
     engine->position = 0;
     engine->round = 0;
     engine->rounds = 1;
+    engine->is_packed = false;
     if (!stage->uses_banks) {
         return;
     }

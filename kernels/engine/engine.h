@@ -173,8 +173,9 @@ typedef struct {
     int64_t bank;       /* byte offset of the current bank */
     int64_t first_cell; /* byte offset of the cells in a bank */
     int64_t cell_nbytes;
-    bool is_packed; /* whether consecutive cells are as contiguous as their chunks */
-    int arrived;    /* after WRONG_LENGTH, the size of the message */
+    int64_t chunk_length; /* of the largest chunk */
+    bool is_packed;       /* whether consecutive cells are as contiguous as their chunks */
+    int arrived;          /* after WRONG_LENGTH, the size of the message */
 } Engine;
 
 void engine_start(Engine *engine, const Program *program, const Call *call);

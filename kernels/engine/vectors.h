@@ -25,6 +25,16 @@ INLINE bool cpu_is_wide(void) { return false; }
 
 enum { CACHE_LINE = 64 };
 
+INLINE void prefetch_to_write(const char *address, size_t nbytes) {
+    for (size_t at = 0; at < nbytes; at += CACHE_LINE) {
+#ifdef __x86_64__
+        __asm__("prefetchw %0" : : "m"(address[at])); /* the built-in emits this only for a named CPU */
+#else
+        __builtin_prefetch(address + at, 1);
+#endif
+    }
+}
+
 typedef char Vector __attribute__((vector_size(32), aligned(1), may_alias));
 
 /* Copy between ranges that do not overlap, at a speed that does not depend on their page offsets.
