@@ -90,7 +90,7 @@ def combination(op: str, left: NDArray, right: NDArray, out: NDArray) -> Callabl
 
 
 def copy(target: NDArray, source: NDArray) -> None:
-    """Copy between non-overlapping arrays of equal size and dtype, avoiding slow memcpy cases (see engine/vectors.h)."""
+    """Copy between non-overlapping arrays of equal size and dtype, avoiding slow memcpy (see engine/vectors.h)."""
     further = (target.ctypes.data - source.ctypes.data) % PAGE
     if 0 < further < LINE and SLOW.start <= source.nbytes < SLOW.stop and source.itemsize <= 8:
         number = f"u{source.itemsize}"

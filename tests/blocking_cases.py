@@ -14,6 +14,7 @@ REDUCING = ("allreduce", "reduce", "reduce_scatter")
 COLLECTIVES = (*REDUCING, "bcast", "allgather", "gather", "scatter", "alltoall")
 PARTED = ("reduce_scatter", "allgather", "gather", "scatter", "alltoall")  # these can have unequal counts
 LAYOUTS = ("plain", "plain", "plain", "offset", "strided", "reversed", "fortran", "unaligned", "buffer", "dlpack")
+CONTIGUOUS = ("plain", "offset", "unaligned", "buffer", "dlpack")
 RECORD = np.dtype([("a", "i2"), ("b", "S5")])  # 7 bytes; can be moved but not reduced
 GUARD = 0xA5
 
@@ -31,6 +32,7 @@ class Case:
     unequal: bool = False
     seed: int = 0
     layouts: tuple = LAYOUTS
+    planned: bool = False  # a plan needs contiguous layouts
 
     def again(self, **changes):
         return replace(self, seed=self.seed + 1, **changes)
@@ -179,11 +181,17 @@ def run(comm, case):
     ignored = name in ("bcast", "scatter") and rank != case.root and not in_place
     buffer = None if ignored else argument(mine)
     out = None if in_place or wanted is None else argument(np.zeros_like(wanted))
-    returned = getattr(hpcdist, name)(
-        comm, buffer and buffer.passed, out=out and out.passed, algorithm=case.algorithm, **how
-    )
+    arrays, how = {"buffer": buffer and buffer.passed, "out": out and out.passed}, how | {"algorithm": case.algorithm}
+    if case.planned:
+        plan = hpcdist.plan(comm, collective=name, **arrays, **how)
+        plan() if luck.random() < 0.5 else (plan.start(), plan.wait())
+        plan.close()
+        returned = (out or buffer) and (out or buffer).passed
+    else:
+        returned = getattr(hpcdist, name)(comm, **arrays, **how)
     if in_place and name == "reduce_scatter":
-        assert_equal(returned, wanted, case)
+        if not case.planned:
+            assert_equal(returned, wanted, case)
         assert_equal(buffer.values()[own], wanted, case)
     elif in_place and wanted is not None:
         assert returned is buffer.passed

@@ -24,7 +24,7 @@ from hpcdist.checkpoint.part import WriterResult, assemble
 from hpcdist.checkpoint.partition import PER_NODE, spread, writers_of
 from hpcdist.checkpoint.reader import Checkpoint, PieceReader
 from hpcdist.collectives.blocking import calls_of
-from hpcdist.collectives.programs import CallKind
+from hpcdist.collectives.size_classes import CallKind
 from hpcdist.faults.quorum import Quorum, Rules
 from hpcdist.faults.quorum_server import Heartbeat, QuorumServer
 from hpcdist.mpi.out_of_band import Peer

@@ -209,7 +209,7 @@ def validated(given: Arguments, transport: MpiTransport) -> ValidCall:
 
 
 def validated_for_plan(given: Arguments, transport: MpiTransport) -> ValidCall:
-    """Like `validated`, but for arrays that stay bound. They must be contiguous, and may be whole in place of a part."""
+    """Like `validated`, but for arrays that stay bound. They must be contiguous, and a part may be a whole array."""
     _refuse(
         problem_of_root(
             operator.index(given.root) if isinstance(given.root, np.integer) else given.root, transport.size

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from hpcdist import algorithms
 from hpcdist.collectives.facts import NOT_ONE_NODE, Facts, is_shared
@@ -18,8 +19,11 @@ from hpcdist.schedule.lower import SEGMENT, segment_between_hosts
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
 from hpcdist.tuning.auto import BOUNCED, resolve
 from hpcdist.tuning.by_size import choose_messages, prefers_shared_memory
-from hpcdist.tuning.table import Choice, Selection
+from hpcdist.tuning.choice import Choice
 from hpcdist.util.sizes import format_bytes
+
+if TYPE_CHECKING:
+    from hpcdist.tuning.table import Selection
 
 # Default segment size in bytes for each path; between hosts the eager limit can lower it (see `mpi.quirks`).
 # Staged data is pipelined over three links, so small segments shorten the fill and drain phases; they are still large

@@ -8,15 +8,13 @@ import pickle
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from numpy.typing import NDArray
 
 from hpcdist import algorithms
 from hpcdist.collectives.signature import Signature, compare
 from hpcdist.device import Accelerator, accelerator_of, cuda_aware, paths
-from hpcdist.device.cuda import CudaAccelerator
-from hpcdist.device.local import GpuAssignment, gpu_assignment, needlessly_shared
 from hpcdist.device.paths import AUTO, PEER
 from hpcdist.errors import ArgumentError
 from hpcdist.executor.unbound.executor import load_engine
@@ -26,9 +24,12 @@ from hpcdist.mpi.library import libraries
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import Place, place_of, why_not_shared
 from hpcdist.tuning.auto import load_selection
-from hpcdist.tuning.table import Selection
 
-Table = Selection | str | os.PathLike[str] | None
+if TYPE_CHECKING:
+    from hpcdist.device.local import GpuAssignment
+    from hpcdist.tuning.table import Selection
+
+Table: TypeAlias = "Selection | str | os.PathLike[str] | None"
 Places = tuple[Place | None, Place | None]  # locations in `empty` arrays of the output and of a separate input
 
 NOT_ONE_NODE = "the ranks are on several nodes, or there is only one rank"
@@ -207,7 +208,7 @@ def _local_info(
             selection = load_selection(table)
         except (OSError, TypeError, ValueError) as error:
             no_table = f"the selection table cannot be used: {error}"
-    gpu = gpu_assignment(device) if isinstance(device, CudaAccelerator) else None
+    gpu = _gpu_of(device) if device else None
     return _RankInfo(signature, problem, compiled, places, unshareable, aware, selection, no_table, dropped, gpu)
 
 
@@ -234,6 +235,13 @@ def _not_bounced(transport: MpiTransport, topology: Sequence[int], compiled: boo
 # --- device memory ---
 
 
+def _gpu_of(device: Accelerator) -> GpuAssignment | None:
+    from hpcdist.device.cuda import CudaAccelerator
+    from hpcdist.device.local import gpu_assignment
+
+    return gpu_assignment(device) if isinstance(device, CudaAccelerator) else None
+
+
 def _awareness(transport: MpiTransport) -> cuda_aware.Awareness | None:
     """Return whether MPI is known to be CUDA-aware, on the first rank of each node; None on other ranks.
 
@@ -248,6 +256,8 @@ def _device_facts(
     transport: MpiTransport, device: Accelerator, buffer: NDArray, out: NDArray | None, answers: Sequence[_RankInfo]
 ) -> paths.PathFacts:
     """Determine which GPU transfer methods all ranks can use, such as peer access or CUDA-aware MPI. Collective."""
+    from hpcdist.device.local import needlessly_shared
+
     nodes = len(set(transport.topology))
     unshareable, unopened = format_rank_messages([each.unshareable for each in answers]) or None, None
     if nodes == 1 and not unshareable and answers[0].signature.path in (AUTO, PEER):

@@ -66,7 +66,8 @@ class HostPlans:
         program = TypedProgram(self._programs[reads_input], data.elements, f"{call.op}, {call.dtype}")
         arrays: list[list[NDArray]] = []
         if self._is_zero_copy:
-            assert source is not None and target is not None
+            assert source is not None
+            assert target is not None
             arrays = [views(transport, each, self._neighbors) for each in (source if reads_input else target, target)]
         addresses = [(address_of(one), address_of(other)) for one, other in zip(*arrays, strict=True)]
         executor = Executor(transport, self._tag, decision.compiled, self._banks, addresses)

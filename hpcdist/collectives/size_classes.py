@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -23,7 +23,9 @@ from hpcdist.schedule.unbound import UnboundProgram
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
 from hpcdist.tuning import by_size
 from hpcdist.tuning.auto import load_selection
-from hpcdist.tuning.table import Selection
+
+if TYPE_CHECKING:
+    from hpcdist.tuning.table import Selection
 
 SMALLEST_CLASS = 256  # bytes; the upper limits of the size classes are the powers of two from here up
 MAX_RIDING = 1 << 15  # bytes that can ride with the same-call check; below the eager limits of TCP transports

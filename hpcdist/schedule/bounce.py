@@ -123,7 +123,9 @@ class _Lowering:
     def __init__(self, transfers: Transfers, node: Node, contents: Contents) -> None:
         self._transfers, self._node, self._home, size = transfers, node, contents.home, len(node.ranks)
         rows = Rows.concatenate([*transfers.steps.values()])
-        self.merged = int(np.gcd.reduce([transfers.chunks, *np.unique([rows.src_chunk, rows.dst_chunk, rows.count])]))
+        self.merged = int(
+            np.gcd.reduce(np.concatenate([[transfers.chunks], rows.src_chunk, rows.dst_chunk, rows.count]))
+        )
         self._moves = {number: _Moves.of(rows, self.merged) for number, rows in transfers.steps.items()}
         self.written, self.used = self._coarse(contents.written), np.zeros(size, np.int64)
         self._shape = size, (transfers.chunks + transfers.input_chunks) // self.merged
@@ -164,7 +166,7 @@ class _Lowering:
     def _liveness(self) -> tuple[Mask, dict[int, tuple[Mask, Mask]]]:
         """Return the initial values that are sent, and for each step the values that are sent or kept after it."""
         sent, later, me = np.zeros(self._shape, bool), {}, self._node.me
-        kept = self._transfers.needed.reshape(-1, self.merged).any(axis=1)
+        kept = np.asarray(self._transfers.needed.reshape(-1, self.merged).any(axis=1))
         for number, moves in reversed(self._moves.items()):
             later[number] = sent, kept
             remote, mine = moves.src != moves.dst, moves.dst == me
@@ -224,7 +226,7 @@ class _Lowering:
         np.add.at(self._reads, (moves.src[remote], moves.src_chunk[remote]), 1)
         self._touches[read.owner[remote], moves.dst[remote]] = True
         heard = self._heard[max(self._heard)].copy()
-        for earlier in np.unique(read.phase[remote]).tolist():
+        for earlier in {*read.phase[remote].tolist()}:
             awaits, chosen = np.zeros(heard.shape, np.float32), remote & (read.phase == earlier)
             awaits[moves.dst[chosen], moves.src[chosen]] = 1
             heard |= awaits @ self._heard[earlier] > 0

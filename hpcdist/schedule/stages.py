@@ -33,12 +33,12 @@ class Sizes(NamedTuple):
     """The sizes that a program is lowered for.
 
     Attributes:
-        count: The program must serve arrays whose chunks are no larger than those of this many elements.
+        length: The program must serve arrays whose chunks are no larger than those of this many elements.
         itemsize: Bytes per element.
         segments: Maximum message size in elements for each peer. The smallest must be the same on all ranks.
     """
 
-    count: int
+    length: int
     itemsize: int
     segments: Sequence[int]
 
@@ -62,7 +62,7 @@ def lower_unbound(
         single_copy: Whether a direct schedule on one node reads the neighbors' inputs; see `single_copy`.
     """
     average = average and schedule.size > 1
-    if node and single_copy and (direct := lower_single_copy(schedule, node, sizes.count, sizes.itemsize, average)):
+    if node and single_copy and (direct := lower_single_copy(schedule, node, sizes.length, sizes.itemsize, average)):
         return direct
     local, delivered = dict(_local_steps(schedule, node)) if node else {}, schedule.delivered_to(rank)
     contents = Contents(np.zeros(schedule.chunks, bool), _home(schedule, rank, average))
@@ -71,9 +71,9 @@ def lower_unbound(
         steps, stage = [*numbers], None
         if is_local and node:
             transfers = _transfers(schedule, rank, {number: local[number] for number in steps}, average)
-            stage = bounce_stage(transfers, node, contents, sizes.count, sizes.itemsize, Action.VERDICT)
+            stage = bounce_stage(transfers, node, contents, sizes.length, sizes.itemsize, Action.VERDICT)
         if stage is None:
-            units = Units.of(schedule, sizes.count, sizes.segments)
+            units = Units.of(schedule, sizes.length, sizes.segments)
             program = lower(schedule, rank, units.chunk_map, units.segments, average=average, steps=steps)
             stage, inbox = message_stage(program, units, contents), max(inbox, program.inbox * units.capacity)
         stages.append(stage)
@@ -83,7 +83,7 @@ def lower_unbound(
         rest += copies(last, delivered & contents.written, Region.WORK, Region.TARGET)
     stages = [stage for stage in (*stages, Stage(tuple(rest), schedule.chunks)) if stage.instructions]
     places = (place for stage in stages for instruction in stage.instructions for place in instruction.targets)
-    work = sizes.count if any(place.region is Region.WORK for place in places) else 0
+    work = sizes.length if any(place.region is Region.WORK for place in places) else 0
     return UnboundProgram(schedule, tuple(stages), work, inbox)
 
 
@@ -157,7 +157,7 @@ def lower_zero_copy(
             return flag_barrier(barrier, 1 + earlier * barrier_phases(barrier), step)
         return [each._replace(step=step) for each in message_barrier(barrier, reach.ranks, rank, first=message)]
 
-    units, everything = Units.of(schedule, sizes.count, sizes.segments), np.ones(schedule.chunks, bool)
+    units, everything = Units.of(schedule, sizes.length, sizes.segments), np.ones(schedule.chunks, bool)
     options = {"average": average, "reads_input": reads_input, "at_once": True}
     program = lower(schedule, rank, units.chunk_map, units.segments, reachable=reach, **options)  # type: ignore[arg-type]
     stages = [message_stage(program, units, Contents(everything, Region.TARGET), instructions)]
@@ -239,7 +239,7 @@ def _payload_stage(steps: Sequence[Rows], node: Node, chunks: int, sizes: Sizes,
     everything = np.ones(chunks, bool)
     whole = {number: replace(rows, count=rows.count * chunks) for number, rows in enumerate(steps) if len(rows)}
     transfers, contents = Transfers(whole, chunks, 0, everything), Contents(everything.copy(), Region.CHECK)
-    stage = bounce_stage(transfers, node, contents, sizes.count, sizes.itemsize, on_mismatch)
+    stage = bounce_stage(transfers, node, contents, sizes.length, sizes.itemsize, on_mismatch)
     if stage is None:
         raise ValueError(f"banks of {node.bank_nbytes} bytes are too small for elements of {sizes.itemsize} bytes")
     return stage

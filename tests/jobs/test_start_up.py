@@ -6,9 +6,9 @@ import subprocess
 import sys
 
 NOT_NEEDED = {
-    *("click", "psutil", "numpy.ma", "torch"),
+    *("click", "psutil", "numpy.ma", "torch", "numba", "llvmlite", "msgspec"),
     *("csv", "difflib", "gzip", "subprocess", "tomllib"),
-    *("hpcdist.mpi.launcher", "hpcdist.mpi.supervisor", "hpcdist.util.parameters"),
+    *("hpcdist.mpi.launcher", "hpcdist.mpi.supervisor", "hpcdist.util.parameters", "hpcdist.collectives.plan"),
 }
 
 SCRIPT = """
@@ -31,7 +31,7 @@ def test_the_first_allreduce_loads_no_heavy_module(tmp_path):
     launch = [sys.executable, "-m", "hpcdist", "run", "-n", "2", "--", sys.executable, "-c", SCRIPT, tmp_path]
     chosen = ("HPCDIST_INTERFACE", "HPCDIST_SELECTION")  # each needs more modules
     environment = {name: value for name, value in os.environ.items() if name not in chosen}
-    done = subprocess.run(launch, env=environment | {"HPCDIST_COMPILED": "0"}, capture_output=True, text=True)
+    done = subprocess.run(launch, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     for rank in range(2):
         loaded = set(json.loads((tmp_path / f"{rank}.json").read_text()))

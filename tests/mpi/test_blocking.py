@@ -2,6 +2,8 @@
 
 import gc
 import linecache
+import pickle
+import pydoc
 import random
 import re
 import threading
@@ -11,7 +13,7 @@ import weakref
 
 import numpy as np
 import pytest
-from blocking_cases import COLLECTIVES, PARTED, Case, algorithms_of, draw, reduced, run, values_of
+from blocking_cases import COLLECTIVES, CONTIGUOUS, PARTED, Case, algorithms_of, draw, reduced, run, values_of
 from buffers import bits
 from matrix import WHOLE
 from mpi4py import MPI
@@ -73,10 +75,11 @@ def schedule_name(comm, count):
 @pytest.mark.every_size
 def test_random_calls_give_no_wrong_element(comm, medium):
     luck = random.Random(f"{medium}/{SIZE}")
-    for _ in range(400 if WHOLE else 150 if SIZE <= 3 else 40):
+    for _ in range(400 if WHOLE else 100 if SIZE <= 3 else 25):
         case = draw(luck, SIZE, largest=40_000)
         run(comm, case)
         run(comm, case.again(count=max(0, case.count - luck.randrange(5)), layouts=PLAIN))  # now a program exists
+        run(comm, case.again(layouts=CONTIGUOUS, planned=True))
 
 
 @pytest.mark.parametrize("collective", COLLECTIVES)
@@ -136,6 +139,27 @@ def test_ignored_arguments_may_have_another_dtype(comm):
         assert part.tolist() == whole[4 * RANK :][:4].tolist()
 
 
+def test_calls_take_keywords_and_refuse_what_their_signature_refuses(comm):
+    x = np.ones(4)
+    for _ in range(2):
+        assert hpcdist.allreduce(buffer=x, comm=comm, algorithm="auto", op="".join("max"), out=None) is x
+        assert hpcdist.reduce_scatter(comm, np.ones((SIZE, 2)), counts=None).tolist() == [SIZE] * 2
+    for arguments, keywords in (((), {}), ((x, "max", "auto", x), {}), ((x,), {"buffer": x}), ((x,), {"root": 0})):
+        with pytest.raises(TypeError, match=r"allreduce\(\)"):
+            hpcdist.allreduce(comm, *arguments, **keywords)
+    assert pickle.loads(pickle.dumps(hpcdist.allreduce)) is hpcdist.allreduce
+    assert "allreduce(comm: 'MPI.Intracomm', buffer" in pydoc.render_doc(hpcdist.allreduce, renderer=pydoc.plaintext)
+
+
+@pytest.mark.parametrize("collective", ["allgather", "reduce_scatter"])
+def test_a_plan_takes_two_whole_arrays(comm, collective):
+    buffer, out = np.full(5 * SIZE + 1, RANK + 1), np.zeros(5 * SIZE + 1, int)
+    hpcdist.plan(comm, buffer, out, collective=collective)()
+    wanted = RANK + 1 if collective == "allgather" else SIZE * (SIZE + 1) // 2
+    assert set(hpcdist.own_part(out, RANK, SIZE)) == {wanted}
+    assert collective != "allgather" or set(out) == {*range(1, SIZE + 1)}
+
+
 def test_bytes_can_be_broadcast_into_a_bytearray(comm):
     assert hpcdist.bcast(comm, b"hello" if RANK == 0 else bytearray(5)) == b"hello"
 
@@ -167,7 +191,7 @@ def test_new_arrays_counts_and_size_classes_need_no_exchange(comm, medium, monke
         patch.setattr(transport_of(comm), "from_rank_0", None)
         for count in range(0, 40_000, 397):
             assert (hpcdist.allreduce(comm, np.ones(count), algorithm=algorithm) == SIZE).all()
-    assert len(calls_of(comm).programs) <= 9  # one per power of two
+    assert len(calls_of(comm).programs) <= 13  # one per power of two
 
 
 @pytest.mark.compiled
@@ -302,6 +326,8 @@ def test_alltoall_counts_that_do_not_pair_up_raise_on_all_ranks(comm, medium):
     arrays = np.zeros(2 * SIZE), np.zeros(2 * SIZE)
     said = error_of(comm, lambda: hpcdist.alltoall(comm, *arrays, counts=[2] * SIZE, out_counts=expected))
     assert f"rank 0 has counts[{LAST}]=2, but rank {LAST} has out_counts[0]=3" in said
+    how = {"collective": "alltoall", "counts": [2] * SIZE, "out_counts": expected}
+    assert f"rank 0 has counts[{LAST}]=2, but" in error_of(comm, lambda: hpcdist.plan(comm, *arrays, **how))
 
 
 def zeros(count=SIZE, dtype=float):

@@ -2,7 +2,7 @@
 
 | Module | Contents |
 |---|---|
-| `arguments` | What an engine is given: a program with its data type, the memory of a node, and the arguments of a run |
+| `arguments` | What an engine is given: a typed program, the memory of a node, and the arguments of a run |
 | `reference` | The interpreter in Python, with explicit mpi4py calls. kernels/engine/ has the same in C |
 | `executor` | Chooses the interpreter, waits for its runs, and reports errors and hangs |
 | `banks` | The shared memory of a communicator or a plan |

@@ -19,7 +19,7 @@ STAGGER = 32  # the flags of this many neighbors lie in different cache sets
 
 
 def bank_nbytes_for(nbytes: int, neighbors: int) -> int:
-    """Return the size of the banks for a plan on an array of `nbytes`, through which it passes in one round if small."""
+    """Return the size of the banks for a plan on `nbytes`. A small array passes through them in one round."""
     return min(BANK_NBYTES, -(-(BANK_HEADER + nbytes + neighbors * CACHE_LINE) // ALIGNMENT) * ALIGNMENT)
 
 

@@ -99,7 +99,7 @@ def _slowed(
     plan = world.plan(buffer, algorithm=algorithm)
     usual = _seconds(plan)
     if MPI.COMM_WORLD.rank == rank and (bound := _program(plan)):
-        steps = len(bound.program.schedule.steps)
+        steps = len(bound.program.code.schedule.steps)
         for step in range(steps):
             _insert(plan, step, partial(time.sleep, (factor - 1) * usual / steps))
     return usual, _seconds(plan)
