@@ -28,6 +28,7 @@ from hpcdist.collectives.size_classes import CallKind
 from hpcdist.faults.quorum import Quorum, Rules
 from hpcdist.faults.quorum_server import Heartbeat, QuorumServer
 from hpcdist.mpi.out_of_band import Peer
+from hpcdist.transport import node_memory
 
 SIZES = (64, 512, 2048, 8192, 16384)
 RANKS_PER_NODE = (8, 128)
@@ -83,7 +84,12 @@ def first_plan(ranks, per_node, nbytes=64 << 20):
 def first_call(ranks, per_node, nbytes=64 << 20, collective="allreduce"):
     """Return a function that does everything that a communicator's first blocking call does before it sends."""
     comm, kind = LargeComm(ranks, per_node), CallKind(collective, np.dtype(np.float32), "sum", "auto", 0)
-    return lambda: calls_of(comm).programs.get(kind, nbytes // 4)
+
+    def run():
+        with mock.patch.object(node_memory, "_send"):  # no other process is there to take the descriptor
+            calls_of(comm).programs.get(kind, nbytes // 4)
+
+    return run
 
 
 def _state(nbytes):

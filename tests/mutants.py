@@ -41,7 +41,7 @@ from coverage import Coverage, CoverageData
 
 PARTS = {
     "transport": ("transport/*.py", "mpi/*.py"),
-    "execution": ("executor/*.py", "executor/intranode/*.py", "schedule/program.py", "util/watchdog.py"),
+    "execution": ("executor/*.py", "executor/*/*.py", "schedule/program.py", "util/watchdog.py"),
     "plans and calls": ("collectives/*.py",),
     "checkpoint": ("checkpoint/*.py", "checkpoint/partner/*.py"),
     "train": ("train/*.py",),
@@ -337,8 +337,6 @@ class Reach:
 
     def chosen(self, mutant: Mutant, ring: Ring) -> list[str]:
         """Return the tests of a suite to run for a mutant, or the suite's folders to run all of them."""
-        if mutant.file.endswith("_loops.py"):
-            return list(ring.folders)
         if self.everywhere(mutant):
             return sorted(self.of(mutant, ring.folders))
         if not mutant.at_import and any(self._of_module[each.folders, mutant.file] for each in MEASURED):

@@ -21,7 +21,7 @@ from hpcdist.cli.main import main
 RELEASES = Path(__file__).parent / "compat" / "releases"
 FIRST, SECOND, THIRD = ALL = ("ccea8a9", "89905e5", "1e1522c")
 REMOVED = set((RELEASES / "removed.txt").read_text().split())
-OPTIONAL = ("torch", "numba", "llvmlite", "simgrid", "harness", "google")  # what some modules need and may not find
+OPTIONAL = ("torch", "numba", "simgrid", "harness", "google")  # what some modules need and may not find
 
 old_names_allowed = pytest.mark.filterwarnings("ignore::hpcdist.compat.deprecation.HpcdistDeprecationWarning")
 

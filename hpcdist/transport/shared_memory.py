@@ -8,8 +8,10 @@ other ranks, and an array that is still referenced then keeps its own memory map
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Sequence
-from functools import partial
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property, partial
+from itertools import count
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -173,13 +175,17 @@ class SharedMemoryPool:
         """
         if self.transport.freed:
             return None
+        if transport is self.transport:
+            return self._positions
         group = transport.comm.Get_group()
         ranks = group.Translate_ranks(list(range(transport.size)), self.group)
         group.Free()
-        if MPI.UNDEFINED in ranks:
-            return None
-        nodes = self.transport.topology
-        return [(nodes[rank], nodes[:rank].count(nodes[rank])) for rank in ranks]
+        return None if MPI.UNDEFINED in ranks else [self._positions[rank] for rank in ranks]
+
+    @cached_property
+    def _positions(self) -> list[tuple[int, int]]:
+        counters: defaultdict[int, Iterator[int]] = defaultdict(count)
+        return [(node, next(counters[node])) for node in self.transport.topology]
 
 
 _POOLS: set[SharedMemoryPool] = set()  # of the communicators that have not been freed

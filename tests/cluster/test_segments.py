@@ -17,14 +17,16 @@ import sys
 import numpy as np
 from mpi4py import MPI
 import hpcdist
-from hpcdist.schedule.program import OpKind
+from hpcdist.schedule.layout import near_equal
+from hpcdist.schedule.unbound import Action
 comm, asked = MPI.COMM_WORLD, int(sys.argv[1])
 numbers = np.arange(1 << 20, dtype=np.int64) * (comm.rank + 1)
 plan = hpcdist.plan(comm, numbers, algorithm="ring", segment_nbytes=None if asked < 0 else asked)
 plan()
 assert (numbers == np.arange(1 << 20) * 6).all()
-sent = [op for op in plan.bound.program.operations if op.kind is OpKind.SEND]
-largest = max(8 * op.count for op in sent)
+stage, starts = plan.bound.program.code.stages[0], near_equal(numbers.size, 3)
+sent = [(each.extent.unit, each.units) for each in stage.instructions if each.action is Action.SEND]
+largest = max(8 * (stage.offset(unit + units, starts) - stage.offset(unit, starts)) for unit, units in sent)
 print("CUT", comm.rank, plan.segment_nbytes, largest, flush=True)
 """
 DEFAULT, PIECE = 4 << 20, 60 << 10

@@ -201,7 +201,7 @@ reducer.wait()
         (
             "hpcdist.allreduce(comm, buffer)",
             "hpcdist.allreduce(comm, buffer)",
-            "in the check that all ranks make the same call",
+            "in allreduce by recursive_doubling, sum of float64 (800 bytes, call 3): the check that all ranks make",
         ),
         ("plan = hpcdist.plan(comm, buffer)", "plan.close()", "waits for all ranks to close a plan"),
     ],

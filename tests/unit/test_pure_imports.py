@@ -68,10 +68,7 @@ NEED_MPI = (
     "controller.start",
     "doctor",
     "dropin",
-    "executor.intranode.bounce_buffers",
-    "executor.intranode.capability",
     "executor.intranode.gpu_peer_memory",
-    "executor.intranode.in_place",
     "executor.progress_thread",
     "executor.unbound",
     "faults.injection.job",
@@ -131,7 +128,7 @@ def run(program):
 def test_modules_that_do_not_need_mpi_import_without_mpi4py():
     pure = [name for name in modules(Path(hpcdist.__file__).parent, "hpcdist.") if not needs(name, NEED_MPI)]
     if not find_spec("numba"):
-        pure = [name for name in pure if not name.endswith(("_loops", "kernels.native"))]
+        pure = [name for name in pure if not name.endswith("flow_loops")]
     assert {"hpcdist.schedule.ir", "hpcdist.algorithms.ring", "hpcdist.kernels.reduce", "hpcdist.cli.main"} <= set(pure)
     each = """
 import importlib, traceback

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-PROGRAM = "from hpcdist.transport.mpi import native_library; print(native_library().yields)"
+PROGRAM = "from hpcdist.mpi.quirks import yields_when_idle; print(yields_when_idle())"
 
 
 @pytest.mark.sampled
