@@ -50,7 +50,7 @@ class _Run(property):
     """Run the collective and block until the result is ready. All ranks must run the plan."""
 
     # As a property, `plan()` reaches compiled code without a Python frame. This method serves `Plan.__call__(plan)`.
-    def __call__(_descriptor, self: Plan, /) -> None:  # noqa: N805
+    def __call__(_descriptor, self: Plan, /) -> None:
         self._shortcut()
 
 
