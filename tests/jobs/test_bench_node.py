@@ -148,10 +148,17 @@ def _is_ours(path, folder):
         return False
 
 
-def test_calls_benchmark_verifies_and_pairs_every_pattern(tmp_path, places):
+@pytest.mark.parametrize(("ranks", "compiler"), [("2", "cc"), ("3", "no-such-compiler")])
+def test_calls_benchmark_verifies_and_pairs_every_pattern(tmp_path, places, monkeypatch, ranks, compiler):
+    monkeypatch.setenv("CC", compiler)
+    from_c = shutil.which(compiler) is not None
     command = [*BENCH, "calls", *places, "--hosts", "0", "--sizes", "64,100KiB", "--rounds", "1", "--seconds", "0"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = subprocess.run([*command, "--ranks", ranks], capture_output=True, text=True, check=False)
     report = read(tmp_path / "out" / "bench.json", AllreducePart)
     assert (len(report.rows), report.wrong) == (2, []), done.stderr
-    assert all(len(row.ratios) == 9 and len(row.wrong) == 18 for row in report.rows)
-    assert "| allreduce, changing count |" in (tmp_path / "out" / "bench.md").read_text()
+    assert all(len(row.ratios) == 19 + from_c and len(row.wrong) == 31 + from_c for row in report.rows)
+    text = (tmp_path / "out" / "bench.md").read_text()
+    assert "| allreduce, changing count |" in text
+    assert text.count("| scatter |") == 2  # over the library, and the plan over the blocking call
+    assert ("| allreduce / C |" in text) == from_c
+    assert ("no library was called from C" in text) != from_c

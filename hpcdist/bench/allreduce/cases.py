@@ -18,8 +18,9 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.bench.allreduce import other_collectives
+from hpcdist.bench.allreduce import c_loop
 from hpcdist.bench.allreduce.links import Neighbours, network
+from hpcdist.bench.allreduce.other_collectives import OtherCollectives
 from hpcdist.bench.allreduce.ratios import link_bytes
 from hpcdist.bench.allreduce.record import AllreducePart
 from hpcdist.bench.allreduce.task import (
@@ -27,9 +28,12 @@ from hpcdist.bench.allreduce.task import (
     AUTO,
     CALL,
     COPY,
+    FROM_C,
     KINDS,
     LIBRARY,
+    LOOP,
     OTHER_COLLECTIVES,
+    PLAN,
     RAW,
     REGISTERED,
     Task,
@@ -142,7 +146,7 @@ class SizeCases(InterleavedCases):
             return self._plan(name, "float32", name == REGISTERED)
         side, _, variant = name.partition(", ")
         if variant:
-            return self._blocking(name, side, variant)
+            return self._call(name, side, variant)
         array, numbers = self._array("float32", False), self._numbers("float32")
         if name == RAW:
             return Case(name, self._raw(), numbers)
@@ -158,11 +162,21 @@ class SizeCases(InterleavedCases):
             Case(name, ways[name], numbers, array, array) if name in ways else self._plan(name, "float32", False, name)
         )
 
-    def _blocking(self, name: str, side: str, variant: str) -> Case:
+    def _call(self, name: str, side: str, variant: str) -> Case:
         """Set up a call pattern of all-reduce, or another collective, for hpcdist or the library."""
         comm, numbers = self.comm, self._numbers("float32")
         if variant in OTHER_COLLECTIVES:
-            return other_collectives.case_of(name, side, variant, comm, *self._divisible_arrays, numbers)
+            return self._other_collectives.case(name, side, variant)
+        array = self._patterns.array
+        if name == FROM_C:
+            return Case(
+                name, on_all(comm, lambda: c_loop.allreduce_loop(comm, array)), numbers, array, array, loops=True
+            )
+        if name == LOOP:
+            return Case(name, partial(_allreduce_loop, comm, array), numbers, array, array, loops=True)
+        if side == PLAN:
+            plan = calls.plan(comm, array)
+            return Case(name, plan, numbers, array, array, plan=plan)
         library, ours = partial(comm.Allreduce, MPI.IN_PLACE), partial(calls.allreduce, comm)
         return self._patterns.case(name, variant, library if side == LIBRARY else ours)
 
@@ -171,9 +185,8 @@ class SizeCases(InterleavedCases):
         return on_all(self.comm, partial(CallPatterns, self.count, self._numbers("float32")))
 
     @cached_property
-    def _divisible_arrays(self) -> tuple[NDArray, NDArray]:
-        count = max(1, self.count // self.comm.size) * self.comm.size
-        return on_all(self.comm, lambda: (np.ones(count, np.float32), np.ones(count, np.float32)))
+    def _other_collectives(self) -> OtherCollectives:
+        return on_all(self.comm, partial(OtherCollectives, self.comm, self.count, self._numbers("float32")))
 
     def _plan(self, name: str, dtype: str, registered: bool, algorithm: str = "auto") -> Case:
         array = self._array(dtype, registered)
@@ -233,6 +246,11 @@ class SizeCases(InterleavedCases):
         self.arrays.clear()
         self.pages.clear()
         calls.release(self.comm)
+
+
+def _allreduce_loop(comm: MPI.Intracomm, array: NDArray, iterations: int) -> None:
+    for _ in range(iterations):
+        calls.allreduce(comm, array)
 
 
 def chosen(cases: Sequence[Case]) -> str:

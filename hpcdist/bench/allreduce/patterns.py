@@ -1,16 +1,28 @@
-"""`hpcdist bench calls`: blocking calls in the patterns that programs use, with default settings."""
+"""`hpcdist bench calls`: blocking calls in the patterns that programs use, and plans, with default settings."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
 
-from hpcdist.bench.allreduce import peer_report
+from hpcdist.bench.allreduce import c_loop, peer_report
 from hpcdist.bench.allreduce.node import here
 from hpcdist.bench.allreduce.peer_report import PeerSelection
 from hpcdist.bench.allreduce.record import CALLS, AllreducePart, part_of
 from hpcdist.bench.allreduce.rounds import Rounds, RoundSettings
-from hpcdist.bench.allreduce.task import CALL, LIBRARY, OTHER_COLLECTIVES, Link, Samples, Task, addressed
+from hpcdist.bench.allreduce.task import (
+    CALL,
+    COLLECTIVES,
+    FROM_C,
+    LIBRARY,
+    LOOP,
+    OTHER_COLLECTIVES,
+    PLAN,
+    Link,
+    Samples,
+    Task,
+    addressed,
+)
 from hpcdist.bench.harness import options
 from hpcdist.bench.harness.draft import Draft
 from hpcdist.bench.harness.launch import Hosts
@@ -21,16 +33,32 @@ from hpcdist.cluster import plan
 PART = CALLS
 SIZES = "64,4KiB,64KiB,1MiB,16MiB"
 SECONDS = 300.0
-PAIRS = tuple((addressed(CALL, name), addressed(LIBRARY, name)) for name in (*PATTERNS, *OTHER_COLLECTIVES))
+PATTERN_PAIRS = tuple((addressed(CALL, name), addressed(LIBRARY, name)) for name in PATTERNS)
+PAIRS = (
+    *PATTERN_PAIRS,
+    (LOOP, FROM_C),
+    *((addressed(CALL, name), addressed(LIBRARY, name)) for name in OTHER_COLLECTIVES),
+    *((addressed(PLAN, name), addressed(CALL, name)) for name in COLLECTIVES),
+)
 SAMPLES = Samples(5, 21, 200, 2)
 ON_HOSTS, CASE_SECONDS, LEAST_ROUNDS = Samples(2, 9, 20, 1), 0.3, 3
 
 
-def cases(patterns: Sequence[str], peer: Peer) -> tuple[str, ...]:
-    """Return the names of the operations to time with the library `peer`. Gloo runs only its own all-reduce."""
+def cases(pairs: Sequence[tuple[str, str]], peer: Peer) -> tuple[str, ...]:
+    """Return the operations in `pairs` to time with the library `peer`. Gloo runs only its own all-reduce."""
     if peer.mpi:
-        return tuple(addressed(side, name) for name in patterns for side in (LIBRARY, CALL))
+        return tuple(dict.fromkeys(case for pair in pairs for case in reversed(pair)))
     return tuple(addressed(LIBRARY, name) for name in PATTERNS)
+
+
+def local_pairs(part: AllreducePart) -> tuple[tuple[str, str], ...]:
+    """Return the pairs to time on this machine. If the C loop cannot be built, omit it and record why in `part`."""
+    try:
+        c_loop.compiled()
+    except OSError as error:
+        part.peers["C compiler"] = f"none that works, so no library was called from C ({error})"
+        return tuple(pair for pair in PAIRS if FROM_C not in pair)
+    return PAIRS
 
 
 def measure(
@@ -44,15 +72,16 @@ def measure(
     seconds: float,
     name: str,
 ) -> None:
-    """Time all patterns on this machine for each count in `ranks`, and all-reduce's on each count of `hosts`."""
+    """Time everything on this machine for each count in `ranks`, and all-reduce's patterns on each count of `hosts`."""
     if any(ranks):
         part, found = asked.begin(draft, PART, NAMES)
+        pairs = local_pairs(part)
         for count in filter(None, ranks):
-            settings = RoundSettings(PART, count, rounds, rounds, seconds, PAIRS)
-            here(draft, part, found, settings, sizes, SAMPLES, partial(cases, (*PATTERNS, *OTHER_COLLECTIVES)))
+            settings = RoundSettings(PART, count, rounds, rounds, seconds, pairs)
+            here(draft, part, found, settings, sizes, SAMPLES, partial(cases, pairs))
     for count in filter(None, hosts):
         part, found = asked.begin(draft, part_of(PART, plan.format_rate(rate), count), NAMES)
-        settings = RoundSettings(PART, count, rounds, min(LEAST_ROUNDS, rounds), seconds, PAIRS)
+        settings = RoundSettings(PART, count, rounds, min(LEAST_ROUNDS, rounds), seconds, PATTERN_PAIRS)
         task = Task(sizes, (), "", CASE_SECONDS, *ON_HOSTS, 0, Link(rate))
         draft.on_hosts(part, plan.network(count, rate), name, partial(_on_hosts, draft, part, found, settings, task))
 
@@ -65,13 +94,14 @@ def _on_hosts(
     task: Task,
     hosts: Hosts,
 ) -> None:
-    Rounds(draft, part, hosts, found, asked, task, partial(cases, PATTERNS)).run()
+    Rounds(draft, part, hosts, found, asked, task, partial(cases, asked.pairs)).run()
 
 
 command = peer_report.peer_subcommand(
     PART,
     "Compare hpcdist's blocking calls with those of MPI libraries and Gloo, with default settings: all-reduce on one "
-    "array, on many arrays, on temporaries and with changing counts, and on this machine also the other collectives.",
+    "array, on many arrays, on temporaries and with changing counts. On this machine, also compare all-reduce with "
+    "MPI_Allreduce called from C, the other collectives with mpi4py, and each plan with its blocking call.",
     measure,
     options.sizes(SIZES),
     options.numbers(

@@ -51,8 +51,8 @@ EXPLANATION = f"""\
   chosen by median time, among the libraries that took part in at least half of the rounds.
 - The libraries use their default algorithm selection. Where noted above, hpcdist uses selection tables tuned on the
   same ranks just before the run. Open MPI and MPICH can also be tuned (`hpcdist export`), but were not.
-- MPI libraries are called through mpi4py with pre-bound arguments. A call from C takes about 0.5 us less, which matters
-  at 8 B.
+- Unless a table is marked "C", MPI libraries are called through mpi4py with pre-bound arguments. A call from C takes
+  about 0.5 us less, which matters for small buffers.
 - "memcpy" is a copy of the buffer, made by all ranks at the same time.
 """
 OF_THE_NETWORK = """\

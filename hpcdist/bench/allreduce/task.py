@@ -13,12 +13,14 @@ from hpcdist.util import atomic_files, typed_json
 LIBRARY = "library"  # the library's own all-reduce, in place
 AUTO = "auto"  # hpcdist: a plan bound to the same ordinary array
 CALL = "one line"  # hpcdist: the blocking call `hpcdist.allreduce` on the same array
+PLAN = "plan"  # hpcdist: a plan of one of `COLLECTIVES`, bound to the arrays of the blocking call
 NAMES = (*ALLREDUCE, SHARED)  # hpcdist: one case per algorithm
 REGISTERED = "registered"  # hpcdist: a plan bound to an array from `hpcdist.empty`
 COPY = "memcpy"  # a copy of the buffer, by all ranks at the same time
 RAW = "raw TCP"  # a ring exchange of as many bytes as an all-reduce must send
 
-OTHER_COLLECTIVES = ("bcast", "reduce", "allgather", "reduce_scatter", "alltoall")
+OTHER_COLLECTIVES = ("bcast", "reduce", "allgather", "reduce_scatter", "alltoall", "gather", "scatter")
+COLLECTIVES = ("allreduce", *OTHER_COLLECTIVES)
 
 ORDINARY = "ordinary"
 HALVES = ("float16", "bfloat16")
@@ -37,11 +39,14 @@ ADDRESSES: dict[str, tuple[int, int | None]] = {  # name -> (input offset, outpu
 def addressed(case: str, name: str) -> str:
     """Return the name under which the operation `case` is stored when it is timed in a given variant.
 
-    `name` is a call pattern, or an offset in bytes within a memory page, such as "16", or "16 to 1056" for input and
-    output.
+    `name` is a call pattern, a collective, or an offset in bytes within a memory page, such as "16", or "16 to 1056"
+    for input and output.
     """
     return f"{case}, {name}"
 
+
+LOOP = addressed(CALL, "allreduce")  # `hpcdist.allreduce` in a plain Python loop
+FROM_C = addressed(LIBRARY, "from C")  # `MPI_Allreduce` in a C loop
 
 ADDRESSED = {  # case -> (case without address, offsets)
     addressed(case, name): (case, offsets) for name, offsets in ADDRESSES.items() for case in (LIBRARY, AUTO)

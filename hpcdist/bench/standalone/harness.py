@@ -125,12 +125,14 @@ class Case:
     """
 
     name: str
-    call: Callable[[], object]
+    call: Callable[..., object]
     numbers: InputData
     buffer: NDArray | None = None
     result: NDArray | None = None
     copies: bool = False  # the expected result is a copy of the input, not the sum
     plan: Any = None
+    arguments: tuple[Any, ...] = ()  # of `call`
+    loops: bool = False  # `call` takes a number of iterations, and runs the timed loop itself
     verify: Callable[[], int] | None = None  # replaces the check of a sum: runs the call, counts incorrect elements
     wrong: int = 0
     seconds: float = 0.0  # duration of the verification call
@@ -148,9 +150,14 @@ class CallPatterns:
         arrays = ARRAYS_IN_TURN if count < 1 << 20 else ARRAYS_IN_TURN // 4
         self._arrays = [self._long[:count], *(np.full(count, 0, np.float32) for _ in range(arrays - 1))]
 
+    @property
+    def array(self) -> NDArray:
+        """The array of the pattern `SAME`."""
+        return self._arrays[0]
+
     def case(self, name: str, pattern: str, allreduce: Callable[[NDArray], object]) -> Case:
         """Return a case for one of `PATTERNS`. Its first call, which is the verified one, reduces the case's buffer."""
-        first, long = self._arrays[0], self._long
+        first, long = self.array, self._long
         arrays, counts = cycle(self._arrays), cycle(range(self._count, self._count + COUNTS))
 
         def temporary() -> None:
@@ -242,10 +249,14 @@ class InterleavedCases:
 
     def sample(self, case: Case, iterations: int) -> float:
         """Return this rank's seconds per call for `iterations` back-to-back calls after a barrier."""
+        call, arguments = case.call, case.arguments
         self.ranks.barrier()
         began = time.perf_counter()
-        for _ in range(iterations):
-            case.call()
+        if case.loops:
+            call(iterations)
+        else:
+            for _ in range(iterations):
+                call(*arguments)
         return (time.perf_counter() - began) / iterations
 
     def _fill(self, case: Case) -> None:

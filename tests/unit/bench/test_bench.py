@@ -32,7 +32,21 @@ from hpcdist.bench.allreduce.peer_report import KIND
 from hpcdist.bench.allreduce.ratios import Side, best, link_bytes, name_of, paired, ratio, share
 from hpcdist.bench.allreduce.record import AGAIN, WRONG, AllreducePart, Report, Row, TuningAccuracy, part_of
 from hpcdist.bench.allreduce.rounds import Rounds, RoundSettings, case_seconds
-from hpcdist.bench.allreduce.task import ADDRESSED, AUTO, COPY, KINDS, LIBRARY, RAW, REGISTERED, Link, Task, addressed
+from hpcdist.bench.allreduce.task import (
+    ADDRESSED,
+    AUTO,
+    CALL,
+    COPY,
+    FROM_C,
+    KINDS,
+    LIBRARY,
+    LOOP,
+    RAW,
+    REGISTERED,
+    Link,
+    Task,
+    addressed,
+)
 from hpcdist.bench.allreduce.task import NAMES as ALGORITHMS
 from hpcdist.bench.harness import launch, peers, processes
 from hpcdist.bench.harness.draft import Draft
@@ -65,6 +79,32 @@ def of(rows):
     for each in rows:
         found.parts.setdefault(part_of(each.part, each.place, each.ranks), AllreducePart()).rows.append(each)
     return found
+
+
+# --- the tables of calls ---
+
+
+def calls_page(nbytes, times):
+    """Return the report of one round of `bench calls`, given each library's microseconds per case."""
+    rows = [row(peer, nbytes, part="calls", us=us, wrong={}) for peer, us in times.items()]
+    return table.text(of(rows))
+
+
+@pytest.mark.parametrize(("nbytes", "target"), [(64, 1.0), (4 << 10, 0.8), (1 << 20, 0.8), (16 << 20, 0.85)])
+@pytest.mark.parametrize("excess", [-0.01, 0.01])
+def test_allreduce_is_judged_against_the_fastest_library_called_from_c(nbytes, target, excess):
+    own = target + excess
+    text = calls_page(nbytes, {OPEN_MPI: {LOOP: 0.1, FROM_C: 2.0}, INTEL: {LOOP: own, FROM_C: 1.0}})
+    cell = f"{own:.2f} ({own:.2f}-{own:.2f}, n=1)"
+    assert f"| fastest library | {f'**{cell}**' if excess > 0 else cell}, Intel MPI |" in text
+
+
+@pytest.mark.parametrize(("name", "nbytes", "missed"), [("bcast", 64, 0), ("bcast", 4096, 1), ("gather", 64, 1)])
+def test_only_small_bcast_and_reduce_have_a_looser_target(name, nbytes, missed):
+    text = calls_page(nbytes, {OPEN_MPI: {addressed(CALL, name): 1.2, addressed(LIBRARY, name): 1.0}})
+    assert f"| {name} | {'**' * missed}1.20 " in text
+    assert "| allreduce / C |" not in text
+    assert "| plan / blocking call" not in text
 
 
 # --- ratios ---
