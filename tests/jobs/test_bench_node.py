@@ -104,7 +104,7 @@ def test_commits_benchmark_measures_and_validates_both_commits(tmp_path, monkeyp
     assert report.parts["commits"].missing == [], done.stderr
     assert report.wrong == []
     assert [(row.peer, row.nbytes) for row in report.rows] == [(peer, n) for peer in (OLD, NEW) for n in (8, 300 << 10)]
-    assert all(row.us[AUTO] > 0 and row.chosen for row in report.rows)
+    assert all(row.us[AUTO] > 0 and row.us["bfloat16"] > 0 and row.chosen for row in report.rows)
 
 
 def test_size_that_does_not_fit_in_memory_is_skipped(tmp_path):

@@ -33,7 +33,7 @@ from hpcdist.kernels.extension import SWITCH
 PART = COMMITS
 SECONDS = 300.0
 MOST_ON_HOSTS = 16 << 20  # largest buffer on virtual hosts, in bytes
-HERE, ON_HOSTS = (AUTO,), (AUTO, "ring")  # cases to measure locally and on virtual hosts
+HERE, ON_HOSTS = (AUTO, "bfloat16"), (AUTO, "ring")  # cases to measure locally and on virtual hosts
 CASE_SECONDS, SAMPLES = 0.5, Samples(3, 101, 50, 0)
 ROOT = Path(__file__).parents[3]
 
@@ -126,7 +126,8 @@ command = options.subcommand(
     KIND,
     PART,
     "Compare all-reduce time between an earlier git commit of hpcdist and the working tree, on this machine and on "
-    "virtual hosts. Buffer sizes above 16 MiB are not measured on virtual hosts.",
+    "virtual hosts. The operations are float32 plans, and on this machine also a bfloat16 plan with as many elements. "
+    "Buffer sizes above 16 MiB are not measured on virtual hosts.",
     measure,
     click.option("--old", required=True, help="Baseline git commit to compare the working tree with."),
     options.sizes(SIZES),

@@ -13,21 +13,33 @@ from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
-from harness import Case, InterleavedCases, MpiRanks, float32s, task_of, write
+from harness import Case, InputData, InterleavedCases, MpiRanks, float32s, task_of, write
+from ml_dtypes import bfloat16
 from mpi4py import MPI
 
 comm = MPI.COMM_WORLD
+BFLOAT16_BITS = 8  # bfloat16 represents integers of up to 8 bits exactly
 
 
 def measure(plan: Callable[..., Any], nbytes: int, task: Any) -> dict[str, Any]:
-    """Verify and time each algorithm in `task.cases` at one buffer size. Collective over `COMM_WORLD`."""
+    """Verify and time each case in `task.cases` at one buffer size. Collective over `COMM_WORLD`.
+
+    A case is the name of an algorithm, or "bfloat16" for the default algorithm on as many elements of that type.
+    """
     turns, numbers = InterleavedCases(MpiRanks(comm), nbytes, task), float32s(comm.rank, comm.size)
     buffer = np.empty(nbytes // 4, np.float32)
-    plans = {name: plan(comm, buffer, algorithm=name) for name in task.cases}
-    turns.cases = [Case(name, call, numbers, buffer, buffer) for name, call in plans.items()]
+    for name in task.cases:
+        if name == "bfloat16":
+            own, total, small, calls = float32s(comm.rank, comm.size, BFLOAT16_BITS)
+            halves = InputData(own.astype(bfloat16), total.astype(bfloat16), small.astype(bfloat16), calls)
+            array = np.empty(buffer.size, bfloat16)
+            turns.cases.append(Case(name, plan(comm, array), halves, array, array))
+        else:
+            turns.cases.append(Case(name, plan(comm, buffer, algorithm=name), numbers, buffer, buffer))
+    plans: list[Any] = [case.call for case in turns.cases]
     turns.check()
-    found = turns.found(turns.measure(), chosen=next(iter(plans.values())).algorithm)
-    for each in plans.values():
+    found = turns.found(turns.measure(), chosen=plans[0].algorithm)
+    for each in plans:
         each.close()
     return found
 

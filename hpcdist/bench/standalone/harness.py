@@ -40,11 +40,11 @@ class InputData(NamedTuple):
     calls: int
 
 
-def float32s(rank: int, size: int) -> InputData:
-    """Return the float32 test data of `rank` in a job of `size` ranks."""
-    every = [np.random.default_rng(each).integers(1, (1 << SUM_BITS) // size, TILE) for each in range(size)]
+def float32s(rank: int, size: int, bits: int = SUM_BITS) -> InputData:
+    """Return the float32 test data of `rank` in a job of `size` ranks, with sums of at most `bits` bits."""
+    every = [np.random.default_rng(each).integers(1, max(2, (1 << bits) // size), TILE) for each in range(size)]
     own, total = (numbers.astype(np.float32) for numbers in (every[rank], np.sum(every, axis=0)))
-    return InputData(own, total, np.ldexp(own, SMALL), sums_in_place(size, LARGEST - SMALL - SUM_BITS))
+    return InputData(own, total, np.ldexp(own, SMALL), sums_in_place(size, LARGEST - SMALL - bits))
 
 
 def sums_in_place(size: int, powers: int) -> int:
