@@ -81,12 +81,13 @@ def here(
     samples: Samples,
     cases: Callable[[Peer], tuple[str, ...]],
     tables: dict[str, Path] | None = None,
+    launcher: Sequence[str] = (),
 ) -> None:
     """Run the benchmark rounds of all libraries on this machine, skipping sizes that do not fit in memory."""
     sizes = fitting(part, sizes, asked.ranks)
     seconds = case_seconds(asked, len(found), len(sizes), max((len(cases(peer)) for peer in found), default=1))
     task = Task(sizes, (), "", seconds, *samples, 0)
-    Rounds(draft, part, LocalMachine(), found, asked, task, cases, tables).run()
+    Rounds(draft, part, LocalMachine(launcher), found, asked, task, cases, tables).run()
 
 
 def fitting(part: AllreducePart, sizes: tuple[int, ...], ranks: int) -> tuple[int, ...]:

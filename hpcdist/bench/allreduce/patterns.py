@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
+import shutil
+import sys
 from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
+
+import click
 
 from hpcdist.bench.allreduce import c_loop, peer_report
 from hpcdist.bench.allreduce.node import here
@@ -26,13 +32,14 @@ from hpcdist.bench.allreduce.task import (
 from hpcdist.bench.harness import options
 from hpcdist.bench.harness.draft import Draft
 from hpcdist.bench.harness.launch import Hosts
-from hpcdist.bench.harness.peers import NAMES, Peer
+from hpcdist.bench.harness.peers import NAMES, Peer, PeerUnavailable, peer_of
 from hpcdist.bench.standalone.harness import PATTERNS
 from hpcdist.cluster import plan
 
 PART = CALLS
 SIZES = "64,4KiB,64KiB,1MiB,16MiB"
 SECONDS = 300.0
+MOST_RANKS = 1024
 PATTERN_PAIRS = tuple((addressed(CALL, name), addressed(LIBRARY, name)) for name in PATTERNS)
 PAIRS = (
     *PATTERN_PAIRS,
@@ -61,6 +68,24 @@ def local_pairs(part: AllreducePart) -> tuple[tuple[str, str], ...]:
     return PAIRS
 
 
+def _command_words(context: click.Context, option: click.Parameter, text: str | None) -> list[str]:
+    try:
+        words = shlex.split(text or "")
+    except ValueError as error:
+        raise click.BadParameter(f"cannot split {text!r} into words: {error}") from None
+    if words and not shutil.which(words[0]):
+        raise click.BadParameter(f"{words[0]} is not in PATH")
+    return words
+
+
+def _begin_with_own_library(draft: Draft[AllreducePart]) -> tuple[AllreducePart, list[Peer]]:
+    try:
+        found = [peer_of(None, Path(sys.executable))]
+    except PeerUnavailable as error:
+        raise click.ClickException(str(error)) from None
+    return peer_report.begin(draft, PART, found), found
+
+
 def measure(
     draft: Draft[AllreducePart],
     asked: PeerSelection,
@@ -71,14 +96,15 @@ def measure(
     rounds: int,
     seconds: float,
     name: str,
+    launcher: Sequence[str],
 ) -> None:
     """Time everything on this machine for each count in `ranks`, and all-reduce's patterns on each count of `hosts`."""
     if any(ranks):
-        part, found = asked.begin(draft, PART, NAMES)
+        part, found = _begin_with_own_library(draft) if launcher else asked.begin(draft, PART, NAMES)
         pairs = local_pairs(part)
         for count in filter(None, ranks):
             settings = RoundSettings(PART, count, rounds, rounds, seconds, pairs)
-            here(draft, part, found, settings, sizes, SAMPLES, partial(cases, pairs))
+            here(draft, part, found, settings, sizes, SAMPLES, partial(cases, pairs), launcher=launcher)
     for count in filter(None, hosts):
         part, found = asked.begin(draft, part_of(PART, plan.format_rate(rate), count), NAMES)
         settings = RoundSettings(PART, count, rounds, min(LEAST_ROUNDS, rounds), seconds, PATTERN_PAIRS)
@@ -105,7 +131,18 @@ command = peer_report.peer_subcommand(
     measure,
     options.sizes(SIZES),
     options.numbers(
-        "--ranks", "2", "Comma-separated rank counts to run on this machine; 0 runs no local jobs.", none=True
+        "--ranks",
+        "2",
+        "Comma-separated rank counts to run on this machine; 0 runs no local jobs.",
+        none=True,
+        most=MOST_RANKS,
+    ),
+    click.option(
+        "--launcher",
+        metavar="COMMAND",
+        callback=_command_words,
+        help='Start the jobs on this machine with COMMAND -n RANKS, e.g. "srun --mpi=pmix". They then use only the MPI '
+        "library of the current environment, instead of --peers.",
     ),
     options.numbers(
         "--hosts", "6", "Comma-separated numbers of virtual hosts; 0 runs no jobs on virtual hosts.", none=True

@@ -129,7 +129,7 @@ class Rounds:
 
     def _collect(self, number: int, peer: Peer, sizes: tuple[int, ...], out: Path, why: str) -> None:
         found = json.loads(out.read_text()) if out.exists() else {"machine": {}, "rows": [], "missing": []}
-        self.part.machine = self.part.machine or found["machine"]
+        self.part.machine = found["machine"] or self.part.machine
         if found.get("model"):
             self.part.model = self.models[peer.name] = found["model"]
         rows = [self._row(number, peer, each) for each in found["rows"]]

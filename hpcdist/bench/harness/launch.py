@@ -62,15 +62,20 @@ class Place(Protocol):
 
 
 class LocalMachine:
-    """Runs benchmark jobs on the local machine."""
+    """Runs benchmark jobs on the local machine, with the command `launcher` (such as srun) if one is given."""
 
     name = HERE
+
+    def __init__(self, launcher: Sequence[str] = ()) -> None:
+        self.launcher = launcher
 
     def ranks(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
         """Return the command that launches `count` local MPI ranks with the Python environment of the library `peer`.
 
-        The command uses `hpcdist run`, which adds the launcher options that this MPI library needs.
+        The default launcher is `hpcdist run`, which adds the options that this MPI library needs.
         """
+        if self.launcher:
+            return [Process([*self.launcher, "-n", str(count), str(peer.python), *program])]
         crowded = count > len(os.sched_getaffinity(0))
         start = [str(peer.python), *CLI, "run", "-n", str(count), "--", str(peer.python), *program]
         return [Process(start, OVERSUBSCRIBED_VARIABLES.get(peer.name, {}) if crowded else {})]

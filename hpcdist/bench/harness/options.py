@@ -70,18 +70,20 @@ def sizes(
     return click.option("--sizes", type=Listed("sizes", read), default=default, show_default=True, help=words)
 
 
-def numbers(name: str, default: str, words: str, least: int = 2, none: bool = False) -> Callable:
+def numbers(
+    name: str, default: str, words: str, least: int = 2, none: bool = False, most: int = plan.MAX_HOSTS
+) -> Callable:
     """Return a click option that takes a comma-separated list of rank or host counts.
 
-    Each count must be at least `least`. If `none` is true, 0 is also accepted, which lets the user request no job.
-    `words` is the help text.
+    Each count must be from `least` to `most`. If `none` is true, 0 is also accepted, which lets the user request no
+    job. `words` is the help text.
     """
 
     def read(text: str) -> int:
         if none and text == "0":
             return 0
-        if not text.isdecimal() or not least <= int(text) <= plan.MAX_HOSTS:
-            raise ValueError(f"rank or host count must be an integer from {least} to {plan.MAX_HOSTS}, got {text!r}")
+        if not text.isdecimal() or not least <= int(text) <= most:
+            raise ValueError(f"rank or host count must be an integer from {least} to {most}, got {text!r}")
         return int(text)
 
     return click.option(name, type=Listed("numbers", read), default=default, show_default=True, help=words)

@@ -75,8 +75,10 @@ def find(names: Sequence[str], folder: Path, torch: Path) -> tuple[list[Peer], l
     return usable, missing
 
 
-def peer_of(name: str, python: Path) -> Peer:
+def peer_of(name: str | None, python: Path) -> Peer:
     """Check that the interpreter `python` can use the library `name`, and collect version information.
+
+    If `name` is None, any MPI library that is or derives from one of `MPIS` is accepted.
 
     Raises:
         PeerUnavailable: If the interpreter does not exist, cannot load the library, or loads a different one.
@@ -89,7 +91,11 @@ def peer_of(name: str, python: Path) -> Peer:
     if done.returncode:
         raise PeerUnavailable(f"{python} cannot load the library: {output_tail(done.stderr)}")
     found = json.loads(done.stdout.splitlines()[-1])
-    if name in MPIS and maker(found["library"]) != name:
+    loaded = maker(found["library"])
+    name = name or loaded
+    if name is None:
+        raise PeerUnavailable(f"{python} loads {found['library']}, which derives from none of {', '.join(MPIS)}")
+    if name in MPIS and loaded != name:
         raise PeerUnavailable(f"{python} loads {found['library']} instead")
     library = found.pop("library")
     versions = ", ".join([library, *(f"{other} {number}" for other, number in found.items())])
