@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 from contextlib import suppress
 from pathlib import Path
 
@@ -60,6 +61,23 @@ def test_a_sweep_on_more_nodes_than_the_job_has_is_refused(slurm):
     slurm.wait_for(job, *DONE)
     assert slurm.job_state(job) == "FAILED"
     assert "raise --nodes" in (slurm.folder / f"sweep-{job}_2.out").read_text()
+
+
+@pytest.mark.parametrize(
+    "env",
+    [{"CC": "no-such-compiler"}, pytest.param({"LAUNCH": "mpirun", "RANKS": "2 3"}, marks=pytest.mark.soak)],
+    ids=["srun", "mpirun"],
+)
+def test_node_report_describes_the_node_and_has_tables_for_each_rank_count(slurm, env):
+    arguments = ["--sizes", "64,4KiB", "--rounds", "1", "--seconds", "0"]
+    job = submit(slurm, "node_report.sbatch", arguments=arguments, env=env)
+    complete(slurm, job)
+    page = (slurm.folder / f"node-report-{job}.md").read_text()
+    for words in ("Model name:", "Socket(s):", "mpi4py ", "hpcdist 0.", "| scatter |", "correct in every element"):
+        assert words in page
+    for ranks in env.get("RANKS", "2").split():
+        assert re.search(rf"^- {ranks} ranks: \d+ x \d", page, re.MULTILINE), page
+        assert f"## Call patterns, {ranks} ranks" in page
 
 
 def with_torch():
