@@ -9,10 +9,10 @@ from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 
 KERNELS = "hpcdist/kernels"  # a symbolic link in a checkout, and a directory in an sdist
-# Fused multiply-adds would change the bits of results. Vector instructions are selected at run time.
-FLAGS = ["-std=c11", "-O3", "-ffp-contract=off", "-fopenmp-simd", "-fvisibility=hidden", "-Wall", "-Wextra"]
-# GCC vectorizes floor() and selections between floats only without trapping math. Neither flag changes a result.
-LOOP_FLAGS = ["-fno-trapping-math", "-funroll-loops"]
+# Fused multiply-adds would change the bits of results. GCC vectorizes floor() and selections between floats only
+# without trapping math, which changes no result. Vector instructions are selected at run time.
+MATH_FLAGS = ["-ffp-contract=off", "-fno-trapping-math", "-fopenmp-simd"]
+FLAGS = ["-std=c11", "-O3", *MATH_FLAGS, "-fvisibility=hidden", "-Wall", "-Wextra"]
 
 
 def extension(name: str, folder: str, *flags: str) -> Extension:
@@ -53,6 +53,6 @@ class BuildChanged(build_ext):
 
 
 setup(
-    ext_modules=[extension("_engine", "engine"), extension("_loops", "array_loops", *LOOP_FLAGS)],
+    ext_modules=[extension("_engine", "engine"), extension("_loops", "array_loops", "-funroll-loops")],
     cmdclass={"build_ext": BuildChanged},
 )
