@@ -9,6 +9,8 @@ from dataclasses import dataclass
 
 from hpcdist.device.paths import HOST
 
+LIBRARY = "mpi"  # the algorithm name for the MPI library's own collective
+
 
 @dataclass(frozen=True)
 class Choice:

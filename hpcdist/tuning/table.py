@@ -1,19 +1,20 @@
-"""Selection tables: the fastest all-reduce algorithm for each rank count, dtype and message size.
+"""Selection tables: the fastest algorithm for each collective, rank count, dtype and message size.
 
 `hpcdist sweep --tune FILE` writes a table as JSON. A plan reads it from its `selection` argument or from the file named
 by the environment variable HPCDIST_SELECTION:
 
-    {"hpcdist_selection": 1,
-     "rules": [{"size": 7, "nodes": 1, "dtype": "float32",
+    {"hpcdist_selection": 2,
+     "rules": [{"collective": "allreduce", "size": 7, "nodes": 1, "dtype": "float32",
                 "choose": [{"max_bytes": 4096, "algorithm": "recursive_doubling", "segment_nbytes": 0},
                            {"max_bytes": null, "algorithm": "ring", "segment_nbytes": 262144}]}],
      "model": {"alpha": 1.2e-06, "beta": 2e-10, "gamma": 1e-10},
      "provenance": {"command": "hpcdist sweep --tune FILE", "machine": {}, "date": "2026-01-31"}}
 
-A rule applies to exactly `size` ranks on `nodes` nodes. Its first entry with nbytes <= max_bytes is used, and null
-means no limit. The optional keys "memory" ("host" or a device kind such as "cuda") and "path" ("host", "staged",
-"aware" or "peer") both default to "host". If no rule applies, `auto.resolve` falls back to shared memory or to the
-lowest predicted time, using the table's cost model if it has one.
+A rule applies to `size` ranks on `nodes` nodes, and to nearby counts that have no rule of their own. Its first entry
+with nbytes <= max_bytes is used, and null means no limit. The algorithm "mpi" is the MPI library's own collective.
+"collective" defaults to "allreduce". The optional keys "memory" ("host" or a device kind such as "cuda") and "path"
+("host", "staged", "aware" or "peer") both default to "host". If no rule applies, "auto" chooses as without a table,
+but uses the table's cost model if it has one.
 
 A table is data: an algorithm FILE.py:FUNCTION in it is executed only if the user has allowed that name.
 """
@@ -24,25 +25,49 @@ import math
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from fractions import Fraction
 from itertools import filterfalse, pairwise
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
 
-from hpcdist.algorithms import check, is_allowed
+from hpcdist import algorithms
+from hpcdist.algorithms import BY_COLLECTIVE, SHARED, check, is_allowed
 from hpcdist.compat.formats import NewerFormatError, refuse_newer
 from hpcdist.device.paths import AWARE, HOST, PEER, STAGED, current_name
 from hpcdist.kernels.reduce import DTYPES, HOST_DTYPES
 from hpcdist.simulate import cost
-from hpcdist.tuning.choice import Choice, format_memory, format_nodes
+from hpcdist.tuning.choice import LIBRARY, Choice, format_memory, format_nodes
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import parse_json, read_text
 
-FORMAT = 1
+FORMAT = 2
+ALLREDUCE = "allreduce"
+COLLECTIVES = (ALLREDUCE, "reduce_scatter", "allgather", "bcast", "reduce", "gather", "scatter", "alltoall")
+REDUCING = (ALLREDUCE, "reduce_scatter", "reduce")
+NEARBY = 2  # the largest factor by which the ranks, and the nodes, of a job may differ from those of its rule
 PATHS = (HOST, STAGED, AWARE, PEER)
 Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+
+# The all-reduce families that exist for any ranks. The others name particular ranks, or are the user's code.
+_FOR_ANY_RANKS = frozenset(
+    {*algorithms.ALLREDUCE, *algorithms.MULTI_NIC, "one_shot", algorithms.TWO_SHOT, SHARED, LIBRARY}
+)
+
+
+def _algorithms_of(collective: str, size: int) -> tuple[str, ...]:
+    """Return the algorithms of a collective other than all-reduce on `size` ranks, without building a schedule."""
+    phases = ("ring", "circulant", "direct", *["halving_doubling"] * (size.bit_count() == 1))
+    return (*BY_COLLECTIVE.get(collective, phases), SHARED, LIBRARY)
+
+
+def _carries_over(collective: str, algorithm: str, size: int) -> bool:
+    """Return whether an algorithm that was chosen for another number of ranks can run on `size` ranks."""
+    if collective == ALLREDUCE:
+        return algorithm.partition(":")[0] in _FOR_ANY_RANKS and not algorithms.names_code(algorithm)
+    return algorithm in _algorithms_of(collective, size)
 
 
 class Bracket(msgspec.Struct, frozen=True):
@@ -64,7 +89,7 @@ class Bracket(msgspec.Struct, frozen=True):
 class Rule(msgspec.Struct, frozen=True):
     """One rule of a selection table: the algorithm to use for each range of buffer sizes, in ascending order.
 
-    A rule applies to one rank count (`size`), node count, dtype, memory kind and data path.
+    A rule is for one collective, rank count (`size`), node count, dtype, memory kind and data path.
     """
 
     size: Natural
@@ -73,11 +98,25 @@ class Rule(msgspec.Struct, frozen=True):
     choose: Annotated[tuple[Bracket, ...], msgspec.Meta(min_length=1)]
     memory: str = HOST
     path: str = HOST
+    collective: str = ALLREDUCE
+
+    def distance(self, size: int, nodes: int) -> Fraction | None:
+        """Return the product of the factors by which ranks and nodes differ from the rule's, or None if too far.
+
+        One rank is never near several ranks, nor one node near several nodes.
+        """
+        product = Fraction(1)
+        for low, high in (sorted((self.size, size)), sorted((self.nodes, nodes))):
+            if low != high:
+                if low <= 1 or high > NEARBY * low:
+                    return None
+                product *= Fraction(high, low)
+        return product
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (field name, error message) for each invalid value of this rule that type validation misses."""
-        for name, value, known in (("dtype", self.dtype, DTYPES), ("path", self.path, PATHS)):
-            if value not in known:
+        for name, known in (("collective", COLLECTIVES), ("dtype", DTYPES), ("path", PATHS)):
+            if (value := getattr(self, name)) not in known:
                 yield name, f"expected one of {', '.join(known)}; found {value!r}"
         if self.path == HOST != self.memory:  # no buffer would ever match the rule
             yield (
@@ -88,18 +127,26 @@ class Rule(msgspec.Struct, frozen=True):
             yield "choose", "expected max_bytes in ascending order, with null only in the last entry"
         for number, bracket in enumerate(self.choose):
             try:
-                if is_allowed(bracket.algorithm):
-                    check(bracket.algorithm)
+                self._check(bracket.algorithm)
             except ValueError as error:
                 yield f"choose[{number}].algorithm", str(error)
+
+    def _check(self, algorithm: str) -> None:
+        if self.collective == ALLREDUCE:
+            if algorithm != LIBRARY and is_allowed(algorithm):
+                check(algorithm)
+        elif algorithm not in (known := _algorithms_of(self.collective, self.size)):
+            raise ValueError(
+                f"{self.collective} on {self.size} ranks has no algorithm {algorithm!r}; choose from {', '.join(known)}"
+            )
 
 
 @dataclass(frozen=True)
 class Selection:
-    """A selection table, which tells `algorithm="auto"` the all-reduce algorithm to use in each case.
+    """A selection table, which tells `algorithm="auto"` the algorithm to use in each case.
 
     Attributes:
-        rules: One rule per rank count, node count, dtype, memory kind and data path.
+        rules: One rule per collective, rank count, node count, dtype, memory kind and data path.
         model: Cost model for the cases that no rule covers, or None for the default model.
         provenance: Free-form description of the sweeps that produced the table.
         path: The table's file name, for use in messages.
@@ -137,52 +184,74 @@ class Selection:
     def write(self, path: Path) -> None:
         """Write the table atomically to the JSON file `path`, in the format that `load` reads."""
         model = self.model.as_dict() if self.model else None
-        document = msgspec.to_builtins(_Document(1, self.rules, model, self.provenance))
+        document = msgspec.to_builtins(_Document(2, self.rules, model, self.provenance))
         atomic_files.write_text(path, typed_json.text(document))
 
     def choose(
-        self, size: int, nodes: int, dtype: str, nbytes: int, memory: str = HOST, path: str = HOST
+        self,
+        size: int,
+        nodes: int,
+        dtype: str,
+        nbytes: int,
+        memory: str = HOST,
+        path: str = HOST,
+        *,
+        collective: str = ALLREDUCE,
     ) -> Choice | None:
-        """Look up the algorithm for one all-reduce.
+        """Look up the algorithm for one call.
 
-        Rank count, node count, memory and path must match a rule exactly. A rule for `dtype` is preferred, followed by
-        one for a dtype of the same width, which causes the same traffic.
+        Collective, memory and path must match a rule exactly. If no rule has this rank count and node count, the
+        nearest one within the factor `NEARBY` is used whose algorithm exists for `size` ranks. A rule for `dtype` is
+        preferred, followed by one for a dtype of the same width, which causes the same traffic. A collective that does
+        not reduce can use the rule of any dtype.
 
         Args:
             size: Number of ranks.
             nodes: Number of nodes.
             dtype: Name of the element type.
-            nbytes: Buffer size in bytes.
+            nbytes: Size of the collective's whole array in bytes.
             memory: "host", or the kind of device that holds the buffer.
             path: Data path: "host", or for GPU buffers "staged", "aware" or "peer".
+            collective: Name of the collective.
 
         Returns:
             The choice from the first size range that covers `nbytes`, or None if no rule applies.
         """
-        for rule in self._rules_for(size, nodes, dtype, memory, path):
-            for bracket in rule.choose:
-                if nbytes <= bracket.bound:
-                    return Choice(bracket.algorithm, bracket.segment_nbytes, self._why(rule, bracket, dtype))
+        for rule in self._rules_for(collective, size, nodes, dtype, memory, path):
+            bracket = next((each for each in rule.choose if nbytes <= each.bound), None)
+            is_exact = (rule.size, rule.nodes) == (size, nodes)
+            if bracket and (is_exact or _carries_over(collective, bracket.algorithm, size)):
+                nearest = "" if is_exact else f", the nearest usable rule to {size} ranks on {format_nodes(nodes)}"
+                return Choice(bracket.algorithm, bracket.segment_nbytes, self._why(rule, bracket, dtype) + nearest)
         return None
 
-    def limits(self, size: int, nodes: int, dtype: str) -> list[int]:
+    def limits(self, size: int, nodes: int, dtype: str, *, collective: str = ALLREDUCE) -> list[int]:
         """Return the sizes in bytes above which `choose` may give another answer for buffers in host memory."""
-        rules = self._rules_for(size, nodes, dtype, HOST, HOST)
+        rules = self._rules_for(collective, size, nodes, dtype, HOST, HOST)
         return [bracket.max_bytes for rule in rules for bracket in rule.choose if bracket.max_bytes is not None]
 
-    def _rules_for(self, size: int, nodes: int, dtype: str, memory: str, path: str) -> list[Rule]:
-        width, wanted = HOST_DTYPES[dtype].itemsize, (size, nodes, memory, path)
-        alike = [rule for rule in self.rules if (rule.size, rule.nodes, rule.memory, rule.path) == wanted]
-        return sorted(
-            (rule for rule in alike if rule.dtype == dtype or DTYPES[rule.dtype].itemsize == width),
-            key=lambda rule: rule.dtype != dtype,
-        )
+    def _rules_for(self, collective: str, size: int, nodes: int, dtype: str, memory: str, path: str) -> list[Rule]:
+        """Return the rules that may apply, best first. Of two that are equally near, the one with more ranks leads."""
+        ranked = []
+        for rule in self.rules:
+            if (rule.collective, rule.memory, rule.path) == (collective, memory, path):
+                is_alike, distance = _have_same_width(rule.dtype, dtype), rule.distance(size, nodes)
+                if distance and (is_alike or collective not in REDUCING):
+                    ranked.append(((distance, rule.dtype != dtype, not is_alike, -rule.size, -rule.nodes), rule))
+        ranked.sort(key=lambda pair: pair[0])
+        return [rule for order, rule in ranked if order[0] == 1] or [rule for _, rule in ranked]
 
     def _why(self, rule: Rule, bracket: Bracket, dtype: str) -> str:
         sizes = "of any size" if bracket.max_bytes is None else f"up to {format_bytes(bracket.max_bytes)}"
-        stand_in = "" if rule.dtype == dtype else f", of the same width as {dtype},"
+        relation = "of the same width as" if _have_same_width(rule.dtype, dtype) else "in place of"
+        stand_in = "" if rule.dtype == dtype else f", {relation} {dtype},"
         where, memory = f"{rule.size} ranks on {format_nodes(rule.nodes)}", format_memory(rule.memory, rule.path)
-        return f"{self.path} selects it for {where} and {rule.dtype}{stand_in} buffers {sizes}{memory}"
+        what = "" if rule.collective == ALLREDUCE else f"{rule.collective} on "
+        return f"{self.path} selects it for {what}{where} and {rule.dtype}{stand_in} buffers {sizes}{memory}"
+
+
+def _have_same_width(dtype: str, other: str) -> bool:
+    return other in HOST_DTYPES and HOST_DTYPES[dtype].itemsize == HOST_DTYPES[other].itemsize
 
 
 # --- reading ---
@@ -197,7 +266,7 @@ class _Header(msgspec.Struct):
 class _Document(msgspec.Struct):
     """The JSON schema of a selection table."""
 
-    hpcdist_selection: Literal[1]
+    hpcdist_selection: Literal[1, 2]
     rules: tuple[Rule, ...]
     model: dict[str, Any] | None = None
     provenance: dict[str, Any] | None = None
@@ -218,10 +287,22 @@ def parse_model(fields: Any, where: str) -> cost.Model:
         raise ValueError(f"{where}: model: {error}") from None
 
 
+def _upgraded(rules: tuple[Rule, ...], path: str) -> tuple[Rule, ...]:
+    """Return the rules of a format 1 table, which are all-reduce rules, and in which "mpi" is not the MPI library."""
+    for number, rule in enumerate(rules):
+        if rule.collective != ALLREDUCE or any(bracket.algorithm == LIBRARY for bracket in rule.choose):
+            raise ValueError(
+                f"{path}: rules[{number}]: other collectives than allreduce, and the algorithm {LIBRARY}, need "
+                f"hpcdist_selection {FORMAT}; found 1"
+            )
+    return rules
+
+
 def _parsed(content: Any, path: str) -> Selection:
     refuse_newer(typed_json.convert(content, _Header, path).hpcdist_selection, FORMAT, path)
     document = typed_json.convert_exactly(content, _Document, path)
-    rules = tuple(msgspec.structs.replace(rule, path=current_name(rule.path, warn=False)) for rule in document.rules)
+    rules = _upgraded(document.rules, path) if document.hpcdist_selection == 1 else document.rules
+    rules = tuple(msgspec.structs.replace(rule, path=current_name(rule.path, warn=False)) for rule in rules)
     for number, rule in enumerate(rules):
         for place, problem in rule.problems():
             raise ValueError(f"{path}: rules[{number}].{place}: {problem}")

@@ -64,7 +64,7 @@ def test_a_size_without_a_bracket_falls_back_to_a_dtype_of_the_same_width():
     assert Selection((own, RULE)).choose(4, 2, "int32", 9).algorithm == "tree"
 
 
-@pytest.mark.parametrize(("size", "nodes", "dtype"), [(5, 2, "float32"), (4, 1, "float32"), (4, 2, "float64")])
+@pytest.mark.parametrize(("size", "nodes", "dtype"), [(9, 2, "float32"), (4, 1, "float32"), (4, 2, "float64")])
 def test_a_case_without_a_rule_has_no_choice(size, nodes, dtype):
     assert TABLE.choose(size, nodes, dtype, 9) is None
 
