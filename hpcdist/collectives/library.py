@@ -1,0 +1,244 @@
+"""Run a collective on host arrays with the MPI library's own call, for the algorithm "mpi".
+
+hpcdist lets each rank choose whether it works in place, but MPI wants MPI_IN_PLACE on all ranks or on none. So each
+collective uses one fixed form of its MPI call, with local copies before or after it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from functools import cache, partial
+from typing import Any
+
+import numpy as np
+from mpi4py import MPI
+from numpy.typing import NDArray
+
+from hpcdist.collectives.arguments import ValidCall
+from hpcdist.collectives.signature import REDUCING, Signature
+from hpcdist.device.paths import HOST
+from hpcdist.executor.lifecycle import Bound
+from hpcdist.transport.mpi import MpiTransport
+from hpcdist.tuning.choice import LIBRARY
+
+MAX_COUNT = 2**31 - 1
+MAX_COMMUNICATORS = 64  # for the plans of one communicator; MPICH has about 2,000 for the whole process
+
+# The reductions whose results are those that hpcdist documents. MPI has no average and no 16-bit floats. Its maximum
+# and minimum may drop a NaN, and a complex product may round differently on each rank. Some releases saturate sums of
+# 8 and 16 bits, or compare unsigned integers as signed ones.
+_BITWISE = ("band", "bor", "bxor")
+_REDUCTIONS = {
+    **dict.fromkeys(("float32", "float64"), ("sum", "prod")),
+    **dict.fromkeys(("complex64", "complex128"), ("sum",)),
+    **dict.fromkeys(("int32", "int64"), ("sum", "prod", "max", "min", *_BITWISE)),
+    **dict.fromkeys(("uint32", "uint64"), ("sum", "prod", *_BITWISE)),
+    **dict.fromkeys(("int8", "int16"), ("max", "min", *_BITWISE)),
+    **dict.fromkeys(("uint8", "uint16"), _BITWISE),
+    "bool": ("land", "lor", "lxor"),
+}
+
+
+def why_unsupported(signature: Signature) -> str | None:
+    """Return why the MPI library cannot run a call, or None if it can. All ranks get the same answer."""
+    if signature.memory != HOST:
+        return "the arrays are in device memory"
+    if signature.codec:
+        return "it cannot apply a codec"
+    if signature.call in REDUCING and signature.op not in _REDUCTIONS.get(signature.dtype, ()):
+        return f"it does not guarantee hpcdist's result for {signature.op} of {signature.dtype}"
+    return f"it takes at most {MAX_COUNT} elements" if signature.count > MAX_COUNT else None
+
+
+def supports(signature: Signature) -> bool:
+    """Return whether the MPI library can run a call. For unequal counts, `signature.count` must bound every array."""
+    return why_unsupported(signature) is None
+
+
+@cache
+def _opaque(itemsize: int) -> MPI.Datatype:
+    """Return a datatype for elements that are only moved."""
+    predefined = {1: MPI.BYTE, 2: MPI.UINT16_T, 4: MPI.UINT32_T, 8: MPI.UINT64_T}
+    return predefined.get(itemsize) or MPI.BYTE.Create_contiguous(itemsize).Commit()
+
+
+def _copy(pairs: list[tuple[NDArray, NDArray]]) -> None:
+    for target, source in pairs:
+        np.copyto(target.view(np.uint8), source.view(np.uint8))  # does nothing if both are the same memory
+
+
+class LibraryCall:
+    """The MPI call for the arrays of a `ValidCall`. Creating it allocates any stand-ins, and does not communicate.
+
+    Attributes:
+        name: The blocking method of the communicator, such as "Allgatherv".
+    """
+
+    def __init__(self, comm: MPI.Intracomm, call: ValidCall) -> None:
+        self._comm, self._call = comm, call
+        self._before: list[tuple[NDArray, NDArray]] = []  # copies, as (target, source)
+        self._after: list[tuple[NDArray, NDArray]] = []
+        self._is_even = not call.starts and call.count % comm.size == 0
+        reduces = call.collective in REDUCING
+        self._datatype = MPI.Datatype.fromcode(call.dtype.char) if reduces else _opaque(call.dtype.itemsize)
+        self.name, *self._arguments = (self._reduction if reduces else self._movement)(call.source, call.target)
+
+    def __call__(self) -> None:
+        """Run the blocking collective."""
+        _copy(self._before)
+        getattr(self._comm, self.name)(*self._arguments)
+        _copy(self._after)
+
+    def start(self) -> MPI.Request:
+        """Start the nonblocking collective. Call `finish` when the request is complete."""
+        _copy(self._before)
+        request: MPI.Request = getattr(self._comm, f"I{self.name.lower()}")(*self._arguments)
+        return request
+
+    def finish(self) -> None:
+        """Deliver the result of the nonblocking collective."""
+        _copy(self._after)
+
+    def _reduction(self, source: Any, target: Any) -> tuple[Any, ...]:
+        """Return the method's name and arguments. MPI computes on aligned arrays that do not overlap."""
+        call = self._call
+        op, is_allreduce = getattr(MPI, call.op.upper()), call.collective == "allreduce"
+        overlaps = target is not None and not is_allreduce and np.may_share_memory(source, target)
+        if overlaps or (target is not None and not target.flags.aligned):
+            self._after.append((target, stand_in := np.empty_like(target)))
+            target = stand_in
+        if is_allreduce:
+            self._before.append((target, source))
+            return "Allreduce", MPI.IN_PLACE, self._whole(target), op
+        if not source.flags.aligned:
+            self._before.append((aligned := np.empty_like(source), source))
+            source = aligned
+        if call.collective == "reduce":
+            return "Reduce", self._whole(source), None if target is None else self._whole(target), op, call.root
+        if self._is_even:
+            return "Reduce_scatter_block", self._parts(source), self._whole(target), op
+        return "Reduce_scatter", self._whole(source), self._whole(target), np.diff(self._starts(0)).tolist(), op
+
+    def _movement(self, source: Any, target: Any) -> tuple[Any, ...]:
+        """Return the method's name and arguments for a collective that does not reduce."""
+        call = self._call
+        root, is_root = call.root, call.root == self._comm.rank
+        name = call.collective.capitalize() + ("" if self._is_even else "v")
+        match call.collective:
+            case "bcast":
+                self._after += [(target, source)] if is_root and target is not None else []
+                return "Bcast", self._whole(source if is_root else target), root
+            case "alltoall":
+                return name, self._parts(source), self._parts(target, 1)
+            case "scatter" if is_root:
+                self._after += [] if target is None else [(target, source[call.target_first :][: target.size])]
+                return name, self._parts(source), MPI.IN_PLACE, root
+            case "scatter":
+                return name, None, self._whole(target), root
+            case "gather" if not is_root:
+                return name, self._whole(source), None, root
+            case _:
+                self._before.append((target[call.source_first :][: source.size], source))
+                return name, MPI.IN_PLACE, self._parts(target), *([root] if call.collective == "gather" else [])
+
+    def _starts(self, side: int) -> NDArray[np.int64]:
+        """Return the chunk offsets of the input (`side` 0) or the output (1), followed by the total."""
+        call, size = self._call, self._comm.size
+        return call.starts[side] if call.starts else np.arange(size + 1) * call.count // size
+
+    def _whole(self, array: NDArray) -> list[Any]:
+        return [array.view(np.uint8), array.size, self._datatype]
+
+    def _parts(self, array: NDArray, side: int = 0) -> list[Any]:
+        """Return the buffer specification of an array that has one chunk per rank."""
+        if self._is_even:
+            return [array.view(np.uint8), array.size // self._comm.size, self._datatype]
+        starts = self._starts(side)
+        return [array.view(np.uint8), (np.diff(starts).tolist(), starts[:-1].tolist()), self._datatype]
+
+
+def run(comm: MPI.Intracomm, call: ValidCall) -> None:
+    """Run a call that `supports` accepts and that all ranks have agreed on. Blocking and collective over `comm`."""
+    LibraryCall(comm, call)()
+    call.copy_back()
+
+
+class LibraryRun(Bound):
+    """A plan's executor that runs the nonblocking collective, so that some ranks may block while others poll."""
+
+    executor = LIBRARY
+
+    def __init__(self, comm: MPI.Intracomm, call: ValidCall) -> None:
+        """Bind `call`. No other collective may be in flight on `comm` while this one runs."""
+        prepared = LibraryCall(comm, call)
+        self._start: Callable[[], MPI.Request] = prepared.start
+        self._finish: Callable[[], object] = prepared.finish
+        self._request = MPI.REQUEST_NULL
+        what = f"MPI_I{prepared.name.lower()} ({call.count} elements of {call.dtype})"
+        self._where = f"rank {comm.rank} of {comm.size} in {what}"
+        self.requests = []
+        super().__init__()
+
+    def _begin(self) -> None:
+        self._request = self._start()
+
+    def _attempt(self) -> bool:
+        if done := self._request.Test():
+            self._finish()
+        return done
+
+    def _complete(self) -> None:
+        self._request.Wait()
+        self._finish()
+
+    def _forget(self) -> None:
+        self._start, self._finish = MPI.Request, tuple
+
+    def _position(self) -> Hashable:
+        return 0  # MPI does not report how far a collective has advanced
+
+    def describe(self) -> str:
+        """Return the MPI call that this rank is waiting for."""
+        return f"{self._where} {'waits for the MPI library' if self.running else 'is between two runs'}"
+
+
+# MPI matches the nonblocking collectives of a communicator in the order of their starts, and plans may start in any
+# order. So each plan has a duplicate. It is reserved with the plan's tag, which all ranks take and release together.
+_DUPLICATES: dict[MpiTransport, dict[int, MPI.Intracomm]] = {}
+
+
+def _released(transport: MpiTransport) -> list[int]:
+    """Return the tags whose duplicates no rank uses any more."""
+    return sorted(_DUPLICATES.get(transport, {}).keys() & set(transport.free_tags))
+
+
+def why_no_plan(transport: MpiTransport) -> str | None:
+    """Return why no further plan can use the MPI library, or None if one can. All ranks get the same answer."""
+    is_full = len(_DUPLICATES.get(transport, ())) >= MAX_COMMUNICATORS and not _released(transport)
+    return f"{MAX_COMMUNICATORS} plans of this communicator use it already" if is_full else None
+
+
+def _free_duplicates(transport: MpiTransport) -> None:
+    for comm in _DUPLICATES.pop(transport).values():
+        comm.Free()
+
+
+class LibraryPlans:
+    """The counterpart of `HostPlans`: the communicator of the plans that differ only in their arrays."""
+
+    def __init__(self, transport: MpiTransport, tag: int) -> None:
+        """Reserve a duplicate of the transport's communicator until `tag` is released. Collective."""
+        if transport not in _DUPLICATES:
+            transport.on_free.append(partial(_free_duplicates, transport))
+        duplicates = _DUPLICATES.setdefault(transport, {})
+        if tag not in duplicates:
+            released = _released(transport)
+            duplicates[tag] = duplicates.pop(released[0]) if released else transport.comm.Dup()
+        self._comm = duplicates[tag]
+
+    def bind(self, call: ValidCall) -> LibraryRun:
+        """Return an executor for the arrays of `call`."""
+        return LibraryRun(self._comm, call)
+
+    def forget_memory(self) -> None:
+        """Do nothing, because each executor owns its stand-ins."""
