@@ -2,7 +2,7 @@
 
 busbw is defined as in nccl-tests: the traffic per link of an optimal algorithm on a flat network, divided by the time.
 It can therefore be compared with the link speed. A size always refers to the whole buffer; for an all-gather, that is
-the sum of all ranks' inputs.
+the sum of all ranks' inputs. The root is rank 0.
 """
 
 from __future__ import annotations
@@ -37,6 +37,11 @@ class Collective:
     reduces: bool = False
     parted: bool = True
 
+    @property
+    def nonblocking(self) -> str:
+        """Name of the nonblocking MPI call, such as "MPI_Iallreduce"."""
+        return f"MPI_I{self.library.removeprefix('MPI_').lower()}"
+
     def carried(self, ranks: int) -> float:
         """Return the factor from algbw to busbw on `ranks` ranks, such as 2(p-1)/p for an all-reduce."""
         return self.passes * (ranks - 1) / ranks if self.passes else 1.0
@@ -44,6 +49,10 @@ class Collective:
     def formula(self, ranks: int) -> str:
         """Return this collective's busbw formula as text, for the header of a sweep's output."""
         return f"algbw * {'2' * (self.passes == 2)}(p-1)/p for p = {ranks} ranks" if self.passes else "algbw"
+
+
+def _algorithms(collective: str) -> tuple[str, ...]:
+    return (*algorithms.BY_COLLECTIVE.get(collective, PHASES), algorithms.SHARED)
 
 
 PHASES = ("ring", "halving_doubling", "circulant", "direct")
@@ -56,9 +65,23 @@ COLLECTIVES = {
         reduces=True,
         parted=False,
     ),
-    "reduce_scatter": Collective("reduce-scatter", "MPI_Reduce_scatter_block", PHASES, reduces=True),
-    "allgather": Collective("all-gather", "MPI_Allgather", PHASES),
-    "bcast": Collective("broadcast", "MPI_Bcast", ("tree",), (IN_PLACE,), passes=0, parted=False),
-    "alltoall": Collective("all-to-all", "MPI_Alltoall", ("pairwise",), (OUT_OF_PLACE,)),
+    "reduce_scatter": Collective(
+        "reduce-scatter", "MPI_Reduce_scatter_block", _algorithms("reduce_scatter"), reduces=True
+    ),
+    "allgather": Collective("all-gather", "MPI_Allgather", _algorithms("allgather")),
+    "bcast": Collective("broadcast", "MPI_Bcast", _algorithms("bcast"), (IN_PLACE,), passes=0, parted=False),
+    "reduce": Collective("reduce", "MPI_Reduce", _algorithms("reduce"), passes=0, reduces=True, parted=False),
+    "gather": Collective("gather", "MPI_Gather", _algorithms("gather"), (OUT_OF_PLACE,)),
+    "scatter": Collective("scatter", "MPI_Scatter", _algorithms("scatter"), (OUT_OF_PLACE,)),
+    "alltoall": Collective("all-to-all", "MPI_Alltoall", _algorithms("alltoall"), (OUT_OF_PLACE,)),
     PINGPONG: Collective("ping-pong (one way)", "MPI_Send", (), (OUT_OF_PLACE,), passes=0, parted=False),
 }
+
+
+def has_algorithm(collective: str, name: str) -> bool:
+    """Return whether the list of --algorithms can mean `name` for `collective`.
+
+    All-reduce names have parameters or are the user's own, so any name counts that is not just another collective's.
+    """
+    owners = [each for each, what in COLLECTIVES.items() if name in (*what.algorithms, what.library)]
+    return collective in (owners or [ALLREDUCE])

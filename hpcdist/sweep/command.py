@@ -14,7 +14,7 @@ from hpcdist.device import Accelerator, kinds
 from hpcdist.device.host import CPU, Host
 from hpcdist.device.paths import AUTO, SELECTABLE_PATHS, current_name
 from hpcdist.kernels.reduce import DTYPES, OPS
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES
+from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG, has_algorithm
 from hpcdist.util.parameters import Listed, reported
 from hpcdist.util.sizes import BYTES, parse_bytes
 
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 FILE = click.Path(dir_okay=False, path_type=Path)
+ALL = "all"
 
 
 def _one_of(what: str, names: Collection[str], renamed: Callable[[str], str] = str) -> Listed:
@@ -49,10 +50,12 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
 @click.command()
 @click.option(
     "--collective",
-    type=click.Choice(list(COLLECTIVES)),
+    type=_one_of("collective", (*COLLECTIVES, ALL)),
     default=ALLREDUCE,
     show_default=True,
-    help="Collective to measure. pingpong measures point-to-point messages within a node and between nodes.",
+    metavar="LIST",
+    help=f"Comma-separated collectives to measure, from {', '.join(COLLECTIVES)}. pingpong measures point-to-point "
+    f"messages within a node and between nodes. {ALL} stands for all except pingpong.",
 )
 @click.option(
     "--algorithms",
@@ -201,10 +204,13 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
 @click.option(
     "--tune",
     type=FILE,
-    help='Write the fastest algorithm for each size to this JSON file, as a selection table for algorithm="auto". '
+    help="Write the fastest algorithm for each collective and size to this JSON file, as a selection table for "
+    'algorithm="auto". The MPI library is selected where it is clearly faster. '
     "Algorithms that are close to the fastest get extra timing samples.",
 )
-@click.option("--explain", is_flag=True, help='Print the algorithm that "auto" selects at each size, and the reason.')
+@click.option(
+    "--explain", is_flag=True, help='Print the all-reduce algorithm that "auto" selects at each size, and why.'
+)
 def sweep(**options: Any) -> None:
     """Check and time every algorithm of a collective (by default all-reduce), and compare with the MPI library.
 
@@ -231,7 +237,7 @@ def sweep(**options: Any) -> None:
     from hpcdist.sweep.run import Sweep
 
     asked = Options(**options)
-    if asked.nothing_to_measure:
+    if all(each.nothing_to_measure for each in asked.by_collective()):
         raise click.UsageError(
             "nothing to measure: name an hpcdist algorithm with --algorithms, or use --library with a --dtype and "
             "--op that MPI supports"
@@ -255,23 +261,27 @@ def _validate(options: dict[str, Any]) -> None:
         raise ValueError(
             f"--min-bytes must be between 1 and --max-bytes ({options['max_bytes']}), got {options['min_bytes']}"
         )
-    on_host, name = options["device"] == CPU, options["collective"]
+    expanded = {ALL: [name for name in COLLECTIVES if name != PINGPONG]}
+    names = [*dict.fromkeys(name for given in options["collective"] for name in expanded.get(given, [given]))]
+    on_host, name = options["device"] == CPU, ",".join(names)
+    options["collective"] = name
     if on_host and options["path"] != (AUTO,):
         raise ValueError("--path applies only to device buffers: add --device cuda")
     if options["library_algorithms"] and not on_host:
         raise ValueError("--library-algorithms supports only host buffers: remove --device")
-    if name != ALLREDUCE and (options["tune"] or options["explain"]):
-        raise ValueError(f"--tune and --explain require --collective allreduce, got {name}")
+    if name == PINGPONG and options["tune"]:
+        raise ValueError(f"--tune requires a collective other than {PINGPONG}")
+    if ALLREDUCE not in names and options["explain"]:
+        raise ValueError(f"--explain requires allreduce in --collective, got {name}")
     if name != ALLREDUCE and (options["library_algorithms"] or not on_host):
         raise ValueError(f"--library-algorithms and --device require --collective allreduce, got {name}")
-    what = COLLECTIVES[name]
-    options["algorithms"] = options["algorithms"] or what.algorithms
-    for algorithm in options["algorithms"]:
-        if algorithm != what.library and name == ALLREDUCE:
-            check(algorithm)
-        elif algorithm not in (*what.algorithms, what.library):
-            known = ", ".join((*what.algorithms, what.library))
-            raise ValueError(f"unknown {name} algorithm {algorithm!r}; choose from {known}")
+    own = [*dict.fromkeys(algorithm for each in names for algorithm in COLLECTIVES[each].algorithms)]
+    known = [*own, *(COLLECTIVES[each].library for each in names)]
+    options["algorithms"] = options["algorithms"] or tuple(own)
+    for algorithm in (each for each in options["algorithms"] if each not in known):
+        if ALLREDUCE not in names or not has_algorithm(ALLREDUCE, algorithm):
+            raise ValueError(f"unknown {name} algorithm {algorithm!r}; choose from {', '.join(known)}")
+        check(algorithm)
 
 
 def device_or_error(name: str) -> tuple[Accelerator | None, str | None]:

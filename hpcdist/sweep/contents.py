@@ -51,9 +51,9 @@ class ReferenceData:
     def before(self, rank: int) -> NDArray:
         """Return the input buffer of `rank`. Elements that the rank does not contribute hold a filler byte pattern."""
         match self.point.collective:
-            case "allgather":
+            case "allgather" | "gather":
                 contributed = self.part(rank)
-            case "bcast":
+            case "bcast" | "scatter":
                 contributed = slice(0 if rank else self.point.count)
             case _:
                 return self._of(rank)
@@ -61,17 +61,31 @@ class ReferenceData:
         buffer[contributed] = self._of(rank, contributed)
         return buffer
 
+    def result(self, rank: int) -> slice:
+        """Return the slice of the buffer in which `rank` receives its result."""
+        match self.point.collective:
+            case "reduce_scatter" | "scatter":
+                return self.part(rank)
+            case "reduce" | "gather" if rank:
+                return slice(0)
+            case _:
+                return slice(None)
+
     def after(self, rank: int) -> NDArray:
         """Return the expected result of the collective on `rank`.
 
-        This is the rank's shard for a reduce-scatter, and otherwise the whole buffer. For a ping-pong it is the filler
-        pattern, which is what a rank that does not take part must still hold.
+        It has the elements that `result` selects. For a ping-pong it is the filler pattern, which is what a rank that
+        does not take part must still hold.
         """
         part, every = self.part(rank), range(self.size)
         match self.point.collective:
             case "reduce_scatter":
                 return self._reduced(part)
-            case "allgather":
+            case "reduce" | "gather" if rank:
+                return np.empty(0, self.point.dtype)
+            case "scatter":
+                return self._of(0, part)
+            case "allgather" | "gather":
                 return np.concatenate([self._of(each, self.part(each)) for each in every])
             case "bcast":
                 return self._of(0)

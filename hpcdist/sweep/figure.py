@@ -25,7 +25,7 @@ Panel = Callable[[Axes, Sequence[Record]], None]
 
 
 def write(records: Sequence[Record], over_links: Path | None, over_library: Path | None) -> list[str]:
-    """Plot a sweep's bus bandwidth and speed-up to files. Only in-place results are plotted, if there are any.
+    """Plot a sweep's bus bandwidth and speed-up to files. Results are in place if the collective has any.
 
     Args:
         records: Results of one or more sweeps.
@@ -35,7 +35,13 @@ def write(records: Sequence[Record], over_links: Path | None, over_library: Path
     Returns:
         A comment line for each requested plot that has no data and was skipped.
     """
-    shown, notes = [record for record in records if record.placement == IN_PLACE] or records, []
+    in_place, notes = {record.collective for record in records if record.placement == IN_PLACE}, []
+    shown = [
+        record
+        for record in records
+        if (record.placement == IN_PLACE or record.collective not in in_place)
+        and record.algorithm != COLLECTIVES[record.collective].nonblocking
+    ]
     for path, draw, found, lacking in (
         (over_links, busbw, [record for record in shown if record.busbw], "the bus bandwidth of a single rank is 0"),
         (over_library, ratios, leading(shown), "it needs results of both hpcdist and the MPI library"),
@@ -54,7 +60,8 @@ def busbw(records: Sequence[Record]) -> Figure:
 
 def ratios(records: Sequence[Record]) -> Figure:
     """Plot the time of the MPI library's call divided by the time of each hpcdist algorithm."""
-    library = next(record.algorithm for record in records if record.algorithm.startswith(CALL))
+    calls = {record.algorithm for record in records if record.algorithm.startswith(CALL)}
+    library = calls.pop() if len(calls) == 1 else "the MPI library"
     return _panels(records, _ratios, f"time of {library} / hpcdist")
 
 
@@ -84,6 +91,8 @@ def _panels(records: Sequence[Record], draw: Panel, unit: str) -> Figure:
         panel = [record for record in records if _case(record) == case]
         draw(axes, panel)
         where = "" if one_place else f"{_ranks(panel[0])}, "
+        if len({record.collective for record in records}) > 1:
+            where = f"{COLLECTIVES[panel[0].collective].words}, {where}"
         axes.set_title(f"{where}{_what(panel[0])}", fontsize="medium", loc="left")
     for axes in grid[:, 0]:
         axes.set_ylabel(unit)
@@ -96,9 +105,11 @@ def _case(record: Record) -> tuple:
 
 def _title(records: Sequence[Record], one_place: bool) -> str:
     """Return the figure title, which lists the settings that all panels share."""
-    what = " and ".join(dict.fromkeys(COLLECTIVES[record.collective].words for record in records)).capitalize()
+    names = dict.fromkeys(COLLECTIVES[record.collective].words for record in records)
+    what = " and ".join(names).capitalize() if len(names) <= 2 else "Collectives"
+    placement = "in place where possible" if len({each.placement for each in records}) > 1 else records[0].placement
     where = f" on {_ranks(records[0])}" if one_place else ""
-    return f"{what}{where}, {records[0].placement.replace('_', ' ')} ({records[0].library})"
+    return f"{what}{where}, {placement.replace('_', ' ')} ({records[0].library})"
 
 
 def _ranks(record: Record) -> str:

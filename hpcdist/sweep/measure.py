@@ -27,6 +27,10 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives import calls
+from hpcdist.collectives.arguments import Arguments, validated, validated_for_plan
+from hpcdist.collectives.blocking import calls_of
+from hpcdist.collectives.library import LibraryCall, LibraryRun, supports
+from hpcdist.collectives.signature import Signature
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import AUTO, AWARE, HOST
 from hpcdist.errors import AgreedError
@@ -41,11 +45,14 @@ from hpcdist.sweep.library import ForcedAlgorithm, Library
 from hpcdist.sweep.paths import ON_HOST, Paths
 from hpcdist.sweep.pingpong import Pair, pair_of
 from hpcdist.sweep.record import CALL, FIXED, of_library
+from hpcdist.transport.mpi import transport_of
+from hpcdist.tuning.choice import LIBRARY
 from hpcdist.util.sampling import order
 
 MPI_OPS = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN, "prod": MPI.PROD}
 MPI_DTYPES = ("float64", "float32", "int64", "int32")
 LEAST_SAMPLES = 3
+CHECK_SAMPLES, CHECK_ITERATIONS = 7, 10  # for timing the same-call check
 MESSAGES = 2  # a link's burst allowance stops refilling once a transfer takes longer than this many latencies
 BURSTS = 8  # minimum sample length in burst sizes; at most one of them can be saved up before the sample starts
 
@@ -231,23 +238,34 @@ class Bench:
 
         `placement` is "in_place" or "out_of_place". Append the case to `cases` to have it checked, timed and closed.
         """
-        in_place, reduces = placement == IN_PLACE, COLLECTIVES[self.point.collective].reduces
+        given, result = self._arguments(placement), self.contents.result(self.comm.rank)
+        if algorithm == COLLECTIVES[self.point.collective].nonblocking:
+            call = validated_for_plan(given, transport_of(self.comm))
+            return Case(algorithm, placement, LibraryRun(self.comm, call), result=result)
         if of_library(algorithm):
             return self._library_case(algorithm, placement, segment_nbytes, path)
-        buffer, out = (self.target, None) if in_place else (self.source, self.target)
         plan = calls.plan(
             self.comm,
-            buffer,
-            out,
+            given.buffer,
+            given.out,
             algorithm=algorithm,
-            op=self.point.op if reduces else "sum",
+            op=given.op,
             segment_nbytes=segment_nbytes,
             topology=self.topology,
             path=path,
             collective=self.point.collective,
         )
-        result = self.contents.part(self.comm.rank) if self.point.collective == "reduce_scatter" else slice(None)
         return Case(algorithm, placement, plan, plan, plan.segment_nbytes, path=plan.path, result=result)
+
+    def _arguments(self, placement: str) -> Arguments:
+        """Return the arguments of an hpcdist plan on this object's buffers."""
+        collective, own = self.point.collective, self.contents.part(self.comm.rank)
+        buffer, out = (self.target, None) if placement == IN_PLACE else (self.source, self.target)
+        if collective == "gather":
+            buffer = buffer[own]
+        if collective == "scatter":
+            out = self.target[own]
+        return Arguments(collective, buffer, out, self.point.op if COLLECTIVES[collective].reduces else "sum")
 
     def _library_case(self, algorithm: str, placement: str, segment_nbytes: int | None, path: str) -> Case:
         if self.point.collective == PINGPONG:
@@ -259,8 +277,8 @@ class Bench:
         case = Case(algorithm, placement, self._library_call(forced.comm, placement, path))
         case.segment_nbytes, case.chosen = forced.segment_nbytes, forced.chosen
         case.path = path if self.accelerator else HOST
-        if self.point.collective == "reduce_scatter":
-            case.result = self.contents.part(0)
+        is_at_start = self.point.collective == "reduce_scatter"  # where MPI_IN_PLACE puts the result
+        case.result = self.contents.result(0 if is_at_start else self.comm.rank)
         return case
 
     def _library_call(self, comm: MPI.Intracomm, placement: str, path: str) -> Callable[[], object]:
@@ -277,6 +295,14 @@ class Bench:
                 return partial(comm.Allgather, own, _bits(target))
             case "bcast":
                 return partial(comm.Bcast, _bits(target))
+            case "reduce" if comm.rank:
+                return partial(comm.Reduce, target if in_place else self.source, None, MPI_OPS[self.point.op])
+            case "reduce":
+                return partial(comm.Reduce, MPI.IN_PLACE if in_place else self.source, target, MPI_OPS[self.point.op])
+            case "gather":
+                return partial(comm.Gather, _bits(self.source[contents.part(comm.rank)]), _bits(target))
+            case "scatter":
+                return partial(comm.Scatter, _bits(self.source), _bits(target[contents.part(comm.rank)]))
             case _:
                 return partial(comm.Alltoall, _bits(self.source), _bits(target))
 
@@ -415,6 +441,22 @@ def sample(comm: MPI.Intracomm, call: Callable[[], object], iterations: int) -> 
     return (perf_counter() - start) / iterations
 
 
+def check_seconds(comm: MPI.Intracomm) -> float:
+    """Return the time that a blocking call needs before it can call the MPI library. Collective.
+
+    That is the validation of its arguments, and the check that all ranks make the same call.
+    """
+    blocking, given = calls_of(comm), Arguments("allreduce", np.zeros(1), None)
+
+    def check() -> None:
+        LibraryCall(comm, validated(given, blocking.transport))
+        blocking.same_call(0)
+
+    times = np.array([sample(comm, check, CHECK_ITERATIONS) for _ in range(CHECK_SAMPLES)])
+    comm.Allreduce(MPI.IN_PLACE, times, MPI.MAX)
+    return float(np.median(times))
+
+
 @contextmanager
 def collector_paused() -> Iterator[None]:
     """Disable Python's garbage collector inside the block, so that it does not disturb timing."""
@@ -444,4 +486,7 @@ def skip_reason(algorithm: str, point: Point) -> str | None:
         return f"MPI has no {point.op} operation"
     if point.dtype.name not in MPI_DTYPES:
         return f"the sweep does not pass {point.dtype.name} to MPI reductions"
+    signature = Signature(point.collective, point.count, point.dtype.name, point.op, LIBRARY)
+    if algorithm == COLLECTIVES[point.collective].nonblocking and not supports(signature):
+        return f"plans do not pass {point.op} of {point.dtype.name} to MPI"
     return None

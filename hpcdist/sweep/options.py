@@ -5,18 +5,19 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from hpcdist.algorithms import SPARING, layered
+from hpcdist.algorithms import SHARED, SPARING, layered
 from hpcdist.collectives.signature import Signature, schedule_of
 from hpcdist.device.host import CPU
 from hpcdist.device.paths import AUTO
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.schedule.ir import Schedule
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, Collective
+from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG, Collective, has_algorithm
 from hpcdist.sweep.contents import Point
 from hpcdist.sweep.measure import SamplingBudget, skip_reason
 from hpcdist.sweep.record import figure_paths, of_library
@@ -50,12 +51,21 @@ class Options:
     library_algorithms: bool = False
     device: str = CPU
     path: tuple[str, ...] = (AUTO,)
-    collective: str = ALLREDUCE
+    collective: str = ALLREDUCE  # or several, separated by commas; see `by_collective`
     repeat: int = 1
     ratios: Path | None = None
     sizes: tuple[int, ...] = ()  # in place of the range from min_bytes to max_bytes
     racks: int = 1  # above 1, the algorithms treat this many blocks of consecutive ranks as nodes
     parts: int = 1  # number of equal-length shards in a buffer
+
+    def by_collective(self) -> list[Options]:
+        """Return the options of each collective to measure. The members that depend on the collective need these."""
+        if "," not in self.collective:
+            return [self]
+        return [
+            replace(self, collective=name, algorithms=tuple(filter(partial(has_algorithm, name), self.algorithms)))
+            for name in self.collective.split(",")
+        ]
 
     @property
     def what(self) -> Collective:
@@ -87,6 +97,8 @@ class Options:
         """
         if name == "hierarchical":
             return layered(topology)
+        if name == SHARED:
+            return True
         try:
             self.schedule(name, topology)
         except ValueError:
@@ -99,9 +111,13 @@ class Options:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The algorithms to measure: hpcdist's, then the MPI library's call (such as MPI_Allreduce) if enabled."""
+        """The algorithms to measure: hpcdist's, then the MPI library's call (such as MPI_Allreduce) if enabled.
+
+        Tuning also measures the nonblocking call, because a plan runs that if its table selects the library.
+        """
         ours = tuple(name for name in self.algorithms if not of_library(name))
-        return (*ours, self.what.library) if self.library else ours
+        is_candidate = self.tune and self.device == CPU and self.collective != PINGPONG
+        return (*ours, self.what.library, *[self.what.nonblocking] * bool(is_candidate)) if self.library else ours
 
     @property
     def segments(self) -> tuple[int | None, ...]:

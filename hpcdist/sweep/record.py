@@ -69,6 +69,8 @@ class Record:
         runs: Number of runs of the whole sweep (--repeat). Each time statistic is the median over the runs.
         run_us_min: Lowest median of a single run [us], or None if there was one run.
         run_us_max: Highest median of a single run [us], or None if there was one run.
+        check_us: For the MPI library's call in host memory, the time [us] of the checks that a blocking call of hpcdist
+            makes before it. None if that was not measured.
     """
 
     algorithm: str
@@ -105,6 +107,7 @@ class Record:
     runs: int = 1
     run_us_min: float | None = None
     run_us_max: float | None = None
+    check_us: float | None = None
 
     @classmethod
     def of_runs(cls, runs: Sequence[Record]) -> Record:

@@ -34,14 +34,19 @@ def comment(text: str) -> list[str]:
     )
 
 
+def busbw_line(collective: str, ranks: int) -> str:
+    """Return the "#" line that names a collective and defines its bandwidths."""
+    what = COLLECTIVES[collective]
+    return BUSBW.format(words=what.words, formula=what.formula(ranks))
+
+
 def head(report: Report) -> Iterator[str]:
     """Yield the "#" lines that open a sweep's output: machine, column definitions, cost model and any warnings."""
     machine, config = report.machine, report.config
     yield f"# Collective test starting: {PROGRAM}"
     hosts = ", ".join(machine["hosts"])
     yield from comment(f"{machine['mpi']}, {machine['ranks']} ranks on {hosts} ({machine['cpu']})")
-    what = COLLECTIVES[config["collective"]]
-    yield BUSBW.format(words=what.words, formula=what.formula(machine["ranks"]))
+    yield from (busbw_line(name, machine["ranks"]) for name in config["collective"].split(","))
     unit = "batches of back-to-back operations" if config["timing"] == "pipelined" else "operations after a barrier"
     yield f"# time = median over samples ({unit}), each timed on the slowest rank"
     yield f"# executor: {machine['executor']}"
@@ -139,9 +144,10 @@ def _where(ranks: int, nodes: int, dtype: str, memory: str, path: str) -> str:
 
 
 def format_rules(rules: Sequence[Rule]) -> Iterator[str]:
-    """Yield comment lines that list the rules of a selection table, by rank count, dtype and size range."""
+    """Yield comment lines that list the rules of a selection table, by collective, ranks, dtype and size range."""
     for rule in rules:
-        yield f"# Selection table: all-reduce, {_where(rule.size, rule.nodes, rule.dtype, rule.memory, rule.path)}"
+        where = _where(rule.size, rule.nodes, rule.dtype, rule.memory, rule.path)
+        yield f"# Selection table: {COLLECTIVES[rule.collective].words}, {where}"
         unbounded = "larger sizes" if len(rule.choose) > 1 else "all sizes"
         for bracket in rule.choose:
             sizes = unbounded if bracket.max_bytes is None else f"up to {format_bytes(bracket.max_bytes)}"

@@ -27,10 +27,10 @@ from hpcdist.mpi.collective_errors import agree, format_ranks
 from hpcdist.mpi.world import topology_of
 from hpcdist.simulate import cost
 from hpcdist.sweep import deviation, library, limits, model, paths, pingpong, record, report, tune
-from hpcdist.sweep.collectives import ALLREDUCE, PINGPONG
+from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG
 from hpcdist.sweep.contents import Point
 from hpcdist.sweep.interrupt import Interrupt
-from hpcdist.sweep.measure import Bench, Case, skip_reason
+from hpcdist.sweep.measure import Bench, Case, check_seconds, skip_reason
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.slow_links import slow_ranks
 from hpcdist.tuning.auto import resolve
@@ -49,8 +49,12 @@ class Sweep:
         self.comm, self.accelerator = comm, accelerator
         racks = tuple(rank * min(options.racks, comm.size) // comm.size for rank in range(comm.size))
         self.topology = racks if options.racks > 1 else topology_of(comm)
-        slow = slow_ranks(comm, self.topology) if options.everything and options.collective == ALLREDUCE else []
-        self.options = options = options.sensible(self.topology, slow)
+        asked = {each.collective: each for each in options.by_collective()}
+        slow = slow_ranks(comm, self.topology) if ALLREDUCE in asked and asked[ALLREDUCE].everything else []
+        self.by_collective = {
+            name: each.sensible(self.topology, slow if name == ALLREDUCE else ()) for name, each in asked.items()
+        }
+        self.options = options = self.by_collective.get(options.collective, options)
         self.library = library.find(comm) if options.library_algorithms else None
         self.notes = machine.check_gpu_sharing(comm, accelerator) if accelerator else []
         if slow:
@@ -61,6 +65,7 @@ class Sweep:
         self.runs: dict[tuple, list[record.Record]] = defaultdict(list)  # per case, one record for each run
         self.paths = paths.find(comm, accelerator, options.path) if accelerator else paths.on_host(comm)
         self.model = model.fit(comm, self.topology)
+        self.check_us = 1e6 * check_seconds(comm) if options.library and not accelerator else None
         self.report = record.Report(
             start_time=now(),
             command=["hpcdist", *sys.argv[1:]],
@@ -78,7 +83,8 @@ class Sweep:
         """
         problem = self.options.problem_with_files() if self.comm.rank == 0 else None
         agree(self.comm, problem is None, problem or "")
-        limits.check(self.comm, self.topology, self.options)
+        for options in self.by_collective.values():
+            limits.check(self.comm, self.topology, options)
         closed = closing(self.library) if self.library else nullcontext()
         with closed, Interrupt(self.comm, self._mark_interrupted) as interrupt:
             self._echo([*report.head(self.report), *self._notes()])
@@ -89,18 +95,17 @@ class Sweep:
             self._print_summary()
         return interrupt.exit_code or int(any(row.wrong for row in self.report.results))
 
-    @property
-    def _names(self) -> tuple[str, ...]:
+    def _names(self, collective: str) -> tuple[str, ...]:
         """The names to measure: hpcdist algorithms, the MPI call and its forced algorithms, or ping-pong pairs."""
-        if self.options.collective == PINGPONG:
+        if collective == PINGPONG:
             return pingpong.names(self.topology)
-        return (*self.options.names, *(self.library.names if self.library else ()))
+        return (*self.by_collective[collective].names, *(self.library.names if self.library else ()))
 
     # --- measure ---
 
     def _measure(self, interrupt: Interrupt) -> None:
         """Measure every size, dtype and operation. On SIGINT or SIGTERM, stop and keep the completed measurements."""
-        points = self.options.points() * self.options.repeat
+        points = [point for each in self.by_collective.values() for point in each.points()] * self.options.repeat
         with Progress(self.comm.rank, [self._seconds(point) for point in points]) as progress:
             for number, point in enumerate(points):
                 progress.show(number, str(point))
@@ -112,11 +117,12 @@ class Sweep:
                     self.runs[record.point(each)].append(each)
                 self.report.results = [record.Record.of_runs(runs) for runs in self.runs.values()]
                 self._save()
-                self._stream(results, first=number == 0)
+                self._stream(point, results, first=number == 0 or points[number - 1].collective != point.collective)
 
     def _point(self, point: Point, interrupt: Interrupt) -> list[record.Record]:
         """Check and time all applicable algorithms at the size, dtype and operation given by `point`."""
-        names = [name for name in self._names if not skip_reason(name, point) and self._in_time(name, point)]
+        names = self._names(point.collective)
+        names = tuple(name for name in names if not skip_reason(name, point) and self._in_time(name, point))
         with Bench(
             self.comm,
             point,
@@ -139,7 +145,7 @@ class Sweep:
 
     def _least(self, point: Point) -> float:
         """Return a lower bound on the seconds per call at the size of `point`, from the fitted link bandwidth alone."""
-        return self.options.what.carried(self.comm.size) * self.model.beta * point.nbytes
+        return COLLECTIVES[point.collective].carried(self.comm.size) * self.model.beta * point.nbytes
 
     def _seconds(self, point: Point) -> float:
         """Estimate the seconds needed to measure one algorithm at the buffer size of `point`."""
@@ -150,12 +156,12 @@ class Sweep:
 
         If it is not, log that it is skipped. The result is the same on all ranks.
         """
-        what = name, point.dtype.name, point.op
-        known = (row for row in self.report.results if (row.algorithm, row.dtype, row.op) == what)
+        what = name, point.dtype.name, point.op, point.collective
+        known = (row for row in self.report.results if (row.algorithm, row.dtype, row.op, row.collective) == what)
         problem = limits.problem(
             limits.extrapolate_seconds(known, point.nbytes) or self._least(point), self.options.effort
         )
-        note = f"{name} is skipped at {point}: {problem}"
+        note = f"{self._qualified(point.collective, name)} is skipped at {point}: {problem}"
         if problem and note not in self.report.left_out:
             self.report.left_out.append(note)
             self._echo(report.comment(f"note: {note}"))
@@ -193,6 +199,7 @@ class Sweep:
             path=case.path,
             executor=case.plan.executor if case.plan else None,
             collective=point.collective,
+            check_us=self.check_us if case.algorithm == COLLECTIVES[point.collective].library else None,
         )
 
     def _schedule_fields(self, point: Point, case: Case) -> dict[str, Any]:
@@ -218,28 +225,37 @@ class Sweep:
 
     # --- print ---
 
+    def _qualified(self, collective: str, algorithm: str) -> str:
+        """Return the name of an algorithm for a message, with its collective if several are measured."""
+        return f"{collective} {algorithm}" if len(self.by_collective) > 1 else algorithm
+
+    def _heading(self, collective: str) -> list[str]:
+        """Return the lines that open the results of a collective, if several are measured."""
+        return ["#", report.busbw_line(collective, self.comm.size)] if len(self.by_collective) > 1 else []
+
     def _report_wrong(self, bench: Bench) -> None:
         for case in bench.cases:
             if case.bad:
                 path = f", path {case.path}" if self.accelerator else ""
-                self._echo([f"{case.algorithm}, {bench.point}, {case.placement}{path}: {case.bad}"], err=True)
+                name = self._qualified(bench.point.collective, case.algorithm)
+                self._echo([f"{name}, {bench.point}, {case.placement}{path}: {case.bad}"], err=True)
 
-    def _stream(self, results: list[record.Record], first: bool) -> None:
+    def _stream(self, point: Point, results: list[record.Record], first: bool) -> None:
         """Print new results at once if --format is wide. With the nccl format or --repeat, they print at the end."""
         if self.options.format == "wide" and self.options.repeat == 1:
-            self._echo(report.WIDE_HEADER if first else ())
+            self._echo([*self._heading(point.collective), *report.WIDE_HEADER] if first else ())
             self._echo(map(report.wide_row, results))
 
     def _print(self) -> None:
-        results = self.report.results
-        if self.options.format == "nccl":
-            self._echo(report.nccl(results))
-            self._echo(report.model(results))
-            self._echo(report.runs(results))
-        elif self.options.repeat > 1:
-            self._echo([*report.WIDE_HEADER, *map(report.wide_row, results)])
-        self._echo(deviation.flags(results, self.report.machine, self.report.model))
-        self._echo(report.foot(results))
+        for collective, results in record.grouped(self.report.results, lambda row: row.collective).items():
+            flags = [*deviation.flags(results, self.report.machine, self.report.model)]
+            lines = []
+            if self.options.format == "nccl":
+                lines = [*report.nccl(results), *report.model(results), *report.runs(results)]
+            elif self.options.repeat > 1:
+                lines = [*report.WIDE_HEADER, *map(report.wide_row, results)]
+            self._echo([*self._heading(collective), *lines, *flags] if lines or flags else ())
+        self._echo(report.foot(self.report.results))
         if self.options.explain:
             self._echo(self._explanations())
         if self.report.interrupted:
@@ -258,22 +274,27 @@ class Sweep:
         """Yield the notes that precede the results, such as the reasons for skipping algorithms and paths."""
         for note in self.notes:
             yield from report.comment(f"note: {note}")
-        points = {(point.dtype, point.op): point for point in self.options.points()}.values()
-        for name in self.options.names:
-            for why in dict.fromkeys(skip_reason(name, point) for point in points):
-                if why:
-                    yield f"# note: {name} is skipped in some cases: {why}"
-            if not self.paths.of(name):
-                why = "it requires the peer path" if self.accelerator else self.paths.not_shared
-                yield from report.comment(f"note: {name} is skipped: {why}")
+        skipped = (note for options in self.by_collective.values() for note in self._skipped(options))
+        yield from chain.from_iterable(dict.fromkeys(tuple(report.comment(f"note: {note}")) for note in skipped))
         for path, why in self.paths.impossible.items():
             yield from report.comment(f"note: path {path} is skipped: {why}")
 
+    def _skipped(self, options: Options) -> Iterator[str]:
+        """Yield the reasons for skipping algorithms of one collective."""
+        points = {(point.dtype, point.op): point for point in options.points()}.values()
+        for name in options.names:
+            for why in dict.fromkeys(skip_reason(name, point) for point in points):
+                if why:
+                    yield f"{name} is skipped in some cases: {why}"
+            if not self.paths.of(name):
+                why = "it requires the peer path" if self.accelerator else self.paths.not_shared
+                yield f"{name} is skipped: {why}"
+
     def _explanations(self) -> Iterator[str]:
-        """Yield the choice of "auto" at each size, using the table from --tune or else the built-in defaults."""
+        """Yield the all-reduce that "auto" chooses at each size, by the table from --tune or else by default."""
         table = self._selection() if self.options.tune else None
         for path in dict.fromkeys(self.paths.taken.values()):
-            choices = [(self._choice(table, point, path), point) for point in self.options.points()]
+            choices = [(self._choice(table, point, path), point) for point in self.by_collective[ALLREDUCE].points()]
             for choice, same in groupby(choices, key=lambda pair: pair[0]):
                 first, *others = (point for _, point in same)
                 last = f" to {others[-1]}" if others else ""

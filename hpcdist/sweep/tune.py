@@ -1,7 +1,7 @@
 """Build a selection table from sweep results: the fastest algorithm and segment size for each range of sizes.
 
 The winner at the largest measured size also covers all larger sizes. Rank and node counts that were not measured get
-no rule; for those, "auto" falls back to the fitted cost model.
+no rule; for those, "auto" uses a nearby rule or the fitted cost model.
 """
 
 from __future__ import annotations
@@ -12,28 +12,49 @@ from collections.abc import Mapping, Sequence
 from statistics import geometric_mean
 
 from hpcdist.device.paths import HOST
-from hpcdist.sweep.collectives import ALLREDUCE
+from hpcdist.sweep.collectives import COLLECTIVES, PINGPONG
 from hpcdist.sweep.record import Record, grouped, of_library
+from hpcdist.tuning.choice import LIBRARY
 from hpcdist.tuning.table import Bracket, Rule
 
 MARGIN = 1.05  # switch algorithms only for a speed-up above this factor; smaller differences are noise
+LIBRARY_MARGIN = 1.1  # the least speed-up for which a table selects the MPI library
 
 Case = tuple[str, int | None]  # (algorithm, segment size in bytes)
 
 
 def rules(records: Sequence[Record]) -> tuple[Rule, ...]:
-    """Build the rules of a selection table, which name the fastest hpcdist all-reduce for each range of sizes.
+    """Build the rules of a selection table, which name the fastest algorithm for each range of sizes.
 
-    There is one rule per rank count, node count, dtype, memory kind and data path. Algorithms that produced a wrong
-    result are excluded.
+    There is one rule per collective, rank count, node count, dtype, memory kind and data path for which an hpcdist
+    algorithm was measured. Algorithms that produced a wrong result are excluded.
     """
-    ours = [r for r in correct_records(records) if not of_library(r.algorithm) and r.collective == ALLREDUCE]
-    groups = grouped(ours, lambda r: (r.ranks, r.nodes, r.dtype, r.memory, r.path))
-    keys = sorted(groups, key=lambda key: (key[3] != HOST, key))  # host memory first
-    return tuple(
-        Rule(size, nodes, dtype, brackets(groups[size, nodes, dtype, memory, path]), memory, path)
-        for size, nodes, dtype, memory, path in keys
-    )
+    usable = [r for r in correct_records(records) if r.collective != PINGPONG]
+    groups = grouped(usable, lambda r: (r.ranks, r.nodes, r.dtype, r.memory, r.path, r.collective))
+    faulty = {r.collective for r in records if r.wrong and r.algorithm == COLLECTIVES[r.collective].nonblocking}
+    found = []
+    for key in sorted(groups, key=lambda key: ([*COLLECTIVES].index(key[5]), key[3] != HOST, key)):
+        size, nodes, dtype, memory, path, collective = key
+        times = {n: _candidates(rows, collective not in faulty) for n, rows in _by_size(groups[key])}
+        if times := {nbytes: each for nbytes, each in times.items() if each}:
+            found.append(Rule(size, nodes, dtype, _brackets(times), memory, path, collective))
+    return tuple(found)
+
+
+def _candidates(records: Sequence[Record], with_library: bool) -> dict[Case, float]:
+    """Return the times [us] by which to choose among the records of one collective and buffer size.
+
+    The MPI library competes with the slower of its two uses: the blocking call after the same-call check, and the
+    nonblocking call of a plan. That time is raised so that the library cannot win or stay without `LIBRARY_MARGIN`.
+    """
+    ours = times_of([r for r in records if not of_library(r.algorithm)])
+    what, checks = COLLECTIVES[records[0].collective], [r.check_us for r in records if r.check_us is not None]
+    together = times_of(records)  # possibly over other operations than `ours`, so only a ratio carries over
+    rivals = [together[case] for case in ours if case in together]
+    if not (with_library and checks and rivals and (what.library, None) in together):
+        return ours
+    library = max(together[what.library, None] + max(checks), together.get((what.nonblocking, None), 0.0))
+    return ours | {(LIBRARY, None): min(ours.values()) * library / min(rivals) * LIBRARY_MARGIN * MARGIN}
 
 
 def correct_records(records: Sequence[Record]) -> list[Record]:
@@ -48,7 +69,14 @@ def brackets(records: Sequence[Record], before: Case = ("", None)) -> tuple[Brac
     A range ends where the next range's algorithm becomes faster, and the last range is unbounded. `before` is an
     (algorithm, segment size) that is preferred at the smallest size unless another is faster by the factor `MARGIN`.
     """
-    times = {n: times_of([r for r in records if r.nbytes == n]) for n in sorted({r.nbytes for r in records})}
+    return _brackets({nbytes: times_of(found) for nbytes, found in _by_size(records)}, before)
+
+
+def _by_size(records: Sequence[Record]) -> list[tuple[int, list[Record]]]:
+    return sorted(grouped(records, lambda r: r.nbytes).items())
+
+
+def _brackets(times: Mapping[int, Mapping[Case, float]], before: Case = ("", None)) -> tuple[Bracket, ...]:
     best = _winners(times, before)
     sizes = list(best)
     found: list[Bracket] = []

@@ -19,7 +19,8 @@ from hpcdist.collectives.calls import plan
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.mpi.cvars import Control
-from hpcdist.sweep import inputs, limits, measure, model, record
+from hpcdist.simulate import cost
+from hpcdist.sweep import inputs, limits, logs, measure, model, paths, record
 from hpcdist.sweep.collectives import COLLECTIVES, PINGPONG
 from hpcdist.sweep.command import sweep
 from hpcdist.sweep.interrupt import Interrupt
@@ -69,9 +70,9 @@ def others_point(collective, parts=61, dtype="float32"):
 def test_every_algorithm_of_the_other_collectives_is_correct(collective, dtype):
     point = others_point(collective, dtype=dtype)
     asked = options(collective=collective, algorithms=COLLECTIVES[collective].algorithms).sensible((0,) * WORLD.size)
-    names = [name for name in asked.names if not measure.skip_reason(name, point)]
+    names = [name for name in (*asked.names, asked.what.nonblocking) if not measure.skip_reason(name, point)]
     assert len(names) >= 1 + (dtype == "float32")
-    with Bench(WORLD, point, names) as bench:
+    with Bench(WORLD, point, names, paths=paths.on_host(WORLD)) as bench:
         bench.check()
         assert {f"{case.algorithm} {case.placement}": str(case.bad) for case in bench.cases if case.bad} == {}
 
@@ -109,6 +110,23 @@ def test_allgather_sweep_is_reported_like_an_allreduce_sweep(folder, capsys):
         assert "# Fastest hpcdist algorithm: all-gather" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("form", ["nccl", pytest.param("wide", marks=pytest.mark.long)])
+def test_one_sweep_tunes_every_collective(form, folder, capsys, monkeypatch):
+    monkeypatch.setattr(model, "fit", lambda *_: cost.DEFAULT)
+    monkeypatch.setattr(Sweep, "_run_off", lambda *_: ())
+    names = ["allreduce", *OTHERS]
+    files = {"json": folder / "s.json", "tune": folder / "t.json"}
+    asked = options(collective=",".join(names), algorithms=("direct", "shared"), max_bytes=8, format=form, **files)
+    assert Sweep(WORLD, asked).run() == 0
+    if WORLD.rank == 0:
+        assert [rule.collective for rule in Selection.load(files["tune"]).rules] == names
+        _, records = record.read_json(files["json"])
+        assert {each.algorithm for each in records if each.check_us} == {COLLECTIVES[name].library for name in names}
+        (folder / "s.txt").write_text(capsys.readouterr().out)
+        for file in ("s.txt", "s.json"):
+            assert {curve.collective for curve in logs.read(folder / file)} == set(names)
+
+
 def test_pingpong_is_validated_and_reports_one_way_time(folder, capsys, monkeypatch):
     if WORLD.size == 1:
         pytest.skip("nobody to talk to")
@@ -133,8 +151,8 @@ def test_pingpong_is_validated_and_reports_one_way_time(folder, capsys, monkeypa
 
 
 def test_plan_of_an_unknown_collective_is_rejected():
-    with pytest.raises(ArgumentError, match="no collective 'gather' for plans; choose from allreduce, "):
-        plan(WORLD, np.zeros(4), collective="gather", algorithm="ring")
+    with pytest.raises(ArgumentError, match="no collective 'scan' for plans; choose from allreduce, "):
+        plan(WORLD, np.zeros(4), collective="scan", algorithm="ring")
 
 
 def library_bench(placement, count=10):
@@ -304,14 +322,14 @@ def test_sweep_writes_json_csv_selection_table_and_figure(folder, capsys):
     WORLD.Barrier()
     rows = json.loads(names["json"].read_text())["results"]
     keys = {(row["algorithm"], row["nbytes"], row["placement"]) for row in rows}
-    assert len(keys) == len(rows) == 3 * 3 * 2
+    assert len(keys) == len(rows) == 4 * 3 * 2
     assert all(row["wrong"] == 0 and row["ranks"] == WORLD.size for row in rows)
     assert all((row["busbw"] > 0) == (WORLD.size > 1) for row in rows)
     with names["csv"].open() as file:
         assert [row["algorithm"] for row in csv.DictReader(file)] == [row["algorithm"] for row in rows]
-    assert (
-        Selection.load(names["tune"]).choose(WORLD.size, rows[0]["nodes"], "float32", 8).algorithm
-        in options().algorithms
+    assert Selection.load(names["tune"]).choose(WORLD.size, rows[0]["nodes"], "float32", 8).algorithm in (
+        *options().algorithms,
+        "mpi",
     )
     assert (folder / "f.svg").exists() == (WORLD.size > 1)
     assert ("Out of bounds values : 0 OK" in text) == (WORLD.rank == 0)
@@ -396,7 +414,10 @@ def test_one_sweep_covers_segment_sizes_and_library_algorithms(folder, capsys):
     assert ours == {(8, 16), (32, 16), (32, 64), (128, 16), (128, 64)}, "one for all segments that cut nothing"
     assert {row["algorithm"] for row in rows} > {"ring", LIBRARY, "library:ring", "library:recursive_doubling"}
     assert all(row["wrong"] == 0 for row in rows)
-    assert {bracket.algorithm for rule in Selection.load(files["tune"]).rules for bracket in rule.choose} == {"ring"}
+    assert {bracket.algorithm for rule in Selection.load(files["tune"]).rules for bracket in rule.choose} <= {
+        "ring",
+        "mpi",
+    }
     if WORLD.size > 1 and WORLD.rank == 0:
         assert "# ring/16B " in capsys.readouterr().out, "the model's table tells segments apart"
 

@@ -20,6 +20,7 @@ FASTEST = "fastest hpcdist algorithm"
 _JOB = re.compile(r"(\d{1,9}) ranks on ([^(]*)")
 _SHARED_CORES = {"cores": "there are more ranks than cores"}
 _COLUMNS = [name for name, _, _ in WIDE]
+_BY_WORDS = {what.words: name for name, what in COLLECTIVES.items()}
 _DTYPES = {printed: name for name, printed in NCCL_TYPES.items()}
 
 
@@ -38,24 +39,25 @@ def read_results(document: Any, path: Path) -> Iterator[Curve]:
 
 
 def read_text(lines: Sequence[Line]) -> Iterator[Curve]:
-    """Yield one curve per algorithm and dtype in the printed output of one sweep."""
+    """Yield one curve per collective, algorithm and dtype in the printed output of one sweep."""
     head = " ".join(text.lstrip("# ") for _, text in lines[:40] if text.startswith("#"))
-    collective = next((name for name, what in COLLECTIVES.items() if f"{what.words}: busbw" in head), "")
-    job = Curve(SWEEP, 0, collective, device="GPU" if " memory: " in head else "")
+    job = Curve(SWEEP, 0, "", device="GPU" if " memory: " in head else "")
     if "ranks share" in head:
         job.settings = _SHARED_CORES
     if found := _JOB.search(head):
         job.ranks, job.hosts = int(found[1]), len(found[2].split(","))
         job.ranks_per_host = -(-job.ranks // job.hosts)
-    curves: dict[tuple[str, int], Curve] = {}
+    curves: dict[tuple[str, str, int], Curve] = {}
     algorithm, hosts = "", job.hosts
     for number, text in lines:
+        if ": busbw" in text:
+            job.collective = _BY_WORDS.get(text.lstrip("# ").partition(": busbw")[0], job.collective)
         if text.startswith("# Algorithm: "):
             algorithm = text.removeprefix("# Algorithm: ").split(",")[0].strip()
             hosts = 1 if "inside a node" in text else 2 if "between two nodes" in text else job.hosts
         for variant, point, wrong in _measurements(text, algorithm):
             new = replace(job, line=number, variant=variant, hosts=hosts, points=[], notes=[])
-            curve = curves.setdefault((variant, hosts), new)
+            curve = curves.setdefault((job.collective, variant, hosts), new)
             curve.points.append(point)
             curve.wrong += wrong not in ("0", "N/A")
     return iter(curves.values())

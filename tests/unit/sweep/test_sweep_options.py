@@ -33,8 +33,11 @@ from hpcdist.sweep.record import LIBRARY
         (["--device", "cuda", "--path", "stage"], "'stage'; choose from auto, staged, aware, peer"),
         (["--device", "tpu"], "--device"),
         (["--device", "cuda", "--library-algorithms"], "--library-algorithms supports only host buffers"),
-        (["--collective", "gather"], "'gather' is not one of 'allreduce', 'reduce_scatter'"),
-        (["--collective", "allgather", "--tune", "a"], "--tune and --explain require --collective allreduce"),
+        (["--collective", "gather,scan"], "unknown collective 'scan'; choose from allreduce, reduce_scatter"),
+        (["--collective", "gather,bcast", "--algorithms", "circulant"], "unknown gather,bcast algorithm 'circulant'"),
+        (["--algorithms", "pairwise"], "unknown allreduce algorithm 'pairwise'"),
+        (["--collective", "pingpong", "--tune", "a"], "--tune requires a collective other than pingpong"),
+        (["--collective", "allgather", "--explain"], "--explain requires allreduce in --collective"),
         (["--collective", "allgather", "--library-algorithms"], "require --collective allreduce, got allgather"),
         (["--collective", "allgather", "--algorithms", "tree"], "unknown allgather algorithm 'tree'; choose from ring"),
         (["--json", "a", "--tune", "./a"], "a is used for two outputs"),
@@ -62,6 +65,15 @@ def test_algorithms_that_do_not_support_the_rank_count_are_skipped_unless_reques
     assert set(every.algorithms) - set(every.sensible((0,) * 3).algorithms) == {"halving_doubling"}
     assert every.sensible((0,) * 4).algorithms == every.algorithms
     assert options(collective="allgather", algorithms=("halving_doubling",)).sensible((0,) * 3).names[0] in every.names
+
+
+def test_each_collective_measures_the_listed_algorithms_that_it_has():
+    asked = options(collective="allreduce,bcast,alltoall", algorithms=("tree", "pairwise", "pipelined:4", "shared"))
+    assert {each.collective: each.algorithms for each in asked.by_collective()} == {
+        "allreduce": ("tree", "pipelined:4", "shared"),
+        "bcast": ("tree", "shared"),
+        "alltoall": ("pairwise", "shared"),
+    }
 
 
 def test_all_ranks_have_shards_of_equal_size():

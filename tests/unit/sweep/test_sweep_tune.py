@@ -12,11 +12,43 @@ def measured(times):
     return [row for name, line in times.items() for nbytes, us in line.items() for row in pair(name, nbytes, (us, us))]
 
 
-def test_tables_are_made_from_all_reduces_only():
-    others = pair("direct", 8, (1.0, 1.0), collective="allgather")
-    assert not tune.rules(others)
-    (rule,) = tune.rules([*others, *pair("ring", 8, (9.0, 9.0))])
-    assert [bracket.algorithm for bracket in rule.choose] == ["ring"]
+def test_each_collective_has_its_own_rule():
+    others = [*pair("direct", 8, (1.0, 1.0), collective="allgather"), record("MPI_Send 0-1", collective="pingpong")]
+    rules = tune.rules([*others, *pair("ring", 8, (9.0, 9.0))])
+    assert [(rule.collective, *(each.algorithm for each in rule.choose)) for rule in rules] == [
+        ("allreduce", "ring"),
+        ("allgather", "direct"),
+    ]
+
+
+def library(nbytes, blocking, nonblocking, check_us, wrong=0):
+    return [
+        record("MPI_Allreduce", nbytes, us=blocking, segment_nbytes=None, check_us=check_us),
+        record("MPI_Iallreduce", nbytes, us=nonblocking, segment_nbytes=None, wrong=wrong),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("measured", "winner"),
+    [
+        ((70, 70, 10), "mpi"),
+        ((70, 70, 25), "ring"),  # the check uses up the lead
+        ((95, 95, 0), "ring"),  # within the margin
+        ((50, 120, 1), "ring"),  # plans would be slower
+        ((50, 50, None), "ring"),  # a sweep that did not time the check
+        ((50, 50, 1, 7), "ring"),  # wrong elements
+    ],
+)
+def test_the_library_wins_only_by_a_clear_margin(measured, winner):
+    (rule,) = tune.rules([record("ring", 8, us=100), *library(8, *measured)])
+    assert [bracket.algorithm for bracket in rule.choose] == [winner]
+
+
+def test_the_library_does_not_stay_the_winner_without_its_margin():
+    ours = [record("ring", nbytes, us=100) for nbytes in (8, 64)]
+    (rule,) = tune.rules([*ours, *library(8, 10, 10, 0), *library(64, 92, 92, 0)])
+    assert [bracket.algorithm for bracket in rule.choose] == ["mpi", "ring"]
+    assert not tune.rules(library(8, 10, 10, 0))
 
 
 @pytest.mark.parametrize(
