@@ -213,7 +213,7 @@ def register(name: str, function: _custom.ScheduleFactory) -> None:
         ValueError: If `name` is not an identifier or is the name of a built-in algorithm.
         TypeError: If `function` is not callable.
     """
-    if name in (*ALLREDUCE, *_OTHERS, TWO_SHOT, SPARING, SHADOWED, SHARED, "auto"):
+    if name in (*ALLREDUCE, *_OTHERS, TWO_SHOT, SPARING, SHADOWED, SHARED, "auto", "mpi"):
         raise ValueError(f"{name} is a built-in algorithm; register yours under another name")
     _custom.add(name, function)
 

@@ -31,6 +31,7 @@ from hpcdist.collectives.facts import (
     engine_here,
     is_shared,
 )
+from hpcdist.collectives.library import LibraryCall
 from hpcdist.collectives.programs import conversions_for, identity_of
 from hpcdist.collectives.signature import Signature, compare
 from hpcdist.collectives.size_classes import MAX_RIDING, CallKind, SizeClass, SizeClasses
@@ -263,7 +264,7 @@ class BlockingCalls:
         except Exception as error:
             self._trouble = error
             return self.same_call()
-        if self.executor.compiled and not (call.starts or size_class.accumulator):
+        if self.executor.compiled and not (call.starts or size_class.accumulator or size_class.uses_library):
             self._add_entry(call, given, size_class)
         if not self.executor.run(size_class.loaded, arguments, (call, convert_back)):
             return False
@@ -297,6 +298,8 @@ class BlockingCalls:
         self, call: ValidCall, size_class: SizeClass, counts: _UnequalCounts
     ) -> tuple[RunArguments, Callable[[], object]]:
         """Return the arguments for the executor, and a function that completes the output."""
+        if size_class.uses_library:
+            return RunArguments(key=counts.key), LibraryCall(self.transport.comm, call)
         arguments = call.run_arguments(counts.largest)._replace(key=counts.key)
         if size_class.accumulator is None:
             return arguments, tuple

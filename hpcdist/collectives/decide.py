@@ -10,7 +10,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from hpcdist import algorithms
-from hpcdist.collectives.facts import NOT_ONE_NODE, Facts, is_shared
+from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, NOT_ONE_NODE, Facts, is_shared
+from hpcdist.collectives.library import why_unsupported
 from hpcdist.collectives.signature import REDUNDANT, Signature
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
@@ -19,7 +20,7 @@ from hpcdist.schedule.lower import SEGMENT, segment_between_hosts
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
 from hpcdist.tuning.auto import BOUNCED, resolve
 from hpcdist.tuning.by_size import choose_messages, prefers_shared_memory
-from hpcdist.tuning.choice import Choice
+from hpcdist.tuning.choice import LIBRARY, Choice
 from hpcdist.util.sizes import format_bytes
 
 if TYPE_CHECKING:
@@ -97,6 +98,9 @@ def decide(facts: Facts, table: Selection | None) -> Decision:
         path, why_path = paths.decide(facts.signature.path, facts.device)
     sharing = _sharing(facts, path, why_path)
     name, segment, why = _algorithm(facts, table, sharing, path)
+    if unusable := _unusable(facts, sharing, name):
+        other = decide(replace(facts, signature=replace(facts.signature, algorithm=AUTO)), None)
+        return replace(other, why=f"{name} is not used although {why}, because {unusable}; {other.why}")
     if is_shared(name) and sharing.hindrance:
         instead = "Choose another algorithm."
         if path == HOST and facts.signature.call == "allreduce":
@@ -110,6 +114,18 @@ def decide(facts: Facts, table: Selection | None) -> Decision:
     bounced = sharing.bounced and is_shared(name)
     signature = replace(facts.signature, algorithm=name)
     return Decision(signature, facts.topology, *segments, why, path, why_path, bounced, bool(facts.compiled))
+
+
+def _unusable(facts: Facts, sharing: Sharing, name: str) -> str | None:
+    """Return why the algorithm `name` must give way to the choice without a table, or None."""
+    signature = facts.signature
+    if name == LIBRARY:
+        if facts.not_bounced == FAULT_TOLERANT_JOB:
+            return "a fault-tolerant job must be able to abandon a collective"
+        return why_unsupported(signature) or facts.not_library
+    if is_shared(name) and signature.call != "allreduce" and signature.algorithm == AUTO and not sharing.bounced:
+        return sharing.hindrance or "the arrays are in device memory"
+    return None
 
 
 def _sharing(facts: Facts, path: str, why_path: str) -> Sharing:
@@ -142,6 +158,10 @@ def _algorithm(facts: Facts, table: Selection | None, sharing: Sharing, path: st
     if signature.algorithm != AUTO:
         return signature.algorithm, signature.segment_nbytes, EXPLICIT
     if signature.call != "allreduce":
+        case = len(topology), len(set(topology)), signature.dtype, facts.nbytes, signature.memory, path
+        if table and (ruled := table.choose(*case, collective=signature.call)):
+            segment = signature.segment_nbytes
+            return ruled.algorithm, ruled.segment_nbytes if segment is None else segment, ruled.why
         if sharing.bounced and prefers_shared_memory(signature.call, len(topology), facts.nbytes):
             return algorithms.SHARED, signature.segment_nbytes, BOUNCED
         choice = choose_messages(signature.call, len(topology), facts.nbytes)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from numpy.typing import NDArray
 
 from hpcdist import algorithms
+from hpcdist.collectives.library import why_no_plan
 from hpcdist.collectives.signature import Signature, compare
 from hpcdist.device import Accelerator, accelerator_of, cuda_aware, paths
 from hpcdist.device.paths import AUTO, PEER
@@ -50,6 +51,7 @@ class Facts:
         not_in_place: Reason why the ranks cannot access each other's arrays directly, or None if they can.
         not_bounced: Reason why bounce buffers cannot be used, or None if they can.
         device: Inputs to the choice of data path for device memory, or None for host memory.
+        not_library: Reason why this plan cannot use the MPI library's collective, whatever its arguments, or None.
     """
 
     signature: Signature
@@ -60,6 +62,7 @@ class Facts:
     not_in_place: str | None = None
     not_bounced: str | None = None
     device: paths.PathFacts | None = None
+    not_library: str | None = None
 
     @property
     def asks_for_memory(self) -> bool:
@@ -178,6 +181,7 @@ def gather(
         not_in_place,
         not_bounced,
         _device_facts(transport, device, buffer, out, answers) if device else None,
+        why_no_plan(transport),
     )
     return facts, answers[0].table, alike
 
@@ -203,7 +207,7 @@ def _local_info(
             aware = _awareness(transport)
         except ValueError as error:
             problem = str(error)
-    if transport.rank == 0 and (signature.call, signature.algorithm) == ("allreduce", AUTO):
+    if transport.rank == 0 and signature.algorithm == AUTO:
         try:
             selection = load_selection(table)
         except (OSError, TypeError, ValueError) as error:

@@ -17,6 +17,7 @@ from hpcdist.collectives.arguments import Arguments, validated_for_plan
 from hpcdist.collectives.decide import Decision
 from hpcdist.collectives.facts import is_shared
 from hpcdist.collectives.host_plans import HostPlans
+from hpcdist.collectives.library import LIBRARY, LibraryPlans
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.compat.deprecation import Renamed, warn_deprecated
 from hpcdist.device import Accelerator, accelerator_of
@@ -32,6 +33,7 @@ from hpcdist.executor.progress_thread import AUTO, BackgroundRun
 from hpcdist.kernels.reduce import HOST_DTYPES
 from hpcdist.mpi.collective_errors import on_all, raise_together
 from hpcdist.schedule.chunk_map import ChunkMap
+from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.program import Program
 from hpcdist.schedule.reach import Reach, reach
@@ -67,7 +69,7 @@ class Plan:
         accelerator: Device that holds the buffers, or None for host memory.
         why: Human-readable reason for the choice of algorithm.
         schedule: The schedule that the plan executes.
-        executor: Name of the executor: "python", "compiled" or "gpu_streams", or on a single node also
+        executor: Name of the executor: "python", "compiled", "mpi" or "gpu_streams", or on a single node also
             "bounce_buffers" or "gpu_peer_memory".
         in_shared_memory: Whether any of this rank's arrays was allocated by `hpcdist.empty`.
         path: Data path: "host" for NumPy arrays, otherwise "staged", "aware" or "peer".
@@ -263,12 +265,15 @@ class Collective:
         self._starts, self._scratch = starts, scratch
         self.transport, self.decision, self.signature = transport, decision, decision.signature
         self.shared = is_shared(self.signature.algorithm)
-        self.schedule = chosen_schedule(decision)
+        is_library = self.signature.algorithm == LIBRARY
+        self.schedule = Schedule(LIBRARY, transport.size, 1, ()) if is_library else chosen_schedule(decision)
         self._accumulators: dict[str, NDArray] = {}  # by device
         self._programs: dict[bool, Program] = {}  # by `reads_input`
         self.tag = transport.take_tag()
         self.identity = identity
-        self._host = HostPlans(transport, decision, self.schedule, self.tag)
+        self._host = (
+            LibraryPlans(transport, self.tag) if is_library else HostPlans(transport, decision, self.schedule, self.tag)
+        )
         self.plans: dict[tuple[int, int], Plan] = {}
         self.last_call = 0  # sequence number of the last blocking call that used it, for LRU eviction
         self._inboxes: dict[str, NDArray] = {}  # by device

@@ -27,6 +27,7 @@ from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import raise_together
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import SharedMemoryError
+from hpcdist.tuning.choice import LIBRARY
 
 
 class PlanOptions(NamedTuple):
@@ -109,7 +110,7 @@ def _device_problem(call: ValidCall, given: Arguments) -> str | None:
 def _known_or_first(collective: str, algorithm: str) -> str:
     """Replace an unknown algorithm for bcast, reduce or alltoall with the one that releases ran for any name."""
     known = BY_COLLECTIVE[collective] if collective in ("bcast", "reduce", "alltoall") else None
-    if not known or algorithm in (AUTO, SHARED, *known):
+    if not known or algorithm in (AUTO, SHARED, LIBRARY, *known):
         return algorithm
     first = next(iter(known))
     warnings.warn(

@@ -19,6 +19,7 @@ from hpcdist.kernels.reduce import HOST_DTYPES, HOST_OPS, ops_for
 from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.schedule.ir import Schedule
 from hpcdist.transport.mpi import MpiTransport
+from hpcdist.tuning.choice import LIBRARY
 
 MOST_INT32 = 1 << 15  # maximum number of ranks for which the low 16-bit halves of an int32 average sum without overflow
 REDUNDANT = ("recursive_doubling",)  # algorithms in which several ranks send the same partial sums
@@ -108,7 +109,9 @@ def problem_of_options(signature: Signature, transport: MpiTransport) -> str | N
         return f"op={op!r} is not supported for {signature.dtype}; choose from {', '.join(defined)}"
     if op == "avg" and signature.dtype == "int32" and transport.size > MOST_INT32:
         return f"op='avg' on int32 supports at most {MOST_INT32} ranks, got {transport.size}; use int64"
-    if signature.algorithm != AUTO and (signature.call == "allreduce" or signature.algorithm != algorithms.SHARED):
+    if signature.algorithm not in (AUTO, LIBRARY) and (
+        signature.call == "allreduce" or signature.algorithm != algorithms.SHARED
+    ):
         try:
             schedule_of(signature, transport.size, signature.topology or transport.topology)
         except ValueError as error:

@@ -23,6 +23,7 @@ from hpcdist.schedule.unbound import UnboundProgram
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
 from hpcdist.tuning import by_size
 from hpcdist.tuning.auto import load_selection
+from hpcdist.tuning.choice import LIBRARY
 
 if TYPE_CHECKING:
     from hpcdist.tuning.table import Selection
@@ -47,7 +48,7 @@ class CallKind(NamedTuple):
     @property
     def uses_table(self) -> bool:
         """Whether a selection table can choose the algorithm."""
-        return self.collective == "allreduce" and self.algorithm == AUTO
+        return self.algorithm == AUTO and self.collective != "barrier" and not self.purpose
 
     def signature(self, count: int) -> Signature:
         """Describe a call of `count` elements for validation and for the choice of algorithm."""
@@ -68,12 +69,17 @@ class SizeClass(NamedTuple):
     loaded: Any
     accumulator: AccumulatorFormat | None
 
+    @property
+    def uses_library(self) -> bool:
+        """Whether the program is only the same-call check, after which the caller must call the MPI library."""
+        return self.program.code.schedule.name == LIBRARY and not self.program.code.schedule.steps
+
 
 class SizeClasses:
     """The programs of one communicator's blocking calls.
 
     Attributes:
-        table: The selection table for all-reduce, if any.
+        table: The selection table, if any.
     """
 
     def __init__(self, executor: Executor, not_bounced: str | None, has_banks: bool) -> None:
@@ -137,7 +143,8 @@ class SizeClasses:
         above = max(SMALLEST_CLASS, 1 << (nbytes - 1).bit_length())
         ends = [above, above // 2 if above > SMALLEST_CLASS else -1]
         if kind.uses_table and self.table:
-            ends += self.table.limits(self._transport.size, len(set(self._transport.topology)), kind.dtype.name)
+            case = self._transport.size, len(set(self._transport.topology)), kind.dtype.name
+            ends += self.table.limits(*case, collective=kind.collective)
         return max(end for end in ends if end < nbytes) // each + 1, min(end for end in ends if end >= nbytes) // each
 
     def _build(self, kind: CallKind, count: int, identity: int) -> tuple[TypedProgram, AccumulatorFormat | None]:
@@ -147,7 +154,9 @@ class SizeClasses:
         transport, signature = self._transport, kind.signature(count)
         nodes, compiled = transport.topology, self._executor.compiled
         facts = Facts(signature, nodes, nodes, transport.sent_at_once, compiled, NO_SHARED_BUFFERS, self._not_bounced)
-        decision = decide(facts, self.table and load_selection(self.table))
+        decision = decide(facts, load_selection(self.table) if self.table and kind.uses_table else None)
+        if decision.signature.algorithm == LIBRARY:
+            return self.bare_check(LIBRARY, identity), None
         elements, accumulator = Format.of(kind.collective, kind.dtype, kind.op, at_once=decision.bounced)
         if self._rides(signature, decision, count * elements.itemsize):
             sizes = sizes_for(transport, decision, count, elements.itemsize)
@@ -170,7 +179,8 @@ class SizeClasses:
         if not self._not_bounced or signature.call == "alltoall" or nbytes > MAX_RIDING:
             return False
         size, nodes = self._transport.size, len(set(self._transport.topology))
-        ruled = signature.call == "allreduce" and self.table and self.table.choose(size, nodes, signature.dtype, nbytes)
+        choice = self.table and self.table.choose(size, nodes, signature.dtype, nbytes, collective=signature.call)
+        ruled = choice and choice.algorithm != LIBRARY
         small = signature.algorithm == AUTO and not ruled and nbytes <= by_size.RIDING
         is_check = decision.signature.algorithm == "recursive_doubling" and len(self._check.leaders) == size
         return small or is_check

@@ -1,0 +1,159 @@
+"""Selection tables steer every collective, in blocking calls and in plans, and can name the MPI library."""
+
+import random
+from dataclasses import replace
+
+import blocking_cases
+import numpy as np
+import pytest
+from blocking_cases import COLLECTIVES, Case
+from mpi4py import MPI
+
+import hpcdist
+from hpcdist.collectives import library
+from hpcdist.collectives.arguments import Arguments, validated
+from hpcdist.collectives.blocking import calls_of
+from hpcdist.collectives.decide import decide
+from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, Facts
+from hpcdist.collectives.signature import Signature
+from hpcdist.device.paths import PathFacts
+from hpcdist.errors import ArgumentError
+from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
+from hpcdist.transport.mpi import transport_of
+from hpcdist.tuning.table import Bracket, Rule, Selection
+
+pytestmark = pytest.mark.mpi
+
+
+@pytest.fixture
+def comm():
+    made = MPI.COMM_WORLD.Dup()
+    yield made
+    made.Free()
+
+
+@pytest.fixture
+def library_calls(monkeypatch):
+    """The names of the blocking MPI collectives that hpcdist has run."""
+    names, real = [], library.LibraryCall.__call__
+    monkeypatch.setattr(library.LibraryCall, "__call__", lambda call: (names.append(call.name), real(call)))
+    return names
+
+
+def table(comm, brackets=lambda collective: (Bracket(None, "mpi"),), more_ranks=0):
+    where = comm.size + more_ranks, len(set(transport_of(comm).topology))
+    dtypes = "float64", "float32", "float16"
+    return Selection(
+        tuple(Rule(*where, dtype, brackets(name), collective=name) for name in COLLECTIVES for dtype in dtypes)
+    )
+
+
+@pytest.mark.every_size
+def test_random_calls_are_right_under_a_table_that_names_the_library(comm, library_calls):
+    calls_of(comm).read_table(table(comm))
+    luck = random.Random(0)
+    for _ in range(200):
+        blocking_cases.run(comm, replace(blocking_cases.draw(luck, comm.size), algorithm="auto"))
+    assert {name.lower().removesuffix("v").removesuffix("_block") for name in library_calls} == set(COLLECTIVES)
+
+
+def test_every_operator_gives_its_documented_result_or_falls_back(comm, library_calls):
+    for dtype in HOST_DTYPES.values():
+        for op in ops_for(dtype):
+            library_calls.clear()
+            blocking_cases.run(comm, Case("allreduce", 300, dtype, op, "mpi"))
+            assert bool(library_calls) == library.supports(Signature("allreduce", 300, dtype.name, op, "mpi"))
+
+
+def test_random_calls_are_right_under_nearby_rules_with_many_brackets(comm):
+    def brackets(collective):
+        names = ["shared", "mpi", *blocking_cases.algorithms_of(collective, 4)]
+        return tuple(Bracket(50 + 700 * number, name, 512) for number, name in enumerate(names))
+
+    calls_of(comm).read_table(table(comm, brackets, more_ranks=1))
+    luck = random.Random(1)
+    for _ in range(120):
+        blocking_cases.run(comm, replace(blocking_cases.draw(luck, comm.size, 2000), algorithm="auto"))
+
+
+def test_a_bracket_ends_at_its_byte_in_repeated_calls(comm, library_calls):
+    calls_of(comm).read_table(table(comm, lambda _: (Bracket(700, "mpi"), Bracket(None, "direct"))))
+    for count in (700, 701, 700, 701):
+        hpcdist.bcast(comm, np.zeros(count, np.uint8))
+    assert library_calls == ["Bcast"] * 2
+
+
+def test_the_library_runs_a_call_on_a_strided_array(comm):
+    values = np.ones(8)
+    library.run(comm, validated(Arguments("allreduce", values[::2], None), transport_of(comm)))
+    assert values.tolist() == [comm.size, 1] * 4
+
+
+def test_different_calls_never_reach_the_library(comm, library_calls):
+    calls_of(comm).read_table(table(comm))
+    with pytest.raises(ArgumentError, match="do not make the same call"):
+        hpcdist.bcast(comm, np.zeros(4 + (comm.rank == 0)))
+    assert not library_calls
+
+
+@pytest.mark.parametrize("algorithm", ["mpi", "direct"])
+def test_plans_follow_the_table_and_start_in_any_order(comm, algorithm):
+    selection, plans, checks = table(comm, lambda _: (Bracket(None, algorithm),)), [], []
+    for name in COLLECTIVES:
+        for unequal in {False, name in blocking_cases.PARTED}:
+            case = Case(name, 6000, root=comm.size - 1, unequal=unequal, seed=len(plans))
+            mine, wanted, own, how = blocking_cases._inputs_and_result(case, comm.rank, comm.size)
+            buffer = mine[own] if name in ("gather", "allgather") else mine
+            out = None if wanted is None else np.zeros_like(wanted)
+            plans.append(hpcdist.plan(comm, buffer, out, collective=name, selection=selection, **how))
+            checks += [] if out is None else [(out, wanted)]
+    assert {(plan.algorithm, plan.executor == "mpi") for plan in plans} == {(algorithm, algorithm == "mpi")}
+    for repeat in range(2):
+        for plan in random.Random(comm.rank + 9 * repeat).sample(plans, len(plans)):
+            plan.start()
+        while sum(not plan.test() for plan in plans):
+            pass
+        for out, wanted in checks:
+            np.testing.assert_array_equal(out, wanted)
+            out.fill(0)
+    for plan in plans:
+        plan() if comm.rank else (plan.start(), plan.wait())
+        plan.close()
+
+
+def test_plans_take_a_bounded_number_of_communicators(comm, monkeypatch):
+    monkeypatch.setattr(library, "MAX_COMMUNICATORS", 2)
+    first, second, third = (hpcdist.plan(comm, np.ones(4), algorithm="mpi") for _ in range(3))
+    assert (first.algorithm, second.algorithm) == ("mpi", "mpi")
+    assert "2 plans of this communicator use it already" in third.why
+    first.close()
+    third.close()
+    again = hpcdist.plan(comm, values := np.ones(4), algorithm="mpi")
+    again()
+    assert (again.algorithm, values[0]) == ("mpi", comm.size)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "situation", "reason"),
+    [
+        ({"op": "avg"}, {}, "result for avg of float32"),
+        ({"codec": "blockwise8"}, {}, "cannot apply a codec"),
+        ({"count": 1 << 31}, {}, "at most 2147483647 elements"),
+        ({}, {"not_bounced": FAULT_TOLERANT_JOB}, "fault-tolerant job"),
+        ({"memory": "cuda"}, {"device": PathFacts(2, None, None, False, "")}, "in device memory"),
+    ],
+)
+def test_what_the_library_cannot_run_is_chosen_as_without_a_table(arguments, situation, reason):
+    where = ("cuda", "staged") if "memory" in arguments else ()
+    selection = Selection((Rule(2, 2, "float32", (Bracket(None, "mpi"),), *where),))
+    signature = replace(Signature("allreduce", 8, "float32", "sum", "auto"), **arguments)
+    facts = replace(Facts(signature, (0, 1), (0, 1), not_in_place="no", not_bounced="no"), **situation)
+    decision = decide(facts, selection)
+    assert decision.signature == decide(facts, None).signature
+    assert reason in decision.why
+
+
+def test_a_rule_for_shared_memory_gives_way_if_there_is_none():
+    selection = Selection((Rule(2, 1, "float32", (Bracket(None, "shared"),), collective="bcast"),))
+    facts = Facts(Signature("bcast", 8, "float32", "sum", "auto"), (0, 0), (0, 0), not_bounced="it is full")
+    assert decide(facts, selection).signature == decide(facts, None).signature
