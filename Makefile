@@ -26,6 +26,7 @@ Getting started
   make clean           remove everything that the other targets made
 More tests, all run by .ci/run
   make test-long       killed training runs, the doctor, the manual's examples, CUDA kernels on the host
+  make test-native     the C extensions under AddressSanitizer, UBSan and ThreadSanitizer
   make test-cupy       GPU buffers with the real CuPy and NVRTC, on an emulation of CUDA
   make test-torch      the PyTorch backend and adapters, in an environment with PyTorch
   make test-mpich      rank failures under MPICH
@@ -36,7 +37,8 @@ Tests outside CI
   make test-soak       benchmark and report tests, and the cases that CI only samples
   make test-full       every combination of dtype, operator, algorithm and number of ranks
   make test-gpu        kernels and device buffers on real GPUs; needs CuPy
-  make soak            test-soak, torch-soak, cupy-soak, mpi4py's own tests, then hours of random calls and kills
+  make native-soak     more of test-native, also on emulated Arm; installs a cross compiler and QEMU, as root
+  make soak            test-soak, native-soak, torch-soak, cupy-soak, mpi4py's own tests, hours of random calls and kills
   make generated-runs  hpcdist train against plain PyTorch on 500 seeded runs; part of soak
   make large-jobs      one rank's cost in jobs of up to 16,384 ranks, and 64 real ranks on 16 virtual hosts
   make mutants         mutation testing; writes to results/
@@ -240,7 +242,7 @@ in_parallel = $(BIN)/python -m pytest -q --durations=15 --numprocesses $(or $(2)
     $(or $(TESTS),$(1))
 
 .PHONY: test compiled-code test-local test-unit test-jobs test-mpi test-cupy cupy-soak test-long test-soak test-full test-gpu \
-        test-cluster test-slurm test-mpio test-mpich test-torch torch-soak
+        test-cluster test-slurm test-mpio test-mpich test-torch torch-soak test-native native-soak
 test: $(STAMP)
 	@set -e; for part in compiled-code test-local test-mpi; do begun=$$(date +%s); \
 	    $(MAKE) --no-print-directory $$part; \
@@ -269,6 +271,15 @@ test-soak: $(STAMP)
 	$(MAKE) --no-print-directory test-local test-mpi MARKS='-m soak' SIZES=3
 	$(MAKE) --no-print-directory test-cluster TESTS='-m soak tests/cluster --ignore tests/cluster/test_64_ranks.py'
 	$(MAKE) --no-print-directory test-slurm TESTS='-m soak tests/slurm'
+
+# These run in one process, because the tests share their object files.
+test-native: $(STAMP)
+	$(BIN)/python -m pytest -q --durations=5 $(or $(TESTS),-m "not soak" tests/native)
+
+native-soak: $(STAMP)
+	$(call debian,aarch64-linux-gnu-gcc /usr/aarch64-linux-gnu/include/stdio.h qemu-aarch64,\
+	    gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user)
+	$(MAKE) --no-print-directory test-native TESTS='-m soak tests/native'
 
 test-full: $(STAMP)
 	$(MAKE) --no-print-directory test MATRIX=full
@@ -330,8 +341,8 @@ torch-soak: $(TORCH)/.installed $(FASHION)
 # --- Long seeded runs; each writes to results/ ---
 
 .PHONY: soak generated-runs large-jobs mutants mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
-soak: test-soak torch-soak generated-runs cupy-soak mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials \
-    island-kills large-jobs
+soak: test-soak native-soak torch-soak generated-runs cupy-soak mpi4py-suite random-calls crash-report replica-trials fault-report \
+    worker-trials island-kills large-jobs
 
 RUNS ?= 500
 generated-runs: $(TORCH)/.installed
