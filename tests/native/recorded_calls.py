@@ -139,6 +139,9 @@ class Drawer:
     def job(self, topology, calls):
         cell_nbytes = self._luck.choice([256, 1280, 4160] if len(topology) < 6 else [256])
         job = Job(nodes_of(topology, BANK_HEADER + cell_nbytes * len(topology)))
+        if len(set(topology)) == 1:
+            job.calls.append(self._call(job.nodes, "bcast", Elements.moved(3), long_by="direct"))
+            job.calls.append(self._call(job.nodes, "allreduce", next(self._reductions), long_by="two_shot"))
         for number in range(calls):
             job.calls.append(self._mismatched(job.nodes) if number % 9 == 4 else self._next(job.nodes))
         run_reference(job)
@@ -147,7 +150,10 @@ class Drawer:
     def _next(self, nodes):
         collective, itemsize = next(self._collectives), self._luck.choice([1, 3, 8, 24])
         elements = next(self._reductions) if collective in REDUCING else Elements.moved(itemsize)
-        return self._call(nodes, collective, elements)
+        call = self._call(nodes, collective, elements)
+        if collective in REDUCING and not call.runs[0].count:  # nothing was reduced, so deal this one again
+            self._reductions = itertools.chain([elements], self._reductions)
+        return call
 
     def _mismatched(self, nodes):
         """Return a call in which one rank makes another call, or has an invalid one."""
@@ -170,16 +176,18 @@ class Drawer:
             modes = [MESSAGES] + [RIDING] * (collective != "alltoall")
         return self._luck.choice(modes + [ZERO_COPY] * 2 * (is_allreduce and not is_checked))
 
-    def _call(self, nodes, collective, elements, is_checked=False):
+    def _call(self, nodes, collective, elements, is_checked=False, long_by=None):
+        """Draw a call. `long_by` is the algorithm of one that must take more rounds than there are banks."""
         luck, size, itemsize = self._luck, len(nodes), elements.itemsize
-        mode = self._mode(nodes, collective, is_checked)
-        name = "direct" if mode in (SINGLE_COPY, RIDING) else luck.choice(ALGORITHMS[collective])
+        mode = BOUNCED if long_by else self._mode(nodes, collective, is_checked)
+        name = long_by or ("direct" if mode in (SINGLE_COPY, RIDING) else luck.choice(ALGORITHMS[collective]))
         if collective == "allreduce":
             schedule = algorithms.allreduce(name, size, [node.ranks[0] for node in nodes])
         else:
             schedule = algorithms.for_collective(collective, name, size, luck.randrange(size))
         most = (BANKS + 3) * nodes[0].bank_nbytes // itemsize
         count = luck.choice([luck.randrange(size + 1), 4 * size, luck.randrange(most // 8), most + luck.randrange(99)])
+        count = most if long_by else count
         if mode == SINGLE_COPY and collective in REDUCING and size == 2 and luck.random() < 0.5:
             count = 300_000 // itemsize  # several pieces
         count -= count % size * (collective == "alltoall")
@@ -275,7 +283,7 @@ def run_reference(job):
         while pending := [pair for pair in zip(call.runs, engines, strict=True) if pair[0].result == PENDING]:
             for run, engine in pending:
                 run.result = engine.resume(False)
-        agree = len({(run.program.identity, run.key) for run in call.runs}) == 1
+        agree = len({(run.program.identity, run.key) for run in call.runs}) == 1 and call.runs[0].key != MISMATCH
         assert {run.result for run in call.runs} == {DONE if agree else DIFFERENT}, str(call)
         call.rounds = int(1 + turns[0, 1] - ring_turns)
     job.most_messages = max(map(len, network.values()), default=0)

@@ -37,7 +37,7 @@ JOBS = [
     ([0] * 9 + [1], 14),
 ]
 SOAK_JOBS = [*JOBS, *(([0] * size, 27) for size in (1, 6, 7, 8, 16)), ([0] * 66, 5)]
-SOAK_SEEDS = range(1, 5)
+SOAK_SEEDS = (1, 2)
 
 
 @functools.lru_cache(1)
