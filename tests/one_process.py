@@ -23,9 +23,9 @@ class OneNode:
     def __init__(self, nodes, compiled, reference=ReferenceEngine):
         self.compiled, bank_nbytes = compiled, nodes[0].bank_nbytes
         self.banks = aligned(len(nodes) * BANKS * bank_nbytes).reshape(len(nodes), -1)
-        self._turns = np.zeros((len(nodes), 2), np.uint64)
+        self.turns = np.zeros((len(nodes), 2), np.uint64)
         neighbors = tuple(Neighbor(address_of(each)) for each in self.banks)
-        layouts = [Layout(neighbors, n.me, bank_nbytes, address_of(self._turns[n.me]), False, 0, 0, 0) for n in nodes]
+        layouts = [Layout(neighbors, n.me, bank_nbytes, address_of(self.turns[n.me]), False, 0, 0, 0) for n in nodes]
         if compiled:
             from hpcdist.kernels import _engine
 

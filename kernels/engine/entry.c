@@ -154,7 +154,12 @@ static inline int run_entry(EngineObject *self, const Entry *entry, PyObject *co
     }
     call.arrays[SOURCE] = call.arrays[holds[0] ? SOURCE : TARGET];
     call.arrays[TARGET] = call.arrays[holds[1] ? TARGET : SOURCE];
-    return run_call(self, entry->program, &call);
+    int code = run_call(self, entry->program, &call);
+    if (self->is_running) { /* a signal handler may raise before Python can keep the arrays alive */
+        self->held[SOURCE] = Py_NewRef(buffer);
+        self->held[TARGET] = Py_NewRef(out);
+    }
+    return code;
 }
 
 int enter(EngineObject *self, PyObject *const *arguments, Part *part) {

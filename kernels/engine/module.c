@@ -124,14 +124,20 @@ static PyObject *engine_resume(EngineObject *self, PyObject *block) {
     if (!self->is_running || self->is_advancing) {
         return PyLong_FromLong(self->is_running ? PENDING : DONE);
     }
-    return PyLong_FromLong(advance(self, Py_IsTrue(block) ? PATIENTLY : NOT_AT_ALL));
+    int code = advance(self, Py_IsTrue(block) ? PATIENTLY : NOT_AT_ALL);
+    if (!self->is_running) {
+        Py_CLEAR(self->held[SOURCE]);
+        Py_CLEAR(self->held[TARGET]);
+    }
+    return PyLong_FromLong(code);
 }
 
 /* --- reports --- */
 
 static PyObject *engine_position(EngineObject *self, PyObject *Py_UNUSED(unused)) {
     const Engine *engine = &self->engine;
-    if (!self->is_running || self->is_advancing) {
+    if (!self->is_running || self->is_advancing || engine->stage == engine->program->length ||
+        engine->position == engine->program->stages[engine->stage].length) {
         Py_RETURN_NONE;
     }
     const Instruction *instruction = &engine->program->stages[engine->stage].instructions[engine->position];
@@ -202,6 +208,7 @@ static PyObject *engine_new(PyTypeObject *type, PyObject *arguments, PyObject *P
     return (PyObject *)self;
 }
 
+/* The arrays in `held` are never released here, because MPI or other ranks may still access them. */
 static void engine_dealloc(EngineObject *self) {
     self->is_running = false;
     Py_XDECREF(engine_clear_entries(self, NULL));

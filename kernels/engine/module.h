@@ -25,6 +25,7 @@ typedef struct {
     bool is_running;   /* from the start of a run until it completes; an error leaves it set */
     bool is_advancing; /* a thread is inside `engine_advance` */
     bool is_bound;     /* `rerun` may start the last call again */
+    PyObject *held[2]; /* the arrays of a run that `enter` has left unfinished */
     Entry *entries;
     int entry_count;
 } EngineObject;

@@ -6,6 +6,7 @@ enum { COMM = ARGUMENTS, UNUSED, SLOTS }; /* follow the arguments of `enter`; an
 typedef struct {
     PyObject ob_base;
     vectorcallfunc vectorcall;
+    PyObject *weak_references;
     PyObject *attributes; /* its __dict__ */
     PyObject *arguments;  /* of the constructor; it owns the objects below */
     PyObject *function;   /* the same call in Python */
@@ -108,6 +109,7 @@ static PyObject *shortcut_new(PyTypeObject *type, PyObject *arguments, PyObject 
 }
 
 static void shortcut_dealloc(ShortcutObject *self) {
+    PyObject_ClearWeakRefs((PyObject *)self);
     Py_XDECREF(self->attributes);
     Py_XDECREF(self->arguments);
     Py_TYPE(self)->tp_free(self);
@@ -142,6 +144,7 @@ PyTypeObject ShortcutType = {
     .tp_call = PyVectorcall_Call,
     .tp_vectorcall_offset = offsetof(ShortcutObject, vectorcall),
     .tp_dictoffset = offsetof(ShortcutObject, attributes),
+    .tp_weaklistoffset = offsetof(ShortcutObject, weak_references),
     .tp_descr_get = shortcut_get,
     .tp_repr = (reprfunc)shortcut_repr,
     .tp_methods = shortcut_methods,

@@ -26,11 +26,14 @@ static inline void relax(void) {
 #endif
 }
 
+/* Flags wrap around after 2^40 turns, which tiny calls can reach within days. */
+static inline bool is_before(uint64_t flag, uint64_t goal) { return (flag - goal) >> 63; }
+
 int await_flag(const Engine *engine, const BankHeader *header, uint64_t goal, Patience patience) {
     int spins = engine->shares_core || patience == NOT_AT_ALL ? 0 : patience == BRIEFLY ? BRIEF_POLLS : FLAG_POLLS;
     int polls = spins + (patience == PATIENTLY ? FLAG_YIELDS : 0);
     /* Acquire: this rank's later accesses follow all that the owner made before it stored the flag. */
-    for (int poll = 0; atomic_load_explicit(&header->flag, memory_order_acquire) < goal; poll++) {
+    for (int poll = 0; is_before(atomic_load_explicit(&header->flag, memory_order_acquire), goal); poll++) {
         if (poll == polls) {
             return PENDING;
         }

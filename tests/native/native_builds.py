@@ -19,7 +19,16 @@ REPLAY = (
     *(ENGINE / name for name in ("reduce.c", "engine.c", "waits.c")),
     *(Path(__file__).with_name(name) for name in ("replay.c", "fake_system.c")),
 )
-FLAGS = ("-std=c11", "-ffp-contract=off", "-fopenmp-simd", "-fvisibility=hidden", "-Wall", "-Wextra", "-Werror")
+FLAGS = (
+    "-std=c11",
+    "-ffp-contract=off",
+    "-fno-trapping-math",
+    "-fopenmp-simd",
+    "-fvisibility=hidden",
+    "-Wall",
+    "-Wextra",
+    "-Werror",
+)
 HEADERS = ("-I", ENGINE, "-isystem", sysconfig.get_path("include"), "-isystem", np.get_include())
 SANITIZING = ("-O1", "-g1", "-fPIC", "-fno-sanitize-recover=all")
 

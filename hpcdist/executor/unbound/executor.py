@@ -135,7 +135,9 @@ class Executor:
         for handle in self.engine.abandon():
             if (request := MPI.Request.fromhandle(handle)) and not MPI.Is_finalized():
                 request.Free()
-        if not self.engine.running:
+        if self.engine.running:
+            _IN_FLIGHT.append(self)
+        else:
             self.banks = None
             self.drop_scratch()
 

@@ -125,3 +125,23 @@ def test_a_malformed_program_is_refused(change, said):
     stage = Stage((Instruction(Action.COMBINE, 0, 1, place, (place,), (place,))._replace(**change),))
     with pytest.raises(ValueError, match=said):
         TypedProgram(UnboundProgram(Schedule("", 1, 1, ()), (stage,)), Elements.moved(1), "").compiled()
+
+
+def test_sums_stay_right_when_the_flags_wrap_around():
+    nodes, last = nodes_of([0, 0], BANK), 2**40 - 4
+    node, elements = OneNode(nodes, True), Elements(8, np.dtype(np.int64), "sum")
+    node.turns[:, 0] = last
+    node.banks.view(np.uint64)[:, [0, BANK // 8]] = last << 24  # the flags that earlier calls have left
+    codes = (lower_unbound(algorithms.one_shot(2), each.me, Sizes(4, 8, ()), node=each) for each in nodes)
+    programs = [TypedProgram(code, elements, "") for code in codes]
+    for call in range(1, 9):
+        arrays = [np.full(4, call), np.full(4, 100 * call)]
+        node(programs, arrays, arrays)
+        assert (np.array(arrays) == 101 * call).all()
+
+
+def test_program_without_instructions_has_no_position():
+    node, arrays = OneNode(nodes_of([0], BANK), True), [np.zeros(1)]
+    node.bind([TypedProgram(UnboundProgram(Schedule("", 1, 1, ()), ()), Elements.moved(8), "")], arrays, arrays)
+    node.engines[0].begin()
+    assert node.engines[0].position() is None
