@@ -41,10 +41,11 @@ SIZES = "64,4KiB,64KiB,1MiB,16MiB"
 SECONDS = 300.0
 MOST_RANKS = 1024
 PATTERN_PAIRS = tuple((addressed(CALL, name), addressed(LIBRARY, name)) for name in PATTERNS)
+OTHER_PAIRS = tuple((addressed(CALL, name), addressed(LIBRARY, name)) for name in OTHER_COLLECTIVES)
 PAIRS = (
     *PATTERN_PAIRS,
     (LOOP, FROM_C),
-    *((addressed(CALL, name), addressed(LIBRARY, name)) for name in OTHER_COLLECTIVES),
+    *OTHER_PAIRS,
     *((addressed(PLAN, name), addressed(CALL, name)) for name in COLLECTIVES),
 )
 SAMPLES = Samples(5, 21, 200, 2)
@@ -97,6 +98,7 @@ def measure(
     seconds: float,
     name: str,
     launcher: Sequence[str],
+    ranks_per_host: int,
 ) -> None:
     """Time everything on this machine for each count in `ranks`, and all-reduce's patterns on each count of `hosts`."""
     if any(ranks):
@@ -106,10 +108,13 @@ def measure(
             settings = RoundSettings(PART, count, rounds, rounds, seconds, pairs)
             here(draft, part, found, settings, sizes, SAMPLES, partial(cases, pairs), launcher=launcher)
     for count in filter(None, hosts):
-        part, found = asked.begin(draft, part_of(PART, plan.format_rate(rate), count), NAMES)
-        settings = RoundSettings(PART, count, rounds, min(LEAST_ROUNDS, rounds), seconds, PATTERN_PAIRS)
+        place = plan.format_rate(rate) + f", {ranks_per_host} ranks per host" * (ranks_per_host > 1)
+        part, found = asked.begin(draft, part_of(PART, place, size := count * ranks_per_host), NAMES)
+        pairs = PATTERN_PAIRS if ranks_per_host == 1 else (PATTERN_PAIRS[0], *OTHER_PAIRS)
+        settings = RoundSettings(PART, size, rounds, min(LEAST_ROUNDS, rounds), seconds, pairs)
         task = Task(sizes, (), "", CASE_SECONDS, *ON_HOSTS, 0, Link(rate))
-        draft.on_hosts(part, plan.network(count, rate), name, partial(_on_hosts, draft, part, found, settings, task))
+        run = partial(_on_hosts, draft, part, found, settings, task, place)
+        draft.on_hosts(part, plan.network(count, rate), name, run)
 
 
 def _on_hosts(
@@ -118,8 +123,10 @@ def _on_hosts(
     found: Sequence[Peer],
     asked: RoundSettings,
     task: Task,
+    place: str,
     hosts: Hosts,
 ) -> None:
+    hosts.name = place
     Rounds(draft, part, hosts, found, asked, task, partial(cases, asked.pairs)).run()
 
 
@@ -146,6 +153,13 @@ command = peer_report.peer_subcommand(
     ),
     options.numbers(
         "--hosts", "6", "Comma-separated numbers of virtual hosts; 0 runs no jobs on virtual hosts.", none=True
+    ),
+    click.option(
+        "--ranks-per-host",
+        type=click.IntRange(1, 64),
+        default=1,
+        show_default=True,
+        help="Ranks on each virtual host. With several, all collectives are timed, but only one all-reduce pattern.",
     ),
     options.rate("1gbit"),
     options.rounds(

@@ -90,7 +90,7 @@ class LocalMachine:
 
 
 class Hosts:
-    """Runs benchmark jobs on a running virtual cluster. A job of N ranks has one rank on each of the first N hosts.
+    """Runs benchmark jobs on a running virtual cluster. Consecutive ranks share a host only if hosts are too few.
 
     `agent` is the script that Hydra, the launcher of MPICH and Intel MPI, calls instead of ssh to enter a host.
     """
@@ -98,8 +98,11 @@ class Hosts:
     def __init__(self, cluster: str, network: Network, name: str, agent: Path) -> None:
         self.cluster, self.network, self.name, self.agent = cluster, network, name, agent
 
+    def _per_host(self, count: int) -> int:
+        return -(-count // len(self.network.hosts))
+
     def ranks(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
-        """Return the command that launches `count` MPI ranks, one per virtual host, from the cluster's head node.
+        """Return the command that launches `count` MPI ranks on the virtual hosts, from the cluster's head node.
 
         The launcher is mpirun if the library `peer` is Open MPI, and Hydra if it is MPICH or Intel MPI.
         """
@@ -110,13 +113,13 @@ class Hosts:
         launcher, agent = AGENT_OPTIONS[peer.name]
         used = ",".join(host.name for host in self.network.hosts[:count])
         hydra = [str(peer.python.with_name("mpiexec.hydra")), launcher, "ssh", agent, str(self.agent)]
-        placed = [*hydra, "-hosts", used, "-ppn", "1", "-n", str(count)]
+        placed = [*hydra, "-hosts", used, "-ppn", str(self._per_host(count)), "-n", str(count)]
         variables = {**OVERSUBSCRIBED_VARIABLES[peer.name], **TCP[peer.name], "OMP_NUM_THREADS": "1"}
         return [Process([*cluster, "exec", "--name", self.cluster, "--", *placed, *command], variables)]
 
     def gloo(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
-        """Return one command per Gloo rank. Each runs the Python arguments `program` on its own virtual host."""
-        used = self.network.hosts[:count]
+        """Return one command per Gloo rank. Each runs the Python arguments `program` on its virtual host."""
+        used = [self.network.hosts[rank // self._per_host(count)] for rank in range(count)]
         port = free_port()
         enter = [sys.executable, *CLI, "cluster", "exec", "--name", self.cluster, "--host"]
         return [
