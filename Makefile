@@ -350,6 +350,7 @@ generated-runs: $(TORCH)/.installed
 
 large-jobs: compiled-code
 	$(BIN)/python tests/large_jobs.py --out results/large-jobs
+	$(BIN)/python tests/full_node.py --out results/large-jobs
 	LARGE_JOBS_REPORT=results/large-jobs $(BIN)/python -m pytest -q tests/cluster/test_64_ranks.py
 
 mutants: $(STAMP)

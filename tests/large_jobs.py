@@ -58,10 +58,11 @@ class LargeComm(MPI.Intracomm):
             return [self._placed(rank, *each) for rank, each in enumerate(items)]
         return list(items)
 
-    def _placed(self, rank, _, limit, peer, problem):
+    def _placed(self, rank, _, limit, peer, place, problem):
         host = f"node{rank // self.per_node}"
         there = peer._replace(rank=rank, space=host, contact=peer.contact._replace(host=host))
-        return rank - rank % self.per_node, limit, there, problem
+        index = rank % self.per_node
+        return rank - index, limit, there, ((index // 64, -1, index // 8), *place[1:]), problem
 
     def Send_init(self, content, peer, tag):
         return super().Send_init(content, MPI.PROC_NULL, tag)
@@ -76,20 +77,18 @@ class LargeComm(MPI.Intracomm):
         pass
 
 
+alone = mock.patch.object(node_memory, "_send", mock.Mock())  # no other process takes the shared memory
+
+
 def first_plan(ranks, per_node, nbytes=64 << 20):
     """Return a function that uses a communicator for the first time, to plan an all-reduce with `auto`."""
-    return partial(hpcdist.plan, LargeComm(ranks, per_node), np.empty(nbytes // 4, np.float32), op="avg")
+    return alone(partial(hpcdist.plan, LargeComm(ranks, per_node), np.empty(nbytes // 4, np.float32), op="avg"))
 
 
 def first_call(ranks, per_node, nbytes=64 << 20, collective="allreduce"):
     """Return a function that does everything that a communicator's first blocking call does before it sends."""
     comm, kind = LargeComm(ranks, per_node), CallKind(collective, np.dtype(np.float32), "sum", "auto", 0)
-
-    def run():
-        with mock.patch.object(node_memory, "_send"):  # no other process is there to take the descriptor
-            calls_of(comm).programs.get(kind, nbytes // 4)
-
-    return run
+    return alone(lambda: calls_of(comm).programs.get(kind, nbytes // 4))
 
 
 def _state(nbytes):

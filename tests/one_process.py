@@ -35,6 +35,7 @@ class OneNode:
 
     def bind(self, programs, sources, targets):
         """Give each rank its `TypedProgram` and its whole arrays."""
+        self._arrays = sources, targets
         self._scratch = [np.empty(program.scratch_nbytes, np.uint8) for program in programs]
         for engine, program, source, target, scratch in zip(
             self.engines, programs, sources, targets, self._scratch, strict=True

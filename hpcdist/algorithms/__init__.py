@@ -248,8 +248,18 @@ def bcast(size: int, root: int) -> Schedule:
 
 # The algorithms of the remaining collectives, as functions of the number of ranks and the root.
 BY_COLLECTIVE: dict[str, dict[str, Callable[[int, int], Schedule]]] = {
-    "bcast": {"tree": bcast, "direct": _rooted.direct_bcast, "ring": _rooted.ring_bcast},
-    "reduce": {"tree": reduce, "direct": _rooted.direct_reduce, "ring": _rooted.ring_reduce},
+    "bcast": {
+        "tree": bcast,
+        "direct": _rooted.direct_bcast,
+        "ring": _rooted.ring_bcast,
+        "circulant": _rooted.circulant_bcast,
+    },
+    "reduce": {
+        "tree": reduce,
+        "direct": _rooted.direct_reduce,
+        "ring": _rooted.ring_reduce,
+        "circulant": _rooted.circulant_reduce,
+    },
     "gather": {"direct": _rooted.gather},
     "scatter": {"direct": _rooted.scatter},
     "alltoall": {"pairwise": lambda size, _: pairwise(size), "direct": lambda size, _: _pairwise.all_at_once(size)},

@@ -7,7 +7,8 @@ from dataclasses import replace
 import numpy as np
 
 from hpcdist.algorithms import ring
-from hpcdist.schedule.algebra import mirror, owned_in_order
+from hpcdist.algorithms.circulant import scatter_reduce as circulant_scatter_reduce
+from hpcdist.schedule.algebra import mirror, not_into, owned_in_order, relabel
 from hpcdist.schedule.ir import Contract, Ints, Rows, Schedule, Step, reduce_scatter_to
 
 
@@ -67,22 +68,35 @@ def ring_reduce(size: int, root: int) -> Schedule:
     return replace(first, name="ring reduce", steps=steps, contract=reduce_scatter_to([root] * size), alike=False)
 
 
+def circulant_reduce(size: int, root: int = 0) -> Schedule:
+    """Build a reduce to `root` for large buffers and many ranks: a circulant reduce-scatter, then a binomial gather.
+
+    Steps: 2 ceil(log2(size)). No rank sends or receives more than 2 (size - 1) / size * nbytes.
+    """
+
+    def gathered(distance: int) -> Step:
+        src = np.arange(distance, size, 2 * distance)
+        return Step.of(Rows.of(src, src - distance, src, count=np.minimum(distance, size - src), reduce=False))
+
+    steps = (*circulant_scatter_reduce(size).steps, *(gathered(1 << k) for k in range((size - 1).bit_length())))
+    schedule = Schedule("circulant reduce", size, size, steps, reduce_scatter_to([0] * size))
+    return relabel(schedule, np.roll(np.arange(size), -root).tolist(), size) if root else schedule
+
+
+def circulant_bcast(size: int, root: int) -> Schedule:
+    """Build a broadcast by reversing `circulant_reduce`, without the transfers to `root`. Steps and bytes are alike."""
+    schedule, is_root = mirror(circulant_reduce(size, root), "circulant bcast"), np.arange(size) == root
+    return replace(schedule, steps=tuple(not_into(step, is_root) for step in schedule.steps))
+
+
 def ring_bcast(size: int, root: int) -> Schedule:
     """Build a broadcast for large buffers: a scatter from `root`, then a ring all-gather that skips the root.
 
     Steps and bytes: as for `ring_reduce`.
     Source: Barnett et al., Interprocessor collective communication library, SHPCC 1994.
     """
-
-    def without_root(step: Step) -> Step:
-        def make(rank: int | None) -> Rows:
-            rows = step.make(rank)
-            return rows.select(rows.dst != root)
-
-        return Step(make)
-
-    second = owned_in_order(ring.all_gather(size))
-    steps = (*scatter(size, root).steps, *map(without_root, second.steps))
+    second, is_root = owned_in_order(ring.all_gather(size)), np.arange(size) == root
+    steps = (*scatter(size, root).steps, *(not_into(step, is_root) for step in second.steps))
     return replace(
         second, name="ring bcast", steps=steps, contract=Contract("allgather", np.full(size, root)), alike=False
     )

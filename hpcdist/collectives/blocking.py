@@ -22,15 +22,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives.arguments import Arguments, DeviceCall, InvalidCallError, PlannedCall, ValidCall, validated
-from hpcdist.collectives.facts import (
-    FAULT_TOLERANT_JOB,
-    NO_FLAGS,
-    NOT_ONE_NODE,
-    Table,
-    agreed_on_engine,
-    engine_here,
-    is_shared,
-)
+from hpcdist.collectives.facts import Table, agreed_on_engine, engine_here, is_shared, why_not_bounced
 from hpcdist.collectives.library import LibraryCall
 from hpcdist.collectives.programs import conversions_for, identity_of
 from hpcdist.collectives.signature import Signature, compare
@@ -40,10 +32,10 @@ from hpcdist.device.host_arrays import as_numpy
 from hpcdist.device.paths import AUTO
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.executor.unbound.arguments import MISMATCH, REFUSED, RunArguments
-from hpcdist.executor.unbound.banks import BANK_NBYTES, Banks, buffer_nbytes, neighbors_of
+from hpcdist.executor.unbound.banks import BANK_NBYTES, Banks, buffer_nbytes
 from hpcdist.executor.unbound.executor import Executor
 from hpcdist.mpi.collective_errors import raise_together
-from hpcdist.mpi.failures import survives
+from hpcdist.schedule.hierarchy import hierarchy_of
 from hpcdist.transport.cross_memory import Probe, can_read, own_probe
 from hpcdist.transport.mpi import MpiTransport, transport_of
 from hpcdist.transport.shared_memory import Memory, SharedMemoryError, memory_of, pool_of
@@ -130,14 +122,14 @@ class BlockingCalls:
         self.transport, self._zero_copy = transport, zero_copy
         answers = transport.exchange((engine_here(), own_probe()), "prepare for blocking calls")
         compiled = agreed_on_engine([engine for engine, _ in answers])
-        banks, has_banks, not_bounced = _share_memory(transport, compiled)
+        banks, not_bounced = _share_memory(transport, compiled)
         probes = [answers[rank][1] for rank in banks.node.ranks] if banks else []
         if banks:
             banks.processes = [probe.process for probe in probes]
-        self.is_one_node = not not_bounced
+        self._has_banks, self.is_one_node = not not_bounced, len(probes) == transport.size
         payload_nbytes = 0 if self.is_one_node else MAX_RIDING
         self.executor = Executor(transport, transport.take_tag(), compiled, banks, payload_nbytes=payload_nbytes)
-        self.programs = SizeClasses(self.executor, not_bounced, has_banks)
+        self.programs = SizeClasses(self.executor, not_bounced)
         self.enter: Callable[..., int] = self.executor.engine.enter if compiled else _refuse
         self._bare_check = self.executor.load(self.programs.bare_check("a blocking call", 1))
         self._entries: set[tuple] = set()
@@ -236,7 +228,7 @@ class BlockingCalls:
         if isinstance(call, DeviceCall) or not self._may_be_zero_copy(call):
             return None
         assert call.target is not None
-        needs_zero_copy = call.algorithm != AUTO and not self.is_one_node
+        needs_zero_copy = call.algorithm != AUTO and not self._has_banks
         if needs_zero_copy or (call.target.nbytes > ZERO_COPY_FROM and memory_of(call.target)):
             return PlannedCall(call.signature, call.source, None if call.form.in_place else call.target)
         return None
@@ -247,7 +239,7 @@ class BlockingCalls:
         )
 
     def _attempt_program(self, call: ValidCall, given: Arguments) -> bool:
-        kind = CallKind(call.collective, call.dtype, call.op, call.algorithm, call.root)
+        kind = CallKind(call.collective, call.dtype, call.op, call.algorithm, call.root, call.has_own_counts)
         self._trouble = None
         if kind.uses_table and not self._has_read_table:
             if not self.same_call(READ_TABLE):
@@ -378,7 +370,7 @@ class BlockingCalls:
             raise AgreedError(f"the ranks made the same {given.collective} call, but built different programs for it")
 
     def _has_program_for(self, call: ValidCall) -> bool:
-        return call.algorithm == AUTO or self.is_one_node
+        return call.algorithm == AUTO or self._has_banks
 
     def _agree(self, given: Arguments) -> tuple[ValidCall, list[_Answer]]:
         """Raise the same error on all ranks unless their calls are valid and equal. Collective."""
@@ -410,24 +402,20 @@ class BlockingCalls:
         return call, answers
 
 
-def _share_memory(transport: MpiTransport, compiled: bool) -> tuple[Banks | None, bool, str | None]:
+def _share_memory(transport: MpiTransport, compiled: bool) -> tuple[Banks | None, str | None]:
     """Allocate the banks of a communicator's blocking calls. Collective.
 
     Returns:
-        The banks, unless this rank is alone on its node; whether the other nodes have theirs; and the reason why a
-        whole collective cannot pass through them, or None if it can.
+        The banks, unless this rank is alone on its node; and the reason why no node has any, or None.
     """
-    nodes = len(set(transport.topology))
-    not_bounced = FAULT_TOLERANT_JOB if survives() else NOT_ONE_NODE if nodes == transport.size else None
-    if not_bounced or not compiled:
-        return None, False, not_bounced or NO_FLAGS
+    if reason := why_not_bounced(transport, compiled):
+        return None, reason
     try:
         memory = pool_of(transport).bounce_buffer(BOUNCE_BUFFER, buffer_nbytes(BANK_NBYTES), is_optional=True)
     except SharedMemoryError as error:
-        return None, False, error.reason
-    neighbors = neighbors_of(transport.rank, transport.topology)
-    banks = Banks(transport, neighbors, memory, BANK_NBYTES) if len(neighbors) > 1 else None
-    return banks, True, NOT_ONE_NODE if nodes > 1 else None
+        return None, error.reason
+    banks = Banks(transport, hierarchy_of(transport.topology, transport.domains, transport.nics), memory, BANK_NBYTES)
+    return banks if len(banks.node.ranks) > 1 else None, None
 
 
 def _compare_counts(counts: Sequence[tuple[list[int], list[int]]]) -> None:

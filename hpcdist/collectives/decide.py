@@ -10,16 +10,19 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from hpcdist import algorithms
-from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, NOT_ONE_NODE, Facts, is_shared
+from hpcdist.algorithms.multilevel import MULTILEVEL
+from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, NO_NEIGHBORS, OTHER_NODES, Facts, is_shared
 from hpcdist.collectives.library import why_unsupported
 from hpcdist.collectives.signature import REDUNDANT, Signature
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.errors import ArgumentError
+from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.schedule.lower import SEGMENT, segment_between_hosts
+from hpcdist.simulate.cost import DEFAULT, Model
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
-from hpcdist.tuning.auto import BOUNCED, resolve
-from hpcdist.tuning.by_size import choose_messages, prefers_shared_memory
+from hpcdist.tuning import levels
+from hpcdist.tuning.auto import BOUNCED, choose_messages, resolve
 from hpcdist.tuning.choice import LIBRARY, Choice
 from hpcdist.util.sizes import format_bytes
 
@@ -32,6 +35,7 @@ if TYPE_CHECKING:
 SEGMENTS = {HOST: SEGMENT, STAGED: 1 << 20, AWARE: 1 << 22, PEER: 1 << 24}
 LARGEST_MESSAGE = 1 << 30  # bytes; many MPI libraries limit counts to 2**31 - 1
 EXPLICIT = "it was requested explicitly"
+IN_PLACE = "the buffers of all ranks are in shared memory"
 SMALL = 4096  # bytes; up to here, bounce buffers beat shared arrays
 LEAST_WITHOUT_FLAGS = 1 << 13  # bytes; below this, messages beat shared arrays unless barriers are compiled
 
@@ -48,8 +52,10 @@ class Decision:
         why: Human-readable reason for the choice of algorithm.
         path: Data path: "host" for host memory; "staged", "aware" (CUDA-aware MPI) or "peer" for GPU memory.
         why_path: Human-readable reason for the choice of path.
-        bounced: Whether the data passes through shared bounce buffers, which requires all ranks to be on one node.
+        bounced: Whether the data passes through shared bounce buffers within each node.
         compiled: Whether all ranks have the C engine.
+        hierarchy: The levels of `topology`.
+        by_levels: The schedule and its predicted time, if the cost model has chosen one for shared memory.
     """
 
     signature: Signature
@@ -60,12 +66,19 @@ class Decision:
     path: str
     why_path: str
     bounced: bool
-    compiled: bool = False
+    compiled: bool
+    hierarchy: Hierarchy
+    by_levels: levels.Prediction | None
 
     @property
     def is_explicit(self) -> bool:
         """Whether the caller has named the algorithm."""
         return self.why == EXPLICIT
+
+    @property
+    def is_direct(self) -> bool:
+        """Whether all ranks exchange data through bounce buffers without levels, so that a sum is rounded once."""
+        return self.bounced and self.by_levels is not None and not self.by_levels.schedule.name.startswith(MULTILEVEL)
 
 
 @dataclass(frozen=True)
@@ -112,8 +125,22 @@ def decide(facts: Facts, table: Selection | None) -> Decision:
         )
     segments = _segments(facts, path, segment)
     bounced = sharing.bounced and is_shared(name)
-    signature = replace(facts.signature, algorithm=name)
-    return Decision(signature, facts.topology, *segments, why, path, why_path, bounced, bool(facts.compiled))
+    signature, hierarchy, by_levels = facts.signature, facts.hierarchy, None
+    if bounced or (is_shared(name) and path == HOST and not hierarchy.is_flat):
+        call = signature.call, hierarchy, facts.nbytes, signature.root, signature.counts is not None
+        by_levels = levels.choose(*call, outer=name.partition(":")[2], model=model_of(table))
+        if signature.call == "allreduce" and (outer := by_levels.schedule.name.partition("+")[2]):
+            # With this name, a resumed run gets the same order of sums, whatever table it has.
+            name = f"{algorithms.SHARED}:{outer}"
+            by_levels = by_levels._replace(schedule=levels.choose(*call, outer=outer).schedule)
+    signature = replace(signature, algorithm=name)
+    compiled = bool(facts.compiled)
+    return Decision(signature, facts.topology, *segments, why, path, why_path, bounced, compiled, hierarchy, by_levels)
+
+
+def model_of(table: Selection | None) -> Model:
+    """Return the cost model that a sweep has fitted for `table`, or else the default."""
+    return (table and table.model) or DEFAULT
 
 
 def _unusable(facts: Facts, sharing: Sharing, name: str) -> str | None:
@@ -147,14 +174,14 @@ def _sharing(facts: Facts, path: str, why_path: str) -> Sharing:
         return Sharing(None, bounced=True, remark=remark)
     if not facts.asks_for_memory:
         return Sharing(in_place)
-    remarks = [remark, None if bounced == NOT_ONE_NODE else f"bounce buffers are unavailable: {bounced}"]
+    remarks = [remark, None if bounced in (NO_NEIGHBORS, OTHER_NODES) else f"bounce buffers are unavailable: {bounced}"]
     remark = "; ".join(filter(None, remarks)) or None
     return Sharing(f"{in_place}; and bounce buffers are unavailable: {bounced}", remark=remark)
 
 
 def _algorithm(facts: Facts, table: Selection | None, sharing: Sharing, path: str) -> tuple[str, int | None, str]:
     """Resolve the requested algorithm and return (name, segment size in bytes or None, reason)."""
-    signature, topology = facts.signature, facts.topology
+    signature, topology, nics = facts.signature, facts.topology, facts.nics
     if signature.algorithm != AUTO:
         return signature.algorithm, signature.segment_nbytes, EXPLICIT
     if signature.call != "allreduce":
@@ -162,17 +189,18 @@ def _algorithm(facts: Facts, table: Selection | None, sharing: Sharing, path: st
         if table and (ruled := table.choose(*case, collective=signature.call)):
             segment = signature.segment_nbytes
             return ruled.algorithm, ruled.segment_nbytes if segment is None else segment, ruled.why
-        if sharing.bounced and prefers_shared_memory(signature.call, len(topology), facts.nbytes):
+        if sharing.bounced:
             return algorithms.SHARED, signature.segment_nbytes, BOUNCED
-        choice = choose_messages(signature.call, len(topology), facts.nbytes)
+        choice = choose_messages(signature.call, topology, facts.nbytes, model_of(table), nics)
         return choice.algorithm, signature.segment_nbytes, choice.why
     if not sharing.hindrance and (slow := _too_small(facts)):
         sharing = Sharing(slow, remark=f"shared memory is not used: {slow}")
     in_place = not sharing.hindrance and not sharing.bounced
     if in_place and len(set(topology)) == 1 < len(topology):
-        return algorithms.SHARED, signature.segment_nbytes, "the buffers of all ranks are in shared memory"
+        return algorithms.SHARED, signature.segment_nbytes, IN_PLACE
     what = (signature.dtype, facts.nbytes, signature.memory, path)
-    choice = resolve(table, len(topology), topology, *what, bounced=sharing.bounced)
+    has_memory = sharing.bounced or (in_place and path == HOST and algorithms.layered(topology))
+    choice = resolve(table, len(topology), topology, *what, bounced=has_memory, nics=nics)
     name, why = _in_memory(choice, in_place)
     if signature.codec and name in REDUNDANT:
         name, why = "ring", f"{why}; using ring instead, because {name} does not support codecs"
@@ -195,6 +223,8 @@ def _in_memory(choice: Choice, in_place: bool) -> tuple[str, str]:
     family, _, parts = choice.algorithm.partition(":")
     if not in_place:
         return choice.algorithm, choice.why
+    if family == algorithms.SHARED:
+        return choice.algorithm, IN_PLACE if choice.why == BOUNCED else choice.why
     if family != "hierarchical":
         return choice.algorithm, f"{choice.why}; this algorithm does not use shared memory"
     outer = parts.partition("+")[2]

@@ -22,9 +22,11 @@ from hpcdist.executor.unbound.executor import load_engine
 from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.mpi.failures import survives
 from hpcdist.mpi.library import libraries
+from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import Place, place_of, why_not_shared
 from hpcdist.tuning.auto import load_selection
+from hpcdist.util.placement import numbered
 
 if TYPE_CHECKING:
     from hpcdist.device.local import GpuAssignment
@@ -33,7 +35,8 @@ if TYPE_CHECKING:
 Table: TypeAlias = "Selection | str | os.PathLike[str] | None"
 Places = tuple[Place | None, Place | None]  # locations in `empty` arrays of the output and of a separate input
 
-NOT_ONE_NODE = "the ranks are on several nodes, or there is only one rank"
+NO_NEIGHBORS = "no two ranks share a node"
+OTHER_NODES = "the given topology differs from the nodes that the ranks are on"
 FAULT_TOLERANT_JOB = "a fault-tolerant job cannot use shared-memory barriers, which would hang on a failed rank"
 NO_FLAGS = "they need compiled code on all ranks: run hpcdist precompile to see why it is missing"
 
@@ -52,6 +55,8 @@ class Facts:
         not_bounced: Reason why bounce buffers cannot be used, or None if they can.
         device: Inputs to the choice of data path for device memory, or None for host memory.
         not_library: Reason why this plan cannot use the MPI library's collective, whatever its arguments, or None.
+        domains: The socket, NUMA node and L3 cache of each rank, unless `topology` differs from `hosts`.
+        nics: The number of NICs of a node.
     """
 
     signature: Signature
@@ -63,6 +68,13 @@ class Facts:
     not_bounced: str | None = None
     device: paths.PathFacts | None = None
     not_library: str | None = None
+    domains: tuple[Domains, ...] | None = None
+    nics: int = 1
+
+    @property
+    def hierarchy(self) -> Hierarchy:
+        """The levels of `topology`."""
+        return hierarchy_of(tuple(self.topology), self.domains, self.nics)
 
     @property
     def asks_for_memory(self) -> bool:
@@ -165,13 +177,13 @@ def gather(
     compiled = agreed_on_engine([each.compiled for each in answers])
     topology = transport.topology if signature.topology is None else signature.topology
     alike = len({(each.places, each.unshareable) for each in answers}) == 1
-    not_in_place = not_bounced = None
+    is_real, not_in_place, not_bounced = numbered(topology) == transport.topology, None, None
     if device is None:
         not_in_place = _not_in_place(transport, buffer if out is None else out, answers, topology)
-        not_bounced = _not_bounced(transport, topology, compiled)
+        not_bounced = why_not_bounced(transport, compiled) if is_real else OTHER_NODES
     if survives():
         not_in_place = not_in_place or FAULT_TOLERANT_JOB
-        not_bounced = not_bounced or FAULT_TOLERANT_JOB
+        not_bounced = FAULT_TOLERANT_JOB
     facts = Facts(
         signature,
         topology,
@@ -182,6 +194,8 @@ def gather(
         not_bounced,
         _device_facts(transport, device, buffer, out, answers) if device else None,
         why_no_plan(transport),
+        transport.domains if is_real else None,
+        transport.nics,
     )
     return facts, answers[0].table, alike
 
@@ -229,10 +243,12 @@ def _not_in_place(
     return why_not_shared(transport, result, results, topology)
 
 
-def _not_bounced(transport: MpiTransport, topology: Sequence[int], compiled: bool) -> str | None:
-    """Return why bounce buffers cannot be used, or None if they can."""
-    if not len(set(topology)) == len(set(transport.topology)) == 1 < transport.size:
-        return NOT_ONE_NODE
+def why_not_bounced(transport: MpiTransport, compiled: bool) -> str | None:
+    """Return why bounce buffers cannot be used, or None if they can. `compiled` is true if all ranks have C code."""
+    if survives():
+        return FAULT_TOLERANT_JOB
+    if len(set(transport.topology)) == transport.size:
+        return NO_NEIGHBORS
     return None if compiled else NO_FLAGS
 
 

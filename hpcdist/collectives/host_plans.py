@@ -14,7 +14,7 @@ from hpcdist.collectives.facts import is_shared
 from hpcdist.collectives.programs import Format, conversions_for, lowered, sizes_for, wants_single_copy
 from hpcdist.device.buffers import address_of
 from hpcdist.executor.unbound.arguments import TypedProgram
-from hpcdist.executor.unbound.banks import Banks, bank_nbytes_for, buffer_nbytes, neighbors_of
+from hpcdist.executor.unbound.banks import Banks, bank_nbytes_for, buffer_nbytes
 from hpcdist.executor.unbound.bound import HostRun
 from hpcdist.executor.unbound.executor import Executor
 from hpcdist.schedule.ir import Schedule
@@ -36,7 +36,7 @@ class HostPlans:
     def __init__(self, transport: MpiTransport, decision: Decision, schedule: Schedule, tag: int) -> None:
         self._transport, self._decision, self._schedule, self._tag = transport, decision, schedule, tag
         self._is_zero_copy = is_shared(decision.signature.algorithm) and not decision.bounced
-        self._neighbors = neighbors_of(transport.rank, decision.topology)
+        self._neighbors = decision.hierarchy.node_of(transport.rank, 0).ranks
         self._banks: Banks | None = None
         self._accumulator: NDArray | None = None
         self._programs: dict[bool, UnboundProgram] = {}  # by whether the neighbors read a separate input
@@ -49,7 +49,7 @@ class HostPlans:
     def bind(self, call: ValidCall) -> HostRun:
         """Return an executor for the arrays of `call`. The first call is collective if the plans share memory."""
         transport, decision = self._transport, self._decision
-        at_once = decision.bounced or (self._reach.at_once and len(self._neighbors) == transport.size)
+        at_once = decision.is_direct or (self._reach.at_once and len(self._neighbors) == transport.size)
         data = Format.of(call.collective, call.dtype, call.op, at_once)
         count = _count_to_serve(call, decision)
         if not self._is_set_up:
@@ -81,15 +81,15 @@ class HostPlans:
         """Allocate the banks for up to `count` elements, and any accumulator for `length`. Collective."""
         transport, decision = self._transport, self._decision
         if decision.bounced:
-            bank_nbytes = bank_nbytes_for(count * data.elements.itemsize, len(self._neighbors))
+            bank_nbytes = bank_nbytes_for(count * data.elements.itemsize, decision.hierarchy)
             memory = pool_of(transport).bounce_buffer(self._tag, buffer_nbytes(bank_nbytes), not decision.is_explicit)
-            self._banks = Banks(transport, self._neighbors, memory, bank_nbytes)
+            self._banks = Banks(transport, decision.hierarchy, memory, bank_nbytes)
             if wants_single_copy(decision):
                 probes = transport.exchange(own_probe(), "offer their memory")
                 if all(transport.exchange(all(map(can_read, probes)), "read each other's memory")):
                     self._banks.processes = [probe.process for probe in probes]
         elif self._is_zero_copy and decision.compiled:
-            self._banks = Banks(transport, self._neighbors, pool_of(transport).flag(self._tag), CACHE_LINE)
+            self._banks = Banks(transport, decision.hierarchy, pool_of(transport).flag(self._tag), CACHE_LINE)
         if data.accumulator:
             nbytes = length * data.elements.itemsize
             what = f"an average's accumulator of {format_bytes(nbytes)}"

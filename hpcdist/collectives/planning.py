@@ -25,6 +25,7 @@ from hpcdist.device.foreign import as_array, as_operand
 from hpcdist.device.paths import AUTO, asked_for
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import raise_together
+from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import SharedMemoryError
 from hpcdist.tuning.choice import LIBRARY
@@ -45,7 +46,9 @@ def make_plan(transport: MpiTransport, given: Arguments, options: PlanOptions) -
     buffer, out = (
         as_operand(each, given.op) if given.collective in REDUCING else as_array(each) for each in given[1:3]
     )
-    given = given._replace(buffer=buffer, out=out)
+    given, stored = given._replace(buffer=buffer, out=out), options.topology
+    if isinstance(stored, Hierarchy):  # from a checkpoint, whose order of sums must be kept
+        options = options._replace(topology=stored.nodes.tolist())
     call, signature, problem = None, Signature(str(given.collective), -1, "", "", ""), None
     try:
         call, signature = _validated(transport, given, options)
@@ -53,6 +56,8 @@ def make_plan(transport: MpiTransport, given: Arguments, options: PlanOptions) -
         problem = str(error)
     facts, table, _ = gather(transport, signature, problem, out if buffer is None else buffer, out, options.selection)
     assert call
+    if isinstance(stored, Hierarchy):
+        facts = replace(facts, domains=stored.domains, nics=stored.nics)
     if call.has_own_counts:
         facts = replace(facts, signature=replace(signature, count=_largest_count(transport, call) * transport.size))
     decision = decide(facts, table)

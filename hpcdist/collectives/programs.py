@@ -12,7 +12,6 @@ import numpy as np
 from numpy.typing import NDArray
 from xxhash import xxh3_64_intdigest
 
-from hpcdist import algorithms
 from hpcdist.collectives.arguments import ValidCall
 from hpcdist.collectives.decide import Decision
 from hpcdist.collectives.signature import REDUCING, schedule_of
@@ -23,7 +22,9 @@ from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.stages import Sizes, lower_unbound
 from hpcdist.schedule.unbound import UnboundProgram
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.tuning import by_size
+
+SINGLE_COPY = 1 << 14  # bytes per chunk, above which a system call costs less than a second copy
+FEW_READERS = 4
 
 
 def identity_of(*arguments: object) -> int:
@@ -58,12 +59,9 @@ def conversions_for(call: ValidCall, accumulator: NDArray, size: int) -> Convers
 
 def chosen_schedule(decision: Decision) -> Schedule:
     """Return the schedule that carries out `decision`."""
-    signature, size = decision.signature, len(decision.topology)
-    if not decision.bounced:
-        return schedule_of(signature, size, decision.topology)
-    if signature.call != "allreduce":
-        return algorithms.for_collective(signature.call, "direct", size, signature.root)
-    return algorithms.one_shot(size) if by_size.is_one_shot(size, signature.nbytes) else algorithms.two_shot(size)
+    if decision.by_levels:
+        return decision.by_levels.schedule
+    return schedule_of(decision.signature, len(decision.topology), decision.topology)
 
 
 def sizes_for(transport: MpiTransport, decision: Decision, count: int, itemsize: int) -> Sizes:
@@ -74,9 +72,15 @@ def sizes_for(transport: MpiTransport, decision: Decision, count: int, itemsize:
 
 
 def wants_single_copy(decision: Decision) -> bool:
-    """Return whether the receivers of a collective through shared memory should read the senders' arrays directly."""
-    signature = decision.signature
-    return decision.bounced and by_size.prefers_single_copy(signature.call, len(decision.topology), signature.nbytes)
+    """Return whether the receivers of a collective through shared memory should read the senders' arrays directly.
+
+    If many ranks read the same chunk, its one extra copy matters little, and they would contend for its page locks.
+    """
+    call, size = decision.signature.call, len(decision.topology)
+    if not decision.is_direct or call in ("allreduce", "reduce_scatter"):
+        return False
+    is_contended = call in ("bcast", "allgather", "reduce") and size > FEW_READERS
+    return not is_contended and decision.signature.nbytes > SINGLE_COPY * (1 if call in ("bcast", "reduce") else size)
 
 
 def lowered(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from hpcdist import algorithms
-from hpcdist.collectives.decide import Decision, decide
+from hpcdist.collectives.decide import Decision, decide, model_of
 from hpcdist.collectives.facts import Facts
 from hpcdist.collectives.programs import Format, chosen_schedule, identity_of, lowered, sizes_for
 from hpcdist.collectives.signature import REDUCING, Signature, problem_of_options
@@ -21,7 +21,7 @@ from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.stages import CheckPattern, riding_with_check, with_check
 from hpcdist.schedule.unbound import UnboundProgram
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
-from hpcdist.tuning import by_size
+from hpcdist.tuning import levels
 from hpcdist.tuning.auto import load_selection
 from hpcdist.tuning.choice import LIBRARY
 
@@ -29,13 +29,16 @@ if TYPE_CHECKING:
     from hpcdist.tuning.table import Selection
 
 SMALLEST_CLASS = 256  # bytes; the upper limits of the size classes are the powers of two from here up
+RIDING = 1 << 13  # bytes up to which "auto" may send more data than it must, to save the separate check
 MAX_RIDING = 1 << 15  # bytes that can ride with the same-call check; below the eager limits of TCP transports
+CHECK_PATTERN = "recursive_doubling"
 
 
 class CallKind(NamedTuple):
     """The arguments that select a program, except for the size.
 
-    `purpose` distinguishes hpcdist's own auxiliary calls from those of the user.
+    `has_counts` is true for an all-to-all with unequal counts. `purpose` distinguishes hpcdist's own auxiliary
+    calls from those of the user.
     """
 
     collective: str
@@ -43,6 +46,7 @@ class CallKind(NamedTuple):
     op: str
     algorithm: str
     root: int = 0
+    has_counts: bool = False
     purpose: str = ""
 
     @property
@@ -52,8 +56,9 @@ class CallKind(NamedTuple):
 
     def signature(self, count: int) -> Signature:
         """Describe a call of `count` elements for validation and for the choice of algorithm."""
-        collective, dtype, op, algorithm, root, _ = self
-        return Signature(collective, count, dtype.name, op, algorithm, root, itemsize=dtype.itemsize)
+        collective, dtype, op, algorithm, root, has_counts, _ = self
+        counts = "unequal" if has_counts else None
+        return Signature(collective, count, dtype.name, op, algorithm, root, counts=counts, itemsize=dtype.itemsize)
 
 
 class SizeClass(NamedTuple):
@@ -82,17 +87,15 @@ class SizeClasses:
         table: The selection table, if any.
     """
 
-    def __init__(self, executor: Executor, not_bounced: str | None, has_banks: bool) -> None:
+    def __init__(self, executor: Executor, not_bounced: str | None) -> None:
         """Start without programs.
 
         Args:
             executor: Runs the programs.
-            not_bounced: The reason why a whole collective cannot pass through shared memory, or None if it can.
-            has_banks: Whether the ranks of every node with several ranks share memory.
+            not_bounced: The reason why the ranks of a node do not share memory, or None if they do.
         """
         self.table: Selection | None = None
         self._executor, self._transport, self._not_bounced = executor, executor.transport, not_bounced
-        self._has_banks = has_banks
         self._classes: dict[CallKind, list[SizeClass]] = {}
 
     def __len__(self) -> int:
@@ -107,8 +110,8 @@ class SizeClasses:
     def _check(self) -> CheckPattern:
         banks, nodes = self._executor.banks, self._transport.topology
         first = {node: rank for rank, node in reversed([*enumerate(nodes)])}
-        leaders = sorted(first.values()) if self._has_banks else range(len(nodes))
-        return CheckPattern(banks.node if banks else None, leaders, algorithms.recursive_doubling(len(leaders)))
+        leaders = range(len(nodes)) if self._not_bounced else sorted(first.values())
+        return CheckPattern(banks.node if banks else None, leaders, algorithms.allreduce(CHECK_PATTERN, len(leaders)))
 
     def bare_check(self, name: str, identity: int) -> TypedProgram:
         """Return a program that only checks that all ranks make the same call."""
@@ -153,11 +156,12 @@ class SizeClasses:
             return self.bare_check("barrier", identity), None
         transport, signature = self._transport, kind.signature(count)
         nodes, compiled = transport.topology, self._executor.compiled
-        facts = Facts(signature, nodes, nodes, transport.sent_at_once, compiled, NO_SHARED_BUFFERS, self._not_bounced)
+        known = transport.sent_at_once, compiled, NO_SHARED_BUFFERS, self._not_bounced
+        facts = Facts(signature, nodes, nodes, *known, domains=transport.domains, nics=transport.nics)
         decision = decide(facts, load_selection(self.table) if self.table and kind.uses_table else None)
         if decision.signature.algorithm == LIBRARY:
             return self.bare_check(LIBRARY, identity), None
-        elements, accumulator = Format.of(kind.collective, kind.dtype, kind.op, at_once=decision.bounced)
+        elements, accumulator = Format.of(kind.collective, kind.dtype, kind.op, at_once=decision.is_direct)
         if self._rides(signature, decision, count * elements.itemsize):
             sizes = sizes_for(transport, decision, count, elements.itemsize)
             code = riding_with_check(self._direct(kind), self._check, transport.rank, sizes, elements.op == "avg")
@@ -176,11 +180,13 @@ class SizeClasses:
 
     def _rides(self, signature: Signature, decision: Decision, nbytes: int) -> bool:
         """Return whether a call's `nbytes` bytes are sent with the messages of the same-call check."""
-        if not self._not_bounced or signature.call == "alltoall" or nbytes > MAX_RIDING:
+        size, nodes = self._transport.size, len(self._check.leaders)
+        if (nodes == 1 and decision.bounced) or signature.call == "alltoall" or nbytes > MAX_RIDING:
             return False
-        size, nodes = self._transport.size, len(set(self._transport.topology))
-        choice = self.table and self.table.choose(size, nodes, signature.dtype, nbytes, collective=signature.call)
-        ruled = choice and choice.algorithm != LIBRARY
-        small = signature.algorithm == AUTO and not ruled and nbytes <= by_size.RIDING
-        is_check = decision.signature.algorithm == "recursive_doubling" and len(self._check.leaders) == size
-        return small or is_check
+        if chosen := decision.by_levels:
+            riding = levels.riding_seconds(decision.hierarchy, nbytes, model_of(self.table))
+            return riding <= chosen.seconds and (nbytes <= RIDING or chosen.schedule.name.endswith(CHECK_PATTERN))
+        case = size, len(decision.hierarchy.sizes), signature.dtype, nbytes
+        choice = self.table and self.table.choose(*case, collective=signature.call)
+        is_small = signature.algorithm == AUTO and nbytes <= RIDING and not (choice and choice.algorithm != LIBRARY)
+        return (is_small and bool(self._not_bounced)) or (decision.signature.algorithm, nodes) == (CHECK_PATTERN, size)

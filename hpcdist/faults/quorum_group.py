@@ -34,10 +34,10 @@ from hpcdist.faults.quorum import Quorum, Rules
 from hpcdist.faults.retry import FaultTolerantGroup
 from hpcdist.mpi.collective_errors import on_root
 from hpcdist.mpi.failures import survives
-from hpcdist.mpi.world import numbered
 from hpcdist.transport.mpi import MpiTransport, transport_of
 from hpcdist.tuning.auto import load_selection
 from hpcdist.util import watchdog
+from hpcdist.util.placement import numbered
 
 logger = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from types import TracebackType
 from typing import Any, NoReturn
 
@@ -22,6 +22,7 @@ from mpi4py import MPI
 from hpcdist.errors import AgreedError, LaunchError
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.mpi.failures import revoke_with_parent, survives
+from hpcdist.util.placement import numbered
 
 logger = logging.getLogger(__name__)
 
@@ -165,9 +166,3 @@ def leader_of(comm: MPI.Intracomm, node: MPI.Intracomm) -> int:
     for group in groups:
         group.Free()
     return leader
-
-
-def numbered(leaders: Sequence[int]) -> tuple[int, ...]:
-    """Return each rank's node index, given the lowest rank on each rank's node."""
-    number = {leader: i for i, leader in enumerate(dict.fromkeys(leaders))}
-    return tuple(number[leader] for leader in leaders)

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import lru_cache
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hpcdist.schedule.ir import ALLREDUCE, NO_ROWS, Contract, Rows, Schedule, Step
 
@@ -50,7 +51,30 @@ def backwards(steps: Sequence[Step]) -> tuple[Step, ...]:
     def back(step: Step) -> Callable[[int | None], Rows]:
         return lambda rank: step.make(rank).mirrored()
 
-    return _changed(tuple(reversed(steps)), back)
+    changed = _changed(steps, back)
+    return tuple(replace(new, is_local=old.is_local) for new, old in zip(changed, steps, strict=True))[::-1]
+
+
+def not_into(step: Step, is_skipped: NDArray[np.bool_]) -> Step:
+    """Return `step` without the transfers to the ranks for which `is_skipped` is true."""
+
+    def make(rank: int | None) -> Rows:
+        rows = step.make(rank)
+        return rows.select(~is_skipped[rows.dst])
+
+    return replace(step, make=make)
+
+
+def merge_rows(rows: Rows) -> Rows:
+    """Join each transfer with the one before it, if it continues that one's ranges between the same ranks."""
+    before, after = rows.select(slice(-1)), rows.select(slice(1, None))
+    continues = (after.src == before.src) & (after.dst == before.dst) & (after.reduce == before.reduce)
+    continues &= after.src_chunk == before.src_chunk + before.count
+    continues &= after.dst_chunk == before.dst_chunk + before.count
+    if not continues.any():
+        return rows
+    firsts = np.flatnonzero(np.append(True, ~continues))
+    return replace(rows.select(firsts), count=np.add.reduceat(rows.count, firsts))
 
 
 def _changed(steps: Sequence[Step], change: Callable[[Step], Callable[[int | None], Rows]]) -> tuple[Step, ...]:

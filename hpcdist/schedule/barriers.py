@@ -6,33 +6,11 @@ make different calls.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
+from hpcdist.schedule.hierarchy import groups_of
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.unbound import NOWHERE, Action, Instruction, Node, Place, Region
-
-RADIX = 8  # the most flags that a rank reads at one level
-
-
-def even_levels(size: int) -> tuple[tuple[int, ...], ...]:
-    """Return the levels of a node of `size` ranks, in which consecutive ranks or groups form groups of `RADIX`."""
-    levels, width = [], RADIX
-    while width < size:
-        levels.append(tuple(neighbor // width for neighbor in range(size)))
-        width *= RADIX
-    return tuple(levels)
-
-
-def leader_groups(node: Node) -> Iterator[list[list[int]]]:
-    """Yield the groups of each level, and last the whole node. Only a group's first member joins the next level."""
-    active = [*range(len(node.ranks))]
-    for labels in node.levels:
-        groups: dict[int, list[int]] = {}
-        for neighbor in active:
-            groups.setdefault(labels[neighbor], []).append(neighbor)
-        yield [*groups.values()]
-        active = [group[0] for group in groups.values()]
-    yield [active]
 
 
 def barrier_phases(node: Node) -> int:
@@ -47,7 +25,7 @@ def flag_barrier(node: Node, first: int = 1, step: int = 0) -> list[Instruction]
     """
     me, release = node.me, first + barrier_phases(node) - 1
     instructions, leads = [Instruction(Action.SIGNAL, step, number=first)], False
-    for level, groups in enumerate(leader_groups(node)):
+    for level, groups in enumerate(groups_of(node.levels, len(node.ranks))):
         group, is_top = next(group for group in groups if me in group), level == len(node.levels)
         if me != group[0] and not is_top:
             instructions.append(Instruction(Action.MEET, step, peer=group[0], number=release))

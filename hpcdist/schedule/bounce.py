@@ -107,7 +107,7 @@ def bounce_stage(
     capacity = min(largest, (space if space < CACHE_LINE else space - space % CACHE_LINE) // itemsize)
     if capacity < largest and (not capacity or space < SHORTEST_CELL):
         return None
-    contents.written[:] = np.repeat(lowering.written, lowering.merged)
+    contents.written.reshape(chunks, -1)[lowering.chunks[lowering.written]] = True
     return Stage(tuple(instructions), chunks, lowering.merged, 1, capacity, cells, uses_banks=True)
 
 
@@ -116,7 +116,8 @@ class _Lowering:
 
     Attributes:
         merged: The number of the schedule's chunks that always move together.
-        written: `Contents.written`, for the merged chunks.
+        chunks: The merged chunks that the steps move. All tables here have a column for each of these only.
+        written: `Contents.written`, for those chunks.
         used: The number of cells in each neighbor's bank.
     """
 
@@ -126,20 +127,28 @@ class _Lowering:
         self.merged = int(
             np.gcd.reduce(np.concatenate([[transfers.chunks], rows.src_chunk, rows.dst_chunk, rows.count]))
         )
-        self._moves = {number: _Moves.of(rows, self.merged) for number, rows in transfers.steps.items()}
-        self.written, self.used = self._coarse(contents.written), np.zeros(size, np.int64)
-        self._shape = size, (transfers.chunks + transfers.input_chunks) // self.merged
+        moves = {number: _Moves.of(rows, self.merged) for number, rows in transfers.steps.items()}
+        is_moved = np.zeros((transfers.chunks + transfers.input_chunks) // self.merged, bool)
+        for each in moves.values():
+            is_moved[each.src_chunk] = is_moved[each.dst_chunk] = True
+        self.chunks, column = np.flatnonzero(is_moved), is_moved.cumsum() - 1
+        self._moves = {
+            number: each._replace(src_chunk=column[each.src_chunk], dst_chunk=column[each.dst_chunk])
+            for number, each in moves.items()
+        }
+        self.written, self.used = ~self._any(~contents.written, inputs=True), np.zeros(size, np.int64)
+        self._is_partly_written, self._shape = self._any(contents.written), (size, len(self.chunks))
         self._cells = _Cells(*np.zeros((3, *self._shape), np.int64))
         self._reads = np.zeros(self._shape, np.int64)  # of each value, by other ranks
         self._touches = np.zeros((size, size), bool)  # [owner of a bank, rank that accesses it]
-        self._heard = {1: np.eye(size, dtype=bool)}  # by phase: [rank, rank whose signal of this round precedes it]
+        # By phase and rank, a bit for each rank whose signal of this round precedes it.
+        self._heard = {1: np.packbits(np.eye(size, dtype=bool), axis=1)}
         self._awaited: dict[int, int] = {}
 
-    def _coarse(self, mask: Mask) -> Mask:
-        groups = mask.reshape(-1, self.merged)
-        if (groups != groups[:, :1]).any():
-            raise ValueError("chunks that move together through shared memory must have the same history")
-        return groups[:, 0].copy()
+    def _any(self, mask: Mask, inputs: bool = False) -> Mask:
+        """Return whether `mask` is true for a part of each column. The chunks of a separate input get `inputs`."""
+        whole = np.append(mask, np.full(self._transfers.input_chunks, inputs))
+        return np.asarray(whole.reshape(-1, self.merged).any(axis=1))[self.chunks]
 
     def _matrix(self, ranks: Ints, chunks: Ints) -> Mask:
         matrix = np.zeros(self._shape, bool)
@@ -156,7 +165,7 @@ class _Lowering:
         for phase, (number, moves) in enumerate(self._moves.items(), 1 + barrier_phases(self._node)):
             body += self._step(number, moves, phase, *later[number])
         # A rank that this one hears from in every round has finished the round before, so it needs no guard.
-        unsure = self._touches & ~self._heard[max(self._heard)]
+        unsure = self._touches & (np.unpackbits(self._heard[max(self._heard)], axis=1, count=len(self.used)) == 0)
         guards = (
             Instruction(Action.AWAIT_BANK, first_step, peer=peer, number=LAST_PHASE) for peer in _true(unsure[me])
         )
@@ -166,7 +175,7 @@ class _Lowering:
     def _liveness(self) -> tuple[Mask, dict[int, tuple[Mask, Mask]]]:
         """Return the initial values that are sent, and for each step the values that are sent or kept after it."""
         sent, later, me = np.zeros(self._shape, bool), {}, self._node.me
-        kept = np.asarray(self._transfers.needed.reshape(-1, self.merged).any(axis=1))
+        kept = self._any(self._transfers.needed)
         for number, moves in reversed(self._moves.items()):
             later[number] = sent, kept
             remote, mine = moves.src != moves.dst, moves.dst == me
@@ -184,9 +193,12 @@ class _Lowering:
 
     def _own(self, chunk: int) -> Place:
         """Return where this rank's current value of a chunk is."""
-        if chunk < len(self.written) and self.written[chunk]:
-            return Place(self._home, chunk)
-        return Place(Region.SOURCE, chunk % len(self.written), factor=self._transfers.factor)
+        unit = int(self.chunks[chunk])
+        if self.written[chunk]:
+            return Place(self._home, unit)
+        if self._is_partly_written[chunk]:
+            raise ValueError("chunks that move together through shared memory must have the same history")
+        return Place(Region.SOURCE, unit % (self._transfers.chunks // self.merged), factor=self._transfers.factor)
 
     def _cell(self, chunk: int) -> Place:
         """Return the cell of this rank's current value of a chunk."""
@@ -208,6 +220,9 @@ class _Lowering:
         self._note_readers(moves, read, remote, phase)
         is_last_read = (self._reads[source] == 1) & (produced | ~sent)[source]
         reused = remote & moves.reduce & is_last_read & sent[moves.dst, moves.dst_chunk]
+        if self._node.levels:  # another cache would have to fetch the cell back before its owner can fill it again
+            cache = np.array(self._node.levels[0])
+            reused &= cache[read.owner] == cache[moves.dst]
         sums = moves.dst[reused], moves.dst_chunk[reused]
         self._allocate(produced & sent & ~self._matrix(*sums), phase)
         self._cells.owner[sums], self._cells.index[sums] = read.owner[reused], read.index[reused]
@@ -218,7 +233,7 @@ class _Lowering:
                     self._awaited[peer] = goal
                     yield Instruction(Action.AWAIT, number, peer=peer, number=goal)
             yield from work
-        self.written |= produced[me, : len(self.written)]
+        self.written |= produced[me]
         if (produced[me] & sent[me]).any():
             yield Instruction(Action.SIGNAL, number, number=phase)
 
@@ -227,9 +242,10 @@ class _Lowering:
         self._touches[read.owner[remote], moves.dst[remote]] = True
         heard = self._heard[max(self._heard)].copy()
         for earlier in {*read.phase[remote].tolist()}:
-            awaits, chosen = np.zeros(heard.shape, np.float32), remote & (read.phase == earlier)
-            awaits[moves.dst[chosen], moves.src[chosen]] = 1
-            heard |= awaits @ self._heard[earlier] > 0
+            awaits, chosen = np.zeros_like(self._touches), remote & (read.phase == earlier)
+            awaits[moves.dst[chosen], moves.src[chosen]] = True
+            readers, senders = awaits.nonzero()
+            np.bitwise_or.at(heard, readers, self._heard[earlier][senders])
         self._heard[phase] = heard
 
     def _receive(
@@ -244,13 +260,14 @@ class _Lowering:
             cell = Place(Region.BANK, index, owner, raw_factor if phase == 1 else 1.0)
             senders = operands.setdefault(chunk, {me: (self._own(chunk), 0)} if reduces else {})
             senders[src] = (self._own(src_chunk), 0) if src == me else (cell, phase)
-        sums = self._coarse(transfers.sums[number]) if number in transfers.sums else np.zeros_like(kept)
+        sums = self._any(transfers.sums[number]) if number in transfers.sums else np.zeros_like(kept)
         groups: dict[tuple[tuple[int, int], ...], list[Instruction]] = {}
         for chunk, senders in sorted(operands.items()):
             places = tuple(place for _, (place, _) in sorted(senders.items()))
-            targets = (Place(self._home, chunk),) * bool(kept[chunk]) + (self._cell(chunk),) * bool(sent[chunk])
+            unit = int(self.chunks[chunk])
+            targets = (Place(self._home, unit),) * bool(kept[chunk]) + (self._cell(chunk),) * bool(sent[chunk])
             divisor = transfers.divisor if sums[chunk] else 1.0
-            work = Instruction(Action.COMBINE, number, 1, Place(Region.TARGET, chunk), places, targets, divisor=divisor)
+            work = Instruction(Action.COMBINE, number, 1, Place(Region.TARGET, unit), places, targets, divisor=divisor)
             awaited = tuple(sorted((src, phase) for src, (_, phase) in senders.items()))
             groups.setdefault(awaited, []).extend([work] * bool(targets))
         for awaited in sorted(groups, key=lambda pairs: (pairs[0][0] - me) % len(self._node.ranks)):

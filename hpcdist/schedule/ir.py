@@ -147,10 +147,13 @@ class Step:
         pattern: Optional key. Steps of a schedule with the same key must move the same number of chunks between the
             same ranks, and may differ only in the chunk indices. The cost model evaluates one step per pattern. Tests
             check this for the built-in algorithms.
+        is_local: Declares that no transfer leaves a node, and that `make(rank)` returns all transfers on the node of
+            `rank`. In a job on several nodes, only such steps pass through bounce buffers.
     """
 
     make: Callable[[int | None], Rows]
     pattern: Hashable = None
+    is_local: bool = False
 
     @classmethod
     def of(cls, rows: Rows) -> Step:

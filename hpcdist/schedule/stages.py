@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcdist.schedule.barriers import barrier_phases, flag_barrier, leader_groups, message_barrier
+from hpcdist.schedule.barriers import barrier_phases, flag_barrier, message_barrier
 from hpcdist.schedule.bounce import Transfers, bounce_stage
+from hpcdist.schedule.hierarchy import groups_of
 from hpcdist.schedule.ir import Rows, Schedule
 from hpcdist.schedule.lower import completed_sums, lower, prescale_for
 from hpcdist.schedule.message_stage import Units, message_stage
@@ -58,19 +59,22 @@ def lower_unbound(
         rank: The rank to generate the program for.
         sizes: The sizes to serve.
         average: Whether to divide the sums by the number of ranks.
-        node: If given, the steps in which no neighbor sends to or receives from another node use shared memory.
+        node: If given, the steps that are declared local use shared memory. On a single node, all steps do.
         single_copy: Whether a direct schedule on one node reads the neighbors' inputs; see `single_copy`.
     """
     average = average and schedule.size > 1
     if node and single_copy and (direct := lower_single_copy(schedule, node, sizes.length, sizes.itemsize, average)):
         return direct
-    local, delivered = dict(_local_steps(schedule, node)) if node else {}, schedule.delivered_to(rank)
+    delivered, stages, inbox = schedule.delivered_to(rank), list[Stage](), 0
     contents = Contents(np.zeros(schedule.chunks, bool), _home(schedule, rank, average))
-    stages, inbox = [], 0
-    for is_local, numbers in groupby(range(len(schedule.steps)), local.__contains__):
-        steps, stage = [*numbers], None
-        if is_local and node:
-            transfers = _transfers(schedule, rank, {number: local[number] for number in steps}, average)
+    for steps, local in _phases(schedule, node):
+        stage = None
+        if local and node:
+            if schedule.contract.kind == "allgather" and contents.written.any():  # own chunks join the received ones
+                own = schedule.supplied_by(rank) & ~contents.written
+                stages.append(Stage(tuple(copies(steps[0], own, Region.SOURCE, contents.home)), schedule.chunks))
+                contents.written |= own
+            transfers = _transfers(schedule, rank, local, steps, average)
             stage = bounce_stage(transfers, node, contents, sizes.length, sizes.itemsize, Action.VERDICT)
         if stage is None:
             units = Units.of(schedule, sizes.length, sizes.segments)
@@ -81,7 +85,9 @@ def lower_unbound(
     rest = [*copies(last, delivered & ~contents.written, Region.SOURCE, Region.TARGET)]
     if contents.home is Region.WORK:
         rest += copies(last, delivered & contents.written, Region.WORK, Region.TARGET)
-    stages = [stage for stage in (*stages, Stage(tuple(rest), schedule.chunks)) if stage.instructions]
+    stages.append(Stage(tuple(rest), schedule.chunks))
+    # The first stage stays even if it is empty: `with_check` needs to see the same kind on all neighbors.
+    stages = [stage for number, stage in enumerate(stages) if stage.instructions or (node and not number)]
     places = (place for stage in stages for instruction in stage.instructions for place in instruction.targets)
     work = sizes.length if any(place.region is Region.WORK for place in places) else 0
     return UnboundProgram(schedule, tuple(stages), work, inbox)
@@ -103,26 +109,25 @@ def _home(schedule: Schedule, rank: int, average: bool) -> Region:
     return Region.TARGET
 
 
-def _local_steps(schedule: Schedule, node: Node) -> Iterator[tuple[int, Rows]]:
-    """Yield the steps in which the node's ranks exchange data only with each other, with ranks as neighbors."""
-    neighbor = np.full(schedule.size, -1)
-    neighbor[[*node.ranks]] = np.arange(len(node.ranks))
-    for number, step in enumerate(schedule.steps):
-        parts = []
-        for rank in [None] if len(node.ranks) == schedule.size else node.ranks:
-            rows = step.rows() if rank is None else step.rows_of(rank)
-            if (neighbor[rows.src] < 0).any() or (neighbor[rows.dst] < 0).any():
-                break
-            parts.append(rows if rank is None else rows.select(rows.dst == rank))
-        else:
-            if len(rows := Rows.concatenate(parts)):
-                yield number, replace(rows, src=neighbor[rows.src], dst=neighbor[rows.dst])
+def _phases(schedule: Schedule, node: Node | None) -> Iterator[tuple[list[int], dict[int, Rows]]]:
+    """Yield each run of local steps with the node's transfers between neighbors, and each other run with none."""
+    is_alone = node is not None and len(node.ranks) == schedule.size
+    is_local = [node is not None and (is_alone or step.is_local) for step in schedule.steps]
+    for has_transfers, run in groupby(range(len(is_local)), is_local.__getitem__):
+        numbers, local = [*run], {}
+        for number in numbers if has_transfers else ():
+            assert node
+            if len(rows := schedule.steps[number].make(None if is_alone else node.ranks[0])):
+                src, dst = np.searchsorted(node.ranks, (rows.src, rows.dst))
+                local[number] = replace(rows, src=src, dst=dst)
+        if local or not has_transfers:
+            yield numbers, local
 
 
-def _transfers(schedule: Schedule, rank: int, steps: dict[int, Rows], average: bool) -> Transfers:
-    is_last = len(schedule.steps) - 1 in steps
+def _transfers(schedule: Schedule, rank: int, steps: dict[int, Rows], phase: Sequence[int], average: bool) -> Transfers:
+    is_last = phase[-1] == len(schedule.steps) - 1
     needed = schedule.delivered_to(rank) if is_last else np.ones(schedule.chunks, bool)
-    transfers = Transfers(steps, schedule.chunks, schedule.input_chunks, needed, is_first=0 in steps)
+    transfers = Transfers(steps, schedule.chunks, schedule.input_chunks, needed, is_first=not phase[0])
     if not average:
         return transfers
     prescale = prescale_for(schedule.size)
@@ -205,7 +210,7 @@ def riding_with_check(
     load += copies(0, supplied, Region.SOURCE, Region.CHECK, factor=1 / prescale)
     stages = [Stage(tuple(load), units), *_check_between_nodes(pattern, rank, units)]
     if node:
-        up = [_to_leaders(groups) for groups in leader_groups(node)]
+        up = [_to_leaders(groups) for groups in groups_of(node.levels, len(node.ranks))]
         stages[1] = _payload_stage(up, node, units, sizes, Action.LEAVE)
         stages.append(_payload_stage([rows.mirrored() for rows in reversed(up)], node, units, sizes, Action.VERDICT))
     divisor = payload.size / prescale if average else 1.0

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.schedule.ir import Ints, Rows, Schedule, Step
+from hpcdist.schedule.ir import Ints, Rows, Schedule, Step, each_chunk
 
 MAX_TRANSFERS = 3 * 10**8  # limit on the transfers to analyse; more would take minutes
 SIEVE = 1 << 20  # size of the hash filter in `_mutual`
@@ -195,6 +195,7 @@ def predict(
     model: Model = DEFAULT,
     topology: tuple[int, ...] | None = None,
     counts: Counts | None = None,
+    nics: int = 1,
 ) -> float:
     """Predict the time of a schedule with the cost model.
 
@@ -209,6 +210,7 @@ def predict(
         model: The cost model parameters.
         topology: The node of each rank. Default: one rank per node.
         counts: The result of `count(schedule)`, if already computed.
+        nics: The number of network links of a node. Consecutive ranks of a node share one.
 
     Returns:
         The time in seconds until the last rank finishes.
@@ -236,16 +238,23 @@ def predict(
     per_rank = sum(times * len(step.rows_of(0)) for step, times in _by_pattern(schedule)) if schedule.alike else 0
     _check_size(schedule, per_rank or len(schedule.steps))
     node = np.unique(node, return_inverse=True)[1]
-    clock, links_by_direction = np.zeros(schedule.size), (_Links(model, nodes), _Links(model, nodes))
+    link = _link_of_each_rank(node, nics)
+    clock, links_by_direction = np.zeros(schedule.size), [_Links(model, int(link.max()) + 1) for _ in ("out", "in")]
     known: dict[Hashable, _StepCost] = {}
     for step in schedule.steps:
         step_cost = known.get(step.pattern)
         if step_cost is None:
-            step_cost = _StepCost(_messages(step.rows()), per_chunk, model, node)
+            step_cost = _StepCost(_messages(step.rows()), per_chunk, model, node, link)
             if step.pattern is not None:
                 known[step.pattern] = step_cost
         clock = step_cost.advance(clock, links_by_direction)
     return float(clock.max())
+
+
+def _link_of_each_rank(node: Ints, nics: int) -> Ints:
+    sizes, index = np.bincount(node), np.empty_like(node)
+    index[np.argsort(node, kind="stable")] = each_chunk(sizes)[1]
+    return node * nics + index * nics // sizes[node]
 
 
 class _Links:
@@ -322,24 +331,24 @@ class _Direction:
         messages = np.bincount(rank[~inside], minlength=len(node))
         self.alone = np.bincount(rank, np.where(inside, in_node.alpha + in_node.beta * nbytes, 0.0), len(node))
         self.alone = self.alone + model.start(messages, beside)
-        self.crosses, self.node, self.nodes = messages > 0, node, nodes
-        self.nbytes = np.bincount(node[rank], crossing, nodes)
-        self.surcharge = np.bincount(node[rank], model.pair_surcharge * crossing * mutual, nodes)
+        self.crosses, self.link, links = messages > 0, step.link, int(step.link.max()) + 1
+        self.nbytes = np.bincount(self.link[rank], crossing, links)
+        self.surcharge = np.bincount(self.link[rank], model.pair_surcharge * crossing * mutual, links)
 
     def seconds(self, ready: NDArray, links: _Links) -> NDArray:
-        """Return the seconds that each rank is busy, given that the ranks of a node share one link."""
-        start = np.zeros(self.nodes)
+        """Return the seconds that each rank is busy, given that several ranks share a link."""
+        start = np.zeros(len(self.nbytes))
         if links.bursts:
-            np.maximum.at(start, self.node[self.crosses], (ready + self.alone)[self.crosses])
+            np.maximum.at(start, self.link[self.crosses], (ready + self.alone)[self.crosses])
         shared = links.carry(start, self.nbytes) + self.surcharge
-        return self.alone + np.where(self.crosses, shared[self.node], 0.0)
+        return self.alone + np.where(self.crosses, shared[self.link], 0.0)
 
 
 class _StepCost:
     """The precomputed cost of one schedule step, reused for all steps with the same communication pattern."""
 
-    def __init__(self, rows: Rows, per_chunk: float, model: Model, node: Ints) -> None:
-        self.rows, self.model, self.node, self.nodes = rows, model, node, int(node.max()) + 1
+    def __init__(self, rows: Rows, per_chunk: float, model: Model, node: Ints, link: Ints) -> None:
+        self.rows, self.model, self.node, self.nodes, self.link = rows, model, node, int(node.max()) + 1, link
         if not len(rows):
             return
         nbytes, inside = rows.count * per_chunk, node[rows.src] == node[rows.dst]
@@ -347,7 +356,7 @@ class _StepCost:
         self.out, self.into = (_Direction(rank, nbytes, inside, mutual, self) for rank in (rows.src, rows.dst))
         self.reducing = np.bincount(rows.dst, model.gamma * nbytes * rows.reduce, len(node))
 
-    def advance(self, clock: NDArray, links_by_direction: tuple[_Links, _Links]) -> NDArray:
+    def advance(self, clock: NDArray, links_by_direction: list[_Links]) -> NDArray:
         """Return the time in seconds at which each rank finishes this step, given the time at which it gets there.
 
         `links_by_direction` holds the state of the nodes' (outgoing, incoming) network links, and is updated.

@@ -280,7 +280,8 @@ def stored_execution(checkpoint: Saved) -> Execution:
     """Return the all-reduce configuration stored in `checkpoint`."""
     stored = checkpoint.facts["execution"]
     plans = tuple((algorithm, segment) for algorithm, segment in stored["plans"])
-    return Execution(**{**stored, "topology": tuple(stored["topology"]), "plans": plans})
+    domains = stored.get("domains") and tuple(map(tuple, stored["domains"]))
+    return Execution(**{**stored, "topology": tuple(stored["topology"]), "plans": plans, "domains": domains})
 
 
 def keep_sample_order(data: Dataset, checkpoint: Saved) -> None:

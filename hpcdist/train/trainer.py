@@ -42,6 +42,7 @@ from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY, StepParams
 from hpcdist.optim.precision import TYPES, LossScale, unscale_into
 from hpcdist.optim.sgd import LARS, Momentum
 from hpcdist.parallel.experts.model import MixtureOfExperts
+from hpcdist.schedule.hierarchy import Domains, hierarchy_of
 from hpcdist.simulate.timeline import COMPUTES, WAITS
 from hpcdist.train import state
 from hpcdist.train.accuracy import Evaluator
@@ -75,6 +76,8 @@ class Execution:
         topology: The node of each rank, or None to detect it.
         threads: Number of BLAS threads per rank.
         device: The device type, such as "cpu" or "cuda".
+        domains: The socket, NUMA node and L3 cache of each rank, if they affect the order.
+        nics: The number of NICs of a node.
     """
 
     ranks: int
@@ -83,6 +86,8 @@ class Execution:
     topology: tuple[int, ...] | None
     threads: int
     device: str = CPU
+    domains: tuple[Domains, ...] | None = None
+    nics: int = 1
 
 
 class Trainer:
@@ -158,6 +163,9 @@ class Trainer:
         self.execution = replace(
             execution, algorithm=names, plans=how, topology=tuple(self.score_plan.topology), device=device.kind
         )
+        if any(is_shared(algorithm) for algorithm, _ in how):
+            levels = self.score_plan.collective.decision.hierarchy
+            self.execution = replace(self.execution, domains=levels.domains, nics=levels.nics)
         self.replicas = Replicas(strategy, self.parameters)
         self.evaluator = Evaluator(comm, config, model, data, self.place, strategy.pass_width, device)
 
@@ -189,7 +197,8 @@ class Trainer:
         else:  # the stages that share a tied weight must add in the same order, whatever nodes they are on
             is_ring = [config.algorithm == AUTO and (config.split or each.repeats > 1) for each in self.groups]
             plans, topology = tuple(("ring" if so else config.algorithm, config.segment_nbytes) for so in is_ring), None
-        common = {"topology": topology, "selection": config.selection or None, "path": config.path}
+        levels = topology and hierarchy_of(topology, execution.domains, execution.nics)
+        common = {"topology": levels, "selection": config.selection or None, "path": config.path}
         return [{"algorithm": algorithm, "segment_nbytes": segment, **common} for algorithm, segment in plans]
 
     def _reducer(self, execution: Execution) -> Reducer:
@@ -214,7 +223,7 @@ class Trainer:
             return reducer
         except ArgumentError:
             wished = ((config.algorithm, config.segment_nbytes),)
-            fresh = replace(execution, algorithm=config.algorithm, plans=wished, topology=None)
+            fresh = replace(execution, algorithm=config.algorithm, plans=wished, topology=None, domains=None, nics=1)
             if fresh == execution or not any(is_shared(algorithm) for algorithm, _ in execution.plans):
                 raise
             return self._reducer(fresh)
@@ -226,10 +235,8 @@ class Trainer:
         """
         if not self.strategy.holds_all:
             return calls.plan(self.comm, self.scores)
-        first = self.plan
-        return calls.plan(
-            self.comm, self.scores, algorithm=first.algorithm, topology=first.topology, path=self.config.path
-        )
+        how: dict[str, Any] = {"algorithm": self.plan.algorithm, "topology": self.plan.collective.decision.hierarchy}
+        return calls.plan(self.comm, self.scores, path=self.config.path, **how)
 
     @property
     def is_sharded(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import math
 import os
 from collections.abc import Callable, Collection, Sequence
 from functools import cache
@@ -18,10 +19,11 @@ from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.mpi.large_messages import LARGEST_COUNT, as_bytes
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.mpi.quirks import eager_limit, own_limit, yields_when_idle
-from hpcdist.mpi.world import abort_on_error, leader_of, node_of, numbered
+from hpcdist.mpi.world import abort_on_error, leader_of, node_of
 from hpcdist.transport import Library, Request, TransferError
 from hpcdist.util import watchdog
-from hpcdist.util.interfaces import InterfaceError
+from hpcdist.util.cgroups import quota
+from hpcdist.util.placement import Placement, numbered, placement
 
 watchdog.WATCHDOG.abort = lambda: MPI.COMM_WORLD.Abort(70)
 
@@ -35,6 +37,9 @@ class MpiTransport:
     Set-up metadata is exchanged with pickle-based collectives. Payloads are sent as raw bytes.
 
     Attributes:
+        topology: The node of each rank.
+        domains: Each rank's socket, NUMA node and L3 cache; see `Placement`.
+        nics: The least number of NICs of a node.
         on_free: Functions that higher layers register to release their state when the communicator is freed.
         peers: If the transport covers only some ranks of `comm`, the number in `comm` of each of its ranks.
         check_aborted: If set, waits call it often and back off. It raises an exception to abandon the wait.
@@ -49,19 +54,24 @@ class MpiTransport:
         self.rank, self.size = comm.rank, comm.size
         self.node = node_of(self.comm)
         limit = own_limit() if self.node.size < self.size else 0
-        peer = problem = None
+        peer, where, problem = None, Placement(), None
         try:
-            peer = OUT_OF_BAND.peer(MPI.COMM_WORLD.rank)
-        except InterfaceError as error:
+            peer, where = OUT_OF_BAND.peer(MPI.COMM_WORLD.rank), placement(self.node.rank, self.node.size < self.size)
+        except ValueError as error:
             problem = str(error)
-        me = leader_of(self.comm, self.node), limit, peer, problem
-        leaders, limits, peers, problems = zip(*self.exchange(me, "exchange their topology"), strict=True)
+        me = leader_of(self.comm, self.node), limit, peer, tuple(where), problem
+        leaders, limits, peers, places, problems = zip(*self.exchange(me, "exchange their topology"), strict=True)
         raise_together(problems)
         OUT_OF_BAND.meet(peers)
-        self.topology = numbered(leaders)
         self.sent_at_once = eager_limit(limits) if self.node.size < self.size else None
-        here = self.node.allgather(os.sched_getaffinity(0))
-        self.crowded = self.node.size > len(set().union(*here)) or yields_when_idle()  # ranks of this node share cores
+        cores = min(len(set().union(*self.node.allgather(os.sched_getaffinity(0)))), quota() or math.inf)
+        self.crowded = self.node.size > cores or yields_when_idle()  # ranks of this node share cores
+        self.domains, nics, parts = zip(*places, strict=True)
+        self.topology, self.nics = numbered(zip(leaders, parts, strict=True)), min(nics)
+        if any(parts):
+            self.node.Free()
+            part: Any = self.comm.Split(self.topology[self.rank], self.rank)
+            self.node = revoke_with_parent(part, self.comm)
         self.on_free: list[Callable[[], object]] = []
         self.home: Any = None  # the SharedMemoryPool, created on first use
         self.free_tags: list[int] = []

@@ -17,13 +17,23 @@ from functools import lru_cache
 from itertools import filterfalse
 from typing import TYPE_CHECKING
 
-from hpcdist.algorithms import ALLREDUCE, SHARED, allreduce, is_allowed, layered
+from hpcdist.algorithms import (
+    ALLREDUCE,
+    MULTI_RING,
+    MULTI_TREE,
+    PIPELINED,
+    SHARED,
+    allreduce,
+    for_collective,
+    is_allowed,
+    layered,
+)
 from hpcdist.algorithms.custom import ALLOW_CODE
+from hpcdist.algorithms.multi_channel import MAX_CHANNELS
 from hpcdist.device.paths import HOST, PEER
 from hpcdist.errors import ArgumentError
 from hpcdist.schedule.ir import Schedule
 from hpcdist.simulate import cost
-from hpcdist.tuning.by_size import MANY_RANKS
 from hpcdist.tuning.choice import Choice, format_memory, format_nodes
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import printable
@@ -31,13 +41,17 @@ from hpcdist.util.text_files import printable
 if TYPE_CHECKING:
     from hpcdist.tuning.table import Selection
 
+Places = tuple[int, ...] | None  # the node of each rank, or None for one rank per node
+
 ENVIRONMENT = "HPCDIST_SELECTION"
-BOUNCED = "all ranks are on one node and can use shared-memory bounce buffers"
+BOUNCED = "the ranks of a node can use shared-memory bounce buffers"
+SHORT_BLOCK = 1 << 15  # bytes per peer, up to which an all-to-all sends to all peers at once; more would congest
 
 # Only a selection table may choose these. The cost model favours them for many large buffers, but circulant measured
 # slower than ring at a few MiB over TCP, and the trees are untested at the hundreds of ranks that they target.
 TABLE_ONLY = frozenset({"circulant", "double_binary_trees"})
 
+MANY_RANKS = 512
 # Not considered above `MANY_RANKS`: their number of messages grows with the square of the number of ranks.
 QUADRATIC = frozenset({"direct", "ring"})
 
@@ -80,6 +94,7 @@ def resolve(
     memory: str = HOST,
     path: str = HOST,
     bounced: bool = False,
+    nics: int = 1,
 ) -> Choice:
     """Choose the all-reduce algorithm for "auto". Ranks with the same table and arguments get the same result.
 
@@ -91,7 +106,8 @@ def resolve(
         nbytes: Buffer size in bytes.
         memory: "host", or the kind of device that holds the buffer.
         path: Data path: "host", or for GPU buffers "staged", "aware" or "peer".
-        bounced: Whether shared-memory bounce buffers (algorithm "shared") are available for the buffer.
+        bounced: Whether the algorithm "shared" is available for the buffer.
+        nics: The number of NICs of a node.
 
     Returns:
         The algorithm, the segment size and the reason for the choice.
@@ -100,14 +116,14 @@ def resolve(
         ArgumentError: If the table selects a FILE.py:FUNCTION algorithm that the user has not allowed.
     """
     if selection is None:
-        return _without_rule(size, topology, nbytes, cost.DEFAULT, bounced)
+        return _without_rule(size, topology, nbytes, cost.DEFAULT, bounced, nics)
     nodes = len(set(topology))
     choice = selection.choose(size, nodes, dtype, nbytes, memory, path)
     if choice and choice.algorithm in selection.blocked:
         raise ArgumentError(printable(_blocked_message(selection.path, choice.algorithm)))
     if choice and (choice.algorithm.partition(":")[0] != SHARED or bounced or path == PEER):
         return choice
-    other = _without_rule(size, topology, nbytes, selection.model or cost.DEFAULT, bounced)
+    other = _without_rule(size, topology, nbytes, selection.model or cost.DEFAULT, bounced, nics)
     case = f"{size} ranks on {format_nodes(nodes)} and {dtype}{format_memory(memory, path)}"
     missing = f"{selection.path} has no rule for {case}"
     if choice:
@@ -122,13 +138,17 @@ def _blocked_message(table: str, name: str) -> str:
     )
 
 
-def _without_rule(size: int, topology: Sequence[int], nbytes: int, model: cost.Model, bounced: bool) -> Choice:
+def _without_rule(
+    size: int, topology: Sequence[int], nbytes: int, model: cost.Model, bounced: bool, nics: int
+) -> Choice:
     if bounced:
         return Choice(SHARED, None, BOUNCED)
-    return choose_by_cost_model(size, topology, nbytes, model)
+    return choose_by_cost_model(size, topology, nbytes, model, nics)
 
 
-def choose_by_cost_model(size: int, topology: Sequence[int] | None, nbytes: int, model: cost.Model) -> Choice:
+def choose_by_cost_model(
+    size: int, topology: Sequence[int] | None, nbytes: int, model: cost.Model, nics: int = 1
+) -> Choice:
     """Choose the all-reduce algorithm with the lowest predicted time, except as `RING_MARGIN` says.
 
     Args:
@@ -136,6 +156,7 @@ def choose_by_cost_model(size: int, topology: Sequence[int] | None, nbytes: int,
         topology: Node number of each rank, or None for one rank per node.
         nbytes: Buffer size in bytes.
         model: The cost model, either fitted by a sweep or `cost.DEFAULT`.
+        nics: The number of NICs of a node. With several, the multi-NIC algorithms are considered too.
 
     Returns:
         The choice. Its `why` lists the three lowest predicted times.
@@ -144,10 +165,34 @@ def choose_by_cost_model(size: int, topology: Sequence[int] | None, nbytes: int,
     names = set(ALLREDUCE) - TABLE_ONLY - (set() if layered(places or ()) else {"hierarchical"})
     if size > MANY_RANKS:
         names -= QUADRATIC if size & (size - 1) else {*QUADRATIC, "binary_blocks"}  # one block is halving-doubling
+    elif nics > 1 and layered(places or ()):
+        names |= {PIPELINED, *(f"{family}:{min(nics, MAX_CHANNELS)}" for family in (MULTI_RING, MULTI_TREE))}
+    return _fastest("allreduce", names, size, places, nbytes, model, nics)
+
+
+def choose_messages(
+    collective: str, topology: Sequence[int], nbytes: int, model: cost.Model = cost.DEFAULT, nics: int = 1
+) -> Choice:
+    """Choose the algorithm with which a collective other than all-reduce sends messages; see `choose_by_cost_model`."""
+    size = len(topology)
+    if collective in ("gather", "scatter", "alltoall"):
+        name = "pairwise" if collective == "alltoall" and nbytes > SHORT_BLOCK * size else "direct"
+        return Choice(name, None, f"the default for {collective} of {format_bytes(nbytes)} over {size} ranks")
+    if collective in ("bcast", "reduce"):
+        names = {"tree", *["circulant"] * (size > 2), *["ring"] * (2 < size <= MANY_RANKS)}
+    else:  # only a ring leaves each node once, which is worth its longer set-up
+        names = {"circulant", *["ring"] * (size <= MANY_RANKS * (4 if layered(topology) else 1))}
+    return _fastest(collective, names, size, tuple(topology), nbytes, model, nics)
+
+
+def _fastest(
+    collective: str, names: set[str], size: int, places: Places, nbytes: int, model: cost.Model, nics: int
+) -> Choice:
     predictions = []
     for name in sorted(names):
         with suppress(ValueError):  # skip algorithms that need too many transfers at this rank count
-            predictions.append((cost.predict(_schedule(name, size, places), nbytes, model, places), name))
+            schedule = _schedule(collective, name, size, places)
+            predictions.append((cost.predict(schedule, nbytes, model, places, nics=nics), name))
     predictions.sort()
     best = ", ".join(f"{name} {seconds * 1e6:.4g} us" for seconds, name in predictions[:3])
     why = f"lowest predicted time for {format_bytes(nbytes)} over {size} ranks: {best}"
@@ -160,5 +205,5 @@ def choose_by_cost_model(size: int, topology: Sequence[int] | None, nbytes: int,
 
 
 @lru_cache(maxsize=256)
-def _schedule(name: str, size: int, topology: tuple[int, ...] | None) -> Schedule:
-    return allreduce(name, size, topology)
+def _schedule(collective: str, name: str, size: int, topology: Places) -> Schedule:
+    return allreduce(name, size, topology) if collective == "allreduce" else for_collective(collective, name, size)

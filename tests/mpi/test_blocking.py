@@ -147,7 +147,7 @@ def test_calls_take_keywords_and_refuse_what_their_signature_refuses(comm):
     for arguments, keywords in (((), {}), ((x, "max", "auto", x), {}), ((x,), {"buffer": x}), ((x,), {"root": 0})):
         with pytest.raises(TypeError, match=r"allreduce\(\)"):
             hpcdist.allreduce(comm, *arguments, **keywords)
-    assert pickle.loads(pickle.dumps(hpcdist.allreduce)) is hpcdist.allreduce
+    assert pickle.loads(pickle.dumps(hpcdist.allreduce)) is weakref.ref(hpcdist.allreduce)() is hpcdist.allreduce
     assert "allreduce(comm: 'MPI.Intracomm', buffer" in pydoc.render_doc(hpcdist.allreduce, renderer=pydoc.plaintext)
 
 
@@ -392,13 +392,14 @@ def test_rank_that_cannot_allocate_scratch_memory_raises_on_all(comm, monkeypatc
 
 @several_ranks
 @pytest.mark.compiled
-def test_interrupted_call_keeps_its_array_alive_and_blocks_further_calls(comm, monkeypatch):
-    def interrupted():
+@pytest.mark.parametrize("method", ["drive_mpi", "finish"])  # a signal handler may raise before `finish` begins
+def test_interrupted_call_keeps_its_array_alive_and_blocks_further_calls(comm, monkeypatch, method):
+    def interrupted(*_):
         raise KeyboardInterrupt
 
     hpcdist.allreduce(comm, np.zeros(4))
     if RANK == 0:
-        monkeypatch.setattr(calls_of(comm).executor, "drive_mpi", interrupted)
+        monkeypatch.setattr(calls_of(comm).executor, method, interrupted)
         buffer = np.zeros(4)
         kept = weakref.ref(buffer)
         with pytest.raises(KeyboardInterrupt):

@@ -287,6 +287,24 @@ def test_resume_reuses_the_stored_algorithm(shared: Path) -> None:
     assert len(stored["topology"]) == COMM.size
 
 
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.parametrize(
+    ("before", "after"), [("cache=2", "cache=8"), ("cache=8", "cache=2"), ("node=2", "node=2,nics=2")]
+)
+def test_resume_is_exact_if_the_ranks_are_bound_to_other_cores(shared, monkeypatch, before, after):
+    def train_on(topology, out, **options):
+        monkeypatch.setenv("HPCDIST_TOPOLOGY", topology)
+        comm = COMM.Dup()
+        rows = train(shared / out, comm, **options)
+        comm.Free()
+        return rows
+
+    whole = train_on(before, "whole", checkpoint_every=10)
+    assert train_on(after, "next", resume=str(shared / "whole" / "checkpoints" / "step-00000010")) == whole[10:]
+    assert execution(shared / "next") == execution(shared / "whole")
+    assert (execution(shared / "whole")["domains"] is None) == (before != "cache=2")
+
+
 def execution(out: Path) -> dict[str, Any]:
     return json.loads((out / "summary.json").read_text())["execution"]
 

@@ -12,8 +12,7 @@ from hpcdist.checkpoint.layout import ArraySpec, Piece
 from hpcdist.checkpoint.part import WriterResult, assemble
 from hpcdist.faults.quorum import Quorum
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
-from hpcdist.tuning.auto import resolve
-from hpcdist.tuning.by_size import MANY_RANKS, choose_messages
+from hpcdist.tuning.auto import MANY_RANKS, choose_messages, resolve
 
 
 @pytest.fixture(autouse=True)
@@ -55,8 +54,8 @@ def test_auto_takes_no_step_per_rank_in_a_large_job(nbytes):
     size = MANY_RANKS + 88
     choice = resolve(None, size, [rank // 8 for rank in range(size)], "float32", nbytes)
     assert choice.algorithm not in ("ring", "direct")
-    assert choose_messages("reduce_scatter", size, nbytes).algorithm == "circulant"
-    assert choose_messages("bcast", size, 1 << 20).algorithm == "tree"
+    assert choose_messages("reduce_scatter", range(size), nbytes).algorithm == "circulant"
+    assert choose_messages("bcast", range(size), nbytes).algorithm in ("tree", "circulant")
 
 
 def test_manifest_of_per_rank_arrays_is_assembled_in_linear_time():

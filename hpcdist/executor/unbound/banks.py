@@ -9,8 +9,8 @@ from numpy.typing import NDArray
 
 from hpcdist.device.buffers import address_of
 from hpcdist.executor.unbound.arguments import ALIGNMENT
-from hpcdist.schedule.barriers import even_levels
-from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CACHE_LINE, Node
+from hpcdist.schedule.hierarchy import Hierarchy
+from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CACHE_LINE
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import views
 
@@ -18,9 +18,11 @@ BANK_NBYTES = 1 << 17  # the largest bank; the ring banks together fit into an L
 STAGGER = 32  # the flags of this many neighbors lie in different cache sets
 
 
-def bank_nbytes_for(nbytes: int, neighbors: int) -> int:
+def bank_nbytes_for(nbytes: int, hierarchy: Hierarchy) -> int:
     """Return the size of the banks for a plan on `nbytes`. A small array passes through them in one round."""
-    return min(BANK_NBYTES, -(-(BANK_HEADER + nbytes + neighbors * CACHE_LINE) // ALIGNMENT) * ALIGNMENT)
+    copies = 1 if hierarchy.is_flat else 2  # a rank also publishes the partial results of further levels
+    needed = BANK_HEADER + copies * (nbytes + hierarchy.size * CACHE_LINE)
+    return min(BANK_NBYTES, -(-needed // ALIGNMENT) * ALIGNMENT)
 
 
 def buffer_nbytes(bank_nbytes: int) -> int:
@@ -40,25 +42,20 @@ class Banks:
     """
 
     def __init__(
-        self, transport: MpiTransport, ranks: Sequence[int], memory: NDArray[np.uint8], bank_nbytes: int
+        self, transport: MpiTransport, hierarchy: Hierarchy, memory: NDArray[np.uint8], bank_nbytes: int
     ) -> None:
-        """Locate the parts of `memory` that belong to `ranks`, and reset this rank's.
+        """Locate the parts of `memory` that belong to the ranks of this node, and reset this rank's.
 
         All of them must have done this before any runs a program. If `memory` has the size of `buffer_nbytes`, its
         banks are staggered. Less is enough for barriers, which need only the entry banks' flags.
         """
-        self.node = Node(tuple(ranks), ranks.index(transport.rank), even_levels(len(ranks)), bank_nbytes)
+        self.node = node = hierarchy.node_of(transport.rank, bank_nbytes)
         self.memory: NDArray[np.uint8] | None = memory
         shift = ALIGNMENT if memory.nbytes >= buffer_nbytes(bank_nbytes) else 0
-        parts = enumerate(views(transport, memory, ranks))
+        parts = enumerate(views(transport, memory, node.ranks))
         self.addresses = [address_of(part) + index % STAGGER * shift for index, part in parts]
         self.processes: Sequence[int] | None = None
         self.turns = np.zeros(2, np.uint64)
         own = memory[self.node.me % STAGGER * shift :]
         for start in range(0, BANKS * bank_nbytes, bank_nbytes):
             own[start : start + CACHE_LINE].fill(0)
-
-
-def neighbors_of(rank: int, topology: Sequence[int]) -> list[int]:
-    """Return the ranks on the node of `rank`."""
-    return [other for other, node in enumerate(topology) if node == topology[rank]]

@@ -19,7 +19,7 @@ from hpcdist.device.buffers import address_of
 from hpcdist.errors import ScheduleError
 from hpcdist.executor.unbound.arguments import DONE, Elements, Layout, Neighbor, RunArguments, TypedProgram
 from hpcdist.executor.unbound.reference import ReferenceEngine
-from hpcdist.schedule.barriers import even_levels
+from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.layout import near_equal
 from hpcdist.schedule.program import HERE
@@ -144,10 +144,10 @@ class _Rank(ReferenceEngine):
         self.running = False
 
 
-def nodes_of(topology: Sequence[int], bank_nbytes: int) -> list[Node]:
+def nodes_of(topology: Sequence[int] | Hierarchy, bank_nbytes: int) -> list[Node]:
     """Return each rank's view of its node."""
-    members = [tuple(other for other, node in enumerate(topology) if node == own) for own in topology]
-    return [Node(ranks, ranks.index(rank), even_levels(len(ranks)), bank_nbytes) for rank, ranks in enumerate(members)]
+    hierarchy = topology if isinstance(topology, Hierarchy) else Hierarchy(topology)
+    return [hierarchy.node_of(rank, bank_nbytes) for rank in range(hierarchy.size)]
 
 
 def expected_results(schedule: Schedule, inputs: NDArray) -> NDArray:
@@ -245,7 +245,7 @@ def programs_for(
 
 def check_program(
     schedule: Schedule,
-    topology: Sequence[int],
+    topology: Sequence[int] | Hierarchy,
     mode: str,
     count: int,
     seed: int = 0,
@@ -256,7 +256,7 @@ def check_program(
 
     Args:
         schedule: A schedule of any collective.
-        topology: The node of each rank.
+        topology: The node of each rank, or the whole hierarchy.
         mode: How data moves within a node; one of `MODES`.
         count: Elements in the whole array. Banks hold `count // 4` of them or more, so large arrays take rounds.
         seed: Random seed for the interleaving and the input values.

@@ -2,11 +2,13 @@
 
 import pytest
 
+from hpcdist.algorithms import MULTI_NIC
 from hpcdist.collectives.decide import decide
-from hpcdist.collectives.facts import NO_FLAGS, NOT_ONE_NODE, Facts
+from hpcdist.collectives.facts import NO_FLAGS, NO_NEIGHBORS, OTHER_NODES, Facts
 from hpcdist.collectives.signature import Signature
 from hpcdist.device import paths
 from hpcdist.errors import ArgumentError
+from hpcdist.simulate.cost import Model
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
 from hpcdist.tuning.table import Bracket, Rule, Selection
 
@@ -17,7 +19,7 @@ RING = Selection([Rule(4, 1, "float32", [Bracket(None, "ring", 1 << 16)])])
 
 def facts(algorithm="auto", nbytes=1 << 20, hosts=ONE, **known):
     signature = Signature("allreduce", nbytes // 4, "float32", "sum", algorithm)
-    usual = {"compiled": True, "not_in_place": NO_SHARED_BUFFERS, "not_bounced": None if hosts == ONE else NOT_ONE_NODE}
+    usual = {"compiled": True, "not_in_place": NO_SHARED_BUFFERS, "not_bounced": None}
     return Facts(signature, hosts, hosts, **usual | known)
 
 
@@ -36,6 +38,10 @@ def facts(algorithm="auto", nbytes=1 << 20, hosts=ONE, **known):
         (facts("ring", not_in_place=None), "ring", False),
         (facts("shared"), "shared", True),
         (facts("shared:ring", hosts=TWO, not_in_place=None), "shared:ring", False),
+        (facts("shared:ring", hosts=TWO), "shared:ring", True),
+        (facts(hosts=TWO), "shared:halving_doubling", True),
+        (facts(hosts=TWO, not_in_place=None), "shared:halving_doubling", False),
+        (facts(hosts=(0, 1, 2, 3), not_bounced=NO_NEIGHBORS), "binary_blocks", False),
     ],
 )
 def test_choice_of_algorithm_and_bounce_buffers(known, algorithm, bounced):
@@ -51,10 +57,20 @@ def test_small_shared_arrays_use_messages_without_compiled_polling():
     assert "messages are faster" in decision.why
 
 
-def test_shared_arrays_on_several_nodes_use_no_bounce_buffers():
-    decision = decide(facts(hosts=TWO, not_in_place=None, nbytes=1 << 24), None)
-    assert decision.signature.algorithm.partition(":")[0] in ("shared", "ring", "halving_doubling")
-    assert not decision.bounced
+@pytest.mark.parametrize("not_in_place", [None, NO_SHARED_BUFFERS])
+def test_shared_memory_on_several_nodes_follows_the_levels(not_in_place):
+    decision = decide(facts("shared:tree", hosts=TWO, not_in_place=not_in_place), None)
+    assert decision.by_levels.schedule.name == "multilevel:2+tree"
+    assert not decision.is_direct
+
+
+def test_multi_nic_algorithms_are_considered_if_nodes_have_several():
+    hosts = tuple(rank // 4 for rank in range(12))
+    model = Model(alpha=1e-6, node_alpha=1e-7, node_beta=1e-11)
+    for nics, is_used in ((1, False), (4, True)):
+        known = facts(nbytes=1 << 28, hosts=hosts, not_bounced=NO_FLAGS, nics=nics)
+        name = decide(known, Selection([], model=model)).signature.algorithm
+        assert (name.partition(":")[0] in MULTI_NIC) == is_used
 
 
 def test_selection_table_takes_precedence_over_bounce_buffers():
@@ -66,8 +82,11 @@ def test_selection_table_takes_precedence_over_bounce_buffers():
     ("known", "why"),
     [
         (facts("shared", not_bounced=NO_FLAGS, compiled=False), "compiled code on all ranks"),
-        (facts("shared", hosts=TWO), "no rank's result buffer was allocated with hpcdist.empty"),
-        (facts("shared", hosts=TWO, not_in_place=PLACES), "different hpcdist.empty calls"),
+        (
+            facts("shared", hosts=TWO, not_bounced=OTHER_NODES),
+            "no rank's result buffer was allocated with hpcdist.empty",
+        ),
+        (facts("shared", hosts=TWO, not_in_place=PLACES, not_bounced=OTHER_NODES), "different hpcdist.empty calls"),
     ],
 )
 def test_unavailable_requested_algorithm_is_rejected(known, why):
@@ -91,4 +110,4 @@ def test_device_path_affects_the_algorithm(device, path, algorithm):
 def test_decision_includes_its_reason():
     decision = decide(facts(not_in_place=PLACES), None)
     assert "zero-copy is unavailable" in decision.why
-    assert "all ranks are on one node" in decision.why
+    assert "bounce buffers" in decision.why

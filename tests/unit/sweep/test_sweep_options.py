@@ -34,7 +34,7 @@ from hpcdist.sweep.record import LIBRARY
         (["--device", "tpu"], "--device"),
         (["--device", "cuda", "--library-algorithms"], "--library-algorithms supports only host buffers"),
         (["--collective", "gather,scan"], "unknown collective 'scan'; choose from allreduce, reduce_scatter"),
-        (["--collective", "gather,bcast", "--algorithms", "circulant"], "unknown gather,bcast algorithm 'circulant'"),
+        (["--collective", "gather,bcast", "--algorithms", "pairwise"], "unknown gather,bcast algorithm 'pairwise'"),
         (["--algorithms", "pairwise"], "unknown allreduce algorithm 'pairwise'"),
         (["--collective", "pingpong", "--tune", "a"], "--tune requires a collective other than pingpong"),
         (["--collective", "allgather", "--explain"], "--explain requires allreduce in --collective"),

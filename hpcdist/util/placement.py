@@ -1,0 +1,80 @@
+"""Find the socket, NUMA node and L3 cache in which this process runs, and count the NICs of its node."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Hashable, Iterable, Set
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+OVERRIDE = "HPCDIST_TOPOLOGY"
+SYSFS = Path("/sys")
+UNKNOWN = -1
+
+
+class Placement(NamedTuple):
+    """Where a rank is on its host.
+
+    Attributes:
+        domains: The numbers of its socket, NUMA node and L3 cache. One that it is not bound to is `UNKNOWN`.
+        nics: The host's number of fast network ports, and at least 1.
+        part: The node that `OVERRIDE` puts it on, among those into which it divides the host.
+    """
+
+    domains: tuple[int, ...] = ()
+    nics: int = 1
+    part: int = 0
+
+
+def placement(index: int, has_network: bool) -> Placement:
+    """Return the placement of this process, which is rank `index` of its host. Count NICs only if it `has_network`.
+
+    Raises:
+        ValueError: If HPCDIST_TOPOLOGY is invalid.
+    """
+    nics = count_nics() if has_network else 1
+    if not (text := os.environ.get(OVERRIDE)):
+        return Placement(domains_of(os.sched_getaffinity(0)), nics)
+    sizes = dict(item.strip().partition("=")[::2] for item in text.split(","))
+    if not all(key in ("cache", "socket", "node", "nics") and n.isdecimal() and int(n) for key, n in sizes.items()):
+        raise ValueError(
+            f"{OVERRIDE} must give the ranks per cache, socket or node, or the nics per node, as in "
+            f"cache=8,socket=64; got {text!r}"
+        )
+    part, index = divmod(index, int(sizes.get("node", index + 1)))
+    socket, cache = (index // int(sizes[key]) if key in sizes else UNKNOWN for key in ("socket", "cache"))
+    return Placement((socket, UNKNOWN, cache), int(sizes.get("nics", nics)), part)
+
+
+def domains_of(cpus: Set[int], sysfs: Path = SYSFS) -> tuple[int, ...]:
+    """Return the socket, the NUMA node and the L3 cache that contain all of `cpus`, each as its lowest CPU."""
+    cpu = sysfs / f"devices/system/cpu/cpu{min(cpus)}"
+    caches = (each / "shared_cpu_list" for each in cpu.glob("cache/index*") if _read(each / "level") == "3")
+    lists = [cpu / "topology/core_siblings_list"], cpu.glob("node[0-9]*/cpulist"), caches
+    members = (_cpus_in(paths) for paths in lists)
+    return tuple(min(each) if cpus <= each else UNKNOWN for each in members)
+
+
+def count_nics(sysfs: Path = SYSFS) -> int:
+    """Return the number of active InfiniBand, RoCE, Omni-Path and Slingshot ports, or 1 if there are none."""
+    active = sum(_read(state).endswith("ACTIVE") for state in sysfs.glob("class/infiniband/*/ports/*/state"))
+    return max(1, active, len([*sysfs.glob("class/cxi/*")]))
+
+
+def numbered(keys: Iterable[Hashable]) -> tuple[int, ...]:
+    """Replace each key by a number, counting from 0 in the order of first appearance."""
+    numbers: dict[Hashable, int] = {}
+    return tuple(numbers.setdefault(key, len(numbers)) for key in keys)
+
+
+def _read(path: Path) -> str:
+    with suppress(OSError):
+        return path.read_text(encoding="utf-8").strip()
+    return ""
+
+
+def _cpus_in(paths: Iterable[Path]) -> set[int]:
+    """Return the CPUs in lists such as "0-7,128-135"."""
+    spans = (span.split("-") for path in paths for span in _read(path).split(",") if span)
+    return {cpu for span in spans for cpu in range(int(span[0]), int(span[-1]) + 1)}

@@ -1,0 +1,63 @@
+"""A rank finds its socket, NUMA node and L3 cache in sysfs, or takes them from HPCDIST_TOPOLOGY."""
+
+import pytest
+
+from hpcdist.util.placement import OVERRIDE, UNKNOWN, Placement, count_nics, domains_of, placement
+
+
+def write(path, text):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text + "\n")
+
+
+@pytest.fixture
+def sysfs(tmp_path):
+    """Describe 2 sockets of 2 NUMA nodes of 2 caches of 2 cores. CPUs 16 to 31 are their second threads."""
+
+    def cpus(core, width):
+        first = core - core % width
+        return f"{first}-{first + width - 1},{first + 16}-{first + width + 15}"
+
+    for cpu in range(32):
+        folder, core = tmp_path / f"devices/system/cpu/cpu{cpu}", cpu % 16
+        write(folder / "topology/core_siblings_list", cpus(core, 8))
+        write(folder / f"node{core // 4}/cpulist", cpus(core, 4))
+        for index, (level, listed) in enumerate([("2", f"{core},{core + 16}"), ("3", cpus(core, 2))]):
+            write(folder / f"cache/index{index}/level", level)
+            write(folder / f"cache/index{index}/shared_cpu_list", listed)
+    return tmp_path
+
+
+@pytest.mark.parametrize(
+    ("cpus", "domains"),
+    [
+        ({15}, (8, 12, 14)),
+        ({31}, (8, 12, 14)),
+        ({2, 3, 18, 19}, (0, 0, 2)),
+        ({5, 6}, (0, 4, UNKNOWN)),
+        ({*range(8, 16)}, (8, UNKNOWN, UNKNOWN)),
+        ({7, 8}, (UNKNOWN,) * 3),
+        ({99}, (UNKNOWN,) * 3),  # sysfs is hidden or incomplete
+    ],
+)
+def test_domains_are_those_that_contain_all_allowed_cpus(sysfs, cpus, domains):
+    assert domains_of(cpus, sysfs) == domains
+
+
+def test_only_active_ports_count(tmp_path):
+    assert count_nics(tmp_path) == 1
+    for number, state in enumerate(["4: ACTIVE", "1: DOWN", "4: ACTIVE"]):
+        write(tmp_path / f"class/infiniband/mlx5_{number}/ports/1/state", state)
+    assert count_nics(tmp_path) == 2
+
+
+def test_override_counts_ranks(monkeypatch):
+    monkeypatch.setenv(OVERRIDE, "cache=2, socket=4,node=8,nics=3")
+    assert placement(14, False) == Placement((1, UNKNOWN, 3), 3, 1)
+
+
+@pytest.mark.parametrize("text", ["8,64", "cache=0", "cache=-1", "l3=8", "cache=8,", "cache=1.5"])
+def test_invalid_override_is_refused(monkeypatch, text):
+    monkeypatch.setenv(OVERRIDE, text)
+    with pytest.raises(ValueError, match=f"{OVERRIDE} must give the ranks per cache"):
+        placement(0, False)
