@@ -99,14 +99,6 @@ def test_pieces_are_combined_in_order_whatever_their_number(dtype, op):
                 np.testing.assert_array_equal(bits(result), bits(in_order(values, op)))
 
 
-@pytest.mark.parametrize("dtype", ["int64", "int32"])
-def test_integers_are_copied_as_they_are(dtype):
-    in_order_loops = pytest.importorskip("hpcdist.kernels.in_order")
-    values, result = np.array([np.iinfo(dtype).max, np.iinfo(dtype).min + 1], dtype), np.zeros(2, dtype)
-    in_order_loops.Reduction(values.dtype, [values.ctypes.data], [result.ctypes.data], 2, "sum")()
-    np.testing.assert_array_equal(result, values)
-
-
 def test_a_result_may_replace_the_inputs():
     values = special(3, 5000, "float64")
     wanted = in_order(values, "sum")

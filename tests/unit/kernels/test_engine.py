@@ -97,6 +97,17 @@ def test_copies_write_every_byte_and_no_other_at_any_offset():
         assert np.count_nonzero(target) == size
 
 
+@pytest.mark.parametrize("dtype", ["int64", "int32"])
+def test_a_sum_of_one_operand_copies_integers_exactly(dtype):
+    values, result = np.array([np.iinfo(dtype).max, np.iinfo(dtype).min + 1], dtype), np.zeros(2, dtype)
+    whole = Place(Region.TARGET, 0)
+    stage = Stage((Instruction(Action.COMBINE, 0, 1, whole, (Place(Region.SOURCE, 0),), (whole,)),))
+    elements = Elements(values.itemsize, values.dtype, "sum")
+    program = TypedProgram(UnboundProgram(Schedule("sum", 1, 1, ()), (stage,)), elements, "")
+    OneNode(nodes_of([0], BANK), True)([program], [values], [result])
+    np.testing.assert_array_equal(result, values)
+
+
 @pytest.mark.parametrize("compiled", [True, False])
 @pytest.mark.parametrize("size", [2, 9, 70])
 def test_one_rank_in_another_call_stops_all_before_any_output_and_the_next_call_works(size, compiled):
