@@ -391,7 +391,8 @@ def test_report_names_the_executor_and_the_python_overhead(folder, monkeypatch, 
     if WORLD.rank == 0:
         text = capsys.readouterr().out
         assert "# executor: python" in text
-        assert "takes several times as long in plain Python; unset HPCDIST_COMPILED" in text
+        cost = "take several times as long in plain Python, and ordinary arrays cannot use shared memory"
+        assert f"{cost}; unset HPCDIST_COMPILED" in text.replace("\n#   ", " ")
 
 
 def test_sent_bytes_match_the_schedule(folder):
