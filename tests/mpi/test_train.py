@@ -353,11 +353,11 @@ def test_partial_allocations_are_released_when_shared_memory_runs_out(
 ) -> None:
     allocate, ended = shared_memory.SharedMemoryPool.allocate, []
 
-    def until(home: shared_memory.SharedMemoryPool, nbytes: int, what: str, **how: Any) -> Any:
+    def until(home: shared_memory.SharedMemoryPool, nbytes: int, what: str, refusal: str | None = None) -> Any:
         if nbytes == last or ended:
             ended.append(what)
             raise shared_memory.SharedMemoryError("no room")
-        return allocate(home, nbytes, what, **how)
+        return allocate(home, nbytes, what, refusal)
 
     monkeypatch.setattr(shared_memory.SharedMemoryPool, "allocate", until)
     comm = COMM.Dup()
