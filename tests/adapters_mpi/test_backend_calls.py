@@ -12,6 +12,7 @@ from torch.distributed import ReduceOp
 from torch_models import COMM, LAST, RANK, SIZE
 
 from hpcdist.adapters.backend import engine, messages, waiting
+from hpcdist.collectives.blocking import calls_of
 from hpcdist.tuning.table import Bracket, Rule, Selection
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("world")]
@@ -307,7 +308,8 @@ def test_destroyed_groups_are_freed():
 
 
 def programs_of(group):
-    return {program.name for program in group.engine._executor._programs.values()}
+    classes = calls_of(group.engine.comm).programs._classes
+    return {each.program.name for known in classes.values() for each in known}
 
 
 def test_options_choose_the_algorithm(shared_folder):
