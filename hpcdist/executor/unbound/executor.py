@@ -78,7 +78,8 @@ class Executor:
         self.engine: Any = self._compiled_engine() if compiled else self.reference_engine()
         self.engine.patience_ns = PATIENCE_NS
         # A probe that finds a message returns without driving MPI, so this one looks for a tag that nothing sends.
-        self.drive_mpi = partial(transport.comm.Iprobe, MPI.ANY_SOURCE, transport.answering(tag))
+        # Its source is this rank, because a probe for any source fails once some rank has died.
+        self.drive_mpi = partial(transport.comm.Iprobe, transport.comm.Get_rank(), transport.answering(tag))
         self._rest: Callable[[Hashable], object] | None = None
         self._position: Position | None = None
 
