@@ -58,11 +58,11 @@ class LargeComm(MPI.Intracomm):
             return [self._placed(rank, *each) for rank, each in enumerate(items)]
         return list(items)
 
-    def _placed(self, rank, _, limit, peer, place, problem):
+    def _placed(self, rank, _, limit, peer, place, *rest):
         host = f"node{rank // self.per_node}"
         there = peer._replace(rank=rank, space=host, contact=peer.contact._replace(host=host))
         index = rank % self.per_node
-        return rank - index, limit, there, ((index // 64, -1, index // 8), *place[1:]), problem
+        return rank - index, limit, there, ((index // 64, -1, index // 8), *place[1:]), *rest
 
     def Send_init(self, content, peer, tag):
         return super().Send_init(content, MPI.PROC_NULL, tag)

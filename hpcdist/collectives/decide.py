@@ -138,9 +138,9 @@ def decide(facts: Facts, table: Selection | None) -> Decision:
     return Decision(signature, facts.topology, *segments, why, path, why_path, bounced, compiled, hierarchy, by_levels)
 
 
-def model_of(table: Selection | None) -> Model:
-    """Return the cost model that a sweep has fitted for `table`, or else the default."""
-    return (table and table.model) or DEFAULT
+def model_of(table: Selection | None) -> Model | None:
+    """Return the cost model that a sweep has fitted for `table`, if any."""
+    return table.model if table else None
 
 
 def _unusable(facts: Facts, sharing: Sharing, name: str) -> str | None:
@@ -191,7 +191,7 @@ def _algorithm(facts: Facts, table: Selection | None, sharing: Sharing, path: st
             return ruled.algorithm, ruled.segment_nbytes if segment is None else segment, ruled.why
         if sharing.bounced:
             return algorithms.SHARED, signature.segment_nbytes, BOUNCED
-        choice = choose_messages(signature.call, topology, facts.nbytes, model_of(table), nics)
+        choice = choose_messages(signature.call, topology, facts.nbytes, model_of(table) or DEFAULT, nics)
         return choice.algorithm, signature.segment_nbytes, choice.why
     if not sharing.hindrance and (slow := _too_small(facts)):
         sharing = Sharing(slow, remark=f"shared memory is not used: {slow}")

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from hpcdist.tuning.table import Selection
 
 SMALLEST_CLASS = 256  # bytes; the upper limits of the size classes are the powers of two from here up
-RIDING = 1 << 13  # bytes up to which "auto" may send more data than it must, to save the separate check
+RIDING = 1 << 13  # bytes up to which "auto" sends the data with the check, if the ranks share no memory
 MAX_RIDING = 1 << 15  # bytes that can ride with the same-call check; below the eager limits of TCP transports
 CHECK_PATTERN = "recursive_doubling"
 
@@ -184,8 +184,12 @@ class SizeClasses:
         if (nodes == 1 and decision.bounced) or signature.call == "alltoall" or nbytes > MAX_RIDING:
             return False
         if chosen := decision.by_levels:
-            riding = levels.riding_seconds(decision.hierarchy, nbytes, model_of(self.table))
-            return riding <= chosen.seconds and (nbytes <= RIDING or chosen.schedule.name.endswith(CHECK_PATTERN))
+            if self._transport.any_crowded and signature.algorithm == AUTO:
+                return True  # each further wait would cost a round of the scheduler
+            is_allowed = signature.algorithm.partition(":")[2] in ("", CHECK_PATTERN)
+            return (
+                is_allowed and levels.riding_seconds(decision.hierarchy, nbytes, model_of(self.table)) <= chosen.seconds
+            )
         case = size, len(decision.hierarchy.sizes), signature.dtype, nbytes
         choice = self.table and self.table.choose(*case, collective=signature.call)
         is_small = signature.algorithm == AUTO and nbytes <= RIDING and not (choice and choice.algorithm != LIBRARY)

@@ -66,7 +66,7 @@ class Hierarchy:
         shapes: The distinct pairs of a node's size and its levels.
         shape_of: Each node's index in `shapes`.
         domains: The domains of each rank, or None if the levels would be the same without them.
-        nics: The number of network interfaces of a node.
+        nics: The number of RDMA NICs of a node, or 0 for a TCP network.
     """
 
     def __init__(self, topology: Sequence[int], domains: Sequence[Domains] | None = None, nics: int = 1) -> None:

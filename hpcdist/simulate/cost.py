@@ -238,7 +238,7 @@ def predict(
     per_rank = sum(times * len(step.rows_of(0)) for step, times in _by_pattern(schedule)) if schedule.alike else 0
     _check_size(schedule, per_rank or len(schedule.steps))
     node = np.unique(node, return_inverse=True)[1]
-    link = _link_of_each_rank(node, nics)
+    link = _link_of_each_rank(node, max(1, nics))
     clock, links_by_direction = np.zeros(schedule.size), [_Links(model, int(link.max()) + 1) for _ in ("out", "in")]
     known: dict[Hashable, _StepCost] = {}
     for step in schedule.steps:

@@ -54,18 +54,21 @@ class MpiTransport:
         self.rank, self.size = comm.rank, comm.size
         self.node = node_of(self.comm)
         limit = own_limit() if self.node.size < self.size else 0
+        cores = min(len(set().union(*self.node.allgather(os.sched_getaffinity(0)))), quota() or math.inf)
+        self.crowded = self.node.size > cores or yields_when_idle()  # ranks of this node share cores
         peer, where, problem = None, Placement(), None
         try:
             peer, where = OUT_OF_BAND.peer(MPI.COMM_WORLD.rank), placement(self.node.rank, self.node.size < self.size)
         except ValueError as error:
             problem = str(error)
-        me = leader_of(self.comm, self.node), limit, peer, tuple(where), problem
-        leaders, limits, peers, places, problems = zip(*self.exchange(me, "exchange their topology"), strict=True)
+        me = leader_of(self.comm, self.node), limit, peer, tuple(where), self.crowded, problem
+        leaders, limits, peers, places, crowded, problems = zip(
+            *self.exchange(me, "exchange their topology"), strict=True
+        )
         raise_together(problems)
         OUT_OF_BAND.meet(peers)
         self.sent_at_once = eager_limit(limits) if self.node.size < self.size else None
-        cores = min(len(set().union(*self.node.allgather(os.sched_getaffinity(0)))), quota() or math.inf)
-        self.crowded = self.node.size > cores or yields_when_idle()  # ranks of this node share cores
+        self.any_crowded = any(crowded)
         self.domains, nics, parts = zip(*places, strict=True)
         self.topology, self.nics = numbered(zip(leaders, parts, strict=True)), min(nics)
         if any(parts):

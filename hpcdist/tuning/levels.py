@@ -30,7 +30,8 @@ CELL = 10e-9  # for each cell that it reads
 READ, REDUCE, PUBLISH = 50e-12, 100e-12, 20e-12  # per byte that it reads, adds to a sum, or puts into a cell
 CROSSING = 20e-12  # per byte that enters or leaves a cache or a socket
 MESSAGE = 1e-6  # for each further message of a rank in a step
-PACKET = 0.2e-6  # for each message that a NIC handles
+PACKET, TCP_PACKET = 0.2e-6, 10e-6  # for each message that an RDMA NIC handles, or the kernel
+TCP = Model(alpha=25e-6, beta=8e-10)  # 10 Gbit/s; the default model describes RDMA
 ROUND_NBYTES = 1 << 17  # that pass through the banks before a stage repeats
 MOST_CELLS = 256  # per bank, above which they would be too short
 
@@ -94,7 +95,7 @@ def _network_cost(rows: Rows, ranks: Ints, nics: int, chunks: int) -> Cost:
         is_here = ranks[neighbor] == end
         neighbor, share = neighbor[is_here], rows.count[is_here] / chunks
         nic, reduced = neighbor * nics // len(ranks), _most(neighbor, share * rows.reduce[is_here])
-        further = MESSAGE * max(0, _most(neighbor) - 1) + PACKET * _most(nic)
+        further = MESSAGE * max(0, _most(neighbor) - 1) + (PACKET if nics else TCP_PACKET) * _most(nic)
         costs.append(Cost(0, REDUCE * reduced, is_here.any(), further, _most(nic, share)))
     return Cost(*np.max(costs, axis=0))
 
@@ -175,6 +176,10 @@ def _costs(collective: str, hierarchy: Hierarchy, has_counts: bool, outer: str) 
     ]
 
 
+def _network_of(hierarchy: Hierarchy) -> Model:
+    return DEFAULT if hierarchy.nics else TCP
+
+
 class Prediction(NamedTuple):
     """The schedule with the lowest predicted time, and that time in seconds."""
 
@@ -189,7 +194,7 @@ def choose(
     root: int = 0,
     has_counts: bool = False,
     outer: str = "",
-    model: Model = DEFAULT,
+    model: Model | None = None,
 ) -> Prediction:
     """Return the best schedule for a collective whose ranks share memory within each node.
 
@@ -200,8 +205,9 @@ def choose(
         root: The root, if the collective has one.
         has_counts: Whether the chunks may differ in size.
         outer: For an all-reduce, the algorithm between the nodes. Default: the best.
-        model: Describes the network.
+        model: Describes the network. Default: 100 Gbit/s if the nodes have RDMA NICs, and otherwise `TCP`.
     """
+    model = model or _network_of(hierarchy)
     costs = _costs(collective, hierarchy, has_counts and collective == "alltoall", outer)
     build, _, cost = min(
         costs, key=lambda each: each[2].seconds(nbytes, model) / (RING_MARGIN if each[1].endswith("ring") else 1)
@@ -209,7 +215,8 @@ def choose(
     return Prediction(build(root), cost.seconds(nbytes, model))
 
 
-def riding_seconds(hierarchy: Hierarchy, nbytes: int, model: Model = DEFAULT) -> float:
+def riding_seconds(hierarchy: Hierarchy, nbytes: int, model: Model | None = None) -> float:
     """Return the time that an array of `nbytes` adds to the same-call check between nodes, if it is sent with it."""
+    model = model or _network_of(hierarchy)
     cost = _costs("allreduce", hierarchy, False, "recursive_doubling")[0][2]  # a single slot
     return cost.seconds(nbytes, model) - cost.seconds(0, model)

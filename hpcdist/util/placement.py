@@ -11,6 +11,7 @@ from typing import NamedTuple
 OVERRIDE = "HPCDIST_TOPOLOGY"
 SYSFS = Path("/sys")
 UNKNOWN = -1
+LEAST = {"cache": 1, "socket": 1, "node": 1, "nics": 0}  # the keys of `OVERRIDE`
 
 
 class Placement(NamedTuple):
@@ -18,7 +19,7 @@ class Placement(NamedTuple):
 
     Attributes:
         domains: The numbers of its socket, NUMA node and L3 cache. One that it is not bound to is `UNKNOWN`.
-        nics: The host's number of fast network ports, and at least 1.
+        nics: The host's number of RDMA ports. With none, messages pass through the kernel's TCP.
         part: The node that `OVERRIDE` puts it on, among those into which it divides the host.
     """
 
@@ -37,7 +38,7 @@ def placement(index: int, has_network: bool) -> Placement:
     if not (text := os.environ.get(OVERRIDE)):
         return Placement(domains_of(os.sched_getaffinity(0)), nics)
     sizes = dict(item.strip().partition("=")[::2] for item in text.split(","))
-    if not all(key in ("cache", "socket", "node", "nics") and n.isdecimal() and int(n) for key, n in sizes.items()):
+    if not all(key in LEAST and size.isdecimal() and int(size) >= LEAST[key] for key, size in sizes.items()):
         raise ValueError(
             f"{OVERRIDE} must give the ranks per cache, socket or node, or the nics per node, as in "
             f"cache=8,socket=64; got {text!r}"
@@ -57,9 +58,9 @@ def domains_of(cpus: Set[int], sysfs: Path = SYSFS) -> tuple[int, ...]:
 
 
 def count_nics(sysfs: Path = SYSFS) -> int:
-    """Return the number of active InfiniBand, RoCE, Omni-Path and Slingshot ports, or 1 if there are none."""
+    """Return the number of active InfiniBand, RoCE, Omni-Path and Slingshot ports."""
     active = sum(_read(state).endswith("ACTIVE") for state in sysfs.glob("class/infiniband/*/ports/*/state"))
-    return max(1, active, len([*sysfs.glob("class/cxi/*")]))
+    return max(active, len([*sysfs.glob("class/cxi/*")]))
 
 
 def numbered(keys: Iterable[Hashable]) -> tuple[int, ...]:

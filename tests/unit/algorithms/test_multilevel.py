@@ -79,8 +79,9 @@ def test_levels_follow_the_domains_in_small_groups(domains, widths):
 
 @pytest.mark.parametrize("per_node", [8, 96, 128])
 @pytest.mark.parametrize("nodes", [4, 5, 64])
-def test_nodes_send_little_more_than_they_must(nodes, per_node):
-    hierarchy, share = machine(nodes, per_node), (nodes - 1) / nodes
+@pytest.mark.parametrize("nics", [1, pytest.param(0, marks=pytest.mark.long)], ids=["RDMA", "TCP"])
+def test_nodes_send_little_more_than_they_must(nodes, per_node, nics):
+    hierarchy, share = machine(nodes, per_node, nics), (nodes - 1) / nodes
     bounds = {"allreduce": 1.15 * 2 * share, "allgather": 1.15 * share, "reduce_scatter": 1.15 * share}
     for collective in COLLECTIVES[:5]:
         sent = {}

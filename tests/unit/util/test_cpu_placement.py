@@ -45,7 +45,7 @@ def test_domains_are_those_that_contain_all_allowed_cpus(sysfs, cpus, domains):
 
 
 def test_only_active_ports_count(tmp_path):
-    assert count_nics(tmp_path) == 1
+    assert count_nics(tmp_path) == 0
     for number, state in enumerate(["4: ACTIVE", "1: DOWN", "4: ACTIVE"]):
         write(tmp_path / f"class/infiniband/mlx5_{number}/ports/1/state", state)
     assert count_nics(tmp_path) == 2
