@@ -77,10 +77,9 @@ def wants_single_copy(decision: Decision) -> bool:
     If many ranks read the same chunk, its one extra copy matters little, and they would contend for its page locks.
     """
     call, size = decision.signature.call, len(decision.topology)
-    if not decision.is_direct or call in ("allreduce", "reduce_scatter"):
+    if not decision.is_direct or call in REDUCING or (call in ("bcast", "allgather") and size > FEW_READERS):
         return False
-    is_contended = call in ("bcast", "allgather", "reduce") and size > FEW_READERS
-    return not is_contended and decision.signature.nbytes > SINGLE_COPY * (1 if call in ("bcast", "reduce") else size)
+    return decision.signature.nbytes > SINGLE_COPY * (1 if call == "bcast" else size)
 
 
 def lowered(

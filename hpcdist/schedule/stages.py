@@ -63,7 +63,7 @@ def lower_unbound(
         single_copy: Whether a direct schedule on one node reads the neighbors' inputs; see `single_copy`.
     """
     average = average and schedule.size > 1
-    if node and single_copy and (direct := lower_single_copy(schedule, node, sizes.length, sizes.itemsize, average)):
+    if node and single_copy and (direct := lower_single_copy(schedule, node)):
         return direct
     delivered, stages, inbox = schedule.delivered_to(rank), list[Stage](), 0
     contents = Contents(np.zeros(schedule.chunks, bool), _home(schedule, rank, average))

@@ -63,7 +63,7 @@ class Action(IntEnum):
     AWAIT = 6  # a neighbor's flag
     AWAIT_BANK = 7  # until a neighbor has finished the round that last used the current bank
     OFFER = 8  # write the operand's address into a cell
-    FETCH = 9  # read a unit of the chunk whose address is in a neighbor's cell, from that neighbor's process
+    FETCH = 9  # read the chunk whose address is in a neighbor's cell, from that neighbor's process
     MEET = 10  # in the first round, await a neighbor's flag and compare the stamps
     SEND_CHECK = 11  # the stamp, followed by the payload
     RECEIVE_CHECK = 12

@@ -149,7 +149,6 @@ static int fetch(const Engine *engine, const Stage *stage, const Instruction *in
     const Place *cell = &instruction->places[0];
     const char *source = NULL;
     memcpy((void *)&source, address_of(engine, stage, cell, 0), sizeof source);
-    source += instruction->extent.unit % stage->per_chunk * stage->capacity * engine->program->itemsize;
     char *target = address_of(engine, stage, &instruction->places[1], 0);
     int64_t nbytes = extent_nbytes(engine, stage, instruction);
     return read_process(engine->neighbors[cell->neighbor].process, target, source, nbytes);

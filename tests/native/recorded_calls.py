@@ -171,7 +171,7 @@ class Drawer:
     def _mode(self, nodes, collective, is_checked):
         is_allreduce, is_one_node = collective == "allreduce", len(nodes[0].ranks) == len(nodes)
         if is_one_node:
-            modes = [MESSAGES, BOUNCED, BOUNCED, BOUNCED] + [SINGLE_COPY] * 2 * (not is_allreduce)
+            modes = [MESSAGES, BOUNCED, BOUNCED, BOUNCED] + [SINGLE_COPY] * 2 * (collective not in REDUCING)
         else:
             modes = [MESSAGES] + [RIDING] * (collective != "alltoall")
         return self._luck.choice(modes + [ZERO_COPY] * 2 * (is_allreduce and not is_checked))
@@ -188,8 +188,6 @@ class Drawer:
         most = (BANKS + 3) * nodes[0].bank_nbytes // itemsize
         count = luck.choice([luck.randrange(size + 1), 4 * size, luck.randrange(most // 8), most + luck.randrange(99)])
         count = most if long_by else count
-        if mode == SINGLE_COPY and collective in REDUCING and size == 2 and luck.random() < 0.5:
-            count = 300_000 // itemsize  # several pieces
         count -= count % size * (collective == "alltoall")
         starts, largest = [()] * size, 0
         if collective in PARTED and luck.random() < 0.4:

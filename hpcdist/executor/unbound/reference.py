@@ -256,8 +256,7 @@ class ReferenceEngine:
                 target.fill(0)
             else:  # all ranks are in this process
                 offered = self.memory(self._address(instruction.operands[0]), 8, False).view(np.int64)[0]
-                skip = instruction.extent.unit % self._stage.per_chunk * self._stage.capacity
-                copy(target, self.memory(int(offered) + skip * self._program.elements.itemsize, nbytes, False))
+                copy(target, self.memory(int(offered), nbytes, False))
 
     def _start(self, instruction: Instruction, start: Callable[..., Any], memory: NDArray[np.uint8]) -> None:
         request = start([memory, "B"], instruction.peer, self._tag)
