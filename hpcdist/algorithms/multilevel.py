@@ -200,6 +200,9 @@ def scatter(slots: Slots, between: Schedule) -> Schedule:
     return replace(schedule, steps=backwards(schedule.steps), contract=contract)
 
 
+BY_COLLECTIVE = {each.__name__: each for each in (allreduce, reduce, bcast, reduce_scatter, allgather, gather, scatter)}
+
+
 def _pairs(first: Ints, second: Ints) -> tuple[Ints, Ints]:
     """Return every combination of an entry of `first` with one of `second`."""
     row, column = each_chunk(np.full(len(first), len(second)))

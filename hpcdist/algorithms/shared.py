@@ -1,8 +1,7 @@
 """Intra-node all-reduce schedules for shared memory and bounce buffers.
 
-`shared` is a hierarchical all-reduce with a direct reduce-scatter inside each node: every rank reduces its own chunk
-from all local ranks, in rank order. `lower` turns these transfers into reads and writes instead of messages. If the
-buffers are not in shared memory, the data passes through bounce buffers, using `one_shot` or `two_shot`.
+On one node, every rank reduces its own chunk from all ranks, in rank order. Lowering turns these transfers into reads
+and writes instead of messages. `tuning.levels` chooses among these schedules and those of `multilevel` for host arrays.
 """
 
 from __future__ import annotations
@@ -11,9 +10,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache
 
-from hpcdist.algorithms.direct import direct, pairs, scatter_reduce
+from hpcdist.algorithms import multilevel
+from hpcdist.algorithms.direct import direct, pairs
 from hpcdist.algorithms.halving_doubling import halving_doubling
-from hpcdist.algorithms.hierarchical import hierarchical
+from hpcdist.schedule.hierarchy import hierarchy_of
 from hpcdist.schedule.ir import Rows, Schedule, Step
 
 
@@ -22,8 +22,10 @@ def shared(
 ) -> Schedule:
     """Build an all-reduce that uses shared memory within each node and the algorithm `outer` between nodes.
 
-    Steps: 2 on one node, otherwise 2 + steps(outer). Bytes sent per rank: as for `direct` or `hierarchical`, but
-    intra-node transfers are memory accesses, not messages.
+    On several nodes, this is the multilevel all-reduce in which every rank is a leader.
+
+    Steps: 2 on one node, otherwise 2 per level + steps(outer). Bytes sent per rank: as for `direct` or `hierarchical`,
+    but intra-node transfers are memory accesses, not messages.
 
     Args:
         size: Number of ranks.
@@ -32,7 +34,11 @@ def shared(
     """
     if topology is None or len(set(topology)) <= 1:
         return replace(direct(size), name="shared")
-    return replace(hierarchical(size, topology, scatter_reduce, outer), name="shared")
+    if len(topology) != size:
+        raise ValueError(f"the topology lists the nodes of {len(topology)} ranks, but there are {size}.")
+    hierarchy = hierarchy_of(tuple(topology))
+    slots = multilevel.Slots(hierarchy, int(hierarchy.sizes.max()))
+    return replace(multilevel.allreduce(slots, outer(len(hierarchy.sizes))), name="shared")
 
 
 @cache

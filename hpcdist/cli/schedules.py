@@ -344,5 +344,5 @@ def _explain(ranks: int, nbytes: int, nodes: tuple[int, ...], table: Selection |
     ignored = table is None and ENVIRONMENT in os.environ
     asked = table.path if table else "ignored, because cost parameters were given" if ignored else "none"
     click.echo(printable(f"auto: {choice.algorithm}, because {choice.why} (table: {asked})"))
-    if len(set(nodes)) == 1 < ranks:
-        click.echo("on one node, auto uses the shared algorithm if the C extension loads, unless a table overrides it")
+    if len(set(nodes)) < ranks:
+        click.echo("ranks share a node, so auto uses shared if the C extension loads, unless a table overrides it")

@@ -8,7 +8,7 @@ messages and bytes of the busiest rank and NIC. It does not know contention.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator
-from functools import cache, lru_cache, partial
+from functools import lru_cache, partial
 from itertools import accumulate
 from operator import mul
 from typing import NamedTuple
@@ -140,28 +140,34 @@ def _between_nodes(collective: str, nodes: int, outer: str) -> list[Schedule]:
     return [algorithms.allreduce(name, nodes) for name in ([outer] if outer else ["recursive_doubling", *names])]
 
 
+def _with_slots(collective: str, hierarchy: Hierarchy, count: int, between: Schedule, root: int) -> Schedule:
+    return multilevel.BY_COLLECTIVE[collective](multilevel.Slots(hierarchy, count, root), between)
+
+
 def candidates(collective: str, hierarchy: Hierarchy, has_counts: bool = False, outer: str = "") -> Iterator[Build]:
-    """Yield the schedules to choose from. On a node with levels, no rank reads a flag of every other in a reduction."""
-    size, nodes, build = hierarchy.size, len(hierarchy.sizes), getattr(multilevel, collective)
-    relocates = collective in ("gather", "scatter", "alltoall")
+    """Yield the schedules to choose from; see `choose`.
+
+    On a node with levels, a rank reads from all others directly only if each has data that nobody else needs.
+    """
+    size, nodes = hierarchy.size, len(hierarchy.sizes)
+    direct = partial(algorithms.for_collective, collective, "direct", size)
     if hierarchy.is_flat and collective == "allreduce":
         yield from (lambda _: algorithms.one_shot(size), lambda _: algorithms.two_shot(size))
-    elif hierarchy.is_flat or (nodes == 1 and relocates):
-        yield partial(algorithms.for_collective, collective, "direct", size)
-    if collective == "alltoall":
-        if nodes > 1:
-            yield lambda _: multilevel.alltoall(hierarchy)
-        if nodes > 1 and not has_counts and size <= 2 * MOST_CELLS and multilevel.has_rails(hierarchy):
+    elif hierarchy.is_flat or (nodes == 1 and collective == "alltoall"):
+        yield direct
+        if collective == "reduce":  # the root alone would add up everything
+            yield partial(_with_slots, collective, hierarchy, size, algorithms.reduce(1, 0))
+    elif collective == "alltoall":
+        yield lambda _: multilevel.alltoall(hierarchy)
+        if not has_counts and size <= 2 * MOST_CELLS and multilevel.has_rails(hierarchy):
             yield lambda _: multilevel.alltoall_on_rails(hierarchy)
-    elif hierarchy.is_flat and collective != "reduce":
-        return
-    elif relocates:
-        yield lambda root: build(multilevel.Slots(hierarchy, 1, root), rooted.gather(nodes, hierarchy.nodes[root]))
+    elif collective in ("gather", "scatter"):
+        yield from [direct] * (nodes == 1)
+        yield lambda root: _with_slots(collective, hierarchy, 1, rooted.gather(nodes, hierarchy.nodes[root]), root)
     else:
-        slots = cache(partial(multilevel.Slots, hierarchy))
         for between in _between_nodes(collective, nodes, outer)[: 1 if nodes == 1 else None]:
-            for count in _slot_counts(collective, hierarchy)[hierarchy.is_flat :]:
-                yield lambda root, count=count, between=between: build(slots(count, root), between)  # type: ignore[misc]
+            for count in _slot_counts(collective, hierarchy):
+                yield partial(_with_slots, collective, hierarchy, count, between)
 
 
 @lru_cache(maxsize=64)

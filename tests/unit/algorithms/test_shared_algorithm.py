@@ -7,6 +7,7 @@ from buffers import bits, distinct, in_order, special
 from hpcdist import algorithms, verify
 from hpcdist.kernels.reduce import DTYPES, OPS, PIECE, combine_in_order
 from hpcdist.schedule.chunk_map import ChunkMap
+from hpcdist.schedule.hierarchy import RADIX
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.program import HERE, OpKind
 from hpcdist.schedule.reach import reach
@@ -48,18 +49,19 @@ def programs(schedule, topology, count):
 @pytest.mark.sampled
 @pytest.mark.parametrize("topology", SHAPES, ids=str)
 def test_the_ranks_of_a_node_reduce_the_whole_buffer_once(topology):
-    """Each element is summed by one rank of a node, from all of them in their order."""
+    """Each element is summed once in each group of a node, in rank order. A node of up to 8 ranks is one group."""
     schedule = algorithms.allreduce("shared", len(topology), topology)
     reduced = {node: np.zeros(10_007, int) for node in topology}
     for rank, program in programs(schedule, topology, 10_007):
         ranks = [other for other, where in enumerate(topology) if where == topology[rank]]
         for op in program.operations:
             if op.kind is OpKind.REDUCE and any(place.rank != HERE for place in op.operands):
-                assert [rank if place.rank == HERE else place.rank for place in op.operands] == ranks
+                terms = [rank if place.rank == HERE else place.rank for place in op.operands]
+                assert terms == (ranks if len(ranks) <= RADIX else sorted({*terms} & {*ranks}))
                 assert {place.start for place in op.operands} == {op.start}
-                reduced[topology[rank]][op.start : op.stop] += 1
+                reduced[topology[rank]][op.start : op.stop] += len(terms) - 1
     for node, times in reduced.items():
-        assert (times == (topology.count(node) > 1)).all()
+        assert (times == topology.count(node) - 1).all()
 
 
 @pytest.mark.sampled
@@ -72,7 +74,8 @@ def test_only_inter_node_transfers_are_messages(topology):
             if outside or op.owner != HERE:
                 assert outside == (topology[rank] != topology[op.peer])
         barriers = sum(op.kind is OpKind.BARRIER for op in program.operations)
-        assert barriers == (2 if topology.count(topology[rank]) > 1 else 0)
+        neighbors = topology.count(topology[rank])
+        assert barriers == (0 if neighbors == 1 else 2 if neighbors <= RADIX else 4)  # two for each level
 
 
 @pytest.mark.parametrize("pieces", [1, 2, 5])
