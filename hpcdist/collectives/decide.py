@@ -17,7 +17,7 @@ from hpcdist.collectives.signature import REDUNDANT, Signature
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.errors import ArgumentError
-from hpcdist.schedule.hierarchy import Hierarchy
+from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.schedule.lower import SEGMENT, segment_between_hosts
 from hpcdist.simulate.cost import DEFAULT, Model
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
@@ -54,7 +54,8 @@ class Decision:
         why_path: Human-readable reason for the choice of path.
         bounced: Whether the data passes through shared bounce buffers within each node.
         compiled: Whether all ranks have the C engine.
-        hierarchy: The levels of `topology`.
+        domains: As in `Facts`.
+        nics: As in `Facts`.
         by_levels: The schedule and its predicted time, if the cost model has chosen one for shared memory.
     """
 
@@ -66,9 +67,15 @@ class Decision:
     path: str
     why_path: str
     bounced: bool
-    compiled: bool
-    hierarchy: Hierarchy
-    by_levels: levels.Prediction | None
+    compiled: bool = False
+    domains: tuple[Domains, ...] | None = None
+    nics: int = 1
+    by_levels: levels.Prediction | None = None
+
+    @property
+    def hierarchy(self) -> Hierarchy:
+        """The levels of `topology`."""
+        return hierarchy_of(tuple(self.topology), self.domains, self.nics)
 
     @property
     def is_explicit(self) -> bool:
@@ -134,8 +141,8 @@ def decide(facts: Facts, table: Selection | None) -> Decision:
             name = f"{algorithms.SHARED}:{outer}"
             by_levels = by_levels._replace(schedule=levels.choose(*call, outer=outer).schedule)
     signature = replace(signature, algorithm=name)
-    compiled = bool(facts.compiled)
-    return Decision(signature, facts.topology, *segments, why, path, why_path, bounced, compiled, hierarchy, by_levels)
+    decision = Decision(signature, facts.topology, *segments, why, path, why_path, bounced, bool(facts.compiled))
+    return replace(decision, domains=facts.domains, nics=facts.nics, by_levels=by_levels)
 
 
 def model_of(table: Selection | None) -> Model | None:

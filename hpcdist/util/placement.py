@@ -8,6 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from hpcdist.compat.deprecation import renamed_arguments
+
 OVERRIDE = "HPCDIST_TOPOLOGY"
 SYSFS = Path("/sys")
 UNKNOWN = -1
@@ -63,6 +65,7 @@ def count_nics(sysfs: Path = SYSFS) -> int:
     return max(active, len([*sysfs.glob("class/cxi/*")]))
 
 
+@renamed_arguments(leaders="keys")
 def numbered(keys: Iterable[Hashable]) -> tuple[int, ...]:
     """Replace each key by a number, counting from 0 in the order of first appearance."""
     numbers: dict[Hashable, int] = {}
