@@ -18,6 +18,7 @@ from hpcdist.errors import ArgumentError
 from hpcdist.executor.unbound.banks import BANK_NBYTES, bank_nbytes_for, buffer_nbytes
 from hpcdist.kernels.extension import SWITCH
 from hpcdist.kernels.reduce import DTYPES, OPS, binary
+from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.transport import node_memory, shared_memory
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.table import Bracket, Rule, Selection
@@ -241,7 +242,7 @@ def test_full_shared_memory_reuses_a_free_bounce_buffer_or_falls_back_to_message
         hpcdist.plan(comm, np.zeros(5000), algorithm="shared")
 
 
-@pytest.mark.parametrize("bytes_free", [1000, buffer_nbytes(bank_nbytes_for(8 * 8000, SIZE)) - 1])
+@pytest.mark.parametrize("bytes_free", [1000, buffer_nbytes(bank_nbytes_for(8 * 8000, Hierarchy([0] * SIZE))) - 1])
 def test_auto_falls_back_to_messages_if_the_flags_do_not_fit(comm, monkeypatch, bytes_free):
     """Shared memory is too small either for the buffer itself or for the buffer and the flags together."""
     monkeypatch.setattr(node_memory, "available_memory", lambda: (node_memory.RESERVE + bytes_free) * SIZE)
