@@ -136,10 +136,14 @@ def decide(facts: Facts, table: Selection | None) -> Decision:
     if bounced or (is_shared(name) and path == HOST and not hierarchy.is_flat):
         call = signature.call, hierarchy, facts.nbytes, signature.root, signature.counts is not None
         by_levels = levels.choose(*call, outer=name.partition(":")[2], model=model_of(table))
-        if signature.call == "allreduce" and (outer := by_levels.schedule.name.partition("+")[2]):
+        if (signature.call, signature.algorithm) == ("allreduce", AUTO) and (
+            outer := by_levels.schedule.name.partition("+")[2]
+        ):
             # With this name, a resumed run gets the same order of sums, whatever table it has.
             name = f"{algorithms.SHARED}:{outer}"
             by_levels = by_levels._replace(schedule=levels.choose(*call, outer=outer).schedule)
+        if not bounced and len(hierarchy.sizes) > 1:
+            by_levels = None  # zero-copy arrays are large, so every rank is a leader, as `algorithms.shared` has it
     signature = replace(signature, algorithm=name)
     decision = Decision(signature, facts.topology, *segments, why, path, why_path, bounced, bool(facts.compiled))
     return replace(decision, domains=facts.domains, nics=facts.nics, by_levels=by_levels)

@@ -40,7 +40,8 @@ def test_auto_uses_shared_memory_and_the_levels(comm, levels, allocate):
     x[:] = np.arange(x.size) % 7 + RANK
     plan = hpcdist.plan(comm, x, op="avg")
     plan()
-    assert [name.partition(":")[0] for name in (plan.algorithm, plan.schedule.name)] == ["shared", "multilevel"]
+    assert plan.algorithm.partition(":")[0] == "shared"
+    assert any(step.is_local for step in plan.schedule.steps)
     assert (plan.executor == "bounce_buffers") == (allocate is np.empty)
     assert (x == np.arange(x.size) % 7 + (SIZE - 1) / 2).all()
 

@@ -57,9 +57,8 @@ def test_small_shared_arrays_use_messages_without_compiled_polling():
     assert "messages are faster" in decision.why
 
 
-@pytest.mark.parametrize("not_in_place", [None, NO_SHARED_BUFFERS])
-def test_shared_memory_on_several_nodes_follows_the_levels(not_in_place):
-    decision = decide(facts("shared:tree", hosts=TWO, not_in_place=not_in_place), None)
+def test_bounce_buffers_on_several_nodes_follow_the_levels():
+    decision = decide(facts("shared:tree", hosts=TWO), None)
     assert decision.by_levels.schedule.name == "multilevel:2+tree"
     assert not decision.is_direct
 
