@@ -214,7 +214,7 @@ def test_auto_selects_bounce_buffers_on_one_node_and_reports_why(comm):
     for count in (1, 5000):
         plan = hpcdist.plan(comm, np.zeros(count))
         assert (plan.algorithm, plan.path) == ("shared", "host")
-        assert plan.why == "all ranks are on one node and can use shared-memory bounce buffers"
+        assert plan.why == "the ranks of a node can use shared-memory bounce buffers"
         assert comm.allgather(plan.why) == [plan.why] * SIZE
     assert hpcdist.plan(comm, np.zeros(5), topology=SEVERAL).algorithm in algorithms.ALLREDUCE
 

@@ -377,7 +377,7 @@ def test_shared_algorithm_is_rejected_for_ordinary_arrays(comm, waiting):
             ArgumentError, match=r"no rank's result buffer was allocated with hpcdist\.empty; and .*Allocate"
         ):
             call()
-    with pytest.raises(ArgumentError, match="bounce buffers are unavailable: the ranks are on several nodes"):
+    with pytest.raises(ArgumentError, match="bounce buffers are unavailable: the given topology differs"):
         hpcdist.plan(comm, np.zeros(5), algorithm="shared", collective="reduce_scatter", topology=several)
 
 
