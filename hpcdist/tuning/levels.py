@@ -150,7 +150,10 @@ def candidates(collective: str, hierarchy: Hierarchy, has_counts: bool = False, 
     On a node with levels, a rank reads from all others directly only if each has data that nobody else needs.
     """
     size, nodes = hierarchy.size, len(hierarchy.sizes)
-    direct = partial(algorithms.for_collective, collective, "direct", size)
+
+    def direct(root: int) -> Schedule:
+        return algorithms.for_collective(collective, "direct", size, root)
+
     if hierarchy.is_flat and collective == "allreduce":
         yield from (lambda _: algorithms.one_shot(size), lambda _: algorithms.two_shot(size))
     elif hierarchy.is_flat or (nodes == 1 and collective == "alltoall"):
