@@ -1,5 +1,7 @@
 """Tests of the Slurm behaviour that the job scripts rely on, using a real Slurm on virtual hosts."""
 
+import os
+import signal
 import subprocess
 
 import psutil
@@ -232,14 +234,16 @@ def test_two_clusters_are_isolated_and_down_cleans_up(slurm, own):
     assert slurm.exec("srun", "--nodes=4", "hostname").stdout.split()
 
 
-def test_killing_up_midway_leaves_no_processes(own):
-    argv = [*HPCDIST, "cluster", "up", "--name", own, "--hosts", "100", "--rate", "1gbit", "--slurm"]
-    building = subprocess.Popen(argv, stdout=subprocess.DEVNULL)
-    eventually(lambda: programs(members(own)).count("slurmd") > 2)
-    assert building.poll() is None
+def test_killing_up_midway_leaves_no_processes(own, tmp_path):
+    sinfo = tmp_path / "sinfo"  # reports that a node has not registered, so that `up` keeps waiting for it
+    sinfo.write_text("#!/bin/sh\necho n1 unknown\n")
+    sinfo.chmod(0o755)
+    argv = [*HPCDIST, "cluster", "up", "--name", own, "--hosts", "3", "--rate", "1gbit", "--slurm"]
+    building = subprocess.Popen(argv, env={**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"})
+    eventually(lambda: programs(members(own)).count("slurmd") >= 3)
     there = members(own)
     building.kill()
-    building.wait()
+    assert building.wait() == -signal.SIGKILL
     eventually(lambda: not [*filter(lives, there | members(own))])
     hpcdist("up", "--hosts", "1", "--rate", "1gbit", "--slurm", name=own)  # the name is free again
     assert hpcdist("exec", "--", "srun", "hostname", name=own).stdout.strip() == "n1"
