@@ -86,3 +86,8 @@ class Shortcut:
         """`lookup` has the engines by handle, the type of communicators, and the offset and size of their handles."""
 
     def __call__(self, *arguments: Any, **keywords: Any) -> Any: ...
+
+class Forward:
+    """A descriptor that gives `function` on the class, and the instance's `attribute` on an instance."""
+
+    def __new__(cls, function: Callable[..., Any], attribute: str, /) -> Forward: ...

@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
-from operator import attrgetter
+from typing import TYPE_CHECKING
 
 import numpy as np
 from mpi4py import MPI
@@ -30,6 +30,7 @@ from hpcdist.executor.bind import BoundProgram, allocate_scratch
 from hpcdist.executor.intranode.gpu_peer_memory import PeerMemoryProgram
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.executor.progress_thread import AUTO, BackgroundRun
+from hpcdist.kernels.extension import ENGINE, load
 from hpcdist.kernels.reduce import HOST_DTYPES
 from hpcdist.mpi.collective_errors import on_all, raise_together
 from hpcdist.schedule.chunk_map import ChunkMap
@@ -46,14 +47,6 @@ from hpcdist.transport.shared_memory import memory_of
 
 Scratch = Callable[[str, int, DTypeLike, bool], NDArray]  # (purpose, count, dtype, whether pinned) -> array
 CACHED_BUFFERS = 4  # arrays that stay bound for each cached collective
-
-
-class _Run(property):
-    """Run the collective and block until the result is ready. All ranks must run the plan."""
-
-    # As a property, `plan()` reaches compiled code without a Python frame. This method serves `Plan.__call__(plan)`.
-    def __call__(_descriptor, self: Plan, /) -> None:
-        self._shortcut()
 
 
 class Plan:
@@ -98,7 +91,12 @@ class Plan:
         self._closed = False
         open_plans(collective.transport).add(self)
 
-    __call__ = _Run(attrgetter("_shortcut"))
+    def __call__(self) -> None:
+        """Run the collective and block until the result is ready. All ranks must run the plan."""
+        self._shortcut()
+
+    if not TYPE_CHECKING and (_extension := load(ENGINE).module):  # `plan()` then needs no Python frame
+        __call__ = _extension.Forward(__call__, "_shortcut")
 
     def checked(self) -> bool:
         """Run the plan and return True. Deprecated: call the plan itself."""

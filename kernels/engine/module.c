@@ -252,7 +252,7 @@ static PyModuleDef definition = {.m_base = PyModuleDef_HEAD_INIT, .m_name = "hpc
 PyMODINIT_FUNC PyInit__engine(void) {
     PyObject *module = import_numpy() < 0 ? NULL : PyModule_Create(&definition);
     if (module && (PyModule_AddType(module, &ProgramType) < 0 || PyModule_AddType(module, &EngineType) < 0 ||
-                   PyModule_AddType(module, &ShortcutType) < 0)) {
+                   PyModule_AddType(module, &ShortcutType) < 0 || PyModule_AddType(module, &ForwardType) < 0)) {
         Py_CLEAR(module);
     }
     return module;

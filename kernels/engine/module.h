@@ -33,6 +33,7 @@ typedef struct {
 extern PyTypeObject ProgramType;
 extern PyTypeObject EngineType;
 extern PyTypeObject ShortcutType;
+extern PyTypeObject ForwardType;
 
 /* Make space for running `program`, or set an exception and return false. The engine must not be running. */
 bool reserve_for(EngineObject *self, const Program *program);

@@ -150,3 +150,43 @@ PyTypeObject ShortcutType = {
     .tp_methods = shortcut_methods,
     .tp_getset = shortcut_properties,
 };
+
+/* The type `Forward`: a method that each instance replaces with a callable of its own, even if it is `__call__`. */
+
+typedef struct {
+    PyObject ob_base;
+    PyObject *function;  /* what the class shows */
+    PyObject *attribute; /* the name under which an instance holds its callable */
+} ForwardObject;
+
+static PyObject *forward_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
+    PyObject *function = NULL;
+    PyObject *attribute = NULL;
+    bool is_valid = PyArg_ParseTuple(arguments, "OU", &function, &attribute);
+    ForwardObject *self = is_valid ? (ForwardObject *)type->tp_alloc(type, 0) : NULL;
+    if (self) {
+        self->function = Py_NewRef(function);
+        self->attribute = Py_NewRef(attribute);
+    }
+    return (PyObject *)self;
+}
+
+static void forward_dealloc(ForwardObject *self) {
+    Py_DECREF(self->function);
+    Py_DECREF(self->attribute);
+    Py_TYPE(self)->tp_free(self);
+}
+
+static PyObject *forward_get(PyObject *object, PyObject *instance, PyObject *Py_UNUSED(type)) {
+    const ForwardObject *self = (ForwardObject *)object;
+    return instance && instance != Py_None ? PyObject_GetAttr(instance, self->attribute) : Py_NewRef(self->function);
+}
+
+PyTypeObject ForwardType = {
+    .ob_base = {PyObject_HEAD_INIT(NULL) 0},
+    .tp_name = "hpcdist.kernels._engine.Forward",
+    .tp_basicsize = sizeof(ForwardObject),
+    .tp_new = forward_new,
+    .tp_dealloc = (destructor)forward_dealloc,
+    .tp_descr_get = forward_get,
+};
