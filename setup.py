@@ -1,11 +1,11 @@
-"""Build the C extensions. The rest of the package is described in setup.cfg."""
+"""Build the C extensions, and install the start-up file of the drop-in. setup.cfg describes the rest."""
 
 import os
 from glob import glob
 from pathlib import Path
 
 import numpy as np
-from setuptools import Extension, setup
+from setuptools import Distribution, Extension, setup
 from setuptools.command.build_ext import build_ext
 
 KERNELS = "hpcdist/kernels"  # a symbolic link in a checkout, and a directory in an sdist
@@ -52,7 +52,18 @@ class BuildChanged(build_ext):
         return not built.exists() or built.stat().st_mtime < newest
 
 
+class InstallStartupFile(Distribution().get_command_class("install_data")):
+    """Also put the file that reads HPCDIST_DROPIN into site-packages. Editable installs run this command too."""
+
+    def run(self) -> None:
+        """Install the data files and the start-up file."""
+        super().run()
+        packages = self.get_finalized_command("install").install_lib
+        self.mkpath(packages)
+        self.outfiles.append(self.copy_file("hpcdist/dropin/hpcdist_dropin.pth", packages)[0])
+
+
 setup(
     ext_modules=[extension("_engine", "engine"), extension("_loops", "array_loops", "-funroll-loops")],
-    cmdclass={"build_ext": BuildChanged},
+    cmdclass={"build_ext": BuildChanged, "install_data": InstallStartupFile},
 )

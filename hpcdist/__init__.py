@@ -126,6 +126,8 @@ def __dir__() -> list[str]:
 
 
 def __getattr__(name: str) -> Any:
+    if name == "wrap":
+        importlib.import_module("mpi4py.MPI")  # under the drop-in's launcher, this import loads the module of `wrap`
     if name in _MODULE_OF:
         globals()[name] = getattr(importlib.import_module(f"hpcdist.{_MODULE_OF[name]}"), name)
     elif name == "cost":

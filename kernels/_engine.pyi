@@ -91,3 +91,26 @@ class Forward:
     """A descriptor that gives `function` on the class, and the instance's `attribute` on an instance."""
 
     def __new__(cls, function: Callable[..., Any], attribute: str, /) -> Forward: ...
+
+class Route:
+    """A collective method of the drop-in; see `hpcdist.dropin.dispatch`. It calls `function` for any unusual call."""
+
+    def __new__(
+        cls,
+        function: Callable[..., Any],
+        library: Callable[..., Any],
+        record: Callable[[int, int, int], None] | None,
+        lookup: tuple,
+        method: tuple,
+        /,
+    ) -> Route: ...
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any: ...
+
+def add_or_match(no_offer: bytes, left: Any, right: Any, /) -> Any:
+    """See the function of this name in `hpcdist.dropin.objects`."""
+
+def sum_objects(bound: tuple, /, *arguments: Any, **keywords: Any) -> Any:
+    """Run a lowercase `allreduce`. `bound` has its Python version, mpi4py's, MPI.SUM, the addition and `no_offer`."""
+
+def as_method(function: Callable[..., Any], /) -> Any:
+    """Return a descriptor that binds `function` to an instance."""

@@ -109,6 +109,7 @@ class BlockingCalls:
         programs: The programs for host arrays.
         is_one_node: Whether all ranks share memory.
         enter: The C engine's method of that name, or a function that refuses every call.
+        bare_check: The loaded program of `same_call`.
     """
 
     def __init__(self, transport: MpiTransport, zero_copy: bool = True) -> None:
@@ -131,7 +132,7 @@ class BlockingCalls:
         self.executor = Executor(transport, transport.take_tag(), compiled, banks, payload_nbytes=payload_nbytes)
         self.programs = SizeClasses(self.executor, not_bounced)
         self.enter: Callable[..., int] = self.executor.engine.enter if compiled else _refuse
-        self._bare_check = self.executor.load(self.programs.bare_check("a blocking call", 1))
+        self.bare_check = self.executor.load(self.programs.bare_check("a blocking call", 1))
         self._entries: set[tuple] = set()
         self._has_read_table = False
         self._trouble: Exception | None = None  # why this rank could not take part in the current call
@@ -191,7 +192,7 @@ class BlockingCalls:
 
         This takes the place of a call's own check, so other ranks may be running any program meanwhile.
         """
-        return self.executor.run(self._bare_check, RunArguments(key=key))
+        return self.executor.run(self.bare_check, RunArguments(key=key))
 
     # --- calls that succeed ---
 

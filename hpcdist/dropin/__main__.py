@@ -7,21 +7,22 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 
-from mpi4py.run import run_command_line
+from hpcdist.dropin import startup
+from hpcdist.dropin.program import run
 
-from hpcdist.dropin import torch_backend
-from hpcdist.mpi.torch_variables import from_launcher
-from hpcdist.util.import_hooks import after_import
+IMPORTS_TORCH = re.compile(rb"\b(?:import|from)\s+(?:[\w.]+\s*,\s*)*torch\b")
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m hpcdist.dropin",
         usage="%(prog)s [--always] [--report] (SCRIPT | -m MODULE | -c CODE) [ARGS ...]",
-        description="Run an unmodified program on hpcdist: the blocking buffer collectives of mpi4py, and the "
+        description="Run an unmodified program on hpcdist: the blocking collectives of mpi4py, and the "
         "torch.distributed groups that would use Gloo or MPI. Pass the same options on all ranks.",
         allow_abbrev=False,
     )
@@ -32,7 +33,9 @@ def _parser() -> argparse.ArgumentParser:
         "collectives such as Bcast then synchronize the ranks.",
     )
     parser.add_argument(
-        "--report", action="store_true", help="At exit, print how many of rank 0's calls took each path."
+        "--report",
+        action="store_true",
+        help="At exit, print the calls, bytes and time of rank 0's collectives by path.",
     )
     return parser
 
@@ -46,16 +49,17 @@ def main(arguments: Sequence[str]) -> None:
         parser.error("name the program to run, for example script.py")
     if program[0] not in ("-m", "-c", "-") and not os.path.exists(program[0]):
         parser.error(f"the script {program[0]} does not exist")
+    startup.turn_on(options.always, options.report)
+    startup.redirect_torch()
+    if IMPORTS_TORCH.search(_source(program)):  # it may read the variables before that import
+        startup.set_torch_variables()
+    run(program)
 
-    def wrap_world() -> None:
-        from hpcdist.dropin.communicator import replace_world
 
-        replace_world(options.always, options.report)
-
-    after_import("mpi4py.MPI", wrap_world)
-    after_import(torch_backend.C10D, torch_backend.redirect)
-    os.environ.update(from_launcher(os.environ) | dict(os.environ))
-    run_command_line(program)
+def _source(program: Sequence[str]) -> bytes:
+    if program[0] == "-c":
+        return os.fsencode(program[1])
+    return Path(program[0]).read_bytes() if os.path.isfile(program[0]) else b""
 
 
 if __name__ == "__main__":

@@ -1,15 +1,12 @@
-"""Read mpi4py's buffer specifications, such as `array` or `[array, count, MPI.FLOAT]`.
+"""The memory of mpi4py's buffer specifications, as NumPy arrays.
 
-The size of a message is known for every valid specification, because the ranks route by it. Its memory is available
-only if hpcdist can use it: in host memory, within the buffer's bounds, and of a predefined datatype without gaps.
+It is available only if hpcdist can use it: in host memory, within the buffer's bounds, and of a predefined datatype
+without gaps.
 """
 
 from __future__ import annotations
 
-import ctypes
 import operator
-import struct
-import sys
 from itertools import accumulate
 from numbers import Integral
 from typing import Any, NamedTuple
@@ -19,17 +16,9 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.device.host_arrays import is_on_device
+from hpcdist.dropin.specifications import bytes_and_type, entries_in, fields, measure
 
 Bytes = NDArray[np.uint8]
-INVALID = (ArithmeticError, AttributeError, BufferError, KeyError, TypeError, ValueError, MPI.Exception)
-NATIVE_ORDER = "@<" if sys.byteorder == "little" else "@>"  # prefixes of a buffer's format
-DLPACK_KINDS = {0: "i", 1: "u", 2: "f", 5: "c", 6: "b"}  # by DLDataTypeCode
-DLPACK_TYPE_OFFSETS = {b"dltensor": 20, b"dltensor_versioned": 52}  # of the DLDataType, by the capsule's name
-
-_capsule_name = ctypes.PYFUNCTYPE(ctypes.c_char_p, ctypes.py_object)(("PyCapsule_GetName", ctypes.pythonapi))
-_capsule_pointer = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.py_object, ctypes.c_char_p)(
-    ("PyCapsule_GetPointer", ctypes.pythonapi)
-)
 
 
 class Message(NamedTuple):
@@ -85,91 +74,25 @@ class Vector(NamedTuple):
             self.block(rank)[:] = data[end - self.sizes[rank] : end]
 
 
-def is_in_place(specification: Any) -> bool:
-    """Return whether mpi4py takes an argument as MPI_IN_PLACE."""
-    return specification is None or specification is MPI.IN_PLACE
-
-
-def _fields(specification: Any, pairs: Any) -> tuple[Any, Any, Any, Any]:
-    """Return (buffer, counts, displacements, datatype). `pairs` are the types that can hold the middle two."""
-    if not isinstance(specification, list | tuple):
-        return specification, None, None, None
-    if len(specification) == 4:
-        return tuple(specification)
-    if len(specification) == 2 and isinstance(specification[1], MPI.Datatype | str):
-        return specification[0], None, None, specification[1]
-    buffer, counts, datatype = (*specification, None) if len(specification) == 2 else specification
-    counts, displacements = counts if isinstance(counts, pairs) else (counts, None)
-    return buffer, counts, displacements, datatype
-
-
-def _raw(buffer: Any) -> MPI.buffer:
-    """Return the bytes of any object that mpi4py accepts, writable if the object is."""
-    try:
-        return MPI.buffer.frombuffer(buffer)
-    except (BufferError, TypeError, ValueError):
-        return MPI.buffer.frombuffer(buffer, readonly=True)
-
-
-def _type_code(buffer: Any) -> str | None:
-    """Return the type code of a buffer's elements, from the protocol that mpi4py would use, or None if it has none."""
-    try:
-        return memoryview(buffer).format.lstrip(NATIVE_ORDER)
-    except TypeError:
-        if not hasattr(buffer, "__dlpack__"):
-            return np.dtype(buffer.__cuda_array_interface__["typestr"]).char
-    try:
-        capsule = buffer.__dlpack__(max_version=(1, 0))
-    except TypeError:
-        capsule = buffer.__dlpack__()
-    name = _capsule_name(capsule)  # NumPy could not import a capsule of device memory, so read its header directly
-    code, bits, lanes = struct.unpack(
-        "BBH", ctypes.string_at(_capsule_pointer(capsule, name) + DLPACK_TYPE_OFFSETS[name], 4)
-    )
-    return (
-        np.dtype(f"{DLPACK_KINDS[code]}{bits // 8}").char if code in DLPACK_KINDS and lanes == 1 and bits >= 8 else None
-    )
-
-
-def _memory_and_type(buffer: Any, datatype: Any) -> tuple[Bytes | None, int, MPI.Datatype, int, int]:
-    """Return the usable memory or None, its length in bytes, the datatype, and the type's size and extent."""
-    if buffer is None or buffer is MPI.BOTTOM:
-        raw, usable = MPI.buffer(), buffer is None
-    else:
-        raw, usable = _raw(buffer), not is_on_device(buffer)
-    if datatype is None and (datatype := _type_code(buffer)) is None:
-        datatype, usable = MPI.BYTE, False
-    if isinstance(datatype, str):
-        datatype = MPI.Datatype.fromcode(datatype)
-    size, extent = datatype.size, datatype.extent
-    usable = usable and datatype.is_predefined and size == extent
-    return np.frombuffer(raw, np.uint8) if usable else None, len(raw), datatype, size, extent  # type: ignore[call-overload]
-
-
-def _entries(nbytes: int, extent: int) -> int:
-    if nbytes and (extent <= 0 or nbytes % extent):
-        raise ValueError(f"{nbytes} bytes are not a whole number of entries")
-    return nbytes and nbytes // extent
+def _usable_memory(owner: Any, raw: Any, datatype: MPI.Datatype) -> Bytes | None:
+    is_plain = datatype.is_predefined and datatype.size == datatype.extent
+    return np.frombuffer(raw, np.uint8) if is_plain and owner is not MPI.BOTTOM and not is_on_device(owner) else None
 
 
 def message(specification: Any, blocks: int = 1) -> Message:
     """Read the specification of `blocks` equal blocks. Raise one of `INVALID` if mpi4py would reject it too."""
-    buffer, count, displacement, datatype = _fields(specification, list | tuple)
-    memory, length, datatype, size, extent = _memory_and_type(buffer, datatype)
-    offset = 0 if displacement is None else operator.index(displacement) * extent
-    count = _entries(_entries(length - offset, extent), blocks) if count is None else operator.index(count)
-    if min(count, offset) < 0:
-        raise ValueError("counts and displacements must not be negative")
-    end = offset + blocks * count * size
-    return Message(datatype, count, count * size, None if memory is None or end > length else memory[offset:end])
+    owner, raw, datatype, offset, entries, nbytes = measure(specification, blocks)
+    memory, end = _usable_memory(owner, raw, datatype), offset + blocks * nbytes
+    return Message(datatype, entries, nbytes, None if memory is None or end > len(raw) else memory[offset:end])
 
 
 def vector(specification: Any, blocks: int) -> Vector:
     """Read the specification of `blocks` unequal blocks. Raise one of `INVALID` if mpi4py would reject it too."""
-    buffer, counts, displacements, datatype = _fields(specification, tuple)
-    memory, length, _, size, extent = _memory_and_type(buffer, datatype)
+    buffer, counts, displacements, datatype = fields(specification, tuple)
+    raw, datatype = bytes_and_type(buffer, datatype)
+    memory, length, size, extent = _usable_memory(buffer, raw, datatype), len(raw), datatype.size, datatype.extent
     if counts is None:
-        each, extra = divmod(_entries(length, extent), blocks)
+        each, extra = divmod(entries_in(length, extent), blocks)
         counts = [each + (rank < extra) for rank in range(blocks)]
     counts = numbers(counts, blocks)
     if displacements is None:

@@ -1,25 +1,28 @@
-"""Count which path each call of a wrapped communicator takes, for `python -m hpcdist.dropin --report`."""
+"""The calls, bytes and time of each collective method and path, for the drop-in's `--report`."""
 
 from __future__ import annotations
 
 import sys
-from collections import Counter
+from collections.abc import Callable
+from functools import wraps
+from time import perf_counter_ns
+from typing import Any
 
 from mpi4py import MPI
 
+from hpcdist.util.sizes import format_bytes
+
 # The paths of a call. All but the first are reasons for handing it to the MPI library.
-SERVED = "hpcdist"
-FASTER = "MPI: faster"
-BUFFERS = "MPI: buffers"  # some rank's datatype or memory is not supported
-NOT_COVERED = "MPI: not covered"  # the method, the operator or the communicator
-PATHS = (SERVED, FASTER, BUFFERS, NOT_COVERED)
+SERVED, FASTER, BUFFERS, NOT_COVERED = range(4)
+PATHS = ("hpcdist", "MPI: faster", "MPI: buffers", "MPI: not covered")
 
 
 class Report:
-    """The number of calls of each method that took each path on this rank."""
+    """The collective calls of this rank."""
 
     def __init__(self) -> None:
-        self._counts: Counter[tuple[str, str]] = Counter()
+        self._totals: dict[tuple[str, int], list[int]] = {}  # calls, bytes and nanoseconds, by method and path
+        self._began = perf_counter_ns()
         self._rank: int | None = None
         self._note_rank()
 
@@ -28,19 +31,45 @@ class Report:
         if MPI.Is_initialized() and not MPI.Is_finalized():
             self._rank = MPI.COMM_WORLD.rank
 
-    def count(self, method: str, path: str) -> None:
-        """Record one call."""
-        if self._rank is None:
+    def record(self, method: str, path: int, nbytes: int, nanoseconds: int) -> None:
+        """Add one call."""
+        if (totals := self._totals.get((method, path))) is None:
             self._note_rank()
-        self._counts[method, path] += 1
+            totals = self._totals.setdefault((method, path), [0, 0, 0])
+        totals[0] += 1
+        totals[1] += nbytes
+        totals[2] += nanoseconds
+
+    def timed(self, name: str, library: Callable[..., Any], is_muted: Callable[[], bool]) -> Callable[..., Any]:
+        """Return mpi4py's method `library`, recorded as not covered unless `is_muted()`."""
+
+        @wraps(library)
+        def method(comm: MPI.Intracomm, /, *arguments: Any, **keywords: Any) -> Any:
+            began = perf_counter_ns()
+            result = library(comm, *arguments, **keywords)
+            elapsed = perf_counter_ns() - began
+            if not is_muted():
+                self.record(name, NOT_COVERED, nbytes_of(*arguments, *keywords.values()), elapsed)
+            return result
+
+        return method
 
     def text(self) -> str:
-        """Return a table with one row per method, and a total."""
-        methods = sorted({method for method, _ in self._counts})
-        rows = [(method, [self._counts[method, path] for path in PATHS]) for method in methods]
-        rows.append(("total", [sum(counts[column] for _, counts in rows) for column in range(len(PATHS))]))
-        lines = ["hpcdist.dropin: calls of rank 0 by path", f"{'':24}" + "".join(f"{path:>18}" for path in PATHS)]
-        lines += [f"{method:24}" + "".join(f"{count:18}" for count in counts) for method, counts in rows]
+        """Return a table with one row per method and path, the longest first, and the share of the run."""
+        run = perf_counter_ns() - self._began
+        lines = [
+            "hpcdist.dropin: the collectives of rank 0",
+            f"{'method':22}{'path':17}{'calls':>10}{'bytes':>12}{'time':>13}{'of the run':>12}",
+        ]
+        for (method, path), (calls, nbytes, time) in sorted(self._totals.items(), key=lambda row: -row[1][2]):
+            figures = f"{calls:10}{format_bytes(nbytes):>12}{time / 1e6:10.3f} ms{100 * time / run:10.1f} %"
+            lines.append(f"{method:22}{PATHS[path]:17}{figures}")
+        total = sum(time for _, _, time in self._totals.values())
+        served = sum(time for (_, path), (_, _, time) in self._totals.items() if path == SERVED)
+        lines.append(
+            f"Collectives took {100 * total / run:.1f} % of the {run / 1e9:.3f} s since MPI was imported, "
+            f"and those on hpcdist {100 * served / run:.1f} %."
+        )
         return "\n".join(lines)
 
     def print_on_rank_0(self) -> None:
@@ -48,3 +77,12 @@ class Report:
         self._note_rank()
         if self._rank == 0:
             print(self.text(), file=sys.stderr, flush=True)
+
+
+def nbytes_of(*arguments: Any) -> int:
+    """Return the size of the first array among a call's arguments, or 0 if there is none."""
+    for argument in arguments:
+        buffer = argument[0] if type(argument) in (list, tuple) and argument else argument
+        if hasattr(type(buffer), "nbytes") and type(nbytes := buffer.nbytes) is int:
+            return nbytes
+    return 0

@@ -1,159 +1,229 @@
-"""Decide whether a call of a wrapped communicator runs on hpcdist or on the MPI library.
+"""Decide whether a call runs on hpcdist or on the MPI library. `kernels/engine/route.c` repeats the common cases.
 
-The decision has two stages. The first uses only what all ranks necessarily share: the method, the operator, the size
-in bytes, and the number of earlier calls. If it picks hpcdist, all ranks enter hpcdist's same-call check. A rank whose
-buffers hpcdist cannot use makes that check fail, and all ranks then call the library after all.
+The decision has two stages. The first uses only what all ranks necessarily share: the method, the size in bytes, and
+the operator with its datatype. It never changes for a communicator, so the same call always gives the same bits. If it
+picks hpcdist, all ranks enter hpcdist's same-call check. A rank whose buffers hpcdist cannot use makes that check fail,
+and all ranks then call the library after all.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import numpy as np
 from mpi4py import MPI
 
-from hpcdist.collectives.blocking import BlockingCalls
-from hpcdist.dropin import requests
-from hpcdist.dropin.messages import INVALID
-from hpcdist.dropin.report import BUFFERS, FASTER, NOT_COVERED, SERVED, Report
-from hpcdist.dropin.requests import DTYPES, OPS, Position, Request
-from hpcdist.executor.unbound.arguments import REFUSED
-from hpcdist.kernels.reduce import LOGICAL
-from hpcdist.mpi.failures import survives
-from hpcdist.transport.mpi import MpiTransport
-from hpcdist.util import watchdog
+from hpcdist.dropin import sizes
+from hpcdist.dropin.datatypes import OPERATORS, Datatypes
+from hpcdist.dropin.methods import RECVBUF, SENDBUF, Method
+from hpcdist.dropin.report import BUFFERS, FASTER, NOT_COVERED, SERVED
+from hpcdist.dropin.sizes import Sizes
+from hpcdist.dropin.specifications import INVALID, is_in_place, measure
+from hpcdist.dropin.survey import IDLE, largest_of, survey
+from hpcdist.mpi import failures  # its own import of MPI may be what loads this module
+from hpcdist.util.signals import DeferredSignals
 
-# The size in bytes (see `Request.nbytes`) above which hpcdist is faster, for each method that ever is. The limits are
-# ends of size classes, because the compiled entry of `Allreduce` serves every size of a class that it knows.
-ON_ONE_NODE = {"Allreduce": -1, "Reduce": 1 << 20, "Reduce_scatter": 1 << 17, "Reduce_scatter_block": 1 << 15}
-if MPI.get_vendor()[0] != "Intel MPI":  # which copies large blocks up to twice as fast
-    ON_ONE_NODE |= dict.fromkeys(("Allgather", "Alltoall", "Bcast", "Gather", "Scatter"), 1 << 20)
-BETWEEN_NODES = {"Allreduce": 1 << 16}
+if TYPE_CHECKING:
+    from hpcdist.dropin.engine import Engine, EngineHooks
 
-MAX_SERVED = 64  # communicators per process; each takes up to three of the library's, of which MPICH has 2048
-SHORT_LIVED = 8  # calls that another communicator than the world leaves to the library, as set-up takes milliseconds
-WORTH_SET_UP = 1 << 22  # bytes; a call of this size does not wait for those
 
-_served: set[Router] = set()
+class RouterState(NamedTuple):
+    """The part of a router that compiled code reads.
+
+    Attributes:
+        rank: This rank.
+        size: The number of ranks.
+        served: The packed sizes that are served, or for which Python has yet to decide.
+        otherwise: The path of all other sizes.
+        hooks: The compiled engine, if there is one yet.
+    """
+
+    rank: int
+    size: int
+    served: bytes
+    otherwise: int
+    hooks: EngineHooks | None
+
+
+class Call(NamedTuple):
+    """The properties of a call that are equal on all ranks. `width` is None if hpcdist does not cover the reduction."""
+
+    nbytes: int
+    width: int | None
+
+
+class _Thread(threading.local):
+    is_in_hpcdist = False  # hpcdist's own calls on its private communicators must go to the library
+
+
+THREAD = _Thread()
+
+
+class Routers:
+    """The routers of one policy. A router is freed together with its communicator.
+
+    Attributes:
+        always: Whether hpcdist runs every call that it covers.
+        states: Each router's state, by the communicator's handle.
+        datatypes: The datatypes and their operators.
+    """
+
+    def __init__(self, always: bool) -> None:
+        self.always, self.datatypes = always, Datatypes()
+        self.states: dict[int, RouterState] = {}
+        self._routers: dict[int, Router] = {}
+        self._keyvals: list[int] = []
+
+    def of(self, comm: MPI.Intracomm) -> Router | None:
+        """Return the router of a communicator, or None if its calls must go to the library. This is local."""
+        if THREAD.is_in_hpcdist:
+            return None
+        handle = comm.handle
+        if handle not in self._routers:
+            if not comm or not MPI.Is_initialized() or MPI.Is_finalized():
+                return None
+            if not self._keyvals:
+                self.datatypes.fill(orders_floats=self.always)
+                self._keyvals.append(MPI.Comm.Create_keyval(delete_fn=self._forget))
+            comm.Set_attr(self._keyvals[0], handle)
+            self._routers[handle] = Router(MPI.Intracomm(comm), self)
+        return self._routers[handle]
+
+    def _forget(self, _comm: MPI.Comm, _keyval: int, handle: int) -> None:
+        self.states.pop(handle, None)
+        if router := self._routers.pop(handle, None):
+            router.free()
 
 
 class Router:
-    """Routes the calls of one communicator. hpcdist is set up when the first call needs it."""
+    """Routes the calls of one communicator. Its ranks communicate only when a call may be served.
 
-    def __init__(self, comm: MPI.Intracomm, always: bool, report: Report | None) -> None:
+    Attributes:
+        is_usable: Whether hpcdist may serve the communicator at all.
+    """
+
+    def __init__(self, comm: MPI.Intracomm, routers: Routers) -> None:
         """Prepare for `comm`, which must not be wrapped. This does not communicate."""
-        self._comm, self._always, self._report = comm, always, report
-        self._at = Position(comm.rank, comm.size)
-        self._limits = ON_ONE_NODE  # until the set-up has shown where the ranks are
-        self._calls: BlockingCalls | None = None
-        self._enter: Callable[..., int] = lambda *_: REFUSED
-        self._usable = comm.size > 1 and not survives()  # a revoked communicator must interrupt its collectives
-        self._calls_to_skip = 0 if always or comm == MPI.COMM_WORLD else SHORT_LIVED
+        self._comm, self._routers, self._rank, self._size = comm, routers, comm.rank, comm.size
+        self._engine: Engine | None = None
+        self._release = IDLE.add  # module globals may be gone when a communicator is freed at exit
+        self._is_surveyed = False
+        self._allowed = sizes.EVERY  # narrows so that no call moves from the library to hpcdist
+        # A revoked communicator must interrupt its collectives, and spawned processes may run without the drop-in.
+        self._ranks = _world_ranks(comm)
+        self.is_usable = self._size > 1 and not failures.survives() and MPI.UNDEFINED not in self._ranks
+        self._use(sizes.EVERY if routers.always else sizes.BEFORE_SURVEY)
+
+    def _use(self, served: Sizes) -> None:
+        self._sizes = asked = served.within(self._allowed) if self.is_usable else sizes.NONE
+        if self.is_usable and not self._is_surveyed and self._allowed is sizes.EVERY:
+            asked = Sizes(asked | {"Reduce": sizes.EVERY["Reduce"]})  # `call` must see the first one
+        otherwise, hooks = FASTER if self.is_usable else NOT_COVERED, self._engine.hooks if self._engine else None
+        self._routers.states[self._comm.handle] = RouterState(self._rank, self._size, asked.packed(), otherwise, hooks)
 
     def free(self) -> None:
-        """Release what hpcdist holds for the communicator, which is being freed."""
-        _served.discard(self)
-        if self._calls and not MPI.Is_finalized():
-            self._calls.transport.free()
+        """Give up the engine of the communicator, which is being freed."""
+        if self._engine and self._engine.is_reusable:
+            self._release(self._engine)
 
-    def allreduce(self, sendbuf: Any, recvbuf: Any, op: Any) -> bool:
-        """Like `serve` for `Allreduce`, but take the common forms of its arguments straight to compiled code."""
+    def call(self, method: Method, arguments: dict[str, Any], library: Callable[[], object]) -> int:
+        """Run a call on hpcdist or by `library`, and return its path. Collective."""
         try:
-            if sendbuf is MPI.IN_PLACE:
-                buffer, out = _plain(recvbuf) if type(recvbuf) is list else recvbuf, None
-            elif type(recvbuf) is list:
-                buffer, out = _plain(sendbuf), _plain(recvbuf)
-            else:
-                buffer, out = sendbuf, recvbuf
-            name = OPS[op.handle]
-        except (AttributeError, KeyError, TypeError, ValueError):
-            return self.serve("Allreduce", sendbuf, recvbuf, op)
-        is_valid = out is not None or sendbuf is MPI.IN_PLACE
-        code = self._enter("allreduce", buffer, out, name, "auto", 0) if is_valid else REFUSED
-        if code == REFUSED:
-            return self.serve("Allreduce", sendbuf, recvbuf, op)
-        ran = not code or self._finish(code, (buffer, out))
-        if self._report:
-            self._report.count("Allreduce", SERVED if ran else BUFFERS)
-        return ran
-
-    def serve(self, method: str, *arguments: Any) -> bool:
-        """Run the mpi4py method on hpcdist if all ranks can and should, and return whether they did. Collective."""
-        path = self._path(method, arguments)
-        if self._report:
-            self._report.count(method, path)
-        return path is SERVED
-
-    def _path(self, method: str, arguments: tuple) -> str:
-        if not self._usable:
-            return NOT_COVERED
-        if not self._always and (method not in self._limits or _is_at_most(self._limits[method], method, arguments)):
-            return FASTER
-        try:
-            request: Request | None = getattr(requests, method.lower())(self._at, *arguments)
+            call = self._read(method, arguments)
         except INVALID:
-            return BUFFERS  # the library raises the error
-        if request is None:
-            return NOT_COVERED
-        if self._calls is None and self._is_faster(method, request):
-            self._calls_to_skip -= 1
-            if self._calls_to_skip < 0 or request.nbytes >= WORTH_SET_UP:
-                self._set_up()
-        if self._calls is None or not self._is_faster(method, request):
-            return FASTER if self._usable else NOT_COVERED
-        if request.prepare is None:
-            self._calls.same_call()
+            library()  # raises mpi4py's error
             return BUFFERS
-        given, finish = request.prepare()
-        if not self._calls.attempt(given):
-            return BUFFERS
-        finish()
-        return SERVED
+        if (path := self._path(method, call)) != SERVED:
+            if method.name == "Reduce" and not self._is_surveyed:  # a table must not change its bits later
+                self._allowed = Sizes(self._allowed | {"Reduce": self._sizes.get("Reduce", sizes.NEVER)})
+                self._use(self._sizes)
+            library()
+            return path
+        with DeferredSignals():
+            THREAD.is_in_hpcdist = True
+            try:
+                path = self._serve(method, call, arguments)
+            finally:
+                THREAD.is_in_hpcdist = False
+            if path != SERVED:
+                library()
+        return path
 
-    def _is_faster(self, method: str, request: Request) -> bool:
-        if self._always:
-            return True
-        return method in self._limits and request.nbytes > self._limits[method] and request.op not in LOGICAL
+    def _read(self, method: Method, arguments: dict[str, Any]) -> Call:
+        if not method.collective:
+            return Call(0, 1)
+        buffers, root = [*arguments.values()], arguments.get("root", 0)
+        if not 0 <= root < self._size:
+            raise ValueError("no such root")
+        has_source = not is_in_place(buffers[SENDBUF]) and (method.root_only != SENDBUF or root == self._rank)
+        first = SENDBUF if has_source else RECVBUF
+        has_blocks = method.has_blocks[SENDBUF if method.reduces else first]
+        measured = measure(buffers[first], self._size if has_blocks else 1)
+        if not method.reduces:
+            return Call(measured.nbytes, 1)
+        operator, plain = OPERATORS.get(arguments["op"].handle), self._routers.datatypes.get(measured.datatype.handle)
+        has_counts = arguments.get("recvcounts", ()) is not None  # otherwise mpi4py has to gather them first
+        return Call(
+            measured.nbytes,
+            plain.size if operator and plain and plain.operators & operator.bit and has_counts else None,
+        )
+
+    def _path(self, method: Method, call: Call) -> int:
+        if not self._sizes.serves(method, call.nbytes, None if method.reduces else 1):
+            return FASTER if self.is_usable else NOT_COVERED
+        if call.width is None:
+            return NOT_COVERED
+        return SERVED if self._sizes.serves(method, call.nbytes, call.width) else FASTER
+
+    def _serve(self, method: Method, call: Call, arguments: dict[str, Any]) -> int:
+        if not self._is_surveyed:
+            self._survey()
+        if not self._engine and self._path(method, call) == SERVED:
+            self._set_up()
+        if (path := self._path(method, call)) != SERVED:
+            return path
+        assert self._engine
+        return SERVED if self._engine.run(method, arguments) else BUFFERS
+
+    def _survey(self) -> None:
+        found, self._is_surveyed = survey(self._comm, self._ranks), True
+        if found.engine:
+            self._attach(found.engine)
+        elif self._routers.always or (found.is_compiled and found.has_table):
+            self._set_up()
+        else:
+            defaults = sizes.ON_ONE_NODE if found.is_one_host else sizes.BETWEEN_NODES
+            self._allowed = self._allowed.within(defaults if found.is_compiled else sizes.NONE)
+            self._allowed = self._allowed.within(sizes.LARGE if found.is_wasteful else sizes.EVERY)
+            self._use(defaults)
 
     def _set_up(self) -> None:
-        """Set hpcdist up on a private communicator, unless some rank serves too many already. Collective."""
-        has_room = np.array([len(_served) < MAX_SERVED])
-        self._comm.Allreduce(MPI.IN_PLACE, has_room, MPI.LAND)
-        self._usable = bool(has_room[0])
-        if not self._usable:
-            return
-        private: Any = self._comm.Split()  # unlike Dup, this does not call the program's attribute callbacks
-        with watchdog.only_on_request():
-            calls = BlockingCalls(MpiTransport(private), zero_copy=False)
-            private.Free()
-            self._calls = calls
-            _served.add(self)
-            calls.read_table()
-        self._enter, self._finish = calls.enter, calls.executor.finish
-        if not calls.is_one_node:
-            self._limits = BETWEEN_NODES if calls.executor.compiled and len(set(calls.transport.topology)) > 1 else {}
+        """Create an engine, unless some rank cannot have another. Collective."""
+        identity = 0
+        if not sys.is_finalizing():  # which rules out imports
+            from hpcdist.dropin.engine import Engine
+
+            identity = Engine.proposal()
+        identity, is_refused = largest_of(self._comm, identity, not identity)
+        self.is_usable = False  # and it stays so if the set-up raises an error
+        self._use(sizes.NONE)
+        if not is_refused:
+            engine, self.is_usable = Engine(self._comm, self._ranks, identity), True
+            self._attach(engine)
+
+    def _attach(self, engine: Engine) -> None:
+        self._engine = engine
+        self._use(sizes.EVERY if self._routers.always else engine.sizes)
 
 
-def _plain(specification: Any) -> Any:
-    """Return the array of `[array, datatype]` if the datatype is the array's own. Otherwise raise an exception."""
-    if type(specification) is not list:
-        raise TypeError
-    array, datatype = specification
-    if DTYPES[datatype.handle] != array.dtype or datatype == MPI.BYTE:
-        raise TypeError
-    return array
-
-
-def _is_at_most(limit: int, method: str, arguments: tuple) -> bool:
-    """Return True if one plain array shows that a call's routed size is at most `limit` bytes.
-
-    This spares small calls the time to read their specifications. It uses no argument that MPI ignores.
-    """
-    first, second = (arguments[1], arguments[0]) if method == "Scatter" else arguments[:2]
-    specification = second if first is MPI.IN_PLACE else first
-    if type(specification) is list and len(specification) == 2:
-        specification, datatype = specification
-        if type(datatype) is not MPI.Datatype or not datatype.is_predefined:
-            return False
-    return type(specification) is np.ndarray and specification.nbytes <= limit
+def _world_ranks(comm: MPI.Intracomm) -> Sequence[int]:
+    """Return the number in MPI.COMM_WORLD of each rank of `comm`, which may be MPI.UNDEFINED."""
+    if comm.Compare(MPI.COMM_WORLD) in (MPI.IDENT, MPI.CONGRUENT):
+        return range(comm.size)
+    group, world = comm.Get_group(), MPI.COMM_WORLD.Get_group()
+    ranks = group.Translate_ranks(None, world)
+    group.Free()
+    world.Free()
+    return ranks

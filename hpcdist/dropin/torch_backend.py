@@ -11,8 +11,8 @@ from typing import Any
 
 from hpcdist.adapters.backend import NAME
 from hpcdist.adapters.backend.entry import register
+from hpcdist.dropin.startup import C10D
 
-C10D = "torch.distributed.distributed_c10d"
 REPLACED = ("gloo", "mpi", "cpu:gloo", "cpu:mpi")
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from mpi4py import MPI
 
-from hpcdist.mpi.cvars import value_of
+from hpcdist.mpi import cvars
 
 DETECTION_TIMEOUT = 1.0  # seconds to allow for MPI to detect a dead process
 
@@ -34,7 +34,7 @@ def can_revoke() -> bool:
 @cache
 def survives() -> bool:
     """Return whether the MPI library supports ULFM and has it enabled, so that the job tolerates rank failures."""
-    return can_revoke() and value_of("mpi_ft_enable") != 0
+    return can_revoke() and cvars.value_of("mpi_ft_enable") != 0
 
 
 def unless_lost(call: Callable[..., Any], *arguments: Any, **named: Any) -> Any:

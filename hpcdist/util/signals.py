@@ -1,14 +1,22 @@
-"""Context managers that install signal handlers for the duration of a block."""
+"""Context managers that install or defer signal handlers for the duration of a block."""
 
 from __future__ import annotations
 
+import ctypes
+import importlib
 import signal
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 
 Handler = Callable[[int, FrameType | None], object] | signal.Handlers
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+SIGACTION_NBYTES = 256  # more than any struct sigaction
+
+_NUMBERS = range(1, signal.NSIG)
+_raw = importlib.import_module("_signal")  # `signal` converts each result to an enum, which is slow
+_sigaction = ctypes.PyDLL(None).sigaction
 
 
 @contextmanager
@@ -33,3 +41,50 @@ def interrupt_on_termination() -> Iterator[None]:
 
     with handled(ENDINGS, end):
         yield
+
+
+class DeferredSignals:
+    """A `with` block whose signals are handled only at its end, as they are after a call of a C function.
+
+    Only Python's handlers are replaced meanwhile. The process's own signal actions and their flags stay as they are.
+    """
+
+    def __init__(self) -> None:
+        self._handlers: dict[int, Callable[[int, FrameType | None], object]] = {}
+        self._pending: dict[int, FrameType | None] = {}
+        self._is_deferring = False
+
+    def __enter__(self) -> None:
+        if threading.current_thread() is threading.main_thread():
+            handlers = zip(_NUMBERS, map(_raw.getsignal, _NUMBERS), strict=True)
+            self._handlers = {number: handler for number, handler in handlers if callable(handler)}
+            for number in self._handlers:
+                _replace_handler(number, self._note)
+            self._is_deferring = True
+
+    def _note(self, number: int, frame: FrameType | None) -> None:
+        if self._is_deferring:
+            self._pending[number] = frame
+        else:
+            self._handlers[number](number, frame)
+
+    def __exit__(self, *_: object) -> None:
+        for number, handler in self._handlers.items():
+            _replace_handler(number, handler)
+        self._is_deferring = False
+        self._deliver()
+
+    def _deliver(self) -> None:
+        if self._pending:
+            number = min(self._pending)
+            try:
+                self._handlers[number](number, self._pending.pop(number))
+            finally:
+                self._deliver()
+
+
+def _replace_handler(number: int, handler: Callable[[int, FrameType | None], object]) -> None:
+    action = ctypes.create_string_buffer(SIGACTION_NBYTES)
+    _sigaction(number, None, action)
+    _raw.signal(number, handler)
+    _sigaction(number, action, None)

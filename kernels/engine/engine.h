@@ -189,5 +189,6 @@ int start_message(Engine *engine, const Instruction *instruction, char *memory, 
 int await_message(Engine *engine, Message *message, Patience patience);
 int await_flag(const Engine *engine, const BankHeader *header, uint64_t goal, Patience patience);
 int read_process(int process, char *target, const char *source, int64_t nbytes);
+int64_t now_ns(void);
 
 #endif

@@ -247,13 +247,27 @@ PyTypeObject EngineType = {
     .tp_members = engine_members,
 };
 
-static PyModuleDef definition = {.m_base = PyModuleDef_HEAD_INIT, .m_name = "hpcdist.kernels._engine", .m_size = -1};
+static PyMethodDef functions[] = {
+    {"add_or_match", (PyCFunction)(void (*)(void))add_or_match, METH_FASTCALL, NULL},
+    {"sum_objects", (PyCFunction)(void (*)(void))sum_objects, METH_FASTCALL | METH_KEYWORDS, NULL},
+    {"as_method", as_method, METH_O, NULL},
+    {NULL, NULL, 0, NULL},
+};
+
+static PyModuleDef definition = {
+    .m_base = PyModuleDef_HEAD_INIT,
+    .m_name = "hpcdist.kernels._engine",
+    .m_size = -1,
+    .m_methods = functions,
+};
 
 PyMODINIT_FUNC PyInit__engine(void) {
-    PyObject *module = import_numpy() < 0 ? NULL : PyModule_Create(&definition);
-    if (module && (PyModule_AddType(module, &ProgramType) < 0 || PyModule_AddType(module, &EngineType) < 0 ||
-                   PyModule_AddType(module, &ShortcutType) < 0 || PyModule_AddType(module, &ForwardType) < 0)) {
-        Py_CLEAR(module);
+    PyTypeObject *types[] = {&ProgramType, &EngineType, &ShortcutType, &ForwardType, &RouteType};
+    PyObject *module = PyModule_Create(&definition);
+    for (size_t i = 0; module && i < sizeof types / sizeof(PyTypeObject *); i++) {
+        if (PyModule_AddType(module, types[i]) < 0) {
+            Py_CLEAR(module);
+        }
     }
     return module;
 }

@@ -34,6 +34,33 @@ extern PyTypeObject ProgramType;
 extern PyTypeObject EngineType;
 extern PyTypeObject ShortcutType;
 extern PyTypeObject ForwardType;
+extern PyTypeObject RouteType;
+
+/* The place of the handle in mpi4py's objects. */
+typedef struct {
+    Py_ssize_t offset;
+    Py_ssize_t size;
+} Handles;
+
+/* Return a borrowed reference to the value that `dict` has for the handle of an mpi4py object, or NULL. */
+static inline PyObject *by_handle(const Handles *handles, PyObject *dict, PyObject *object) {
+    const char *field = (const char *)object + handles->offset;
+    PyObject *handle =
+        PyLong_FromSize_t(handles->size == sizeof(unsigned) ? *(const unsigned *)field : *(const size_t *)field);
+    PyObject *value = handle ? PyDict_GetItemWithError(dict, handle) : NULL;
+    Py_XDECREF(handle);
+    return value;
+}
+
+/* Return the position of a keyword in a tuple of parameter names, or -1. The compiler interns both. */
+static inline Py_ssize_t index_in(PyObject *names, PyObject *keyword) {
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(names); i++) {
+        if (PyTuple_GET_ITEM(names, i) == keyword) {
+            return i;
+        }
+    }
+    return -1;
+}
 
 /* Make space for running `program`, or set an exception and return false. The engine must not be running. */
 bool reserve_for(EngineObject *self, const Program *program);
@@ -61,9 +88,23 @@ int enter(EngineObject *self, PyObject *const *arguments, Part *part);
 /* Return a flat view of a part of a writable, contiguous array. */
 PyObject *view_of(PyObject *whole, Part part);
 
-int import_numpy(void);
+/* Return a flat array of the NumPy type `code` that does not own its memory. */
+PyObject *array_at(char *memory, Py_ssize_t count, int code, bool is_writable);
+
 PyObject *engine_add_entry(EngineObject *self, PyObject *arguments);
 PyObject *engine_clear_entries(EngineObject *self, PyObject *unused);
 PyObject *engine_enter(EngineObject *self, PyObject *const *arguments, Py_ssize_t count);
+
+/* --- shortcut.c: the parts of a type that make it behave like a Python function --- */
+
+PyObject *bind_method(PyObject *self, PyObject *instance, PyObject *type);
+extern PyMethodDef function_methods[];
+extern PyGetSetDef function_properties[];
+
+/* --- objects.c --- */
+
+PyObject *add_or_match(PyObject *module, PyObject *const *given, Py_ssize_t count);
+PyObject *sum_objects(PyObject *module, PyObject *const *given, Py_ssize_t count, PyObject *keywords);
+PyObject *as_method(PyObject *module, PyObject *callable);
 
 #endif

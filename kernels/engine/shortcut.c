@@ -13,23 +13,13 @@ typedef struct {
     PyObject *complete;
     PyObject *engines;
     PyTypeObject *comm_type;
-    Py_ssize_t handle_offset;
-    Py_ssize_t handle_size;
+    Handles handles;
     PyObject *names; /* of the parameters */
     const char *slots;
     int positional;
     PyObject *defaults[SLOTS]; /* NULL if the argument is required */
     int returns;
 } ShortcutObject;
-
-static inline Py_ssize_t parameter_named(const ShortcutObject *self, PyObject *name) {
-    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(self->names); i++) {
-        if (PyTuple_GET_ITEM(self->names, i) == name) { /* the compiler interns keywords */
-            return i;
-        }
-    }
-    return -1;
-}
 
 /* Sort the arguments into `values`. Return false for any call that is not plainly valid. */
 static inline bool assign(const ShortcutObject *self, PyObject *const *given, Py_ssize_t count, PyObject *keywords,
@@ -39,7 +29,7 @@ static inline bool assign(const ShortcutObject *self, PyObject *const *given, Py
         return false;
     }
     for (Py_ssize_t i = 0; i < count + (keywords ? PyTuple_GET_SIZE(keywords) : 0); i++) {
-        Py_ssize_t parameter = i < count ? i : parameter_named(self, PyTuple_GET_ITEM(keywords, i - count));
+        Py_ssize_t parameter = i < count ? i : index_in(self->names, PyTuple_GET_ITEM(keywords, i - count));
         if ((i >= count && parameter < count) || (self->slots[parameter] == UNUSED && given[i] != Py_None)) {
             return false;
         }
@@ -50,11 +40,7 @@ static inline bool assign(const ShortcutObject *self, PyObject *const *given, Py
 
 /* Return a borrowed reference to the engine of an mpi4py communicator, or NULL. */
 static inline PyObject *engine_of(const ShortcutObject *self, PyObject *comm) {
-    const char *field = (const char *)comm + self->handle_offset;
-    size_t value = self->handle_size == sizeof(unsigned) ? *(const unsigned *)field : *(const size_t *)field;
-    PyObject *handle = PyLong_FromSize_t(value);
-    PyObject *engine = handle ? PyDict_GetItemWithError(self->engines, handle) : NULL;
-    Py_XDECREF(handle);
+    PyObject *engine = by_handle(&self->handles, self->engines, comm);
     return engine && Py_IS_TYPE(engine, &EngineType) ? engine : NULL;
 }
 
@@ -89,8 +75,8 @@ static PyObject *shortcut_new(PyTypeObject *type, PyObject *arguments, PyObject 
     PyObject *defaults = NULL;
     Py_ssize_t slot_count = 0;
     if (!self || !PyArg_ParseTuple(arguments, "OO(O!O!nn)O!y#iO!i", &self->function, &self->complete, &PyDict_Type,
-                                   &self->engines, &PyType_Type, &self->comm_type, &self->handle_offset,
-                                   &self->handle_size, &PyTuple_Type, &self->names, &self->slots, &slot_count,
+                                   &self->engines, &PyType_Type, &self->comm_type, &self->handles.offset,
+                                   &self->handles.size, &PyTuple_Type, &self->names, &self->slots, &slot_count,
                                    &self->positional, &PyTuple_Type, &defaults, &self->returns)) {
         Py_XDECREF(self);
         return NULL;
@@ -117,7 +103,7 @@ static void shortcut_dealloc(ShortcutObject *self) {
 
 /* Like a function, it binds as a method, and is pickled and shown by its name. */
 
-static PyObject *shortcut_get(PyObject *self, PyObject *instance, PyObject *Py_UNUSED(type)) {
+PyObject *bind_method(PyObject *self, PyObject *instance, PyObject *Py_UNUSED(type)) {
     return instance && instance != Py_None ? PyMethod_New(self, instance) : Py_NewRef(self);
 }
 
@@ -127,9 +113,9 @@ static PyObject *shortcut_reduce(PyObject *self, PyObject *Py_UNUSED(unused)) {
 
 static PyObject *shortcut_repr(ShortcutObject *self) { return PyObject_Repr(self->function); }
 
-static PyMethodDef shortcut_methods[] = {{"__reduce__", shortcut_reduce, METH_NOARGS, NULL}, {NULL, NULL, 0, NULL}};
+PyMethodDef function_methods[] = {{"__reduce__", shortcut_reduce, METH_NOARGS, NULL}, {NULL, NULL, 0, NULL}};
 
-static PyGetSetDef shortcut_properties[] = {
+PyGetSetDef function_properties[] = {
     {"__dict__", PyObject_GenericGetDict, PyObject_GenericSetDict, NULL, NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };
@@ -145,10 +131,10 @@ PyTypeObject ShortcutType = {
     .tp_vectorcall_offset = offsetof(ShortcutObject, vectorcall),
     .tp_dictoffset = offsetof(ShortcutObject, attributes),
     .tp_weaklistoffset = offsetof(ShortcutObject, weak_references),
-    .tp_descr_get = shortcut_get,
+    .tp_descr_get = bind_method,
     .tp_repr = (reprfunc)shortcut_repr,
-    .tp_methods = shortcut_methods,
-    .tp_getset = shortcut_properties,
+    .tp_methods = function_methods,
+    .tp_getset = function_properties,
 };
 
 /* The type `Forward`: a method that each instance replaces with a callable of its own, even if it is `__call__`. */

@@ -50,6 +50,7 @@ class Executor:
         compiled: Whether the engine is the C extension.
         banks: The shared memory of this node, or None if the ranks only exchange messages.
         engine: The interpreter.
+        last_position: The fields of the `Position` at which the current run last returned from the engine, if it has.
     """
 
     def __init__(
@@ -81,7 +82,7 @@ class Executor:
         # Its source is this rank, because a probe for any source fails once some rank has died.
         self.drive_mpi = partial(transport.comm.Iprobe, transport.comm.Get_rank(), transport.answering(tag))
         self._rest: Callable[[Hashable], object] | None = None
-        self._position: Position | None = None
+        self.last_position: tuple | None = None
 
     def _laid_out(self, arrays: Sequence[tuple[int, int]]) -> Layout:
         banks, checks = self.banks, (*map(address_of, self._checks), self._checks.shape[1])
@@ -162,7 +163,7 @@ class Executor:
         try:
             code = self.engine.resume(True) if code is None else code
             while code == PENDING:
-                self._position = position = Position(*self.engine.position())
+                self.last_position = position = self.engine.position()
                 self.drive_mpi()  # other ranks may be blocked in MPI until this rank makes progress
                 if self._rest:
                     self._rest((self.runs, position[2:5]))
@@ -172,7 +173,7 @@ class Executor:
         except BaseException:
             _IN_FLIGHT.append((self, owners))
             raise
-        self._position = None
+        self.last_position = None
         return code == DONE
 
     def error(self, code: int) -> Exception:
@@ -193,8 +194,8 @@ class Executor:
         """Return where the run is, or was last seen waiting if another thread is advancing it. None between runs."""
         if not self.engine.running:
             return None
-        current = self.engine.position()
-        return Position(*current) if current else self._position
+        current = self.engine.position() or self.last_position
+        return Position(*current) if current else None
 
     def progress(self) -> Hashable | None:
         """Return a value that changes as the run advances, or None between runs. For the watchdog."""

@@ -1,0 +1,92 @@
+"""Build the collective methods of the drop-in's communicators."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial, update_wrapper
+from time import perf_counter_ns
+from typing import Any
+
+from mpi4py import MPI
+
+from hpcdist.dropin.datatypes import OPERATORS
+from hpcdist.dropin.methods import SIZED, SLOTS, UNSIZED, Method
+from hpcdist.dropin.objects import allreduce_method
+from hpcdist.dropin.report import FASTER, NOT_COVERED, Report, nbytes_of
+from hpcdist.dropin.router import THREAD, Routers
+from hpcdist.kernels.extension import ENGINE, load
+
+# The collectives that always go to the library. Nonblocking ones do so because their requests must work in `Waitall`.
+_BLOCKING = ("Scan", "Exscan", "Alltoallw")
+_OF_OBJECTS = ("barrier", "bcast", "gather", "scatter", "allgather", "alltoall", "reduce", "scan", "exscan")
+_NONBLOCKING = [f"I{name.lower()}" for name in (*_BLOCKING, *(method.name for method in (*SIZED, *UNSIZED)))]
+UNCOVERED = (*_BLOCKING, *_OF_OBJECTS, *_NONBLOCKING)
+
+# mpi4py's own methods, taken before `startup` replaces any.
+LIBRARY = {
+    name: getattr(MPI.Intracomm, name)
+    for name in (*UNCOVERED, "allreduce", *(method.name for method in (*SIZED, *UNSIZED)))
+}
+
+
+def methods_for(routers: Routers, report: Report | None) -> dict[str, Any]:
+    """Return the methods that replace mpi4py's, by name. Those that would only call the library are left out."""
+    methods = {method.name: _routed(method, routers, report) for method in SIZED}
+    if routers.always or report:
+        methods |= {method.name: _in_python(method, routers, report) for method in UNSIZED}
+    if report:
+        methods |= {name: report.timed(name, LIBRARY[name], lambda: THREAD.is_in_hpcdist) for name in UNCOVERED}
+    buffer_method = partial(_call, SIZED[0], routers) if report else methods["Allreduce"]
+    return methods | {"allreduce": allreduce_method(routers, report, buffer_method)}
+
+
+def _call(method: Method, routers: Routers, comm: MPI.Intracomm, /, *arguments: Any, **keywords: Any) -> int:
+    """Run one call, and return its path."""
+    library = partial(LIBRARY[method.name], comm, *arguments, **keywords)
+    path, router = FASTER, None
+    if method.collective or routers.always:
+        try:
+            bound, path = method.bind(arguments, keywords), NOT_COVERED
+        except (KeyError, TypeError):
+            pass  # mpi4py raises its own error below
+        else:
+            router = routers.of(comm)
+    if router:
+        return router.call(method, bound, library)
+    library()
+    return path
+
+
+def _in_python(method: Method, routers: Routers, report: Report | None) -> Callable[..., None]:
+    def function(comm: MPI.Intracomm, /, *arguments: Any, **keywords: Any) -> None:
+        began = perf_counter_ns()
+        path = _call(method, routers, comm, *arguments, **keywords)
+        if report and not THREAD.is_in_hpcdist:
+            report.record(method.name, path, nbytes_of(*arguments, *keywords.values()), perf_counter_ns() - began)
+
+    return update_wrapper(function, LIBRARY[method.name])
+
+
+def _routed(method: Method, routers: Routers, report: Report | None) -> Callable[..., None]:
+    """Return a method that takes the common forms of its arguments to the library or the engine in compiled code."""
+    function, library = _in_python(method, routers, report), LIBRARY[method.name]
+    if (extension := load(ENGINE).module) is None:
+        return function
+    world = MPI.COMM_WORLD
+    handles = MPI._addressof(world) - id(world), MPI._sizeof(world)
+    tables = routers.states, OPERATORS, routers.datatypes
+    lookup = *tables, MPI.Intracomm, MPI.Datatype, MPI.SUM, MPI.IN_PLACE, *handles
+    collective = None if "recvcounts" in method.parameters else method.collective
+    slots = bytes(SLOTS[name] for name in method.parameters)
+    form = (
+        SIZED.index(method),
+        collective,
+        "auto",
+        "sum",
+        method.parameters,
+        slots,
+        *method.has_blocks,
+        method.root_only,
+    )
+    record = partial(report.record, method.name) if report else None
+    return update_wrapper(extension.Route(function, library, record, lookup, form), library)

@@ -1,0 +1,80 @@
+"""Turn the drop-in on for this process. MPI, NumPy and PyTorch are left for the program to configure and import."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from dataclasses import dataclass
+
+from hpcdist.util.import_hooks import after_import
+
+ENVIRONMENT = "HPCDIST_DROPIN"  # read by hpcdist_dropin.pth, which Python runs when it starts
+C10D = "torch.distributed.distributed_c10d"
+
+
+@dataclass
+class _Options:
+    is_on: bool = False
+    always: bool = False
+    report: bool = False
+
+
+_OPTIONS = _Options()
+
+
+def turn_on(always: bool, report: bool) -> None:
+    """Take over mpi4py's collectives when the program imports MPI. Options accumulate."""
+    _OPTIONS.always |= always
+    _OPTIONS.report |= report
+    if not _OPTIONS.is_on:
+        _OPTIONS.is_on = True
+        atexit.register(_print_report)  # first, so that it runs after the program's own handlers
+        after_import("mpi4py.MPI", _replace_methods)
+
+
+def redirect_torch() -> None:
+    """Set torchrun's variables and choose hpcdist's backend, once the program imports PyTorch."""
+    after_import("torch", set_torch_variables)
+    after_import(C10D, _redirect)
+
+
+def from_environment() -> None:
+    """Turn the drop-in on as HPCDIST_DROPIN says. An invalid value is an error when the program imports MPI."""
+    words = {word.strip() for word in os.environ[ENVIRONMENT].split(",")}
+    if words <= {"1", "always", "report"}:
+        turn_on("always" in words, "report" in words)
+    else:
+        after_import("mpi4py.MPI", _refuse)
+
+
+def set_torch_variables() -> None:
+    """Set those of RANK, WORLD_SIZE, LOCAL_RANK and LOCAL_WORLD_SIZE that are missing, as the MPI launcher has them."""
+    from hpcdist.mpi.torch_variables import from_launcher
+
+    os.environ.update(from_launcher(os.environ) | dict(os.environ))
+
+
+def _refuse() -> None:
+    raise ValueError(
+        f"{ENVIRONMENT} must be 0, 1, always, report or always,report, not {os.environ.get(ENVIRONMENT)!r}"
+    )
+
+
+def _replace_methods() -> None:
+    from hpcdist.dropin.communicator import Policy, replace_methods
+    from hpcdist.dropin.report import Report
+
+    Policy.report = Report() if _OPTIONS.report else None
+    replace_methods(_OPTIONS.always)
+
+
+def _print_report() -> None:
+    if (communicator := sys.modules.get("hpcdist.dropin.communicator")) and communicator.Policy.report:
+        communicator.Policy.report.print_on_rank_0()
+
+
+def _redirect() -> None:
+    from hpcdist.dropin import torch_backend
+
+    torch_backend.redirect()

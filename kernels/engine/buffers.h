@@ -1,0 +1,44 @@
+/* mpi4py's buffer specifications, such as `array` or `[array, count, MPI.FLOAT]`.
+ *
+ * The reference is `hpcdist.dropin.specifications`. A function here that returns false leaves the case to it, and may
+ * have set an exception, which the caller clears. */
+#ifndef HPCDIST_BUFFERS_H
+#define HPCDIST_BUFFERS_H
+
+#include "module.h"
+
+/* The objects of mpi4py that a specification can hold. */
+typedef struct {
+    PyObject *in_place;
+    PyTypeObject *datatype_class;
+    Handles handles;
+    PyObject *datatypes; /* a `Datatypes` */
+} Vocabulary;
+
+/* The fields of a `PlainType`. */
+enum { TYPE_SIZE, TYPE_CODE, TYPE_OPERATORS };
+
+typedef struct {
+    PyObject *owner;
+    Py_ssize_t count; /* or -1 if the buffer's length decides */
+    Py_ssize_t displacement;
+    PyObject *type;  /* a `PlainType`, or NULL for another datatype or one that the buffer has yet to name */
+    Py_ssize_t size; /* of the datatype; 1 while it is unknown, and likewise the extent */
+    Py_ssize_t extent;
+    bool has_type;
+    Py_ssize_t nbytes; /* of one block */
+    /* The memory, once it is open. */
+    bool is_open;
+    bool is_on_device;
+    Py_buffer view; /* for DLPack, `obj` is the capsule */
+} Buffer;
+
+/* Read a specification of `blocks` equal blocks as far as its size requires. The caller must close the buffer. */
+bool measure_buffer(const Vocabulary *vocabulary, PyObject *specification, int blocks, Buffer *buffer);
+
+/* Find the memory of a measured buffer, and its datatype if the specification names none. */
+bool open_buffer(const Vocabulary *vocabulary, Buffer *buffer);
+
+void close_buffer(Buffer *buffer);
+
+#endif
