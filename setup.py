@@ -5,8 +5,9 @@ from glob import glob
 from pathlib import Path
 
 import numpy as np
-from setuptools import Distribution, Extension, setup
+from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
+from setuptools.command.build_py import build_py
 
 KERNELS = "hpcdist/kernels"  # a symbolic link in a checkout, and a directory in an sdist
 # Fused multiply-adds would change the bits of results. GCC vectorizes floor() and selections between floats only
@@ -52,18 +53,18 @@ class BuildChanged(build_ext):
         return not built.exists() or built.stat().st_mtime < newest
 
 
-class InstallStartupFile(Distribution().get_command_class("install_data")):
-    """Also put the file that reads HPCDIST_DROPIN into site-packages. Editable installs run this command too."""
+class BuildWithStartupFile(build_py):
+    """Also put the file that reads HPCDIST_DROPIN at the top of the wheel, which becomes site-packages."""
 
     def run(self) -> None:
-        """Install the data files and the start-up file."""
+        """Copy the packages and the file."""
         super().run()
-        packages = self.get_finalized_command("install").install_lib
-        self.mkpath(packages)
-        self.outfiles.append(self.copy_file("hpcdist/dropin/hpcdist_dropin.pth", packages)[0])
+        top = self.get_finalized_command("install").install_lib if self.editable_mode else self.build_lib
+        self.mkpath(top)
+        self.copy_file("hpcdist/dropin/hpcdist_dropin.pth", top)
 
 
 setup(
     ext_modules=[extension("_engine", "engine"), extension("_loops", "array_loops", "-funroll-loops")],
-    cmdclass={"build_ext": BuildChanged, "install_data": InstallStartupFile},
+    cmdclass={"build_ext": BuildChanged, "build_py": BuildWithStartupFile},
 )
