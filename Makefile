@@ -8,6 +8,7 @@ BENCH  ?= .venv-bench
 MPIO   ?= .venv-mpio
 MPICH  ?= .venv-mpich
 CUPY   ?= .venv-cupy
+OUTSIDE ?= .venv-outside
 SEED   ?= 1
 
 BIN     := $(VENV)/bin
@@ -38,8 +39,9 @@ Tests outside CI
   make test-full       every combination of dtype, operator, algorithm and number of ranks
   make test-gpu        kernels and device buffers on real GPUs; needs CuPy
   make native-soak     more of test-native, also on emulated Arm; installs a cross compiler and QEMU, as root
-  make soak            test-soak, native-soak, torch-soak, cupy-soak, mpi4py's own tests, hours of random calls and kills
+  make soak            test-soak, native-soak, torch-soak, cupy-soak, outside-suites, hours of random calls and kills
   make generated-runs  hpcdist train against plain PyTorch on 500 seeded runs; part of soak
+  make outside-suites  the tests of mpi4py, PyLops-MPI and Heat, with and without the drop-in; part of soak
   make large-jobs      one rank's cost in jobs of up to 16,384 ranks, and 64 real ranks on 16 virtual hosts
   make mutants         mutation testing; writes to results/
 Benchmarks; they write to results/, and those on virtual hosts need root
@@ -115,6 +117,16 @@ $(CUPY)/.emulated: setup.cfg tests/cuda_emulation/build.py $(wildcard tests/cuda
 	$(CUPY)/bin/python tests/cuda_emulation/build.py
 	touch $@
 
+# Third-party users of mpi4py, for the drop-in. Heat needs an older PyTorch, and PyLops-MPI's FFTs are built against FFTW.
+OUTSIDE_PINS := mpi4py==4.1.2 heat==1.8.0 pylops-mpi==0.8.0 pylops==2.9.0 pyproximal==0.13.0 mpi4py-fft==2.0.6 pySDC==5.9
+$(OUTSIDE)/.installed: $(PROJECT)
+	$(compiler)
+	$(call debian,/usr/include/fftw3.h,libfftw3-dev)
+	$(PYTHON) -m venv $(OUTSIDE)
+	$(OUTSIDE)/bin/python $(PIP) --no-compile $(TORCH_OPTIONS) torch==2.11.0 torchvision==0.26.0
+	$(OUTSIDE)/bin/python $(PIP) --no-compile --editable '.[openmpi]' pytest pytest-mpi $(OUTSIDE_PINS)
+	touch $@
+
 # MPICH has no ULFM, so it exercises the other way of tolerating rank failures.
 $(MPICH)/.installed: $(PROJECT)
 	$(compiler)
@@ -147,7 +159,7 @@ extensions: $(STAMP)
 
 clean:
 	rm -f kernels/*.so
-	rm -rf $(VENV) $(MPIO) $(MPICH) $(TORCH) $(CUPY) $(BENCH) $(DEMO) site build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache
+	rm -rf $(VENV) $(MPIO) $(MPICH) $(TORCH) $(CUPY) $(OUTSIDE) $(BENCH) $(DEMO) site build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache
 
 # --- Demo and documentation ---
 
@@ -340,8 +352,8 @@ torch-soak: $(TORCH)/.installed $(FASHION)
 
 # --- Long seeded runs; each writes to results/ ---
 
-.PHONY: soak generated-runs large-jobs mutants mpi4py-suite random-calls crash-report replica-trials fault-report worker-trials island-kills
-soak: test-soak native-soak torch-soak generated-runs cupy-soak mpi4py-suite random-calls crash-report replica-trials fault-report \
+.PHONY: soak generated-runs large-jobs mutants outside-suites random-calls crash-report replica-trials fault-report worker-trials island-kills
+soak: test-soak native-soak torch-soak generated-runs cupy-soak outside-suites random-calls crash-report replica-trials fault-report \
     worker-trials island-kills large-jobs
 
 RUNS ?= 500
@@ -356,8 +368,8 @@ large-jobs: compiled-code
 mutants: $(STAMP)
 	$(BIN)/python tests/mutants.py --seed $(SEED) --out results/mutants
 
-mpi4py-suite: $(STAMP)
-	$(BIN)/python tests/mpi4py_suite.py
+outside-suites: $(OUTSIDE)/.installed
+	$(OUTSIDE)/bin/python tests/outside_suites.py --ranks 2 3
 
 random-calls: $(STAMP)
 	$(BIN)/python tests/random_calls.py --seconds 60 --seed $(SEED) --out results/random-calls
@@ -416,9 +428,9 @@ bench: $(STAMP)
 	    $(if $(BENCH_SECONDS),--seconds $(BENCH_SECONDS)) || missed=1; \
 	    $(MAKE) --keep-going --jobs=1 bench-overlap bench-algorithms || missed=1; exit $$missed
 
-bench-dropin: $(STAMP)
-	set -e; for pair in 1 2 3 4 5; do for with in "" "-m hpcdist.dropin"; do printf '%-26s' "python $$with"; \
-	    $(HPCDIST) run -n 2 -- python $$with hpcdist/bench/standalone/resnet_gradients.py; done; done
+PAIRS ?= 5
+bench-dropin: $(OUTSIDE)/.installed
+	$(OUTSIDE)/bin/python -m hpcdist.bench.dropin_programs --pairs $(PAIRS) --out results/dropin/programs.md
 
 bench-backend: $(STAMP) $(TORCH)/.installed
 	$(call debian,tc,iproute2)
