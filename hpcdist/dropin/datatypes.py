@@ -63,7 +63,8 @@ class Datatypes(dict[int | str, PlainType]):
             bits = sum(1 << NAMES.index(name) for name in operators)
             for datatype in (getattr(MPI, name) for name in names):
                 types[datatype.handle] = PlainType(datatype.size, ord(datatype.typechar), bits)
-        self.update(types)
+        for handle, plain in types.items():
+            self.setdefault(handle, plain)  # compiled code borrows the values, and another thread may be here too
 
     def __missing__(self, code: int | str) -> PlainType:
         if not isinstance(code, str):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from mpi4py import MPI
@@ -12,7 +13,7 @@ from mpi4py import MPI
 from hpcdist.collectives.blocking import BlockingCalls
 from hpcdist.dropin import requests
 from hpcdist.dropin.methods import SIZED, Method
-from hpcdist.dropin.sizes import BETWEEN_NODES, NEVER, NONE, ON_ONE_NODE, SIZE_CLASSES, Sizes
+from hpcdist.dropin.sizes import BETWEEN_NODES, NONE, ON_ONE_NODE, SIZE_CLASSES, Sizes
 from hpcdist.dropin.specifications import INVALID
 from hpcdist.executor.unbound.executor import Executor
 from hpcdist.transport.mpi import MpiTransport
@@ -68,11 +69,7 @@ class Engine:
 
     def _by_table(self, defaults: Sizes) -> Sizes:
         """Return the sizes for which the selection table names an algorithm of hpcdist, or else has no rule."""
-        sizes = Sizes()
-        for method in SIZED:
-            masks = defaults.get(method.name, NEVER)
-            sizes[method.name] = tuple(self._mask(method, *each) for each in zip(DTYPES, masks, strict=True))
-        return sizes
+        return Sizes({each.name: tuple(map(partial(self._mask, each), DTYPES, defaults[each.name])) for each in SIZED})
 
     def _mask(self, method: Method, dtype: str, default: int) -> int:
         table, collective = self._calls.programs.table, method.collective

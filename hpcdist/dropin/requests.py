@@ -16,7 +16,6 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.collectives.arguments import Arguments
-from hpcdist.device.buffers import address_of
 from hpcdist.dropin.datatypes import OPERATORS
 from hpcdist.dropin.messages import Bytes, Message, Vector, message, numbers, vector
 from hpcdist.dropin.specifications import is_in_place
@@ -64,11 +63,8 @@ def _operands(sendbuf: Any, recvbuf: Any, blocks: int = 1) -> tuple[Any, Any] | 
     target = None if is_in_place(sendbuf) or recvbuf is None else message(recvbuf)
     if source.memory is None or not _usable(target) or (target and target.datatype != source.datatype):
         return None
-    buffer, out = (
-        each if each is None else each.view(source.datatype.typechar) for each in (source.memory, _memory(target))
-    )
-    is_alias = out is not None and out.size and address_of(out) == address_of(source.memory)  # mpi4py: in place
-    return buffer, None if is_alias else out
+    code, out = source.datatype.typechar, _memory(target)
+    return source.memory.view(code), None if out is None else out.view(code)
 
 
 def _reduction(collective: str, operands: tuple[Any, Any] | None, op: MPI.Op, root: int = 0) -> Request | None:

@@ -19,7 +19,7 @@ from hpcdist.dropin import sizes
 from hpcdist.dropin.datatypes import OPERATORS, Datatypes
 from hpcdist.dropin.methods import RECVBUF, SENDBUF, Method
 from hpcdist.dropin.report import BUFFERS, FASTER, NOT_COVERED, SERVED
-from hpcdist.dropin.sizes import Sizes
+from hpcdist.dropin.sizes import Sizes, common, with_method
 from hpcdist.dropin.specifications import INVALID, is_in_place, measure
 from hpcdist.dropin.survey import IDLE, largest_of, survey
 from hpcdist.mpi import failures  # its own import of MPI may be what loads this module
@@ -117,11 +117,11 @@ class Router:
         self._use(sizes.EVERY if routers.always else sizes.BEFORE_SURVEY)
 
     def _use(self, served: Sizes) -> None:
-        self._sizes = asked = served.within(self._allowed) if self.is_usable else sizes.NONE
+        self._sizes = asked = common(served, self._allowed) if self.is_usable else sizes.NONE
         if self.is_usable and not self._is_surveyed and self._allowed is sizes.EVERY:
-            asked = Sizes(asked | {"Reduce": sizes.EVERY["Reduce"]})  # `call` must see the first one
+            asked = with_method(asked, "Reduce", sizes.EVERY)  # `call` must see the first one
         otherwise, hooks = FASTER if self.is_usable else NOT_COVERED, self._engine.hooks if self._engine else None
-        self._routers.states[self._comm.handle] = RouterState(self._rank, self._size, asked.packed(), otherwise, hooks)
+        self._routers.states[self._comm.handle] = RouterState(self._rank, self._size, asked.packed, otherwise, hooks)
 
     def free(self) -> None:
         """Give up the engine of the communicator, which is being freed."""
@@ -137,7 +137,7 @@ class Router:
             return BUFFERS
         if (path := self._path(method, call)) != SERVED:
             if method.name == "Reduce" and not self._is_surveyed:  # a table must not change its bits later
-                self._allowed = Sizes(self._allowed | {"Reduce": self._sizes.get("Reduce", sizes.NEVER)})
+                self._allowed = with_method(self._allowed, "Reduce", self._sizes)
                 self._use(self._sizes)
             library()
             return path
@@ -195,8 +195,8 @@ class Router:
             self._set_up()
         else:
             defaults = sizes.ON_ONE_NODE if found.is_one_host else sizes.BETWEEN_NODES
-            self._allowed = self._allowed.within(defaults if found.is_compiled else sizes.NONE)
-            self._allowed = self._allowed.within(sizes.LARGE if found.is_wasteful else sizes.EVERY)
+            self._allowed = common(self._allowed, defaults if found.is_compiled else sizes.NONE)
+            self._allowed = common(self._allowed, sizes.LARGE if found.is_wasteful else sizes.EVERY)
             self._use(defaults)
 
     def _set_up(self) -> None:

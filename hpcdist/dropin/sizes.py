@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Mapping
-from operator import and_
+from dataclasses import dataclass
+from functools import cached_property, lru_cache, reduce
+from operator import and_, or_
 
 from hpcdist.dropin.methods import SIZED, UNSIZED, Method
 
 WIDTHS = (1, 2, 4, 8, 16)  # of elements in bytes, by which a selection table can differ; moved data counts as bytes
 SIZE_CLASSES = 64
-NEVER = (0,) * len(WIDTHS)
 ALL = (1 << SIZE_CLASSES) - 1
 
 
@@ -29,30 +30,47 @@ def above(nbytes: int) -> int:
     return ALL & -(2 << size_class(nbytes))
 
 
-class Sizes(dict[str, tuple[int, ...]]):
+@dataclass(frozen=True, eq=False)
+class Sizes:
     """One mask per element width, for each method's name. A method that is missing is never served."""
+
+    masks: Mapping[str, tuple[int, ...]]
 
     @classmethod
     def of(cls, masks: Mapping[str, int]) -> Sizes:
         """Return the sizes that are the same for all widths."""
         return cls({name: (mask,) * len(WIDTHS) for name, mask in masks.items()})
 
+    def __getitem__(self, name: str) -> tuple[int, ...]:
+        return self.masks.get(name, (0,) * len(WIDTHS))
+
     def serves(self, method: Method, nbytes: int, width: int | None = None) -> bool:
         """Return whether a call of this size is served, for elements of `width` bytes or else for any."""
-        masks = self.get(method.name, NEVER)
-        chosen = masks if width is None else [masks[WIDTHS.index(width)]]
-        return any(mask >> size_class(nbytes) & 1 for mask in chosen)
+        masks = self[method.name]
+        return bool((masks[WIDTHS.index(width)] if width else reduce(or_, masks)) >> size_class(nbytes) & 1)
 
-    def within(self, other: Sizes) -> Sizes:
-        """Return those of these sizes that are also in `other`."""
-        return Sizes({name: tuple(map(and_, self[name], other[name])) for name in self.keys() & other.keys()})
-
+    @cached_property
     def packed(self) -> bytes:
-        """Return the masks of all methods in the order of `SIZED`."""
-        return array("Q", [mask for each in SIZED for mask in self.get(each.name, NEVER)]).tobytes()
+        """The masks of all methods in the order of `SIZED`."""
+        return array("Q", [mask for method in SIZED for mask in self[method.name]]).tobytes()
 
 
-NONE = Sizes()
+# Every communicator combines the same few sizes, so the results are cached.
+
+
+@lru_cache(256)
+def common(one: Sizes, other: Sizes) -> Sizes:
+    """Return the sizes that are in both."""
+    return Sizes({name: tuple(map(and_, masks, other[name])) for name, masks in one.masks.items()})
+
+
+@lru_cache(256)
+def with_method(sizes: Sizes, name: str, source: Sizes) -> Sizes:
+    """Return `sizes`, but with those of `source` for one method."""
+    return Sizes({**sizes.masks, name: source[name]})
+
+
+NONE = Sizes({})
 EVERY = Sizes.of({method.name: ALL for method in (*SIZED, *UNSIZED)})
 LARGE = Sizes.of({method.name: above(1 << 20) for method in SIZED})  # enough to pay for a set-up
 
@@ -72,4 +90,5 @@ ON_ONE_NODE = Sizes.of(
 BETWEEN_NODES = Sizes.of({"Allreduce": above(1 << 16)})
 
 # The calls that start a communicator's survey: any that synchronizes the ranks anyway, and any that may be served.
-BEFORE_SURVEY = Sizes(ON_ONE_NODE | Sizes.of({method.name: above(0) for method in SIZED if not method.is_rooted}))
+_UNROOTED = Sizes.of({method.name: above(0) for method in SIZED if not method.is_rooted})
+BEFORE_SURVEY = Sizes({**ON_ONE_NODE.masks, **_UNROOTED.masks})

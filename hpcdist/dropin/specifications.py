@@ -16,6 +16,10 @@ from hpcdist.dropin.datatypes import NATIVE_ORDER
 
 INVALID = (ArithmeticError, AttributeError, BufferError, KeyError, TypeError, ValueError, MPI.Exception)
 DLPACK_KINDS = {0: "i", 1: "u", 2: "f", 5: "c", 6: "b"}  # by DLDataTypeCode
+FORMATS = {  # that mpi4py gives a kind and a size in bytes
+    **{"i1": "b", "i2": "h", "i4": "i", "i8": "l", "u1": "B", "u2": "H", "u4": "I", "u8": "L"},
+    **{"f2": "e", "f4": "f", "f8": "d", "f16": "g", "c8": "Zf", "c16": "Zd", "c32": "Zg", "b1": "?"},
+}
 DLPACK_TYPE_OFFSETS = {b"dltensor": 20, b"dltensor_versioned": 52}  # of the DLDataType, by the capsule's name
 
 _capsule_name = ctypes.PYFUNCTYPE(ctypes.c_char_p, ctypes.py_object)(("PyCapsule_GetName", ctypes.pythonapi))
@@ -76,7 +80,7 @@ def _type_code(buffer: Any) -> str | None:
         return memoryview(buffer).format.lstrip(NATIVE_ORDER)
     except TypeError:
         if not hasattr(buffer, "__dlpack__"):
-            return buffer.__cuda_array_interface__["typestr"].lstrip(NATIVE_ORDER + "=|")
+            return FORMATS.get(buffer.__cuda_array_interface__["typestr"][1:])
     try:
         capsule = buffer.__dlpack__(max_version=(1, 0))
     except TypeError:
@@ -85,7 +89,7 @@ def _type_code(buffer: Any) -> str | None:
     code, bits, lanes = struct.unpack(
         "BBH", ctypes.string_at(_capsule_pointer(capsule, name) + DLPACK_TYPE_OFFSETS[name], 4)
     )
-    return f"{DLPACK_KINDS[code]}{bits // 8}" if code in DLPACK_KINDS and lanes == 1 and bits >= 8 else None
+    return FORMATS.get(f"{DLPACK_KINDS.get(code)}{bits // 8}") if lanes == 1 else None
 
 
 def bytes_and_type(buffer: Any, datatype: Any) -> tuple[MPI.buffer, MPI.Datatype]:

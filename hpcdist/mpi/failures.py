@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 import weakref
 from collections.abc import Callable
@@ -14,14 +15,17 @@ from hpcdist.mpi import cvars
 
 DETECTION_TIMEOUT = 1.0  # seconds to allow for MPI to detect a dead process
 
+_LOCK = threading.Lock()
+
 
 def can_revoke() -> bool:
     """Return whether the MPI library implements MPI_Comm_revoke.
 
-    This is the reliable test for ULFM, because mpi4py emulates the other ULFM calls. It revokes a duplicate of
+    This is the reliable test for ULFM, because mpi4py emulates the other ULFM calls. It revokes a copy of
     MPI_COMM_SELF, so no other rank is affected.
     """
-    own = MPI.COMM_SELF.Dup()
+    with _LOCK:  # only one thread at a time may use a communicator for a collective
+        own = MPI.COMM_SELF.Split()  # unlike Dup, this does not call the program's attribute callbacks
     try:
         own.Revoke()
     except NotImplementedError:
@@ -100,13 +104,20 @@ def acknowledge_failures(comm: MPI.Intracomm) -> frozenset[int]:
     return frozenset(ranks)
 
 
-_MADE_FROM = MPI.Comm.Create_keyval()  # communicator attribute: weak references to its derived communicators
+_KEYVALS: list[int] = []
+
+
+def _made_from_keyval() -> int:
+    """Return the key of the attribute that holds weak references to a communicator's derived communicators."""
+    if not _KEYVALS:  # not on import, which the drop-in does before MPI is initialized
+        _KEYVALS.append(MPI.Comm.Create_keyval())
+    return _KEYVALS[0]
 
 
 def revoke_with_parent(made: MPI.Intracomm, comm: MPI.Intracomm) -> MPI.Intracomm:
     """Register `made` as derived from `comm`, so that `revoke(comm)` also revokes `made`. Return `made`."""
     if survives():
-        comm.Set_attr(_MADE_FROM, [weakref.ref(each) for each in [*_made_from(comm), made]])
+        comm.Set_attr(_made_from_keyval(), [weakref.ref(each) for each in [*_made_from(comm), made]])
     return made
 
 
@@ -119,5 +130,5 @@ def revoke(comm: MPI.Intracomm) -> None:
 
 def _made_from(comm: MPI.Intracomm) -> list[MPI.Intracomm]:
     """Return the communicators derived from `comm` that have not been freed."""
-    found: Any = comm.Get_attr(_MADE_FROM) or []
+    found: Any = comm.Get_attr(_made_from_keyval()) or []
     return [made for each in found if (made := each()) is not None and made != MPI.COMM_NULL]

@@ -68,6 +68,16 @@ class Peer(NamedTuple):
     contact: Contact
     secret: str
 
+    def plain(self) -> tuple:
+        """Return the fields as built-in types, which can be unpickled even while Python shuts down."""
+        return self.rank, self.space, self.process, tuple(self.contact), self.secret
+
+    @classmethod
+    def from_plain(cls, fields: Sequence[Any]) -> Peer:
+        """Return the peer whose `plain` gave `fields`."""
+        rank, space, process, contact, secret = fields
+        return cls(rank, space, process, Contact(*contact), secret)
+
     @property
     def host(self) -> str:
         """Name of the rank's host."""
@@ -122,9 +132,10 @@ class OutOfBand:
     def peer(self, rank: int) -> Peer | None:
         """Return the contact information of this process, whose world rank is `rank`.
 
-        Starts the listener on first use. Returns None, without listening, if the watchdog is off (HPCDIST_TIMEOUT=off).
+        Starts the listener on first use. Returns None, without listening, if the watchdog is off (HPCDIST_TIMEOUT=off)
+        or Python is shutting down.
         """
-        if timeout() == float("inf"):
+        if timeout() == float("inf") or sys.is_finalizing():
             return None
         return Peer(rank, _space(), os.getpid(), self._listener.contact, self._secret)
 
@@ -145,8 +156,7 @@ class OutOfBand:
             case "process":
                 return _process(about["process"])
             case "reach":
-                rank, space, process, contact, secret = about["lost"]
-                return self.ask(Peer(rank, space, process, Contact(*contact), secret), "state")[0]
+                return self.ask(Peer.from_plain(about["lost"]), "state")[0]
             case "blame":
                 return self._diagnosis_if_ready(about["evict"])
             case "evict":

@@ -98,16 +98,16 @@ static bool set_type(Buffer *buffer, PyObject *type) {
     return true;
 }
 
-static bool read_type_code(const Vocabulary *vocabulary, PyObject *code, Buffer *buffer) {
-    PyObject *type = PyDict_GetItemWithError(vocabulary->datatypes, code);
+static bool read_type_code(Vocabulary *vocabulary, PyObject *code, Buffer *buffer) {
+    PyObject *type = PyDict_GetItemWithError(vocabulary->datatypes.dict, code);
     if (!type) {
-        type = PyObject_GetItem(vocabulary->datatypes, code);
+        type = PyObject_GetItem(vocabulary->datatypes.dict, code);
         Py_XDECREF(type); /* the dict has added it */
     }
     return type && set_type(buffer, type);
 }
 
-static bool read_datatype(const Vocabulary *vocabulary, PyObject *datatype, Buffer *buffer) {
+static bool read_datatype(Vocabulary *vocabulary, PyObject *datatype, Buffer *buffer) {
     static PyObject *size = NULL;
     static PyObject *extent = NULL;
     if (PyUnicode_Check(datatype)) {
@@ -116,7 +116,7 @@ static bool read_datatype(const Vocabulary *vocabulary, PyObject *datatype, Buff
     if (!PyObject_TypeCheck(datatype, vocabulary->datatype_class)) {
         return datatype == Py_None;
     }
-    PyObject *type = by_handle(&vocabulary->handles, vocabulary->datatypes, datatype);
+    PyObject *type = constant_for(&vocabulary->handles, &vocabulary->datatypes, datatype);
     if (type) {
         return set_type(buffer, type);
     }
@@ -130,7 +130,7 @@ static bool read_datatype(const Vocabulary *vocabulary, PyObject *datatype, Buff
 
 static inline bool is_sequence(PyObject *object) { return PyList_Check(object) || PyTuple_Check(object); }
 
-static bool read_fields(const Vocabulary *vocabulary, PyObject *specification, Buffer *buffer) {
+static bool read_fields(Vocabulary *vocabulary, PyObject *specification, Buffer *buffer) {
     if (!is_sequence(specification)) {
         buffer->owner = Py_NewRef(specification);
         return true;
@@ -157,10 +157,11 @@ static bool read_fields(const Vocabulary *vocabulary, PyObject *specification, B
 }
 
 static bool open_view(Buffer *buffer, int flags) {
-    return PyObject_GetBuffer(buffer->owner, &buffer->view, PyBUF_ANY_CONTIGUOUS | flags) == 0;
+    return view_numbers(buffer->owner, &buffer->view) ||
+           (!PyErr_Occurred() && PyObject_GetBuffer(buffer->owner, &buffer->view, PyBUF_ANY_CONTIGUOUS | flags) == 0);
 }
 
-bool open_buffer(const Vocabulary *vocabulary, Buffer *buffer) {
+bool open_buffer(Vocabulary *vocabulary, Buffer *buffer) {
     if (buffer->is_open) {
         return true;
     }
@@ -177,7 +178,7 @@ bool open_buffer(const Vocabulary *vocabulary, Buffer *buffer) {
 }
 
 /* Find a buffer's length as cheaply as possible. Exporting a tensor takes microseconds, and a format takes time too. */
-static bool read_length(const Vocabulary *vocabulary, Buffer *buffer, Py_ssize_t *length) {
+static bool read_length(Vocabulary *vocabulary, Buffer *buffer, Py_ssize_t *length) {
     static PyObject *nbytes = NULL;
     if (PyObject_CheckBuffer(buffer->owner)) {
         bool is_viewed = open_view(buffer, 0);
@@ -197,7 +198,7 @@ static bool read_length(const Vocabulary *vocabulary, Buffer *buffer, Py_ssize_t
     return is_open;
 }
 
-bool measure_buffer(const Vocabulary *vocabulary, PyObject *specification, int blocks, Buffer *buffer) {
+bool measure_buffer(Vocabulary *vocabulary, PyObject *specification, int blocks, Buffer *buffer) {
     *buffer = (Buffer){.count = -1, .size = 1, .extent = 1};
     if (!read_fields(vocabulary, specification, buffer)) {
         return false;
@@ -213,11 +214,11 @@ bool measure_buffer(const Vocabulary *vocabulary, PyObject *specification, int b
             __builtin_mul_overflow(buffer->displacement, buffer->extent, &offset) || offset > length) {
             return false;
         }
-        count = (length - offset) / buffer->extent;
-        if ((length - offset) % buffer->extent || count % blocks) {
+        Py_ssize_t stride = buffer->extent * blocks;
+        count = stride == 1 ? length - offset : (length - offset) / stride;
+        if (count * stride != length - offset) {
             return false;
         }
-        count /= blocks;
     }
     return !__builtin_mul_overflow(count, buffer->size, &buffer->nbytes);
 }

@@ -7,12 +7,27 @@
 
 #include "module.h"
 
+/* A dict by handle whose items never change, and the last item that was found in it. */
+typedef struct {
+    PyObject *dict;
+    size_t handle;
+    PyObject *value;
+} Constants;
+
+static inline PyObject *constant_for(const Handles *handles, Constants *constants, PyObject *object) {
+    if (!constants->value || constants->handle != handle_of(handles, object)) {
+        constants->handle = handle_of(handles, object);
+        constants->value = by_handle(handles, constants->dict, object);
+    }
+    return constants->value;
+}
+
 /* The objects of mpi4py that a specification can hold. */
 typedef struct {
     PyObject *in_place;
     PyTypeObject *datatype_class;
     Handles handles;
-    PyObject *datatypes; /* a `Datatypes` */
+    Constants datatypes; /* a `Datatypes` */
 } Vocabulary;
 
 /* The fields of a `PlainType`. */
@@ -34,10 +49,10 @@ typedef struct {
 } Buffer;
 
 /* Read a specification of `blocks` equal blocks as far as its size requires. The caller must close the buffer. */
-bool measure_buffer(const Vocabulary *vocabulary, PyObject *specification, int blocks, Buffer *buffer);
+bool measure_buffer(Vocabulary *vocabulary, PyObject *specification, int blocks, Buffer *buffer);
 
 /* Find the memory of a measured buffer, and its datatype if the specification names none. */
-bool open_buffer(const Vocabulary *vocabulary, Buffer *buffer);
+bool open_buffer(Vocabulary *vocabulary, Buffer *buffer);
 
 void close_buffer(Buffer *buffer);
 

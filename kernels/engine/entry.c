@@ -207,3 +207,21 @@ PyObject *array_at(char *memory, Py_ssize_t count, int code, bool is_writable) {
     int flags = is_writable ? NPY_ARRAY_WRITEABLE : 0;
     return dtype ? PyArray_NewFromDescr(&PyArray_Type, dtype, 1, &length, NULL, memory, flags, NULL) : NULL;
 }
+
+bool view_numbers(PyObject *object, Py_buffer *view) {
+    static const char *const codes[] = {"?", "b", "B", "h", "H", "i", "I",  "l",
+                                        "L", "q", "Q", "f", "d", "g", "Zf", "Zd"};
+    if (!PyArray_API && (strcmp(Py_TYPE(object)->tp_name, "numpy.ndarray") != 0 || PyArray_ImportNumPyAPI() < 0)) {
+        return false;
+    }
+    PyArrayObject *array = (PyArrayObject *)object;
+    if (!PyArray_Check(object) || PyArray_TYPE(array) > NPY_CDOUBLE || !PyArray_ISCARRAY_RO(array)) {
+        return false;
+    }
+    view->obj = NULL;
+    view->buf = PyArray_BYTES(array);
+    view->len = (Py_ssize_t)size_of(array) * PyArray_ITEMSIZE(array);
+    view->readonly = !PyArray_ISWRITEABLE(array);
+    view->format = (char *)codes[PyArray_TYPE(array)];
+    return true;
+}

@@ -42,11 +42,14 @@ typedef struct {
     Py_ssize_t size;
 } Handles;
 
+static inline size_t handle_of(const Handles *handles, PyObject *object) {
+    const char *field = (const char *)object + handles->offset;
+    return handles->size == sizeof(unsigned) ? *(const unsigned *)field : *(const size_t *)field;
+}
+
 /* Return a borrowed reference to the value that `dict` has for the handle of an mpi4py object, or NULL. */
 static inline PyObject *by_handle(const Handles *handles, PyObject *dict, PyObject *object) {
-    const char *field = (const char *)object + handles->offset;
-    PyObject *handle =
-        PyLong_FromSize_t(handles->size == sizeof(unsigned) ? *(const unsigned *)field : *(const size_t *)field);
+    PyObject *handle = PyLong_FromSize_t(handle_of(handles, object));
     PyObject *value = handle ? PyDict_GetItemWithError(dict, handle) : NULL;
     Py_XDECREF(handle);
     return value;
@@ -87,6 +90,9 @@ int enter(EngineObject *self, PyObject *const *arguments, Part *part);
 
 /* Return a flat view of a part of a writable, contiguous array. */
 PyObject *view_of(PyObject *whole, Part part);
+
+/* Describe a contiguous NumPy array of numbers, faster than the buffer protocol. Return false for any other object. */
+bool view_numbers(PyObject *object, Py_buffer *view);
 
 /* Return a flat array of the NumPy type `code` that does not own its memory. */
 PyObject *array_at(char *memory, Py_ssize_t count, int code, bool is_writable);

@@ -26,7 +26,7 @@ typedef struct {
     PyObject *library;    /* mpi4py's method */
     PyObject *record;     /* None, or a function of (path, bytes, nanoseconds) */
     PyObject *states;     /* by the communicator's handle */
-    PyObject *operators;  /* (name, bit) by handle */
+    Constants operators;  /* (name, bit) by handle */
     PyTypeObject *comm_class;
     PyObject *sum; /* MPI.SUM */
     Vocabulary vocabulary;
@@ -106,7 +106,7 @@ static inline bool serves(const RouteObject *self, const Request *request, Py_ss
 }
 
 /* Return the path of a call from what all ranks know: the method, the operator, its datatype, and the size. */
-static int decide(const RouteObject *self, Request *request) {
+static int decide(RouteObject *self, Request *request) {
     Buffer *buffer = &request->buffers[request->first];
     if (!measure_buffer(&self->vocabulary, request->values[request->first], request->blocks[request->first], buffer)) {
         return TO_PYTHON;
@@ -122,7 +122,7 @@ static int decide(const RouteObject *self, Request *request) {
     if (!PyObject_TypeCheck(op, Py_TYPE(self->sum))) {
         return TO_PYTHON;
     }
-    PyObject *operator = by_handle(&self->vocabulary.handles, self->operators, op);
+    PyObject *operator = constant_for(&self->vocabulary.handles, &self->operators, op);
     PyObject *counts = request->values[RECVCOUNTS];
     if (!operator || (self->has_counts && (!counts || counts == Py_None))) {
         return NOT_COVERED;
@@ -138,7 +138,7 @@ static int decide(const RouteObject *self, Request *request) {
 }
 
 /* Open the buffers. Return SERVED if the engine can use them, and BUFFERS if it certainly cannot. */
-static int open_buffers(const RouteObject *self, Request *request) {
+static int open_buffers(RouteObject *self, Request *request) {
     const Buffer *first = &request->buffers[request->first];
     int path = SERVED;
     for (int i = SENDBUF; i <= RECVBUF; i++) {
@@ -195,8 +195,7 @@ static void make_arrays(const RouteObject *self, const Request *request, PyObjec
     const Buffer *target = &request->buffers[RECVBUF];
     bool has_source = request->is_given[SENDBUF];
     bool has_target = request->is_given[RECVBUF];
-    if (self->reduces && !self->has_blocks[SENDBUF] && has_target &&
-        (!has_source || start_of(source) == start_of(target))) {
+    if (self->reduces && !self->has_blocks[SENDBUF] && !has_source) {
         arguments[BUFFER] = array_of(self, target, 0, 1);
         arguments[OUT] = Py_NewRef(Py_None);
         return;
@@ -229,7 +228,7 @@ static int await_end(PyObject *hooks, int code) {
 }
 
 /* Run a call on the engine, or make its check fail on all ranks if this rank's buffers rule the engine out. */
-static int run(const RouteObject *self, Request *request) {
+static int run(RouteObject *self, Request *request) {
     PyObject *hooks = PyTuple_GET_ITEM(request->state, STATE_HOOKS);
     int path = hooks == Py_None || self->collective == Py_None ? TO_PYTHON : open_buffers(self, request);
     if (path == TO_PYTHON) {
@@ -266,8 +265,7 @@ static int run(const RouteObject *self, Request *request) {
 }
 
 /* Return the path that a call takes or has taken, and set the size of the buffer that routes it. */
-static int route(const RouteObject *self, PyObject *const *given, Py_ssize_t count, PyObject *keywords,
-                 Py_ssize_t *nbytes) {
+static int route(RouteObject *self, PyObject *const *given, Py_ssize_t count, PyObject *keywords, Py_ssize_t *nbytes) {
     Request request = {0};
     if (count < 1 || !PyObject_TypeCheck(given[0], self->comm_class) ||
         !assign(self, given + 1, count - 1, keywords, request.values)) {
@@ -297,7 +295,7 @@ static bool is_about_arguments(void) {
 }
 
 static PyObject *route_call(PyObject *object, PyObject *const *given, size_t flags, PyObject *keywords) {
-    const RouteObject *self = (RouteObject *)object;
+    RouteObject *self = (RouteObject *)object;
     int64_t began = self->record == Py_None ? 0 : now_ns();
     Py_ssize_t nbytes = 0;
     int path = route(self, given, PyVectorcall_NARGS(flags), keywords, &nbytes);
@@ -323,9 +321,9 @@ static PyObject *route_new(PyTypeObject *type, PyObject *arguments, PyObject *Py
     Vocabulary *words = &self->vocabulary;
     Py_ssize_t slot_count = 0;
     if (!PyArg_ParseTuple(arguments, "OOO(O!O!O!O!O!OOnn)(iOOOO!y#ppi)", &self->function, &self->library, &self->record,
-                          &PyDict_Type, &self->states, &PyDict_Type, &self->operators, &PyDict_Type, &words->datatypes,
-                          &PyType_Type, &self->comm_class, &PyType_Type, &words->datatype_class, &self->sum,
-                          &words->in_place, &words->handles.offset, &words->handles.size, &self->number,
+                          &PyDict_Type, &self->states, &PyDict_Type, &self->operators.dict, &PyDict_Type,
+                          &words->datatypes.dict, &PyType_Type, &self->comm_class, &PyType_Type, &words->datatype_class,
+                          &self->sum, &words->in_place, &words->handles.offset, &words->handles.size, &self->number,
                           &self->collective, &self->algorithm, &self->no_op, &PyTuple_Type, &self->names, &self->slots,
                           &slot_count, &self->has_blocks[SENDBUF], &self->has_blocks[RECVBUF], &self->root_only)) {
         Py_DECREF(self);

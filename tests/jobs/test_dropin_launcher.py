@@ -27,10 +27,13 @@ def state():
     return len(ports), threading.active_count(), sys.excepthook
 
 comm, before = MPI.COMM_WORLD, state()
-assert pickle.loads(pickle.dumps(comm)) is comm
+assert pickle.loads(pickle.dumps(comm)) is comm and type(comm) is MPI.Intracomm
+assert pickle.loads(pickle.dumps(MPI.Intracomm(comm))) == comm
+comm.free()
 x = np.ones(4)
-for _ in range(3):
-    comm.Allreduce(MPI.IN_PLACE, x)
+for each in (comm, MPI.Comm.f2py(comm.py2f()) if comm.rank else comm, comm.Create_cart([2])):
+    each.Allreduce(MPI.IN_PLACE, x)
+comm.unwrapped.Allreduce(MPI.IN_PLACE, x, MPI.MAX)
 comm.Bcast(x)
 comm.Ibcast(x).Wait()
 if comm.rank == 0:
@@ -47,20 +50,72 @@ def run(command, folder, **variables):
 
 @pytest.mark.compiled
 @pytest.mark.parametrize(
-    ("flags", "variables", "bcast", "state"),
-    [([], {}, "0 +1", "undisturbed"), (["--always"], {"HPCDIST_TIMEOUT": "100"}, "1 +0", "watched")],
-    ids=["default", "always, with the watchdog"],
+    ("launcher", "variables", "bcast", "state"),
+    [
+        ([*DROPIN, "--report"], {}, "MPI: faster", "undisturbed"),
+        ([sys.executable], {"HPCDIST_DROPIN": "always,report", "HPCDIST_TIMEOUT": "100"}, "hpcdist", "watched"),
+    ],
+    ids=["by the launcher", "by the variable, always, with the watchdog"],
 )
-def test_script_runs_unmodified_and_the_report_counts_its_calls(tmp_path, flags, variables, bcast, state):
+def test_script_runs_unmodified_and_the_report_counts_its_calls(tmp_path, launcher, variables, bcast, state):
     (tmp_path / "code").mkdir()
     (tmp_path / "code" / "script.py").write_text(SCRIPT)
     (tmp_path / "code" / "neighbour.py").write_text("ANSWER = 42")
-    program = [*DROPIN, *flags, "--report", "code/script.py", "--report", "7"]
-    done = run([*COMMAND, "run", "-n", "2", "--", *program], tmp_path, **variables)
+    done = run([*COMMAND, "run", "-n", "2", "--", *launcher, "code/script.py", "--report", "7"], tmp_path, **variables)
     assert done.returncode == 0, done.stderr
     assert f"sum 8.0 42 {state}" in done.stdout
-    rows = rf"Allreduce +3 +0 +0 +0\nBcast +{bcast} +0 +0\nIbcast +0 +0 +0 +1\ntotal"
-    assert len(re.findall(rows, done.stderr)) == 1, done.stderr
+    rows = re.findall(r"^(\w+) +(\w.*\w) +(\d+) +(\d+) B +[\d.]+ ms +[\d.]+ %$", done.stderr, re.MULTILINE)
+    assert sorted(rows) == [
+        ("Allreduce", "hpcdist", "3", "96"),
+        ("Bcast", bcast, "1", "32"),
+        ("Ibcast", "MPI: not covered", "1", "32"),
+    ], done.stderr
+    assert re.search(r"Collectives took [\d.]+ % of the [\d.]+ s", done.stderr)
+
+
+def test_program_that_is_never_served_loads_neither_numpy_nor_the_collectives(tmp_path):
+    program = """
+import array, sys
+from mpi4py import MPI
+comm, x = MPI.COMM_WORLD, array.array("d", [1, 2])
+comm.Barrier(), comm.Bcast(x), comm.Reduce(x, x[:]), comm.Allreduce(MPI.IN_PLACE, x, MPI.MAX), comm.allreduce(1)
+assert not {"numpy", "hpcdist.collectives"} & sys.modules.keys()
+"""
+    done = run([*COMMAND, "run", "-n", "2", "--", *DROPIN, "-c", program], tmp_path)
+    assert done.returncode == 0, done.stderr
+
+
+DESCRIBE = """
+import atexit, os, pickle, sys
+class State: pass
+print(sys.argv, sys.path[:2], sorted(os.environ), type(__builtins__), sorted(globals()))
+print([globals().get(name) for name in ("__name__", "__file__", "__package__", "__doc__")], __spec__ and __spec__.name)
+atexit.register(lambda: print(pickle.dumps(State())))
+"""
+
+
+@pytest.mark.parametrize("program", [["code/__main__.py"], ["code"], ["-m", "code.__main__"], ["-c", DESCRIBE]])
+def test_program_sees_what_it_sees_without_the_launcher(tmp_path, program):
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code" / "__init__.py").touch()
+    (tmp_path / "code" / "__main__.py").write_text(DESCRIBE)
+    launched = {"PMI_RANK": "0", "PMI_SIZE": "1", "MPI_LOCALRANKID": "0"}
+    plain, found = (run([*python, *program, "-x"], tmp_path, **launched) for python in ([sys.executable], DROPIN))
+    assert (plain.returncode, plain.stderr) == (0, "")
+    assert (found.returncode, found.stdout, found.stderr) == (0, plain.stdout, "")
+
+
+def test_script_that_imports_torch_can_read_its_rank_before_that(tmp_path):
+    program = "import os; print(os.environ['RANK']); False and exec('import sys, torch')"
+    done = run([*DROPIN, "-c", program], tmp_path, PMI_RANK="3", PMI_SIZE="4", MPI_LOCALRANKID="0")
+    assert done.stdout == "3\n", done.stderr
+
+
+def test_invalid_variable_is_an_error_when_mpi_is_imported(tmp_path):
+    program = "import mpi4py; mpi4py.rc.initialize = False; print('started'); from mpi4py import MPI"
+    done = run([sys.executable, "-c", program], tmp_path, HPCDIST_DROPIN="yes")
+    assert (done.returncode, done.stdout) == (1, "started\n")
+    assert "HPCDIST_DROPIN must be 0, 1, always, report or always,report, not 'yes'" in done.stderr
 
 
 @pytest.mark.parametrize(

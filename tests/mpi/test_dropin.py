@@ -1,8 +1,15 @@
 """`hpcdist.wrap`: every covered call gives the MPI library's result, and legal MPI programs keep working."""
 
+import copy
 import gc
+import json
 import os
+import pickle
+import signal
+import sys
 import threading
+import time
+from contextlib import nullcontext
 
 import numpy as np
 import psutil
@@ -11,9 +18,9 @@ from blocking_cases import OnlyDlpack
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.dropin import communicator, router
-from hpcdist.dropin.communicator import AlwaysWrappedComm, WrappedComm
-from hpcdist.dropin.report import BUFFERS, FASTER, NOT_COVERED, SERVED
+from hpcdist.dropin import engine, survey
+from hpcdist.dropin.communicator import Policy, WrappedComm
+from hpcdist.dropin.report import BUFFERS, FASTER, NOT_COVERED, SERVED, Report
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
@@ -26,30 +33,46 @@ IN_PLACE = MPI.IN_PLACE
 class Paths(list):
     """Stands in for the report, and lists the path of each call."""
 
+    timed = Report.timed
+
     def __bool__(self):
         return True
 
-    def count(self, method, path):
+    def record(self, method, path, nbytes, nanoseconds):
         self.append(path)
+
+
+def discard_idle_engines():
+    idle = survey.IDLE
+    while idle._engines:
+        idle._engines.pop().free()
+    idle.discarded = 0
 
 
 @pytest.fixture
 def paths(monkeypatch):
-    taken = Paths()
-    monkeypatch.setattr(WrappedComm, "_routers", communicator._Routers(False, taken))
-    monkeypatch.setattr(AlwaysWrappedComm, "_routers", communicator._Routers(True, taken))
-    return taken
+    """Record the paths. Each test starts without engines, because an engine keeps the settings of its set-up."""
+    discard_idle_engines()
+    monkeypatch.setattr(Policy, "report", Paths())
+    return Policy.report
 
 
 @pytest.fixture
 def always(comm, paths):
-    return hpcdist.wrap(comm, always=True)
+    return Policy(always=True).wrap(comm)
 
 
 @pytest.fixture
-def by_speed(comm, paths, monkeypatch):
-    monkeypatch.setattr(router, "SHORT_LIVED", 0)
-    return hpcdist.wrap(comm)
+def by_speed(comm, paths):
+    return Policy(always=False).wrap(comm)
+
+
+def functions_entered(call):
+    events = []
+    sys.setprofile(lambda frame, event, _: events.append(event))
+    call()
+    sys.setprofile(None)
+    return events.count("call") - 1
 
 
 def data(count, dtype="i4"):
@@ -72,6 +95,7 @@ CALLS = {
     "Allreduce": lambda c, x, y: c.Allreduce(x, y),
     "Allreduce in place": lambda c, x, y: c.Allreduce(IN_PLACE, x, op=MPI.MAX),
     "Allreduce with None for in place": lambda c, x, y: c.Allreduce(None, [x, MPI.INT]),
+    "Allreduce with keywords": lambda c, x, y: c.Allreduce(op=MPI.BOR, recvbuf=y, sendbuf=x),
     "Allreduce with datatypes": lambda c, x, y: c.Allreduce([x, MPI.INT], [y, MPI.INT], MPI.BXOR),
     "Allreduce as another datatype": lambda c, x, y: c.Allreduce([x, MPI.BYTE], [y, MPI.BYTE], MPI.BOR),
     "Allreduce with counts": lambda c, x, y: c.Allreduce((x, (4, 1), "i"), [y, 4, 2, MPI.INT], MPI.PROD),
@@ -123,8 +147,9 @@ def test_covered_calls_run_on_hpcdist_and_give_the_result_of_the_library(always,
         paths.clear()
 
 
-def test_covered_calls_need_no_compiled_code(always, paths, monkeypatch):
+def test_covered_calls_need_no_compiled_code(comm, paths, monkeypatch):
     monkeypatch.setenv("HPCDIST_COMPILED", "0")
+    always = Policy(always=True).wrap(comm)
     for call in CALLS.values():
         assert_same_as_library(always, call)
     assert set(paths) == {SERVED}
@@ -151,10 +176,10 @@ def test_derived_datatype_on_one_rank_sends_all_ranks_to_the_library(always, pat
         lambda c, x, y: c.Bcast(spec(x)),
         lambda c, x, y: c.Gather([x, N // 2], spec(y), odd_rank),
         lambda c, x, y: c.Alltoall(spec(x), spec(y)),
-    ):
+    ) * 2:
         assert_same_as_library(always, call)
     every_other.Free()
-    assert paths == [BUFFERS] * 3
+    assert paths == [BUFFERS] * 6
 
 
 def test_device_memory_on_one_rank_sends_all_ranks_to_the_library(always, paths):
@@ -178,7 +203,7 @@ def test_uncovered_operators_and_datatypes_go_to_the_library(always, paths):
     assert_same_as_library(always, lambda c, x, y: c.Reduce_scatter(x, y[:N]))
     assert_same_as_library(always, lambda c, x, y: c.Allreduce(x, y), dtype="g")
     own.Free()
-    assert paths == [NOT_COVERED] * 3 + [BUFFERS]
+    assert paths == [NOT_COVERED] * 4
 
 
 @pytest.mark.parametrize(
@@ -192,11 +217,16 @@ def test_uncovered_operators_and_datatypes_go_to_the_library(always, paths):
         lambda c: c.Allgather(np.zeros(1), np.zeros(SIZE + 1)),
         lambda c: c.Bcast(np.zeros(1), SIZE),
         lambda c: c.Bcast(5),
+        lambda c: c.Bcast(np.zeros(1), rood=0),
+        lambda c: c.Allreduce(np.zeros(4)),
+        lambda c: c.Allreduce(np.zeros(4), None),
+        lambda c: c.Allreduce(np.zeros(4), np.zeros(4, "i8")),
+        lambda c: c.Allreduce([np.zeros(4), -1], [np.zeros(4), -1]),
     ],
 )
 def test_invalid_call_raises_the_error_of_mpi4py(always, call):
     always.Allreduce(np.zeros(4), np.zeros(4))
-    with pytest.raises((BufferError, TypeError, ValueError, MPI.Exception)) as wanted:
+    with pytest.raises((BufferError, KeyError, TypeError, ValueError, MPI.Exception)) as wanted:
         call(always.unwrapped)
     with pytest.raises(wanted.type) as found:
         call(always)
@@ -208,16 +238,21 @@ def test_invalid_call_raises_the_error_of_mpi4py(always, call):
 
 @pytest.mark.compiled
 def test_default_routing_depends_on_the_size_but_not_on_how_a_rank_specifies_it(by_speed, paths):
-    for count, path in ((1 << 18, FASTER), (1 + (1 << 18), SERVED)):
-        assert_same_as_library(by_speed, lambda c, x, y, n=count: c.Bcast(x[:n] if RANK else [x, n]), 1 << 19)
+    def reduce(count):
+        return lambda c, x, y: c.Reduce(x[:count] if RANK else [x, count], y[:count])
+
+    for count, path in ((1 << 14, FASTER), (1 + (1 << 14), SERVED)) * 2:
+        assert_same_as_library(by_speed, reduce(count), 1 << 15)
         assert paths.pop() == path
     assert_same_as_library(by_speed, CALLS["Allreduce"])
     assert_same_as_library(by_speed, CALLS["Gatherv"])
     assert paths == [SERVED, FASTER]
 
 
-def test_default_routing_leaves_everything_to_the_library_without_compiled_code(by_speed, paths, monkeypatch):
-    monkeypatch.setenv("HPCDIST_COMPILED", "0")
+def test_default_routing_leaves_everything_to_the_library_if_one_rank_has_no_compiled_code(comm, paths, monkeypatch):
+    if ROOT:
+        monkeypatch.setenv("HPCDIST_COMPILED", "0")
+    by_speed = Policy(always=False).wrap(comm)
     assert_same_as_library(by_speed, CALLS["Allreduce"], 1 << 18)
     assert paths == [FASTER]
 
@@ -235,28 +270,188 @@ def test_small_bcast_does_not_synchronize_by_default(by_speed):
 
 
 @pytest.mark.compiled
-def test_short_lived_communicator_is_never_set_up(comm, paths):
-    wrapped = hpcdist.wrap(comm)
-    for _ in range(router.SHORT_LIVED + 1):
-        assert_same_as_library(wrapped, CALLS["Allreduce"])
-    assert paths == [FASTER] * router.SHORT_LIVED + [SERVED]
+def test_maximum_of_floats_treats_nan_as_the_library_does(by_speed, paths):
+    def largest(c, x, y):
+        x[RANK::SIZE] = np.nan
+        c.Allreduce(x, y, MPI.MAX)
+
+    assert_same_as_library(by_speed, largest, dtype="f8")
+    assert paths == [NOT_COVERED]
+
+
+@pytest.mark.compiled
+def test_common_spellings_run_no_python_code(comm):
+    class Mesh(np.ndarray):
+        pass
+
+    wrapped, double = hpcdist.wrap(comm), MPI.DOUBLE
+    x, y, whole, flag, wide = np.zeros(4), np.zeros(4), np.zeros(4 * SIZE), np.zeros(1, bool), np.zeros(1, "g")
+    pair, meshes, views = double.Create_contiguous(2).Commit(), (x.view(Mesh), y.view(Mesh)), (x.data, y.data)
+    calls = [
+        lambda: wrapped.Allreduce([x, double], y),
+        lambda: wrapped.Allreduce((x, 3, 1, "d"), [MPI.buffer(y), (3, 0), double], op=MPI.PROD),
+        lambda: wrapped.Allreduce(*meshes),
+        lambda: wrapped.Allreduce(*views),
+        lambda: wrapped.Allreduce(IN_PLACE, flag, MPI.LOR),
+        lambda: wrapped.Allreduce(IN_PLACE, wide),
+        lambda: wrapped.Allgather(IN_PLACE, whole),
+        lambda: wrapped.Allgather([x, pair] if ROOT else x, whole),
+        lambda: wrapped.Alltoall(IN_PLACE, whole),
+        lambda: wrapped.Reduce_scatter_block(IN_PLACE, whole),
+        lambda: wrapped.Reduce(x, y),
+        lambda: wrapped.Bcast([x, 2, pair], root=LAST),
+        lambda: wrapped.Barrier(),
+        lambda: wrapped.allreduce(1.5),
+    ]
+    counts = [[functions_entered(call) for _ in range(3)][-1] for call in calls]
+    pair.Free()
+    assert counts == [0] * len(calls)
+
+
+@pytest.mark.compiled
+def test_communicators_of_the_same_ranks_share_one_engine_in_turn_and_give_the_same_bits(by_speed, paths):
+    values, before = np.random.default_rng(RANK).normal(size=5000).astype("f4"), len(engine.ENGINES)
+    sums = np.empty((3, 12, values.size), values.dtype)
+    for rows in sums:
+        duplicate = by_speed.Dup()
+        for row in rows:
+            duplicate.Allreduce(values, row)
+        duplicate.Free()
+    assert (sums == sums[0, 0]).all()
+    assert (set(paths), len(engine.ENGINES)) == ({SERVED}, before + 1)
+
+
+@pytest.mark.compiled
+def test_engine_is_not_reused_while_one_rank_still_holds_its_communicator(by_speed, paths):
+    first, second = by_speed.Dup(), by_speed.Dup()
+    assert_same_as_library(first, CALLS["Allreduce"])
+    if not ROOT:
+        first.Free()
+    assert_same_as_library(second, CALLS["Allreduce"])
+    first.free()
+    second.Free()
+    assert_same_as_library(by_speed, CALLS["Allreduce"])
+    assert paths == [SERVED] * 3
+
+
+@pytest.mark.compiled
+def test_process_that_has_discarded_many_engines_sets_up_only_for_large_calls(by_speed, paths, monkeypatch):
+    monkeypatch.setattr(survey.IDLE, "discarded", survey.MAX_DISCARDED * ROOT)
+    for count in (N, 1 << 19, N):
+        assert_same_as_library(by_speed, CALLS["Allreduce"], count)
+    assert paths == [FASTER, SERVED, FASTER]
+
+
+@pytest.mark.compiled
+def test_selection_table_of_rank_0_routes_the_calls(by_speed, paths, monkeypatch, tmp_path):
+    def rule(collective, *brackets):
+        choose = [{"max_bytes": limit, "algorithm": algorithm} for limit, algorithm in brackets]
+        return {"collective": collective, "size": SIZE, "nodes": 1, "dtype": "float32", "choose": choose}
+
+    rules = [rule("allreduce", (64, "ring"), (4096, "mpi"), (None, "ring"))]
+    rules += [rule(collective, (None, "direct")) for collective in ("bcast", "reduce")]
+    (tmp_path / "table.json").write_text(json.dumps({"hpcdist_selection": 2, "rules": rules}))
+    if RANK == 0:
+        monkeypatch.setenv("HPCDIST_SELECTION", str(tmp_path / "table.json"))
+    assert_same_as_library(by_speed, CALLS["Reduce"], dtype="f4")
+    for count in (16, 17, 1024, 1025) * 2:
+        assert_same_as_library(by_speed, CALLS["Allreduce"], count, "f4")
+    assert_same_as_library(by_speed, CALLS["Bcast"])
+    assert_same_as_library(by_speed, CALLS["Reduce"], dtype="f4")  # it keeps the bits of the first call
+    assert paths == [FASTER, *[SERVED, FASTER, FASTER, SERVED] * 2, SERVED, FASTER]
 
 
 def test_rank_that_serves_too_many_communicators_sends_all_to_the_library(always, paths, monkeypatch):
-    monkeypatch.setattr(router, "MAX_SERVED", 0 if ROOT else 10)
+    monkeypatch.setattr(engine, "MAX_ENGINES", 0 if ROOT else 1000)
     for _ in range(2):
         assert_same_as_library(always, CALLS["Allreduce"])
     assert paths == [NOT_COVERED] * 2
 
 
+# --- Python objects ---
+
+
+@pytest.mark.compiled
+@pytest.mark.parametrize(
+    ("make", "path"),
+    [
+        (lambda: data(6000, "f8").reshape(2, -1), SERVED),
+        (lambda: data(6000), SERVED),
+        (lambda: data(6), FASTER),
+        (lambda: data(40_000, "i1"), FASTER),
+        (lambda: data(6000).reshape(2, -1).T, FASTER),
+        (lambda: np.ma.masked_less(data(6000), 2), FASTER),
+        (lambda: [RANK], NOT_COVERED),
+        (lambda: 0.5 if ROOT else data(6000), BUFFERS),
+        (lambda: data(6000, "f4" if ROOT else "i4"), BUFFERS),
+        (lambda: data(6000).reshape((1, -1) if ROOT else -1), BUFFERS),
+    ],
+)
+def test_lowercase_allreduce_returns_what_mpi4py_returns(by_speed, paths, make, path):
+    given, wanted = make(), by_speed.unwrapped.allreduce(make())
+    for comm in (by_speed, hpcdist.wrap(by_speed)):  # with a report, and in compiled code
+        assert pickle.dumps(comm.allreduce(given, op=MPI.SUM)) == pickle.dumps(wanted)
+    assert pickle.dumps(given) == pickle.dumps(make())
+    assert paths == [path]
+
+
+def test_lowercase_allreduce_takes_any_operator(comm):
+    wrapped = hpcdist.wrap(comm)
+    assert wrapped.allreduce(RANK, MPI.MAX) == wrapped.allreduce(op=max, sendobj=RANK) == LAST
+
+
 # --- the rest of MPI ---
+
+
+def test_wrapped_world_can_be_freed_pickled_and_copied():
+    world = hpcdist.wrap(COMM)
+    world.free()
+    for each in (world, pickle.loads(pickle.dumps(world)), copy.deepcopy(type(world)(world))):
+        assert (each, type(each)) == (COMM, type(world))
+
+
+@pytest.mark.parametrize("earlier_calls", [0, 2])
+def test_signal_handler_that_raises_waits_for_the_end_of_the_call(comm, earlier_calls, tmp_path):
+    def handler(*_):
+        raise TimeoutError
+
+    discard_idle_engines()
+    wrapped, total = hpcdist.wrap(comm), np.ones(3)
+    for _ in range(earlier_calls):
+        wrapped.Allreduce(IN_PLACE, np.ones(3))
+    (victim, posted), before = comm.bcast((os.getpid(), tmp_path / "posted")), signal.signal(signal.SIGUSR2, handler)
+    request = comm.Irecv(bytearray(1), LAST) if RANK == 0 else MPI.REQUEST_NULL
+    if ROOT:
+        while not posted.exists():
+            time.sleep(0.01)
+        comm.Ssend(b"x", 0)  # completes only when rank 0 drives MPI, which it does only inside the Allreduce
+        os.kill(victim, signal.SIGUSR2)
+    with pytest.raises(TimeoutError) if RANK == 0 else nullcontext():
+        if RANK == 0:
+            posted.touch()
+        wrapped.Allreduce(IN_PLACE, total)
+        while RANK == 0:
+            time.sleep(0.01)
+    request.Wait()
+    assert (signal.signal(signal.SIGUSR2, before), set(total)) == (handler, {SIZE})
+
+
+def test_cartesian_communicators_keep_their_methods_and_are_served(always, paths):
+    grid = always.Create_cart([SIZE, 1], periods=[True, False])
+    row = grid.Sub([True, False])
+    for each in (grid, row):
+        assert each.Shift(0, 1) == ((RANK - 1) % SIZE, (RANK + 1) % SIZE)
+        assert type(each.unwrapped) is MPI.Cartcomm
+        assert_same_as_library(each, CALLS["Allreduce"])
+        each.Free()
+    assert paths == [SERVED] * 2
 
 
 def test_derived_communicators_are_wrapped(always, paths):
     group = always.Get_group()
     split = always.Split(0, -RANK), always.Split_type(MPI.COMM_TYPE_SHARED)
     for derived in (always.Dup(), *split, always.Create(group), always.Create_group(group)):
-        assert type(derived) is AlwaysWrappedComm
+        assert isinstance(derived, WrappedComm)
         assert_same_as_library(derived, CALLS["Allgather"])
         derived.Free()
     group.Free()
@@ -323,7 +518,10 @@ def test_hpcdist_itself_accepts_a_wrapped_communicator(always, paths):
 
 
 @pytest.mark.parametrize("cycles", [30, pytest.param(2000, marks=pytest.mark.soak)])
-def test_dup_and_free_leak_nothing(always, paths, cycles):
+def test_dup_and_free_leak_nothing(comm, paths, cycles):
+    policy = Policy(always=True)
+    always = policy.wrap(comm)
+
     def usage(cycles):
         for _ in range(cycles):
             duplicate = always.Dup()
@@ -332,7 +530,7 @@ def test_dup_and_free_leak_nothing(always, paths, cycles):
         gc.collect()
         process = psutil.Process(os.getpid())
         shared = sum("/dev/shm" in each.path for each in process.memory_maps(grouped=False))
-        return (len(always._routers), len(router._served), process.num_fds(), shared), process.memory_info().rss
+        return (len(policy.routers.states), len(engine.ENGINES), process.num_fds(), shared), process.memory_info().rss
 
     counts, rss = usage(20)
     later_counts, later_rss = usage(cycles)
