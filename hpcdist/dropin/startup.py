@@ -77,4 +77,4 @@ def _print_report() -> None:
 def _redirect() -> None:
     from hpcdist.dropin import torch_backend
 
-    torch_backend.redirect()
+    torch_backend.redirect(sys.modules[C10D])

@@ -11,14 +11,12 @@ from typing import Any
 
 from hpcdist.adapters.backend import NAME
 from hpcdist.adapters.backend.entry import register
-from hpcdist.dropin.startup import C10D
 
 REPLACED = ("gloo", "mpi", "cpu:gloo", "cpu:mpi")
 
 
-def redirect() -> None:
-    """Patch the functions of PyTorch that choose a backend. Call this before other modules import their names."""
-    c10d: Any = sys.modules[C10D]
+def redirect(c10d: Any) -> None:
+    """Patch the functions of the module `c10d` that choose a backend, before other modules import their names."""
     original_barrier = c10d.monitored_barrier
 
     @wraps(original_barrier)
