@@ -135,12 +135,14 @@ def _make_abortable(executor: Executor, transport: MpiTransport) -> None:
     """Let the waits of `executor` back off and end with an exception, if the transport asks for that."""
     if (check := transport.check_aborted) is None:
         return
-    backoff, seen = Backoff(), [None]
+    backoff = Backoff()
+    seen: object = None
 
     def rest(progress: object) -> None:
+        nonlocal seen
         check()
-        if progress != seen[0]:
-            seen[0] = progress  # type: ignore[call-overload]
+        if progress != seen:
+            seen = progress
             backoff.renew()
         backoff.rest()
 

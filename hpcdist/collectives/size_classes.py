@@ -130,7 +130,7 @@ class SizeClasses:
         if kind.collective != "barrier" and (problem := problem_of_options(kind.signature(0), self._transport)):
             raise ArgumentError(problem)
         smallest, largest = self._limits(kind, count)
-        identity = identity_of(*kind._replace(dtype=str(kind.dtype)), largest)  # type: ignore[arg-type]
+        identity = identity_of(kind.collective, str(kind.dtype), *kind[2:], largest)
         program, accumulator = self._build(kind, largest, identity)
         made = SizeClass(smallest, largest, program, self._executor.load(program), accumulator)
         self._classes.setdefault(kind, []).append(made)

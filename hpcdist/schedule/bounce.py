@@ -77,10 +77,10 @@ class _Moves(NamedTuple):
 
 
 class _Cells(NamedTuple):
-    """Where published values are: the bank's owner, the cell, and the phase that announces it."""
+    """The locations of published values: the bank's owner, the cell, and the phase that announces it."""
 
     owner: Ints
-    index: Ints  # type: ignore[assignment]
+    cell: Ints
     phase: Ints
 
 
@@ -188,7 +188,7 @@ class _Lowering:
     def _allocate(self, values: Mask, phase: int) -> None:
         """Give each of `values` a new cell in the bank of its rank."""
         self._cells.owner[values], self._cells.phase[values] = values.nonzero()[0], phase
-        self._cells.index[values] = (self.used[:, None] + values.cumsum(axis=1) - 1)[values]
+        self._cells.cell[values] = (self.used[:, None] + values.cumsum(axis=1) - 1)[values]
         self.used += values.sum(axis=1)
 
     def _own(self, chunk: int) -> Place:
@@ -203,7 +203,7 @@ class _Lowering:
     def _cell(self, chunk: int) -> Place:
         """Return the cell of this rank's current value of a chunk."""
         me = self._node.me
-        return Place(Region.BANK, int(self._cells.index[me, chunk]), int(self._cells.owner[me, chunk]))
+        return Place(Region.BANK, int(self._cells.cell[me, chunk]), int(self._cells.owner[me, chunk]))
 
     def _publish(self, step: int, chunks: Mask) -> list[Instruction]:
         """Copy initial values into their cells. In the first stage the readers scale them, so that they round once."""
@@ -225,7 +225,7 @@ class _Lowering:
             reused &= cache[read.owner] == cache[moves.dst]
         sums = moves.dst[reused], moves.dst_chunk[reused]
         self._allocate(produced & sent & ~self._matrix(*sums), phase)
-        self._cells.owner[sums], self._cells.index[sums] = read.owner[reused], read.index[reused]
+        self._cells.owner[sums], self._cells.cell[sums] = read.owner[reused], read.cell[reused]
         self._cells.phase[sums], self._reads[produced] = phase, 0
         for awaited, work in self._receive(number, moves, read, sent[me], kept):
             for peer, goal in awaited.items():

@@ -58,7 +58,7 @@ def groups_of(levels: Levels, size: int) -> list[list[list[int]]]:
 
 
 class Hierarchy:
-    """Where the ranks of a job are. Hierarchies compare by identity.
+    """The placement of a job's ranks. Hierarchies compare by identity.
 
     Attributes:
         nodes: The node of each rank, numbered in the order of their first ranks.

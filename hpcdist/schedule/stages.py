@@ -163,8 +163,8 @@ def lower_zero_copy(
         return [each._replace(step=step) for each in message_barrier(barrier, reach.ranks, rank, first=message)]
 
     units, everything = Units.of(schedule, sizes.length, sizes.segments), np.ones(schedule.chunks, bool)
-    options = {"average": average, "reads_input": reads_input, "at_once": True}
-    program = lower(schedule, rank, units.chunk_map, units.segments, reachable=reach, **options)  # type: ignore[arg-type]
+    chunks = units.chunk_map, units.segments
+    program = lower(schedule, rank, *chunks, reachable=reach, average=average, reads_input=reads_input, at_once=True)
     stages = [message_stage(program, units, Contents(everything, Region.TARGET), instructions)]
     if not program.reads_input:
         stages.insert(0, Stage(tuple(copies(0, everything, Region.SOURCE, Region.TARGET)), schedule.chunks))

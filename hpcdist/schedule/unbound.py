@@ -52,7 +52,7 @@ class Region(IntEnum):
 
 
 class Action(IntEnum):
-    """What an instruction does. The actions from MEET on check that all ranks make the same call."""
+    """The operation of an instruction. The actions from MEET on check that all ranks make the same call."""
 
     COMBINE = 0  # reduce the operands in order, or copy a single one, into every target
     ZERO = 1
@@ -165,7 +165,7 @@ class Node(NamedTuple):
 
 @dataclass
 class Contents:
-    """Where a rank's current data is, while its program is built.
+    """The location of a rank's current data, while its program is built.
 
     Attributes:
         written: Whether each chunk has been overwritten. Other chunks are read from the input.

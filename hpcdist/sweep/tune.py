@@ -47,14 +47,14 @@ def _candidates(records: Sequence[Record], with_library: bool) -> dict[Case, flo
     The MPI library competes with the slower of its two uses: the blocking call after the same-call check, and the
     nonblocking call of a plan. That time is raised so that the library cannot win or stay without `LIBRARY_MARGIN`.
     """
-    ours = times_of([r for r in records if not of_library(r.algorithm)])
+    own = times_of([r for r in records if not of_library(r.algorithm)])
     what, checks = COLLECTIVES[records[0].collective], [r.check_us for r in records if r.check_us is not None]
-    together = times_of(records)  # possibly over other operations than `ours`, so only a ratio carries over
-    rivals = [together[case] for case in ours if case in together]
+    together = times_of(records)  # possibly over other operations than `own`, so only a ratio carries over
+    rivals = [together[case] for case in own if case in together]
     if not (with_library and checks and rivals and (what.library, None) in together):
-        return ours
+        return own
     library = max(together[what.library, None] + max(checks), together.get((what.nonblocking, None), 0.0))
-    return ours | {(LIBRARY, None): min(ours.values()) * library / min(rivals) * LIBRARY_MARGIN * MARGIN}
+    return own | {(LIBRARY, None): min(own.values()) * library / min(rivals) * LIBRARY_MARGIN * MARGIN}
 
 
 def correct_records(records: Sequence[Record]) -> list[Record]:

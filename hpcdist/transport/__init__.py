@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 
 class Library(NamedTuple):
-    """What the C engine needs to call the MPI library: four functions' addresses, and the handle of MPI_BYTE."""
+    """The C engine's access to the MPI library: four functions' addresses, and the handle of MPI_BYTE."""
 
     isend: int
     irecv: int

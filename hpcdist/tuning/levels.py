@@ -147,7 +147,7 @@ def _with_slots(collective: str, hierarchy: Hierarchy, count: int, between: Sche
 def candidates(collective: str, hierarchy: Hierarchy, has_counts: bool = False, outer: str = "") -> Iterator[Build]:
     """Yield the schedules to choose from; see `choose`.
 
-    On a node with levels, a rank reads from all others directly only if each has data that nobody else needs.
+    On a node with levels, a rank reads from all others directly only if each has data that no other rank needs.
     """
     size, nodes = hierarchy.size, len(hierarchy.sizes)
 
@@ -158,7 +158,7 @@ def candidates(collective: str, hierarchy: Hierarchy, has_counts: bool = False, 
         yield from (lambda _: algorithms.one_shot(size), lambda _: algorithms.two_shot(size))
     elif hierarchy.is_flat or (nodes == 1 and collective == "alltoall"):
         yield direct
-        if collective == "reduce":  # the root alone would add up everything
+        if collective == "reduce":  # the root alone would reduce everything
             yield partial(_with_slots, collective, hierarchy, size, algorithms.reduce(1, 0))
     elif collective == "alltoall":
         yield lambda _: multilevel.alltoall(hierarchy)

@@ -17,7 +17,7 @@ LEAST = {"cache": 1, "socket": 1, "node": 1, "nics": 0}  # the keys of `OVERRIDE
 
 
 class Placement(NamedTuple):
-    """Where a rank is on its host.
+    """The position of a rank on its host.
 
     Attributes:
         domains: The numbers of its socket, NUMA node and L3 cache. One that it is not bound to is `UNKNOWN`.

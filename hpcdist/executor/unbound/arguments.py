@@ -144,7 +144,7 @@ class RunArguments(NamedTuple):
 
 
 class Position(NamedTuple):
-    """Where a run waits, or has failed.
+    """The instruction at which a run waits, or has failed.
 
     Attributes:
         program: The program.
