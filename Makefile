@@ -137,7 +137,7 @@ $(MPICH)/.installed: $(PROJECT)
 # The h5py wheel has no MPI support, so this one is built against Debian's parallel HDF5. The build is not isolated, so
 # that mpi4py can stay a wheel, and bypasses pip's cache, which would mix it up with other builds of h5py.
 HDF5_DEV   := libhdf5-openmpi-dev libopenmpi-dev openmpi-bin hdf5-tools pkg-config gcc libc6-dev
-HDF5_BUILD := HDF5_MPI=ON HDF5_PKGCONFIG_NAME=hdf5-openmpi H5PY_SETUP_REQUIRES=0 CC=mpicc.openmpi CFLAGS="-O1 -g0"
+HDF5_BUILD := HDF5_MPI=ON HDF5_PKGCONFIG_NAME=hdf5-openmpi H5PY_SETUP_REQUIRES=0 CC=mpicc.openmpi CFLAGS="-O0 -g0"
 $(MPIO)/.installed: $(PROJECT)
 	$(compiler)
 	$(call debian,mpicc.openmpi h5pcc.openmpi h5dump pkg-config gcc,$(HDF5_DEV))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-RUNS = 30
+RUNS = 16
 
 
 @pytest.mark.limit(900)

@@ -96,7 +96,15 @@ def test_few_micro_batches_work_or_are_refused_with_the_reason(ranks):
             assert order.micro_batches == count
 
 
-@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 1000), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        range(40),
+        pytest.param(range(40, 200), marks=pytest.mark.long),
+        pytest.param(range(200, 1000), marks=pytest.mark.soak),
+    ],
+    ids=str,
+)
 def test_dynamic_reordering_never_deadlocks(seeds):
     """With random costs, memory and jitter, each run completes and stays within its memory limit."""
     for seed in seeds:
