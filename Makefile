@@ -30,7 +30,7 @@ More tests, all run by .ci/run
   make test-native     the C extensions under AddressSanitizer, UBSan and ThreadSanitizer
   make test-cupy       GPU buffers with the real CuPy and NVRTC, on an emulation of CUDA
   make test-torch      the PyTorch backend and adapters, in an environment with PyTorch
-  make test-mpich      rank failures under MPICH
+  make test-mpich      rank failures and generated mpi4py programs under MPICH
   make test-mpio       checkpoints through parallel HDF5; installs Debian's HDF5, as root
   make test-cluster    virtual hosts; installs iproute2, as root
   make test-slurm      the job scripts under a real Slurm on virtual hosts; installs it, as root
@@ -41,6 +41,7 @@ Tests outside CI
   make native-soak     more of test-native, also on emulated Arm; installs a cross compiler and QEMU, as root
   make soak            test-soak, native-soak, torch-soak, cupy-soak, outside-suites, hours of random calls and kills
   make generated-runs  hpcdist train against plain PyTorch on 500 seeded runs; part of soak
+  make generated-programs  2,000 seeded mpi4py programs with and without hpcdist, on both libraries; part of soak
   make outside-suites  the tests of mpi4py, PyLops-MPI and Heat, with and without the drop-in; part of soak
   make large-jobs      one rank's cost in jobs of up to 16,384 ranks, and 64 real ranks on 16 virtual hosts
   make mutants         mutation testing; writes to results/
@@ -332,6 +333,7 @@ test-mpio: $(MPIO)/.installed $(STAMP)
 
 test-mpich: $(MPICH)/.installed
 	$(MPICH)/bin/python -m pytest -q $(or $(TESTS),$(MARKS) tests/crash/test_lost_ranks.py)
+	$(if $(TESTS),,$(MPICH)/bin/python -m pytest -q tests/jobs/test_generated_programs.py)
 
 TORCH_SIZES ?= 2
 test-torch: $(TORCH)/.installed
@@ -354,11 +356,18 @@ torch-soak: $(TORCH)/.installed $(FASHION)
 
 .PHONY: soak generated-runs large-jobs mutants outside-suites random-calls crash-report replica-trials fault-report worker-trials island-kills
 soak: test-soak native-soak torch-soak generated-runs cupy-soak outside-suites random-calls crash-report replica-trials fault-report \
-    worker-trials island-kills large-jobs
+    worker-trials island-kills large-jobs generated-programs
 
 RUNS ?= 500
 generated-runs: $(TORCH)/.installed
 	cd tests && $(abspath $(TORCH))/bin/hpcdist run -n 4 -- python -m generated_runs $$(($(SEED) * $(RUNS))) $(RUNS)
+
+# Each library runs PROGRAMS programs, on its own seeds.
+PROGRAMS ?= 1000
+.PHONY: generated-programs
+generated-programs: $(STAMP) $(MPICH)/.installed
+	cd tests && $(abspath $(BIN))/python -m generated_programs $$(((2 * $(SEED) - 2) * $(PROGRAMS))) $(PROGRAMS)
+	cd tests && $(abspath $(MPICH))/bin/python -m generated_programs $$(((2 * $(SEED) - 1) * $(PROGRAMS))) $(PROGRAMS)
 
 large-jobs: compiled-code
 	$(BIN)/python tests/large_jobs.py --out results/large-jobs
