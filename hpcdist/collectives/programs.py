@@ -51,9 +51,11 @@ class Format(NamedTuple):
 def conversions_for(call: ValidCall, accumulator: NDArray, size: int) -> Conversions:
     """Return the functions that fill `accumulator` from the input of `call`, and that deliver this rank's result."""
     assert call.source is not None
-    each, target = accumulator.size // max(1, call.count), call.source[:0] if call.target is None else call.target
-    delivered = accumulator[each * call.target_first :][: each * target.size]
     enter = host_conversions(accumulator, call.source, call.source, size)[0]
+    if (target := call.target) is None:
+        return enter, tuple
+    each = accumulator.size // max(1, call.count)
+    delivered = accumulator[each * call.target_first :][: each * target.size]
     return enter, host_conversions(delivered, target, target, size)[1]
 
 
