@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial, update_wrapper
+from functools import partial, update_wrapper, wraps
 from time import perf_counter_ns
 from typing import Any
 
@@ -36,8 +36,23 @@ def methods_for(routers: Routers, report: Report | None) -> dict[str, Any]:
         methods |= {method.name: _in_python(method, routers, report) for method in UNSIZED}
     if report:
         methods |= {name: report.timed(name, LIBRARY[name], lambda: THREAD.is_in_hpcdist) for name in UNCOVERED}
+    if MPI.get_vendor()[0] == "Open MPI":
+        methods |= {name: _duplicating(getattr(MPI.Comm, name), routers) for name in ("Idup", "Idup_with_info")}
     buffer_method = partial(_call, SIZED[0], routers) if report else methods["Allreduce"]
     return methods | {"allreduce": allreduce_method(routers, report, buffer_method)}
+
+
+def _duplicating(library: Callable[..., Any], routers: Routers) -> Callable[..., Any]:
+    """Return a nonblocking constructor of mpi4py that also passes its request to the router."""
+
+    @wraps(library)
+    def duplicate(comm: MPI.Intracomm, /, *arguments: Any, **keywords: Any) -> Any:
+        copy, request = library(comm, *arguments, **keywords)
+        if router := routers.of(comm):
+            router.note_duplication(request)
+        return copy, request
+
+    return duplicate
 
 
 def _call(method: Method, routers: Routers, comm: MPI.Intracomm, /, *arguments: Any, **keywords: Any) -> int:

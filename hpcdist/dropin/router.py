@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -110,6 +111,7 @@ class Router:
         self._engine: Engine | None = None
         self._release = IDLE.add  # module globals may be gone when a communicator is freed at exit
         self._is_surveyed = False
+        self._duplications: list[weakref.ref[MPI.Request]] = []
         self._allowed = sizes.EVERY  # narrows so that no call moves from the library to hpcdist
         # A revoked communicator must interrupt its collectives, and spawned processes may run without the drop-in.
         self._ranks = _world_ranks(comm)
@@ -127,6 +129,21 @@ class Router:
         """Give up the engine of the communicator, which is being freed."""
         if self._engine and self._engine.is_reusable:
             self._release(self._engine)
+
+    def note_duplication(self, request: MPI.Request) -> None:
+        """Remember the request of an `Idup` of the communicator, for as long as it is active."""
+        self._duplications = [each for each in self._duplications if each()] + [weakref.ref(request)]
+
+    def _await_duplications(self) -> None:
+        """Wait for the pending `Idup` calls, and leave their requests to the program.
+
+        Open MPI starts their steps as nonblocking collectives whenever it makes progress, so they could match those of
+        the survey and the set-up. All ranks have started them, because they precede the current collective.
+        """
+        while self._duplications:
+            reference = self._duplications.pop()
+            while (request := reference()) and not request.Get_status():
+                pass
 
     def call(self, method: Method, arguments: dict[str, Any], library: Callable[[], object]) -> int:
         """Run a call on hpcdist or by `library`, and return its path. Collective."""
@@ -178,6 +195,8 @@ class Router:
         return SERVED if self._sizes.serves(method, call.nbytes, call.width) else FASTER
 
     def _serve(self, method: Method, call: Call, arguments: dict[str, Any]) -> int:
+        if not self._engine:
+            self._await_duplications()
         if not self._is_surveyed:
             self._survey()
         if not self._engine and self._path(method, call) == SERVED:
