@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 from functools import cache
 from importlib import import_module
 from typing import Any, NamedTuple
@@ -13,8 +12,6 @@ SWITCH = "HPCDIST_COMPILED"
 COST = "small collectives take several times as long in plain Python, and ordinary arrays cannot use shared memory"
 REBUILD = "install a C compiler and Python's headers, then reinstall hpcdist with pip install --force-reinstall"
 ENGINE, LOOPS = "_engine", "_loops"  # the collectives; the loops of codecs, experts and averages
-
-_IMPORTED: dict[str, Any] = {}
 
 
 class Loaded(NamedTuple):
@@ -29,13 +26,6 @@ class Loaded(NamedTuple):
     error: str | None = None
 
 
-def imported(name: str) -> Any:
-    """Import the extension `name`, or return an earlier import while Python shuts down and refuses imports."""
-    if not (sys.is_finalizing() and name in _IMPORTED):
-        _IMPORTED[name] = import_module(f"{__package__}.{name}")
-    return _IMPORTED[name]
-
-
 def load(name: str) -> Loaded:
     """Import the extension `name`. If it is missing and HPCDIST_COMPILED is unset, log the consequence once."""
     wanted = os.environ.get(SWITCH, "")
@@ -44,7 +34,7 @@ def load(name: str) -> Loaded:
     if wanted == "0":
         return Loaded(None)
     try:
-        return Loaded(imported(name))
+        return Loaded(import_module(f"{__package__}.{name}"))
     except ImportError as error:
         if wanted == "1":
             return Loaded(None, f"{SWITCH}=1, but there is no compiled code: {error}; {REBUILD}")

@@ -40,6 +40,7 @@ from hpcdist.transport.cross_memory import Probe, can_read, own_probe
 from hpcdist.transport.mpi import MpiTransport, transport_of
 from hpcdist.transport.shared_memory import Memory, SharedMemoryError, memory_of, pool_of
 from hpcdist.tuning.auto import load_selection
+from hpcdist.util.shutdown import restore_imports
 from hpcdist.util.watchdog import WATCHDOG
 
 if TYPE_CHECKING:
@@ -203,6 +204,7 @@ class BlockingCalls:
 
     def attempt(self, given: Arguments) -> bool:
         """Run a call if it is valid, the same on all ranks and needs no new plan. Return whether it ran. Collective."""
+        restore_imports()
         self.executor.require_idle()
         if (ran := self._attempt_compiled(given)) is not None:
             return ran

@@ -93,7 +93,7 @@ def survey(comm: MPI.Intracomm, ranks: Sequence[int]) -> Survey:
     """Compare hosts and settings, and claim an idle engine for the world's `ranks` if all have it. Collective."""
     host, engine = crc32(MPI.Get_processor_name().encode()), IDLE.claim(ranks)
     identity = engine.identity if engine else 0
-    is_plain = load(ENGINE).module is None or sys.is_finalizing()
+    is_plain = sys.is_finalizing() or load(ENGINE).module is None
     has_table = comm.rank == 0 and bool(os.environ.get("HPCDIST_SELECTION"))
     flags = is_plain, has_table, IDLE.discarded >= MAX_DISCARDED
     high, low, newest, oldest, *any_rank = largest_of(comm, host, -host, identity, -identity, *flags)

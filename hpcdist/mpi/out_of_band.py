@@ -68,16 +68,6 @@ class Peer(NamedTuple):
     contact: Contact
     secret: str
 
-    def plain(self) -> tuple:
-        """Return the fields as built-in types, which can be unpickled even while Python shuts down."""
-        return self.rank, self.space, self.process, tuple(self.contact), self.secret
-
-    @classmethod
-    def from_plain(cls, fields: Sequence[Any]) -> Peer:
-        """Return the peer whose `plain` gave `fields`."""
-        rank, space, process, contact, secret = fields
-        return cls(rank, space, process, Contact(*contact), secret)
-
     @property
     def host(self) -> str:
         """Name of the rank's host."""
@@ -156,7 +146,8 @@ class OutOfBand:
             case "process":
                 return _process(about["process"])
             case "reach":
-                return self.ask(Peer.from_plain(about["lost"]), "state")[0]
+                rank, space, process, contact, secret = about["lost"]
+                return self.ask(Peer(rank, space, process, Contact(*contact), secret), "state")[0]
             case "blame":
                 return self._diagnosis_if_ready(about["evict"])
             case "evict":

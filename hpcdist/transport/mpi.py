@@ -24,6 +24,7 @@ from hpcdist.transport import Library, Request, TransferError
 from hpcdist.util import watchdog
 from hpcdist.util.cgroups import quota
 from hpcdist.util.placement import Placement, numbered, placement
+from hpcdist.util.shutdown import restore_imports
 
 watchdog.WATCHDOG.abort = lambda: MPI.COMM_WORLD.Abort(70)
 
@@ -267,6 +268,7 @@ _KEYVAL = MPI.Comm.Create_keyval(delete_fn=_free_transport)
 
 def transport_of(comm: MPI.Intracomm) -> MpiTransport:
     """Return the cached transport of a communicator. The first call is collective over `comm`."""
+    restore_imports()
     try:
         return _BY_HANDLE[_handleof(comm)]
     except (KeyError, TypeError):

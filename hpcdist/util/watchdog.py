@@ -160,6 +160,8 @@ class Watchdog:
 
     def watch(self, thing: Watched) -> bool:
         """Monitor `thing` until it is garbage-collected, and return True, unless the watchdog is disabled."""
+        if sys.is_finalizing():  # no thread can start, and the watchdog's may have ended with the lock held
+            return False
         if self._thread is None:
             self._limit, self._action = timeout(), action()
             if self._limit == float("inf"):

@@ -1,0 +1,76 @@
+"""Faults that the generated programs have found, in the drop-in and in the blocking calls beneath it."""
+
+import subprocess
+import sys
+
+import pytest
+from test_no_hang import CLEAN, COMMAND, PATIENCE
+
+BEGIN = """
+import faulthandler, os, sys, time
+import numpy as np
+from mpi4py import MPI
+faulthandler.dump_traceback_later(40, exit=True)
+world = MPI.COMM_WORLD
+"""
+ALWAYS = ("-m", "hpcdist.dropin", "--always")
+
+
+def check(program, *launcher):
+    """Run a program on two ranks. Each must print "right", and nothing else."""
+    command = [*COMMAND, "run", "-n", "2", "--", sys.executable, *launcher, "-c", BEGIN + program]
+    done = subprocess.run(command, env=CLEAN, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    assert (done.returncode, done.stdout.count("right"), done.stderr) == (0, 2, "")
+
+
+@pytest.mark.compiled
+@pytest.mark.parametrize("is_first", [True, False], ids=["first call", "later call"])
+@pytest.mark.parametrize("is_own", [True, False], ids=["hpcdist", "drop-in"])
+def test_calls_work_in_del_at_shutdown(is_own, is_first):
+    program = f"""
+from hpcdist import allreduce
+def total(comm, x):
+    {"allreduce(comm, x)" if is_own else "comm.Allreduce(MPI.IN_PLACE, x)"}
+    return x[0]
+class Late:
+    def __del__(self):
+        assert sys.is_finalizing()
+        assert total(world, np.ones(5000, "i")) == total(world.Dup(), np.ones(3)) == 2
+        os.write(1, b"right")
+late = Late()
+{"" if is_first else "total(world, np.ones(1))"}
+"""
+    check(program, *(() if is_own else ALWAYS))
+
+
+def test_logical_reduce_takes_read_only_input_on_other_ranks_than_the_root():
+    program = """
+import hpcdist
+x, y, z = np.frombuffer(bytes([0, 2, world.rank]), "B"), np.zeros(3, "B"), np.zeros(3, "B")
+hpcdist.reduce(world, x, "land", out=y)
+hpcdist.wrap(world, always=True).Reduce(x, z, MPI.LAND)
+assert y.tolist() == z.tolist() == [0, world.rank == 0, 0]
+print("right")
+"""
+    check(program)
+
+
+@pytest.mark.parametrize("launcher", [ALWAYS, ()], ids=["launcher", "wrap"])
+def test_first_call_works_while_idup_is_pending(launcher):
+    program = f"""
+import hpcdist
+for turn in range(40):
+    comm = {"world" if launcher else "hpcdist.wrap(world, always=True)"}.Dup()
+    copy, request = comm.Idup_with_info(MPI.INFO_NULL) if turn % 4 == 3 else comm.Idup()
+    if world.rank == turn % 2:  # the ranks get to different stages of the duplication
+        time.sleep(0.01)
+        for _ in range(turn // 2):
+            request.Test()
+    comm.Allreduce(MPI.IN_PLACE, x := np.ones(4))
+    request.Wait()
+    copy.Allreduce(MPI.IN_PLACE, x)
+    assert x[0] == 4
+    copy.Free()
+print("right")
+"""
+    check(program, *launcher)
