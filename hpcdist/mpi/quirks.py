@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Iterable
 from functools import cache
+
+from mpi4py import MPI
 
 from hpcdist.mpi.cvars import value_of
 
@@ -55,3 +58,19 @@ def own_limit() -> int:
     by_tcp, otherwise = ([value_of(name) for name in names] for names in (SENDS_BY_TCP, SENDS_OTHERWISE))
     only_by_tcp = None not in by_tcp and set(otherwise) == {None}
     return (by_tcp[-1] or 0) if only_by_tcp else 0
+
+
+def create_pickle_locks(comm: MPI.Intracomm) -> None:
+    """Create mpi4py's locks for `comm.allgather` and `comm.bcast` while no garbage collection can start.
+
+    mpi4py allocates them under a global lock, which `Free` takes too. On Python 3.11 an allocation can start a
+    collection, so a `__del__` that frees a communicator would deadlock.
+    """
+    if is_collecting := gc.isenabled():
+        gc.disable()
+    try:
+        for key in ("allgather", "bcast"):
+            vars(MPI)["_comm_lock"](comm, key)
+    finally:
+        if is_collecting:
+            gc.enable()

@@ -18,7 +18,7 @@ from hpcdist.mpi.collective_errors import raise_together
 from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.mpi.large_messages import LARGEST_COUNT, as_bytes
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
-from hpcdist.mpi.quirks import eager_limit, own_limit, yields_when_idle
+from hpcdist.mpi.quirks import create_pickle_locks, eager_limit, own_limit, yields_when_idle
 from hpcdist.mpi.world import abort_on_error, leader_of, node_of
 from hpcdist.transport import Library, Request, TransferError
 from hpcdist.util import watchdog
@@ -54,6 +54,8 @@ class MpiTransport:
         self.comm = revoke_with_parent(comm.Dup(), comm)
         self.rank, self.size = comm.rank, comm.size
         self.node = node_of(self.comm)
+        create_pickle_locks(self.comm)
+        create_pickle_locks(self.node)
         limit = own_limit() if self.node.size < self.size else 0
         cores = min(len(set().union(*self.node.allgather(os.sched_getaffinity(0)))), quota() or math.inf)
         self.crowded = self.node.size > cores or yields_when_idle()  # ranks of this node share cores
