@@ -264,8 +264,14 @@ static int run(RouteObject *self, Request *request) {
     return FAILED;
 }
 
-/* Return the path that a call takes or has taken, and set the size of the buffer that routes it. */
-static int route(RouteObject *self, PyObject *const *given, Py_ssize_t count, PyObject *keywords, Py_ssize_t *nbytes) {
+/* What remains known of a call's buffers once they are closed. */
+typedef struct {
+    Py_ssize_t nbytes; /* of the buffer that routes the call */
+    bool has_tensor;   /* whether one lacks the buffer protocol, so that exporting it may run Python code */
+} Summary;
+
+/* Return the path that a call takes or has taken. */
+static int route(RouteObject *self, PyObject *const *given, Py_ssize_t count, PyObject *keywords, Summary *summary) {
     Request request = {0};
     if (count < 1 || !PyObject_TypeCheck(given[0], self->comm_class) ||
         !assign(self, given + 1, count - 1, keywords, request.values)) {
@@ -274,9 +280,12 @@ static int route(RouteObject *self, PyObject *const *given, Py_ssize_t count, Py
     request.state = Py_XNewRef(by_handle(&self->vocabulary.handles, self->states, given[0]));
     int path = request.state && read_role(self, &request) ? decide(self, &request) : TO_PYTHON;
     path = path == SERVED ? run(self, &request) : path;
-    *nbytes = request.buffers[request.first].nbytes * request.blocks[request.first];
-    close_buffer(&request.buffers[SENDBUF]);
-    close_buffer(&request.buffers[RECVBUF]);
+    summary->nbytes = request.buffers[request.first].nbytes * request.blocks[request.first];
+    for (int i = SENDBUF; i <= RECVBUF; i++) {
+        Buffer *buffer = &request.buffers[i];
+        summary->has_tensor |= path == BUFFERS && buffer->owner && !PyObject_CheckBuffer(buffer->owner);
+        close_buffer(buffer);
+    }
     Py_XDECREF(request.state);
     return path;
 }
@@ -294,11 +303,32 @@ static bool is_about_arguments(void) {
     return false;
 }
 
+/* Call the library after a failed check, which the other ranks do too. The handler of a signal that arrived during the
+ * check would run in the export of a tensor and cancel the call. So run it first, and raise its exception later. */
+static PyObject *call_despite_signals(PyObject *library, PyObject *const *given, size_t flags, PyObject *keywords) {
+    PyObject *type = NULL;
+    PyObject *value = NULL;
+    PyObject *traceback = NULL;
+    while (PyErr_CheckSignals() != 0) {
+        if (type) {
+            PyErr_Clear(); /* only one exception can be raised */
+        } else {
+            PyErr_Fetch(&type, &value, &traceback);
+        }
+    }
+    PyObject *result = PyObject_Vectorcall(library, given, flags, keywords);
+    if (type) {
+        Py_CLEAR(result);
+        PyErr_Restore(type, value, traceback);
+    }
+    return result;
+}
+
 static PyObject *route_call(PyObject *object, PyObject *const *given, size_t flags, PyObject *keywords) {
     RouteObject *self = (RouteObject *)object;
     int64_t began = self->record == Py_None ? 0 : now_ns();
-    Py_ssize_t nbytes = 0;
-    int path = route(self, given, PyVectorcall_NARGS(flags), keywords, &nbytes);
+    Summary summary = {0};
+    int path = route(self, given, PyVectorcall_NARGS(flags), keywords, &summary);
     if (path == FAILED || (PyErr_Occurred() && !is_about_arguments())) {
         return NULL;
     }
@@ -306,9 +336,12 @@ static PyObject *route_call(PyObject *object, PyObject *const *given, size_t fla
         PyErr_Clear();
         return PyObject_Vectorcall(self->function, given, flags, keywords);
     }
-    PyObject *result = path == SERVED ? Py_NewRef(Py_None) : PyObject_Vectorcall(self->library, given, flags, keywords);
+    PyObject *result = path == SERVED       ? Py_NewRef(Py_None)
+                       : summary.has_tensor ? call_despite_signals(self->library, given, flags, keywords)
+                                            : PyObject_Vectorcall(self->library, given, flags, keywords);
     if (result && self->record != Py_None) {
-        Py_SETREF(result, PyObject_CallFunction(self->record, "inL", path, nbytes, (long long)(now_ns() - began)));
+        Py_SETREF(result,
+                  PyObject_CallFunction(self->record, "inL", path, summary.nbytes, (long long)(now_ns() - began)));
     }
     return result;
 }

@@ -74,3 +74,52 @@ for turn in range(40):
 print("right")
 """
     check(program, *launcher)
+
+
+def test_set_up_starts_no_garbage_collection_under_the_lock_of_mpi4py():
+    program = """
+import gc
+from hpcdist import allreduce
+allreduce(world, x := np.ones(1))
+MPI.COMM_SELF.bcast(None)
+gc.callbacks.append(lambda *_: MPI.COMM_SELF.bcast(None))  # takes the same lock as a `Free` from `__del__`
+for threshold in range(1, 20):
+    comm = world.Dup()
+    gc.set_threshold(threshold)
+    allreduce(comm, x)
+    gc.set_threshold(0)
+    comm.Free()
+print("right")
+"""
+    check(program)
+
+
+def test_signal_does_not_cancel_the_library_call_that_follows_a_failed_check():
+    program = """
+import signal
+class Tensor:
+    def __dlpack__(self, **options):
+        return x.__dlpack__(**options)
+    def __dlpack_device__(self):
+        return x.__dlpack_device__()
+x, y, pair = np.full(2, world.rank + 1.0), np.zeros(4), MPI.DOUBLE.Create_contiguous(2).Commit()
+world.Allgather(x, np.zeros(4))
+signal.signal(signal.SIGALRM, signal.default_int_handler)
+process = world.bcast(os.getpid())
+try:
+    if world.rank == 0:
+        requests = [world.Irecv(bytearray(1), 1) for _ in range(2)]
+        world.Send(b"1", 1)
+    else:
+        world.Recv(bytearray(1), 0)
+        for _ in range(2):  # rank 0 acknowledges the second one only from within its call
+            world.Ssend(b"1", 0)
+        os.kill(process, signal.SIGALRM)
+    world.Allgather(Tensor(), [y, 1, pair])
+    time.sleep(30 * (world.rank == 0))
+except KeyboardInterrupt:
+    MPI.Request.Waitall(requests)
+assert y.tolist() == [1, 1, 2, 2]
+print("right")
+"""
+    check(program, *ALWAYS)
