@@ -3,6 +3,7 @@
 import array
 import ctypes
 import faulthandler
+import gc
 import importlib
 import os
 import signal
@@ -115,6 +116,14 @@ def note_same_bits(label, result):
     note(label, FIRST_BITS.setdefault(label, zlib.crc32(result)) == zlib.crc32(result))
 
 
+def create_locks(comm):
+    """Avoid a deadlock in mpi4py, which creates them under a lock that `Free` from a garbage collection needs too."""
+    gc.disable()
+    for key in ("bcast", "@commctx_intra"):
+        MPI._comm_lock(comm, key)
+    gc.enable()
+
+
 def in_threads(*functions):
     threads = [threading.Thread(target=function) for function in functions]
     for thread in threads:
@@ -149,7 +158,7 @@ def interrupted(sender, call):
     try:
         call()
         while True:
-            MPI.Request.Testall(requests)
+            MPI.COMM_WORLD.Iprobe(sender, 3)  # never matches, but makes progress
             time.sleep(0.001)
     except SignalError:
         MPI.Request.Waitall(requests)
