@@ -32,8 +32,10 @@ MODES = {
     "drop-in --always": ["-m", "hpcdist.dropin", "--always", "--report"],
 }
 MAY_DIFFER = ()  # tests of type identity, by name; none needs to be listed
+# These examples print uninitialized memory, also without the drop-in, so their output is not compared.
+UNINITIALIZED = ("heat.core.factories.array", "heat.core.factories.empty", "heat.core.factories.empty_like")
 COVERED = 14  # blocking buffer methods that hpcdist serves; mpi4py's tests call them all
-SILENCE = 180  # seconds without a finished test, after which a job counts as hung
+SILENCE = 300  # seconds without a finished test, after which a job counts as hung
 
 # --- On the ranks ---
 
@@ -112,7 +114,8 @@ def run_heat(journal):
             journal.note(name, "unfinished")
             heat.random.seed(0)
             torch.manual_seed(0)
-            journal.note(name, *run_examples(docstring, {"ht": heat, "heat": heat, "np": numpy, "torch": torch}))
+            outcome, output = run_examples(docstring, {"ht": heat, "heat": heat, "np": numpy, "torch": torch})
+            journal.note(name, outcome, "" if name in UNINITIALIZED else output)
 
 
 def run_examples(docstring, names):
@@ -151,6 +154,7 @@ def run_job(package, source, ranks, mode, folder):
     program = [sys.executable, *MODES[mode], Path(__file__).resolve(), package, "--journal", folder]
     command = [sys.executable, "-m", "hpcdist", "run", "-n", str(ranks), "--", *program]
     variables = os.environ | {"HPCDIST_DROPIN": "0", "OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "0"}
+    variables["OMPI_MCA_mpi_yield_when_idle"] = "1"  # spinning ranks are very slow on a busy machine
     variables["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     with (
         open(folder / "output.log", "w") as log,
