@@ -97,7 +97,8 @@ def run_pytest(journal):
                 journal.note(report.nodeid, report.outcome)
 
     options = ["--with-mpi", "--continue-on-collection-errors", "--tb=short", "-p", "no:cacheprovider"]
-    pytest.main([*options, "tests"], plugins=[Plugin()])
+    # PyLops-MPI's conftest.py only adds the rank to test names, through a private attribute that pytest has changed.
+    pytest.main([*options, "--noconftest", "tests"], plugins=[Plugin()])
 
 
 def run_heat(journal):
