@@ -437,7 +437,7 @@ bench: $(STAMP)
 	    $(if $(BENCH_SECONDS),--seconds $(BENCH_SECONDS)) || missed=1; \
 	    $(MAKE) --keep-going --jobs=1 bench-overlap bench-algorithms || missed=1; exit $$missed
 
-PAIRS ?= 5
+PAIRS ?= 4
 bench-dropin: $(OUTSIDE)/.installed
 	$(OUTSIDE)/bin/python -m hpcdist.bench.dropin_programs --pairs $(PAIRS) --out results/dropin/programs.md
 

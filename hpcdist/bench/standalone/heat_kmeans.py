@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-POINTS, FEATURES, CLUSTERS, ITERATIONS = 100_000, 32, 8, 20
+POINTS, FEATURES, CLUSTERS, ITERATIONS = 100_000, 32, 8, 10
 
 
 def main() -> None:
