@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
-SHAPE, COPIES, KERNEL, ITERATIONS = (256, 256), 8, 15, 100
+SHAPE, COPIES, KERNEL, ITERATIONS = (256, 256), 8, 15, 30
 
 
 def main() -> None:
