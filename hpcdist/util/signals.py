@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]  # `signal` converts each result to an enum, which is slow
 import ctypes
-import importlib
 import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -15,7 +15,6 @@ ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 SIGACTION_NBYTES = 256  # more than any struct sigaction
 
 _NUMBERS = range(1, signal.NSIG)
-_raw = importlib.import_module("_signal")  # `signal` converts each result to an enum, which is slow
 _sigaction = ctypes.PyDLL(None).sigaction
 
 
@@ -56,7 +55,7 @@ class DeferredSignals:
 
     def __enter__(self) -> None:
         if threading.current_thread() is threading.main_thread():
-            handlers = zip(_NUMBERS, map(_raw.getsignal, _NUMBERS), strict=True)
+            handlers = zip(_NUMBERS, map(_signal.getsignal, _NUMBERS), strict=True)
             self._handlers = {number: handler for number, handler in handlers if callable(handler)}
             for number in self._handlers:
                 _replace_handler(number, self._note)
@@ -86,5 +85,5 @@ class DeferredSignals:
 def _replace_handler(number: int, handler: Callable[[int, FrameType | None], object]) -> None:
     action = ctypes.create_string_buffer(SIGACTION_NBYTES)
     _sigaction(number, None, action)
-    _raw.signal(number, handler)
+    _signal.signal(number, handler)
     _sigaction(number, action, None)
