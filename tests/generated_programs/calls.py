@@ -78,8 +78,8 @@ class Call:
         datatype, length, stride = random.choice([f"MPI.{TYPES[code]}", repr(code)]), 1, 1
         if is_derived := is_odd and self.method in MOVES and random.random() < 0.15:
             length, stride = 1 if any(count % 2 for count in counts) else 2, random.choice([1, 2])
-            if self.method == "Allgatherv" and total > 2000:  # MPICH's segments would differ between the ranks
-                stride = 1
+            if self.method == "Allgatherv":  # Open MPI's algorithm and MPICH's segments would differ between the ranks
+                length, stride = 1, 1 if total > 2000 else stride
             datatype = f"derived({code!r}, {length}, {stride})"
         entries = [count // length for count in counts]
         first, spare = (random.choice([0, 0, 3]), random.choice([0, 0, 2])) if is_odd else (0, 0)

@@ -99,7 +99,7 @@ class Program:
             if can_pickle and self.random.random() < 0.15:
                 label, calls = self.label(), object_calls(self.random, [self.spelled(comm) for _ in comm.ranks])
                 for rank, call in zip(comm.ranks, calls, strict=True):
-                    self.emit(rank, f"create_locks({comm.name})", f"note('{label} object', {call})")
+                    self.emit(rank, f"note('{label} object', without_gc(lambda: {call}))")
                 return
             for rank, text in self.texts(comm):
                 self.emit(rank, *text.before, (self.is_own and can_be_own and text.own) or text.library, text.after)
@@ -176,7 +176,7 @@ class Program:
         comms, names = [comm, *(self.create(comm, "Dup") for _ in range(self.random.randint(1, 2)))], []
         for each in comms:
             # mpi4py's first lowercase reduction duplicates the communicator with the GIL held, which can deadlock.
-            self.emit_all(each, f"create_locks({each.name})", f"{each.name}.allreduce(0)")
+            self.emit_all(each, f"without_gc(lambda: {each.name}.allreduce(0))")
             names.append(f"thread_{each.name}")
             with self.block(each, f"def {names[-1]}():"):
                 for _ in range(self.random.randint(1, 3)):

@@ -22,6 +22,7 @@ if WRAP := os.environ.get("WRAP"):
 RESULTS = os.open(f"rank-{MPI.COMM_WORLD.rank}.results", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 POOL = np.random.default_rng(0).integers(1, 4, 100_003, np.uint8)  # a product of four fits every dtype
 FIRST_BITS = {}
+PAUSES = []  # of the garbage collector, one for each thread in a lowercase call
 
 
 def begin(name):
@@ -116,12 +117,15 @@ def note_same_bits(label, result):
     note(label, FIRST_BITS.setdefault(label, zlib.crc32(result)) == zlib.crc32(result))
 
 
-def create_locks(comm):
-    """Avoid a deadlock in mpi4py, which creates them under a lock that `Free` from a garbage collection needs too."""
+def without_gc(call):
+    """Make a lowercase call. mpi4py can deadlock if a garbage collection frees a communicator during one."""
+    PAUSES.append(call)
     gc.disable()
-    for key in ("bcast", "@commctx_intra"):
-        MPI._comm_lock(comm, key)
-    gc.enable()
+    result = call()
+    PAUSES.remove(call)
+    if not PAUSES:
+        gc.enable()
+    return result
 
 
 def in_threads(*functions):
