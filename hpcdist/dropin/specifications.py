@@ -89,7 +89,10 @@ def _type_code(buffer: Any) -> str | None:
     code, bits, lanes = struct.unpack(
         "BBH", ctypes.string_at(_capsule_pointer(capsule, name) + DLPACK_TYPE_OFFSETS[name], 4)
     )
-    return FORMATS.get(f"{DLPACK_KINDS.get(code)}{bits // 8}") if lanes == 1 else None
+    kind = DLPACK_KINDS.get(code)
+    if (kind, lanes) == ("f", 2):  # mpi4py takes pairs of floats as complex numbers
+        return FORMATS.get(f"c{bits // 4}")
+    return FORMATS.get(f"{kind}{bits // 8}") if lanes == 1 else None
 
 
 def bytes_and_type(buffer: Any, datatype: Any) -> tuple[MPI.buffer, MPI.Datatype]:

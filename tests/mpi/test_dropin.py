@@ -1,11 +1,13 @@
 """`hpcdist.wrap`: every covered call gives the MPI library's result, and legal MPI programs keep working."""
 
 import copy
+import ctypes
 import gc
 import json
 import os
 import pickle
 import signal
+import struct
 import sys
 import threading
 import time
@@ -18,7 +20,7 @@ from blocking_cases import OnlyDlpack
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.dropin import engine, survey
+from hpcdist.dropin import engine, specifications, survey
 from hpcdist.dropin.communicator import Policy, WrappedComm
 from hpcdist.dropin.report import BUFFERS, FASTER, NOT_COVERED, SERVED, Report
 
@@ -191,6 +193,20 @@ def test_device_memory_on_one_rank_sends_all_ranks_to_the_library(always, paths)
         assert_same_as_library(always, lambda c, x, y: c.Allreduce(x, y))
         assert_same_as_library(always, lambda c, x, y: c.Allreduce(ClaimsToBeOnADevice(x) if ROOT else x, y))
     assert paths == [SERVED, BUFFERS] * 2
+
+
+def test_count_of_a_tensor_of_float_pairs_is_in_complex_numbers(always, paths):
+    class Pairs(OnlyDlpack):
+        def __dlpack__(self, **options):
+            capsule = super().__dlpack__(**options)
+            name = specifications._capsule_name(capsule)
+            datatype = specifications._capsule_pointer(capsule, name) + specifications.DLPACK_TYPE_OFFSETS[name]
+            ctypes.memmove(datatype, struct.pack("BBH", 2, 64, 2), 4)  # two lanes of float64
+            return capsule
+
+    for _ in range(2):
+        assert_same_as_library(always, lambda c, x, y: c.Alltoall([Pairs(x), N], [Pairs(y), N]), dtype="D")
+    assert paths == [SERVED] * 2
 
 
 def test_uncovered_operators_and_datatypes_go_to_the_library(always, paths):
