@@ -95,7 +95,6 @@ KINDS: tuple[ReportKind, ...] = (peer_report.KIND, *(other.KIND for other in OTH
     "--out",
     type=click.Path(file_okay=False, path_type=Path),
     default="results/bench",
-    show_default=True,
     help="Directory that holds the JSON results. The Markdown and the figures are written there too.",
 )
 def table(out: Path) -> None:

@@ -27,15 +27,9 @@ PROCESS = 32 << 20  # bytes that a rank needs before it allocates any gradient
 
 
 @click.command()
+@click.option("--nbytes", type=BYTES, default="64MiB", help="Size of the uncompressed float32 gradients.")
 @click.option(
-    "--nbytes", type=BYTES, default="64MiB", show_default=True, help="Size of the uncompressed float32 gradients."
-)
-@click.option(
-    "--link",
-    type=Parsed("rate", parse_rate),
-    default="1gbit",
-    show_default=True,
-    help="Link bandwidth, such as 200mbit or 10gbit.",
+    "--link", type=Parsed("rate", parse_rate), default="1gbit", help="Link bandwidth, such as 200mbit or 10gbit."
 )
 @click.option(
     "-n",

@@ -44,24 +44,20 @@ class _Messages(NamedTuple):
 
 
 @click.command()
-@click.option("--dp", type=click.IntRange(1), default=1, show_default=True, help="Data-parallel degree.")
-@click.option("--pp", type=click.IntRange(1), default=1, show_default=True, help="Pipeline-parallel degree.")
-@click.option("--ep", type=click.IntRange(1), default=1, show_default=True, help="Expert-parallel degree.")
-@click.option(
-    "--gradients", type=BYTES, default="100MiB", show_default=True, help="Size in bytes of one rank's gradients."
-)
+@click.option("--dp", type=click.IntRange(1), default=1, help="Data-parallel degree.")
+@click.option("--pp", type=click.IntRange(1), default=1, help="Pipeline-parallel degree.")
+@click.option("--ep", type=click.IntRange(1), default=1, help="Expert-parallel degree.")
+@click.option("--gradients", type=BYTES, default="100MiB", help="Size in bytes of one rank's gradients.")
 @click.option(
     "--activations",
     type=BYTES,
     default="10MiB",
-    show_default=True,
     help="Activation bytes sent between adjacent pipeline stages per training step.",
 )
 @click.option(
     "--tokens",
     type=BYTES,
     default="10MiB",
-    show_default=True,
     help="Bytes of token data that one rank sends to mixture-of-experts layers per training step.",
 )
 @click.option(
@@ -86,7 +82,6 @@ class _Messages(NamedTuple):
     "form",
     type=click.Choice([HOSTS, RANKFILE]),
     default=HOSTS,
-    show_default=True,
     help="Format of the --out file: one host name per rank, or an Open MPI rankfile.",
 )
 @reported(state.StateError, OSError)

@@ -188,9 +188,7 @@ def _show_traffic(schedule: Schedule, nodes: tuple[int, ...] | None, figure: Pat
 
 @click.command("verify")
 @click.argument("names", nargs=-1, metavar="[ALGORITHM]...")
-@click.option(
-    "-n", "--ranks", default="1-33", show_default=True, help="Numbers of ranks to verify, such as 6 or 1-33,600."
-)
+@click.option("-n", "--ranks", default="1-33", help="Numbers of ranks to verify, such as 6 or 1-33,600.")
 @_per_node
 @reported()
 @_schedule_errors_shown()
@@ -272,7 +270,7 @@ def _sizes(text: str) -> list[int]:
 @click.command()
 @click.argument("names", nargs=-1, metavar="[ALGORITHM]...")
 @_ranks
-@click.option("--nbytes", type=BYTES, default="64MiB", show_default=True, help="Buffer size, such as 64MiB.")
+@click.option("--nbytes", type=BYTES, default="64MiB", help="Buffer size, such as 64MiB.")
 @_per_node
 @_nodes
 @click.option("--alpha", type=float, help="Inter-node latency in seconds per message.  [default: 5e-6]")

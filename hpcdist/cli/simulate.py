@@ -62,11 +62,7 @@ _what = options(
         help="Number of ranks in the collective, or of GPUs in the training job.",
     ),
     click.option(
-        "--nbytes",
-        type=BYTES,
-        default="64MiB",
-        show_default=True,
-        help="Buffer size of the collective in bytes, such as 64MiB.",
+        "--nbytes", type=BYTES, default="64MiB", help="Buffer size of the collective in bytes, such as 64MiB."
     ),
     click.option(
         "--calls",

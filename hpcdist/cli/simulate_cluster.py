@@ -58,7 +58,6 @@ cluster_options = options(
         "--routing",
         type=click.Choice(ROUTING),
         default=SPREAD,
-        show_default=True,
         help="Routing between switches: spread balances traffic over all links; ecmp hashes each pair of ranks to "
         "one link.",
     ),
@@ -88,9 +87,7 @@ cluster_options = options(
         default=0.0,
         help="Random variation of task durations, as the sigma of a log-normal factor.",
     ),
-    click.option(
-        "--seed", type=int, default=0, show_default=True, help="Random seed for jitter, ECMP routing and expert load."
-    ),
+    click.option("--seed", type=int, default=0, help="Random seed for jitter, ECMP routing and expert load."),
 )
 
 

@@ -22,7 +22,7 @@ def _host_rate(text: str) -> tuple[str, int]:
 
 
 RATE, HOST_RATE = Parsed("rate", plan.parse_rate), Parsed("host=rate", _host_rate)
-NAME = click.option("--name", default="hpcdist", show_default=True, help="Name of the virtual cluster.")
+NAME = click.option("--name", default="hpcdist", help="Name of the virtual cluster.")
 _reported = reported(StateError, NamespaceError)
 
 
@@ -44,13 +44,7 @@ def cluster() -> None:
 @cluster.command()
 @click.option("--hosts", "count", type=click.IntRange(min=1), required=True, help="Number of hosts (n1, n2, ...).")
 @click.option("--rate", type=RATE, required=True, help="Link rate of each host, per direction, e.g. 200mbit.")
-@click.option(
-    "--racks",
-    type=click.IntRange(min=1),
-    default=1,
-    show_default=True,
-    help="Number of racks to spread the hosts over.",
-)
+@click.option("--racks", type=click.IntRange(min=1), default=1, help="Number of racks to spread the hosts over.")
 @click.option("--rack-rate", type=RATE, help="Uplink rate of each rack, per direction. Required if --racks is above 1.")
 @click.option(
     "--slow",

@@ -24,7 +24,6 @@ FILE = click.option(
     "--file",
     type=click.Path(dir_okay=False, path_type=Path),
     default="controller.json",
-    show_default=True,
     help="File in which the controller publishes its address and secret. Must be on a file system shared by all jobs.",
 )
 DEVICE_OPTION = click.option(
@@ -45,7 +44,6 @@ def controller() -> None:
     "--policy",
     type=click.Choice([*POLICIES]),
     default="share",
-    show_default=True,
     help="How the service divides each island among its clients.",
 )
 @click.option("--memory", type=BYTES, help="Limit for the arrays on each host, such as 8GiB.  [default: none]")
@@ -95,13 +93,7 @@ def stop(file: Path) -> None:
 
 @controller.command()
 @FILE
-@click.option(
-    "--wait",
-    type=click.FloatRange(0),
-    default=60.0,
-    show_default=True,
-    help="Seconds to wait for the controller to start.",
-)
+@click.option("--wait", type=click.FloatRange(0), default=60.0, help="Seconds to wait for the controller to start.")
 @DEVICE_OPTION
 @reported(LaunchError, ConnectionResetError)
 def attach(file: Path, wait: float, device: str | None) -> None:

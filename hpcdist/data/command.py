@@ -64,14 +64,12 @@ _output = options(
         "--test",
         type=click.FloatRange(0, 1, min_open=True, max_open=True),
         default=importing.TEST,
-        show_default=True,
         help="Fraction of the samples that are drawn at random as the test set.",
     ),
     click.option(
         "--seed",
         type=click.IntRange(min=0),
         default=importing.SEED,
-        show_default=True,
         help="Seed for drawing the test set and any synthetic samples.",
     ),
 )
@@ -100,7 +98,6 @@ _table = options(
         "--missing-labels",
         type=click.Choice(MISSING_LABELS),
         default=SKIP,
-        show_default=True,
         help="What to do if a row's label is empty or NA: skip the row, treat NA as a class, or refuse the table.",
     ),
 )
@@ -158,16 +155,13 @@ def import_(
 
 @data.command()
 @_output
-@click.option(
-    "--samples", type=click.IntRange(min=2), default=10_000, show_default=True, help="Number of samples in total."
-)
-@click.option("--features", type=click.IntRange(min=1), default=32, show_default=True, help="Features per sample.")
-@click.option("--classes", type=click.IntRange(min=2), default=10, show_default=True, help="Number of classes.")
+@click.option("--samples", type=click.IntRange(min=2), default=10_000, help="Number of samples in total.")
+@click.option("--features", type=click.IntRange(min=1), default=32, help="Features per sample.")
+@click.option("--classes", type=click.IntRange(min=2), default=10, help="Number of classes.")
 @click.option(
     "--noise",
     type=click.FloatRange(0, 1e30),
     default=1.0,
-    show_default=True,
     help="Standard deviation of each generated feature around the mean of its class.",
 )
 @_reported

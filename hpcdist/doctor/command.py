@@ -34,24 +34,17 @@ STDOUT = "-"
     show_default="the working directory",
     help="Checkpoint directory to test for shared access, write permission, atomic renames and file locks.",
 )
-@click.option(
-    "--network/--no-network",
-    default=True,
-    show_default=True,
-    help="Measure latency and bandwidth within and between hosts.",
-)
+@click.option("--network/--no-network", default=True, help="Measure latency and bandwidth within and between hosts.")
 @click.option(
     "--network-seconds",
     type=click.FloatRange(min=1, max=3600),
     default=20.0,
-    show_default=True,
     help="Time limit in seconds for the network measurement. Host pairs not measured by then are skipped.",
 )
 @click.option(
     "--timeout",
     type=click.FloatRange(min=1, max=3600),
     default=30.0,
-    show_default=True,
     help="Abort the job if MPI initialization or a single check takes longer than this many seconds.",
 )
 @click.option(

@@ -112,13 +112,12 @@ def steps_of(launch: Sequence[str], tests: Path, max_bytes: str) -> Iterator[Ste
     default=TESTS,
     help="The folder tests/gpu of a checkout. Default: the one next to this installation.",
 )
-@click.option("--max-bytes", default="64MiB", show_default=True, help="Largest buffer size of the sweep.")
-@click.option("--timeout", type=click.FloatRange(1), default=900, show_default=True, help="Seconds allowed per step.")
+@click.option("--max-bytes", default="64MiB", help="Largest buffer size of the sweep.")
+@click.option("--timeout", type=click.FloatRange(1), default=900, help="Seconds allowed per step.")
 @click.option(
     "--out",
     type=click.Path(dir_okay=False, path_type=Path),
     default="gpu-report.md",
-    show_default=True,
     help="The report's file. It is rewritten after each step.",
 )
 def gpu_report(ranks: int | None, launcher: str | None, tests: Path, max_bytes: str, timeout: float, out: Path) -> None:

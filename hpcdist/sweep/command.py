@@ -52,7 +52,6 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     "--collective",
     type=_one_of("collective", (*COLLECTIVES, ALL)),
     default=ALLREDUCE,
-    show_default=True,
     metavar="LIST",
     help=f"Comma-separated collectives to measure, from {', '.join(COLLECTIVES)}. pingpong measures point-to-point "
     f"messages within a node and between nodes. {ALL} stands for all except pingpong.",
@@ -67,14 +66,12 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     "--device",
     type=click.Choice(list(kinds.KINDS)),
     default=CPU,
-    show_default=True,
     help="Allocate the buffers in host memory (cpu) or on each rank's GPU.",
 )
 @click.option(
     "--path",
     type=_one_of("path", SELECTABLE_PATHS, current_name),
     default=AUTO,
-    show_default=True,
     metavar="LIST",
     help="Comma-separated ways of sending GPU buffers to measure: staged (through host memory), aware (CUDA-aware "
     "MPI), peer (CUDA IPC), or auto (hpcdist's default).",
@@ -83,7 +80,6 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     "--library/--no-library",
     default=True,
     help="Also measure the MPI library's own call, such as MPI_Allreduce, as the baseline.",
-    show_default=True,
 )
 @click.option(
     "--library-algorithms",
@@ -91,10 +87,8 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     help="Also measure each all-reduce algorithm of Open MPI or MPICH separately. `hpcdist export` needs these "
     "results to write a tuning file for the library.",
 )
-@click.option(
-    "--min-bytes", type=BYTES, default=8, show_default=True, help="Smallest buffer size, such as 8, 4K or 1MiB."
-)
-@click.option("--max-bytes", type=BYTES, default="4MiB", show_default=True, help="Largest buffer size.")
+@click.option("--min-bytes", type=BYTES, default=8, help="Smallest buffer size, such as 8, 4K or 1MiB.")
+@click.option("--max-bytes", type=BYTES, default="4MiB", help="Largest buffer size.")
 # These two serve the deprecated `python -m hpcdist.sweep.awkward`.
 @click.option("--sizes", type=Listed("sizes", parse_bytes), default=(), hidden=True)
 @click.option("--racks", type=click.IntRange(min=1), default=1, hidden=True)
@@ -102,14 +96,12 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     "--step-factor",
     type=click.IntRange(min=2),
     default=2,
-    show_default=True,
     help="Multiplication factor between consecutive buffer sizes.",
 )
 @click.option(
     "--dtype",
     type=_one_of("type", DTYPES),
     default="float32",
-    show_default=True,
     metavar="LIST",
     help="Comma-separated element types to measure.",
 )
@@ -117,7 +109,6 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     "--op",
     type=_one_of("operation", OPS),
     default="sum",
-    show_default=True,
     metavar="LIST",
     help="Comma-separated reduction operations to measure.",
 )
@@ -133,7 +124,6 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     "--timing",
     type=click.Choice(["pipelined", "barrier"]),
     default="pipelined",
-    show_default=True,
     help="pipelined times batches of back-to-back calls, as nccl-tests does. barrier times single calls after a "
     "barrier, as the OSU benchmarks do.",
 )
@@ -141,48 +131,36 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     "--time-limit",
     type=click.FloatRange(min=0, min_open=True),
     default=0.05,
-    show_default=True,
     metavar="SECONDS",
     callback=_finite,
     help="Seconds to spend timing each variant of an algorithm at each size. A few calls are always needed; if they "
     "would exceed this limit by more than 10 s, the algorithm is skipped at that size.",
 )
 @click.option(
-    "--samples",
-    type=click.IntRange(min=1),
-    default=20,
-    show_default=True,
-    help="Maximum number of timing samples per algorithm and size.",
+    "--samples", type=click.IntRange(min=1), default=20, help="Maximum number of timing samples per algorithm and size."
 )
 @click.option(
     "--iterations",
     type=click.IntRange(min=1),
     default=20,
-    show_default=True,
     help="Usual limit on the back-to-back calls in one timing sample. It is raised on rate-limited links that allow "
     "bursts, until a sample is long enough to measure the sustained rate.",
 )
 @click.option(
-    "--warmup",
-    type=click.IntRange(min=1),
-    default=3,
-    show_default=True,
-    help="Number of warm-up operations before each measurement.",
+    "--warmup", type=click.IntRange(min=1), default=3, help="Number of warm-up operations before each measurement."
 )
 @click.option(
     "--repeat",
     type=click.IntRange(min=1),
     default=1,
-    show_default=True,
     help="Number of times to run the whole sweep. The output shows the median and range over the runs.",
 )
-@click.option("--check/--no-check", default=True, show_default=True, help="Check every result, element by element.")
-@click.option("--seed", type=int, default=0, show_default=True, help="Random seed for the test data.")
+@click.option("--check/--no-check", default=True, help="Check every result, element by element.")
+@click.option("--seed", type=int, default=0, help="Random seed for the test data.")
 @click.option(
     "--format",
     type=click.Choice(["nccl", "wide"]),
     default="nccl",
-    show_default=True,
     help="Output format. nccl prints one nccl-tests table per algorithm. wide prints a single table that adds p99 "
     "times, predicted times and bytes sent.",
 )

@@ -104,7 +104,6 @@ command = peer_report.peer_subcommand(
         "names",
         type=Listed("names", check),
         default=",".join(NAMES),
-        show_default=True,
         help="Comma-separated algorithms to measure. On virtual hosts, the `shared` algorithm is never measured, and "
         "`hierarchical` only if --racks is above 1.",
     ),

@@ -135,7 +135,6 @@ command = peer_report.peer_subcommand(
         "--tune-bytes",
         type=BYTES,
         default="2MiB",
-        show_default=True,
         help="Largest buffer size in the sweeps that tune hpcdist's selection table before the benchmark.",
     ),
     options.NAME,

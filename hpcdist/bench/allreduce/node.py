@@ -145,9 +145,6 @@ command = peer_report.peer_subcommand(
         SECONDS, "Approximate total time budget in seconds. If --ranks has several values, the first gets half."
     ),
     click.option(
-        "--tune/--no-tune",
-        default=True,
-        show_default=True,
-        help="Tune a selection table for the auto algorithm before measuring.",
+        "--tune/--no-tune", default=True, help="Tune a selection table for the auto algorithm before measuring."
     ),
 )

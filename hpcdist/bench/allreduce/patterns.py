@@ -158,7 +158,6 @@ command = peer_report.peer_subcommand(
         "--ranks-per-host",
         type=click.IntRange(1, 64),
         default=1,
-        show_default=True,
         help="Ranks on each virtual host. With several, all collectives are timed, but only one all-reduce pattern.",
     ),
     options.rate("1gbit"),

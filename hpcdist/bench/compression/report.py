@@ -141,7 +141,6 @@ command = options.subcommand(
         "--nbytes",
         type=BYTES,
         default="8MiB",
-        show_default=True,
         help="Total size of the synthetic gradients, e.g. 8MiB. They are split into 8 matrices.",
     ),
     options.numbers("--hosts", "8", "Comma-separated virtual host counts, with one rank per host."),

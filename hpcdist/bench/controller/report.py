@@ -93,7 +93,6 @@ command = options.subcommand(
         "--only",
         type=Chosen("parts", "part", PARTS),
         default=",".join(PARTS),
-        show_default=True,
         help="Comma-separated benchmarks to run.",
     ),
     options.numbers(
@@ -106,7 +105,6 @@ command = options.subcommand(
         "--environments",
         type=click.Path(file_okay=False, path_type=Path),
         default=".venv-bench",
-        show_default=True,
         help="Directory that contains the virtual environments ray, dask and monarch.",
     ),
     options.seconds(
@@ -117,7 +115,6 @@ command = options.subcommand(
         "--kills",
         type=click.IntRange(1),
         default=100,
-        show_default=True,
         help="Number of islands (MPI jobs attached to the controller) to kill in the failover benchmark (kills).",
     ),
     options.NAME,

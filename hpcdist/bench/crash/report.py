@@ -58,17 +58,12 @@ command = options.subcommand(
     "Kill training runs at random moments, resume them, and verify their checkpoints and logs.",
     measure,
     click.option(
-        "--trials",
-        type=click.IntRange(min=1),
-        default=300,
-        show_default=True,
-        help="Number of kills with the default training settings.",
+        "--trials", type=click.IntRange(min=1), default=300, help="Number of kills with the default training settings."
     ),
     click.option(
         "--each-setting",
         type=click.IntRange(min=0),
         default=0,
-        show_default=True,
         help="Kills in addition to --trials, made for each single optimizer, learning-rate policy, precision and "
         "gradient compression codec.",
     ),
@@ -77,22 +72,10 @@ command = options.subcommand(
         default="",
         help="Test only the --each-setting configurations whose flags contain this text, e.g. codec.  [default: all]",
     ),
+    click.option("--seed", type=int, default=0, help="Random seed that selects which ranks are killed, and when."),
+    click.option("--ranks", type=click.IntRange(min=1), default=4, help="Number of ranks of the training run."),
     click.option(
-        "--seed",
-        type=int,
-        default=0,
-        show_default=True,
-        help="Random seed that selects which ranks are killed, and when.",
-    ),
-    click.option(
-        "--ranks", type=click.IntRange(min=1), default=4, show_default=True, help="Number of ranks of the training run."
-    ),
-    click.option(
-        "--writers",
-        type=click.IntRange(min=1),
-        default=4,
-        show_default=True,
-        help="Number of ranks that write checkpoint shards.",
+        "--writers", type=click.IntRange(min=1), default=4, help="Number of ranks that write checkpoint shards."
     ),
     click.option(
         "--scratch",

@@ -165,26 +165,10 @@ command = options.subcommand(
         type=click.Path(path_type=Path),
         help="Python interpreter with torch installed. If given, Gloo is measured too.",
     ),
-    click.option(
-        "--tokens", type=click.IntRange(1), default=2048, show_default=True, help="Number of tokens per rank."
-    ),
-    click.option(
-        "--width", type=click.IntRange(1), default=1024, show_default=True, help="Number of float32 elements per token."
-    ),
-    click.option(
-        "--experts",
-        type=click.IntRange(1),
-        default=16,
-        show_default=True,
-        help="Total number of experts across all ranks.",
-    ),
-    click.option(
-        "--top-k",
-        type=click.IntRange(1),
-        default=4,
-        show_default=True,
-        help="Number of experts that each token is routed to.",
-    ),
+    click.option("--tokens", type=click.IntRange(1), default=2048, help="Number of tokens per rank."),
+    click.option("--width", type=click.IntRange(1), default=1024, help="Number of float32 elements per token."),
+    click.option("--experts", type=click.IntRange(1), default=16, help="Total number of experts across all ranks."),
+    click.option("--top-k", type=click.IntRange(1), default=4, help="Number of experts that each token is routed to."),
     options.numbers(
         "--ranks", "2,4", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
     ),

@@ -188,14 +188,12 @@ command = options.subcommand(
         "--algorithms",
         type=Listed("names", check),
         default=ALGORITHMS,
-        show_default=True,
         help="Comma-separated hpcdist algorithms to measure.",
     ),
     click.option(
         "--paths",
         type=Chosen("paths", "path", PATHS),
         default=",".join((STAGED, AWARE, PEER)),
-        show_default=True,
         help="Comma-separated ways to move GPU data, such as staged (through host memory), aware (CUDA-aware MPI) "
         "and peer (direct GPU access). Unsupported ones are skipped, and the report gives the reason.",
     ),

@@ -108,20 +108,8 @@ command = jobs.job_subcommand(
     KIND,
     "hpcdist.bench.gradients.ranks",
     "Measure how much gradient communication overlaps with computation, bucketed and with a sharded optimizer.",
-    click.option(
-        "--nbytes",
-        type=BYTES,
-        default="8MiB",
-        show_default=True,
-        help="Total gradient size in bytes, split into 16 layers.",
-    ),
-    click.option(
-        "--bucket-bytes",
-        type=BYTES,
-        default="1MiB",
-        show_default=True,
-        help="Minimum size of a gradient bucket, in bytes.",
-    ),
+    click.option("--nbytes", type=BYTES, default="8MiB", help="Total gradient size in bytes, split into 16 layers."),
+    click.option("--bucket-bytes", type=BYTES, default="1MiB", help="Minimum size of a gradient bucket, in bytes."),
     options.numbers(
         "--ranks", "0", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
     ),

@@ -22,7 +22,6 @@ def files(kind: ReportKind) -> Callable:
             "--out",
             type=click.Path(file_okay=False, path_type=Path),
             default=f"results/{kind.folder}",
-            show_default=True,
             help=f"Output directory for {kind.name}.json, {kind.name}.md and figures.",
         ),
         click.option(
@@ -67,7 +66,7 @@ def sizes(
     words: str = "Comma-separated buffer sizes, in bytes or with a unit, e.g. 8,4KiB,1MiB.",
 ) -> Callable:
     """Return the `--sizes` option, a comma-separated list whose items are parsed by `read`."""
-    return click.option("--sizes", type=Listed("sizes", read), default=default, show_default=True, help=words)
+    return click.option("--sizes", type=Listed("sizes", read), default=default, help=words)
 
 
 def numbers(
@@ -86,7 +85,7 @@ def numbers(
             raise ValueError(f"rank or host count must be an integer from {least} to {most}, got {text!r}")
         return int(text)
 
-    return click.option(name, type=Listed("numbers", read), default=default, show_default=True, help=words)
+    return click.option(name, type=Listed("numbers", read), default=default, help=words)
 
 
 def rounds(
@@ -99,13 +98,13 @@ def rounds(
     `words` is the help text, and `least` the smallest accepted value.
     """
     allowed = click.IntRange(min=least, max=1000)
-    return click.option("--rounds", type=allowed, default=default, show_default=True, help=words)
+    return click.option("--rounds", type=allowed, default=default, help=words)
 
 
 def seconds(default: float, words: str = "Approximate time budget for the measurements, in seconds.") -> Callable:
     """Return the `--seconds` option, the benchmark's time budget."""
     allowed = click.FloatRange(min=0, max=10 * 86400)
-    return click.option("--seconds", type=allowed, default=default, show_default=True, help=words)
+    return click.option("--seconds", type=allowed, default=default, help=words)
 
 
 def rate(default: str) -> Callable:
@@ -114,7 +113,6 @@ def rate(default: str) -> Callable:
         "--rate",
         type=RATE,
         default=default,
-        show_default=True,
         help="Link rate of each virtual host in bits per second, e.g. 200mbit or 1gbit.",
     )
 
@@ -124,35 +122,25 @@ def scratch(
 ) -> Callable:
     """Return the `--scratch` option, the directory for temporary files."""
     place = click.Path(file_okay=False, exists=True, path_type=Path)
-    return click.option("--scratch", type=place, default=".", show_default=True, help=words)
+    return click.option("--scratch", type=place, default=".", help=words)
 
 
-DATA = click.option("--data", default="teacher", show_default=True, help="Data set name or file, as for hpcdist train.")
+DATA = click.option("--data", default="teacher", help="Data set name or file, as for hpcdist train.")
 TORCH = click.option(
     "--torch",
     type=click.Path(path_type=Path),
     default=".venv-torch/bin/python",
-    show_default=True,
     help="Path of a Python interpreter that has PyTorch installed.",
 )
 RACKS = options(
     click.option(
-        "--racks",
-        type=click.IntRange(min=1),
-        default=1,
-        show_default=True,
-        help="Number of racks to distribute the virtual hosts over.",
+        "--racks", type=click.IntRange(min=1), default=1, help="Number of racks to distribute the virtual hosts over."
     ),
     click.option(
         "--rack-rate", type=RATE, help="Uplink rate of each rack, e.g. 100mbit. Required if --racks is above 1."
     ),
 )
-NAME = click.option(
-    "--name",
-    default="bench",
-    show_default=True,
-    help="Name of the temporary virtual cluster that the benchmark creates.",
-)
+NAME = click.option("--name", default="bench", help="Name of the temporary virtual cluster that the benchmark creates.")
 
 
 def rates(default: str) -> Callable:
@@ -162,6 +150,5 @@ def rates(default: str) -> Callable:
         "--rates",
         type=read,
         default=default,
-        show_default=True,
         help="Comma-separated link rates of the virtual hosts, e.g. 200mbit,1gbit. The benchmark runs at each rate.",
     )

@@ -176,38 +176,24 @@ command = options.subcommand(
     ),
     options.rate("1gbit"),
     options.RACKS,
-    click.option("--stages", type=click.IntRange(1), default=2, show_default=True, help="Pipeline-parallel degree."),
+    click.option("--stages", type=click.IntRange(1), default=2, help="Pipeline-parallel degree."),
     click.option(
         "--sharers",
         type=click.IntRange(1),
         default=2,
-        show_default=True,
         help="Expert-parallel degree: the number of ranks that split the experts of a stage.",
     ),
     click.option(
-        "--experts",
-        type=click.IntRange(2),
-        default=8,
-        show_default=True,
-        help="Number of experts per mixture-of-experts layer.",
+        "--experts", type=click.IntRange(2), default=8, help="Number of experts per mixture-of-experts layer."
     ),
-    click.option("--schedule", default="1f1b", show_default=True, help="Name of the pipeline schedule."),
-    click.option(
-        "--micro-batches",
-        type=click.IntRange(1),
-        default=8,
-        show_default=True,
-        help="Number of micro-batches per step.",
-    ),
+    click.option("--schedule", default="1f1b", help="Name of the pipeline schedule."),
+    click.option("--micro-batches", type=click.IntRange(1), default=8, help="Number of micro-batches per step."),
     click.option(
         "--milliseconds",
         type=click.FloatRange(0.1, 1e4),
         default=50.0,
-        show_default=True,
         help="Minimum duration of each forward or backward pass, in milliseconds.",
     ),
-    click.option(
-        "--steps", type=click.IntRange(1), default=20, show_default=True, help="Number of training steps to time."
-    ),
+    click.option("--steps", type=click.IntRange(1), default=20, help="Number of training steps to time."),
     options.NAME,
 )

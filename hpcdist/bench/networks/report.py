@@ -96,28 +96,18 @@ command = options.subcommand(
         "--front-rate",
         type=RATE,
         default="200mbit",
-        show_default=True,
         help="Link rate of the second network, which carries data and log traffic but no MPI messages.",
     ),
     click.option(
-        "--nbytes",
-        type=BYTES,
-        default="1MiB",
-        show_default=True,
-        help="Size in bytes of the gradient that is all-reduced in each step.",
+        "--nbytes", type=BYTES, default="1MiB", help="Size in bytes of the gradient that is all-reduced in each step."
     ),
     click.option(
-        "--batch-bytes",
-        type=BYTES,
-        default="768KiB",
-        show_default=True,
-        help="Bytes of training data that each rank reads per step.",
+        "--batch-bytes", type=BYTES, default="768KiB", help="Bytes of training data that each rank reads per step."
     ),
     click.option(
         "--steps",
         type=click.IntRange(20),
         default=500,
-        show_default=True,
         help="Number of training steps to time per network configuration.",
     ),
     options.NAME,

@@ -100,15 +100,10 @@ command = jobs.job_subcommand(
         "--state",
         type=BYTES,
         default="512MiB",
-        show_default=True,
         help="Size in bytes of the training state to checkpoint (parameters and momentum). Sets the model size.",
     ),
-    click.option(
-        "--batch", type=click.IntRange(min=1), default=64, show_default=True, help="Global batch size, in samples."
-    ),
-    click.option(
-        "--every", type=click.FloatRange(min=0.1), default=30, show_default=True, help="Seconds between checkpoints."
-    ),
+    click.option("--batch", type=click.IntRange(min=1), default=64, help="Global batch size, in samples."),
+    click.option("--every", type=click.FloatRange(min=0.1), default=30, help="Seconds between checkpoints."),
     options.numbers("--ranks", "4", "Comma-separated rank counts to run on this machine.", least=1),
     options.rounds(3, "Number of timing rounds. Each round trains for --seconds in every checkpointing mode."),
     options.seconds(90, "Approximate seconds of training per checkpointing mode and round."),

@@ -91,7 +91,6 @@ command = jobs.job_subcommand(
         "--algorithm",
         type=Parsed("name", lambda text: text if text == "auto" else check(text)),
         default="auto",
-        show_default=True,
         help="hpcdist all-reduce algorithm to use.",
     ),
     click.option(
@@ -103,7 +102,6 @@ command = jobs.job_subcommand(
         "--looks",
         type=click.IntRange(min=1),
         default=20,
-        show_default=True,
         help="Number of test() or MPI_Test calls during the computation, in the variants that poll for progress.",
     ),
     options.numbers(

@@ -131,14 +131,12 @@ command = options.subcommand(
         "--milliseconds",
         type=click.FloatRange(0.1, 1e4),
         default=20.0,
-        show_default=True,
         help="Duration of a rank's forward pass, and of each half of its backward pass, in milliseconds.",
     ),
     click.option(
         "--traffic",
         type=click.FloatRange(0, 10),
         default=1.0,
-        show_default=True,
         help="Simulated mixture-of-experts communication time per pass, as a multiple of the pass's compute time. "
         "0 skips the measurements with experts.",
     ),
@@ -146,7 +144,6 @@ command = options.subcommand(
         "--nbytes",
         type=BYTES,
         default="64KiB",
-        show_default=True,
         help="Size in bytes of the activations sent from one pipeline stage to the next.",
     ),
     options.rounds(3, "Number of times to measure each pipeline schedule."),

@@ -85,20 +85,10 @@ command = options.subcommand(
     options.rate("200mbit"),
     options.sizes("64KiB,1MiB,4MiB"),
     click.option(
-        "--replicas",
-        type=click.Choice([3, 5]),
-        default=3,
-        show_default=True,
-        help="Number of ranks that replicate each logical rank.",
+        "--replicas", type=click.Choice([3, 5]), default=3, help="Number of ranks that replicate each logical rank."
     ),
-    click.option("--algorithm", default="binary_blocks", show_default=True, help="All-reduce algorithm to use."),
-    click.option(
-        "--most",
-        type=click.IntRange(3),
-        default=20,
-        show_default=True,
-        help="Maximum number of timing rounds per buffer size.",
-    ),
+    click.option("--algorithm", default="binary_blocks", help="All-reduce algorithm to use."),
+    click.option("--most", type=click.IntRange(3), default=20, help="Maximum number of timing rounds per buffer size."),
     options.seconds(60.0),
     options.NAME,
 )

@@ -56,7 +56,7 @@ command = jobs.job_subcommand(
     options.rate("200mbit"),
     options.rounds(41),
     options.seconds(8, "Approximate time budget per operation, in seconds."),
-    click.option("--model", default="convnet", show_default=True, help="The model of the training step."),
-    click.option("--data", default="digits", show_default=True, help="Its data set."),
+    click.option("--model", default="convnet", help="The model of the training step."),
+    click.option("--data", default="digits", help="Its data set."),
     options.NAME,
 )

@@ -156,7 +156,6 @@ command = options.subcommand(
         "--only",
         type=Chosen("parts", "part", PARTS),
         default=",".join(PARTS),
-        show_default=True,
         help="Comma-separated kinds of measurement to simulate.",
     ),
 )

@@ -119,21 +119,17 @@ command = jobs.job_subcommand(
     "hpcdist.bench.training.ranks",
     "Compare the test accuracy of optimizers, learning-rate policies, precisions, batch sizes and compression codecs.",
     options.DATA,
-    click.option(
-        "--epochs", type=click.IntRange(min=1), default=6, show_default=True, help="Number of epochs per training run."
-    ),
+    click.option("--epochs", type=click.IntRange(min=1), default=6, help="Number of epochs per training run."),
     click.option(
         "--seeds",
         type=click.IntRange(min=1),
         default=5,
-        show_default=True,
         help="Number of training runs per configuration, each with a different seed.",
     ),
     click.option(
         "--only",
         type=click.Choice(["all", *(title.partition(",")[0] for title in CASES)]),
         default="all",
-        show_default=True,
         help="Train only this group of configurations, and the baseline that it is compared with.",
     ),
     options.numbers("--ranks", "2", "Comma-separated rank counts to run on this machine.", least=1),

@@ -176,7 +176,6 @@ def compare(one: Path, other: Path, facts: bool) -> None:
     "--layout",
     type=click.Choice(("shards", "single")),
     default="shards",
-    show_default=True,
     help="File layout of the new checkpoint: several shard files with an index, or a single state.h5.",
 )
 @click.option(
@@ -186,7 +185,6 @@ def compare(one: Path, other: Path, facts: bool) -> None:
     "--compression",
     type=click.Choice(COMPRESSIONS),
     default="none",
-    show_default=True,
     help="Compression of the arrays in the new checkpoint.",
 )
 @FORCE

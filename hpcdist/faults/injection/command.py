@@ -56,8 +56,8 @@ def faults() -> None:
 # Options after COMMAND belong to that command, as with `hpcdist run`.
 @faults.command(context_settings={"allow_interspersed_args": False})
 @click.option("-n", "--ranks", type=click.IntRange(2), required=True, help="Number of ranks to launch.")
-@click.option("--algorithm", default="ring", show_default=True, help="All-reduce algorithm to test.")
-@click.option("--nbytes", type=BYTES, default="1MiB", show_default=True, help="Size of the all-reduce buffer.")
+@click.option("--algorithm", default="ring", help="All-reduce algorithm to test.")
+@click.option("--nbytes", type=BYTES, default="1MiB", help="Size of the all-reduce buffer.")
 @click.option(
     "--kill",
     "kills",
@@ -78,9 +78,7 @@ def faults() -> None:
     type=Parsed("RANK:FACTOR", _slow),
     help="Make a rank take FACTOR times as long for each step of the all-reduce, and report the effect.",
 )
-@click.option(
-    "--timeout", type=click.FloatRange(1), default=60.0, show_default=True, help="Time limit for the job, in seconds."
-)
+@click.option("--timeout", type=click.FloatRange(1), default=60.0, help="Time limit for the job, in seconds.")
 @click.option(
     "--json",
     "out",

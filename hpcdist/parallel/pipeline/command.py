@@ -24,22 +24,16 @@ from hpcdist.util.text_files import printable, read_text, suffix_of
 SUFFIXES = (".csv", ".tsv", ".txt")
 FEWER = "use fewer stages or micro-batches"
 
-_stages = click.option(
-    "--stages", type=click.IntRange(1, 1024), default=4, show_default=True, help="Number of pipeline ranks."
-)
+_stages = click.option("--stages", type=click.IntRange(1, 1024), default=4, help="Number of pipeline ranks.")
 _micro_batches = click.option(
-    "--micro-batches",
-    type=click.IntRange(1, 4096),
-    default=8,
-    show_default=True,
-    help="Number of micro-batches per step.",
+    "--micro-batches", type=click.IntRange(1, 4096), default=8, help="Number of micro-batches per step."
 )
 
 
 def _cost(name: str, words: str, default: float | None) -> Callable:
     """Return the click option `--name` for one of the simulated times, with the help text `words`."""
     allowed = click.FloatRange(min=0, max=1e9)
-    return click.option(f"--{name}", type=allowed, default=default, show_default=default is not None, help=words)
+    return click.option(f"--{name}", type=allowed, default=default, help=words)
 
 
 _costs = options(
@@ -70,7 +64,6 @@ def pipeline() -> None:
     "form",
     type=click.Choice(["text", "csv", "picture"]),
     default="text",
-    show_default=True,
     help="Output format: aligned text, CSV for torch.distributed.pipelining, or a Gantt chart.",
 )
 @click.option(

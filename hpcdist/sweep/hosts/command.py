@@ -43,12 +43,10 @@ RUN_TIME = "run time of the command, which printed no known table"
 
 @click.command(context_settings={"allow_interspersed_args": False})
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
-@click.option("--ranks-per-host", type=click.IntRange(1), default=1, show_default=True, help="Tasks on each host.")
+@click.option("--ranks-per-host", type=click.IntRange(1), default=1, help="Tasks on each host.")
 @click.option("--launcher", default="", help="srun or mpirun with options.  [default: the mpirun of mpi4py's library]")
-@click.option(
-    "--timeout", type=Finite(1, 86400), default=120.0, show_default=True, help="Seconds after which a test has hung."
-)
-@click.option("--rounds", type=click.IntRange(3), default=ROUNDS, show_default=True, help="The most rounds to run.")
+@click.option("--timeout", type=Finite(1, 86400), default=120.0, help="Seconds after which a test has hung.")
+@click.option("--rounds", type=click.IntRange(3), default=ROUNDS, help="The most rounds to run.")
 @click.option(
     "--topology",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
