@@ -86,7 +86,7 @@ SUBCOMMANDS = {
 }
 
 
-@click.group(cls=LazyGroup, verbs=SUBCOMMANDS)
+@click.group(cls=LazyGroup, subcommands=SUBCOMMANDS)
 def bench() -> None:
     """Benchmark hpcdist against other libraries and write reports as JSON, Markdown and figures.
 

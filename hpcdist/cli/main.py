@@ -53,7 +53,7 @@ SUBCOMMANDS = {
 }
 
 
-@click.group(cls=LazyGroup, verbs=SUBCOMMANDS)
+@click.group(cls=LazyGroup, subcommands=SUBCOMMANDS)
 @click.version_option(__version__, prog_name="hpcdist")
 def main() -> None:
     """All-reduce algorithms for MPI clusters: verify, predict, measure and tune them, and train with them."""

@@ -69,7 +69,7 @@ class Facts:
     compiled: bool | None = None
     not_in_place: str | None = None
     not_bounced: str | None = None
-    device: paths.PathFacts | None = None
+    device: paths.PathSupport | None = None
     not_library: str | None = None
     domains: tuple[Domains, ...] | None = None
     nics: int = 1
@@ -286,7 +286,7 @@ def _awareness(transport: MpiTransport) -> cuda_aware.Awareness | None:
 
 def _device_facts(
     transport: MpiTransport, device: Accelerator, buffer: NDArray, out: NDArray | None, answers: Sequence[_RankInfo]
-) -> paths.PathFacts:
+) -> paths.PathSupport:
     """Determine which GPU transfer methods all ranks can use, such as peer access or CUDA-aware MPI. Collective."""
     from hpcdist.collectives.peer_access import Obstacles, find_obstacles
     from hpcdist.device.local import needlessly_shared
@@ -305,7 +305,7 @@ def _device_facts(
         _warn_once(warning)
     aware = cuda_aware.least(each.aware for each in answers if each.aware)
     tested = obstacles.no_peer_access, is_tested, obstacles.shared_gpu
-    return paths.PathFacts(nodes, unshareable, obstacles.unopened, aware.aware, aware.source, *tested)
+    return paths.PathSupport(nodes, unshareable, obstacles.unopened, aware.aware, aware.source, *tested)
 
 
 def gpu_for_messages(comm: MPI.Intracomm, path: str = AUTO) -> Accelerator | None:

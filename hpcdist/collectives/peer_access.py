@@ -23,7 +23,7 @@ LARGEST = 1 << 23  # the sum of two smaller integers is exact in float32
 
 
 class Obstacles(NamedTuple):
-    """The reasons against the peer path; see `PathFacts`."""
+    """The reasons against the peer path; see `PathSupport`."""
 
     unopened: str | None = None
     no_peer_access: str | None = None

@@ -195,7 +195,7 @@ class SizeClasses:
             is_small = nbytes <= RIDING or decision.signature.algorithm.endswith(EXCHANGE)
             return is_small and signature.algorithm == algorithms.REPRODUCIBLE and self._check_is_canonical
         if chosen := decision.by_levels:
-            if self._transport.any_crowded and signature.algorithm == AUTO:
+            if self._transport.any_oversubscribed and signature.algorithm == AUTO:
                 return True  # each further wait would cost a round of the scheduler
             is_allowed = signature.algorithm.partition(":")[2] in ("", CHECK_PATTERN)
             return (

@@ -172,7 +172,7 @@ def double_booked(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str
 
 
 def needlessly_shared(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str | None:
-    """Return a warning if ranks share a GPU while another on their host is idle. See `crowded` for the arguments."""
+    """Return a warning if ranks share a GPU while another on their host is idle."""
     taken = {(host, each.taken) for host, each in zip(node, bookings, strict=True)}
     wasteful = {
         host for host, each in zip(node, bookings, strict=True) for gpu in each.visible if (host, gpu) not in taken
@@ -181,7 +181,7 @@ def needlessly_shared(node: Sequence[int], bookings: Sequence[GpuAssignment]) ->
     return f"{texts[0]} while others are idle; call hpcdist.select_gpu() before creating arrays" if texts else None
 
 
-def crowded(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str | None:
+def shared_gpu_warning(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str | None:
     """Return a warning if ranks share a GPU because their host has fewer GPUs than ranks, otherwise None.
 
     Such sharing is valid but slow. `node` and `bookings` give each rank's host index and GPU assignment.

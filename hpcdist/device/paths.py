@@ -25,7 +25,7 @@ IN_HOST_MEMORY = "the buffers are in host memory"
 
 
 @dataclass(frozen=True)
-class PathFacts:
+class PathSupport:
     """Properties of the ranks' hosts, buffers and MPI library that decide how GPU data is sent.
 
     Attributes:
@@ -66,7 +66,7 @@ def current_name(path: str, *, warn: bool = True) -> str:
     return PEER
 
 
-def decide(asked: str, facts: PathFacts) -> tuple[str, str]:
+def decide(asked: str, facts: PathSupport) -> tuple[str, str]:
     """Choose how collectives transfer GPU data, and return (path name, reason for the choice).
 
     If `asked` is "auto", this is the first usable of "peer" (CUDA IPC), "aware" (CUDA-aware MPI) and "staged" (copies
@@ -87,20 +87,20 @@ def decide(asked: str, facts: PathFacts) -> tuple[str, str]:
     return asked, f"{ENVIRONMENT}={asked}" if os.environ.get(ENVIRONMENT) == asked else "requested by the caller"
 
 
-def against_peer(facts: PathFacts) -> str | None:
+def against_peer(facts: PathSupport) -> str | None:
     """Return the reason why the ranks cannot read each other's device memory, or None if they can."""
     if facts.nodes > 1:
         return f"the ranks are on {facts.nodes} nodes"
     return facts.unshareable or facts.unopened or facts.no_peer_access
 
 
-def against_peer_in_nodes(facts: PathFacts) -> str | None:
+def against_peer_in_nodes(facts: PathSupport) -> str | None:
     """Return the reason why the ranks of each of several nodes cannot read each other's device memory, or None."""
     untested = None if facts.is_tested else "another path was requested"
     return facts.unshareable or facts.unopened or facts.no_peer_access or untested
 
 
-def against_aware(facts: PathFacts) -> str | None:
+def against_aware(facts: PathSupport) -> str | None:
     """Return the reason why device pointers must not be passed to MPI, or None if that is safe.
 
     An MPI without CUDA support crashes on device pointers. Many CUDA-aware libraries use CUDA IPC internally, so they
@@ -115,7 +115,7 @@ def against_aware(facts: PathFacts) -> str | None:
     return facts.unshareable or (facts.unopened if facts.nodes == 1 or facts.is_tested else None)
 
 
-def _why(path: str, facts: PathFacts, forbidden: dict[str, str | None]) -> str:
+def _why(path: str, facts: PathSupport, forbidden: dict[str, str | None]) -> str:
     if path == PEER:
         return "all ranks are on one node and can map each other's device memory"
     taken = f"this MPI is CUDA-aware ({facts.source})"
@@ -123,7 +123,7 @@ def _why(path: str, facts: PathFacts, forbidden: dict[str, str | None]) -> str:
     return said if forbidden[AWARE] == forbidden[PEER] else f"{said}; no peer path: {forbidden[PEER]}"
 
 
-def _instead(path: str, facts: PathFacts) -> str:
+def _instead(path: str, facts: PathSupport) -> str:
     if path == AWARE and not facts.aware:
         return (
             "Run `hpcdist doctor` in a job on these nodes to probe for CUDA support, set HPCDIST_CUDA_AWARE=1 if you "

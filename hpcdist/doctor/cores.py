@@ -56,11 +56,11 @@ def judge(hosts: dict[str, dict[int, RankCpuInfo]]) -> list[Finding]:
 
     `hosts` maps each host name to the resources of its ranks, keyed by rank.
     """
-    crowded = [(name, ranks) for name, ranks in hosts.items() if len(ranks) > len(_usable(ranks))]
+    oversubscribed = [(name, ranks) for name, ranks in hosts.items() if len(ranks) > len(_usable(ranks))]
     shared = [
         text for name, ranks in hosts.items() if len(ranks) <= len(_usable(ranks)) for text in _shared(name, ranks)
     ]
-    found = [_oversubscribed(crowded)] if crowded else []
+    found = [_oversubscribed(oversubscribed)] if oversubscribed else []
     found += [_pinned(shared)] if shared else []
     return [*found, *_threads(hosts), *_quotas(hosts)] or [_ok_finding(hosts)]
 
@@ -80,11 +80,11 @@ def _range(numbers: Sequence[int]) -> str:
     return str(numbers[0]) if len(numbers) == 1 else f"{numbers[0]} to {numbers[-1]}"
 
 
-def _oversubscribed(crowded: Sequence[tuple[str, dict[int, RankCpuInfo]]]) -> Finding:
+def _oversubscribed(hosts: Sequence[tuple[str, dict[int, RankCpuInfo]]]) -> Finding:
     """Report oversubscribed hosts: a warning if ranks yield while waiting, and a failure if they busy-poll."""
-    texts = listing(_describe_host(name, ranks) for name, ranks in crowded)
+    texts = listing(_describe_host(name, ranks) for name, ranks in hosts)
     fewer = "start at most one rank per core (--ntasks-per-node, --cpus-per-task)"
-    if all(share.yields for _, ranks in crowded for share in ranks.values()):
+    if all(share.yields for _, ranks in hosts for share in ranks.values()):
         why = "waiting ranks yield the CPU, so the job makes progress, but OS scheduling dominates its timings"
         return Finding(WARN, "cores", f"oversubscribed. {texts}", why, f"{fewer}; do not benchmark with this job")
     maker = launchers.maker(MPI.Get_library_version()) or ""

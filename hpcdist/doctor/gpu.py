@@ -145,7 +145,7 @@ def judge_allocators(settings: Sequence[Sequence[str]]) -> Finding:
     )
 
 
-def facts_of(job: Job, allocator: Finding, peers: Finding) -> paths.PathFacts:
+def facts_of(job: Job, allocator: Finding, peers: Finding) -> paths.PathSupport:
     """Collect what decides how GPU data is sent: node count, CUDA IPC problems, and whether MPI is CUDA-aware.
 
     `allocator` and `peers` are the results of the allocator and peer-access checks. Collective over `job.comm`.
@@ -160,12 +160,12 @@ def facts_of(job: Job, allocator: Finding, peers: Finding) -> paths.PathFacts:
         None if finding.level == OK else f"{finding.name}: {finding.found}" for finding in (allocator, peers)
     )
     unopened, no_peer_access = (None, unopened) if SOME_PAIRS in peers.found else (unopened, None)
-    return paths.PathFacts(
+    return paths.PathSupport(
         len(job.nodes), unshareable, unopened, here.aware, here.source, no_peer_access, is_tested=True
     )
 
 
-def judge_path(asked: str, facts: paths.PathFacts, cupy: bool) -> Finding:
+def judge_path(asked: str, facts: paths.PathSupport, cupy: bool) -> Finding:
     """Report how hpcdist would send GPU data: through host memory, with CUDA-aware MPI or by peer access.
 
     `asked` is the requested transfer path, `facts` describes what the job supports, and `cupy` tells whether CuPy is

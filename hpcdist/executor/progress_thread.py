@@ -109,7 +109,7 @@ def background_progress(when: Callable[[], bool] = lambda: True) -> Iterator[Non
 
     The thread calls MPI only while `when()` is true. Has no effect without MPI_THREAD_MULTIPLE.
     """
-    from hpcdist.transport.mpi import give_mpi_a_turn
+    from hpcdist.transport.mpi import progress_mpi
 
     if not _mpi_allows_threads():
         yield
@@ -117,7 +117,7 @@ def background_progress(when: Callable[[], bool] = lambda: True) -> Iterator[Non
 
     def look() -> bool:
         if when():
-            give_mpi_a_turn()
+            progress_mpi()
         return False
 
     PROGRESS.begin()

@@ -99,8 +99,8 @@ def launch(
         stdin: Whether mpirun forwards its standard input to rank 0.
         survive: Whether the job continues when ranks die.
     """
-    crowded = ranks > cores
-    options, variables = OPTIONS[launcher.maker](crowded, root)
+    oversubscribed = ranks > cores
+    options, variables = OPTIONS[launcher.maker](oversubscribed, root)
     if launcher.maker == "Open MPI" and not stdin:
         options += ["--stdin", "none"]  # Open MPI 5 never tells rank 0 that an empty input has ended
     if survive and launcher.maker == "Open MPI":
@@ -111,7 +111,7 @@ def launch(
     return [launcher.path, *options, "-n", str(ranks), *command], variables
 
 
-def _open_mpi(crowded: bool, root: bool) -> tuple[list[str], dict[str, str]]:
+def _open_mpi(oversubscribed: bool, root: bool) -> tuple[list[str], dict[str, str]]:
     """Return the mpirun options and environment variables for starting Open MPI ranks on one machine.
 
     They allow more ranks than cores, and disable core binding, which could put two ranks on one core. They also disable
@@ -119,7 +119,7 @@ def _open_mpi(crowded: bool, root: bool) -> tuple[list[str], dict[str, str]]:
     (seen in Open MPI 5.0.11: sleep(1) when mca_btl_ofi is closed).
     """
     options = ["--map-by", ":OVERSUBSCRIBE", "--bind-to", "none"]
-    if crowded:
+    if oversubscribed:
         options += ["--mca", "mpi_yield_when_idle", "1"]
     variables = {"OMPI_MCA_btl": "^ofi"}
     if root:
@@ -138,8 +138,8 @@ AS_HOSTS = {"OMPI_MCA_btl": "tcp,self", "MPIR_CVAR_NOLOCAL": "1", "I_MPI_FABRICS
 # at every poll (ch4 ignores the variable), and Intel MPI does not pin ranks.
 OPTIONS: dict[str, Callable[[bool, bool], tuple[list[str], dict[str, str]]]] = {
     "Open MPI": _open_mpi,
-    "MPICH": lambda crowded, root: ([], {"MPIR_CVAR_POLLS_BEFORE_YIELD": "1"} if crowded else {}),
-    "Intel MPI": lambda crowded, root: ([], {"I_MPI_PIN": "0"} if crowded else {}),
+    "MPICH": lambda oversubscribed, root: ([], {"MPIR_CVAR_POLLS_BEFORE_YIELD": "1"} if oversubscribed else {}),
+    "Intel MPI": lambda oversubscribed, root: ([], {"I_MPI_PIN": "0"} if oversubscribed else {}),
 }
 
 

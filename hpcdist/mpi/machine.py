@@ -96,11 +96,15 @@ def check_gpu_sharing(comm: MPI.Intracomm, device: Device) -> list[str]:
     """
     if device.kind != "cuda":
         return []
-    from hpcdist.device.local import crowded, double_booked, gpu_assignment  # imported late: only needed with CuPy
+    from hpcdist.device.local import (
+        double_booked,
+        gpu_assignment,
+        shared_gpu_warning,
+    )  # imported late: only needed with CuPy
 
     bookings = comm.allgather(on_all(comm, lambda: gpu_assignment(device)))  # type: ignore[arg-type]  # a CUDA device
     nodes = topology_of(comm)
     if problem := double_booked(nodes, bookings):
         raise AgreedError(problem)
-    found = crowded(nodes, bookings)
+    found = shared_gpu_warning(nodes, bookings)
     return [found] if found else []

@@ -19,7 +19,7 @@ from hpcdist.util.placement import Placement, placement
 AllGather = Callable[[Any], list[Any]]
 
 
-def is_crowded(affinities: Iterable[Set[int]], ranks: int) -> bool:
+def is_oversubscribed(affinities: Iterable[Set[int]], ranks: int) -> bool:
     """Return whether the `ranks` ranks of a node share cores, given the CPUs on which each may run."""
     return ranks > min(len(set().union(*affinities)), quota() or math.inf)
 
@@ -31,8 +31,8 @@ class Members(ABC):
         topology: The node of each rank.
         domains: Each rank's socket, NUMA node and L3 cache; see `Placement`.
         nics: The least number of NICs of a node.
-        crowded: Whether the ranks of this node share cores.
-        any_crowded: Whether those of any node do.
+        oversubscribed: Whether the ranks of this node share cores.
+        any_oversubscribed: Whether those of any node do.
         sent_at_once: The eager limit of messages between nodes, if it is known.
         on_free: Functions that higher layers register to release their state when the group is freed.
         home: The `SharedMemoryPool`, created on first use.
@@ -43,8 +43,8 @@ class Members(ABC):
     topology: tuple[int, ...]
     domains: tuple[tuple[int, ...], ...]
     nics: int
-    crowded: bool
-    any_crowded: bool
+    oversubscribed: bool
+    any_oversubscribed: bool
     sent_at_once: int | None = None
     on_free: list[Callable[[], object]]
     home: Any = None
@@ -140,8 +140,8 @@ class NodeMembers(Members):
         affinities, self.domains, problems = zip(*self.exchange(me, "exchange their topology"), strict=True)
         raise_together(problems)
         self.topology, self.nics = (0,) * size, 1
-        self.crowded = is_crowded(affinities, size)
-        self.any_crowded = any(self.exchange(self.crowded, "compare their cores"))
+        self.oversubscribed = is_oversubscribed(affinities, size)
+        self.any_oversubscribed = any(self.exchange(self.oversubscribed, "compare their cores"))
 
     def allgather(self, item: Any) -> list[Any]:
         """See `Members.allgather`."""

@@ -21,7 +21,7 @@ from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.mpi.quirks import create_pickle_locks, eager_limit, own_limit, yields_when_idle
 from hpcdist.mpi.world import abort_job, abort_on_error, leader_of, node_of
 from hpcdist.transport import Library, Request, TransferError
-from hpcdist.transport.members import Members, is_crowded
+from hpcdist.transport.members import Members, is_oversubscribed
 from hpcdist.util import watchdog
 from hpcdist.util.placement import Placement, numbered, placement
 from hpcdist.util.shutdown import restore_imports
@@ -29,7 +29,7 @@ from hpcdist.util.shutdown import restore_imports
 watchdog.WATCHDOG.abort = lambda: abort_job(HUNG)
 
 
-give_mpi_a_turn: Callable[[], object] = MPI.COMM_SELF.Iprobe  # drives MPI progress for pending messages
+progress_mpi: Callable[[], object] = MPI.COMM_SELF.Iprobe  # drives MPI progress for pending messages
 
 
 class MpiTransport(Members):
@@ -54,21 +54,23 @@ class MpiTransport(Members):
         create_pickle_locks(self.comm)
         create_pickle_locks(self.node)
         limit = own_limit() if self.node.size < self.size else 0
-        self.crowded = is_crowded(self.node.allgather(os.sched_getaffinity(0)), self.node.size) or yields_when_idle()
+        self.oversubscribed = (
+            is_oversubscribed(self.node.allgather(os.sched_getaffinity(0)), self.node.size) or yields_when_idle()
+        )
         peer, where, problem = None, Placement(), None
         try:
             peer, where = OUT_OF_BAND.peer(MPI.COMM_WORLD.rank), placement(self.node.rank, self.node.size < self.size)
         except ValueError as error:
             problem = str(error)
-        me = leader_of(self.comm, self.node), limit, peer, tuple(where), self.crowded, problem
-        leaders, limits, peers, places, crowded, problems = zip(
+        me = leader_of(self.comm, self.node), limit, peer, tuple(where), self.oversubscribed, problem
+        leaders, limits, peers, places, oversubscribed, problems = zip(
             *self.exchange(me, "exchange their topology"), strict=True
         )
         raise_together(problems)
         OUT_OF_BAND.meet(peers)
         OUT_OF_BAND.tolerates_failures = survives() or "HPCDIST_STAND_IN" in os.environ  # see `mpi.supervisor`
         self.sent_at_once = eager_limit(limits) if self.node.size < self.size else None
-        self.any_crowded = any(crowded)
+        self.any_oversubscribed = any(oversubscribed)
         self.domains, nics, parts = zip(*places, strict=True)
         self.topology, self.nics = numbered(zip(leaders, parts, strict=True)), min(nics)
         if any(parts):

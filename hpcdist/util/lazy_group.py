@@ -9,6 +9,8 @@ from typing import Any
 
 import click
 
+from hpcdist.compat.deprecation import renamed_arguments
+
 CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 110, "show_default": True}
 
 
@@ -16,24 +18,25 @@ class LazyGroup(click.Group):
     """A click group that imports a subcommand's module only to run it or to print its help.
 
     Args:
-        verbs: Maps each subcommand name to ("module:attribute" of its click command, one-line summary). The summary
-            lets `--help` list the subcommands without importing them.
+        subcommands: Maps each subcommand name to ("module:attribute" of its click command, one-line summary). The
+            summary lets `--help` list the subcommands without importing them.
         given: Keyword arguments for `click.Group`.
     """
 
-    def __init__(self, *, verbs: Mapping[str, tuple[str, str]], **given: Any) -> None:
+    @renamed_arguments(verbs="subcommands")
+    def __init__(self, *, subcommands: Mapping[str, tuple[str, str]], **given: Any) -> None:
         super().__init__(**{"context_settings": CONTEXT, **given})
-        self.verbs = verbs
+        self.subcommands = subcommands
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of all subcommands."""
-        return list(self.verbs)
+        return list(self.subcommands)
 
     def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
         """Import and return the subcommand `name`, or return None if it does not exist."""
-        if name not in self.verbs:
+        if name not in self.subcommands:
             return None
-        module, attribute = self.verbs[name][0].split(":")
+        module, attribute = self.subcommands[name][0].split(":")
         return getattr(importlib.import_module(module), attribute)
 
     def resolve_command(
@@ -41,9 +44,9 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolve the subcommand in `args`. An unknown name raises a usage error with the closest match."""
         name = args[0]
-        if name not in self.verbs and not name.startswith("-"):
-            near = difflib.get_close_matches(name, self.verbs, n=1)
-            hint = f"did you mean '{near[0]}'?" if near else f"choose from {', '.join(self.verbs)}"
+        if name not in self.subcommands and not name.startswith("-"):
+            near = difflib.get_close_matches(name, self.subcommands, n=1)
+            hint = f"did you mean '{near[0]}'?" if near else f"choose from {', '.join(self.subcommands)}"
             raise click.UsageError(f"there is no subcommand '{name}'; {hint}", ctx)
         return super().resolve_command(ctx, args)
 
@@ -62,4 +65,4 @@ class LazyGroup(click.Group):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the subcommands with their one-line summaries."""
         with formatter.section("Commands"):
-            formatter.write_dl([(name, summary) for name, (_, summary) in self.verbs.items()])
+            formatter.write_dl([(name, summary) for name, (_, summary) in self.subcommands.items()])

@@ -69,4 +69,4 @@ def test_cpu_quota_counts_as_sharing_cores(comm, monkeypatch, quota, is_shared):
     monkeypatch.setattr(mpi.os, "sched_getaffinity", lambda _: {RANK})
     monkeypatch.setattr(mpi, "yields_when_idle", lambda: False)
     monkeypatch.setattr("hpcdist.transport.members.quota", lambda: quota)
-    assert mpi.transport_of(comm).crowded == is_shared
+    assert mpi.transport_of(comm).oversubscribed == is_shared

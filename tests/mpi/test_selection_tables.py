@@ -16,7 +16,7 @@ from hpcdist.collectives.blocking import calls_of
 from hpcdist.collectives.decide import decide
 from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, Facts
 from hpcdist.collectives.signature import Signature
-from hpcdist.device.paths import PathFacts
+from hpcdist.device.paths import PathSupport
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.transport.mpi import transport_of
@@ -140,7 +140,7 @@ def test_plans_take_a_bounded_number_of_communicators(comm, monkeypatch):
         ({"codec": "blockwise8"}, {}, "cannot apply a codec"),
         ({"count": 1 << 31}, {}, "at most 2147483647 elements"),
         ({}, {"not_bounced": FAULT_TOLERANT_JOB}, "fault-tolerant job"),
-        ({"memory": "cuda"}, {"device": PathFacts(2, None, None, False, "")}, "in device memory"),
+        ({"memory": "cuda"}, {"device": PathSupport(2, None, None, False, "")}, "in device memory"),
     ],
 )
 def test_what_the_library_cannot_run_is_chosen_as_without_a_table(arguments, situation, reason):

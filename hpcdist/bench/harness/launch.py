@@ -76,9 +76,9 @@ class LocalMachine:
         """
         if self.launcher:
             return [Process([*self.launcher, "-n", str(count), str(peer.python), *program])]
-        crowded = count > len(os.sched_getaffinity(0))
+        oversubscribed = count > len(os.sched_getaffinity(0))
         start = [str(peer.python), *CLI, "run", "-n", str(count), "--", str(peer.python), *program]
-        return [Process(start, OVERSUBSCRIBED_VARIABLES.get(peer.name, {}) if crowded else {})]
+        return [Process(start, OVERSUBSCRIBED_VARIABLES.get(peer.name, {}) if oversubscribed else {})]
 
     def gloo(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
         """Return one command per Gloo rank. Ranks connect over loopback TCP, Gloo's only intra-node transport."""

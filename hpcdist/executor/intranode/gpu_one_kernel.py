@@ -21,7 +21,7 @@ from hpcdist.kernels import allreduce
 from hpcdist.kernels.allreduce import ABORT, MISSING, blocks_for, parts_for
 from hpcdist.kernels.device import Launch
 from hpcdist.mpi.collective_errors import on_all
-from hpcdist.transport.mpi import MpiTransport, give_mpi_a_turn
+from hpcdist.transport.mpi import MpiTransport, progress_mpi
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
 
@@ -118,7 +118,7 @@ class OneKernel:
 
     def is_done(self, event: Event) -> bool:
         """Return whether the work before `event` is complete. Raise TimeoutError if a kernel has given up."""
-        give_mpi_a_turn()
+        progress_mpi()
         try:
             return event.done()
         finally:

@@ -23,7 +23,7 @@ from hpcdist.schedule.program import HERE, Location, Memory, Operation, OpKind, 
 from hpcdist.transport import Request
 from hpcdist.transport.barrier import Barrier, MessageBarrier
 from hpcdist.transport.cuda_ipc import TOKEN, PeerMemory, TokenBarrier, packed
-from hpcdist.transport.mpi import MpiTransport, give_mpi_a_turn
+from hpcdist.transport.mpi import MpiTransport, progress_mpi
 
 # For watchdog reports: the state of a rank that has reached the first barrier, or a later one.
 READY, WRITTEN = "its input ready", "its part written"
@@ -129,7 +129,7 @@ class _Work:
         """
         operations = program.operations
         groups = _fused(operations)
-        last = DeviceRequest(self._first, give_mpi_a_turn)
+        last = DeviceRequest(self._first, progress_mpi)
         yield Call(ExecutorAction.START, None, last)
         pending = {-1: last}  # the work that the host has not waited for, by its operation
         requests: dict[int, Request] = {}
@@ -146,7 +146,7 @@ class _Work:
                 yield Call(act, operation, requests[number])
                 continue
             if number in groups:
-                last = DeviceRequest(_Step(self, groups[number]), give_mpi_a_turn)
+                last = DeviceRequest(_Step(self, groups[number]), progress_mpi)
                 yield Call(ExecutorAction.START, operation, last)
             pending[number] = last
         if pending:

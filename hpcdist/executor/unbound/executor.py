@@ -90,11 +90,13 @@ class Executor:
         banks, checks = self.banks, (*map(address_of, self._checks), self._checks.shape[1])
         if banks is None:
             neighbors = tuple(Neighbor(0, *pair) for pair in arrays)
-            return Layout(neighbors, 0, 0, 0, self.transport.crowded, *checks)
+            return Layout(neighbors, 0, 0, 0, self.transport.oversubscribed, *checks)
         count, node = len(banks.addresses), banks.node
         columns = zip(banks.addresses, arrays or [(0, 0)] * count, banks.processes or [0] * count, strict=True)
         neighbors = tuple(Neighbor(address, *pair, process) for address, pair, process in columns)
-        return Layout(neighbors, node.me, node.bank_nbytes, address_of(banks.turns), self.transport.crowded, *checks)
+        return Layout(
+            neighbors, node.me, node.bank_nbytes, address_of(banks.turns), self.transport.oversubscribed, *checks
+        )
 
     def _compiled_engine(self) -> Any:
         from hpcdist.kernels import _engine

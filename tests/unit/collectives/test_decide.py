@@ -101,9 +101,9 @@ def test_unavailable_requested_algorithm_is_rejected(known, why):
 @pytest.mark.parametrize(
     ("device", "path", "algorithm"),
     [
-        (paths.PathFacts(1, None, None, None, "nobody"), "peer", "shared"),
-        (paths.PathFacts(2, None, None, True, "a probe"), "aware", "binary_blocks"),
-        (paths.PathFacts(2, None, None, None, "nobody"), "staged", "binary_blocks"),
+        (paths.PathSupport(1, None, None, None, "nobody"), "peer", "shared"),
+        (paths.PathSupport(2, None, None, True, "a probe"), "aware", "binary_blocks"),
+        (paths.PathSupport(2, None, None, None, "nobody"), "staged", "binary_blocks"),
     ],
 )
 def test_device_path_affects_the_algorithm(device, path, algorithm):
@@ -120,7 +120,7 @@ def test_decision_includes_its_reason():
 @pytest.mark.parametrize("is_aware", [False, True])
 def test_all_gpus_of_two_nodes_send_equal_shares_between_them(is_aware):
     hosts, nbytes = (0, 0, 0, 0, 1, 1, 1, 1), 64 << 20
-    device = paths.PathFacts(2, None, None, is_aware, "a probe", is_tested=True)
+    device = paths.PathSupport(2, None, None, is_aware, "a probe", is_tested=True)
     decision = decide(facts(nbytes=nbytes, hosts=hosts, device=device, nics=0), None)
     schedule = chosen_schedule(decision)
     for rank, node in enumerate(hosts):

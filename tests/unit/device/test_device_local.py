@@ -10,12 +10,12 @@ from hpcdist.device import local
 from hpcdist.device.local import (
     GpuAssignment,
     choose,
-    crowded,
     double_booked,
     local_rank,
     missing,
     named,
     needlessly_shared,
+    shared_gpu_warning,
 )
 
 
@@ -114,7 +114,7 @@ A, B = "0000:3B:00.0", "0000:5E:00.0"
 def test_equal_pci_addresses_on_different_nodes_are_not_shared_gpus():
     bookings = [GpuAssignment(A, (A, B)), GpuAssignment(B, (A, B))] * 2
     assert double_booked([0, 0, 1, 1], bookings) is None
-    assert crowded([0, 0, 1, 1], bookings) is None
+    assert shared_gpu_warning([0, 0, 1, 1], bookings) is None
 
 
 def test_sharing_a_gpu_while_another_is_idle_is_an_error():
@@ -125,7 +125,7 @@ def test_sharing_a_gpu_while_another_is_idle_is_an_error():
         node = [4] * len(bookings)
         said = double_booked(node, bookings)
         assert said.startswith(f"ranks 0, {len(node) - 1} share GPU {A} ({len(node)} visible for {len(node)} ranks). ")
-        assert crowded(node, bookings) is None
+        assert shared_gpu_warning(node, bookings) is None
 
 
 def test_sharing_is_needless_only_if_a_gpu_of_the_same_node_is_idle():
@@ -138,7 +138,7 @@ def test_sharing_is_needless_only_if_a_gpu_of_the_same_node_is_idle():
 def test_more_ranks_than_gpus_is_reported_but_allowed():
     bookings = [GpuAssignment(A, (A,))] * 3
     assert double_booked([0, 0, 0], bookings) is None
-    assert crowded([0, 0, 0], bookings) == f"ranks 0, 1, 2 share GPU {A} (1 visible for 3 ranks)"
+    assert shared_gpu_warning([0, 0, 0], bookings) == f"ranks 0, 1, 2 share GPU {A} (1 visible for 3 ranks)"
 
 
 def test_hpcdist_gpu_variable_overrides_the_local_rank(cupy):

@@ -7,7 +7,7 @@ import pytest
 
 from hpcdist.device import cuda_aware, paths
 from hpcdist.device.cuda_aware import UNKNOWN, Awareness
-from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED, PathFacts, decide
+from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED, PathSupport, decide
 from hpcdist.doctor import aware, gpu
 from hpcdist.doctor.aware import Verdict
 from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN
@@ -19,7 +19,7 @@ ASK_THE_DOCTOR = "not probed yet; run `hpcdist doctor`"
 
 
 def facts(nodes=1, unshareable=None, unopened=None, aware=None, source=ASK_THE_DOCTOR):
-    return PathFacts(nodes, unshareable, unopened, aware, source)
+    return PathSupport(nodes, unshareable, unopened, aware, source)
 
 
 @pytest.fixture(autouse=True)

@@ -148,11 +148,11 @@ def test_the_bottleneck_is_named():
     plain = ring_on(topology)
     straggler = ring_on(topology, lambda network: network.slow([network.processors], 5, 0.001))
     link = ring_on(topology, lambda network: network.slow(network.nics, 9, 0.1))
-    crowded = ring_on(topology, lambda network: network.share_links(0.9))
+    congested = ring_on(topology, lambda network: network.share_links(0.9))
     assert straggler.outcome.parts()[0].most == "processor of rank 5"
     assert link.outcome.parts()[0].most.endswith("of n9")
-    assert "of leaf switch" in crowded.outcome.parts()[0].most
-    assert min(each.seconds for each in (straggler, link, crowded)) > 1.5 * plain.seconds
+    assert "of leaf switch" in congested.outcome.parts()[0].most
+    assert min(each.seconds for each in (straggler, link, congested)) > 1.5 * plain.seconds
     slower = ring_on(uniform_topology(16, [Switches(4, oversubscription=8)], reducing=1e-12, switch=1e-6))
     assert slower.seconds > 1.5 * plain.seconds
 
