@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar
 
 import click
 
+from hpcdist.bench.harness.checkout import code_version
 from hpcdist.bench.harness.launch import Hosts, cluster
 from hpcdist.bench.harness.saved import Report, ReportPart, read
 from hpcdist.cluster.namespaces import NamespaceError
@@ -74,7 +75,8 @@ class Draft(Generic[P]):
 
     def start(self, name: str) -> P:
         """Add an empty part (a named section of results) to the report, replacing any earlier part called `name`."""
-        self.part = self.report.parts[name] = self.kind.part(["hpcdist", *sys.argv[1:]], now(), self.config)
+        self.part = self.kind.part(["hpcdist", *sys.argv[1:]], now(), self.config, code_version=code_version())
+        self.report.parts[name] = self.part
         return self.part
 
     def start_here(self, name: str) -> P:

@@ -62,7 +62,9 @@ def _head(title: str, report: Report, notes: Callable[[str], str]) -> Iterator[s
 
 def _provenance(part: ReportPart) -> str:
     took = f"{part.seconds / 60:.0f} min" if part.seconds else ""
-    return ", ".join(filter(None, [part.start_time, took, *_machine(part.machine), *part.software()]))
+    return ", ".join(
+        filter(None, [part.start_time, part.code_version, took, *_machine(part.machine), *part.software()])
+    )
 
 
 def _machine(machine: Mapping[str, Any]) -> Iterator[str]:

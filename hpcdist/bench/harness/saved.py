@@ -39,6 +39,7 @@ class ReportPart(msgspec.Struct, Generic[R], forbid_unknown_fields=True):
         missing: Messages about measurements that failed or were skipped.
         wrong: Messages about failed correctness checks that belong to no row.
         rows: The results.
+        code_version: Version and git commit of the hpcdist code that was measured.
     """
 
     command: list[str] = field(default_factory=list)
@@ -49,6 +50,7 @@ class ReportPart(msgspec.Struct, Generic[R], forbid_unknown_fields=True):
     missing: list[str] = field(default_factory=list)
     wrong: list[str] = field(default_factory=list)
     rows: list[R] = field(default_factory=list)
+    code_version: str = ""
 
     def miss(self, what: str) -> None:
         """Record a failed or skipped measurement, and print the message to stderr."""
@@ -58,9 +60,9 @@ class ReportPart(msgspec.Struct, Generic[R], forbid_unknown_fields=True):
     def take(self, found: ReportPart) -> None:
         """Replace the results in this report section with `found`, the results that an MPI job saved.
 
-        The section keeps its own command line, start time, options and duration.
+        The section keeps its own command line, start time, commit, options and duration.
         """
-        for name in set(self.__struct_fields__) - {"command", "start_time", "config", "seconds"}:
+        for name in set(self.__struct_fields__) - {"command", "start_time", "code_version", "config", "seconds"}:
             setattr(self, name, getattr(found, name))
 
     def problems(self) -> list[str]:
@@ -69,8 +71,9 @@ class ReportPart(msgspec.Struct, Generic[R], forbid_unknown_fields=True):
 
     def software(self) -> list[str]:
         """Return the names and versions of the MPI library and the packages that were used."""
-        found = self.machine.get("versions", {}).items()
-        return [self.machine[name] for name in ("mpi",) if name in self.machine] + [" ".join(each) for each in found]
+        packages = (" ".join(package) for package in self.machine.get("versions", {}).items())
+        others = [package for package in packages if not self.code_version.startswith(package)]
+        return [self.machine["mpi"], *others] if "mpi" in self.machine else others
 
 
 P = TypeVar("P", bound=ReportPart)
