@@ -12,11 +12,17 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
+
+from hpcdist.util.ranges import NonNegative, one_of
 
 PRESENT, LIVING = "present", "living"
 SAMPLES, TEMPO = "samples", "tempo"
 USUAL = 10  # a worker times out no earlier than this multiple of the median update time
+
+OptionalLimit = Annotated[int, Meta(ge=-1)]  # -1 means no limit
 
 
 class Arrival(NamedTuple):
@@ -73,14 +79,14 @@ class MergeRules:
         fade: Whether to limit an update's weight in inverse proportion to its staleness in versions.
     """
 
-    quorum: float = 1.0
-    grace: float = 0.0
-    deviations: float = 0.0
-    patience: float = 60.0
-    staleness: int = -1
-    ahead: int = -1
-    by: str = SAMPLES
-    of: str = PRESENT
+    quorum: Annotated[float, Meta(ge=0, le=1)] = 1.0
+    grace: NonNegative = 0.0
+    deviations: NonNegative = 0.0
+    patience: Annotated[float, Meta(ge=0.001)] = 60.0
+    staleness: OptionalLimit = -1
+    ahead: OptionalLimit = -1
+    by: Annotated[str, one_of((SAMPLES, TEMPO))] = SAMPLES
+    of: Annotated[str, one_of((PRESENT, LIVING))] = PRESENT
     fade: bool = False
 
     def decide(self, known: MergeState, now: float) -> dict[Arrival, float] | float:

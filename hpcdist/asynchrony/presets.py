@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import difflib
 from dataclasses import asdict, dataclass, fields, replace
-from typing import Any
+from typing import Annotated, Any
 
-from hpcdist.asynchrony.merge import LIVING, PRESENT, SAMPLES, TEMPO, MergeRules
+from msgspec import Meta
+
+from hpcdist.asynchrony.merge import LIVING, TEMPO, MergeRules, OptionalLimit
+from hpcdist.util.ranges import Natural, NonNegative, Positive, one_of, violations
 
 GRADIENTS, CHANGES = "gradients", "changes"
 OUTER = ("sgd", "momentum", "nesterov")
@@ -32,49 +35,30 @@ class Rules(MergeRules):
         skew: Dirichlet concentration of the clients' class distributions. Smaller values make clients less alike.
     """
 
-    sends: str = GRADIENTS
-    steps: int = 1
-    inner: float = 1.0
-    outer: str = "sgd"
-    rate: float = 1.0
-    momentum: float = 0.0
-    fragments: int = 1
-    overlap: int = 0
-    mix: float = 0.0
-    clients: int = 0
-    round: int = 0
-    skew: float = 0.3
+    sends: Annotated[str, one_of((GRADIENTS, CHANGES))] = GRADIENTS
+    steps: Positive = 1
+    inner: NonNegative = 1.0
+    outer: Annotated[str, one_of(OUTER)] = "sgd"
+    rate: NonNegative = 1.0
+    momentum: Annotated[float, Meta(ge=0, le=0.999999)] = 0.0
+    fragments: Positive = 1
+    overlap: OptionalLimit = 0
+    mix: Annotated[float, Meta(ge=0, le=0.999999)] = 0.0
+    clients: Natural = 0
+    round: Natural = 0
+    skew: Annotated[float, Meta(ge=0.001)] = 0.3
 
     def __str__(self) -> str:
         return ", ".join(f"{name}={_text(value)}" for name, value in _active_rules(self))
 
     def problems(self) -> list[str]:
         """Return an error message for each invalid setting, or an empty list if all are valid."""
-        least: dict[str, float] = {"grace": 0, "deviations": 0, "patience": 0.001, "staleness": -1, "ahead": -1}
-        least |= {"quorum": 0, "steps": 1, "rate": 0, "momentum": 0, "fragments": 1, "overlap": -1, "mix": 0}
-        least |= {"clients": 0, "round": 0, "skew": 0.001, "inner": 0}
-        most = {"quorum": 1, "momentum": 0.999999, "mix": 0.999999, "overlap": self.steps, "fragments": self.steps}
-        most["round"] = self.clients
-        chosen = {"sends": (GRADIENTS, CHANGES), "by": (SAMPLES, TEMPO), "of": (PRESENT, LIVING), "outer": OUTER}
-        values = asdict(self)
-        found = [
-            f"{name} must be at least {low:g}, got {values[name]}"
-            for name, low in least.items()
-            if not values[name] >= low
-        ]
-        found += [
-            f"{name} must be at most {high:g}, got {values[name]}"
-            for name, high in most.items()
-            if not values[name] <= high
-        ]
-        found += [
-            f"{name} must be one of {', '.join(some)}, got {values[name]!r}"
-            for name, some in chosen.items()
-            if values[name] not in some
-        ]
+        invalid = list(violations(self))
+        bounds = {"overlap": self.steps, "fragments": self.steps, "round": self.clients}
+        invalid += [(name, f"at most {bound}") for name, bound in bounds.items() if getattr(self, name) > bound]
         if self.sends == GRADIENTS and self.steps > 1:
-            found.append(f"steps must be 1 with sends={GRADIENTS}, got {self.steps}")
-        return found
+            invalid.append(("steps", f"1 with sends={GRADIENTS}"))
+        return [f"{name} must be {rule}, got {getattr(self, name)!r}" for name, rule in invalid]
 
 
 # A. Douillard et al., "DiLoCo", 2023, use outer momentum 0.9 for hundreds of merges; 0.8 also suits shorter runs.

@@ -1,16 +1,18 @@
 """The settings of a training run. `Config` defines the command-line flags, the TOML keys and their validation."""
+# ruff: noqa: RUF009 (`setting` returns a dataclass field)
 
 from __future__ import annotations
 
 import json
-import math
 import shlex
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, fields
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
+
+from msgspec import Meta
 
 from hpcdist.algorithms import ALLREDUCE, check, names_code
 from hpcdist.asynchrony.presets import PRESETS, Rules, rules_of
@@ -27,6 +29,7 @@ from hpcdist.optim.policy import POLICIES, Policy
 from hpcdist.optim.precision import TYPES
 from hpcdist.parallel.pipeline.schedules import NAMES as SCHEDULES
 from hpcdist.train.combinations import EXCLUSIONS, Feature
+from hpcdist.util.ranges import Natural, Positive, Proportion, finite, one_of, violations
 from hpcdist.util.sizes import parse_bytes
 
 AUTO, NONE = "auto", "none"
@@ -61,6 +64,10 @@ LAUNCH_SETTINGS = (
     "spares",
     "replay",
 )
+
+Finite = Annotated[float, finite()]
+LearningRate = Annotated[float, finite("a positive number, or 0 for the optimizer's default")]
+Decay = Annotated[float, Meta(ge=0, lt=1, description="at least 0 and below 1, or -1 for the optimizer's default")]
 
 
 class ConfigError(ValueError):
@@ -101,14 +108,14 @@ class Config:
         f"Builds a batch from a list of the samples of --data FILE.py:FUNCTION: {PAD}, which pads sequences to the "
         "longest, or FILE.py:FUNCTION, like the collate_fn of PyTorch's DataLoader. If not set, samples are stacked.",
     )
-    validation: float = setting(0.0, "Fraction of the training set to hold out as a validation set, such as 0.1.")
+    validation: Proportion = setting(0.0, "Fraction of the training set to hold out as a validation set, such as 0.1.")
     metric: str = setting(
         AUTO,
         f"Selects the checkpoint in {BEST}/, by the validation set if there is one: loss, accuracy, or "
         f"FILE.py:FUNCTION of (outputs, targets) of the whole set. {AUTO} is the loss, if there is a validation set.",
     )
     minimize: bool = setting(False, "Lower values of --metric FILE.py:FUNCTION are better.")
-    preprocess: str = setting(
+    preprocess: Annotated[str, one_of((AUTO, NONE))] = setting(
         AUTO,
         f"{AUTO}: scale features such as 8-bit pixels, and detect a table's index and label columns. {NONE}: use all "
         "values and columns as they are, with the label last.",
@@ -124,59 +131,61 @@ class Config:
         "targets, or takes the loss that the model returns.",
     )
     cast: bool = setting(False, "Convert a PyTorch module to float32 before training it.")
-    experts: int = setting(8, f"Number of experts in each transformer block of --model {MOE}.")
+    experts: Positive = setting(8, f"Number of experts in each transformer block of --model {MOE}.")
     top_k: int = setting(2, f"Number of experts that each token is routed to in --model {MOE}.")
-    dp: int = setting(
+    dp: Natural = setting(
         0,
         "Data-parallel degree: the number of model replicas when --pp or --ep is used. 0 means world size / (pp x ep).",
     )
-    pp: int = setting(1, "Pipeline-parallel degree: the number of ranks that the model's layers are split across.")
-    ep: int = setting(
+    pp: Positive = setting(1, "Pipeline-parallel degree: the number of ranks that the model's layers are split across.")
+    ep: Positive = setting(
         1, f"Expert-parallel degree: the number of ranks that the experts of --model {MOE} are sharded over."
     )
-    rebalance_every: int = setting(
+    rebalance_every: Natural = setting(
         0,
         "With --ep, place the experts anew every this many steps, with one redundant expert per rank, so that all "
         "ranks get about as many tokens. 0 keeps them where they are.",
     )
     schedule: str = setting("1f1b", f"Pipeline schedule, used with --pp: {', '.join(SCHEDULES)}.")
-    epochs: int = setting(6, "Number of passes over the training set.")
-    batch: int = setting(32, "Global batch size: the number of samples per step, summed over all ranks.")
+    epochs: Positive = setting(6, "Number of passes over the training set.")
+    batch: Positive = setting(32, "Global batch size: the number of samples per step, summed over all ranks.")
     drop_last: bool = setting(False, "Leave out the last batch of each epoch if it is smaller than --batch.")
-    seed: int = setting(0, "Random seed for parameter initialization and data shuffling.")
-    optimizer: str = setting("momentum", f"Optimizer that updates the parameters: {', '.join(OPTIMIZERS)}.")
-    learning_rate: float = setting(0.0, "Peak learning rate. 0 uses the optimizer's default.")
-    reference_batch: int = setting(
+    seed: Natural = setting(0, "Random seed for parameter initialization and data shuffling.")
+    optimizer: Annotated[str, one_of(OPTIMIZERS)] = setting(
+        "momentum", f"Optimizer that updates the parameters: {', '.join(OPTIMIZERS)}."
+    )
+    learning_rate: LearningRate = setting(0.0, "Peak learning rate. 0 uses the optimizer's default.")
+    reference_batch: Natural = setting(
         0,
         "Batch size that --learning-rate was tuned for. The learning rate is multiplied by --batch divided by this "
         "value. 0 disables this scaling.",
     )
-    policy: str = setting(
+    policy: Annotated[str, one_of(POLICIES)] = setting(
         "cosine", f"Schedule of the learning rate and batch size after the warm-up: {', '.join(POLICIES)}."
     )
     largest_batch: int = setting(
         0, "Maximum global batch size for an --lr-schedule that grows the batch. 0 means 16 times --batch."
     )
-    warmup: int = setting(40, "Number of steps over which the learning rate rises linearly to its peak.")
-    momentum: float = setting(
+    warmup: Natural = setting(40, "Number of steps over which the learning rate rises linearly to its peak.")
+    momentum: Decay = setting(
         -1.0, "Optimizer momentum (beta1 for adam, adamw and lamb; ignored by sgd). -1 uses the optimizer's default."
     )
-    beta2: float = setting(
+    beta2: Decay = setting(
         -1.0,
         "Decay rate of the average squared gradient in adam, adamw, lamb and rmsprop. -1 uses the optimizer's default.",
     )
-    epsilon: float = setting(
+    epsilon: Finite = setting(
         0.0, "Added to the denominator of adam, adamw, lamb and rmsprop. 0 uses the optimizer's default."
     )
-    weight_decay: float = setting(1e-4, "Weight decay coefficient. Biases are not decayed.")
-    clip: float = setting(0.0, "Clip the gradient to this global L2 norm. 0 disables clipping.")
-    precision: str = setting(
+    weight_decay: Finite = setting(1e-4, "Weight decay coefficient. Biases are not decayed.")
+    clip: Finite = setting(0.0, "Clip the gradient to this global L2 norm. 0 disables clipping.")
+    precision: Annotated[str, one_of(TYPES)] = setting(
         "float32",
         f"Data type for the forward and backward pass and the gradient all-reduce: {', '.join(TYPES)}. The optimizer "
         "always updates float32 parameters.",
     )
-    loss_scale: float = setting(0.0, "Static loss scale for float16 and bfloat16. 0 uses dynamic loss scaling.")
-    accumulate: int = setting(
+    loss_scale: Finite = setting(0.0, "Static loss scale for float16 and bfloat16. 0 uses dynamic loss scaling.")
+    accumulate: Natural = setting(
         0,
         "Number of micro-batches per step, for gradient accumulation and pipelines. The default, 0, uses one "
         "micro-batch, or 4 per pipeline rank with --pp.",
@@ -186,12 +195,12 @@ class Config:
         "End with the same weights, bit for bit, on any number of ranks. Needs the same CPU type, libraries and "
         "--threads, whose default becomes 1.",
     )
-    micro_batches: int = setting(
+    micro_batches: Positive = setting(
         8,
         "Number of parts into which --reproducible cuts each global batch. Ranks beyond this number are idle, and "
         "BatchNorm sees one part at a time.",
     )
-    bucket_bytes: int = setting(
+    bucket_bytes: Natural = setting(
         DEFAULT,
         "Size of the gradient buckets that are all-reduced during the backward pass, such as 1MiB. 0 puts all "
         "gradients into one bucket.",
@@ -205,7 +214,7 @@ class Config:
         "Shard the optimizer state across ranks (ZeRO stage 1). Updated parameters are all-gathered during the next "
         "forward pass.",
     )
-    preset: str = setting(
+    preset: Annotated[str, one_of(PRESETS)] = setting(
         "",
         "Train asynchronously with parameter servers. The preset decides when workers synchronize: "
         f"{', '.join(PRESETS)}.",
@@ -215,7 +224,7 @@ class Config:
         "Comma-separated overrides for the synchronization settings of --preset, such as steps=50,quorum=0.5. See "
         "docs/asynchronous-training.md for all settings.",
     )
-    servers: int = setting(1, "Number of ranks that act as parameter servers with --preset. Servers do not train.")
+    servers: Positive = setting(1, "Number of ranks that act as parameter servers with --preset. Servers do not train.")
     replay: str = setting(
         "",
         "Reproduce an earlier asynchronous (--preset) training run bit for bit. Give the path of the decisions.jsonl "
@@ -234,8 +243,8 @@ class Config:
         "JSON file from hpcdist sweep --tune that lists the fastest all-reduce algorithm for each message size. "
         "--algorithm auto follows it.",
     )
-    device: str = setting(CPU, f"Device to train on: {', '.join(KINDS)}.")
-    path: str = setting(
+    device: Annotated[str, one_of(KINDS)] = setting(CPU, f"Device to train on: {', '.join(KINDS)}.")
+    path: Annotated[str, one_of(paths.SELECTABLE_PATHS)] = setting(
         AUTO,
         "How gradients in GPU memory are sent between ranks: auto, staged (through host memory), aware (CUDA-aware "
         "MPI) or peer (CUDA IPC).",
@@ -245,8 +254,8 @@ class Config:
         "Reserve the last rank for writing checkpoints. It processes no samples but applies the same updates, so the "
         "other ranks do not pause to save.",
     )
-    spares: int = setting(0, "Number of ranks kept idle to replace failed ranks. Requires hpcdist run --survive.")
-    threads: int = setting(0, "Number of BLAS threads per rank. 0 divides the cores of a node among its ranks.")
+    spares: Natural = setting(0, "Number of ranks kept idle to replace failed ranks. Requires hpcdist run --survive.")
+    threads: Natural = setting(0, "Number of BLAS threads per rank. 0 divides the cores of a node among its ranks.")
     out: str = setting("run", "Output directory for the log, settings, plot and summary.")
     back_end: str = setting(
         "",
@@ -258,37 +267,39 @@ class Config:
     )
     tensorboard: bool = setting(False, "Write TensorBoard curves to tensorboard/ in --out. Requires tensorboardX.")
     checkpoint_dir: str = setting("", "Directory for checkpoints. If not set, checkpoints/ in --out is used.")
-    checkpoint_every: int = setting(
+    checkpoint_every: Natural = setting(
         0, "Write a checkpoint every this many steps. The final state is always saved, also with 0."
     )
-    checkpoint_budget: float = setting(
+    checkpoint_budget: Proportion = setting(
         0.0,
         "Fraction of the training time to spend on writing checkpoints, such as 0.01. The checkpoint interval adapts "
         "to it. An alternative to --checkpoint-every; 0 sets no budget.",
     )
-    checkpoint_mtbf: float = setting(
+    checkpoint_mtbf: Finite = setting(
         0.0,
         "Expected mean time between failures, in hours, from which the optimal checkpoint interval is computed. An "
         "alternative to --checkpoint-every; 0 leaves it unused.",
     )
-    checkpoint_layout: str = setting(
+    checkpoint_layout: Annotated[str, one_of(LAYOUTS)] = setting(
         "shards",
         "File layout of checkpoints: shards (one file per writer), single (one file) or collective (one file, written "
         "by all ranks with parallel HDF5).",
     )
-    checkpoint_writers: int = setting(
+    checkpoint_writers: Natural = setting(
         0,
         "Number of ranks that write checkpoint files, with --checkpoint-layout shards. 0 uses up to 4 ranks per node.",
     )
-    checkpoint_mode: str = setting(
+    checkpoint_mode: Annotated[str, one_of((BACKGROUND, WAIT))] = setting(
         BACKGROUND,
         f"Whether training continues while a checkpoint is written ({BACKGROUND}) or blocks until it is done ({WAIT}).",
     )
-    checkpoint_compression: str = setting("none", f"Compression of checkpoint arrays: {', '.join(COMPRESSIONS)}.")
-    checkpoint_rate: int = setting(
+    checkpoint_compression: Annotated[str, one_of(COMPRESSIONS)] = setting(
+        "none", f"Compression of checkpoint arrays: {', '.join(COMPRESSIONS)}."
+    )
+    checkpoint_rate: Natural = setting(
         0, "Maximum bytes per second that each checkpoint writer writes, such as 200MiB. 0 means no limit."
     )
-    partner_every: int = setting(
+    partner_every: Natural = setting(
         0,
         "Write an in-memory checkpoint, replicated on two nodes, every this many steps. 0 disables in-memory "
         "checkpoints.",
@@ -296,7 +307,9 @@ class Config:
     partner_dir: str = setting(
         SHARED_MEMORY, "Node-local, memory-backed directory for the in-memory checkpoints of --partner-every."
     )
-    keep: int = setting(3, "Number of most recent checkpoints to keep. Older ones are deleted.")
+    keep: Annotated[int, Meta(ge=1, description="at least 1, because the newest checkpoint is never removed")] = (
+        setting(3, "Number of most recent checkpoints to keep. Older ones are deleted.")
+    )
     resume: str = setting(
         "never",
         "Checkpoint to resume from: auto (the newest intact one, if there is any), never, or the path of a checkpoint.",
@@ -304,10 +317,7 @@ class Config:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "path", paths.current_name(self.path))
-        # A path may contain undecodable bytes, which config.toml cannot represent.
-        undecodable = [name for name, value in asdict(self).items() if not _parses(str.encode, str(value))]
-        invalid = _invalid_values(self) + [(name, "valid UTF-8 text") for name in undecodable]
-        problems = [f"{flag(name)} must be {rule}, got {getattr(self, name)!r}" for name, rule in invalid]
+        problems = [f"{flag(name)} must be {rule}, got {getattr(self, name)!r}" for name, rule in _invalid_values(self)]
         problems += _conflicts(self)
         if problems:
             raise ConfigError("; ".join(problems))
@@ -402,74 +412,32 @@ def launch_config(settings: dict[str, Any]) -> Config:
 
 
 def _invalid_values(config: Config) -> list[tuple[str, str]]:
-    """Return the name and the violated rule of each setting whose value is out of range or unknown."""
-    codec_error = _parse_error(methods.check, config.codec) if config.codec else ""
-    rules_error = _parse_error(partial(rules_of, config.preset), config.rules) if config.preset in PRESETS else ""
-    algorithm_error = "" if config.algorithm == AUTO else _parse_error(check, config.algorithm)
-    finite = (lambda value: 0 <= value < math.inf, "a finite number of at least 0")
-    fraction = (lambda value: 0 <= value < 1, "at least 0 and below 1")
-    decay = (lambda value: 0 <= value < 1 or value == -1, "at least 0 and below 1, or -1 for the optimizer's default")
-    checks: dict[str, tuple[Callable[[Any], bool], str]] = {
-        "model": _one_of_or_code((*MODELS, MOE)),
-        "loss": _one_of_or_code(LOSSES),
-        "collate": (lambda value: value in ("", PAD) or names_code(value), f"{PAD} or FILE.py:FUNCTION"),
-        "metric": _one_of_or_code(METRICS),
-        "validation": fraction,
-        "rebalance_every": _at_least(0),
-        "preprocess": _one_of((AUTO, NONE)),
-        "experts": _at_least(1),
-        "top_k": (lambda value: 1 <= value <= config.experts, f"between 1 and --experts ({config.experts})"),
-        "dp": _at_least(0),
-        "pp": _at_least(1),
-        "ep": _at_least(1),
-        "schedule": (lambda value: value.partition(":")[0] in SCHEDULES, f"one of {', '.join(SCHEDULES)}"),
-        "epochs": _at_least(1),
-        "batch": _at_least(1),
-        "seed": _at_least(0),
-        "optimizer": _one_of(OPTIMIZERS),
-        "learning_rate": (lambda value: 0 <= value < math.inf, "a positive number, or 0 for the optimizer's default"),
-        "reference_batch": _at_least(0),
-        "largest_batch": (lambda value: value == 0 or value >= config.batch, f"0 or at least --batch ({config.batch})"),
-        "clip": finite,
-        "precision": _one_of(TYPES),
-        "loss_scale": finite,
-        "accumulate": _at_least(0),
-        "micro_batches": _at_least(1),
-        "bucket_bytes": _at_least(0),
-        "codec": (lambda value: not codec_error, f"a valid compression method ({codec_error})"),
-        "preset": (lambda value: not value or value in PRESETS, f"one of {', '.join(PRESETS)}"),
-        "rules": (lambda value: not rules_error, f"valid overrides such as steps=50 ({rules_error})"),
-        "servers": _at_least(1),
-        "policy": _one_of(POLICIES),
-        "warmup": _at_least(0),
-        "momentum": decay,
-        "beta2": decay,
-        "epsilon": finite,
-        "weight_decay": finite,
-        "algorithm": (
-            lambda value: not algorithm_error,
-            f"one of {AUTO}, {', '.join(ALLREDUCE)}, or a custom FILE.py:FUNCTION ({algorithm_error})",
-        ),
-        "segment": (lambda value: value == AUTO or _parses(parse_bytes, value), f"{AUTO} or a size such as 64KiB"),
-        "device": _one_of(KINDS),
-        "path": _one_of(paths.SELECTABLE_PATHS),
-        "spares": _at_least(0),
-        "threads": _at_least(0),
-        "out": (bool, "a path"),
-        "checkpoint_every": _at_least(0),
-        "checkpoint_budget": fraction,
-        "checkpoint_mtbf": finite,
-        "checkpoint_layout": _one_of(LAYOUTS),
-        "checkpoint_writers": _at_least(0),
-        "checkpoint_mode": _one_of((BACKGROUND, WAIT)),
-        "checkpoint_compression": _one_of(COMPRESSIONS),
-        "checkpoint_rate": _at_least(0),
-        "partner_every": _at_least(0),
-        "partner_dir": (bool, "a path"),
-        "keep": (lambda value: value >= 1, "at least 1, because the newest checkpoint is never removed"),
-        "resume": (bool, "auto, never or a path"),
-    }
-    return [(name, rule) for name, (valid, rule) in checks.items() if not valid(getattr(config, name))]
+    """Return the name and the violated rule of each invalid setting, in the order of the fields."""
+    invalid = dict(violations(config))
+    for name, choices in {"model": NAMES, "loss": LOSSES, "metric": METRICS}.items():
+        if (value := getattr(config, name)) not in choices and not names_code(value):
+            invalid[name] = f"one of {', '.join(choices)}, or FILE.py:FUNCTION"
+    if config.collate not in ("", PAD) and not names_code(config.collate):
+        invalid["collate"] = f"{PAD} or FILE.py:FUNCTION"
+    if not 1 <= config.top_k <= config.experts:
+        invalid["top_k"] = f"between 1 and --experts ({config.experts})"
+    if config.largest_batch != 0 and not config.largest_batch >= config.batch:
+        invalid["largest_batch"] = f"0 or at least --batch ({config.batch})"
+    if config.schedule.partition(":")[0] not in SCHEDULES:
+        invalid["schedule"] = f"one of {', '.join(SCHEDULES)}"
+    if config.codec and (error := _parse_error(methods.check, config.codec)):
+        invalid["codec"] = f"a valid compression method ({error})"
+    if config.preset in PRESETS and (error := _parse_error(partial(rules_of, config.preset), config.rules)):
+        invalid["rules"] = f"valid overrides such as steps=50 ({error})"
+    if config.algorithm != AUTO and (error := _parse_error(check, config.algorithm)):
+        invalid["algorithm"] = f"one of {AUTO}, {', '.join(ALLREDUCE)}, or a custom FILE.py:FUNCTION ({error})"
+    if config.segment != AUTO and _parse_error(parse_bytes, config.segment):
+        invalid["segment"] = f"{AUTO} or a size such as 64KiB"
+    values, required = asdict(config), {"out": "a path", "partner_dir": "a path", "resume": "auto, never or a path"}
+    invalid |= {name: rule for name, rule in required.items() if not values[name]}
+    # A path may contain undecodable bytes, which config.toml cannot represent.
+    invalid |= {name: "valid UTF-8 text" for name, value in values.items() if _parse_error(str.encode, str(value))}
+    return [(name, invalid[name]) for name in values if name in invalid]
 
 
 def _conflicts(config: Config) -> Iterator[str]:
@@ -502,23 +470,6 @@ def _as_flag(config: Config, name: str) -> str:
     """Format a setting as it is written on the command line, such as `--pp 2` or `--shadow`."""
     value = getattr(config, name)
     return flag(name) if value is True else f"{flag(name)} {value}"
-
-
-def _one_of(choices: Collection[str]) -> tuple[Callable[[Any], bool], str]:
-    return lambda value: value in choices, f"one of {', '.join(choices)}"
-
-
-def _one_of_or_code(choices: Collection[str]) -> tuple[Callable[[Any], bool], str]:
-    return lambda value: value in choices or names_code(value), f"one of {', '.join(choices)}, or FILE.py:FUNCTION"
-
-
-def _at_least(least: int) -> tuple[Callable[[Any], bool], str]:
-    return lambda value: value >= least, f"at least {least}"
-
-
-def _parses(read: Callable[[str], object], text: str) -> bool:
-    """Return whether `read(text)` succeeds without a ValueError."""
-    return not _parse_error(read, text)
 
 
 def _parse_error(read: Callable[[str], object], text: str) -> str:

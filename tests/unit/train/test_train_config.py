@@ -6,6 +6,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import click
+import numpy as np
 import pytest
 from click.testing import CliRunner
 
@@ -76,10 +77,14 @@ def test_all_bad_values_are_named_at_once() -> None:
 
 
 @pytest.mark.parametrize("name", ["learning_rate", "weight_decay"])
-@pytest.mark.parametrize("value", [-1.0, float("nan"), float("inf")])
+@pytest.mark.parametrize("value", [-1.0, float("nan"), float("inf"), np.float32("inf")])
 def test_numbers_that_are_none_are_refused(name: str, value: float) -> None:
     with pytest.raises(ConfigError, match=f"--{name.replace('_', '-')} must be"):
         Config(**{name: value})
+
+
+def test_numpy_scalars_are_valid_settings() -> None:
+    assert Config(epochs=np.int64(2), learning_rate=np.float32(0.5)) == Config(epochs=2, learning_rate=0.5)
 
 
 def test_checkpoints_lie_below_the_results_unless_told_otherwise() -> None:
