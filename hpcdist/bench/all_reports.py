@@ -2,36 +2,17 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import click
 
-from hpcdist.bench import kernels
 from hpcdist.bench.allreduce import addresses, algorithms, half_precision, network, node, patterns, peer_report
 from hpcdist.bench.allreduce.record import AllreducePart
-from hpcdist.bench.asynchrony import report as asynchrony
-from hpcdist.bench.backend import report as backend
-from hpcdist.bench.checkpoints import report as checkpoints
-from hpcdist.bench.compression import report as compression
-from hpcdist.bench.controller import report as controller
-from hpcdist.bench.crash import report as crash
-from hpcdist.bench.ddp import report as ddp
-from hpcdist.bench.experts import report as experts
-from hpcdist.bench.faults import report as faults
-from hpcdist.bench.gpu import report as gpu
-from hpcdist.bench.gradients import report as gradients
+from hpcdist.bench.command import SUBCOMMANDS
+from hpcdist.bench.harness import options
 from hpcdist.bench.harness.draft import Draft, ReportKind, open_draft
-from hpcdist.bench.mesh import report as mesh
-from hpcdist.bench.networks import report as networks
-from hpcdist.bench.overhead import report as overhead
-from hpcdist.bench.overlap import report as overlap
-from hpcdist.bench.pipelines import report as pipelines
-from hpcdist.bench.replicas import report as replicas
-from hpcdist.bench.reproducible import report as reproducible
-from hpcdist.bench.simulator import accuracy
-from hpcdist.bench.simulator import report as simulator
-from hpcdist.bench.training import report as training
 
 PARTS = (patterns, node, algorithms, half_precision, addresses, network)
 COMMON_OPTIONS = {"out", "json", "environments", "torch", "peers"}
@@ -55,47 +36,27 @@ all_ = peer_report.peer_subcommand(
     "all",
     "Run six all-reduce benchmarks with their default options: calls, node, algorithms, halves, addresses and network.",
     measure,
-    click.option(
+    options.real(
         "--seconds",
-        type=click.FloatRange(min=0, max=10 * 86400),
-        help="Approximate total time budget in seconds, excluding tuning sweeps and job start-up. It is divided among "
+        None,
+        "Approximate total time budget in seconds, excluding tuning sweeps and job start-up. It is divided among "
         "the benchmarks in proportion to their default budgets.",
+        least=0,
+        most=10 * 86400,
     ),
 )
 
-OTHERS = (
-    overlap,
-    reproducible,
-    gradients,
-    compression,
-    overhead,
-    checkpoints,
-    gpu,
-    kernels,
-    crash,
-    training,
-    asynchrony,
-    ddp,
-    backend,
-    pipelines,
-    experts,
-    mesh,
-    controller,
-    faults,
-    networks,
-    replicas,
-    simulator,
-    accuracy,
-)
+_MODULES = (target.partition(":")[0] for target, _ in SUBCOMMANDS.values())
+OTHERS = [import_module(name) for name in _MODULES if name != __name__ and ".allreduce." not in name]
 KINDS: tuple[ReportKind, ...] = (peer_report.KIND, *(other.KIND for other in OTHERS))
 
 
 @click.command()
-@click.option(
+@options.path(
     "--out",
-    type=click.Path(file_okay=False, path_type=Path),
-    default="results/bench",
-    help="Directory that holds the JSON results. The Markdown and the figures are written there too.",
+    "results/bench",
+    "Directory that holds the JSON results. The Markdown and the figures are written there too.",
+    file_okay=False,
 )
 def table(out: Path) -> None:
     """Regenerate the Markdown and the figures of every report in a directory from its stored JSON results."""

@@ -19,7 +19,6 @@ from hpcdist.bench.harness.launch import Hosts
 from hpcdist.bench.harness.peers import NAMES, OPEN_MPI, Peer
 from hpcdist.cluster import plan
 from hpcdist.sweep.record import Record
-from hpcdist.util.sizes import BYTES
 
 PART = NETWORK
 SIZES = "8,128,2KiB,16KiB,64KiB,256KiB,1MiB,4MiB,16MiB,64MiB"
@@ -131,11 +130,10 @@ command = peer_report.peer_subcommand(
     options.numbers("--ranks", "5,6,7,8", "Comma-separated rank counts, with one rank per virtual host."),
     options.rounds(11, "Measurement rounds per buffer size. A size stops early if it exceeds its share of --seconds."),
     options.seconds(SECONDS, "Approximate time budget in seconds per link rate and rank count, excluding tuning."),
-    click.option(
+    options.size(
         "--tune-bytes",
-        type=BYTES,
-        default="2MiB",
-        help="Largest buffer size in the sweeps that tune hpcdist's selection table before the benchmark.",
+        "2MiB",
+        "Largest buffer size in the sweeps that tune hpcdist's selection table before the benchmark.",
     ),
     options.NAME,
 )

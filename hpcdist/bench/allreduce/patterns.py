@@ -154,11 +154,11 @@ command = peer_report.peer_subcommand(
     options.numbers(
         "--hosts", "6", "Comma-separated numbers of virtual hosts; 0 runs no jobs on virtual hosts.", none=True
     ),
-    click.option(
+    options.integer(
         "--ranks-per-host",
-        type=click.IntRange(1, 64),
-        default=1,
-        help="Ranks on each virtual host. With several, all collectives are timed, but only one all-reduce pattern.",
+        1,
+        "Ranks on each virtual host. With several, all collectives are timed, but only one all-reduce pattern.",
+        most=64,
     ),
     options.rate("1gbit"),
     options.rounds(

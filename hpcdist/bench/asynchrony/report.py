@@ -271,35 +271,28 @@ command = options.subcommand(
         help="Comma-separated fault scenarios: alone (no faults), slow (one straggler), killed (repeated host "
         "failures), both (a straggler and host failures).",
     ),
-    click.option(
-        "--hosts", type=click.IntRange(1, plan.MAX_HOSTS), default=8, help="Number of hosts, each running one worker."
-    ),
+    options.integer("--hosts", 8, "Number of hosts, each running one worker.", most=plan.MAX_HOSTS),
     click.option(
         "--here",
         is_flag=True,
         help="Use ranks on this machine instead of virtual hosts. Only accuracy is reported, not time.",
     ),
     options.rate("1gbit"),
-    click.option(
+    options.real(
         "--seconds",
-        type=click.FloatRange(5),
-        default=60,
-        help="Intended duration of a training run without faults, in seconds. Steps are padded to reach it.",
+        60,
+        "Intended duration of a training run without faults, in seconds. Steps are padded to reach it.",
+        least=5,
     ),
-    click.option(
+    options.real(
         "--period",
-        type=click.FloatRange(1),
-        default=15,
-        help="Seconds between injected host failures. A failed host is replaced after the same time.",
+        15,
+        "Seconds between injected host failures. A failed host is replaced after the same time.",
+        least=1,
     ),
-    click.option("--batch", type=click.IntRange(1), default=64, help="Global batch size, summed over all workers."),
-    click.option("--epochs", type=click.IntRange(1), default=6, help="Number of epochs per run."),
-    click.option(
-        "--seeds",
-        type=click.IntRange(1),
-        default=1,
-        help="Number of runs, with different seeds, per preset and scenario.",
-    ),
+    options.integer("--batch", 64, "Global batch size, summed over all workers."),
+    options.integer("--epochs", 6, "Number of epochs per run."),
+    options.integer("--seeds", 1, "Number of runs, with different seeds, per preset and scenario."),
     options.NAME,
     options.DATA,
 )

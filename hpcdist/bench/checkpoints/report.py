@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import click
-
 from hpcdist.bench.harness import options, page, saved
 from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.bench.harness.jobs import run_jobs
@@ -255,9 +253,11 @@ command = options.subcommand(
         300, f"Approximate time budget per rank count, in seconds. Each size runs at least {LEAST} rounds."
     ),
     options.scratch(),
-    click.option(
+    options.path(
         "--torch",
-        type=click.Path(dir_okay=False, exists=True, path_type=Path),
-        help="Python interpreter with torch installed. If omitted, the PyTorch methods are skipped.",
+        None,
+        "Python interpreter with torch installed. If omitted, the PyTorch methods are skipped.",
+        dir_okay=False,
+        exists=True,
     ),
 )

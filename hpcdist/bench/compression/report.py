@@ -8,15 +8,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
-import click
-
 from hpcdist.bench.harness import jobs, options, page, saved
 from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.cluster.plan import format_rate
 from hpcdist.gradients.break_even import Cost
 from hpcdist.mpi.launcher import started
 from hpcdist.util.sampling import Spread, digits
-from hpcdist.util.sizes import BYTES, format_bytes
+from hpcdist.util.sizes import format_bytes
 
 DENSE = "none"
 FAST = 40 * 10**9  # bit/s of an effectively unlimited virtual link; the hosts then throttle themselves
@@ -137,11 +135,8 @@ command = options.subcommand(
     KIND.name,
     "Compare training steps with each gradient codec against uncompressed steps on slow links.",
     _measure,
-    click.option(
-        "--nbytes",
-        type=BYTES,
-        default="8MiB",
-        help="Total size of the synthetic gradients, e.g. 8MiB. They are split into 8 matrices.",
+    options.size(
+        "--nbytes", "8MiB", "Total size of the synthetic gradients, e.g. 8MiB. They are split into 8 matrices."
     ),
     options.numbers("--hosts", "8", "Comma-separated virtual host counts, with one rank per host."),
     options.rates("50mbit,200mbit,750mbit,1gbit,1500mbit"),

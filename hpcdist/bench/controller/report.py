@@ -8,14 +8,11 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-import click
-
 from hpcdist.bench.controller import service
 from hpcdist.bench.controller.tables import CALLS, CHAIN, FUSED, RATES, ControllerResult, Part, text
 from hpcdist.bench.harness import jobs, options
 from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.bench.harness.processes import output_tail
-from hpcdist.util.parameters import Chosen
 from hpcdist.util.sampling import Spread
 
 KIND = ReportKind("controller", "controller", Part, text)
@@ -89,33 +86,27 @@ command = options.subcommand(
     KIND.name,
     "Measure the single-controller runtime: dispatch rates, the service, pipelines, failing islands and scaling.",
     _measure,
-    click.option(
-        "--only",
-        type=Chosen("parts", "part", PARTS),
-        default=",".join(PARTS),
-        help="Comma-separated benchmarks to run.",
-    ),
+    options.only(PARTS, "Comma-separated benchmarks to run."),
     options.numbers(
         "--hosts",
         "2,4,8",
         "Comma-separated host counts for the dispatch-rate benchmark (calls). N hosts need N + 1 ranks.",
         least=1,
     ),
-    click.option(
+    options.path(
         "--environments",
-        type=click.Path(file_okay=False, path_type=Path),
-        default=".venv-bench",
-        help="Directory that contains the virtual environments ray, dask and monarch.",
+        ".venv-bench",
+        "Directory that contains the virtual environments ray, dask and monarch.",
+        file_okay=False,
     ),
     options.seconds(
         1.0, "Approximate seconds per timing sample. A step of the pipeline benchmark is six times as long."
     ),
     options.rounds(5, "Number of rounds; each round times every compared variant once."),
-    click.option(
+    options.integer(
         "--kills",
-        type=click.IntRange(1),
-        default=100,
-        help="Number of islands (MPI jobs attached to the controller) to kill in the failover benchmark (kills).",
+        100,
+        "Number of islands (MPI jobs attached to the controller) to kill in the failover benchmark (kills).",
     ),
     options.NAME,
 )

@@ -57,15 +57,13 @@ command = options.subcommand(
     "crash",
     "Kill training runs at random moments, resume them, and verify their checkpoints and logs.",
     measure,
-    click.option(
-        "--trials", type=click.IntRange(min=1), default=300, help="Number of kills with the default training settings."
-    ),
-    click.option(
+    options.integer("--trials", 300, "Number of kills with the default training settings."),
+    options.integer(
         "--each-setting",
-        type=click.IntRange(min=0),
-        default=0,
-        help="Kills in addition to --trials, made for each single optimizer, learning-rate policy, precision and "
+        0,
+        "Kills in addition to --trials, made for each single optimizer, learning-rate policy, precision and "
         "gradient compression codec.",
+        least=0,
     ),
     click.option(
         "--only",
@@ -73,13 +71,13 @@ command = options.subcommand(
         help="Test only the --each-setting configurations whose flags contain this text, e.g. codec.  [default: all]",
     ),
     click.option("--seed", type=int, default=0, help="Random seed that selects which ranks are killed, and when."),
-    click.option("--ranks", type=click.IntRange(min=1), default=4, help="Number of ranks of the training run."),
-    click.option(
-        "--writers", type=click.IntRange(min=1), default=4, help="Number of ranks that write checkpoint shards."
-    ),
-    click.option(
+    options.integer("--ranks", 4, "Number of ranks of the training run."),
+    options.integer("--writers", 4, "Number of ranks that write checkpoint shards."),
+    options.path(
         "--scratch",
-        type=click.Path(file_okay=False, exists=True, path_type=Path),
-        help="Directory for the training runs' temporary files.  [default: the system's temporary directory]",
+        None,
+        "Directory for the training runs' temporary files.  [default: the system's temporary directory]",
+        file_okay=False,
+        exists=True,
     ),
 )

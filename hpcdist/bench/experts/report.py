@@ -160,15 +160,11 @@ command = options.subcommand(
     "experts",
     "Compare mixture-of-experts dispatch and combine with all-to-all, and evaluate expert rebalancing.",
     measure,
-    click.option(
-        "--torch",
-        type=click.Path(path_type=Path),
-        help="Python interpreter with torch installed. If given, Gloo is measured too.",
-    ),
-    click.option("--tokens", type=click.IntRange(1), default=2048, help="Number of tokens per rank."),
-    click.option("--width", type=click.IntRange(1), default=1024, help="Number of float32 elements per token."),
-    click.option("--experts", type=click.IntRange(1), default=16, help="Total number of experts across all ranks."),
-    click.option("--top-k", type=click.IntRange(1), default=4, help="Number of experts that each token is routed to."),
+    options.path("--torch", None, "Python interpreter with torch installed. If given, Gloo is measured too."),
+    options.integer("--tokens", 2048, "Number of tokens per rank."),
+    options.integer("--width", 1024, "Number of float32 elements per token."),
+    options.integer("--experts", 16, "Total number of experts across all ranks."),
+    options.integer("--top-k", 4, "Number of experts that each token is routed to."),
     options.numbers(
         "--ranks", "2,4", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
     ),

@@ -19,7 +19,6 @@ from hpcdist.cluster import plan
 from hpcdist.faults.injection.command import run_with_faults
 from hpcdist.faults.injection.injector import KILL
 from hpcdist.util.sampling import Spread, digits
-from hpcdist.util.sizes import BYTES
 
 KILLS, TRAINING = "ranks killed", "training"
 WITHOUT, WITH = "without", "with it"
@@ -197,11 +196,8 @@ command = options.subcommand(
     KIND.name,
     "Measure recovery from rank and host failures, and the overhead of the fault-tolerance features.",
     _measure,
-    click.option(
-        "--kills",
-        type=click.IntRange(0),
-        default=500,
-        help="Total number of ranks to kill during all-reduces. 0 skips the recovery benchmark.",
+    options.integer(
+        "--kills", 500, "Total number of ranks to kill during all-reduces. 0 skips the recovery benchmark.", least=0
     ),
     click.option(
         "--seed",
@@ -216,35 +212,28 @@ command = options.subcommand(
         "checkpoint writer.",
     ),
     options.rate("1gbit"),
-    click.option(
+    options.size(
         "--nbytes",
-        type=BYTES,
-        default="1MiB",
-        help="Gradient size in bytes for measuring the cost of a shadow rank (an extra rank that writes checkpoints). "
+        "1MiB",
+        "Gradient size in bytes for measuring the cost of a shadow rank (an extra rank that writes checkpoints). "
         "0 skips that benchmark.",
     ),
-    click.option(
+    options.size(
         "--slow-nbytes",
-        type=BYTES,
-        default="16MiB",
-        help="All-reduce size in bytes for the benchmark in which one host has a slow link. 0 skips that benchmark.",
+        "16MiB",
+        "All-reduce size in bytes for the benchmark in which one host has a slow link. 0 skips that benchmark.",
     ),
     click.option(
         "--watched/--no-watched",
         default=True,
         help="Measure the cost of tracking an all-reduce's progress, which the watchdog uses to report hangs.",
     ),
-    click.option(
+    options.integer(
         "--seeds",
-        type=click.IntRange(0),
-        default=2,
-        help="Number of random seeds with which to train while ranks or hosts are killed. 0 skips the training runs.",
+        2,
+        "Number of random seeds with which to train while ranks or hosts are killed. 0 skips the training runs.",
+        least=0,
     ),
-    click.option(
-        "--period",
-        type=click.FloatRange(1),
-        default=60,
-        help="Seconds between two injected rank or host failures during training.",
-    ),
+    options.real("--period", 60, "Seconds between two injected rank or host failures during training.", least=1),
     options.NAME,
 )

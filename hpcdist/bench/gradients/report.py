@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-import click
-
 from hpcdist.bench.harness import jobs, options, page, saved
 from hpcdist.bench.harness.draft import ReportKind
 from hpcdist.util.sampling import Spread
-from hpcdist.util.sizes import BYTES, format_bytes
+from hpcdist.util.sizes import format_bytes
 
 APART, BUCKETS, SPLIT = "one after the other", "buckets", "split"  # overlap strategies
 SLEEPS, COMPUTES = "sleeps", "matrix products"  # stand-ins for the model's computation
@@ -108,8 +106,8 @@ command = jobs.job_subcommand(
     KIND,
     "hpcdist.bench.gradients.ranks",
     "Measure how much gradient communication overlaps with computation, bucketed and with a sharded optimizer.",
-    click.option("--nbytes", type=BYTES, default="8MiB", help="Total gradient size in bytes, split into 16 layers."),
-    click.option("--bucket-bytes", type=BYTES, default="1MiB", help="Minimum size of a gradient bucket, in bytes."),
+    options.size("--nbytes", "8MiB", "Total gradient size in bytes, split into 16 layers."),
+    options.size("--bucket-bytes", "1MiB", "Minimum size of a gradient bucket, in bytes."),
     options.numbers(
         "--ranks", "0", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
     ),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -11,24 +11,41 @@ import click
 from hpcdist.bench.harness.draft import ReportKind, open_draft, run_and_report
 from hpcdist.cluster import plan
 from hpcdist.cluster.command import RATE
-from hpcdist.util.parameters import Listed, options
-from hpcdist.util.sizes import parse_bytes
+from hpcdist.util.parameters import Chosen, Listed, options
+from hpcdist.util.sizes import BYTES, parse_bytes
+
+
+def integer(flag: str, default: int, description: str, least: int = 1, most: int | None = None) -> Callable:
+    """Return an option that takes an integer from `least` to `most`."""
+    return click.option(flag, type=click.IntRange(least, most), default=default, help=description)
+
+
+def real(flag: str, default: float | None, description: str, least: float, most: float | None = None) -> Callable:
+    """Return an option that takes a real number from `least` to `most`."""
+    return click.option(flag, type=click.FloatRange(least, most), default=default, help=description)
+
+
+def size(flag: str, default: str | None, description: str) -> Callable:
+    """Return an option that takes a number of bytes, with or without a unit."""
+    return click.option(flag, type=BYTES, default=default, help=description)
+
+
+def path(flag: str, default: str | None, description: str, **checks: Any) -> Callable:
+    """Return an option that takes a path. `checks` are arguments of `click.Path`."""
+    return click.option(flag, type=click.Path(path_type=Path, **checks), default=default, help=description)
+
+
+def only(parts: Collection[str], description: str) -> Callable:
+    """Return the `--only` option, which selects some of a benchmark's `parts`. The default is all of them."""
+    return click.option("--only", type=Chosen("parts", "part", parts), default=",".join(parts), help=description)
 
 
 def files(kind: ReportKind) -> Callable:
     """Return the `--out` and `--json` options, which set the output paths of a report."""
+    out = f"Output directory for {kind.name}.json, {kind.name}.md and figures."
+    json = f"Write the JSON results to this file instead of {kind.name}.json in the --out directory."
     return options(
-        click.option(
-            "--out",
-            type=click.Path(file_okay=False, path_type=Path),
-            default=f"results/{kind.folder}",
-            help=f"Output directory for {kind.name}.json, {kind.name}.md and figures.",
-        ),
-        click.option(
-            "--json",
-            type=click.Path(dir_okay=False, path_type=Path),
-            help=f"Write the JSON results to this file instead of {kind.name}.json in the --out directory.",
-        ),
+        path("--out", f"results/{kind.folder}", out, file_okay=False), path("--json", None, json, dir_okay=False)
     )
 
 
@@ -97,14 +114,12 @@ def rounds(
 
     `words` is the help text, and `least` the smallest accepted value.
     """
-    allowed = click.IntRange(min=least, max=1000)
-    return click.option("--rounds", type=allowed, default=default, help=words)
+    return integer("--rounds", default, words, least, 1000)
 
 
 def seconds(default: float, words: str = "Approximate time budget for the measurements, in seconds.") -> Callable:
     """Return the `--seconds` option, the benchmark's time budget."""
-    allowed = click.FloatRange(min=0, max=10 * 86400)
-    return click.option("--seconds", type=allowed, default=default, help=words)
+    return real("--seconds", default, words, 0, 10 * 86400)
 
 
 def rate(default: str) -> Callable:
@@ -121,21 +136,13 @@ def scratch(
     words: str = "Directory on the file system to benchmark. Temporary files are removed afterwards.",
 ) -> Callable:
     """Return the `--scratch` option, the directory for temporary files."""
-    place = click.Path(file_okay=False, exists=True, path_type=Path)
-    return click.option("--scratch", type=place, default=".", help=words)
+    return path("--scratch", ".", words, file_okay=False, exists=True)
 
 
 DATA = click.option("--data", default="teacher", help="Data set name or file, as for hpcdist train.")
-TORCH = click.option(
-    "--torch",
-    type=click.Path(path_type=Path),
-    default=".venv-torch/bin/python",
-    help="Path of a Python interpreter that has PyTorch installed.",
-)
+TORCH = path("--torch", ".venv-torch/bin/python", "Path of a Python interpreter that has PyTorch installed.")
 RACKS = options(
-    click.option(
-        "--racks", type=click.IntRange(min=1), default=1, help="Number of racks to distribute the virtual hosts over."
-    ),
+    integer("--racks", 1, "Number of racks to distribute the virtual hosts over."),
     click.option(
         "--rack-rate", type=RATE, help="Uplink rate of each rack, e.g. 100mbit. Required if --racks is above 1."
     ),

@@ -176,24 +176,18 @@ command = options.subcommand(
     ),
     options.rate("1gbit"),
     options.RACKS,
-    click.option("--stages", type=click.IntRange(1), default=2, help="Pipeline-parallel degree."),
-    click.option(
-        "--sharers",
-        type=click.IntRange(1),
-        default=2,
-        help="Expert-parallel degree: the number of ranks that split the experts of a stage.",
-    ),
-    click.option(
-        "--experts", type=click.IntRange(2), default=8, help="Number of experts per mixture-of-experts layer."
-    ),
+    options.integer("--stages", 2, "Pipeline-parallel degree."),
+    options.integer("--sharers", 2, "Expert-parallel degree: the number of ranks that split the experts of a stage."),
+    options.integer("--experts", 8, "Number of experts per mixture-of-experts layer.", least=2),
     click.option("--schedule", default="1f1b", help="Name of the pipeline schedule."),
-    click.option("--micro-batches", type=click.IntRange(1), default=8, help="Number of micro-batches per step."),
-    click.option(
+    options.integer("--micro-batches", 8, "Number of micro-batches per step."),
+    options.real(
         "--milliseconds",
-        type=click.FloatRange(0.1, 1e4),
-        default=50.0,
-        help="Minimum duration of each forward or backward pass, in milliseconds.",
+        50.0,
+        "Minimum duration of each forward or backward pass, in milliseconds.",
+        least=0.1,
+        most=1e4,
     ),
-    click.option("--steps", type=click.IntRange(1), default=20, help="Number of training steps to time."),
+    options.integer("--steps", 20, "Number of training steps to time."),
     options.NAME,
 )

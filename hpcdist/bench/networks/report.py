@@ -13,7 +13,7 @@ from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.cluster import plan, state
 from hpcdist.cluster.command import RATE
 from hpcdist.util.sampling import Spread, digits
-from hpcdist.util.sizes import BYTES, format_bytes
+from hpcdist.util.sizes import format_bytes
 
 ALONE, APART, TOGETHER = KINDS = ("nothing else travels", "two networks", "one network")
 LABELS = {ALONE: "no storage traffic"}  # display labels of the case names that are stored in the JSON report
@@ -98,17 +98,8 @@ command = options.subcommand(
         default="200mbit",
         help="Link rate of the second network, which carries data and log traffic but no MPI messages.",
     ),
-    click.option(
-        "--nbytes", type=BYTES, default="1MiB", help="Size in bytes of the gradient that is all-reduced in each step."
-    ),
-    click.option(
-        "--batch-bytes", type=BYTES, default="768KiB", help="Bytes of training data that each rank reads per step."
-    ),
-    click.option(
-        "--steps",
-        type=click.IntRange(20),
-        default=500,
-        help="Number of training steps to time per network configuration.",
-    ),
+    options.size("--nbytes", "1MiB", "Size in bytes of the gradient that is all-reduced in each step."),
+    options.size("--batch-bytes", "768KiB", "Bytes of training data that each rank reads per step."),
+    options.integer("--steps", 500, "Number of training steps to time per network configuration.", least=20),
     options.NAME,
 )

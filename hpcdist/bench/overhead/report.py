@@ -8,12 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-import click
-
 from hpcdist.bench.harness import jobs, options, page, saved
 from hpcdist.bench.harness.draft import ReportKind
 from hpcdist.util.sampling import Spread
-from hpcdist.util.sizes import BYTES, format_bytes
+from hpcdist.util.sizes import format_bytes
 
 NONE, BACKGROUND, SINGLE = "no checkpoints", "background shards", "single writer, waiting"
 KINDS = (NONE, BACKGROUND, SINGLE)
@@ -96,14 +94,13 @@ command = jobs.job_subcommand(
     KIND,
     "hpcdist.bench.overhead.ranks",
     "Measure how much checkpointing slows down a data-parallel training run.",
-    click.option(
+    options.size(
         "--state",
-        type=BYTES,
-        default="512MiB",
-        help="Size in bytes of the training state to checkpoint (parameters and momentum). Sets the model size.",
+        "512MiB",
+        "Size in bytes of the training state to checkpoint (parameters and momentum). Sets the model size.",
     ),
-    click.option("--batch", type=click.IntRange(min=1), default=64, help="Global batch size, in samples."),
-    click.option("--every", type=click.FloatRange(min=0.1), default=30, help="Seconds between checkpoints."),
+    options.integer("--batch", 64, "Global batch size, in samples."),
+    options.real("--every", 30, "Seconds between checkpoints.", least=0.1),
     options.numbers("--ranks", "4", "Comma-separated rank counts to run on this machine.", least=1),
     options.rounds(3, "Number of timing rounds. Each round trains for --seconds in every checkpointing mode."),
     options.seconds(90, "Approximate seconds of training per checkpointing mode and round."),

@@ -11,7 +11,7 @@ from hpcdist.bench.harness import jobs, options, page, saved
 from hpcdist.bench.harness.draft import ReportKind
 from hpcdist.util.parameters import Parsed
 from hpcdist.util.sampling import Spread
-from hpcdist.util.sizes import BYTES, format_bytes
+from hpcdist.util.sizes import format_bytes
 
 SIZES = "256KiB,1MiB,4MiB,16MiB"
 OURS, LIBRARY, WORK = "ours alone", "MPI_Iallreduce alone", "work alone"
@@ -93,16 +93,15 @@ command = jobs.job_subcommand(
         default="auto",
         help="hpcdist all-reduce algorithm to use.",
     ),
-    click.option(
+    options.size(
         "--segment-bytes",
-        type=BYTES,
-        help="Size in bytes of the segments in which the all-reduce is pipelined.  [default: automatic]",
+        None,
+        "Size in bytes of the segments in which the all-reduce is pipelined.  [default: automatic]",
     ),
-    click.option(
+    options.integer(
         "--looks",
-        type=click.IntRange(min=1),
-        default=20,
-        help="Number of test() or MPI_Test calls during the computation, in the variants that poll for progress.",
+        20,
+        "Number of test() or MPI_Test calls during the computation, in the variants that poll for progress.",
     ),
     options.numbers(
         "--ranks", "2", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-import click
 from msgspec import field
 
 from hpcdist.bench.harness import options, page, saved
 from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.bench.harness.jobs import run_jobs
 from hpcdist.util.sampling import Spread
-from hpcdist.util.sizes import BYTES
 
 EXPLANATION = """\
 Each rank sleeps for the duration of its passes, so that many ranks can share a few CPU cores. Figures are medians over
@@ -127,25 +125,22 @@ command = options.subcommand(
     ),
     options.rate("1gbit"),
     options.numbers("--micro-batches", "16,64", "Comma-separated numbers of micro-batches per batch."),
-    click.option(
+    options.real(
         "--milliseconds",
-        type=click.FloatRange(0.1, 1e4),
-        default=20.0,
-        help="Duration of a rank's forward pass, and of each half of its backward pass, in milliseconds.",
+        20.0,
+        "Duration of a rank's forward pass, and of each half of its backward pass, in milliseconds.",
+        least=0.1,
+        most=1e4,
     ),
-    click.option(
+    options.real(
         "--traffic",
-        type=click.FloatRange(0, 10),
-        default=1.0,
-        help="Simulated mixture-of-experts communication time per pass, as a multiple of the pass's compute time. "
+        1.0,
+        "Simulated mixture-of-experts communication time per pass, as a multiple of the pass's compute time. "
         "0 skips the measurements with experts.",
+        least=0,
+        most=10,
     ),
-    click.option(
-        "--nbytes",
-        type=BYTES,
-        default="64KiB",
-        help="Size in bytes of the activations sent from one pipeline stage to the next.",
-    ),
+    options.size("--nbytes", "64KiB", "Size in bytes of the activations sent from one pipeline stage to the next."),
     options.rounds(3, "Number of times to measure each pipeline schedule."),
     options.NAME,
 )

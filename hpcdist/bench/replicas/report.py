@@ -88,7 +88,7 @@ command = options.subcommand(
         "--replicas", type=click.Choice([3, 5]), default=3, help="Number of ranks that replicate each logical rank."
     ),
     click.option("--algorithm", default="binary_blocks", help="All-reduce algorithm to use."),
-    click.option("--most", type=click.IntRange(3), default=20, help="Maximum number of timing rounds per buffer size."),
+    options.integer("--most", 20, "Maximum number of timing rounds per buffer size.", least=3),
     options.seconds(60.0),
     options.NAME,
 )

@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from time import perf_counter
 
-import click
 import numpy as np
 from msgspec import field
 from numpy.typing import ArrayLike
@@ -17,7 +16,6 @@ from hpcdist.bench.simulator import published
 from hpcdist.parallel.training_step.memory import peak_memory
 from hpcdist.simulate.gpus import GIB
 from hpcdist.simulate.libraries import MPI, NCCL
-from hpcdist.util.parameters import Chosen
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import format_bytes
 
@@ -152,10 +150,5 @@ command = options.subcommand(
     KIND.name,
     "Compare the simulator with published measurements of real clusters, and refit its compute model.",
     _measure,
-    click.option(
-        "--only",
-        type=Chosen("parts", "part", PARTS),
-        default=",".join(PARTS),
-        help="Comma-separated kinds of measurement to simulate.",
-    ),
+    options.only(PARTS, "Comma-separated kinds of measurement to simulate."),
 )

@@ -24,7 +24,7 @@ from hpcdist.simulate.cost import Model
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.topology import Switches, from_cost_model, named, uniform_topology
 from hpcdist.simulate.workload import Workload
-from hpcdist.util.parameters import Chosen, Listed
+from hpcdist.util.parameters import Listed
 from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import format_bytes
 
@@ -260,18 +260,8 @@ command = options.subcommand(
     KIND.name,
     "Validate the simulator against virtual hosts, closed-form results, SimGrid and published figures.",
     _measure,
-    click.option(
-        "--only",
-        type=Chosen("parts", "part", (*PARTS, ON_HOSTS)),
-        default=",".join((*PARTS, ON_HOSTS)),
-        help="Comma-separated references to compare the simulator with.",
-    ),
-    click.option(
-        "--simgrid",
-        type=click.Path(path_type=Path),
-        default="/usr/bin/python3",
-        help="Python interpreter with SimGrid installed.",
-    ),
+    options.only((*PARTS, ON_HOSTS), "Comma-separated references to compare the simulator with."),
+    options.path("--simgrid", "/usr/bin/python3", "Python interpreter with SimGrid installed."),
     options.sizes("64KiB,256KiB,1MiB,4MiB,16MiB,24MiB"),
     click.option(
         "--algorithms",

@@ -119,13 +119,8 @@ command = jobs.job_subcommand(
     "hpcdist.bench.training.ranks",
     "Compare the test accuracy of optimizers, learning-rate policies, precisions, batch sizes and compression codecs.",
     options.DATA,
-    click.option("--epochs", type=click.IntRange(min=1), default=6, help="Number of epochs per training run."),
-    click.option(
-        "--seeds",
-        type=click.IntRange(min=1),
-        default=5,
-        help="Number of training runs per configuration, each with a different seed.",
-    ),
+    options.integer("--epochs", 6, "Number of epochs per training run."),
+    options.integer("--seeds", 5, "Number of training runs per configuration, each with a different seed."),
     click.option(
         "--only",
         type=click.Choice(["all", *(title.partition(",")[0] for title in CASES)]),
