@@ -428,12 +428,12 @@ TRIALS ?= 30
 .PHONY: host-trials
 host-trials: $(STAMP)
 	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
-	$(BIN)/python tests/slurm/host_trials.py --trials $(TRIALS) --out results/restarts
+	PYTHONPATH=tests $(BIN)/python tests/slurm/host_trials.py --trials $(TRIALS) --out results/restarts
 
 .PHONY: slow-host-trials
 slow-host-trials: $(STAMP)
 	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
-	$(BIN)/python tests/slurm/slow_host_trials.py --trials $(TRIALS) --out results/slow-hosts
+	PYTHONPATH=tests $(BIN)/python tests/slurm/slow_host_trials.py --trials $(TRIALS) --out results/slow-hosts
 
 replica-trials: $(STAMP)
 	$(BIN)/python tests/replica_trials.py --servers 10000 --threads 1000 --processes 100 --seed $(SEED) --out results/replicas

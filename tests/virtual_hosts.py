@@ -3,10 +3,12 @@
 import os
 import subprocess
 import sys
-import time
+from collections import defaultdict
 from pathlib import Path
 
-from hpcdist.cluster import namespaces
+import psutil
+
+from hpcdist.cluster import namespaces, state
 from hpcdist.cluster.namespaces import NamespaceError
 
 HPCDIST = str(Path(sys.executable).with_name("hpcdist"))
@@ -27,12 +29,25 @@ class Cluster:
         return done
 
 
-def eventually(condition, seconds=120):
-    """Poll `condition` for up to `seconds` and return its final value."""
-    give_up = time.monotonic() + seconds
-    while not condition() and time.monotonic() < give_up:
-        time.sleep(0.05)
-    return condition()
+def lives(process):
+    """Return whether a process is running. A zombie counts as exited."""
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+def members(name):
+    """Return a cluster's live processes: those with its directory on their command line, and their descendants."""
+    folder = str(state.folder(name))
+    found, children = [], defaultdict(list)
+    for process in psutil.process_iter(["cmdline", "ppid"]):  # one pass: `children()` reads all of /proc each time
+        children[process.info["ppid"]].append(process)
+        if folder in (process.info["cmdline"] or []):
+            found.append(process)
+    for process in found:
+        found += children.pop(process.pid, [])
+    return set(filter(lives, found))
 
 
 def missing(*kinds):

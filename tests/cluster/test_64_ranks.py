@@ -11,7 +11,8 @@ import time
 from pathlib import Path
 
 import pytest
-from virtual_hosts import HPCDIST, Cluster, eventually, missing
+from virtual_hosts import HPCDIST, Cluster, missing
+from waiting import eventually
 
 from hpcdist.checkpoint.reader import committed, inspect, read
 
@@ -87,7 +88,7 @@ def test_killed_training_resumes_bit_for_bit(tmp_path):
 
     run(train("whole"))
     with subprocess.Popen(train("killed"), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as victim:
-        assert eventually(lambda: [*tmp_path.glob("killed/checkpoints/step-*")] or victim.poll() is not None, 900)
+        eventually(lambda: [*tmp_path.glob("killed/checkpoints/step-*")] or victim.poll() is not None, 900)
         cluster("kill", "n7")
         assert victim.wait() != 0
     cluster("heal", "n7")

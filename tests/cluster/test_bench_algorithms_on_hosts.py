@@ -8,7 +8,8 @@ import sys
 import psutil
 import pytest
 from mpi4py import MPI
-from virtual_hosts import eventually, missing
+from virtual_hosts import missing
+from waiting import eventually
 
 from hpcdist.bench.allreduce.record import AllreducePart
 from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW
@@ -36,7 +37,7 @@ def nothing_is_left():
     subprocess.run([*HPCDIST, "cluster", "down", "--name", NAME], capture_output=True, check=False)
     assert left is None
     assert not folder.exists()
-    assert eventually(lambda: not _of_ours()), _of_ours()
+    eventually(lambda: not _of_ours(), story=_of_ours)
 
 
 def _of_ours():
@@ -116,7 +117,7 @@ def started(folder):
     job = subprocess.Popen(
         bench(folder, *what), stdout=out, stderr=subprocess.STDOUT, text=True, start_new_session=True
     )
-    assert eventually(lambda: len(_ranks(folder)) == 3), "no second job"
+    eventually(lambda: len(_ranks(folder)) == 3, story=lambda: "no second job")
     return job
 
 

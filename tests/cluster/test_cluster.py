@@ -9,7 +9,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from virtual_hosts import eventually, missing
+from virtual_hosts import lives, members, missing
+from waiting import eventually
 
 from hpcdist.cluster import namespaces, shared_folder, state
 from hpcdist.data import teacher
@@ -41,31 +42,6 @@ def python(ranks, program, *options):
     return sorted(hpcdist("run", "-n", str(ranks), *options, "--", "python", "-c", program).stdout.splitlines())
 
 
-def members(name=NAME):
-    """Return a cluster's processes: those with its directory on their command line, and their descendants."""
-    folder = str(state.folder(name))
-    roots = [p for p in psutil.process_iter(["cmdline"]) if folder in (p.info["cmdline"] or [])]
-    return {p for root in roots for p in (root, *_children(root))}
-
-
-def _children(process):
-    try:
-        return process.children(recursive=True)
-    except psutil.NoSuchProcess:
-        return []
-
-
-def living(processes):
-    return [p for p in processes if p.is_running() and _status(p) not in (None, psutil.STATUS_ZOMBIE)]
-
-
-def _status(process):
-    try:
-        return process.status()
-    except psutil.NoSuchProcess:
-        return None
-
-
 def states(name=NAME):
     """Return each host's state, as `status` prints it."""
     lines = hpcdist("status", name=name).stdout.splitlines()[2:]
@@ -82,7 +58,7 @@ def own():
     """Yield a name for a cluster that the test creates, and remove that cluster afterwards."""
     yield OWN
     hpcdist("down", name=OWN, check=False)
-    assert not living(members(OWN))
+    assert not members(OWN)
 
 
 @pytest.fixture(scope="module")
@@ -92,7 +68,7 @@ def four():
     hpcdist("up", "--hosts", "4", "--rate", "20mbit", "--slow", "n2=5mbit", *racks)
     yield
     hpcdist("down")
-    assert not living(members())
+    assert not members(NAME)
 
 
 WHERE = """
@@ -218,7 +194,7 @@ def test_a_host_that_is_cut_off_is_unreachable_until_it_is_healed(four):
     assert refused.returncode == 1
     assert "n3 is cut" in refused.stderr
     hpcdist("heal", "n3")
-    assert eventually(lambda: reaches("n1", "n3"))
+    eventually(lambda: reaches("n1", "n3"))
 
 
 def started(ranks, *command, name=NAME):
@@ -231,7 +207,7 @@ def started(ranks, *command, name=NAME):
         ranks = [p for p in psutil.process_iter(["cmdline"]) if p.info["cmdline"] == list(command)]
         return {_host_of(rank, name) for rank in ranks} == everywhere
 
-    assert eventually(there), "the ranks did not start"
+    eventually(there, story=lambda: "the ranks did not start")
     return job
 
 
@@ -290,7 +266,7 @@ def test_killing_the_launcher_leaves_no_processes_on_the_hosts(four):
     assert all(processes().values())
     job.kill()
     job.communicate()
-    assert eventually(lambda: not any(processes().values())), processes()
+    eventually(lambda: not any(processes().values()), story=processes)
 
 
 def test_sigterm_ends_the_job_on_all_hosts(four):
@@ -298,7 +274,7 @@ def test_sigterm_ends_the_job_on_all_hosts(four):
     job.send_signal(signal.SIGTERM)
     job.communicate(timeout=30)
     assert job.returncode != 0
-    assert eventually(lambda: not any(processes().values())), processes()
+    eventually(lambda: not any(processes().values()), story=processes)
 
 
 def ours(listing):
@@ -309,12 +285,12 @@ def ours(listing):
 def test_down_cleans_up_even_while_a_job_runs(own):
     hpcdist("up", "--hosts", "3", "--rate", "100mbit", name=own)
     job = started(3, "sleep", "1004", name=own)
-    there = members(own) | {psutil.Process(job.pid), *_children(psutil.Process(job.pid))}
-    assert len(living(there)) > 6
+    there = members(own) | {psutil.Process(job.pid), *psutil.Process(job.pid).children(recursive=True)}
+    assert sum(map(lives, there)) > 6
     hpcdist("down", name=own)
     job.communicate(timeout=30)
     assert job.returncode != 0
-    assert eventually(lambda: not living(there)), living(there)
+    eventually(lambda: not any(map(lives, there)), story=lambda: [*filter(lives, there)])
     assert not state.folder(own).exists()
     for command in (["ip", "netns", "list"], ["ip", "-brief", "link"]):
         assert not ours(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
@@ -323,15 +299,20 @@ def test_down_cleans_up_even_while_a_job_runs(own):
     assert "no cluster" in gone.stderr
 
 
-def test_killing_up_midway_leaves_no_processes(own):
-    argv = [*HPCDIST, "cluster", "up", "--name", own, "--hosts", "200", "--rate", "100mbit"]
-    building = subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    assert eventually(lambda: len(living(members(own))) > 12), "no host started"
-    assert building.poll() is None
+def test_killing_up_midway_leaves_no_processes(own, tmp_path):
+    ip, held = tmp_path / "ip", tmp_path / "held"  # holds `up` at host n8, so that it cannot finish before the kill
+    wait = f"touch {held}; while [ -e {held} ]; do sleep 0.1; done"
+    ip.write_text(f'#!/bin/sh\ncase " $* " in *" port-n8 "*) {wait};; esac\nexec {shutil.which("ip")} "$@"\n')
+    ip.chmod(0o755)
+    argv = [*HPCDIST, "cluster", "up", "--name", own, "--hosts", "9", "--rate", "100mbit"]
+    building = subprocess.Popen(argv, env={**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"})
+    eventually(held.exists)
     there = members(own)
     building.kill()
-    building.wait()
-    assert eventually(lambda: not living(there | members(own))), living(there)
+    held.unlink()
+    assert building.wait() == -signal.SIGKILL
+    assert len(there) > 16
+    eventually(lambda: not any(map(lives, there | members(own))), story=lambda: [*filter(lives, there)])
     hpcdist("up", "--hosts", "2", "--rate", "100mbit", name=own)  # the name is free again
     assert states(own) == {"n1": "up", "n2": "up"}
 

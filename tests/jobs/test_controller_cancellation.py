@@ -14,6 +14,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from waiting import eventually
 
 from hpcdist import ArgumentError, HostError, controller
 from hpcdist.bench.controller.local_service import HPCDIST, running
@@ -61,13 +62,6 @@ F = functions()
 def file(tmp_path_factory):
     with running(tmp_path_factory.mktemp("service"), (2, 1)) as found:
         yield found
-
-
-def eventually(condition):
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def status(file):

@@ -16,6 +16,7 @@ from threading import Event
 import numpy as np
 import psutil
 import pytest
+from waiting import eventually
 
 from hpcdist import ArgumentError, HostError, LaunchError, controller
 from hpcdist.bench.controller import service as benchmarks
@@ -200,13 +201,6 @@ def held_by_hosts(client):
 
 def resident(processes):
     return np.array([psutil.Process(int(each)).memory_info().rss for each in processes])
-
-
-def eventually(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 def keep_computing(file, weight, stop):

@@ -7,7 +7,8 @@ import sys
 
 import psutil
 import pytest
-from virtual_hosts import HPCDIST, eventually
+from virtual_hosts import HPCDIST
+from waiting import eventually
 
 # Rank 1 runs the attempt's statement, and rank 0 waits if there is one.
 PROGRAM = """
@@ -30,7 +31,7 @@ def processes_in(folder):
 
 def ending(job, folder):
     job.communicate(timeout=200)
-    assert eventually(lambda: not processes_in(folder))
+    eventually(lambda: not processes_in(folder))
     return job.returncode, [each["cause"] for each in json.loads((folder / "attempts.json").read_text())["attempts"]]
 
 
@@ -76,6 +77,6 @@ time.sleep(1000)
 )
 def test_a_signal_ends_the_job_without_a_restart_and_leaves_nothing(tmp_path, number, code, cause):
     job = start(tmp_path, program=WAITING)
-    assert eventually(lambda: (tmp_path / "0").exists() and (tmp_path / "1").exists())
+    eventually(lambda: (tmp_path / "0").exists() and (tmp_path / "1").exists())
     job.send_signal(number)
     assert ending(job, tmp_path) == (code, [cause])

@@ -1,6 +1,6 @@
 """Train under jobscripts/restarts.sbatch on 6 virtual hosts, strike seeded faults, and compare with an undisturbed run.
 
-python tests/slurm/host_trials.py --trials 30 --out results/restarts
+PYTHONPATH=tests python tests/slurm/host_trials.py --trials 30 --out results/restarts
 """
 
 import argparse
@@ -16,7 +16,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
-from virtual_slurm import HPCDIST, Slurm, assert_nothing_is_left, eventually, hpcdist
+from virtual_slurm import HPCDIST, Slurm, assert_nothing_is_left, hpcdist
+from waiting import eventually
 
 from hpcdist.checkpoint import committed, inspect, read
 from hpcdist.cluster import slurm as installed

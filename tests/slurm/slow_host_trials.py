@@ -1,6 +1,6 @@
 """Plant seeded faults on 12 virtual hosts in two racks, and check that jobscripts/slow-hosts.sbatch names them.
 
-python tests/slurm/slow_host_trials.py --trials 30 --out results/slow-hosts
+PYTHONPATH=tests python tests/slurm/slow_host_trials.py --trials 30 --out results/slow-hosts
 """
 
 import argparse
@@ -15,7 +15,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
-from virtual_slurm import Slurm, assert_nothing_is_left, eventually, hpcdist
+from virtual_slurm import Slurm, assert_nothing_is_left, hpcdist
+from waiting import eventually
 
 from hpcdist.cluster import namespaces, plan, state
 from hpcdist.simulate.hostlist import compress
@@ -138,7 +139,7 @@ def page(rows, options):
     lines = [
         "# Naming slow hosts and uplinks",
         "",
-        f"    python tests/slurm/slow_host_trials.py {flags} --out results/slow-hosts",
+        f"    PYTHONPATH=tests python tests/slurm/slow_host_trials.py {flags} --out results/slow-hosts",
         "",
         f"{now()}, 12 virtual hosts in two racks under Slurm on {psutil.cpu_count()} cores.",
         f"The links have {(SWEEP_RATE if sweep else RATE) // MBIT} Mbit/s, a slow host half of that, and a healthy "

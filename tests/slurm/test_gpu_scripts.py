@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 from cuda_emulation import aware_library
-from virtual_slurm import NAME, Slurm, eventually, hpcdist
+from virtual_slurm import NAME, Slurm, hpcdist
+from waiting import eventually
 
 SCRIPTS = Path(__file__).parents[2] / "jobscripts"
 CUPY_VENV = os.environ.get("HPCDIST_CUPY_VENV", "")

@@ -9,7 +9,8 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
-from virtual_slurm import eventually, members
+from virtual_hosts import members
+from waiting import eventually
 
 from hpcdist.train.log import TIMES
 

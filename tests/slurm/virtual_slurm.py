@@ -8,6 +8,8 @@ import time
 from pathlib import Path
 
 import psutil
+from virtual_hosts import members
+from waiting import eventually
 
 from hpcdist.cluster import launch, state
 from hpcdist.cluster import slurm as installed
@@ -115,21 +117,6 @@ class Slurm:
         eventually(lambda: not self.exec("squeue", "--noheader").stdout.strip(), 60)
 
 
-def eventually(condition, seconds=60, story=lambda: ""):
-    """Wait until `condition()` is true."""
-    give_up = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < give_up, f"waited {seconds} s in vain; {story()}"
-        time.sleep(0.2)
-
-
-def members(name):
-    """Return a cluster's live processes: those with its directory on their command line, and their descendants."""
-    folder = str(state.folder(name))
-    roots = [p for p in psutil.process_iter(["cmdline"]) if folder in (p.info["cmdline"] or [])]
-    return {p for root in roots for p in (root, *_children(root)) if lives(p)}
-
-
 def programs(processes):
     """Return the names of the processes that still exist."""
     return [name for process in processes if (name := _name(process))]
@@ -140,21 +127,6 @@ def _name(process):
         return process.name()
     except psutil.NoSuchProcess:
         return None
-
-
-def _children(process):
-    try:
-        return process.children(recursive=True)
-    except psutil.NoSuchProcess:
-        return []
-
-
-def lives(process):
-    """Return whether the process is running. A zombie counts as exited."""
-    try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
 
 
 def mounts(name):
