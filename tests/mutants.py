@@ -1,24 +1,14 @@
-"""Mutation testing: inject small, randomly sampled faults into the package and check that a test detects each.
+"""Mutation testing of the engine: inject small, randomly drawn faults and check that a test detects each.
 
     python tests/mutants.py --out results/mutants
 
-A site is a syntax tree node that can be mutated: an operator, a constant, a condition or a statement. The same number
-of sites is sampled from each of five parts of the package. Each mutant runs against the tests of `make test` (and of
-`make test-mpio`, for code that needs parallel HDF5) that cover the mutated statement, until one fails. If none fails,
-the files of those tests run with the full matrix of `make test-full`, unless `survivors.toml` in the output directory
-explains why the mutant is harmless.
+A site is an operator, a constant, a condition or a statement, in C or in Python. The same number of sites is drawn from
+each part of the engine. Each mutant runs against the engine's tests in `make test` until one fails, crashes or hangs.
+`survivors.toml` in the output directory says why the remaining ones are harmless.
 
-An initial run of all tests under coverage finds the tests that cover each statement. If coverage does not see a
-statement, its mutant runs against the tests that cover any line of the module, or against all tests if there are none.
-Mutants in compiled code or import-time code run against all tests, because a test can use a module's machine code or
-constants without executing any of its lines.
-
-Everything runs in a clone of HEAD. The report is written after each mutant, and a second invocation resumes from it if
-the package has not changed. Unexplained survivors then also run against the tests that have changed since. The exit
-code is 1 if a mutant survives without an explanation or is killed only by the full matrix.
+Everything runs in a copy of HEAD. The report is written after each mutant. A second invocation on the same package code
+resumes, and tries the unexplained survivors again. The exit code is 1 if one of them remains.
 """
-
-from __future__ import annotations
 
 import argparse
 import ast
@@ -29,28 +19,56 @@ import random
 import re
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
 import tomllib
-from collections import defaultdict
-from collections.abc import Iterator
 from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 
-from coverage import Coverage, CoverageData
+import numpy as np
 
+ROOT = Path(__file__).parents[1]
+LIMIT = 900  # seconds for one run of pytest; a single test has 60
+
+# A suite is a number of ranks, or 0 for no launcher, and test files.
+UNIT = (0, "unit/kernels/test_engine.py", "unit/executor/test_interleavings.py", "unit/algorithms/test_multilevel.py")
+CALLS = (3, *(f"mpi/test_{name}.py" for name in ("blocking", "bounced", "plain_errors", "what_runs", "levels")))
+PLANS = (3, *(f"mpi/test_{name}.py" for name in ("collectives", "shared", "progress", "first_call", "large_messages")))
+DROPIN = (3, "mpi/test_dropin.py", "mpi/test_library.py")
 PARTS = {
-    "transport": ("transport/*.py", "mpi/*.py"),
-    "execution": ("executor/*.py", "executor/*/*.py", "schedule/program.py", "util/watchdog.py"),
-    "plans and calls": ("collectives/*.py",),
-    "checkpoint": ("checkpoint/*.py", "checkpoint/partner/*.py"),
-    "train": ("train/*.py",),
+    "interpreter (C)": ("kernels/engine", "engine.c waits.c reduce.c", (CALLS, UNIT, PLANS)),
+    "arguments (C)": (
+        "kernels/engine",
+        "buffers.c entry.c module.c program.c shortcut.c",
+        (CALLS, UNIT, PLANS, DROPIN),
+    ),
+    "lowering": ("hpcdist/schedule", "stages.py unbound.py", (CALLS, UNIT, PLANS)),
+    "executor": ("hpcdist/executor/unbound", "arguments.py bound.py executor.py reference.py", (CALLS, PLANS, UNIT)),
+    "blocking calls": ("hpcdist/collectives", "blocking.py programs.py size_classes.py", (CALLS, PLANS, DROPIN)),
 }
-LIMIT = 1800  # time limit per test suite, in seconds
-SHORT = {"PYTEST_ADDOPTS": '-m "not long and not soak"'}  # the tests of `make test`
 
 
-# --- mutation sites and operators ---
+@dataclass
+class Mutant:
+    """One mutation and its result."""
+
+    part: str
+    file: str
+    line: int
+    before: str
+    after: str
+    killed_by: str | None = None  # "" if it survived, None if it has not run
+    killed_later: bool = False  # it survived the tests as they were when it was drawn
+
+    @property
+    def name(self):
+        """The key in mutants.json and survivors.toml."""
+        return f"{self.file}:{self.line} {self.before} -> {self.after}"
+
+
+# --- Python sites ---
 
 OPPOSITE: dict[type[ast.AST], type[ast.AST]] = {
     one: other
@@ -100,30 +118,19 @@ def changed(node: ast.AST) -> ast.AST | None:
     return fault
 
 
-@dataclass(frozen=True)
-class Site:
-    """A mutable node, its enclosing statement, and whether that statement runs at import time."""
-
-    node: ast.AST
-    statement: ast.stmt
-    at_import: bool
-
-
-def sites(node: ast.AST, statement: ast.stmt | None = None, at_import: bool = True) -> Iterator[Site]:
-    """Yield the mutation sites of a tree, skipping annotations, decorators, f-strings and TYPE_CHECKING blocks."""
+def python_sites(node):
+    """Yield the mutable nodes of a tree, skipping annotations, decorators, f-strings and TYPE_CHECKING blocks."""
     for name, value in ast.iter_fields(node):
         if name in ("annotation", "returns", "decorator_list"):
             continue
-        imported = at_import and not (name == "body" and isinstance(node, ast.FunctionDef))
         for child in value if isinstance(value, list) else [value]:
             if not isinstance(child, ast.AST) or isinstance(child, ast.JoinedStr):
                 continue
             if isinstance(child, ast.If) and ast.unparse(child.test) == "TYPE_CHECKING":
                 continue
-            around = child if isinstance(child, ast.stmt) else statement
             if changed(child):
-                yield Site(child, around, imported)
-            yield from sites(child, around, imported)
+                yield child
+            yield from python_sites(child)
 
 
 def with_fault(text: str, node: ast.AST) -> str:
@@ -141,312 +148,169 @@ def with_fault(text: str, node: ast.AST) -> str:
     return (source[:start] + code.encode() + source[stop:]).decode()
 
 
-def head(statement: ast.stmt) -> range:
-    """Return the line numbers of a statement, excluding its body."""
-    body = getattr(statement, "body", None)
-    return range(statement.lineno, body[0].lineno if body else statement.end_lineno + 1)
+def python_faults(text):
+    """Yield (line, code before, code after, mutated source) for every site."""
+    for node in python_sites(ast.parse(text)):
+        before, after = (ast.unparse(version).splitlines()[0] for version in (node, changed(node)))
+        yield node.lineno, before, after, with_fault(text, node)
 
 
-@dataclass
-class Mutant:
-    """One mutation and its test results."""
+# --- C sites ---
 
-    part: str
-    file: str  # relative to the repository root
-    first: int  # lines of the statement
-    last: int
-    before: str
-    after: str
-    at_import: bool
-    reached_by: int = 0  # number of covering tests; 0 if coverage does not see the statement
-    killed_by: str = ""  # suite and test that killed it in `make test`
-    killed_in_full: str = ""  # suite and test that killed it in the full matrix
-    seconds: float = 0.0
-    met: str = ""  # last matrix that was run, "test" or "full"; "" if untested
-
-    @property
-    def name(self) -> str:
-        """Return the key that identifies this mutant in mutants.json and survivors.toml."""
-        return f"{self.file}:{self.first} {self.before} -> {self.after}"
+C_PAIRS = ((" < ", " <= "), (" > ", " >= "), (" == ", " != "), (" + ", " - "), (" && ", " || "), ("true", "false"))
+C_RULES = (  # they rely on clang-format's spacing
+    *((re.escape(old), new) for pair in C_PAIRS for old, new in (pair, pair[::-1])),
+    (r" \* ", " / "),
+    (r"(?<=if \()(.*)(?=\) \{$)", r"!(\1)"),
+    (r"(?<=^    ) *\w+(->|\.|\[)[^=(]* [+|]?= .*;$", ";"),
+)
+NOT_CODE = re.compile(r'/\*.*?\*/|"(\\.|[^"\\])*"', re.DOTALL)
 
 
-def _first_line(node: ast.AST) -> str:
-    return ast.unparse(node).splitlines()[0]
+def c_faults(text):
+    """Yield (line, code before, code after, mutated source) for every site."""
+    code = NOT_CODE.sub(lambda match: re.sub(".", "@", match[0]), text)
+    for pattern, replacement in C_RULES:
+        for match in re.finditer(pattern, code, re.MULTILINE):
+            if "@" not in match[0]:
+                mutated = text[: match.start()] + match.expand(replacement) + text[match.end() :]
+                line = text.count("\n", 0, match.start())
+                yield line + 1, text.splitlines()[line].strip(), mutated.splitlines()[line].strip(), mutated
 
 
-def drawn(root: Path, seed: int, each: int) -> list[tuple[Mutant, str]]:
-    """Sample `each` mutants from every part. Return a list of (mutant, mutated source)."""
-    chance = random.Random(seed)
-    found = []
-    for part, patterns in PARTS.items():
-        files = sorted({path for pattern in patterns for path in (root / "hpcdist").glob(pattern)})
-        texts = {path: path.read_text() for path in files}
-        places = [(path, site) for path in files for site in sites(ast.parse(texts[path]))]
-        for path, site in chance.sample(places, each):
-            lines, words = head(site.statement), (_first_line(site.node), _first_line(changed(site.node)))
-            mutant = Mutant(part, str(path.relative_to(root)), lines[0], lines[-1], *words, site.at_import)
-            found.append((mutant, with_fault(texts[path], site.node)))
-    return found
+def draw(root, seed, count):
+    """Return (mutant, mutated source) for `count` sites of every part, with the parts interleaved."""
+    samples = []
+    for part, (folder, names, _) in PARTS.items():
+        faults = [
+            (Mutant(part, file, *description), text)
+            for file in (f"{folder}/{name}" for name in names.split())
+            for *description, text in (c_faults if file.endswith(".c") else python_faults)((root / file).read_text())
+        ]
+        random.Random(seed).shuffle(faults)
+        samples.append(faults[:count])
+    return [pair for row in zip(*samples, strict=True) for pair in row]
 
 
-# --- test suites ---
+# --- running the tests ---
 
 
-@dataclass(frozen=True)
-class Ring:
-    """A test suite that one invocation of make runs."""
-
-    name: str
-    target: str
-    folders: tuple[str, ...]
-    variables: tuple[str, ...] = ()
+def output_of(*command, **options):
+    return subprocess.check_output(command, text=True, **options).strip()
 
 
-def _mpi(size: int) -> Ring:
-    return Ring(f"mpi on {size}", "test-mpi", ("tests/mpi",), (f"SIZES={size}",))
+class Copy:
+    """A copy of HEAD that the current environment imports instead of the checkout."""
 
+    def __init__(self, root):
+        self.root = root
+        self.environment = os.environ | {
+            "PYTHONPATH": str(root),
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "HPCDIST_COMPILED": "1",
+            "HPCDIST_TEST_TIMEOUT": "60",
+        }
+        output_of("git", "clone", "--quiet", str(ROOT), str(root))
+        output_of(sys.executable, "setup.py", "-q", "build_ext", "--inplace", "--build-temp", "objects", cwd=root)
+        location = output_of(sys.executable, "-Pc", "import hpcdist; print(hpcdist.__file__)", env=self.environment)
+        assert Path(location).is_relative_to(root), location
 
-def _device(size: int) -> Ring:
-    return Ring(f"device on {size}", "test-device", ("tests/device",), (f"DEVICE_SIZES={size}", "AWARE_SIZES="))
+    def write(self, file, text):
+        """Replace a source file, and rebuild the extension if it is C."""
+        source = self.root / file
+        source.write_text(text)
+        if source.suffix == ".py":
+            for cached in source.parent.glob(f"__pycache__/{source.stem}.*"):  # size and time may be unchanged
+                cached.unlink()
+            return
+        objects = self.root / "objects/hpcdist/kernels/engine"
+        flags = ("-std=c11", "-O2", "-fPIC", "-ffp-contract=off", "-fopenmp-simd", "-fvisibility=hidden", "-w")
+        headers = ("-I", sysconfig.get_path("include"), "-I", np.get_include())
+        output_of("cc", *flags, *headers, "-c", source, "-o", objects / f"{source.stem}.o")
+        output_of("cc", "-shared", *objects.glob("*.o"), "-lm", "-o", *self.root.glob("kernels/_engine.*.so"))
 
+    def failure(self, ranks, *files):
+        """Return the first failing test of a suite, or "" if all pass."""
+        command = ["python", "-m", "pytest", "-vx", "--color=no", "-m", "not long and not soak"]
+        if ranks:
+            command = ["hpcdist", "run", "-n", str(ranks), "--", *command, "--with-mpi"]
+        command = ["timeout", "--kill-after=10", str(LIMIT), *command, *(f"tests/{file}" for file in files)]
+        done = subprocess.run(command, cwd=self.root, env=self.environment, capture_output=True, errors="replace")
+        if done.returncode == 0:
+            return ""
+        failed = re.findall(r"^(?:FAILED|ERROR) (tests/[^\s\[]+)", done.stdout + done.stderr, re.MULTILINE)
+        started = re.findall(r"^(tests/\S+::\w+)", done.stdout, re.MULTILINE)
+        return failed[0] if failed else started[-1] if started else "the start of the tests"
 
-def _aware(size: int) -> Ring:
-    return Ring(f"device on {size}, aware", "test-device", ("tests/device",), ("DEVICE_SIZES=", f"AWARE_SIZES={size}"))
-
-
-UNIT = Ring("unit", "test-unit", ("tests/unit",))
-JOBS = Ring("jobs", "test-jobs", ("tests/crash", "tests/jobs"))
-MPIO = Ring("mpio", "test-mpio", ("tests/mpio",))
-ON_OTHER_SIZES = [_mpi(size) for size in (2, 1, 4, 5, 8)]
-MEASURED = [UNIT, _mpi(3), _device(3), JOBS, MPIO]  # each test is in one of them
-RINGS = {
-    "test": [_mpi(3), UNIT, _device(3), JOBS, *ON_OTHER_SIZES, _aware(2), MPIO],
-    "full": [UNIT, _mpi(3), *(_device(size) for size in (2, 1, 4)), _aware(3), *ON_OTHER_SIZES, JOBS, MPIO],
-}
-
-
-def git(root: Path, *arguments: str) -> str:
-    """Run git in `root` and return its output."""
-    return subprocess.check_output(["git", "-C", str(root), *arguments], text=True).strip()
-
-
-class Clone:
-    """A clone of HEAD with its own environment, in which the tests run."""
-
-    def __init__(self, folder: Path):
-        here = Path(__file__).parents[1]
-        self.commit = git(here, "log", "-1", "--format=%h", "hpcdist/*.py", "kernels")  # last commit to the package
-        self.folder, self.root = folder / self.commit, folder / self.commit / "clone"
-        if not self.root.exists():
-            git(here, "clone", "--quiet", ".", str(self.root))
-            git(self.root, "tag", "cloned")
-        git(self.root, "fetch", "--quiet", "origin", "HEAD")
-        git(self.root, "reset", "--quiet", "--hard", "FETCH_HEAD")  # also reverts an interrupted mutant
-        self.make("--jobs=2", "compiled-code", "parallel-hdf5")
-        self.new_tests = git(self.root, "diff", "--name-only", "--diff-filter=d", "cloned", "tests/**/test_*").split()
-
-    def make(self, *arguments: str, **variables: str) -> tuple[int, str]:
-        """Run make and return (exit code, output). The exit code is 124 on timeout."""
-        command = ["timeout", "--kill-after=10", str(LIMIT), "make", "--no-print-directory", *arguments]
-        environment = os.environ | {"HPCDIST_TEST_TIMEOUT": "60"} | variables
-        log = self.folder / "output.txt"
-        with log.open("w") as output:
-            done = subprocess.run(command, cwd=self.root, env=environment, stdout=output, stderr=output, check=False)
-        return done.returncode, log.read_text(errors="replace")
-
-    def failure(self, ring: Ring, tests: list[str], matrix: str) -> str:
-        """Return the first failing test of a suite, or "" if none fails."""
-        chosen = self.folder / "tests.txt"
-        chosen.write_text("\n".join(("-x", *tests)))
-        code, output = self.make(
-            ring.target, f"TESTS=@{chosen}", f"MATRIX={matrix}", *ring.variables, **({} if matrix == "full" else SHORT)
-        )
-        named = re.search(r"^(?:FAILED|ERROR) (\S+)", output, re.MULTILINE)
-        if named:
-            return named[1]
-        none_ran = re.search(r"^=* ?(no tests ran|\d+ deselected) in", output, re.MULTILINE)
-        return "" if code == 0 or none_ran else "the ranks were ended"
-
-
-# --- per-test coverage ---
-
-
-def pytest_runtest_logstart(nodeid: str) -> None:
-    """Attribute coverage to the test that starts. This file is a pytest plugin during the coverage run."""
-    if measuring := Coverage.current():
-        measuring.switch_context(nodeid)
-
-
-class Reach:
-    """A map from (test folders, file, line) to the covering tests, built by running all tests under coverage."""
-
-    def __init__(self, clone: Clone, folder: Path, files: list[str]):
-        self._tests: dict[tuple[tuple[str, ...], str, int], set[str]] = defaultdict(set)
-        self._of_module: dict[tuple[tuple[str, ...], str], set[str]] = defaultdict(set)
-        for ring in MEASURED:
-            measured = folder / ring.target
-            if not measured.exists():
-                self._measure(clone, ring, measured, files)
-            for path in measured.glob("data.*"):
-                self._take(clone, ring, CoverageData(str(path)))
-
-    def _measure(self, clone: Clone, ring: Ring, measured: Path, files: list[str]) -> None:
-        measured.mkdir(parents=True)
-        settings = clone.folder / "coverage.ini"
-        included = "".join(f"\n  {clone.root}/{file}" for file in files)  # all files: twice as slow
-        settings.write_text(
-            f"[run]\ninclude ={included}\nparallel = true\n"
-            f"data_file = {measured}/data\ncontext = ${{PYTEST_CURRENT_TEST}}\n"
-        )
-        hooks = [site / "reach.pth" for site in clone.root.glob(".venv*/lib/python*/site-packages")]
-        for hook in hooks:  # also measure the jobs that tests start
-            hook.write_text("import coverage; coverage.process_startup()\n")
-        clone.make(
-            ring.target,
-            *ring.variables,
-            COVERAGE_PROCESS_START=str(settings),
-            PYTEST_PLUGINS="mutants",
-            PYTHONPATH=str(clone.root / "tests"),
-            HPCDIST_TEST_TIMEOUT="600",
-            **SHORT,
-        )
-        for hook in hooks:
-            hook.unlink()
-
-    def _take(self, clone: Clone, ring: Ring, data: CoverageData) -> None:
-        data.read()
-        for file in data.measured_files():
-            place = str(Path(file).relative_to(clone.root))
-            for line, contexts in data.contexts_by_lineno(file).items():
-                for context in contexts:
-                    test = context.rpartition("|")[2].partition("[")[0].partition(" (")[0]
-                    if "::" in test:
-                        self._tests[ring.folders, place, line].add(test)
-                        self._of_module[ring.folders, place].add(test)
-
-    def of(self, mutant: Mutant, folders: tuple[str, ...]) -> set[str]:
-        """Return the tests in `folders` that cover the mutated statement; none for import-time code."""
-        if mutant.at_import:
-            return set()
-        lines = range(mutant.first, mutant.last + 1)
-        return set().union(*(self._tests[folders, mutant.file, line] for line in lines))
-
-    def everywhere(self, mutant: Mutant) -> set[str]:
-        """Return all tests that cover the mutated statement."""
-        return set().union(*(self.of(mutant, ring.folders) for ring in MEASURED))
-
-    def chosen(self, mutant: Mutant, ring: Ring) -> list[str]:
-        """Return the tests of a suite to run for a mutant, or the suite's folders to run all of them."""
-        if self.everywhere(mutant):
-            return sorted(self.of(mutant, ring.folders))
-        if not mutant.at_import and any(self._of_module[each.folders, mutant.file] for each in MEASURED):
-            return sorted(self._of_module[ring.folders, mutant.file])
-        return list(ring.folders)
-
-
-def meet(mutant: Mutant, text: str, clone: Clone, reach: Reach, matrix: str) -> str:
-    """Run the tests against a mutant. Return the suite and test that kill it, or "" if it survives."""
-    path = clone.root / mutant.file
-    sound = path.read_text()
-    path.write_text(text)
-    begun = time.monotonic()
-    try:
-        for ring in RINGS[matrix]:
-            tests = reach.chosen(mutant, ring)
-            if matrix == "full":  # run whole files, which include the long tests
-                tests = sorted({test.partition("::")[0] for test in tests})
-            elif mutant.met:
-                tests = [
-                    file for file in clone.new_tests if file.startswith(tuple(f"{each}/" for each in ring.folders))
-                ]
-            if tests and (test := clone.failure(ring, tests, matrix)):
-                return f"{ring.name}: {test}"
-        return ""
-    finally:
-        path.write_text(sound)
-        mutant.seconds += time.monotonic() - begun
+    def killer(self, mutant, text):
+        """Return the test that kills a mutant, or "" if it survives."""
+        original = (self.root / mutant.file).read_text()
+        try:
+            self.write(mutant.file, text)
+            return next(filter(None, (self.failure(*suite) for suite in PARTS[mutant.part][2])), "")
+        finally:
+            self.write(mutant.file, original)
 
 
 # --- report ---
 
 
-def table(mutants: list[Mutant], reasons: dict[str, str], seed: int, commit: str) -> str:
-    """Return the Markdown report for the mutants of a commit."""
-    killed = sum(bool(mutant.killed_by) for mutant in mutants)
-    only_full = sum(bool(mutant.killed_in_full) for mutant in mutants)
-    alive = [
-        mutant
-        for mutant in mutants
-        if not mutant.killed_by
-        and not mutant.killed_in_full
-        and (mutant.met == "full" or (mutant.met and mutant.name in reasons))
-    ]
-    open_ = len(mutants) - killed - only_full - len(alive)
-    minutes = sum(mutant.seconds for mutant in mutants) / 60
+def report(mutants, reasons, seed, commit):
+    """Return the report as Markdown."""
+    tested = [mutant for mutant in mutants if mutant.killed_by is not None]
+    survivors = [mutant for mutant in tested if not mutant.killed_by]
+    later = sum(mutant.killed_later for mutant in tested)
     lines = [
         "# Mutation testing",
         "",
-        f"Generated by `make mutants` at commit {commit}, seed {seed}, in {minutes:.0f} minutes, excluding the "
-        f"coverage run. Of {len(mutants)} mutants, `make test` kills {killed}, only the full matrix kills "
-        f"{only_full}, and {len(alive)} survive" + (f"; {open_} are not fully tested yet." if open_ else "."),
+        f"`make mutants` on {datetime.now(UTC):%Y-%m-%d}, at commit {commit}, with seed {seed}. Of {len(tested)} "
+        f"mutants, the tests killed {len(tested) - len(survivors) - later} when they were drawn. Tests that were "
+        f"added afterwards kill {later} more, and {len(survivors)} survive.",
         "",
-        "| part | location | before | after | covering tests | killed by | time (s) |",
-        "|---|---|---|---|---|---|---|",
+        "| Part | Location | Before | After | Killed by |",
+        "|---|---|---|---|---|",
     ]
-    for mutant in mutants:
-        fate = mutant.killed_by or (mutant.killed_in_full and f"full matrix only: {mutant.killed_in_full}")
-        fate = fate or ("**survived**" if mutant in alive else "survived `make test`" if mutant.met else "untested")
-        before, after = (f"`{text.replace('|', chr(92) + '|')}`" for text in (mutant.before[:70], mutant.after[:70]))
-        reached = mutant.reached_by or "not seen by coverage"
-        cells = (mutant.part, f"{mutant.file}:{mutant.first}", before, after, reached, fate)
-        lines.append(f"| {' | '.join(map(str, cells))} | {mutant.seconds:.0f} |")
-    lines += ["", "## Why the surviving mutants are harmless", ""]
-    lines += [f"- `{mutant.name}`: {reasons.get(mutant.name, '**no explanation given**')}" for mutant in alive]
+    for mutant in sorted(tested, key=lambda mutant: (mutant.file, mutant.line)):
+        code = ("`" + text.replace("|", r"\|") + "`" for text in (mutant.before, mutant.after))
+        fate = (mutant.killed_by or "**survived**") + " (added afterwards)" * mutant.killed_later
+        lines.append(f"| {' | '.join((mutant.part, f'{mutant.file}:{mutant.line}', *code, fate))} |")
+    lines += ["", "## Survivors", ""]
+    lines += [f"- `{mutant.file}:{mutant.line}`: {reasons.get(mutant.name, '**unexplained**')}" for mutant in survivors]
     return "\n".join(lines) + "\n"
 
 
-def main() -> int:
-    """Test the remaining mutants, updating the report after each."""
+def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=Path, default=Path("results/mutants"), help="output directory for the report")
-    parser.add_argument("--scratch", type=Path, default=Path(tempfile.gettempdir(), "hpcdist-mutants"))
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--each", type=int, default=8, help="mutants from each part of the package")
+    parser.add_argument("--each", type=int, default=8, help="mutants from each part of the engine")
     options = parser.parse_args()
 
     options.out.mkdir(parents=True, exist_ok=True)
-    known_path, reasons_path = options.out / "mutants.json", options.out / "survivors.toml"
-    clone = Clone(options.scratch)
-    before = json.loads(known_path.read_text()) if known_path.exists() else {}
-    known = before["mutants"] if before.get("commit") == clone.commit else {}
-    pairs = drawn(clone.root, options.seed, options.each)
-    pairs = [(Mutant(**known.get(mutant.name, asdict(mutant))), text) for mutant, text in pairs]
-    mutants = [mutant for mutant, _ in pairs]
+    state, reasons_path = options.out / "mutants.json", options.out / "survivors.toml"
+    reasons = tomllib.loads(reasons_path.read_text()) if reasons_path.exists() else {}
+    commit = output_of("git", "log", "-1", "--format=%h", "hpcdist", "kernels", cwd=ROOT)
+    stored = json.loads(state.read_text()) if state.exists() else {}
+    known = stored["mutants"] if stored.get("commit") == commit else {}
 
-    def reasons() -> dict[str, str]:  # reread each time: the file may be edited during the run
-        return tomllib.loads(reasons_path.read_text()) if reasons_path.exists() else {}
-
-    def keep() -> None:
-        facts = {"commit": clone.commit, "mutants": {mutant.name: asdict(mutant) for mutant in mutants}}
-        known_path.write_text(json.dumps(facts, indent=1) + "\n")
-        (options.out / "README.md").write_text(table(mutants, reasons(), options.seed, clone.commit))
-
-    measured = clone.folder / f"reach-{options.seed}-{options.each}"
-    reach = Reach(clone, measured, sorted({mutant.file for mutant in mutants}))
-    for matrix in ("test", "full"):
-        for mutant, text in sorted(pairs, key=lambda pair: pair[0].name in reasons()):  # expected survivors last
-            if mutant.killed_by or (mutant.met and mutant.name in reasons()) or mutant.met == matrix == "full":
-                continue
-            killer = meet(mutant, text, clone, reach, matrix)
-            mutant.met, mutant.reached_by = matrix, len(reach.everywhere(mutant))
-            if matrix == "test":
-                mutant.killed_by, mutant.killed_in_full = killer, ""
-            else:
-                mutant.killed_in_full = killer
-            print(f"{mutant.name}: {killer or 'survived'} ({mutant.seconds:.0f} s)", flush=True)
-            keep()
-    keep()
-    return 0 if all(mutant.killed_by or mutant.name in reasons() for mutant in mutants) else 1
+    with tempfile.TemporaryDirectory() as scratch:
+        tree = Copy(Path(scratch, "hpcdist"))
+        drawn = draw(tree.root, options.seed, options.each)
+        pairs = [(Mutant(**known.get(mutant.name, asdict(mutant))), text) for mutant, text in drawn]
+        mutants = [mutant for mutant, _ in pairs]
+        for suite in (UNIT, CALLS, PLANS, DROPIN):
+            if failure := tree.failure(*suite):
+                sys.exit(f"{failure} fails without a mutation")
+        for mutant, text in pairs:
+            if not mutant.killed_by and not (mutant.killed_by == "" and mutant.name in reasons):
+                begun, has_survived = time.monotonic(), mutant.killed_by == ""
+                mutant.killed_by = tree.killer(mutant, text)
+                mutant.killed_later = has_survived and bool(mutant.killed_by)
+                print(f"{mutant.name}: {mutant.killed_by or 'SURVIVED'} ({time.monotonic() - begun:.0f} s)", flush=True)
+            results = {"commit": commit, "mutants": {mutant.name: asdict(mutant) for mutant in mutants}}
+            state.write_text(json.dumps(results, indent=1) + "\n")
+            (options.out / "README.md").write_text(report(mutants, reasons, options.seed, commit))
+    return int(not all(mutant.killed_by or mutant.name in reasons for mutant in mutants))
 
 
 if __name__ == "__main__":
