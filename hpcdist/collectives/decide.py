@@ -17,6 +17,7 @@ from hpcdist.collectives.signature import REDUNDANT, Signature
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.errors import ArgumentError
+from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.schedule.lower import SEGMENT, segment_between_hosts
 from hpcdist.simulate.cost import DEFAULT, Model
@@ -28,6 +29,7 @@ from hpcdist.util.placement import numbered
 from hpcdist.util.sizes import format_bytes
 
 if TYPE_CHECKING:
+    from hpcdist.transport.members import Members
     from hpcdist.tuning.table import Selection
 
 # Default segment size in bytes for each path; between hosts the eager limit can lower it (see `mpi.quirks`).
@@ -154,6 +156,40 @@ def decide(facts: Facts, table: Selection | None) -> Decision:
     signature = replace(signature, algorithm=name)
     decision = Decision(signature, facts.topology, *segments, why, path, why_path, bounced, bool(facts.compiled))
     return replace(decision, domains=facts.domains, nics=facts.nics, by_levels=by_levels)
+
+
+def decide_together(transport: Members, facts: Facts, table: Selection | None) -> Decision:
+    """Like `decide`, but check that all ranks have the same definition of a custom algorithm that `table` selects.
+
+    Collective, but communicates only in that case.
+    """
+    if not (table and _selects_custom(facts, table)):
+        return decide(facts, table)
+    name = problem = None
+    try:
+        decision = decide(facts, table)
+        name = algorithms.settled(decision.signature.algorithm, transport.size, facts.topology)
+        algorithms.allreduce(name, transport.size, facts.topology)
+    except ArgumentError as error:
+        problem = str(error)
+    except ValueError as error:
+        problem = f"{table.path} selects an algorithm that cannot run: {error}"
+    names, problems = zip(*transport.exchange((name, problem), "compare their custom algorithms"), strict=True)
+    raise_together(problems, ArgumentError)
+    if len(set(names)) > 1:
+        raise ArgumentError(
+            f"{table.path} selects an algorithm that differs between ranks: {format_rank_messages(names)}"
+        )
+    return decision
+
+
+def _selects_custom(facts: Facts, table: Selection) -> bool:
+    from hpcdist.tuning.table import is_built_in  # loads msgspec
+
+    signature, topology = facts.signature, facts.topology
+    path = paths.decide(signature.path, facts.device)[0] if facts.device else HOST
+    ruled = table.choose(len(topology), len(set(topology)), signature.dtype, facts.nbytes, signature.memory, path)
+    return signature.call == "allreduce" and ruled is not None and not is_built_in(ruled.algorithm)
 
 
 def _in_canonical_order(facts: Facts, path: str, why_path: str) -> Decision:

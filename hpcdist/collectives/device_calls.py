@@ -22,7 +22,7 @@ from numpy.typing import DTypeLike
 
 from hpcdist.algorithms import ONE_KERNEL, REPRODUCIBLE, SHARED
 from hpcdist.collectives.arguments import Arguments, DeviceCall, PlannedCall
-from hpcdist.collectives.decide import Decision, decide
+from hpcdist.collectives.decide import Decision, decide_together
 from hpcdist.collectives.facts import Facts, gather
 from hpcdist.collectives.peer_access import neighbors
 from hpcdist.collectives.plan import Plan
@@ -171,7 +171,7 @@ class DeviceCalls:
             run: Callable[[], None] = partial(self.plans.execute, plan)
         else:
             facts, table = self._facts[_kind(signature)]
-            decision = decide(replace(facts, signature=signature), table)
+            decision = decide_together(self._transport, replace(facts, signature=signature), table)
             if decision.signature.algorithm == ONE_KERNEL:
                 self._run_one_kernel(call, signature)
                 return True

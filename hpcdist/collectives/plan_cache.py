@@ -13,7 +13,7 @@ from dataclasses import replace
 from numpy.typing import NDArray
 
 from hpcdist.collectives.arguments import PER_RANK, PlannedCall
-from hpcdist.collectives.decide import Decision, decide
+from hpcdist.collectives.decide import Decision, decide_together
 from hpcdist.collectives.facts import gather, places_of
 from hpcdist.collectives.plan import Collective, Plan, Scratch
 from hpcdist.collectives.programs import identity_of
@@ -72,7 +72,8 @@ class PlanCache:
             self.execute(self.collectives[key].bind_cached(buffer, out))
             return
         facts = replace(facts, not_bounced=facts.not_bounced or "the arrays were to be reduced without copies")
-        self.keep(key, self.collective_for(key, decide(facts, table), starts).bind_together(buffer, out))
+        decision = decide_together(self._transport, facts, table)
+        self.keep(key, self.collective_for(key, decision, starts).bind_together(buffer, out))
 
     def collective_for(self, key: tuple, decision: Decision, starts: tuple[NDArray, NDArray] | None) -> Collective:
         """Return a new set-up for the cache key `key`, and evict another if the cache is full. Collective."""

@@ -10,7 +10,7 @@ import numpy as np
 
 from hpcdist.algorithms import BY_COLLECTIVE, SHARED, is_reproducible, settled
 from hpcdist.collectives.arguments import Arguments, DeviceCall, InvalidCallError, ValidCall, validated_for_plan
-from hpcdist.collectives.decide import decide
+from hpcdist.collectives.decide import decide_together
 from hpcdist.collectives.facts import Table, gather
 from hpcdist.collectives.plan import Collective, Plan
 from hpcdist.collectives.signature import (
@@ -60,14 +60,15 @@ def make_plan(transport: MpiTransport, given: Arguments, options: PlanOptions) -
         facts = replace(facts, domains=stored.domains, nics=stored.nics)
     if call.has_own_counts:
         facts = replace(facts, signature=replace(signature, count=_largest_count(transport, call) * transport.size))
-    decision = decide(facts, table)
+    decision = decide_together(transport, facts, table)
     try:
         return Collective(transport, decision, starts=call.starts).bind_together(buffer, out)
     except SharedMemoryError as error:
         if not decision.bounced:
             raise
         facts = replace(facts, not_bounced=error.reason)
-    return Collective(transport, decide(facts, table), starts=call.starts).bind_together(buffer, out)
+    decision = decide_together(transport, facts, table)
+    return Collective(transport, decision, starts=call.starts).bind_together(buffer, out)
 
 
 def _validated(transport: MpiTransport, given: Arguments, options: PlanOptions) -> tuple[ValidCall, Signature]:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from hpcdist import algorithms
+from hpcdist.algorithms.custom import is_custom
 from hpcdist.algorithms.reproducible import EXCHANGE
 from hpcdist.collectives.decide import Decision, decide, model_of
 from hpcdist.collectives.facts import Facts, without_order
@@ -169,6 +170,8 @@ class SizeClasses:
         decision = decide(facts, load_selection(self.table) if self.table and kind.uses_table else None)
         if decision.signature.algorithm == LIBRARY:
             return self.bare_check(LIBRARY, identity), None
+        if kind.uses_table and is_custom(decision.signature.algorithm):  # its definition may differ between ranks
+            identity = identity_of(identity, algorithms.settled(decision.signature.algorithm, transport.size, nodes))
         elements, accumulator = Format.of(kind.collective, kind.dtype, kind.op, at_once=decision.is_direct)
         if self._rides(signature, decision, count * elements.itemsize):
             sizes = sizes_for(transport, decision, count, elements.itemsize)

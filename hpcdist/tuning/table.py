@@ -59,6 +59,18 @@ _FOR_ANY_RANKS = frozenset(
 )
 
 
+def is_built_in(algorithm: str) -> bool:
+    """Return whether a table's all-reduce `algorithm` is one of hpcdist's. The answer is the same in every process."""
+    families = (
+        *_FOR_ANY_RANKS,
+        algorithms.SPARING,
+        algorithms.SHADOWED,
+        algorithms.ONE_KERNEL,
+        algorithms.REPRODUCIBLE,
+    )
+    return algorithm.partition(":")[0] in families and not algorithms.names_code(algorithm)
+
+
 def _algorithms_of(collective: str, size: int) -> tuple[str, ...]:
     """Return the algorithms of a collective other than all-reduce on `size` ranks, without building a schedule."""
     phases = ("ring", "circulant", "direct", *["halving_doubling"] * (size.bit_count() == 1))

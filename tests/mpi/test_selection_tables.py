@@ -10,6 +10,7 @@ from blocking_cases import COLLECTIVES, Case
 from mpi4py import MPI
 
 import hpcdist
+from hpcdist.algorithms.custom import ALLOW_CODE
 from hpcdist.collectives import library, library_limits
 from hpcdist.collectives.arguments import Arguments, validated
 from hpcdist.collectives.blocking import calls_of
@@ -17,7 +18,7 @@ from hpcdist.collectives.decide import decide
 from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, Facts
 from hpcdist.collectives.signature import Signature
 from hpcdist.device.paths import PathSupport
-from hpcdist.errors import ArgumentError
+from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.table import Bracket, Rule, Selection
@@ -157,3 +158,40 @@ def test_a_rule_for_shared_memory_gives_way_if_there_is_none():
     selection = Selection((Rule(2, 1, "float32", (Bracket(None, "shared"),), collective="bcast"),))
     facts = Facts(Signature("bcast", 8, "float32", "sum", "auto"), (0, 0), (0, 0), not_bounced="it is full")
     assert decide(facts, selection).signature == decide(facts, None).signature
+
+
+@pytest.mark.parametrize("is_plan", [True, False], ids=["plan", "blocking"])
+@pytest.mark.parametrize(
+    ("on_last_rank", "message"),
+    [
+        (None, "cannot be read"),
+        ("None", "must return a Schedule"),
+        ("tree(size)", "differs between|different programs"),
+    ],
+    ids=["missing", "invalid", "different"],
+)
+def test_ranks_agree_on_the_error_if_one_has_another_algorithm_file(
+    comm, monkeypatch, tmp_path, is_plan, on_last_rank, message
+):
+    if comm.size == 1:
+        pytest.skip("needs two ranks")
+    (directory := tmp_path / f"rank-{comm.rank}").mkdir()
+    if result := on_last_rank if comm.rank == comm.size - 1 else "ring(size)":
+        (directory / "mine.py").write_text(f"from hpcdist.algorithms import ring, tree\ndef f(size): return {result}")
+    table(comm, lambda name: (Bracket(None, "mine.py:f" if name == "allreduce" else "mpi"),)).write(directory / "t")
+    monkeypatch.chdir(directory)
+    monkeypatch.setenv(ALLOW_CODE, "mine.py:f")
+    monkeypatch.setenv("HPCDIST_SELECTION", "t")
+    with pytest.raises(AgreedError, match=message) as raised:
+        (hpcdist.plan if is_plan else hpcdist.allreduce)(comm, np.ones(1000))
+    assert len(set(comm.allgather(str(raised.value)))) == 1
+    hpcdist.allreduce(comm, ones := np.ones(1000), algorithm="ring")
+    assert ones[0] == comm.size
+
+
+def test_a_table_can_select_a_custom_algorithm_that_all_ranks_have(comm):
+    hpcdist.algorithms.register("registered_everywhere", lambda size: hpcdist.algorithms.ring(size))
+    selection = table(comm, lambda _: (Bracket(None, "registered_everywhere"),))
+    plan = hpcdist.plan(comm, ones := np.ones(1000), selection=selection)
+    plan()
+    assert (plan.algorithm, ones[0]) == ("registered_everywhere", comm.size)
