@@ -17,7 +17,6 @@ from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.mpi.library import libraries
 
-SOME_PAIRS = "access is missing on"  # marks the finding that only some GPUs lack peer access
 # Allocator settings (variable -> regex) that select memory pools which CUDA IPC cannot share.
 ALLOCATORS = {
     "PYTORCH_CUDA_ALLOC_CONF": r"expandable_segments:\s*True|backend:\s*cudaMallocAsync",
@@ -25,6 +24,10 @@ ALLOCATORS = {
     "XLA_PYTHON_CLIENT_ALLOCATOR": r"cuda_async",
     "TF_GPU_ALLOCATOR": r"cuda_malloc_async",
 }
+
+
+class MissingPeerAccess(Finding):
+    """The warning that the ranks see each other's GPUs, but some pairs of them cannot access each other."""
 
 
 def check(job: Job) -> list[Finding]:
@@ -112,10 +115,10 @@ def judge_peers(job: RankPlacement, seen: Sequence[Devices]) -> Finding:
             for rank, each in enumerate(seen)
             if len(each.peers) < len(each.bus_ids) * (len(each.bus_ids) - 1)
         ]
-        return Finding(
+        return MissingPeerAccess(
             WARN,
             "GPU peers",
-            f"{able} of {possible} pairs of GPUs have peer access; {SOME_PAIRS} {listing(blind)}",
+            f"{able} of {possible} pairs of GPUs have peer access; access is missing on {listing(blind)}",
             "copies between the other pairs go through host memory",
             "list the pairs with nvidia-smi topo -p2p r; PCIe ACS or an IOMMU (in virtual machines) can block access",
         )
@@ -159,7 +162,7 @@ def facts_of(job: Job, allocator: Finding, peers: Finding) -> paths.PathSupport:
     unshareable, unopened = (
         None if finding.level == OK else f"{finding.name}: {finding.found}" for finding in (allocator, peers)
     )
-    unopened, no_peer_access = (None, unopened) if SOME_PAIRS in peers.found else (unopened, None)
+    unopened, no_peer_access = (None, unopened) if isinstance(peers, MissingPeerAccess) else (unopened, None)
     return paths.PathSupport(
         len(job.nodes), unshareable, unopened, here.aware, here.source, no_peer_access, is_tested=True
     )

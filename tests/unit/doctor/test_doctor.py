@@ -404,7 +404,10 @@ def test_ranks_without_peer_access_warn():
     assert found.level == WARN
     assert "--gpu-bind=none" in found.todo
     assert gpu.judge_peers(places, [Devices(FOUR, ALL_PEERS)] * 2).level == OK
-    assert "12 of 24 pairs" in gpu.judge_peers(places, [Devices(FOUR, ALL_PEERS), Devices(FOUR)]).found
+    partial = gpu.judge_peers(places, [Devices(FOUR, ALL_PEERS), Devices(FOUR)])
+    assert "12 of 24 pairs" in partial.found
+    assert isinstance(partial, gpu.MissingPeerAccess)
+    assert not isinstance(found, gpu.MissingPeerAccess)
 
 
 def test_allocators_that_break_ipc_are_found():
