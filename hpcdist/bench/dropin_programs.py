@@ -19,7 +19,7 @@ import click
 
 from hpcdist.bench.harness.checkout import code_version
 from hpcdist.bench.harness.page import rows
-from hpcdist.bench.harness.processes import output_tail, terminate
+from hpcdist.bench.harness.processes import HPCDIST, Process, ProcessError, output_tail
 from hpcdist.bench.standalone import heat_kmeans, pylops_cgls, pysdc_allen_cahn
 from hpcdist.util.sampling import now
 
@@ -59,27 +59,16 @@ class Run:
 def run(program: str, launcher: Sequence[str]) -> Run:
     """Run a program once, with the interpreter arguments `launcher` before it."""
     script = Path(__file__).with_name("standalone") / f"{program}.py"
-    command = [sys.executable, "-m", "hpcdist", "run", "-n", str(RANKS), "--", sys.executable, *launcher, str(script)]
-    variables = os.environ | {"HPCDIST_DROPIN": "0", "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+    command = [*HPCDIST, "run", "-n", str(RANKS), "--", sys.executable, *launcher, str(script)]
+    job = Process(command, {"HPCDIST_DROPIN": "0", "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"})
     began = perf_counter()
-    job = subprocess.Popen(
-        command,
-        env=variables,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        start_new_session=True,
-    )
     try:
-        output = job.communicate(timeout=TIMEOUT)[0].decode(errors="replace")
-    except subprocess.TimeoutExpired:
-        raise click.ClickException(f"{program} did not finish within {TIMEOUT} s") from None
-    finally:
-        terminate([job])
+        output = job.output(seconds=TIMEOUT, stderr=subprocess.STDOUT)
+    except ProcessError as error:
+        raise click.ClickException(f"{program}: {error}") from None
     seconds = perf_counter() - began
-    checksum = re.search(r"checksum (\S+)", output)
-    if job.returncode or not checksum:
-        raise click.ClickException(f"{program} exited with {job.returncode}: {output_tail(output)}")
+    if not (checksum := re.search(r"checksum (\S+)", output)):
+        raise click.ClickException(f"{program} printed no checksum: {output_tail(output)}")
     return Run(seconds, float(checksum[1]), output)
 
 

@@ -13,9 +13,9 @@ from hpcdist.mpi.collective_errors import agree
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.lower import lower
-from hpcdist.sweep.measure import SamplingBudget
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.record import Record, of_library
+from hpcdist.sweep.timing import SamplingBudget
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 

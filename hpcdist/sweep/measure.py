@@ -6,20 +6,15 @@ one sample per case and round, so that drift in machine speed affects all of the
 
 With device buffers, each algorithm is measured on each data path, and the MPI library's time includes the staging
 copies that it needs. All times are host wall-clock times from the call until the result is ready.
-
-A sample starts with a barrier. It is a batch of back-to-back operations ("pipelined", as in nccl-tests) or a single
-operation ("barrier", as in the OSU benchmarks). Its value is the time per operation on the slowest rank.
 """
 
 from __future__ import annotations
 
-import gc
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
-from time import perf_counter
 from typing import Any, Self
 
 import numpy as np
@@ -28,9 +23,8 @@ from numpy.typing import NDArray
 
 from hpcdist.algorithms import ONE_KERNEL
 from hpcdist.collectives import calls
-from hpcdist.collectives.arguments import Arguments, validated, validated_for_plan
-from hpcdist.collectives.blocking import calls_of
-from hpcdist.collectives.library import LibraryCall, LibraryRun
+from hpcdist.collectives.arguments import Arguments, validated_for_plan
+from hpcdist.collectives.library import LibraryRun
 from hpcdist.collectives.library_limits import supports
 from hpcdist.collectives.plan import Plan
 from hpcdist.collectives.signature import Signature
@@ -40,7 +34,6 @@ from hpcdist.errors import AgreedError
 from hpcdist.kernels.allreduce import why_unsupported
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.world import sleeping_barrier
-from hpcdist.simulate.cost import Model
 from hpcdist.sweep import pingpong
 from hpcdist.sweep.buffers import Buffers, DeviceBuffers, StagedAllreduce
 from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, PINGPONG
@@ -49,58 +42,13 @@ from hpcdist.sweep.library import ForcedAlgorithm, Library
 from hpcdist.sweep.paths import ON_HOST, Paths
 from hpcdist.sweep.pingpong import Pair, pair_of
 from hpcdist.sweep.record import CALL, FIXED, of_library
+from hpcdist.sweep.timing import SamplingBudget, collector_paused, sample
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.choice import LIBRARY
 from hpcdist.util.sampling import order
 
 MPI_OPS = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN, "prod": MPI.PROD}
 MPI_DTYPES = ("float64", "float32", "int64", "int32")
-LEAST_SAMPLES = 3
-CHECK_SAMPLES, CHECK_ITERATIONS = 7, 10  # for timing the same-call check
-MESSAGES = 2  # a link's burst allowance stops refilling once a transfer takes longer than this many latencies
-BURSTS = 8  # minimum sample length in burst sizes; at most one of them can be saved up before the sample starts
-
-
-@dataclass(frozen=True)
-class SamplingBudget:
-    """Limits for timing one benchmark case: at most `samples` samples of `iterations` calls, in about `seconds`.
-
-    A sample of back-to-back calls lasts at least `least` seconds, with more calls and fewer samples if necessary.
-    Otherwise a link that allows bursts would make short samples look too fast.
-    """
-
-    timing: str = "pipelined"
-    samples: int = 20
-    iterations: int = 20
-    seconds: float = 0.1
-    warmup: int = 3
-    least: float = 0.0
-
-    @property
-    def fewest(self) -> int:
-        """The number of calls that are made even if they exceed the time budget: warm-up, result check and samples."""
-        return self.warmup + 1 + min(self.samples, LEAST_SAMPLES)
-
-    def divide(self, operation: float) -> tuple[int, int]:
-        """Split the time budget into (number of samples, calls per sample), if one call takes `operation` seconds."""
-        most = self.samples * self.iterations
-        number = min(most, max(LEAST_SAMPLES, int(self.seconds / operation)))
-        if self.timing == "barrier":
-            return number, 1
-        samples = min(self.samples, number)
-        iterations = max(number // samples, math.ceil(self.least / operation))
-        return max(1, min(samples, max(LEAST_SAMPLES, number // iterations))), iterations
-
-    def beyond_bursts(self, nbytes: int, model: Model) -> SamplingBudget:
-        """Return a copy of the budget with samples long enough to measure a rate-limited link's sustained speed.
-
-        This applies only if sending `nbytes` takes more than twice the latency.
-
-        Smaller buffers keep short samples, because the link's token bucket refills between their messages. Long samples
-        would also favour algorithms with many messages: ranks that share cores need hundreds of calls to synchronize.
-        """
-        beyond = nbytes * model.beta > MESSAGES * model.alpha
-        return replace(self, least=BURSTS * model.burst * model.beta * beyond)
 
 
 @dataclass(frozen=True)
@@ -435,43 +383,6 @@ def distinct(segments: Sequence[int | None], nbytes: int) -> list[int | None]:
     for segment in segments:
         found.setdefault(0 if segment is not None and segment >= nbytes else segment, segment)
     return list(found.values())
-
-
-def sample(comm: MPI.Intracomm, call: Callable[[], object], iterations: int) -> float:
-    """Run a barrier and `iterations` back-to-back calls, and return the seconds per call on this rank. Collective."""
-    comm.Barrier()
-    start = perf_counter()
-    for _ in range(iterations):
-        call()
-    return (perf_counter() - start) / iterations
-
-
-def check_seconds(comm: MPI.Intracomm) -> float:
-    """Return the time that a blocking call needs before it can call the MPI library. Collective.
-
-    That is the validation of its arguments, and the check that all ranks make the same call.
-    """
-    blocking, given = calls_of(comm), Arguments("allreduce", np.zeros(1), None)
-
-    def check() -> None:
-        LibraryCall(comm, validated(given, blocking.transport))
-        blocking.same_call(0)
-
-    times = np.array([sample(comm, check, CHECK_ITERATIONS) for _ in range(CHECK_SAMPLES)])
-    comm.Allreduce(MPI.IN_PLACE, times, MPI.MAX)
-    return float(np.median(times))
-
-
-@contextmanager
-def collector_paused() -> Iterator[None]:
-    """Disable Python's garbage collector inside the block, so that it does not disturb timing."""
-    enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if enabled:
-            gc.enable()
 
 
 def gather_mismatches(comm: MPI.Intracomm, bad: Mismatch | None) -> Mismatch | None:

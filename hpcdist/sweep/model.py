@@ -17,7 +17,7 @@ from hpcdist.executor.unbound.executor import Executor
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step
 from hpcdist.schedule.stages import Sizes, lower_unbound
 from hpcdist.simulate.cost import Model
-from hpcdist.sweep.measure import sample
+from hpcdist.sweep.timing import sample
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util.sampling import order
 

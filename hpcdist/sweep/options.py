@@ -20,8 +20,9 @@ from hpcdist.kernels.reduce import DTYPES
 from hpcdist.schedule.ir import Schedule
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG, Collective, has_algorithm
 from hpcdist.sweep.contents import Point
-from hpcdist.sweep.measure import SamplingBudget, skip_reason
+from hpcdist.sweep.measure import skip_reason
 from hpcdist.sweep.record import figure_paths, of_library
+from hpcdist.sweep.timing import SamplingBudget
 from hpcdist.sweep.tune import PATHS_KEY
 
 

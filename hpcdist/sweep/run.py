@@ -30,9 +30,10 @@ from hpcdist.sweep import deviation, library, limits, model, paths, pingpong, re
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG
 from hpcdist.sweep.contents import Point
 from hpcdist.sweep.interrupt import Interrupt
-from hpcdist.sweep.measure import Bench, Case, check_seconds, skip_reason
+from hpcdist.sweep.measure import Bench, Case, skip_reason
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.slow_links import slow_ranks
+from hpcdist.sweep.timing import check_seconds
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.auto import resolve
 from hpcdist.tuning.table import Choice, Selection

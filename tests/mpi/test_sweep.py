@@ -24,9 +24,10 @@ from hpcdist.sweep import inputs, limits, logs, measure, model, paths, record
 from hpcdist.sweep.collectives import COLLECTIVES, PINGPONG
 from hpcdist.sweep.command import sweep
 from hpcdist.sweep.interrupt import Interrupt
-from hpcdist.sweep.measure import Bench, Point, SamplingBudget
+from hpcdist.sweep.measure import Bench, Point
 from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
+from hpcdist.sweep.timing import SamplingBudget
 from hpcdist.tuning.table import Selection
 from hpcdist.util.sampling import digits
 

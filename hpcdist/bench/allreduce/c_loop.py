@@ -5,8 +5,6 @@ from __future__ import annotations
 import ctypes
 import os
 import shlex
-import subprocess
-import tempfile
 from collections.abc import Callable
 from functools import cache, partial
 from typing import TYPE_CHECKING
@@ -14,7 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.bench.harness.processes import output_tail
+from hpcdist.bench.harness.processes import Process, temporary_folder
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -38,11 +36,9 @@ def compiled() -> ctypes.CDLL:
         OSError: If there is no compiler, it fails, or its output cannot be loaded.
     """
     compiler = shlex.split(os.environ.get("CC", "")) or ["cc"]
-    with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
+    with temporary_folder() as folder:
         command = [*compiler, "-O2", "-shared", "-fPIC", "-xc", "-", "-o", f"{folder}/loop.so"]
-        done = subprocess.run(command, input=SOURCE, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise OSError(f"{compiler[0]} exited with {done.returncode}: {output_tail(done.stderr)}")
+        Process(command).output(SOURCE)
         return ctypes.CDLL(f"{folder}/loop.so")
 
 

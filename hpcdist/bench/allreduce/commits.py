@@ -5,10 +5,8 @@ from __future__ import annotations
 import io
 import os
 import shutil
-import subprocess
 import sys
 import tarfile
-import tempfile
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -23,19 +21,20 @@ from hpcdist.bench.allreduce.record import AGAIN, COMMITS, AllreducePart
 from hpcdist.bench.allreduce.rounds import LEAST_ROUNDS, ROUNDS_HELP, Rounds, RoundSettings
 from hpcdist.bench.allreduce.task import AUTO, Link, Samples, Task
 from hpcdist.bench.harness import options
+from hpcdist.bench.harness.checkout import ROOT, git
 from hpcdist.bench.harness.draft import Draft
 from hpcdist.bench.harness.launch import LocalMachine, Place
 from hpcdist.bench.harness.peers import NEW, OLD, Peer
-from hpcdist.bench.harness.processes import output_tail
+from hpcdist.bench.harness.processes import Process, temporary_folder
 from hpcdist.cluster import plan
 from hpcdist.kernels.extension import SWITCH
+from hpcdist.util.parameters import reported
 
 PART = COMMITS
 SECONDS = 300.0
 MOST_ON_HOSTS = 16 << 20  # largest buffer on virtual hosts, in bytes
 HERE, ON_HOSTS = (AUTO, "bfloat16"), (AUTO, "ring")  # cases to measure locally and on virtual hosts
 CASE_SECONDS, SAMPLES = 0.5, Samples(3, 101, 50, 0)
-ROOT = Path(__file__).parents[3]
 
 
 def measure(
@@ -53,8 +52,8 @@ def measure(
 
     The comparison runs on this machine for each count in `ranks`, then on virtual hosts for each count in `hosts`.
     """
-    with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
-        both = commits(old, Path(folder))
+    with temporary_folder() as folder:
+        both = commits(old, folder)
         parts = [begin(draft, each, both) for each in (AGAIN, PART)]
         asked = RoundSettings(PART, 0, rounds, min(LEAST_ROUNDS, rounds), seconds, ())
         task = Task(sizes, (), "", CASE_SECONDS, *SAMPLES, 0)
@@ -68,21 +67,22 @@ def measure(
             draft.on_hosts(parts[1], plan.network(count, rate), name, measure)
 
 
+@reported(OSError)
 def commits(old: str, folder: Path) -> list[Peer]:
     """Export the git commit `old` and a snapshot of the working tree into `folder`, as two libraries to benchmark.
 
     The snapshot keeps later edits from affecting the benchmark.
 
     Raises:
-        click.ClickException: If git cannot resolve the commit.
+        click.ClickException: If git cannot resolve the commit, or its C extensions cannot be built.
     """
-    commit = _git("rev-parse", "--short", "--verify", "--end-of-options", f"{old}^{{commit}}").decode().strip()
-    with tarfile.open(fileobj=io.BytesIO(_git("archive", commit))) as archive:
+    commit = git("rev-parse", "--short", "--verify", "--end-of-options", f"{old}^{{commit}}").decode().strip()
+    with tarfile.open(fileobj=io.BytesIO(git("archive", commit))) as archive:
         archive.extractall(folder / OLD, filter="data")
     if (folder / OLD / "setup.py").exists() and os.environ.get(SWITCH) != "0":
         _build_extensions(folder / OLD)
     shutil.copytree(ROOT / "hpcdist", folder / NEW / "hpcdist", ignore=shutil.ignore_patterns("__pycache__"))
-    versions = {OLD: commit, NEW: _git("describe", "--always", "--dirty", "--exclude=*").decode().strip()}
+    versions = {OLD: commit, NEW: git("describe", "--always", "--dirty", "--exclude=*").decode().strip()}
     return [Peer(name, Path(sys.executable), words, folder / name) for name, words in versions.items()]
 
 
@@ -90,16 +90,7 @@ def _build_extensions(source: Path) -> None:
     """Compile the C extensions of an exported commit in place, without installing it into this environment."""
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--ignore-installed"]
     command = [*pip, "--prefix", str(source / "build"), "--editable", str(source)]
-    done = subprocess.run(command, env={**os.environ, SWITCH: "1"}, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise click.ClickException(f"cannot build the C extensions of the old commit: {output_tail(done.stderr)}")
-
-
-def _git(*words: str) -> bytes:
-    done = subprocess.run(["git", *words], cwd=ROOT, capture_output=True, check=False)
-    if done.returncode:
-        raise click.ClickException(output_tail(done.stderr.decode()))
-    return done.stdout
+    Process(command, {SWITCH: "1"}).output()
 
 
 def _measure(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from hpcdist.bench.harness import options
 from hpcdist.bench.harness.draft import Draft
 from hpcdist.bench.harness.launch import Hosts
 from hpcdist.bench.harness.peers import NAMES, OPEN_MPI, Peer
+from hpcdist.bench.harness.processes import temporary_folder
 from hpcdist.cluster import plan
 from hpcdist.sweep.record import Record
 
@@ -81,8 +81,8 @@ class ClusterBenchmark:
     def measure(self, hosts: Hosts) -> None:
         """Tune a selection table on `hosts`, run the benchmark rounds, then validate the table with a new sweep."""
         self.hosts, self.name = hosts, part_of(PART, hosts.name, self.asked.ranks)
-        with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
-            table = Path(folder) / "table.json"
+        with temporary_folder() as folder:
+            table = folder / "table.json"
             self.part.judgement = self._tune(table)
             tables = {peer.name: table for peer in self.found if peer.mpi and self.part.judgement}
             Rounds(self.draft, self.part, hosts, self.found, self.asked, self.task, cases, tables).run()

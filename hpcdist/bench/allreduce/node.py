@@ -5,7 +5,6 @@ hpcdist is measured on ordinary NumPy arrays and on registered arrays (shared me
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -21,6 +20,7 @@ from hpcdist.bench.harness import options
 from hpcdist.bench.harness.draft import Draft
 from hpcdist.bench.harness.launch import LocalMachine
 from hpcdist.bench.harness.peers import NAMES, Peer
+from hpcdist.bench.harness.processes import temporary_folder
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
@@ -63,11 +63,11 @@ def measure(
     If there are several rank counts, the first gets half of the time budget `seconds`.
     """
     part, found = asked.begin(draft, PART, NAMES)
-    with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
+    with temporary_folder() as folder:
         for number, count in enumerate(ranks):
             some = rounds if number == 0 else max(1, rounds // FEWER)
             parts = 1 if len(ranks) == 1 else 2 * (1 if number == 0 else len(ranks) - 1)
-            tables = tune_tables(part, found, count, Path(folder)) if tune else {}
+            tables = tune_tables(part, found, count, folder) if tune else {}
             effort = RoundSettings(PART, count, some, some, seconds / parts, PAIRS)
             here(draft, part, found, effort, sizes, SAMPLES, cases, tables)
 

@@ -6,7 +6,6 @@ A round runs one job per library. The order of the libraries is rotated and reve
 from __future__ import annotations
 
 import json
-import tempfile
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -23,6 +22,7 @@ from hpcdist.bench.allreduce.task import Task
 from hpcdist.bench.harness.draft import Draft
 from hpcdist.bench.harness.launch import Place, start
 from hpcdist.bench.harness.peers import Peer
+from hpcdist.bench.harness.processes import temporary_folder
 from hpcdist.util.sampling import order
 
 FAILURES = 2  # consecutive failed jobs after which a library is dropped
@@ -116,8 +116,8 @@ class Rounds:
     def _job(self, number: int, peer: Peer, sizes: tuple[int, ...]) -> None:
         """Run one job, and collect its partial results even if it fails or is interrupted."""
         began = monotonic()
-        with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
-            out, path = Path(folder) / "found.json", Path(folder) / "task.json"
+        with temporary_folder() as folder:
+            out, path = folder / "found.json", folder / "task.json"
             given = replace(self.task, sizes=sizes, cases=self.cases(peer), out=str(out), turn=number)
             replace(given, model=self.models.get(peer.name)).write(path)
             why = "interrupted"

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import json
 import math
-import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -19,7 +16,8 @@ import psutil
 from mpi4py import MPI
 
 from hpcdist.asynchrony.log import read, staleness_histogram
-from hpcdist.bench.harness.launch import CLI, Hosts
+from hpcdist.bench.harness.launch import Hosts
+from hpcdist.bench.harness.processes import HPCDIST, Process, temporary_folder
 from hpcdist.faults.injection.injector import ranks_of
 from hpcdist.train.asynchronous.recorder import DECISIONS
 from hpcdist.train.config import Config
@@ -98,8 +96,7 @@ def run(place: Hosts | None, trial: Trial, row: Callable[..., Row]) -> Row | str
         An error message if the job failed. Otherwise, the result object that the constructor `row` builds from the
         job's measurements, such as its accuracy curve, goodput and staleness.
     """
-    with tempfile.TemporaryDirectory(prefix="hpcdist-asynchrony-") as name:
-        folder = Path(name)
+    with temporary_folder() as folder:
         out, order, task = folder / "run", folder / "order", folder / "task.json"
         slow = {trial.hosts: SLOW} if trial.slow else {}
         settings = {**trial.settings, "out": str(out), "spares": trial.spares, "threads": 1}
@@ -108,7 +105,7 @@ def run(place: Hosts | None, trial: Trial, row: Callable[..., Row]) -> Row | str
         if place:
             order.write_text("".join(f"{place.network.hosts[host].name}\n" for host in trial.places))
             subcommand = ["cluster", "run", "--name", place.cluster, "--order", str(order)]
-        launch = [sys.executable, *CLI, *subcommand, "-n", str(len(trial.places)), "--survive", "--"]
+        launch = [*HPCDIST, *subcommand, "-n", str(len(trial.places)), "--survive", "--"]
         program = [sys.executable, "-m", "hpcdist.bench.asynchrony.ranks", str(task)]
         with (folder / "output").open("w") as output:
             deaths = _run_with_kills([*launch, *program], trial, out, output)
@@ -124,8 +121,7 @@ def _run_with_kills(command: list[str], trial: Trial, out: Path, output: Any) ->
     Times are in seconds since the parameter server created its log of merge decisions in the directory `out`.
     """
     deaths: list[float] = []
-    with subprocess.Popen(command, stdout=output, stderr=output) as job, ExitStack() as ending:
-        ending.callback(job.terminate)  # on timeout or interrupt
+    with Process(command).running(output) as job:
         began = None
         while job.poll() is None:
             time.sleep(0.05)

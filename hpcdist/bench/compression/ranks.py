@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
@@ -13,6 +12,7 @@ from numpy.typing import NDArray
 
 from hpcdist.bench.compression.report import DENSE, FAST, KERNELS, CompressionResult, Part
 from hpcdist.bench.harness import rank_results, sampling
+from hpcdist.bench.harness.processes import Process
 from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.cluster import plan
 from hpcdist.gradients.methods import METHODS
@@ -44,7 +44,7 @@ def _at(comm: MPI.Intracomm, rate: int, steps: Mapping[str, Callable[[], float]]
 
 def _limit(comm: MPI.Intracomm, rate: int) -> None:
     if rate:
-        on_all(comm, lambda: subprocess.run(plan.shape("eth0", rate, "change"), check=True))
+        on_all(comm, Process(plan.shape("eth0", rate, "change")).output)
 
 
 def work(found: ResultCollector[Part], nbytes: int, rates: Sequence[int], rounds: int, seconds: float) -> None:

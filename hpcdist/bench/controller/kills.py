@@ -10,7 +10,6 @@ from __future__ import annotations
 import random
 import subprocess
 import sys
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable
@@ -27,6 +26,7 @@ from mpi4py import MPI
 from hpcdist import controller
 from hpcdist.bench.controller.functions import add, add_all
 from hpcdist.bench.controller.tables import CHANGES, ControllerResult, Part
+from hpcdist.bench.harness.processes import Process, temporary_folder
 from hpcdist.bench.harness.sampling import timed
 from hpcdist.controller.client import Client
 from hpcdist.controller.start import attach
@@ -118,14 +118,12 @@ def kill_islands(part: Part, kills: int) -> None:
 
     The controller runs in this process. The results are added to the report section `part`.
     """
-    with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder, ExitStack() as jobs:
-        file = Path(folder) / "controller.json"
+    with temporary_folder() as folder, ExitStack() as jobs:
+        file = folder / "controller.json"
         argv, where = launch_command(HOSTS, [sys.executable, "-m", __name__, str(file)])
 
         def start() -> subprocess.Popen:
-            return jobs.enter_context(
-                subprocess.Popen(argv, env=where, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-            )
+            return jobs.enter_context(Process(argv, where).running())
 
         start()
         controller.run(partial(Trials(part, start).run, kills), comm=MPI.COMM_SELF, file=file)

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from hpcdist import controller
-from hpcdist.bench.harness.processes import EXIT_TIMEOUT, terminate
+from hpcdist.bench.harness.processes import EXIT_TIMEOUT, HPCDIST, Process, terminate
 from hpcdist.controller.attach import STOP, STOP_LIMIT, reach
 from hpcdist.errors import LaunchError
 from hpcdist.util.listener import LIMIT
 
-HPCDIST = (sys.executable, "-m", "hpcdist")
 START_TIMEOUT = 120.0  # seconds
 
 
@@ -33,10 +31,7 @@ def running(folder: Path, islands: Sequence[int], *options: str) -> Iterator[Pat
     file = folder / "controller.json"
     commands = [(*HPCDIST, "controller", "start", *options)]
     commands += [(*HPCDIST, "run", "-n", str(hosts), "--", *HPCDIST, "controller", "attach") for hosts in islands]
-    jobs = [
-        subprocess.Popen(each, cwd=folder, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, start_new_session=True)
-        for each in commands
-    ]
+    jobs = [Process(command, folder=folder).start(stderr=None) for command in commands]
     try:
         controller.connect(file, islands=len(islands), timeout=START_TIMEOUT).close()
         yield file

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,7 +10,7 @@ from hpcdist.bench.controller import service
 from hpcdist.bench.controller.tables import CALLS, CHAIN, FUSED, RATES, ControllerResult, Part, text
 from hpcdist.bench.harness import jobs, options
 from hpcdist.bench.harness.draft import Draft, ReportKind
-from hpcdist.bench.harness.processes import output_tail
+from hpcdist.bench.harness.processes import Process, ProcessError, temporary_folder
 from hpcdist.util.sampling import Spread
 
 KIND = ReportKind("controller", "controller", Part, text)
@@ -67,17 +65,17 @@ def _peers(draft: Draft[Part], environments: Path, *asked: float) -> None:
             part.rows += _by(peer, environments / peer.lower() / "bin" / "python", *asked)
         except FileNotFoundError:
             part.miss(f"{peer} is not installed in {environments}; run `make bench-controller` to install it")
-        except subprocess.SubprocessError as error:
-            draft.miss(part, f"{peer}: {output_tail(str(getattr(error, 'stderr', '') or error))}")
+        except ProcessError as error:
+            draft.miss(part, f"{peer}: {error}")
         draft.write()
 
 
 def _by(peer: str, python: Path, *asked: float) -> Iterator[ControllerResult]:
     program = Path(__file__).parents[1] / "standalone" / "clients.py"
-    with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
+    with temporary_folder() as folder:
         command = [*map(str, (python.absolute(), program, peer.lower(), *asked))]
-        done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=600, check=True)
-    for what, *rates in zip((CALLS, CHAIN, FUSED), *json.loads(done.stdout.splitlines()[-1]), strict=True):
+        output = Process(command, folder=folder).output(seconds=600)
+    for what, *rates in zip((CALLS, CHAIN, FUSED), *json.loads(output.splitlines()[-1]), strict=True):
         yield ControllerResult(RATES, what, peer, Spread.of(rates))
 
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import tempfile
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any
@@ -23,6 +22,7 @@ from hpcdist.bench.controller import tables
 from hpcdist.bench.controller.functions import add, rate
 from hpcdist.bench.controller.local_service import running
 from hpcdist.bench.controller.tables import ControllerResult
+from hpcdist.bench.harness.processes import Process, temporary_folder
 from hpcdist.controller.remote import RemoteClient
 from hpcdist.models.language_model import LanguageModel, State, adam
 from hpcdist.util.sampling import Spread, order
@@ -37,7 +37,7 @@ RUNS = 100
 
 @contextmanager
 def _service(*islands: int) -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder, running(Path(folder), islands) as file:
+    with temporary_folder() as folder, running(folder, islands) as file:
         yield file
 
 
@@ -157,8 +157,9 @@ def shares() -> Iterator[ControllerResult]:
     with _service(1, 1) as file:
         for spans, programs in enumerate(("one program per island", "programs that span both")):
             commands = ([sys.executable, "-m", __name__, *map(str, (file, n, spans, time.time()))] for n in range(3))
-            clients = [subprocess.Popen(each, stdout=subprocess.PIPE) for each in commands]
-            seconds = np.array([json.loads(each.communicate()[0]) for each in clients])
+            with ExitStack() as stack:
+                clients = [stack.enter_context(Process(each).running(subprocess.PIPE, None)) for each in commands]
+                seconds = np.array([json.loads(each.communicate()[0]) for each in clients])
             for (number, island), share in np.ndenumerate(100 * seconds / seconds.sum(0)):
                 what, wanted = f"{programs}, island {island}", 100 * WEIGHTS[number] / sum(WEIGHTS)
                 yield ControllerResult(

@@ -12,7 +12,6 @@ import random
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from pathlib import Path
 
 import psutil
 
+from hpcdist.bench.harness.processes import HPCDIST, Process
 from hpcdist.checkpoint.layout import digest
 from hpcdist.checkpoint.reader import Checkpoint, committed, inspect, read
 from hpcdist.faults.injection.injector import ranks_of
@@ -29,7 +29,6 @@ from hpcdist.optim.policy import POLICIES
 from hpcdist.optim.precision import TYPES
 from hpcdist.train.log import TIMES
 
-HPCDIST = (sys.executable, "-m", "hpcdist")
 TRAIN = ("train", "--epochs", "40", "--batch", "128", "--seed", "5", "--model", "mlp")
 EVERY = 8  # steps between checkpoints
 KEEP, ALL = 3, 10_000
@@ -87,14 +86,7 @@ class Job:
         }
         out.mkdir(exist_ok=True)
         with open(out / "output.txt", "ab") as output:
-            return subprocess.Popen(
-                [*HPCDIST, "run", "-n", str(self.ranks), "--", *train],
-                env={**os.environ, **own},
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                start_new_session=True,
-            )
+            return Process([*HPCDIST, "run", "-n", str(self.ranks), "--", *train], own).start(output)
 
     def finish(self, out: Path, keep: int = KEEP) -> None:
         """Start or resume a training run in the directory `out`, and wait for it to complete.

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from itertools import pairwise
-from pathlib import Path
 
 import torch
 from mpi4py import MPI
@@ -16,6 +14,7 @@ from torch import nn
 from hpcdist.adapters.torch import Distributed
 from hpcdist.bench.ddp.report import ALONE, DDP, OURS, DdpResult, DdpSection
 from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.processes import temporary_folder
 from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, together, until
 from hpcdist.train.threads import threads_per_rank
@@ -115,8 +114,8 @@ def work(found: ResultCollector[DdpSection], rounds: int, seconds: float) -> Non
     """Set up a Gloo process group, and compare hpcdist with DDP on each benchmark model. Collective."""
     comm = found.comm
     torch.set_num_threads(threads_per_rank(comm))
-    with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
-        store = comm.bcast(Path(folder) / "store")
+    with temporary_folder() as folder:
+        store = comm.bcast(folder / "store")
         torch.distributed.init_process_group("gloo", f"file://{store}", PATIENCE, comm.size, comm.rank)
         for name in MODELS:
             found.part.rows.append(measure(comm, name, rounds, seconds / len(MODELS)))

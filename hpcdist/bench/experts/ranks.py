@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from importlib.util import find_spec
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -28,6 +26,7 @@ from hpcdist.bench.experts.report import (
 )
 from hpcdist.bench.experts.workloads import WORKLOADS, chosen, owners
 from hpcdist.bench.harness import rank_results
+from hpcdist.bench.harness.processes import temporary_folder
 from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, together, until
 from hpcdist.kernels.rows import Sums, sum_rows
@@ -145,8 +144,8 @@ def gloo(comm: MPI.Intracomm) -> Iterator[Exchange | None]:
         return
     import torch
 
-    with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
-        store = comm.bcast(Path(folder) / "store")
+    with temporary_folder() as folder:
+        store = comm.bcast(folder / "store")
         torch.distributed.init_process_group("gloo", f"file://{store}", world_size=comm.size, rank=comm.rank)
 
         def exchange(here: NDArray, out: Sequence[int], there: NDArray, into: Sequence[int]) -> None:

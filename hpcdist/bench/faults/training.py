@@ -3,33 +3,19 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import click
 
-from hpcdist.bench.harness.launch import CLI, Hosts
+from hpcdist.bench.harness.launch import Hosts
+from hpcdist.bench.harness.processes import HPCDIST, Process, temporary_folder
 from hpcdist.cluster import hosts
 from hpcdist.faults.injection.injector import ranks_of
 
 NOBODY, RANK, HOST = "nobody", "a rank, and the others go on", "a host, and the job is started again"
-TRAIN = (
-    "train",
-    "--data",
-    "teacher",
-    "--model",
-    "convnet",
-    "--epochs",
-    "2",
-    "--batch",
-    "128",
-    "--checkpoint-every",
-    "20",
-)
+TRAIN = ("train", "--data", "teacher", "--model", "convnet", "--epochs", "2", "--batch", "128")
 
 
 def runs(place: Hosts, seeds: int, period: float) -> Iterator[tuple[str, float]]:
@@ -41,8 +27,8 @@ def runs(place: Hosts, seeds: int, period: float) -> Iterator[tuple[str, float]]
     for seed in range(seeds):
         for case, lose in ((NOBODY, None), (RANK, _lose_rank), (HOST, _lose_host)):
             click.echo(f"training, seed {seed}, failing component: {case} ...", err=True)
-            with tempfile.TemporaryDirectory(prefix="hpcdist-faults-") as folder:
-                out = Path(folder) / "run"
+            with temporary_folder() as folder:
+                out = folder / "run"
                 lost = _train(place, seed, out, period, lose)
                 summary = json.loads((out / "summary.json").read_text())
             yield f"{case}: {lost} times" if lose else case, summary["test_accuracy"]
@@ -54,22 +40,10 @@ def _train(place: Hosts, seed: int, out: Path, period: float, lose: Callable[[Ho
     `lose` is called every `period` seconds to kill a rank or a host. The job is restarted whenever it aborts.
     """
     count, lost = len(place.network.hosts), 0
-    train = [sys.executable, *CLI, *TRAIN, "--seed", str(seed), "--out", str(out), "--resume", "auto"]
-    command = [
-        sys.executable,
-        *CLI,
-        "cluster",
-        "run",
-        "--name",
-        place.cluster,
-        "-n",
-        str(count),
-        "--survive",
-        "--",
-        *train,
-    ]
+    train = [*HPCDIST, *TRAIN, "--checkpoint-every", "20", "--seed", str(seed), "--out", str(out), "--resume", "auto"]
+    command = [*HPCDIST, "cluster", "run", "--name", place.cluster, "-n", str(count), "--survive", "--", *train]
     while not (out / "summary.json").exists():
-        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as job:
+        with Process(command).running() as job:
             due = time.monotonic() + period
             while job.poll() is None:
                 if lose and time.monotonic() > due and lost < count - 1:

@@ -29,9 +29,10 @@ from hpcdist.device import Accelerator
 from hpcdist.device.paths import STAGED
 from hpcdist.mpi.collective_errors import agree, on_all
 from hpcdist.sweep import paths as routes
-from hpcdist.sweep.measure import Bench, Case, Point, SamplingBudget
+from hpcdist.sweep.measure import Bench, Case, Point
 from hpcdist.sweep.paths import Paths
 from hpcdist.sweep.record import LIBRARY, bandwidths
+from hpcdist.sweep.timing import SamplingBudget
 from hpcdist.util.sampling import Spread
 
 ONE, ALL = "copy by one rank", "copy by all ranks"

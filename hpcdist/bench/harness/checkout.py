@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 
 from hpcdist._version import __version__
+from hpcdist.bench.harness.processes import output_tail
 
 ROOT = Path(__file__).parents[3]  # the directory that contains the package
 
@@ -18,7 +19,7 @@ def git(*arguments: str, root: Path = ROOT) -> bytes:
     """
     done = subprocess.run(["git", "--no-optional-locks", *arguments], cwd=root, capture_output=True, check=False)
     if done.returncode:
-        raise OSError(done.stderr.decode(errors="replace").strip())
+        raise OSError(output_tail(done.stderr.decode(errors="replace")))
     return done.stdout
 
 

@@ -6,7 +6,6 @@ import math
 import os
 import runpy
 import sys
-import tempfile
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
@@ -19,7 +18,7 @@ from hpcdist.bench.harness import options
 from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.bench.harness.launch import LocalMachine, Place, place_of, under_torchrun
 from hpcdist.bench.harness.peers import Peer
-from hpcdist.bench.harness.processes import call
+from hpcdist.bench.harness.processes import call, temporary_folder
 from hpcdist.bench.harness.saved import ReportPart, builtins
 from hpcdist.cluster import plan
 from hpcdist.mpi.launcher import started
@@ -108,8 +107,8 @@ def _job(
     run: Callable[[Path], str],
 ) -> None:
     began = monotonic()
-    with tempfile.TemporaryDirectory(prefix="hpcdist-bench-", dir=scratch and scratch.absolute()) as folder:
-        task, out = Path(folder) / "task.json", Path(folder) / "found.json"
+    with temporary_folder(scratch) as folder:
+        task, out = folder / "task.json", folder / "found.json"
         given = {**asked, "out": out} | ({"scratch": folder} if scratch else {})
         task.write_text(typed_json.text(builtins(given)))
         try:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 import socket
 import sys
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Protocol
 
 from hpcdist.bench.harness.peers import GLOO, INTEL, MPICH, Peer
-from hpcdist.bench.harness.processes import Process, call
+from hpcdist.bench.harness.processes import Process, call, temporary_folder
 from hpcdist.cluster import hosts
 from hpcdist.cluster.plan import Network, format_rate
 from hpcdist.cluster.state import folder
@@ -180,8 +179,8 @@ def cluster(name: str, network: Network) -> Iterator[Hosts]:
     """
     made = hosts.up(name, network)
     try:
-        with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as temporary:
-            agent = Path(temporary) / "agent"
+        with temporary_folder() as temporary:
+            agent = temporary / "agent"
             agent.write_text(AGENT.format(agent=folder(made.name) / "agent"))
             agent.chmod(0o755)
             yield Hosts(name, network, place_of(network), agent)

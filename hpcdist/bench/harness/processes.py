@@ -4,23 +4,83 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
+import sys
 import tempfile
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from subprocess import DEVNULL, PIPE, STDOUT, Popen, TimeoutExpired
 from time import monotonic, sleep
+from typing import IO, Any
 
+Stream = IO[Any] | int | None  # as in `Popen`; None inherits the stream of this process
+
+HPCDIST = (sys.executable, "-m", "hpcdist")
 EXIT_TIMEOUT = 20.0  # seconds to wait for processes to exit after each signal
 POLL_SECONDS = 0.2  # polling interval in seconds; polling more often would disturb the measurement
 OUTPUT_TAIL_LENGTH = 300  # characters of a failed job's output to quote
 
 
+class ProcessError(OSError):
+    """Raised when a program fails or times out. The message quotes the end of its output."""
+
+
 @dataclass(frozen=True)
 class Process:
-    """A command to run, with the environment variables to add for it."""
+    """A command to run, with the environment variables to add for it and its working directory."""
 
     argv: Sequence[str]
     variables: dict[str, str] = field(default_factory=dict)
+    folder: Path | None = None
+
+    def start(self, stdout: Stream = DEVNULL, stderr: Stream = STDOUT, stdin: Stream = DEVNULL) -> Popen[bytes]:
+        """Start the command in a session of its own, so that `terminate` also reaches its children."""
+        environment = os.environ | self.variables
+        return Popen(
+            self.argv,
+            stdin=stdin,
+            stdout=stdout,
+            stderr=stderr,
+            cwd=self.folder,
+            env=environment,
+            start_new_session=True,
+        )
+
+    @contextmanager
+    def running(
+        self, stdout: Stream = DEVNULL, stderr: Stream = STDOUT, stdin: Stream = DEVNULL
+    ) -> Iterator[Popen[bytes]]:
+        """Start the command, and terminate it at the end of the `with` block if it is still running."""
+        with self.start(stdout, stderr, stdin) as started:
+            try:
+                yield started
+            finally:
+                terminate([started])
+
+    def output(self, stdin: str = "", seconds: float | None = None, stderr: Stream = PIPE) -> str:
+        """Run the command to completion with the input `stdin`, and return its standard output.
+
+        Raises:
+            ProcessError: If the command fails or takes longer than `seconds`.
+        """
+        name = Path(self.argv[0]).name
+        with self.running(PIPE, stderr, PIPE) as started:
+            try:
+                printed = started.communicate(stdin.encode(), seconds)
+            except TimeoutExpired:
+                raise ProcessError(f"{name} did not finish within {seconds} s") from None
+        output, errors = ((text or b"").decode(errors="replace") for text in printed)
+        if started.returncode:
+            raise ProcessError(f"{name} exited with {started.returncode}: {output_tail(errors or output)}")
+        return output
+
+
+@contextmanager
+def temporary_folder(parent: Path | None = None) -> Iterator[Path]:
+    """Yield a new directory in `parent` or in the system's temporary directory, and remove it afterwards."""
+    with tempfile.TemporaryDirectory(prefix="hpcdist-bench-", dir=parent and parent.absolute()) as name:
+        yield Path(name)
 
 
 def call(processes: Sequence[Process], seconds: float, variables: dict[str, str] | None = None) -> str:
@@ -30,9 +90,7 @@ def call(processes: Sequence[Process], seconds: float, variables: dict[str, str]
     environment of every process.
     """
     with tempfile.TemporaryFile("w+", errors="replace") as log:
-        started = [
-            _start(each, {**os.environ, **each.variables, **(variables or {})}, log.fileno()) for each in processes
-        ]
+        started = [replace(each, variables=each.variables | (variables or {})).start(log) for each in processes]
         try:
             why = _wait(started, monotonic() + seconds)
         finally:
@@ -41,18 +99,7 @@ def call(processes: Sequence[Process], seconds: float, variables: dict[str, str]
         return f"{why}: {output_tail(log.read())}" if why else ""
 
 
-def _start(process: Process, environment: dict[str, str], log: int) -> subprocess.Popen[bytes]:
-    return subprocess.Popen(
-        process.argv,
-        env=environment,
-        stdin=subprocess.DEVNULL,
-        stdout=log,
-        stderr=log,
-        start_new_session=True,
-    )
-
-
-def _wait(started: Sequence[subprocess.Popen[bytes]], end: float) -> str:
+def _wait(started: Sequence[Popen[bytes]], end: float) -> str:
     while True:
         codes = [each.poll() for each in started]
         failed = next((code for code in codes if code), None)
@@ -65,7 +112,7 @@ def _wait(started: Sequence[subprocess.Popen[bytes]], end: float) -> str:
         sleep(POLL_SECONDS)
 
 
-def terminate(started: Sequence[subprocess.Popen[bytes]]) -> None:
+def terminate(started: Sequence[Popen[bytes]]) -> None:
     """Send SIGTERM, then SIGKILL, to the process group of each process that is still running."""
     for number in (signal.SIGTERM, signal.SIGKILL):
         running = [each for each in started if each.poll() is None]

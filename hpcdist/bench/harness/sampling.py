@@ -13,7 +13,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.mpi.world import sleeping_barrier
-from hpcdist.sweep.measure import collector_paused
+from hpcdist.sweep.timing import collector_paused
 from hpcdist.util.sampling import order
 
 R = TypeVar("R")

@@ -15,8 +15,8 @@ from hpcdist.bench.harness.sampling import rounds, slowest, until
 from hpcdist.bench.replicas.report import CHECKSUMS, DATA, PLAIN, WAYS, Part, ReplicationResult
 from hpcdist.faults.replication.traffic import traffic
 from hpcdist.simulate.cost import Model, count, predict
-from hpcdist.sweep.measure import sample
 from hpcdist.sweep.model import fit
+from hpcdist.sweep.timing import sample
 from hpcdist.util.sampling import Spread
 
 CALLS = 5  # consecutive calls per sample, to use up the burst allowance of rate-limited links

@@ -26,8 +26,8 @@ from hpcdist.simulate.cost import Model
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.topology import Topology, fitted
 from hpcdist.simulate.virtual_time import simulate_plan
-from hpcdist.sweep.measure import collector_paused, sample
 from hpcdist.sweep.model import fit, fit_burst, fit_latencies
+from hpcdist.sweep.timing import collector_paused, sample
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes

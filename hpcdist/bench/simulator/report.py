@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +16,7 @@ from hpcdist import algorithms
 from hpcdist.algorithms.in_network import in_network, pieces_of
 from hpcdist.bench.harness import jobs, options, page, saved
 from hpcdist.bench.harness.draft import Draft, ReportKind
+from hpcdist.bench.harness.processes import Process
 from hpcdist.parallel.language_model import MODELS, LanguageModel
 from hpcdist.parallel.training_step import ParallelDegrees, TrainingStep
 from hpcdist.simulate import collective
@@ -163,10 +163,8 @@ def _simgrid(python: Path) -> Iterator[SimulatorResult]:
     ]
     asked = {"racks": [host * RACKS // HOSTS for host in range(HOSTS)], "nic": 1e9, "uplink": 1e9 * HOSTS / RACKS / 2}
     program = Path(__file__).with_name("simgrid_flows.py")
-    done = subprocess.run(
-        [python, program], input=json.dumps({**asked, "sets": messages}), capture_output=True, text=True, check=True
-    )
-    for number, ((src, _, nbytes, begin), end) in enumerate(zip(sets, json.loads(done.stdout), strict=True)):
+    output = Process([str(python), str(program)]).output(json.dumps({**asked, "sets": messages}))
+    for number, ((src, _, nbytes, begin), end) in enumerate(zip(sets, json.loads(output), strict=True)):
         work = Workload(network)
         uses, _ = network.way(src, sets[number][1])
         work.add("messages", src, nbytes, uses, begin)
@@ -245,7 +243,7 @@ def _measure(
             part, began = draft.start(title), perf_counter()
             try:
                 part.rows += find(simgrid) if find is _simgrid else find()
-            except (OSError, subprocess.CalledProcessError) as error:
+            except OSError as error:
                 draft.miss(part, f"{error}; install SimGrid (Debian: python3-simgrid) and check --simgrid")
             part.seconds = perf_counter() - began
             draft.write()

@@ -374,6 +374,17 @@ def test_job_is_terminated_on_timeout():
     assert why.startswith("the job timed out")
 
 
+def test_output_of_a_program_is_returned_unless_it_fails_or_times_out():
+    def python(code):
+        return processes.Process([sys.executable, "-c", code])
+
+    assert python("print(input().upper())").output("text") == "TEXT\n"
+    with pytest.raises(processes.ProcessError, match="exited with 1: gone"):
+        python("print('partial'); raise SystemExit('gone')").output()
+    with pytest.raises(processes.ProcessError, match=r"did not finish within 0\.1 s"):
+        python("import time; time.sleep(100)").output(seconds=0.1)
+
+
 def test_failing_process_terminates_the_others():
     sleeper = processes.Process([sys.executable, "-c", "import time; time.sleep(100)"])
     failing = processes.Process([sys.executable, "-c", "raise SystemExit('gone')"])

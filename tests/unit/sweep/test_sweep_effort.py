@@ -8,7 +8,7 @@ from sweep_records import pair
 
 from hpcdist.simulate import cost
 from hpcdist.sweep import limits, model
-from hpcdist.sweep.measure import SamplingBudget
+from hpcdist.sweep.timing import SamplingBudget
 
 WORLD = MPI.COMM_WORLD
 
