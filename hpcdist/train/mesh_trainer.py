@@ -10,7 +10,8 @@ from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Order
 from hpcdist.train.config import Config
 from hpcdist.train.model_parallel import ModelParallel
-from hpcdist.train.trainer import Execution, Trainer
+from hpcdist.train.trainer import Trainer
+from hpcdist.train.training_state import Execution
 
 
 class MeshTrainer(Trainer):

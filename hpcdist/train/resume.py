@@ -17,7 +17,8 @@ from hpcdist.train import migration, residuals
 from hpcdist.train.config import AUTO, BEFORE_INTRODUCTION, Config, ConfigError, flag, launch_config
 from hpcdist.train.earlier_run import EarlierRun
 from hpcdist.train.recovery import SurvivorState
-from hpcdist.train.trainer import Execution, Trainer
+from hpcdist.train.trainer import Trainer
+from hpcdist.train.training_state import Execution
 
 Saved = Checkpoint | Recovery | SurvivorState  # a state on disk, in partner copies, or in a surviving rank's memory
 

@@ -186,5 +186,6 @@ ALIASES = {
     "train.stragglers:Waits": "train.stragglers:StragglerDetector",
     "train.survivors": "train.recovery",
     "train.threads:share": "train.threads:threads_per_rank",
+    "train.trainer:CODEC": "train.training_state:CODEC",
     "train.validate_data:examine": "train.validate_data:validate_dataset",
 }

@@ -41,7 +41,7 @@ from hpcdist.train.setup import check_folders, open_store
 from hpcdist.train.signals import StopRequest
 from hpcdist.train.state import load_model_facts, model_facts
 from hpcdist.train.threads import threads_per_rank
-from hpcdist.train.trainer import Execution
+from hpcdist.train.training_state import Execution
 from hpcdist.transport.messenger import MpiMessenger
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util import interfaces

@@ -35,7 +35,7 @@ from hpcdist.train.log import Row, Scores
 from hpcdist.train.loop import Outcome
 from hpcdist.train.results import Results
 from hpcdist.train.state import model_facts, untrained_arrays
-from hpcdist.train.trainer import Execution
+from hpcdist.train.training_state import Execution
 
 CALIBRATION_BATCHES = 32
 DECISIONS = "decisions.jsonl"
