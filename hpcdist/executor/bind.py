@@ -13,12 +13,11 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from hpcdist.device.accelerator import Accelerator, DeviceArray, Stream, idle
-from hpcdist.executor.calls import Call, Runner
+from hpcdist.device.accelerator import Accelerator, DeviceArray, idle
+from hpcdist.executor.calls import Call
 from hpcdist.executor.gpu_streams import DeviceRunner, prepare
-from hpcdist.executor.lifecycle import Bound
-from hpcdist.executor.python import PythonRunner
-from hpcdist.executor.stream_order import DeviceRequest, enqueuing, start_and_wait
+from hpcdist.executor.python import BoundCalls, PythonRunner
+from hpcdist.executor.stream_order import on_stream
 from hpcdist.schedule.order import ExecutorAction, in_order
 from hpcdist.schedule.program import Memory, Operation, OpKind, Program
 from hpcdist.transport import Request, Transport
@@ -40,14 +39,7 @@ def allocate_scratch(
     return accelerator.pinned(count, dtype) if program.staged else idle(accelerator, count, dtype)
 
 
-def _on_one_stream(accelerator: Accelerator, stream: Stream, calls: Sequence[Call]) -> list[Call]:
-    """Return `calls` with their local work on `stream`, which first follows the caller's stream and is then awaited."""
-    begin = Call(ExecutorAction.DO, function=lambda: stream.follow(accelerator.current().record()))
-    work = (enqueuing(stream, call) for call in calls if call.request or call.targets)
-    return [begin, *work, *start_and_wait(DeviceRequest(stream.record))]
-
-
-class BoundProgram(Bound):
+class BoundProgram(BoundCalls):
     """One rank's sends, receives and reductions for a collective, bound to buffers and ready to run repeatedly.
 
     Attributes:
@@ -102,14 +94,17 @@ class BoundProgram(Bound):
         self.requests = [call.request for call in calls if call.request]
         sent = sum(operation.count for operation in program.operations if operation.kind is OpKind.SEND)
         self.payload = transport.payload if isinstance(transport, CodedTransport) else sent * self.dtype.itemsize
+        copies = [copy] * bool(copy.sources)
         if accelerator is None:
-            self._calls = [copy] * bool(copy.sources) + self._ordered(calls)
-            self._runner: Runner = PythonRunner(self._calls)
+            self._calls = copies + self._ordered(calls)
+            self._runner = PythonRunner(self._calls)
         else:
             if any(call.op for call in calls):
                 prepare(accelerator, op, self.dtype)
             if isinstance(transport, DeviceCodedTransport):
-                self._calls = _on_one_stream(accelerator, transport.stream, [copy, *self._ordered(calls)])
+                stream = transport.stream
+                begin = Call(ExecutorAction.DO, function=lambda: stream.follow(accelerator.current().record()))
+                self._calls = on_stream(stream, [begin, *copies, *self._ordered(calls)])
                 self._runner = PythonRunner(self._calls)
             else:
                 self._calls = [copy, *calls]
@@ -157,24 +152,12 @@ class BoundProgram(Bound):
         self._calls = [*self._calls[:place], Call(ExecutorAction.DO, function=function), *self._calls[place:]]
         self._runner = PythonRunner(self._calls)
 
-    def _begin(self) -> None:
-        """Do nothing: this executor needs no set-up before each execution of the collective."""
-
-    def _attempt(self) -> bool:
-        return self._runner.attempt()
-
-    def _complete(self) -> None:
-        self._runner.run()
-
-    _run_whole = _complete
+    _run_whole = BoundCalls._complete
 
     def _forget(self) -> None:
-        self._calls, self._runner = [], PythonRunner(())
+        super()._forget()
         self.inbox = np.empty(0, self.dtype)
         self._memory = Memory(self.inbox)
-
-    def _position(self) -> int:
-        return self._runner.position
 
     def describe(self) -> str:
         """Return the algorithm, step, peer and message size that this rank is waiting for."""

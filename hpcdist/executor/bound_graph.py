@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from dataclasses import replace
@@ -17,9 +17,8 @@ from hpcdist.device.buffers import address_of
 from hpcdist.device.transfers import on_host
 from hpcdist.errors import GraphError
 from hpcdist.executor.calls import Call
-from hpcdist.executor.lifecycle import Bound
-from hpcdist.executor.python import PythonRunner, RecordingRunner
-from hpcdist.executor.stream_order import DeviceRequest, StagedReceive, StagedSend, enqueuing, start_and_wait
+from hpcdist.executor.python import BoundCalls, PythonRunner, RecordingRunner
+from hpcdist.executor.stream_order import StagedReceive, StagedSend, on_stream
 from hpcdist.graph.lower import GraphProgram
 from hpcdist.schedule.order import ExecutorAction, in_order
 from hpcdist.schedule.program import Memory, Operation, OpKind
@@ -29,7 +28,7 @@ from hpcdist.transport.keyed import CountedRequest, Key, KeyedReceive, KeyedTran
 from hpcdist.util.backoff import wait_until
 
 
-class BoundGraph(Bound):
+class BoundGraph(BoundCalls):
     """One rank's operations of a computation graph, bound to memory and ready to run repeatedly.
 
     Every message carries a header that identifies it, so that stale or mismatched messages are detected.
@@ -92,9 +91,8 @@ class BoundGraph(Bound):
         if turn:
             waits = Call(ExecutorAction.WAIT, request=_Turn(turn), function=partial(wait_until, turn))
             self._calls = [each for call in self._calls for each in ([waits, call] if _computes(call) else [call])]
-        if stream := self._stream:
-            work = (enqueuing(stream, call) for call in self._calls)
-            self._calls = [*work, *start_and_wait(DeviceRequest(stream.record))]
+        if self._stream:
+            self._calls = on_stream(self._stream, self._calls)
         self._runner = PythonRunner(self._calls)
         super().__init__()
 
@@ -187,10 +185,8 @@ class BoundGraph(Bound):
         self._raise_if_bad_count()
 
     def _forget(self) -> None:
-        self._calls, self._runner, self._memory, self.arrays = [], PythonRunner(()), Memory(), {}
-
-    def _position(self) -> Hashable:
-        return self._runner.position
+        super()._forget()
+        self._memory, self.arrays = Memory(), {}
 
     # --- tracing and diagnostics ---
 

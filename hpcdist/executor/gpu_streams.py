@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, Stream, idle
+from hpcdist.executor.stream_order import device_work
 from hpcdist.schedule.program import Operation, OpKind, Program
 from hpcdist.transport import Request
 
@@ -110,15 +111,11 @@ class _Streams(NamedTuple):
         key = (operation.step, operation.kind is OpKind.SEND, number)
         if call.request:
             return _Message(key, operation, call.request)
-        (target,) = call.targets
-        if call.op:
-            return _Work(key, self.work, partial(self.work.combine, call.op, [target], call.sources))
-        if call.divisor != 1:
-            return _Work(key, self.work, partial(self.work.average, target, target, call.divisor))
-        (source,) = call.sources
-        stream = self.into if isinstance(source, np.ndarray) else self.work
-        stream = self.out if isinstance(target, np.ndarray) else stream
-        return _Work(key, stream, partial(stream.copy, target, source))
+        stream = self.work
+        if not call.op and call.divisor == 1:
+            stream = self.into if isinstance(call.sources[0], np.ndarray) else stream
+            stream = self.out if isinstance(call.targets[0], np.ndarray) else stream
+        return _Work(key, stream, device_work(stream, call))
 
 
 _PREPARED: set[tuple[str, str, np.dtype, bool]] = set()  # the device identity and the other arguments of `prepare`

@@ -14,7 +14,8 @@ from time import perf_counter_ns
 
 import numpy as np
 
-from hpcdist.executor.calls import Call
+from hpcdist.executor.calls import Call, Runner
+from hpcdist.executor.lifecycle import Bound
 from hpcdist.kernels import reduce as kernels
 from hpcdist.schedule.order import ExecutorAction
 from hpcdist.schedule.program import Operation
@@ -64,6 +65,28 @@ class PythonRunner:
             next(self._rest)
         self._rest = iter(self._functions)
         return True
+
+
+class BoundCalls(Bound):
+    """Base class of the executors that pass a list of calls to a runner."""
+
+    _calls: list[Call]
+    _runner: Runner
+
+    def _begin(self) -> None:
+        """Do nothing: a runner rewinds itself."""
+
+    def _attempt(self) -> bool:
+        return self._runner.attempt()
+
+    def _complete(self) -> None:
+        self._runner.run()
+
+    def _forget(self) -> None:
+        self._calls, self._runner = [], PythonRunner(())
+
+    def _position(self) -> int:
+        return self._runner.position
 
 
 def _function(call: Call) -> Callable[[], object]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 
@@ -12,7 +12,6 @@ from numpy.typing import NDArray
 from hpcdist.device.accelerator import DeviceArray, Event, Stream
 from hpcdist.executor.calls import Call
 from hpcdist.schedule.order import ExecutorAction
-from hpcdist.schedule.program import Operation
 from hpcdist.transport import Request
 
 
@@ -46,22 +45,21 @@ class DeviceRequest:
         """Do nothing: the request holds no resources."""
 
 
-def start_and_wait(request: Request, operation: Operation | None = None) -> Iterator[Call]:
-    """Yield the calls that start `request` and wait for it."""
-    yield Call(ExecutorAction.START, operation, request)
-    yield Call(ExecutorAction.WAIT, operation, request)
-
-
-def enqueuing(stream: Stream, call: Call) -> Call:
-    """Return a call that enqueues the copy, reduction or division of `call` on `stream`. Other calls are unchanged."""
-    if not call.targets:
-        return call
-    (target,) = call.targets
+def device_work(stream: Stream, call: Call) -> Callable[[], None]:
+    """Return a function that enqueues the reduction, division or copy of `call` on `stream`."""
     if call.op:
-        return replace(call, function=partial(stream.combine, call.op, call.targets, call.sources))
+        return partial(stream.combine, call.op, call.targets, call.sources)
+    (target,) = call.targets
     if call.divisor != 1:
-        return replace(call, function=partial(stream.average, target, target, call.divisor))
-    return replace(call, function=partial(stream.copy, target, *call.sources))
+        return partial(stream.average, target, target, call.divisor)
+    return partial(stream.copy, target, *call.sources)
+
+
+def on_stream(stream: Stream, calls: Iterable[Call]) -> list[Call]:
+    """Return `calls` with their local work enqueued on `stream`, followed by a wait for that work."""
+    work = (replace(call, function=device_work(stream, call)) if call.targets else call for call in calls)
+    end = DeviceRequest(stream.record)
+    return [*work, Call(ExecutorAction.START, request=end), Call(ExecutorAction.WAIT, request=end)]
 
 
 class StagedSend:

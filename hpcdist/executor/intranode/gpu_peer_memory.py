@@ -15,9 +15,8 @@ from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, accelera
 from hpcdist.executor.bind import allocate_scratch
 from hpcdist.executor.calls import Call
 from hpcdist.executor.gpu_streams import prepare
-from hpcdist.executor.lifecycle import Bound
-from hpcdist.executor.python import PythonRunner
-from hpcdist.executor.stream_order import DeviceRequest
+from hpcdist.executor.python import BoundCalls, PythonRunner
+from hpcdist.executor.stream_order import DeviceRequest, device_work
 from hpcdist.schedule.order import ExecutorAction, in_order
 from hpcdist.schedule.program import HERE, Location, Memory, Operation, OpKind, Program
 from hpcdist.transport import Request
@@ -29,7 +28,7 @@ from hpcdist.transport.mpi import MpiTransport, progress_mpi
 READY, WRITTEN = "its input ready", "its part written"
 
 
-class PeerMemoryProgram(Bound):
+class PeerMemoryProgram(BoundCalls):
     """A collective whose kernels access the GPU memory of the node's ranks directly."""
 
     executor = "gpu_peer_memory"
@@ -75,21 +74,6 @@ class PeerMemoryProgram(Bound):
         self.payload = self.dtype.itemsize * sum(each.count for each in program.operations if each.kind is OpKind.SEND)
         super().__init__()
 
-    def _begin(self) -> None:
-        """Do nothing: this executor needs no set-up before each execution of the collective."""
-
-    def _attempt(self) -> bool:
-        return self._runner.attempt()
-
-    def _complete(self) -> None:
-        self._runner.run()
-
-    def _forget(self) -> None:
-        self._calls, self._runner = [], PythonRunner(())
-
-    def _position(self) -> int:
-        return self._runner.position
-
     def describe(self) -> str:
         """Return the algorithm, the step, and the rank or device that this rank is waiting for."""
         schedule = self.program.schedule
@@ -120,6 +104,7 @@ class _Work:
         self._accelerator, self._op = accelerator, op
         self._memory, self._peers, self._copied = memory, peers, copied
         self.stream = accelerator.stream()
+        self._bound: dict[int, Callable[[], None]] = {}  # by a group's first operation
 
     def calls(self, program: Program) -> Iterator[Call]:
         """Yield the executor calls that enqueue the operations of `program` on the GPU, in order.
@@ -146,7 +131,7 @@ class _Work:
                 yield Call(act, operation, requests[number])
                 continue
             if number in groups:
-                last = DeviceRequest(_Step(self, groups[number]), progress_mpi)
+                last = DeviceRequest(partial(self._enqueue, number, groups[number]), progress_mpi)
                 yield Call(ExecutorAction.START, operation, last)
             pending[number] = last
         if pending:
@@ -169,33 +154,21 @@ class _Work:
         self.stream.copy(*self._copied)
         return self.stream.record()
 
-    def bind(self, group: Sequence[Operation]) -> Callable[[], None]:
-        """Return a function that enqueues the operations in `group` as one GPU kernel or copy."""
-        first = group[0]
-        targets = [self._view(Location(each.owner, each.start), each.count) for each in group]
-        sources = [self._view(place, first.count) for place in first.operands]
-        if first.kind is OpKind.DIVIDE:
-            return partial(self.stream.average, targets[0], targets[0], first.divisor)
-        if first.kind is OpKind.REDUCE:
-            return partial(self.stream.combine, self._op, targets, sources)
-        return partial(self.stream.copy, targets[0], sources[0])
+    def _enqueue(self, number: int, group: Sequence[Operation]) -> Event:
+        """Enqueue the operations in `group` as one GPU kernel or copy, and return the event of its end."""
+        if number not in self._bound:  # the peers' arrays are known only once the first run has started
+            first = group[0]
+            targets = tuple(self._view(Location(each.owner, each.start), each.count) for each in group)
+            sources = tuple(self._view(place, first.count) for place in first.operands) or targets
+            op = self._op if first.kind is OpKind.REDUCE else ""
+            call = Call(ExecutorAction.DO, op=op, sources=sources, targets=targets, divisor=first.divisor)
+            self._bound[number] = device_work(self.stream, call)
+        self._bound[number]()
+        return self.stream.record()
 
     def _view(self, place: Location, count: int) -> DeviceArray:
         memory = self._memory if place.rank == HERE else self._peers.memory(place.rank)
         return memory.view(place.start, count)
-
-
-class _Step:
-    """Enqueues a group of operations and returns the event of its end. It binds its arrays in its first run."""
-
-    def __init__(self, work: _Work, group: Sequence[Operation]) -> None:
-        self._work, self._group = work, group
-        self._enqueue: Callable[[], None] | None = None
-
-    def __call__(self) -> Event:
-        self._enqueue = self._enqueue or self._work.bind(self._group)
-        self._enqueue()
-        return self._work.stream.record()
 
 
 def _fused(operations: Sequence[Operation]) -> dict[int, list[Operation]]:
