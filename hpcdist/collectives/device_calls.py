@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -130,7 +129,8 @@ class DeviceCalls:
             return self._same_call()
         if not self._same_call(identity_of(signature) ^ (0 if call.has_own_counts else call.count)):
             return False
-        return self._run_known(call, signature, must_bind=False)
+        self._run_known(call, signature)
+        return True
 
     def run(self, call: DeviceCall) -> None:
         """Run a call that all ranks have agreed on, with a new plan or workspace if necessary. Collective."""
@@ -151,20 +151,16 @@ class DeviceCalls:
         signature = _padded(call)
         problem = problem_of_sharing(signature) or problem_of_options(signature, self._transport)
         problem = problem or (INTERRUPTED if self._is_spoiled(signature) else None)
-        self._facts[_kind(signature)] = gather(self._transport, signature, problem, self._workspace.data, None, None)[
-            :2
-        ]
-        self._run_known(call, signature, must_bind=True)
+        facts, table, _ = gather(self._transport, signature, problem, self._workspace.data, None, None)
+        self._facts[_kind(signature)] = facts, table
+        self._run_known(call, signature)
 
     def _is_spoiled(self, signature: Signature) -> bool:
         known = self.plans.collectives.get((signature, None))
         return known is not None and known.spoiled
 
-    def _run_known(self, call: DeviceCall, signature: Signature, must_bind: bool) -> bool:
-        """Run a call that all ranks make, and whose facts they have. Collective.
-
-        If a rank cannot bind a new plan, raise its error on all ranks if `must_bind`, and else return False.
-        """
+    def _run_known(self, call: DeviceCall, signature: Signature) -> None:
+        """Run a call that all ranks make, and whose kind they have agreed on. Collective."""
         key, planned = (signature, None), self._on_workspace(call, signature)
         if known := self.plans.collectives.get(key):
             (plan,) = known.plans.values()
@@ -174,10 +170,9 @@ class DeviceCalls:
             decision = decide_together(self._transport, replace(facts, signature=signature), table)
             if decision.signature.algorithm == ONE_KERNEL:
                 self._run_one_kernel(call, signature)
-                return True
-            if not (new := self._bind(key, decision, planned, must_bind)):
-                return False
-            plan, run = new, partial(self.plans.keep, key, new)
+                return
+            plan = self._bind(key, decision, planned)
+            run = partial(self.plans.keep, key, plan)
         stream = call.device.current()
         if call.source is not None:
             stream.copy(planned.buffer[call.source_first :][: call.source.size], call.source)
@@ -188,9 +183,8 @@ class DeviceCalls:
             call.copy_back()
         stream.record().wait()  # the next call may use the workspace from another stream
         self._add_entry(call, signature, partial(self._run_through_workspace, plan, planned.buffer))
-        return True
 
-    def _bind(self, key: tuple, decision: Decision, planned: PlannedCall, must_bind: bool) -> Plan | None:
+    def _bind(self, key: tuple, decision: Decision, planned: PlannedCall) -> Plan:
         """Create a plan on all ranks or on none. Collective."""
         workspace, transport, before = self._workspace, self._transport, len(self.plans.collectives)
         assert workspace
@@ -201,17 +195,7 @@ class DeviceCalls:
             shares = transport.exchange(workspace.device.share(workspace.data), "share their workspaces")
             opened = (workspace.device.opened(shares[rank], np.uint8) for rank in neighbors(transport))
             workspace.peers = on_all(transport.comm, partial(list, opened))
-        if must_bind:
-            return collective.bind_together(planned.buffer, planned.out)
-        plan = None
-        with suppress(Exception):  # `run` tries again, and reports the error on all ranks
-            plan = Plan(collective, planned.buffer, planned.out)
-        if self.plans.all_true(plan is not None):
-            return plan
-        if plan:
-            plan.free()
-        transport.return_tag(collective.tag)
-        return None
+        return collective.bind_together(planned.buffer, planned.out, self.plans.all_true)
 
     def _run_through_workspace(self, plan: Plan, data: DeviceArray, buffer: DeviceArray, out: DeviceArray) -> None:
         assert plan.accelerator
@@ -240,9 +224,8 @@ class DeviceCalls:
         self._add_entry(call, signature, partial(group.enqueue, launch))
 
     def _add_entry(self, call: DeviceCall, signature: Signature, run: Callable[..., None]) -> None:
-        if (
-            call.collective == "allreduce" and call.device.kind == "cuda" and call.dtype != np.uint16
-        ):  # see `as_operand`
+        # For uint16, see `as_operand`.
+        if call.collective == "allreduce" and call.device.kind == "cuda" and call.dtype != np.uint16:
             self._cupy = sys.modules["cupy"]
             key = _entry_key(call.dtype, call.op, call.algorithm, call.count)
             self._entries[key] = _Entry(identity_of(signature), call.device, run)

@@ -411,8 +411,12 @@ class Collective:
             return IpcTransport(self.transport, device, self.transport.exported.setdefault(self.tag, []))
         return self.transport
 
-    def bind_together(self, buffer: NDArray, out: NDArray | None) -> Plan:
+    def bind_together(
+        self, buffer: NDArray, out: NDArray | None, all_true: Callable[[bool], bool] | None = None
+    ) -> Plan:
         """Create a plan for `buffer` and `out` on all ranks, or on none if any rank fails. Collective.
+
+        `all_true` is a collective logical AND, which saves the all-gather if no rank fails.
 
         Raises:
             AgreedError: On all ranks, if any rank cannot bind its buffers.
@@ -428,8 +432,8 @@ class Collective:
         except Exception as error:
             failure = error
         message = None if failure is None else f"the buffers cannot be bound: {type(failure).__name__}: {failure}"
-        problems = self.transport.exchange(message, "bind a plan")
-        if any(problems):
+        all_bound = all_true and all_true(failure is None)
+        if not all_bound and any(problems := self.transport.exchange(message, "bind a plan")):
             if plan:
                 plan.free()
             self.transport.return_tag(self.tag)

@@ -15,6 +15,7 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist.collectives import facts
+from hpcdist.collectives.plan import Collective
 from hpcdist.device import cuda_aware, paths
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.transport import mpi as transports
@@ -189,3 +190,16 @@ def test_ranks_that_share_a_gpu_while_others_are_idle_get_one_warning(comm, capl
             hpcdist.bcast(comm, cupy.zeros(count))
     assert ["call hpcdist.select_gpu()" in each for each in caplog.messages] == [True] * (RANK == 0)
     assert hpcdist.select_gpu() == cupy.cuda.Device().id == gpus.GPU.number
+
+
+@sample
+def test_a_plan_that_one_rank_cannot_bind_fails_on_all_and_can_be_retried(comm, memory, monkeypatch):
+    hpcdist.allreduce(comm, gpus.put(np.ones(5000, np.float32)), algorithm="ring")
+    x = gpus.put(np.ones(300, np.float32))
+    with monkeypatch.context() as patch:
+        if RANK == SIZE - 1:
+            patch.setattr(Collective, "bound", lambda *_: 1 / 0)
+        with pytest.raises(hpcdist.AgreedError, match=f"rank {SIZE - 1}: the buffers cannot be bound"):
+            hpcdist.allreduce(comm, x, algorithm="ring")
+    hpcdist.allreduce(comm, x, algorithm="ring")
+    assert x.tolist() == [SIZE] * 300
