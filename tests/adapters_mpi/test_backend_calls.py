@@ -15,6 +15,7 @@ from torch_models import COMM, LAST, RANK, SIZE
 
 from hpcdist.adapters.backend import messages, mpi_link, waiting
 from hpcdist.collectives.blocking import calls_of
+from hpcdist.mpi import large_messages
 from hpcdist.tuning.table import Bracket, Rule, Selection
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("world")]
@@ -207,7 +208,7 @@ def test_callbacks_may_wait_for_further_collectives():
 
 def test_messages_larger_than_a_c_int_use_a_derived_datatype(monkeypatch):
     monkeypatch.setattr(messages, "LARGEST_COUNT", 100)
-    monkeypatch.setattr(messages, "BLOCK", 64)
+    monkeypatch.setattr(large_messages, "LARGEST_COUNT", 100)
     sent = dist.isend(torch.arange(1001) + RANK, (RANK + 1) % SIZE)
     dist.recv(received := torch.empty(1001, dtype=torch.int64), (RANK - 1) % SIZE)
     sent.wait()

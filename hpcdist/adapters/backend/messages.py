@@ -6,7 +6,6 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from threading import Lock
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -16,10 +15,8 @@ from hpcdist.adapters.backend.tensors import check_on_cpu, readable, view, write
 from hpcdist.adapters.backend.waiting import FOREGROUND, Wait
 from hpcdist.adapters.backend.work import Work
 from hpcdist.executor.progress_thread import PROGRESS, PendingRun
-from hpcdist.transport.mpi import LARGEST_COUNT
+from hpcdist.mpi.large_messages import LARGEST_COUNT, as_bytes
 from hpcdist.util import watchdog
-
-BLOCK = 1 << 20  # bytes per element of the datatype for messages whose size overflows a C int
 
 
 class Messages:
@@ -146,12 +143,7 @@ class Message(Work):
 
 def _post(start: Callable[..., MPI.Request], tensor: torch.Tensor, peer: int, tag: int) -> MPI.Request:
     """Call MPI_Isend or MPI_Irecv on the bytes of a viewable tensor of any size."""
-    if tensor.nbytes <= LARGEST_COUNT:
+    if tensor.nbytes <= LARGEST_COUNT:  # saves the microsecond that a `with` block costs
         return start([view(tensor), MPI.BYTE], peer, tag)
-    blocks, rest = divmod(tensor.nbytes, BLOCK)
-    block: Any = MPI.BYTE.Create_contiguous(BLOCK)
-    whole = MPI.Datatype.Create_struct([blocks, rest], [0, blocks * BLOCK], [block, MPI.BYTE]).Commit()
-    request = start([view(tensor), 1, whole], peer, tag)
-    whole.Free()
-    block.Free()
-    return request
+    with as_bytes(view(tensor)) as content:
+        return start(content, peer, tag)
