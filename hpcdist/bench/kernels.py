@@ -291,7 +291,8 @@ command = options.subcommand(
     "Measure the memory bandwidth of each CUDA kernel relative to a device-to-device copy. Needs a GPU and CuPy.",
     _measure,
     options.sizes(
-        "1MiB,4MiB,16MiB,64MiB,256MiB,1GiB", words="Comma-separated sizes of each kernel's first array, e.g. 1MiB,1GiB."
+        "1MiB,4MiB,16MiB,64MiB,256MiB,1GiB",
+        description="Comma-separated sizes of each kernel's first array, e.g. 1MiB,1GiB.",
     ),
     options.rounds(30, "Number of rounds per kernel and size. A round times a device-to-device copy, then the kernel."),
     click.option(

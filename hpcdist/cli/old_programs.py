@@ -47,11 +47,11 @@ def _run(old: str, *arguments: object) -> NoReturn:
 
     The command runs in this process, because the process may be an MPI rank.
     """
-    words = [str(each) for each in arguments]
+    argv = [str(each) for each in arguments]
     show_deprecations()
-    warn_deprecated(old, f"hpcdist {shlex.join(words)}")
-    sys.argv[1:] = words  # reports record their command line
-    main.main(words, prog_name="hpcdist")
+    warn_deprecated(old, f"hpcdist {shlex.join(argv)}")
+    sys.argv[1:] = argv  # reports record their command line
+    main.main(argv, prog_name="hpcdist")
 
 
 def _run_bench(program: str, name: str, stem: Path | None, rest: Sequence[object]) -> NoReturn:

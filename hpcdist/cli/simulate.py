@@ -206,8 +206,8 @@ def _schedules(
     if traces:
         asked.check_chakra(wanted[0], topology)
     asked.check(wanted, topology)
-    play = asked.as_packets if topology.window else asked.as_flows
-    found = [play(name, place.network(topology)) for name in wanted]
+    simulate_with = asked.as_packets if topology.window else asked.as_flows
+    found = [simulate_with(name, place.network(topology)) for name in wanted]
     if traces:
         asked.write_chakra(wanted[0], topology, traces)
     return found

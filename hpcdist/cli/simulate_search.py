@@ -95,8 +95,8 @@ def _layout(step: StepConfig) -> dict[str, Any]:
 def _options(step: StepConfig) -> str:
     """Return the options that select the layout of `step` in place of --search."""
     plain = 1, ONE_F_ONE_B, NO_RECOMPUTE
-    words = [f"--{name.replace('_', '-')} {value}" for name, value in _layout(step).items() if value not in plain]
-    return " ".join(words + ["--shard-optimizer"] * step.shard_optimizer)
+    flags = [f"--{name.replace('_', '-')} {value}" for name, value in _layout(step).items() if value not in plain]
+    return " ".join(flags + ["--shard-optimizer"] * step.shard_optimizer)
 
 
 def print_layouts(found: Sequence[dict[str, Any]], cluster: str) -> None:

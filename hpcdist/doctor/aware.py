@@ -32,12 +32,12 @@ def check(job: Job) -> list[Finding]:
 
     The test runs on the first rank that has a GPU. Collective over `job.comm`.
     """
-    said = job.ask_rank_0("query MPI for CUDA support", lambda: claims(next(iter(libraries()), ""), os.environ))
+    reported = job.ask_rank_0("query MPI for CUDA support", lambda: claims(next(iter(libraries()), ""), os.environ))
     first = job.ask("detect GPUs", driver.gpus_present).index(True)
     verdict = job.ask("send device memory in a child process", lambda: cached_probe() if job.rank == first else None)[
         first
     ]
-    return [judge(said, verdict, _is_switched_off())]
+    return [judge(reported, verdict, _is_switched_off())]
 
 
 def _is_switched_off() -> bool:
@@ -50,16 +50,16 @@ def claims(path: str, environment: Mapping[str, str]) -> dict[str, bool]:
 
     The keys name the sources: an MPI query function, an environment variable or an MPI info key.
     """
-    said: dict[str, bool] = {}
+    reported: dict[str, bool] = {}
     built = query(path, "MPIX_Query_cuda_support")
     if built is not None:
-        said["MPIX_Query_cuda_support"] = bool(built)
+        reported["MPIX_Query_cuda_support"] = bool(built)
     if "MPICH_GPU_SUPPORT_ENABLED" in environment:
-        said["MPICH_GPU_SUPPORT_ENABLED"] = environment["MPICH_GPU_SUPPORT_ENABLED"] == "1"
+        reported["MPICH_GPU_SUPPORT_ENABLED"] = environment["MPICH_GPU_SUPPORT_ENABLED"] == "1"
     kinds = MPI.COMM_WORLD.Get_info().get("mpi_memory_alloc_kinds") or ""
     if "cuda" in kinds:  # absence is inconclusive: Open MPI lists memory kinds only if they were requested
-        said["mpi_memory_alloc_kinds"] = True
-    return said
+        reported["mpi_memory_alloc_kinds"] = True
+    return reported
 
 
 def cached_probe() -> Verdict | None:
@@ -80,14 +80,14 @@ def cached_probe() -> Verdict | None:
     return verdict
 
 
-def judge(said: Mapping[str, bool], verdict: Verdict | None, is_switched_off: bool = False) -> Finding:
+def judge(reported: Mapping[str, bool], verdict: Verdict | None, is_switched_off: bool = False) -> Finding:
     """Report whether MPI is CUDA-aware.
 
-    `verdict` is the result of a test send of GPU memory. It takes precedence over `said`, the support that the library
-    itself reports.
+    `verdict` is the result of a test send of GPU memory. It takes precedence over `reported`, the support that the
+    library itself reports.
     """
     claimed = (
-        ", ".join(f"{source} reports {'yes' if supported else 'no'}" for source, supported in said.items())
+        ", ".join(f"{source} reports {'yes' if supported else 'no'}" for source, supported in reported.items())
         or "the library does not report whether it supports CUDA"
     )
     if verdict is None:
@@ -103,7 +103,7 @@ def judge(said: Mapping[str, bool], verdict: Verdict | None, is_switched_off: bo
     found = f"{'yes' if verdict.aware else 'no'}, according to a test send of device memory ({verdict.how}); {claimed}"
     if verdict.aware:
         return Finding(OK, NAME, found)
-    promised = any(said.values())
+    promised = any(reported.values())
     return Finding(
         FAIL if promised else WARN,
         NAME,

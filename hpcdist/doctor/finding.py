@@ -56,8 +56,8 @@ def _wrapped(text: str, head: str) -> list[str]:
 def summary(findings: Sequence[Finding]) -> str:
     """Return the last line of the doctor's report, which counts the ok, warning, failed and skipped results."""
     count = Counter(finding.level for finding in findings)
-    words = {OK: "ok", WARN: "with warnings", FAIL: "failed", SKIP: "skipped"}
-    return f"{len(findings)} findings: " + ", ".join(f"{count[level]} {word}" for level, word in words.items())
+    labels = {OK: "ok", WARN: "with warnings", FAIL: "failed", SKIP: "skipped"}
+    return f"{len(findings)} findings: " + ", ".join(f"{count[level]} {word}" for level, word in labels.items())
 
 
 def listing(names: Iterable[object], most: int = 6) -> str:

@@ -40,13 +40,13 @@ def check(job: Job) -> list[Finding]:
     allocators = job.ask("read the allocator settings", lambda: unshareable(os.environ))
     tried = aware.check(job)
     peers, allocator = judge_peers(job, seen), judge_allocators(allocators)
-    asked, facts = paths.asked_for(paths.AUTO), facts_of(job, allocator, peers)
+    asked, support = paths.asked_for(paths.AUTO), path_support(job, allocator, peers)
     return [
         *tried,
         judge_gpu_assignment(job, seen),
         peers,
         allocator,
-        judge_path(asked, facts, importlib.util.find_spec("cupy") is not None),
+        judge_path(asked, support, importlib.util.find_spec("cupy") is not None),
     ]
 
 
@@ -148,7 +148,7 @@ def judge_allocators(settings: Sequence[Sequence[str]]) -> Finding:
     )
 
 
-def facts_of(job: Job, allocator: Finding, peers: Finding) -> paths.PathSupport:
+def path_support(job: Job, allocator: Finding, peers: Finding) -> paths.PathSupport:
     """Collect what decides how GPU data is sent: node count, CUDA IPC problems, and whether MPI is CUDA-aware.
 
     `allocator` and `peers` are the results of the allocator and peer-access checks. Collective over `job.comm`.
@@ -168,17 +168,17 @@ def facts_of(job: Job, allocator: Finding, peers: Finding) -> paths.PathSupport:
     )
 
 
-def judge_path(asked: str, facts: paths.PathSupport, cupy: bool) -> Finding:
+def judge_path(asked: str, support: paths.PathSupport, cupy: bool) -> Finding:
     """Report how hpcdist would send GPU data: through host memory, with CUDA-aware MPI or by peer access.
 
-    `asked` is the requested transfer path, `facts` describes what the job supports, and `cupy` tells whether CuPy is
+    `asked` is the requested transfer path, `support` describes what the job supports, and `cupy` tells whether CuPy is
     installed.
     """
     name = "device path"
     if not cupy:
         return Finding(SKIP, name, "CuPy is not installed, so device buffers are not available")
     try:
-        path, why = paths.decide(asked, facts)
+        path, why = paths.decide(asked, support)
     except ArgumentError as error:
         return Finding(FAIL, name, f"{paths.ENVIRONMENT}={asked}: {error}", "plans on device buffers raise this error")
     if path == paths.STAGED and asked == paths.AUTO:

@@ -142,35 +142,35 @@ class Job(RankPlacement):
         """Whether this rank is the lowest rank on its node."""
         return self.rank in self.heads
 
-    def ask(self, what: str, look: Callable[[], T]) -> list[T]:
-        """Call `look` on every rank and all-gather the results. Collective over `comm`.
+    def ask(self, what: str, query: Callable[[], T]) -> list[T]:
+        """Call `query` on every rank and all-gather the results. Collective over `comm`.
 
         Args:
             what: Description of the step, printed if a rank times out in it. Must be the same on all ranks.
-            look: Function to call. It may only communicate with ranks that are inside the same call.
+            query: Function to call. It may only communicate with ranks that are inside the same call.
 
         Returns:
-            The return value of `look` on each rank, indexed by rank.
+            The return value of `query` on each rank, indexed by rank.
 
         Raises:
-            AgreedError: On all ranks, if `look` raised on any rank. The message names those ranks.
+            AgreedError: On all ranks, if `query` raised on any rank. The message names those ranks.
             OutOfStep: If another rank has already left the check.
         """
         answer: Any = None
         problem = None
         with self.limit.busy(what):
             try:
-                answer = look()
+                answer = query()
             except Exception as error:
                 problem = format_exception(error)
         return self._allgather(what, answer, problem)
 
-    def ask_rank_0(self, what: str, look: Callable[[], T]) -> T:
-        """Call `look` on rank 0 and return its result on all ranks. Collective over `comm`.
+    def ask_rank_0(self, what: str, query: Callable[[], T]) -> T:
+        """Call `query` on rank 0 and return its result on all ranks. Collective over `comm`.
 
-        `what` describes the step for timeout messages. If `look` raises, all ranks raise `AgreedError`.
+        `what` describes the step for timeout messages. If `query` raises, all ranks raise `AgreedError`.
         """
-        return self.ask(what, lambda: look() if self.rank == 0 else None)[0]  # type: ignore[return-value]
+        return self.ask(what, lambda: query() if self.rank == 0 else None)[0]  # type: ignore[return-value]
 
     def close(self, problem: str | None) -> str | None:
         """Finish the current doctor check, and return all ranks' errors as one message, or None if there were none.

@@ -61,17 +61,17 @@ def singletons(problem: str) -> Finding:
     return Finding(FAIL, "launcher", problem, why, todo)
 
 
-def judge_size(size: int, hosts: int, said: launcher.Started | None) -> Finding:
+def judge_size(size: int, hosts: int, announced: launcher.Started | None) -> Finding:
     """Check that the MPI world's `size` is not below the number of processes that the launcher started.
 
-    `said` holds what the launcher's environment variables report, or None if no launcher was detected.
+    `announced` holds what the launcher's environment variables report, or None if no launcher was detected.
     """
-    if said is None and size == 1:
+    if announced is None and size == 1:
         return Finding(
             SKIP, "launcher", "single process without a launcher, so multi-rank checks cannot run; use the same "
             "launcher as for the real job, for example: srun --mpi=pmix hpcdist doctor",
         )  # fmt: skip
-    by, count = (said.launcher, said.processes) if said else ("an unknown launcher", size)
+    by, count = (announced.launcher, announced.processes) if announced else ("an unknown launcher", size)
     if size < count:
         return Finding(
             FAIL,
@@ -103,8 +103,8 @@ def judge_versions(versions: Sequence[Mapping[str, str]]) -> Finding:
     """Check that all ranks run the same software versions, and name the ranks that differ."""
     differing = [name for name in versions[0] if len({each[name] for each in versions}) > 1]
     if not differing:
-        words = ", ".join(f"{name} {number}" for name, number in versions[0].items() if name != "MPI")
-        return Finding(OK, "versions", words)
+        packages = ", ".join(f"{name} {number}" for name, number in versions[0].items() if name != "MPI")
+        return Finding(OK, "versions", packages)
     texts = []
     for name in differing:
         ranks: dict[str, list[int]] = {}

@@ -42,7 +42,7 @@ class HostMemory:
 def check(job: Job) -> list[Finding]:
     """Check the memory of each host, as seen by its lowest rank. Collective over `job.comm`."""
     answers = job.ask("read /dev/shm usage and memory limits", lambda: local_memory() if job.is_head else None)
-    hosts = {name: room for name, room in job.by_host(answers).items() if room}
+    hosts = {name: memory for name, memory in job.by_host(answers).items() if memory}
     ranks = {name: len(ranks) for name, ranks in zip(job.names, job.nodes, strict=True)}
     return [judge_memory(hosts), judge_shm(hosts, ranks), judge_leftovers(hosts), judge_locked(hosts)]
 
@@ -69,9 +69,9 @@ def judge_memory(hosts: Mapping[str, HostMemory]) -> Finding:
 def judge_shm(hosts: Mapping[str, HostMemory], ranks: Mapping[str, int]) -> Finding:
     """Check that each host has enough space in /dev/shm for its ranks, which otherwise crash with SIGBUS."""
     needed = {name: PER_RANK * ranks[name] for name in hosts}
-    closed = [name for name, room in hosts.items() if room.shm is None]
-    small = [f"{name}: {format_bytes(room.shm)} for {plural(ranks[name], 'rank')}"
-             for name, room in hosts.items() if room.shm is not None and room.shm < needed[name]]  # fmt: skip
+    closed = [name for name, memory in hosts.items() if memory.shm is None]
+    small = [f"{name}: {format_bytes(memory.shm)} for {plural(ranks[name], 'rank')}"
+             for name, memory in hosts.items() if memory.shm is not None and memory.shm < needed[name]]  # fmt: skip
     if closed or small:
         closed_text = f"not writable on {listing(closed)}" if closed else ""
         return Finding(
@@ -91,7 +91,7 @@ def judge_shm(hosts: Mapping[str, HostMemory], ranks: Mapping[str, int]) -> Find
 
 def judge_leftovers(hosts: Mapping[str, HostMemory]) -> Finding:
     """Warn if killed Open MPI jobs have left many files in /dev/shm, which a new job can collide with."""
-    found = [f"{name}: {room.leftovers}" for name, room in hosts.items() if room.leftovers > MAX_STALE_FILES]
+    found = [f"{name}: {memory.leftovers}" for name, memory in hosts.items() if memory.leftovers > MAX_STALE_FILES]
     if not found:
         return Finding(OK, "killed jobs", f"at most {MAX_STALE_FILES} stale Open MPI files in {SHM}")
     return Finding(
@@ -105,10 +105,10 @@ def judge_leftovers(hosts: Mapping[str, HostMemory]) -> Finding:
 
 def judge_locked(hosts: Mapping[str, HostMemory]) -> Finding:
     """Warn if a host with InfiniBand limits locked memory to less than half of its available memory."""
-    fast = {name: room for name, room in hosts.items() if room.devices}
+    fast = {name: memory for name, memory in hosts.items() if memory.devices}
     if not fast:
         return Finding(SKIP, "locked memory", f"no InfiniBand devices in {INFINIBAND}")
-    limits = {name: room.lockable for name, room in fast.items() if room.lockable is not None}
+    limits = {name: memory.lockable for name, memory in fast.items() if memory.lockable is not None}
     small = [f"{name}: {format_bytes(limit)}" for name, limit in limits.items() if limit < fast[name].available // 2]
     if small:
         return Finding(
@@ -119,5 +119,5 @@ def judge_locked(hosts: Mapping[str, HostMemory]) -> Finding:
             "set ulimit -l unlimited on the hosts: LimitMEMLOCK=infinity for slurmd, and "
             "PropagateResourceLimitsExcept=MEMLOCK in slurm.conf, so that the login node's limit is not inherited",
         )
-    devices = listing(device for room in fast.values() for device in room.devices)
+    devices = listing(device for memory in fast.values() for device in memory.devices)
     return Finding(OK, "locked memory", f"sufficient on {plural(len(fast), 'host')} with {devices}")

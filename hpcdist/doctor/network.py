@@ -178,14 +178,14 @@ def _between(job: Job, give_up: float) -> list[Finding]:
     hosts = len(job.names)
     if hosts == 1:
         return [Finding(SKIP, "between hosts", "one host only")]
-    rounds, words = plan(hosts)
+    rounds, description = plan(hosts)
     links: Links = {}
     for done, pairs in enumerate(rounds):
         if done and not job.ask_rank_0("check the time budget", lambda: time.monotonic() + SPARE < give_up):
-            words += f"; only {done} of {len(rounds)} rounds fit in the time budget (--network-seconds)"
+            description += f"; only {done} of {len(rounds)} rounds fit in the time budget (--network-seconds)"
             break
         links |= _round(job, pairs)
-    return judge_between(links, words)
+    return judge_between(links, description)
 
 
 def _round(job: Job, pairs: Sequence[tuple[int, int]]) -> Links:
@@ -220,16 +220,16 @@ def judge_inside(links: Mapping[str, Link]) -> Finding:
     return Finding(OK, name, f"{text}{f' on {len(links)} hosts' if len(links) > 1 else ''}")
 
 
-def judge_between(links: Links, words: str) -> list[Finding]:
+def judge_between(links: Links, description: str) -> list[Finding]:
     """Report inter-host link speeds, and warn about hosts and links with less than half of the median bandwidth.
 
-    `words` describes which pairs were measured.
+    `description` describes which pairs were measured.
     """
     slow_host_names = slow_hosts(links)
     healthy = {pair: link for pair, link in links.items() if not slow_host_names & set(pair)}
     usual = median(link.bandwidth for link in (healthy or links).values())
     slow = {pair: link for pair, link in healthy.items() if link.bandwidth < usual / 2}
-    text = f"{_text((healthy or links).values())}; {plural(len(links), 'link')} measured: {words}"
+    text = f"{_text((healthy or links).values())}; {plural(len(links), 'link')} measured: {description}"
     found = [_slow_host(host, _links_of(links, host), usual) for host in sorted(slow_host_names)]
     if slow:
         found.append(_slow_pairs(slow, usual))

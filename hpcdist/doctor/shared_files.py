@@ -57,12 +57,12 @@ def check_renames(job: Job, folder: Path, sees: Sequence[bool]) -> list[Finding]
         return [Finding(SKIP, "rename", "needs a second rank that can see the directory")]
     job.ask_rank_0("write a file", lambda: _replace(path, 0))
 
-    def look() -> ReadStats | None:
+    def read_file() -> ReadStats | None:
         if job.rank == 0:
             replace_often(path)
         return read_often(path) if job.rank in readers else None
 
-    answers = job.ask("replace and read a file concurrently", look)
+    answers = job.ask("replace and read a file concurrently", read_file)
     return [judge_renames({f"rank {rank} on {job.host(rank)}": seen for rank, seen in enumerate(answers) if seen})]
 
 
@@ -122,8 +122,8 @@ def judge_renames(readers: Mapping[str, ReadStats]) -> Finding:
 
     A missing or partial file is a failure. Stale file handles, or never seeing the final version, give a warning.
     """
-    broken = [f"{who}: {seen.missing} missing and {seen.torn} torn files in {seen.reads} reads"
-              for who, seen in readers.items() if seen.missing or seen.torn]  # fmt: skip
+    broken = [f"{reader}: {seen.missing} missing and {seen.torn} torn files in {seen.reads} reads"
+              for reader, seen in readers.items() if seen.missing or seen.torn]  # fmt: skip
     if broken:
         return Finding(
             FAIL,
@@ -133,8 +133,8 @@ def judge_renames(readers: Mapping[str, ReadStats]) -> Finding:
             "use a directory on a POSIX file system (Lustre, GPFS, NFS, BeeGFS), not an object store behind FUSE",
         )
     stale = [
-        f"{who}: {'stale file handles' if seen.last else 'saw only an old version'}"
-        for who, seen in readers.items()
+        f"{reader}: {'stale file handles' if seen.last else 'saw only an old version'}"
+        for reader, seen in readers.items()
         if seen.stale or not seen.last
     ]
     if stale:
@@ -167,7 +167,9 @@ def check_locks(job: Job, folder: Path, sees: Sequence[bool], mounts: Mapping[st
         taken = job.ask_rank_0("acquire file locks", lambda: {name: _take(folder, name, held) for name in LOCKS})
         tried = job.ask("try the locks that rank 0 holds", lambda: attempts(folder) if job.rank in others else None)
     answers = {f"rank {rank} on {job.host(rank)}": each for rank, each in enumerate(tried) if each}
-    return [judge_lock(name, taken[name], {who: got[name] for who, got in answers.items()}, mounts) for name in LOCKS]
+    return [
+        judge_lock(name, taken[name], {reader: got[name] for reader, got in answers.items()}, mounts) for name in LOCKS
+    ]
 
 
 # --- Acquiring locks ---
@@ -221,12 +223,12 @@ def judge_lock(name: str, taken: str, others: Mapping[str, str], mounts: Mapping
     """
     kind = listing(dict.fromkeys(map(str, mounts.values())), 3)
     errors = [f"rank 0: {taken}"] if taken != GRANTED else []
-    errors += [f"{who}: {text}" for who, text in others.items() if text not in (GRANTED, REFUSED)]
+    errors += [f"{reader}: {text}" for reader, text in others.items() if text not in (GRANTED, REFUSED)]
     if errors:
         return _finding(
             name, f"cannot be acquired. {listing(errors, 3)}; {kind}", "HDF5 cannot open files that it needs to lock"
         )
-    both = [who for who, text in others.items() if text == GRANTED]
+    both = [reader for reader, text in others.items() if text == GRANTED]
     if both:
         found = f"the lock held by rank 0 was also granted to {listing(both)}; {kind}"
         return _finding(name, found, "locks are local to each host")

@@ -128,13 +128,13 @@ def _routes(job: Job, mount: Mount) -> tuple[str, str, str]:
     return mount.server, interfaces.interface_for_host(mount.server) if mount.server else "", between
 
 
-def judge_routes(ways: Mapping[str, tuple[str, str, str]]) -> Iterator[Finding]:
+def judge_routes(routes: Mapping[str, tuple[str, str, str]]) -> Iterator[Finding]:
     """Report the interfaces used for file server and inter-host traffic, and note if they are the same.
 
-    `ways` maps each host to (file server, interface to the server, interface to another host). Yields nothing if no
+    `routes` maps each host to (file server, interface to the server, interface to another host). Yields nothing if no
     host has a route to a file server.
     """
-    known = {host: way for host, way in ways.items() if way[1]}
+    known = {host: route for host, route in routes.items() if route[1]}
     if not known:
         return
     server, by, between = next(iter(known.values()))

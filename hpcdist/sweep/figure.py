@@ -76,8 +76,8 @@ def leading(records: Sequence[Record]) -> list[Record]:
     points = grouped(ours, lambda record: (_case(record), record.nbytes)).values()
     fastest = [min(found, key=lambda record: record.time_us_p50) for found in points]
     names = {(record.algorithm, record.segment_nbytes) for record in fastest}
-    beside = set(map(_case, ours))
-    return [each for each in theirs if _case(each) in beside] + [
+    measured_cases = set(map(_case, ours))
+    return [each for each in theirs if _case(each) in measured_cases] + [
         each for each in ours if (each.algorithm, each.segment_nbytes) in names
     ]
 

@@ -335,18 +335,18 @@ class Bench:
         a wrong result are excluded.
         """
         wrong = {case.algorithm for case in self.cases if case.bad}
-        ours = [case for case in self.cases if not of_library(case.algorithm) and case.algorithm not in wrong]
-        medians = [float(np.median(self.seconds(case))) for case in ours]
+        planned = [case for case in self.cases if not of_library(case.algorithm) and case.algorithm not in wrong]
+        medians = [float(np.median(self.seconds(case))) for case in planned]
         fastest: dict[tuple[str, str], float] = {}
-        for case, median in zip(ours, medians, strict=True):
+        for case, median in zip(planned, medians, strict=True):
             against = case.placement, case.path
             fastest[against] = min(median, fastest.get(against, math.inf))
         ahead = {
             case.kind
-            for case, median in zip(ours, medians, strict=True)
+            for case, median in zip(planned, medians, strict=True)
             if median <= within * fastest[case.placement, case.path]
         }
-        return [case for case in ours if case.kind in ahead]
+        return [case for case in planned if case.kind in ahead]
 
     def _clear(self) -> None:
         self.buffers.fill(self.source, 0)

@@ -137,8 +137,8 @@ def _partners(size: int) -> Ints:
 
 def _ping_pong(size: int) -> list[Ints]:
     """Return the destinations for a two-step ping-pong between ranks 0 and 1, with -1 for idle ranks."""
-    nobody = np.full(size - 1, -1)
-    return [np.insert(nobody, 0, 1), np.insert(nobody, 1, 0)]
+    no_peer = np.full(size - 1, -1)
+    return [np.insert(no_peer, 0, 1), np.insert(no_peer, 1, 0)]
 
 
 def _exchange(comm: MPI.Intracomm, receivers: Ints) -> tuple[float, float]:
@@ -148,9 +148,9 @@ def _exchange(comm: MPI.Intracomm, receivers: Ints) -> tuple[float, float]:
     return small, max(0.0, large - small) / (LARGE - SMALL)
 
 
-def _seconds_of(comm: MPI.Intracomm, ways: Sequence[Steps], nbytes: int) -> list[float]:
-    """Return the seconds that each communication pattern in `ways` takes with messages of `nbytes`."""
-    programs = [_forwarding_program(comm, steps, nbytes) for steps in ways]
+def _seconds_of(comm: MPI.Intracomm, variants: Sequence[Steps], nbytes: int) -> list[float]:
+    """Return the seconds that each communication pattern in `variants` takes with messages of `nbytes`."""
+    programs = [_forwarding_program(comm, steps, nbytes) for steps in variants]
     seconds = _seconds(comm, programs)
     for program in programs:
         program.free()

@@ -82,10 +82,10 @@ def format_cost_model(model: dict[str, float | None]) -> str:
         "burst": (2**-10, "KiB"),
     }
     texts = []
-    for name, price in model.items():
+    for name, parameter in model.items():
         factor, unit = units[name.split("_")[-1]]
-        if price or (price is not None and not name.startswith("burst")):
-            texts.append(f"{name} {price * factor:.3g} {unit}")
+        if parameter or (parameter is not None and not name.startswith("burst")):
+            texts.append(f"{name} {parameter * factor:.3g} {unit}")
     return ", ".join(texts)
 
 

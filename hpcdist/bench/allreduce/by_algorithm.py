@@ -32,25 +32,25 @@ EXPLANATION = f"""\
 def tables(group: Group) -> Iterator[str]:
     """Yield the Markdown tables that compare the all-reduce algorithms on one virtual cluster."""
     names = cases(group)
-    ours = [name for name in names if name not in (RAW, LIBRARY, AUTO)]
+    algorithms = [name for name in names if name not in (RAW, LIBRARY, AUTO)]
     yield from ["Link utilization:", ""]
     yield from cells.table(group, [(case_label(name), _share(name)) for name in names])
     yield from ["Time in microseconds, followed by the ratio of measured to predicted time:", ""]
     yield from cells.table(group, [(case_label(name), _time(name)) for name in names])
-    verdicts = [(f"{CLAIMED} vs {what}", cell) for what, cell in _verdicts(ours)] if CLAIMED in ours else []
+    verdicts = [(f"{CLAIMED} vs {what}", cell) for what, cell in _verdicts(algorithms)] if CLAIMED in algorithms else []
     columns = [
         *verdicts,
         ("auto's choice", cells.chosen(OPEN_MPI)),
-        ("auto / fastest algorithm", lambda point: over_fastest(point, ours)),
+        ("auto / fastest algorithm", lambda point: over_fastest(point, algorithms)),
         (f"auto / {OPEN_MPI}", cells.over_own(OPEN_MPI, AUTO)),
         ("CPU load, raw TCP", lambda point: cells.percent(point.cores(LIMIT))),
         ("refill, raw TCP", lambda point: cells.percent(point.refill(LIMIT))),
         ("rounds", lambda point: str(point.rounds)),
     ]
     yield from cells.table(group, columns)
-    errors = {name: error(group.points, [name]) for name in ours}
+    errors = {name: error(group.points, [name]) for name in algorithms}
     per_algorithm = ", ".join(f"{name} {found:.0%}" for name, found in errors.items() if found is not None)
-    overall = error(group.points, ours)
+    overall = error(group.points, algorithms)
     if overall is not None:
         yield from [f"Cost model error, the median of |measured / predicted - 1|: {overall:.0%}; {per_algorithm}.", ""]
 
@@ -81,23 +81,23 @@ def error(points: Iterable[Point], names: Sequence[str]) -> float | None:
     return median(abs(each.median - 1) for each in found if each) if any(found) else None
 
 
-def verdict(ours: float, others: Iterable[float]) -> str:
-    """Return "wins", "loses" or "even" for the time `ours` against the fastest of `others`."""
-    ratio = ours / min(others)
+def verdict(time: float, others: Iterable[float]) -> str:
+    """Return "wins", "loses" or "even" for `time` against the fastest of `others`."""
+    ratio = time / min(others)
     return "wins" if ratio < 1 - EVEN else "loses" if ratio > 1 + EVEN else "even"
 
 
-def _verdicts(ours: Sequence[str]) -> Iterator[tuple[str, Cell]]:
+def _verdicts(algorithms: Sequence[str]) -> Iterator[tuple[str, Cell]]:
     """Yield table columns that say whether the binary-blocks algorithm wins, loses or ties against the others.
 
-    It is compared with the classic algorithms (ring, halving-doubling, recursive doubling) and with all of `ours`, by
-    measured and by predicted time.
+    It is compared with the classic algorithms (ring, halving-doubling, recursive doubling) and with all of
+    `algorithms`, by measured and by predicted time.
     """
     kinds: Sequence[tuple[str, Callable[[Point], dict[str, float]]]] = (
         ("measured", measured),
         ("predicted", predicted_times),
     )
-    for among, others in (("classics", CLASSICS), ("all", ours)):
+    for among, others in (("classics", CLASSICS), ("all", algorithms)):
         for kind, times in kinds:
             yield f"{among}, {kind}", partial(_claim, others, times)
 
@@ -119,10 +119,10 @@ def predicted_times(point: Point) -> dict[str, float]:
     return {case: median(row.predicted[case] for row in point.rows if case in row.predicted) for case in first}
 
 
-def over_fastest(point: Point, ours: Sequence[str]) -> str:
-    """Format the time of "auto" divided by that of the fastest algorithm in `ours`, with that algorithm's name."""
+def over_fastest(point: Point, algorithms: Sequence[str]) -> str:
+    """Format the time of "auto" divided by that of the fastest of `algorithms`, with that algorithm's name."""
     times = measured(point)
-    available = [name for name in ours if name in times]
+    available = [name for name in algorithms if name in times]
     if not available or AUTO not in times:
         return "-"
     fastest = min(available, key=times.__getitem__)

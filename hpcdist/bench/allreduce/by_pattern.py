@@ -84,6 +84,6 @@ def _plan(library: str, name: str, point: Point) -> str:
     return cells.ratio(point.within(library, addressed(PLAN, name), addressed(CALL, name)), PLAN_OVER_CALL, "low")
 
 
-def _across_jobs(home: str, library: str, name: str, point: Point) -> str:
-    sides = Side(home, addressed(CALL, name)), Side(library, addressed(LIBRARY, name))
+def _across_jobs(mpi_name: str, library: str, name: str, point: Point) -> str:
+    sides = Side(mpi_name, addressed(CALL, name)), Side(library, addressed(LIBRARY, name))
     return cells.ratio(WRONG if any(point.wrong(side.case, side.peer) for side in sides) else ratio(point.rows, *sides))

@@ -153,13 +153,15 @@ class SizeCases(InterleavedCases):
         if name == COPY:
             target = on_all(self.comm, lambda: np.ones_like(array))
             return Case(name, partial(np.copyto, target, array), numbers, array, target, copies=True)
-        ways: dict[str, Callable[[], object]] = {
+        variants: dict[str, Callable[[], object]] = {
             # Pass the datatype explicitly; otherwise mpi4py infers it on every call.
             LIBRARY: partial(self.comm.Allreduce, MPI.IN_PLACE, [array, MPI.FLOAT]),
             CALL: partial(calls.allreduce, self.comm, array),
         }
         return (
-            Case(name, ways[name], numbers, array, array) if name in ways else self._plan(name, "float32", False, name)
+            Case(name, variants[name], numbers, array, array)
+            if name in variants
+            else self._plan(name, "float32", False, name)
         )
 
     def _call(self, name: str, side: str, variant: str) -> Case:
@@ -177,8 +179,8 @@ class SizeCases(InterleavedCases):
         if side == PLAN:
             plan = calls.plan(comm, array)
             return Case(name, plan, numbers, array, array, plan=plan)
-        library, ours = partial(comm.Allreduce, MPI.IN_PLACE), partial(calls.allreduce, comm)
-        return self._patterns.case(name, variant, library if side == LIBRARY else ours)
+        library, blocking = partial(comm.Allreduce, MPI.IN_PLACE), partial(calls.allreduce, comm)
+        return self._patterns.case(name, variant, library if side == LIBRARY else blocking)
 
     @cached_property
     def _patterns(self) -> CallPatterns:

@@ -137,9 +137,9 @@ def number(found: Spread | None) -> str:
     return digits(found.median)
 
 
-def bold(words: str, missed: bool) -> str:
-    """Return `words` in Markdown bold if `missed` is true. Reports use bold to mark a missed performance target."""
-    return f"**{words}**" if missed else words
+def bold(text: str, missed: bool) -> str:
+    """Return `text` in Markdown bold if `missed` is true. Reports use bold to mark a missed performance target."""
+    return f"**{text}**" if missed else text
 
 
 def _placeholder(found: Spread | None) -> str:

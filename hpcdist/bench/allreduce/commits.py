@@ -83,7 +83,7 @@ def commits(old: str, folder: Path) -> list[Peer]:
         _build_extensions(folder / OLD)
     shutil.copytree(ROOT / "hpcdist", folder / NEW / "hpcdist", ignore=shutil.ignore_patterns("__pycache__"))
     versions = {OLD: commit, NEW: git("describe", "--always", "--dirty", "--exclude=*").decode().strip()}
-    return [Peer(name, Path(sys.executable), words, folder / name) for name, words in versions.items()]
+    return [Peer(name, Path(sys.executable), version, folder / name) for name, version in versions.items()]
 
 
 def _build_extensions(source: Path) -> None:

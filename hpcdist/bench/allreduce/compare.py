@@ -52,18 +52,18 @@ class Point:
         """The library whose own all-reduce was fastest, or None if none was measured."""
         return best(self.rows, LIBRARY)
 
-    def home(self, case: str) -> Side | None:
+    def fastest_side(self, case: str) -> Side | None:
         """Return the MPI library on top of which hpcdist's all-reduce variant `case` ran fastest, or None."""
         return best(self.rows, case)
 
-    def beside_best(self, case: str) -> Spread | None:
+    def over_best(self, case: str) -> Spread | None:
         """Return the time of hpcdist's variant `case` divided by that of the fastest library's own all-reduce.
 
         hpcdist's time is taken from the MPI library on top of which it ran fastest.
         """
         if self.wrong(case):
             return WRONG
-        ours = self.home(case)
+        ours = self.fastest_side(case)
         return ratio(self.rows, ours, self.rival) if ours and self.rival else None
 
     def at_address(self, name: str) -> Spread | None:
@@ -113,15 +113,15 @@ class Point:
             return WRONG
         return ratio(self.rows, Side(peer, case), Side(peer, other))
 
-    def at_home(self, case: str, other: str) -> Spread | None:
+    def on_fastest_mpi(self, case: str, other: str) -> Spread | None:
         """Return the time of the operation `case` divided by that of the operation `other`.
 
         Both times come from the MPI library on top of which `case` ran fastest.
         """
         if self.wrong(case):
             return WRONG
-        home = self.home(case)
-        return self.within(home.peer, case, other) if home else None
+        side = self.fastest_side(case)
+        return self.within(side.peer, case, other) if side else None
 
     def us(self, side: Side) -> Spread | None:
         """Return microseconds per call for `side`, a (library, operation) pair, as a median and range over rounds."""
@@ -145,12 +145,12 @@ class Point:
         ]
         return Spread.of(values) if values else None
 
-    def share_at_home(self, case: str) -> Spread | None:
+    def share_on_fastest_mpi(self, case: str) -> Spread | None:
         """Return the fraction of the link rate that hpcdist's variant `case` achieved on its fastest MPI library."""
         if self.wrong(case):
             return WRONG
-        home = self.home(case)
-        return self.share(home) if home else None
+        side = self.fastest_side(case)
+        return self.share(side) if side else None
 
     def cores(self, side: Side | None) -> float | None:
         """Return the fraction of all CPU cores that was busy while `side`, a (library, operation) pair, was timed.

@@ -39,8 +39,8 @@ def node(group: Group) -> Figure:
     """Plot hpcdist's time relative to the fastest library and to memcpy, with 10th to 90th percentile bands."""
     grid = charts.panels(2, PANEL, MARGIN)
     kinds = {"ordinary arrays": AUTO, "registered arrays": REGISTERED}
-    over_best = {name: methodcaller("beside_best", case) for name, case in kinds.items()}
-    copy = {name: methodcaller("at_home", case, COPY) for name, case in kinds.items()}
+    over_best = {name: methodcaller("over_best", case) for name, case in kinds.items()}
+    copy = {name: methodcaller("on_fastest_mpi", case, COPY) for name, case in kinds.items()}
     for axes, what, values in zip(
         grid.flat, ("fastest library's time", "memcpy time (all ranks)"), (over_best, copy), strict=True
     ):
@@ -55,7 +55,7 @@ def node(group: Group) -> Figure:
 def network(group: Group) -> Figure:
     """Plot the link utilization of hpcdist, raw TCP and each library."""
     libraries = {name: _share_of(Side(name, LIBRARY)) for name in group.libraries}
-    return _shares(group, {"hpcdist": lambda p: p.share_at_home(AUTO), **libraries})
+    return _shares(group, {"hpcdist": lambda p: p.share_on_fastest_mpi(AUTO), **libraries})
 
 
 def algorithms(group: Group) -> Figure:

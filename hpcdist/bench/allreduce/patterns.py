@@ -69,14 +69,14 @@ def local_pairs(part: AllreducePart) -> tuple[tuple[str, str], ...]:
     return PAIRS
 
 
-def _command_words(context: click.Context, option: click.Parameter, text: str | None) -> list[str]:
+def _split_command(context: click.Context, option: click.Parameter, text: str | None) -> list[str]:
     try:
-        words = shlex.split(text or "")
+        argv = shlex.split(text or "")
     except ValueError as error:
         raise click.BadParameter(f"cannot split {text!r} into words: {error}") from None
-    if words and not shutil.which(words[0]):
-        raise click.BadParameter(f"{words[0]} is not in PATH")
-    return words
+    if argv and not shutil.which(argv[0]):
+        raise click.BadParameter(f"{argv[0]} is not in PATH")
+    return argv
 
 
 def _begin_with_own_library(draft: Draft[AllreducePart]) -> tuple[AllreducePart, list[Peer]]:
@@ -147,7 +147,7 @@ command = peer_report.peer_subcommand(
     click.option(
         "--launcher",
         metavar="COMMAND",
-        callback=_command_words,
+        callback=_split_command,
         help='Start the jobs on this machine with COMMAND -n RANKS, e.g. "srun --mpi=pmix". They then use only the MPI '
         "library of the current environment, instead of --peers.",
     ),

@@ -82,11 +82,11 @@ OPTIONS = together(
 )
 
 
-def peer_subcommand(name: str, words: str, measure: Callable[..., None], *given: Callable) -> click.Command:
+def peer_subcommand(name: str, description: str, measure: Callable[..., None], *given: Callable) -> click.Command:
     """Build an all-reduce benchmark subcommand, adding the options that select the libraries to compare with.
 
     The subcommand calls `measure` with the report being written, the selected libraries and the other option values.
-    `words` is the help text, and `given` are the subcommand's own click options.
+    `description` is the help text, and `given` are the subcommand's own click options.
     """
 
     def with_peers(
@@ -94,4 +94,4 @@ def peer_subcommand(name: str, words: str, measure: Callable[..., None], *given:
     ) -> None:
         measure(draft.asked(asked), PeerSelection(environments, torch, peers), **asked)
 
-    return options.subcommand(KIND, name, words, with_peers, *given, OPTIONS)
+    return options.subcommand(KIND, name, description, with_peers, *given, OPTIONS)

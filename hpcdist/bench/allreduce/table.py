@@ -82,8 +82,8 @@ TABLES_OF_THE_NETWORK = "- The selection tables for `auto` were tuned on Open MP
 def text(report: Report, figures: Mapping[str, str] | None = None) -> str:
     """Render the all-reduce report as Markdown. `figures` maps figure names, such as "node-2", to image files."""
     judgements = [part.judgement for part in report.parts.values() if part.judgement]
-    versions = {peer: words for part in report.parts.values() for peer, words in part.peers.items()}
-    body = [f"- {peer}: {words}" for peer, words in versions.items()]
+    versions = {peer: version for part in report.parts.values() for peer, version in part.peers.items()}
+    body = [f"- {peer}: {version}" for peer, version in versions.items()]
     body += ["", EXPLANATION, *_groups(report.rows, figures or {}), *_tuning_accuracy(judgements)]
     return page.page(
         "All-reduce compared with MPI libraries and Gloo",
@@ -159,13 +159,13 @@ def _node(group: Group) -> Iterator[str]:
     yield from _verdict(group, REGISTERED, "registered")
     yield ""
     columns: Sequence[Column] = (
-        ("hpcdist / best", lambda p: cells.ratio(p.beside_best(AUTO))),
-        ("hpcdist ran on", lambda p: cells.peer(p.home(AUTO))),
+        ("hpcdist / best", lambda p: cells.ratio(p.over_best(AUTO))),
+        ("hpcdist ran on", lambda p: cells.peer(p.fastest_side(AUTO))),
         ("best library", lambda p: cells.peer(p.rival)),
-        ("registered / best", lambda p: cells.ratio(p.beside_best(REGISTERED))),
-        ("registered / memcpy", lambda p: cells.ratio(p.at_home(REGISTERED, COPY), None)),
-        ("registered / ordinary", lambda p: cells.ratio(p.at_home(REGISTERED, AUTO), None)),
-        ("blocking call / plan", lambda p: cells.ratio(p.at_home(CALL, AUTO), None)),
+        ("registered / best", lambda p: cells.ratio(p.over_best(REGISTERED))),
+        ("registered / memcpy", lambda p: cells.ratio(p.on_fastest_mpi(REGISTERED, COPY), None)),
+        ("registered / ordinary", lambda p: cells.ratio(p.on_fastest_mpi(REGISTERED, AUTO), None)),
+        ("blocking call / plan", lambda p: cells.ratio(p.on_fastest_mpi(CALL, AUTO), None)),
         ("rounds", lambda p: str(p.rounds)),
     )
     yield from cells.table(group, columns)
@@ -184,7 +184,7 @@ def _per_library(group: Group) -> Iterator[str]:
 
 def _verdict(group: Group, case: str, name: str) -> Iterator[str]:
     """Yield a line that counts the sizes at which hpcdist's variant `case` beats or ties the fastest library."""
-    found = [point.beside_best(case) for point in group.points]
+    found = [point.over_best(case) for point in group.points]
     medians = [each.median for each in found if each and each is not WRONG]
     kept, faster = sum(median <= TIE for median in medians), sum(median < 1 / TIE for median in medians)
     summary = [f"faster at {faster}", f"a tie at {kept - faster}"]
@@ -241,19 +241,19 @@ def _network(group: Group) -> Iterator[str]:
     yield from _verdict(group, AUTO, "hpcdist")
     yield ""
     columns: list[Column] = [
-        ("hpcdist / best", lambda p: cells.ratio(p.beside_best(AUTO))),
-        ("hpcdist ran on", lambda p: cells.peer(p.home(AUTO))),
-        ("algorithm", lambda p: p.chosen(home.peer) if (home := p.home(AUTO)) else "-"),
+        ("hpcdist / best", lambda p: cells.ratio(p.over_best(AUTO))),
+        ("hpcdist ran on", lambda p: cells.peer(p.fastest_side(AUTO))),
+        ("algorithm", lambda p: p.chosen(side.peer) if (side := p.fastest_side(AUTO)) else "-"),
         ("best library", lambda p: cells.peer(p.rival)),
-        ("utilization, hpcdist", lambda p: cells.share(p.share_at_home(AUTO))),
+        ("utilization, hpcdist", lambda p: cells.share(p.share_on_fastest_mpi(AUTO))),
         ("utilization, raw TCP", lambda p: cells.share(p.share(LIMIT))),
     ]
     columns += [(f"utilization, {name}", cells.share_of(name)) for name in group.libraries]
     columns += [
         ("CPU load, raw TCP", lambda p: cells.percent(p.cores(LIMIT))),
-        ("CPU load, hpcdist", lambda p: cells.percent(p.cores(p.home(AUTO)))),
+        ("CPU load, hpcdist", lambda p: cells.percent(p.cores(p.fastest_side(AUTO)))),
         ("CPU load, best", lambda p: cells.percent(p.cores(p.rival))),
-        ("refill, hpcdist", lambda p: cells.percent(p.refill(p.home(AUTO)))),
+        ("refill, hpcdist", lambda p: cells.percent(p.refill(p.fastest_side(AUTO)))),
         ("refill, best", lambda p: cells.percent(p.refill(p.rival))),
         ("rounds", lambda p: str(p.rounds)),
     ]

@@ -153,14 +153,14 @@ def _table(rows: Sequence[AsynchronyResult], plain: Sequence[AsynchronyResult]) 
         groups.setdefault((row.way, row.case), []).append(row)
     wanted = min(row.accuracy for row in [row for row in rows if row.case == ALONE] or rows) - 0.01
     on_hosts, lines = bool(rows[0].nbytes), []
-    for (way, case), runs in groups.items():
+    for (preset, case), runs in groups.items():
         stale = mean(np.average(range(len(row.behind)), weights=row.behind) for row in runs)
         failures = f" ({runs[0].deaths} killed)" if runs[0].deaths else ""
-        line = [way, LABELS.get(case, case) + failures, str(len(runs))]
+        line = [preset, LABELS.get(case, case) + failures, str(len(runs))]
         line += [f"{100 * mean(row.accuracy for row in runs):.2f} %", _accuracy_gain(runs, plain)]
         line += [str(min(row.merges for row in runs)), f"{stale:.2f}"]
         if on_hosts:
-            time, usual = _time(runs, wanted), _time(groups.get((way, ALONE), []), wanted)
+            time, usual = _time(runs, wanted), _time(groups.get((preset, ALONE), []), wanted)
             line.append(f"{digits(time)} s" if time else "-")
             line.append(f"{time / usual * mean(row.capacity for row in runs):.2f}" if time and usual else "-")
             line += [f"{100 * mean(row.goodput for row in runs):.0f} %", _bytes(runs, plain)]
@@ -188,13 +188,13 @@ def draw(folder: Path, report: saved.Report[Part]) -> list[Path]:
         return []
     grid = charts.panels(len(ways), (4.2, 1.6), (1.5, 0.6))
     cases = list(CASES.values())
-    for axes, way in zip(grid.flat, ways, strict=False):
-        for row in (row for row in rows if row.way == way):
+    for axes, preset in zip(grid.flat, ways, strict=False):
+        for row in (row for row in rows if row.way == preset):
             place, count = cases.index(row.case), sum(row.behind)
             shares = [each / count for each in row.behind]
             at = [versions + 0.2 * (place - 1.5) for versions in range(len(shares))]
             axes.bar(at, shares, 0.2, label=LABELS[row.case], color=charts.COLOURS[place])
-        axes.set_title(way, fontsize="medium")
+        axes.set_title(preset, fontsize="medium")
         axes.set_xlabel("staleness [model versions]")
         axes.set_xlim(-0.6, max(3, *(len(row.behind) for row in rows)) - 0.4)
         axes.xaxis.get_major_locator().set_params(integer=True)
@@ -232,25 +232,25 @@ def _measure(
     where += f", {Path(data).name}" * (data != "teacher")
     where += f", {epochs} epochs in batches of {batch}" + f", steps of {digits(1e3 * step)} ms" * (not here)
 
-    def trials(part: Part, way: str, place: Hosts | None) -> None:
+    def trials(part: Part, preset: str, place: Hosts | None) -> None:
         for seed, case in product(range(seeds), cases):
-            click.echo(f"{way}, {LABELS[CASES[case]]}, seed {seed} ...", err=True)
-            settings = {"data": data, "batch": batch, "epochs": epochs, "seed": seed, **WAYS[way]}
+            click.echo(f"{preset}, {LABELS[CASES[case]]}, seed {seed} ...", err=True)
+            settings = {"data": data, "batch": batch, "epochs": epochs, "seed": seed, **WAYS[preset]}
             deaths = period if case in ("killed", "both") else 0.0
             trial = Trial(settings, hosts, step, case in ("slow", "both"), deaths, seconds)
-            found = run(place, trial, partial(AsynchronyResult, where, way, CASES[case], seed, hosts, batch, epochs))
+            found = run(place, trial, partial(AsynchronyResult, where, preset, CASES[case], seed, hosts, batch, epochs))
             if isinstance(found, str):
-                draft.miss(part, f"{way}, {LABELS[CASES[case]]}, seed {seed}: {found}")
+                draft.miss(part, f"{preset}, {LABELS[CASES[case]]}, seed {seed}: {found}")
             else:
                 part.rows.append(found)
             draft.write()
 
-    for way in ways:
-        part = draft.start_here(f"{way} ({', '.join(cases)}), {where}")
+    for preset in ways:
+        part = draft.start_here(f"{preset} ({', '.join(cases)}), {where}")
         if network:
-            draft.on_hosts(part, network, name, partial(trials, part, way))
+            draft.on_hosts(part, network, name, partial(trials, part, preset))
         else:
-            trials(part, way, None)
+            trials(part, preset, None)
 
 
 command = options.subcommand(

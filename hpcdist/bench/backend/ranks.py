@@ -62,11 +62,11 @@ def together(call: Callable[[], object]) -> float:
 
 def compare(operation: str, samples: Mapping[str, Sample], count: int) -> BackendResult:
     """Take `count` rounds of samples after a warm-up, and compare the backends' times and first results. Collective."""
-    checksums = {way: sample()[1] for way, sample in samples.items()}
+    checksums = {variant: sample()[1] for variant, sample in samples.items()}
     agrees = not _reduced(not abs(checksums[OURS] - checksums[THEIRS]) <= 1e-3 * abs(checksums[THEIRS]))
-    times = {way: [seconds for seconds, _ in found] for way, found in rounds(samples, range(count)).items()}
+    times = {variant: [seconds for seconds, _ in found] for variant, found in rounds(samples, range(count)).items()}
     ratio = Spread.of([ours / theirs for ours, theirs in zip(times[OURS], times[THEIRS], strict=True)])
-    return BackendResult(operation, {way: Spread.of(each) for way, each in times.items()}, ratio, agrees)
+    return BackendResult(operation, {variant: Spread.of(each) for variant, each in times.items()}, ratio, agrees)
 
 
 # --- collectives ---
@@ -92,7 +92,7 @@ def _call_sample(name: str, nbytes: int, is_async: bool, group: Any) -> tuple[fl
 def _calls(groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
     names = "all_reduce", "all_gather_single", "reduce_scatter_single"
     for is_async, name, nbytes in product((False, True), names, SIZES):
-        samples = {way: partial(_call_sample, name, nbytes, is_async, group) for way, group in groups.items()}
+        samples = {variant: partial(_call_sample, name, nbytes, is_async, group) for variant, group in groups.items()}
         yield f"`{name}`, {format_bytes(nbytes)}{', `async_op`' * is_async}", dict(samples)
 
 
@@ -120,15 +120,18 @@ def _decode_sample(blocks: Sequence[nn.Module], group: Any) -> tuple[float, floa
 
 def _decoding(groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
     shards = _blocks(4 * WIDTH // dist.get_world_size())
-    ways = {ALONE: None, **groups}
-    yield "decoding, with `all_reduce`", {way: partial(_decode_sample, shards, ways[way]) for way in ways}
+    variants = {ALONE: None, **groups}
+    yield (
+        "decoding, with `all_reduce`",
+        {variant: partial(_decode_sample, shards, variants[variant]) for variant in variants},
+    )
     samples: dict[str, Sample] = {}
-    for way, group in groups.items():
+    for variant, group in groups.items():
         # DTensor's caches would take two unnamed meshes for one, and use the first one's group for both.
-        mesh = DeviceMesh.from_group(group, "cpu", mesh_dim_names=(way,))
+        mesh = DeviceMesh.from_group(group, "cpu", mesh_dim_names=(variant,))
         plan = {"0": ColwiseParallel(), "2": RowwiseParallel()}
         blocks = [parallelize_module(each, mesh, plan) for each in _blocks(4 * WIDTH // mesh.size() * mesh.size())]
-        samples[way] = partial(_decode_sample, blocks, None)
+        samples[variant] = partial(_decode_sample, blocks, None)
     yield "decoding, with `parallelize_module`", samples
 
 
@@ -154,7 +157,7 @@ def _ddp_sample(group: Any) -> Sample:
 
 
 def _training(groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
-    yield "training", {way: _ddp_sample(group) for way, group in {ALONE: None, **groups}.items()}
+    yield "training", {variant: _ddp_sample(group) for variant, group in {ALONE: None, **groups}.items()}
 
 
 def _trainer(groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:

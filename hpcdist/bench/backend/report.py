@@ -63,7 +63,8 @@ HEAD = ("operation", ALONE, "Gloo", OURS, "hpcdist time / Gloo time")
 def _lines(rows: Sequence[BackendResult]) -> Iterator[list[str]]:
     for row in rows:
         took = [
-            f"{1e3 * row.seconds[way].median:.4g} ms" if way in row.seconds else "" for way in (ALONE, THEIRS, OURS)
+            f"{1e3 * row.seconds[variant].median:.4g} ms" if variant in row.seconds else ""
+            for variant in (ALONE, THEIRS, OURS)
         ]
         yield [row.operation, *took, f"{row.ratio.median:.2f} ({row.ratio.low:.2f} to {row.ratio.high:.2f})"]
 

@@ -89,16 +89,16 @@ def main() -> None:
     """Join the Gloo process group and serve commands until stdin is closed."""
     answers = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)  # keep library output out of the reply stream
-    who = json.loads(sys.stdin.readline())
+    rank_info = json.loads(sys.stdin.readline())
     torch.set_num_threads(1)
     dist.init_process_group(
         "gloo",
-        init_method=f"tcp://{who['address']}:{who['port']}",
-        rank=who["rank"],
-        world_size=who["size"],
+        init_method=f"tcp://{rank_info['address']}:{rank_info['port']}",
+        rank=rank_info["rank"],
+        world_size=rank_info["size"],
         timeout=timedelta(minutes=5),
     )
-    state = mapped(Path(who["folder"]))
+    state = mapped(Path(rank_info["folder"]))
     for values in state.values():
         values[:: mmap.PAGESIZE // 8].sum()  # fault the pages in, so that the first save does not pay for it
     print(json.dumps({"version": torch.__version__}), file=answers)

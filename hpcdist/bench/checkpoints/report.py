@@ -105,7 +105,7 @@ Report = saved.Report[Part]
 def present(saves: Iterable[Save]) -> list[str]:
     """Return the names of the save methods that occur in `saves`, in the order in which the report shows them."""
     found = {save.way for save in saves}
-    return [way for way in MEANING if way in found]
+    return [method for method in MEANING if method in found]
 
 
 EXPLANATION = f"""\
@@ -162,18 +162,18 @@ FIGURES: Sequence[tuple[str, Callable[[Save], str]]] = (
 
 def _saves(saves: Sequence[Save]) -> Iterator[str]:
     """Yield the save tables for one rank count, with a row per size and a column per method."""
-    ways = present(saves)
+    methods = present(saves)
     sizes = list(dict.fromkeys(save.nbytes for save in saves))
     for title, cell in FIGURES:
         yield from [f"## {saves[0].ranks} ranks: {title[0].lower()}{title[1:]}", ""]
-        lines = [_size(nbytes, {s.way: s for s in saves if s.nbytes == nbytes}, ways, cell) for nbytes in sizes]
-        yield from page.rows(["state", "shards", "rounds", *ways], lines)
+        lines = [_size(nbytes, {s.way: s for s in saves if s.nbytes == nbytes}, methods, cell) for nbytes in sizes]
+        yield from page.rows(["state", "shards", "rounds", *methods], lines)
 
 
-def _size(nbytes: int, found: dict[str, Save], ways: Sequence[str], cell: Callable[[Save], str]) -> list[str]:
-    any_way = found[RAW]
-    cells = [cell(found[way]) if way in found else "-" for way in ways]
-    return [format_bytes(nbytes), str(any_way.writers), str(any_way.rounds), *cells]
+def _size(nbytes: int, found: dict[str, Save], methods: Sequence[str], cell: Callable[[Save], str]) -> list[str]:
+    raw = found[RAW]
+    cells = [cell(found[method]) if method in found else "-" for method in methods]
+    return [format_bytes(nbytes), str(raw.writers), str(raw.rounds), *cells]
 
 
 def _loads(loads: Sequence[Load]) -> Iterator[str]:
@@ -210,13 +210,14 @@ def draw(folder: Path, report: Report) -> list[Path]:
     grid = charts.panels(2 * len(numbers), (4.4, 3.0), (2.2, 0.4), sharex=True, sharey="col")
     for (share, blocking), ranks in zip(grid, numbers, strict=True):
         for axes, value in ((share, lambda each: each.share), (blocking, lambda each: each.blocking)):
-            ways = {
-                way: sorted(
-                    ((e.nbytes, value(e)) for e in saves if (e.way, e.ranks) == (way, ranks)), key=lambda pair: pair[0]
+            methods = {
+                method: sorted(
+                    ((e.nbytes, value(e)) for e in saves if (e.way, e.ranks) == (method, ranks)),
+                    key=lambda pair: pair[0],
                 )
-                for way in present(saves)
+                for method in present(saves)
             }
-            charts.draw(axes, ways, RAW)
+            charts.draw(axes, methods, RAW)
         share.set_title(f"{ranks} rank{'s' if ranks > 1 else ''}", fontsize="medium", loc="left")
         share.set_ylabel("speed relative to raw files")
         share.yaxis.set_major_formatter(PercentFormatter(1, decimals=0))

@@ -57,9 +57,9 @@ class Torch:
         self.comm = comm
         self._log = tempfile.TemporaryFile("w+")  # noqa: SIM115, open as long as the process lives
         address, port = comm.bcast((socket.gethostname(), free_port()) if comm.rank == 0 else None)
-        who = {"rank": comm.rank, "size": comm.size, "address": address, "port": port, "folder": str(folder)}
+        rank_info = {"rank": comm.rank, "size": comm.size, "address": address, "port": port, "folder": str(folder)}
         self._process = on_all(comm, lambda: _start(python, self._log.fileno()))
-        self.version = str(self.ask(who)["version"])
+        self.version = str(self.ask(rank_info)["version"])
 
     def ask(self, command: dict[str, Any]) -> dict[str, Any]:
         """Send `command` to each rank's PyTorch helper process, and return the reply of this rank's helper.
@@ -147,7 +147,7 @@ def ways(comm: MPI.Intracomm, state: State, torch: Torch | None) -> Iterator[dic
     stores: dict[str, Store] = {}
     steps = count(1)
 
-    def ours(layout: str, background: bool = False) -> SaveMethod:
+    def with_store(layout: str, background: bool = False) -> SaveMethod:
         def save(folder: Path) -> Times:
             name, step = str(folder), next(steps)
             if name not in stores:
@@ -156,9 +156,13 @@ def ways(comm: MPI.Intracomm, state: State, torch: Torch | None) -> Iterator[dic
 
         return save
 
-    found = {BACKGROUND: ours("shards", background=True), SHARDS: ours("shards"), SINGLE: ours("single")}
+    found = {
+        BACKGROUND: with_store("shards", background=True),
+        SHARDS: with_store("shards"),
+        SINGLE: with_store("single"),
+    }
     if h5py.get_config().mpi:
-        found[COLLECTIVE] = ours("collective")
+        found[COLLECTIVE] = with_store("collective")
     found[PLAIN] = lambda folder: timed(comm, lambda: _dump(state, folder / "state.h5") if comm.rank == 0 else None)
     if torch:
         found[TORCH] = lambda folder: Times(**torch.ask({"do": "save", "path": str(folder)}))

@@ -83,14 +83,14 @@ def ours(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:
 
             return client.program(chained)
 
-        ways = {
+        variants = {
             tables.CALLS: (one, 1),
             tables.CHAIN: (chain(one), LONG),
             tables.FUSED: (lambda x: one(x, LONG), LONG),
             tables.SUMS: (lambda x: summed(x, hosts), 1),
             tables.SUM_CHAIN: (chain(lambda x: summed(x, hosts)), LONG),
         }
-        return {what: rate(partial(run, function), inner, seconds) for what, (function, inner) in ways.items()}
+        return {what: rate(partial(run, function), inner, seconds) for what, (function, inner) in variants.items()}
 
     return controller.run(program, comm=comm)
 
@@ -171,13 +171,13 @@ def stages(comm: MPI.Intracomm, rounds: int) -> dict[str, list[float]] | None:
             call(x, tokens).get()
             return time.perf_counter() - began
 
-        ways = {
+        variants = {
             PARALLEL: partial(seconds, client.program(at_once)),
             SEQUENTIAL: partial(seconds, in_turn),
         }
-        for way in ways.values():
-            way()  # warm-up: sends the programs to the hosts
-        return in_rounds(ways, range(rounds))
+        for variant in variants.values():
+            variant()  # warm-up: sends the programs to the hosts
+        return in_rounds(variants, range(rounds))
 
     return controller.run(program, comm=comm)
 
@@ -268,22 +268,24 @@ def parity(comm: MPI.Intracomm, seconds: float) -> Iterator[ControllerResult]:
 def work(found: ResultCollector[Part], seconds: float, rounds: int) -> None:
     """Measure the controller's dispatch rate, parallel dispatch, fairness, utilization and overhead. Collective."""
     comm, rows = found.comm, found.part.rows
-    ways: dict[str, Callable[[], dict[str, float] | None]] = {
+    variants: dict[str, Callable[[], dict[str, float] | None]] = {
         tables.OURS: partial(ours, comm, seconds),
         tables.FUTURES: partial(futures, comm, seconds),
         tables.RANKS: partial(ranks_alone, comm, seconds),
     }
-    for who, samples in in_rounds(ways, range(rounds)).items():
+    for runtime, samples in in_rounds(variants, range(rounds)).items():
         there = [each for each in samples if each]
         rows += [
-            ControllerResult(tables.RATES, what, who, Spread.of([each[what] for each in there]))
+            ControllerResult(tables.RATES, what, runtime, Spread.of([each[what] for each in there]))
             for what in (there or [{}])[0]
         ]
     count, longest = comm.size - 1, max(PREPARE, COMPUTE)
     formulas = {PARALLEL: PREPARE + count * COMPUTE, SEQUENTIAL: PREPARE + (count - 1) * longest + COMPUTE}
-    for way, times in (stages(comm, rounds) or {}).items():
+    for variant, times in (stages(comm, rounds) or {}).items():
         rows.append(
-            ControllerResult(tables.STAGES, f"S = {count}", way, Spread.of(1e3 * np.array(times)), 1e3 * formulas[way])
+            ControllerResult(
+                tables.STAGES, f"S = {count}", variant, Spread.of(1e3 * np.array(times)), 1e3 * formulas[variant]
+            )
         )
     found.write()
     for weights in WEIGHTS:

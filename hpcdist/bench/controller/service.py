@@ -101,8 +101,8 @@ def _parity(client: RemoteClient, batch: int, steps: int, rounds: int) -> Iterat
         last = losses.get()[-1]
         return time.perf_counter() - began, last
 
-    ways = {SPMD: lambda: _spmd.on(devices)(initial, text, rows, batch, steps).get().max(0), CONTROLLED: controlled}
-    found = [{name: ways[name]() for name in order([*ways], number)} for number in range(1 + rounds)][1:]
+    variants = {SPMD: lambda: _spmd.on(devices)(initial, text, rows, batch, steps).get().max(0), CONTROLLED: controlled}
+    found = [{name: variants[name]() for name in order([*variants], number)} for number in range(1 + rounds)][1:]
     if any(abs(each[SPMD][1] - each[CONTROLLED][1]) > 1e-5 for each in found):
         raise RuntimeError(f"the losses of SPMD and of the controller differ: {found}")
     for what, values in (

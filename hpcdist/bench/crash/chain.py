@@ -161,8 +161,8 @@ def examine(number: int, choice: Choice, attempt: Attempt, reference: Reference)
     orphans = not attempt.ended()
     rows, drafts, paths = log(attempt.out), leftovers(directory), committed(directory)
     steps = [int(path.name.removeprefix("step-")) for path in paths]
-    under_way = stage(drafts, max(steps, default=0))
-    trial = Trial(number, choice.victim, choice.trigger, under_way, len(rows), steps, orphans=orphans)
+    in_progress = stage(drafts, max(steps, default=0))
+    trial = Trial(number, choice.victim, choice.trigger, in_progress, len(rows), steps, orphans=orphans)
     trial.log_differs = rows != reference.log[: len(rows)]
     for path in paths:
         _compare(path, reference, trial)
@@ -208,9 +208,9 @@ class Chain:
             except Missed:
                 break
             done += 1
-        said_before = len(read_output(self.out))
+        output_length = len(read_output(self.out))
         self.job.finish(self.out)
-        self._note_resumed(read_output(self.out)[said_before:], started=True)
+        self._note_resumed(read_output(self.out)[output_length:], started=True)
         self._check_end()
         return done
 
@@ -222,8 +222,8 @@ class Chain:
             attempt.kill(choice, chance)
         finally:
             self._end(attempt, choice)
-            words = read_output(self.out)[before:]
-            self._note_resumed(words, started="parameters on" in words)
+            output = read_output(self.out)[before:]
+            self._note_resumed(output, started="parameters on" in output)
         self.part.rows.append(examine(number, choice, attempt, self.reference))
 
     def _end(self, attempt: Attempt, choice: Choice) -> None:
@@ -237,14 +237,14 @@ class Chain:
         elif attempt.wait_for_end():
             self.part.wrong.append(f"ranks kept running long after {choice.victim} was killed")
 
-    def _note_resumed(self, words: str, started: bool) -> None:
-        """Record in the previous kill's result which step training resumed from, parsed from the output `words`.
+    def _note_resumed(self, output: str, started: bool) -> None:
+        """Record in the previous kill's result which step training resumed from, parsed from the output `output`.
 
         If training `started` but reported no resume, the step is 0.
         """
         before: Trial | None = self.part.rows[-1] if self.part.rows else None
         if before and before.resumed is None:
-            step = resumed_from(words)
+            step = resumed_from(output)
             before.resumed = 0 if step is None and started else step
 
     def _check_end(self) -> None:

@@ -88,23 +88,25 @@ def measure(comm: MPI.Intracomm, name: str, most: int, seconds: float) -> DdpRes
 
     Runs at most `most` timing rounds, within about `seconds`. Collective over `comm`.
     """
-    ways = {way: TrainedModel(comm, way, MODELS[name]) for way in (ALONE, DDP, OURS)}
-    losses = {way: [trained.step() for _ in range(ALIKE)] for way, trained in ways.items()}
+    variants = {variant: TrainedModel(comm, variant, MODELS[name]) for variant in (ALONE, DDP, OURS)}
+    losses = {variant: [trained.step() for _ in range(ALIKE)] for variant, trained in variants.items()}
     apart = max(abs(ours - theirs) / theirs for ours, theirs in zip(losses[OURS], losses[DDP], strict=True))
-    once = comm.allreduce(max(together(comm, trained.step) for trained in ways.values()), MPI.MAX)
-    steps = max(2, round(seconds / most / len(ways) / once))
+    once = comm.allreduce(max(together(comm, trained.step) for trained in variants.values()), MPI.MAX)
+    steps = max(2, round(seconds / most / len(variants) / once))
 
     def sample(trained: TrainedModel) -> float:
         trained.step()  # untimed warm-up after switching methods
         return together(comm, lambda: [trained.step() for _ in range(steps)]) / steps
 
-    times = rounds({way: partial(sample, trained) for way, trained in ways.items()}, until(comm, LEAST, most, seconds))
-    for trained in ways.values():
+    times = rounds(
+        {variant: partial(sample, trained) for variant, trained in variants.items()}, until(comm, LEAST, most, seconds)
+    )
+    for trained in variants.values():
         trained.close()
     return DdpResult(
         name,
-        sum(each.numel() * each.element_size() for each in ways[OURS].model.parameters()),
-        {way: Spread.of(values) for way, values in times.items()},
+        sum(each.numel() * each.element_size() for each in variants[OURS].model.parameters()),
+        {variant: Spread.of(values) for variant, values in times.items()},
         Spread.of([ours / theirs for ours, theirs in zip(times[OURS], times[DDP], strict=True)]),
         comm.allreduce(apart, MPI.MAX),
     )

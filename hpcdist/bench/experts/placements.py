@@ -50,7 +50,7 @@ def placements() -> Iterator[PlacementResult]:
             load = load * rng.lognormal(0, drift, load.shape)
             anew = balance(load, SLOTS, 1, 1, GPUS, apart=True)[0]
             found = {STALE: before, REPAIRED: repair(before, load, GPUS), ANEW: anew}
-            means = {way: float(busiest(each, load, GPUS).mean()) for way, each in found.items()}
+            means = {strategy: float(busiest(each, load, GPUS).mean()) for strategy, each in found.items()}
             yield PlacementResult(
-                name, drift, means, {way: float((each != before).mean()) for way, each in found.items()}
+                name, drift, means, {strategy: float((each != before).mean()) for strategy, each in found.items()}
             )

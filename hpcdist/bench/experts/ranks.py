@@ -183,28 +183,28 @@ def min_bytes_sent(micro: Micro, part: NDArray, mine: int) -> int:
 def measure(
     found: ResultCollector[ExpertsSection],
     workload: str,
-    ways: dict[str, DispatchMethod],
+    methods: dict[str, DispatchMethod],
     micros: list[Micro],
     experts: int,
     most: int,
     seconds: float,
 ) -> DispatchResult:
-    """Verify and time each dispatch implementation in `ways` on one token-routing pattern. Collective."""
+    """Verify and time each dispatch implementation in `methods` on one token-routing pattern. Collective."""
     comm, owner = found.comm, owners(experts, found.comm.size)
     parts = {OURS: np.array(found.topology)[owner], MESSAGES: owner}
     own = {OURS: found.topology[comm.rank], MESSAGES: comm.rank}
-    wrong, sent = (dict.fromkeys(ways, 0) for _ in range(2))
+    wrong, sent = (dict.fromkeys(methods, 0) for _ in range(2))
     for micro in micros:
         wanted = micro.x * (micro.weights * (micro.experts % FACTORS + 1)).sum(axis=1, keepdims=True)
-        for name, way in ways.items():
-            wrong[name] += int(np.count_nonzero(way(micro, multiplied=True) != wanted))
-            sent[name] += way.sent
+        for name, method in methods.items():
+            wrong[name] += int(np.count_nonzero(method(micro, multiplied=True) != wanted))
+            sent[name] += method.sent
     least = {name: sum(min_bytes_sent(micro, part, own[name]) for micro in micros) for name, part in parts.items()}
 
-    def sample(way: DispatchMethod) -> float:
-        return sum(together(comm, partial(way, micro)) for micro in micros) / len(micros)
+    def sample(method: DispatchMethod) -> float:
+        return sum(together(comm, partial(method, micro)) for micro in micros) / len(micros)
 
-    cases = {name: partial(sample, way) for name, way in ways.items()}
+    cases = {name: partial(sample, method) for name, method in methods.items()}
     times = rounds(cases, until(comm, LEAST, most, seconds))
     nbytes = comm.allreduce(sum(micro.x.nbytes for micro in micros))
     return DispatchResult(
@@ -229,7 +229,7 @@ def work(
     """Time token dispatch for every routing pattern, then evaluate expert load balancing on rank 0. Collective."""
     comm = found.comm
     with gloo(comm) as by_gloo:
-        ways: dict[str, DispatchMethod] = {
+        methods: dict[str, DispatchMethod] = {
             OURS: HpcdistDispatch(comm, experts, width, shared=True),
             PRIVATE: HpcdistDispatch(comm, experts, width),
             MESSAGES: HpcdistDispatch(comm, experts, width, range(comm.size)),
@@ -237,11 +237,11 @@ def work(
             PIECES: AllToAll(comm, experts, width, partial(by_mpi, comm), pieces=True),
         }
         if by_gloo:
-            ways[GLOO] = AllToAll(comm, experts, width, by_gloo, pieces=False)
-            ways[GLOO_PIECES] = AllToAll(comm, experts, width, by_gloo, pieces=True)
+            methods[GLOO] = AllToAll(comm, experts, width, by_gloo, pieces=False)
+            methods[GLOO_PIECES] = AllToAll(comm, experts, width, by_gloo, pieces=True)
         for workload in WORKLOADS:
             micros = micro_batches(comm, workload, tokens, width, experts, top_k)
-            found.part.rows.append(measure(found, workload, ways, micros, experts, rounds, seconds / len(WORKLOADS)))
+            found.part.rows.append(measure(found, workload, methods, micros, experts, rounds, seconds / len(WORKLOADS)))
             found.write()
     if comm.rank == 0:
         found.part.placed.extend(placements())

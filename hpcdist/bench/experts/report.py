@@ -75,9 +75,13 @@ class DispatchResult(saved.Row):
 
     def problems(self) -> list[str]:
         """Return messages for incorrect results and for methods that sent more token copies than necessary."""
-        wrong = [f"{self.workload}: {count} wrong elements with {way}" for way, count in self.wrong.items() if count]
-        many = [way for way, least in self.least.items() if self.sent[way] > least]
-        return wrong + [f"{self.workload}: {way} sent too many copies per token: {self.sent[way]:.3f}" for way in many]
+        wrong = [
+            f"{self.workload}: {count} wrong elements with {method}" for method, count in self.wrong.items() if count
+        ]
+        many = [method for method, least in self.least.items() if self.sent[method] > least]
+        return wrong + [
+            f"{self.workload}: {method} sent too many copies per token: {self.sent[method]:.3f}" for method in many
+        ]
 
 
 class PlacementResult(saved.Row):
@@ -107,9 +111,9 @@ def text(report: saved.Report[ExpertsSection], figures: Mapping[str, str]) -> st
     """Render the report as Markdown."""
     body = [EXPLANATION]
     for name, part in report.parts.items():
-        ways = [way for way in WAYS if part.rows and way in part.rows[0].seconds]
-        columns = ["workload", *map(_label, ways), "copies sent per token", "time relative to hpcdist"]
-        body += [f"## {name}", "", *page.rows(columns, _lines(part.rows, ways))]
+        methods = [method for method in WAYS if part.rows and method in part.rows[0].seconds]
+        columns = ["workload", *map(_label, methods), "copies sent per token", "time relative to hpcdist"]
+        body += [f"## {name}", "", *page.rows(columns, _lines(part.rows, methods))]
     placed = next((part.placed for part in reversed(report.parts.values()) if part.placed), [])
     if placed:
         head = ("load", "drift", *map(_label, placed[0].busiest))
@@ -121,17 +125,17 @@ def _label(name: str) -> str:
     return LABELS.get(name, name)
 
 
-def _lines(rows: Sequence[DispatchResult], ways: Sequence[str]) -> Iterator[list[str]]:
+def _lines(rows: Sequence[DispatchResult], methods: Sequence[str]) -> Iterator[list[str]]:
     for row in rows:
-        took = [f"{page.milliseconds(row.seconds[way])} ms" for way in ways]
-        others = [way for way in ways if way in row.ratio]
-        sent = ", ".join(f"{row.sent[way]:.2f}" for way in ways)
-        yield [row.workload, *took, sent, ", ".join(f"{row.ratio[way].median:.2f}" for way in others)]
+        took = [f"{page.milliseconds(row.seconds[method])} ms" for method in methods]
+        others = [method for method in methods if method in row.ratio]
+        sent = ", ".join(f"{row.sent[method]:.2f}" for method in methods)
+        yield [row.workload, *took, sent, ", ".join(f"{row.ratio[method].median:.2f}" for method in others)]
 
 
 def _placed(rows: Sequence[PlacementResult]) -> Iterator[list[str]]:
     for row in rows:
-        found = [f"{busiest:.3f} ({100 * row.changed[way]:.1f} %)" for way, busiest in row.busiest.items()]
+        found = [f"{busiest:.3f} ({100 * row.changed[method]:.1f} %)" for method, busiest in row.busiest.items()]
         yield [row.load, f"{100 * row.drift:.0f} %", *found]
 
 

@@ -148,9 +148,9 @@ def _label(case: str) -> str:
     return LABELS.get(name, name) + (f" (kills: {count.removesuffix(' times')})" if count else "")
 
 
-def _over(cases: Mapping[str, Sequence[float]], ours: str, other: str) -> str:
-    """Format the time of variant `ours` as a percentage of that of variant `other`, comparing round by round."""
-    return page.percent(Spread.bounded([a / b for a, b in zip(cases[ours], cases[other], strict=True)]), 1)
+def _over(cases: Mapping[str, Sequence[float]], variant: str, other: str) -> str:
+    """Format the time of `variant` as a percentage of that of `other`, comparing round by round."""
+    return page.percent(Spread.bounded([a / b for a, b in zip(cases[variant], cases[other], strict=True)]), 1)
 
 
 text = page.by_part("Fault tolerance", EXPLANATION, _section, "All surviving ranks had correct results.")

@@ -54,32 +54,32 @@ class Steps:
         self.whole = Reducer(comm, self.gradient, self.buckets, how)
         self.split = Reducer(comm, self.gradient, self.buckets, how, self.parameters)
 
-    def step(self, way: str, compute: Compute, forward: float, backward: float) -> None:
+    def step(self, variant: str, compute: Compute, forward: float, backward: float) -> None:
         """Run one synthetic training step whose passes compute for `forward` and `backward` seconds.
 
-        `way` selects how gradients are sent: after the backward pass, in buckets during it, or sharded
+        `variant` selects how gradients are sent: after the backward pass, in buckets during it, or sharded
         (reduce-scatter).
         """
-        reducer = self.split if way == SPLIT else self.whole
+        reducer = self.split if variant == SPLIT else self.whole
         for layer in self.layers:
             reducer.need(layer.name)
             compute(forward / LAYERS)
-        if way == APART:
+        if variant == APART:
             compute(backward)
         for layer in reversed(self.layers):
-            if way != APART:
+            if variant != APART:
                 compute(backward / LAYERS)
             reducer.ready(layer.name)
         reducer.wait()
         if reducer.split:
             reducer.share()
 
-    def sample(self, way: str, compute: Compute, forward: float, backward: float) -> float:
+    def sample(self, variant: str, compute: Compute, forward: float, backward: float) -> float:
         """Time a few steps after a warm-up, and return the seconds per step on the slowest rank. Collective."""
-        self.step(way, compute, forward, backward)
+        self.step(variant, compute, forward, backward)
         began = time.perf_counter()
         for _ in range(STEPS):
-            self.step(way, compute, forward, backward)
+            self.step(variant, compute, forward, backward)
         seconds = (time.perf_counter() - began) / STEPS
         self.split.settle()
         return self.comm.allreduce(seconds, MPI.MAX)
@@ -92,12 +92,12 @@ class Steps:
         """Run steps on known data, and count the wrong gradient and parameter values over all ranks. Collective."""
         comm, found = self.comm, 0
         numbers = np.arange(len(self.gradient), dtype=np.float32) % 97
-        for way, reducer in ((BUCKETS, self.whole), (SPLIT, self.split)):
+        for variant, reducer in ((BUCKETS, self.whole), (SPLIT, self.split)):
             self.gradient[:] = numbers * (comm.rank + 1)
             self.parameters[:] = -1
             for start, stop in self.split.owned(comm.rank):
                 self.parameters[start:stop] = numbers[start:stop]
-            self.step(way, lambda seconds: None, 0, 0)
+            self.step(variant, lambda seconds: None, 0, 0)
             self.split.settle()
             sums = numbers * (comm.size * (comm.size + 1) // 2)
             for start, stop in reducer.owned(comm.rank):
@@ -130,18 +130,18 @@ def measure(
     messages = steps.comm.bcast(float(np.median([steps.messages() for _ in range(5)])))
     backward = messages * ratio
     forward = backward / 2
-    cases = {way: partial(steps.sample, way, compute, forward, backward) for way in (APART, BUCKETS, SPLIT)}
+    cases = {variant: partial(steps.sample, variant, compute, forward, backward) for variant in (APART, BUCKETS, SPLIT)}
     number = max(3, min(most, int(seconds / (len(cases) * (STEPS + 1) * (messages + forward + backward)))))
     times = rounds(cases, range(number))
     best = least(forward, backward, messages, len(steps.buckets))
-    pairs = [*zip(*(times[way] for way in (APART, BUCKETS, SPLIT)), strict=True)]
+    pairs = [*zip(*(times[variant] for variant in (APART, BUCKETS, SPLIT)), strict=True)]
     return GradientOverlapResult(
         model,
         ratio,
         steps.gradient.nbytes,
         len(steps.buckets),
         messages,
-        {way: Spread.of(values) for way, values in times.items()},
+        {variant: Spread.of(values) for variant, values in times.items()},
         Spread.of([(apart - buckets) / (apart - best) for apart, buckets, _ in pairs]),
         Spread.of([buckets / split for _, buckets, split in pairs]),
         steps.wrong(),

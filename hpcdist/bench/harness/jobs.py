@@ -78,10 +78,10 @@ def run_jobs(
         draft.on_hosts(part, laid_out, name, partial(launch, part, count))
 
 
-def job_subcommand(kind: ReportKind, module: str, words: str, *given: Callable) -> click.Command:
+def job_subcommand(kind: ReportKind, module: str, description: str, *given: Callable) -> click.Command:
     """Build an `hpcdist bench` subcommand that runs `module` as an MPI job for each requested rank or host count.
 
-    `kind` is the type of report to write, `words` the help text, and `given` the subcommand's own click options.
+    `kind` is the type of report to write, `description` the help text, and `given` the subcommand's own click options.
     """
 
     def measure(
@@ -95,7 +95,7 @@ def job_subcommand(kind: ReportKind, module: str, words: str, *given: Callable) 
     ) -> None:
         run_jobs(draft, module, asked, ranks, hosts, rate, name, scratch)
 
-    return options.subcommand(kind, kind.name, words, measure, *given)
+    return options.subcommand(kind, kind.name, description, measure, *given)
 
 
 def _job(

@@ -50,23 +50,23 @@ def files(kind: ReportKind) -> Callable:
 
 
 def subcommand(
-    kind: ReportKind, name: str, words: str, measure: Callable[..., None], *given: Callable
+    kind: ReportKind, name: str, description: str, measure: Callable[..., None], *given: Callable
 ) -> click.Command:
     """Build an `hpcdist bench` subcommand that runs a benchmark and writes a report of type `kind`.
 
     The subcommand calls `measure` with the report being written and with the option values as keyword arguments.
-    `words` is the help text, and `given` are the subcommand's own click options.
+    `description` is the help text, and `given` are the subcommand's own click options.
     """
 
     def run(out: Path, json: Path | None, **asked: Any) -> None:
         draft = open_draft(kind, out, json)
         run_and_report(draft, lambda: measure(draft.asked(asked), **asked))
 
-    words += (
+    description += (
         "\n\nResults are merged into an existing report: repeating a measurement replaces only its earlier results. "
         "Ctrl-C keeps the results so far. The exit status is 1 if a result is incorrect or a job failed."
     )
-    return click.command(name, help=words)(options(*given, files(kind))(run))
+    return click.command(name, help=description)(options(*given, files(kind))(run))
 
 
 def float32s(text: str) -> int:
@@ -80,19 +80,19 @@ def float32s(text: str) -> int:
 def sizes(
     default: str,
     read: Callable[[str], int] = float32s,
-    words: str = "Comma-separated buffer sizes, in bytes or with a unit, e.g. 8,4KiB,1MiB.",
+    description: str = "Comma-separated buffer sizes, in bytes or with a unit, e.g. 8,4KiB,1MiB.",
 ) -> Callable:
     """Return the `--sizes` option, a comma-separated list whose items are parsed by `read`."""
-    return click.option("--sizes", type=Listed("sizes", read), default=default, help=words)
+    return click.option("--sizes", type=Listed("sizes", read), default=default, help=description)
 
 
 def numbers(
-    name: str, default: str, words: str, least: int = 2, none: bool = False, most: int = plan.MAX_HOSTS
+    name: str, default: str, description: str, least: int = 2, none: bool = False, most: int = plan.MAX_HOSTS
 ) -> Callable:
     """Return a click option that takes a comma-separated list of rank or host counts.
 
     Each count must be from `least` to `most`. If `none` is true, 0 is also accepted, which lets the user request no
-    job. `words` is the help text.
+    job. `description` is the help text.
     """
 
     def read(text: str) -> int:
@@ -102,24 +102,24 @@ def numbers(
             raise ValueError(f"rank or host count must be an integer from {least} to {most}, got {text!r}")
         return int(text)
 
-    return click.option(name, type=Listed("numbers", read), default=default, help=words)
+    return click.option(name, type=Listed("numbers", read), default=default, help=description)
 
 
 def rounds(
     default: int,
-    words: str = "Maximum number of times that the measurements are repeated at each size.",
+    description: str = "Maximum number of times that the measurements are repeated at each size.",
     least: int = 1,
 ) -> Callable:
     """Return the `--rounds` option, which sets how often a benchmark repeats its measurements.
 
-    `words` is the help text, and `least` the smallest accepted value.
+    `description` is the help text, and `least` the smallest accepted value.
     """
-    return integer("--rounds", default, words, least, 1000)
+    return integer("--rounds", default, description, least, 1000)
 
 
-def seconds(default: float, words: str = "Approximate time budget for the measurements, in seconds.") -> Callable:
+def seconds(default: float, description: str = "Approximate time budget for the measurements, in seconds.") -> Callable:
     """Return the `--seconds` option, the benchmark's time budget."""
-    return real("--seconds", default, words, 0, 10 * 86400)
+    return real("--seconds", default, description, 0, 10 * 86400)
 
 
 def rate(default: str) -> Callable:
@@ -133,10 +133,10 @@ def rate(default: str) -> Callable:
 
 
 def scratch(
-    words: str = "Directory on the file system to benchmark. Temporary files are removed afterwards.",
+    description: str = "Directory on the file system to benchmark. Temporary files are removed afterwards.",
 ) -> Callable:
     """Return the `--scratch` option, the directory for temporary files."""
-    return path("--scratch", ".", words, file_okay=False, exists=True)
+    return path("--scratch", ".", description, file_okay=False, exists=True)
 
 
 DATA = click.option("--data", default="teacher", help="Data set name or file, as for hpcdist train.")

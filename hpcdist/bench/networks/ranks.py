@@ -55,7 +55,7 @@ def work(found: ResultCollector[Part], nbytes: int, batch_bytes: int, steps: int
     plan = hpcdist.plan(comm, gradients, algorithm="ring")
     prefetch.SMALL = 0  # prefetch in a thread even if the data set would fit in memory
 
-    def way(over: str, rate: int = 0) -> _Storage:
+    def storage_on(over: str, rate: int = 0) -> _Storage:
         """Open the data set and the log under the mount point `over`, which selects the network that they use.
 
         Checkpoints always use the all-reduce network, limited to `rate` bytes/s (0 for no limit).
@@ -64,23 +64,23 @@ def work(found: ResultCollector[Part], nbytes: int, batch_bytes: int, steps: int
         store = Store(comm, Path(back) / f"checkpoints-{rate}", rate=rate)
         return _Storage(prefetch.Prefetcher(Dataset(Path(over) / "set.h5")), log, store)
 
-    ways = {ALONE: _Storage(), APART: way(front, RATE), TOGETHER: way(back)}
+    storages = {ALONE: _Storage(), APART: storage_on(front, RATE), TOGETHER: storage_on(back)}
     times: dict[str, list[float]] = defaultdict(list)
     traffic: dict[str, list[dict[str, dict[str, int]]]] = defaultdict(list)
     taken = dict.fromkeys(KINDS, 0)
 
-    def step(way: _Storage, number: int) -> None:
+    def step(storage: _Storage, number: int) -> None:
         mine = np.arange(each) + (number * comm.size + comm.rank) * each
-        if way.data:
-            way.data.read(mine)
-            way.data.announce(mine + comm.size * each)
+        if storage.data:
+            storage.data.read(mine)
+            storage.data.announce(mine + comm.size * each)
         time.sleep(COMPUTE)
         plan()
-        if way.log:
-            print(f"step {number}, loss {gradients[0]}", file=way.log, flush=True)
-        if way.store and number % PERIOD == 0:
+        if storage.log:
+            print(f"step {number}, loss {gradients[0]}", file=storage.log, flush=True)
+        if storage.store and number % PERIOD == 0:
             gradients[:] = number  # incremental checkpoints would skip unchanged data
-            way.store.save(number, {"gradients": gradients, "momentum": gradients}, {})
+            storage.store.save(number, {"gradients": gradients, "momentum": gradients}, {})
 
     for period in range(-(-steps // PERIOD)):
         for kind in order(KINDS, period):
@@ -88,21 +88,21 @@ def work(found: ResultCollector[Part], nbytes: int, batch_bytes: int, steps: int
             for _ in range(min(PERIOD, steps - 1 - taken[kind])):
                 comm.Barrier()
                 began = time.perf_counter()
-                step(ways[kind], taken[kind])
+                step(storages[kind], taken[kind])
                 times[kind].append(time.perf_counter() - began)
                 taken[kind] += 1
             traffic[kind].append(interfaces.since(before))
-            if store := ways[kind].store:
+            if store := storages[kind].store:
                 store.wait()
     for kind in KINDS:
         seconds = slowest(comm, *times[kind])
-        per_step = {way: _per_step(traffic[kind], way, len(seconds)) for way in ("sent", "received")}
+        per_step = {direction: _per_step(traffic[kind], direction, len(seconds)) for direction in ("sent", "received")}
         found.part.rows.append(
             NetworkResult(kind, len(seconds), Spread.of(seconds), float(np.percentile(seconds, 95)), **per_step)
         )
-    for each_way in ways.values():
-        if each_way.store:
-            each_way.store.close()
+    for each_storage in storages.values():
+        if each_storage.store:
+            each_storage.store.close()
     found.write()
 
 
@@ -116,9 +116,9 @@ def _write_data(path: Path, samples: int) -> None:
         file.attrs["classes"] = 2
 
 
-def _per_step(traffic: list[dict[str, dict[str, int]]], way: str, steps: int) -> dict[str, int]:
+def _per_step(traffic: list[dict[str, dict[str, int]]], direction: str, steps: int) -> dict[str, int]:
     names = sorted({name for each in traffic for name in each})
-    return {name: sum(each.get(name, {way: 0})[way] for each in traffic) // steps for name in names}
+    return {name: sum(each.get(name, {direction: 0})[direction] for each in traffic) // steps for name in names}
 
 
 if __name__ == "__main__":

@@ -68,10 +68,10 @@ def _section(name: str, part: Part) -> Iterator[str]:
 def _lines(part: Part) -> Iterator[list[str]]:
     alone = next(row for row in part.rows if row.kind == ALONE)
     for row in part.rows:
-        ways = (f"{name} {format_bytes(row.sent[name])}, {format_bytes(row.received[name])}" for name in row.sent)
+        traffic = (f"{name} {format_bytes(row.sent[name])}, {format_bytes(row.received[name])}" for name in row.sent)
         times = (f"{digits(1e3 * each)} ms" for each in (row.seconds.median, row.late))
         increase = f"{row.late / alone.late - 1:.1%}"
-        yield [LABELS.get(row.kind, row.kind), str(row.steps), *times, increase, "; ".join(ways)]
+        yield [LABELS.get(row.kind, row.kind), str(row.steps), *times, increase, "; ".join(traffic)]
 
 
 text = page.by_part("Storage traffic on a shared or a separate network", EXPLANATION, _section)
@@ -80,7 +80,7 @@ KIND = ReportKind("networks", "networks", Part, text)
 
 def _measure(draft: Draft[Part], hosts: tuple[int, ...], rate: int, front_rate: int, name: str, **asked: Any) -> None:
     with tempfile.TemporaryDirectory(prefix="hpcdist-bench-") as folder:
-        points = {way: state.folder(name) / way for way in ("back", plan.FRONT)}
+        points = {network: state.folder(name) / network for network in ("back", plan.FRONT)}
         more: dict[str, Any] = {"front_rate": front_rate, "folder": folder}
         jobs.run_jobs(draft, "hpcdist.bench.networks.ranks", {**asked, **points}, (), hosts, rate, name, **more)
 

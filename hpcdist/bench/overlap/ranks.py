@@ -39,12 +39,12 @@ class Work:
         once = min(timed(partial(self.do, 1000, 1000)) for _ in range(WARM_UP)) / 1000
         self.seconds = comm.bcast(once)  # per product
 
-    def do(self, products: int, piece: int, look: Callable[[], object] | None = None) -> None:
+    def do(self, products: int, piece: int, poll: Callable[[], object] | None = None) -> None:
         """Compute `products` matrix products, and call the polling function `look` after every `piece` products."""
         for done in range(1, products + 1):
             np.matmul(self._left, self._right, out=self._out)
-            if look and done % piece == 0:
-                look()
+            if poll and done % piece == 0:
+                poll()
 
 
 @dataclass(frozen=True)
@@ -134,30 +134,30 @@ def measure(
     found = ways(comm, buffer, plan)
     cases: dict[str, Callable[[], object]] = {
         OURS: plan,
-        LIBRARY: partial(_alone, next(way for way in found if way.alone == LIBRARY)),
+        LIBRARY: partial(_alone, next(mode for mode in found if mode.alone == LIBRARY)),
         WORK: partial(work.do, products, piece),
-        **{way.name: partial(_both, work, products, piece, way) for way in found},
+        **{mode.name: partial(_both, work, products, piece, mode) for mode in found},
     }
     number = max(3, min(most, int(seconds / (2 * each * len(cases)))))
     samples = rounds({name: partial(together, comm, call) for name, call in cases.items()}, range(number + 1))
     times = {name: values[1:] for name, values in samples.items()}  # the first round is a warm-up
     wrong = comm.allreduce(int(np.count_nonzero(buffer != np.arange(count, dtype=np.float32) + (comm.size - 1))))
     plan.close()
-    shares = {way.name: hidden(times[way.alone], times[WORK], times[way.name]) for way in found}
+    shares = {mode.name: hidden(times[mode.alone], times[WORK], times[mode.name]) for mode in found}
     return OverlapResult(
         nbytes, plan.algorithm, products, {name: Spread.of(t) for name, t in times.items()}, shares, wrong
     )
 
 
-def _alone(way: ProgressMode) -> None:
-    way.start()
-    way.wait()
+def _alone(mode: ProgressMode) -> None:
+    mode.start()
+    mode.wait()
 
 
-def _both(work: Work, products: int, piece: int, way: ProgressMode) -> None:
-    way.start()
-    work.do(products, piece, way.look)
-    way.wait()
+def _both(work: Work, products: int, piece: int, mode: ProgressMode) -> None:
+    mode.start()
+    work.do(products, piece, mode.look)
+    mode.wait()
 
 
 def work(

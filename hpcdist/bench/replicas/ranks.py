@@ -27,7 +27,7 @@ def work(
 ) -> None:
     """Time the replicated and the plain all-reduce at each buffer size, and compare with the cost model. Collective."""
     comm = found.comm
-    worlds = {way: hpcdist.Replicated(comm, replicas, by_data=way == DATA) for way in (CHECKSUMS, DATA)}
+    worlds = {variant: hpcdist.Replicated(comm, replicas, by_data=variant == DATA) for variant in (CHECKSUMS, DATA)}
     world = worlds[CHECKSUMS]
     is_first = comm.rank == world.groups[world.group][0]
     alone = MPI.Intracomm(comm.Split(0 if is_first else MPI.UNDEFINED, world.group))
@@ -36,22 +36,22 @@ def work(
     def measure(nbytes: int, left: int) -> Iterator[ReplicationResult]:
         array = np.zeros(nbytes // 4, np.float32)  # zeros stay zeros under repeated in-place sums
         plans: dict[str, Callable[[], object]] = {
-            way: each.plan(array, algorithm=algorithm) for way, each in worlds.items()
+            variant: each.plan(array, algorithm=algorithm) for variant, each in worlds.items()
         }
         plans[PLAIN] = hpcdist.plan(alone, array, algorithm=algorithm) if is_first else lambda: None
-        cases = {way: partial(_seconds, comm, plans[way]) for way in WAYS}
+        cases = {variant: partial(_seconds, comm, plans[variant]) for variant in WAYS}
         times = rounds(cases, until(comm, 3, most, seconds / left))
-        for way in WAYS:
-            ratio = Spread.of([one / plain for one, plain in zip(times[way], times[PLAIN], strict=True)])
+        for variant in WAYS:
+            ratio = Spread.of([one / plain for one, plain in zip(times[variant], times[PLAIN], strict=True)])
             yield ReplicationResult(
-                way, nbytes, Spread.of(times[way]), ratio, *_predicted(way, world.size, nbytes, model)
+                variant, nbytes, Spread.of(times[variant]), ratio, *_predicted(variant, world.size, nbytes, model)
             )
 
-    def _predicted(way: str, size: int, nbytes: int, model: Model) -> tuple[float, int]:
-        """Return the predicted seconds of the all-reduce variant `way`, and the bytes that its busiest rank sends."""
+    def _predicted(variant: str, size: int, nbytes: int, model: Model) -> tuple[float, int]:
+        """Return the predicted seconds of an all-reduce `variant`, and the bytes that its busiest rank sends."""
         schedule = hpcdist.algorithms.allreduce(algorithm, size)
-        if way != PLAIN:
-            schedule = traffic(schedule, replicas, way == DATA)
+        if variant != PLAIN:
+            schedule = traffic(schedule, replicas, variant == DATA)
         counts = count(schedule)
         return predict(schedule, nbytes, model), int(counts.sent_bytes(nbytes, schedule.chunks).max())
 

@@ -20,15 +20,21 @@ def main() -> None:
     racks = asked["racks"]
     hosts = [zone.create_host(f"n{number}", 1e9) for number in range(len(racks))]
     nics = {
-        (number, way): _link(zone, f"nic{number}{way}", asked["nic"]) for number in range(len(racks)) for way in "io"
+        (number, direction): _link(zone, f"nic{number}{direction}", asked["nic"])
+        for number in range(len(racks))
+        for direction in "io"
     }
-    ups = {(rack, way): _link(zone, f"rack{rack}{way}", asked["uplink"]) for rack in set(racks) for way in "io"}
+    ups = {
+        (rack, direction): _link(zone, f"rack{rack}{direction}", asked["uplink"])
+        for rack in set(racks)
+        for direction in "io"
+    }
     for src, one in enumerate(hosts):
         for dst, other in enumerate(hosts):
             if src != dst:
                 between = [ups[racks[src], "o"], ups[racks[dst], "i"]] if racks[src] != racks[dst] else []
-                way = [LinkInRoute(link) for link in (nics[src, "o"], *between, nics[dst, "i"])]
-                zone.add_route(one.netpoint, other.netpoint, None, None, way, False)
+                direction = [LinkInRoute(link) for link in (nics[src, "o"], *between, nics[dst, "i"])]
+                zone.add_route(one.netpoint, other.netpoint, None, None, direction, False)
     zone.seal()
     ends = [0.0] * len(asked["sets"])
 

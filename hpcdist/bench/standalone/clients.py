@@ -106,7 +106,11 @@ def main(name: str, hosts: int, seconds: float, rounds: int) -> None:
     """
     run = {"ray": by_ray, "dask": by_dask, "monarch": by_monarch}[name](hosts)
     rate(run, ROW, 1, 0.5)
-    print(json.dumps([[rate(run, *way, seconds) for way in ((ROW, 1), (LONG, 1), (ROW, LONG))] for _ in range(rounds)]))
+    print(
+        json.dumps(
+            [[rate(run, *shape, seconds) for shape in ((ROW, 1), (LONG, 1), (ROW, LONG))] for _ in range(rounds)]
+        )
+    )
 
 
 if __name__ == "__main__":

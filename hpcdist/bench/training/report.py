@@ -82,22 +82,22 @@ large batches except with LARS and LAMB.
 """
 
 
-def head(beside: str) -> tuple[str, ...]:
-    """Return the column titles of a table that compares training configurations with the baseline named `beside`."""
-    return "case", "steps", "accuracy", f"difference from {beside}", "lower bound", f"run time relative to {beside}"
+def head(baseline: str) -> tuple[str, ...]:
+    """Return the column titles of a table that compares training configurations with `baseline`."""
+    return "case", "steps", "accuracy", f"difference from {baseline}", "lower bound", f"run time relative to {baseline}"
 
 
-def lines(rows: Sequence[Trained], cases: Sequence[str], beside: str = PLAIN) -> Iterator[list[str]]:
+def lines(rows: Sequence[Trained], cases: Sequence[str], baseline: str = PLAIN) -> Iterator[list[str]]:
     """Yield a table row with the accuracy and run time of each training configuration named in `cases`.
 
-    Each training run in `rows` is compared with the run of the baseline configuration `beside` that has the same seed.
+    Each training run in `rows` is compared with the run of the configuration `baseline` that has the same seed.
     """
-    plain = {row.seed: row for row in rows if row.case == beside}
+    plain = {row.seed: row for row in rows if row.case == baseline}
     for case in cases:
         pairs = [(row, plain[row.seed]) for row in rows if row.case == case and row.seed in plain]
         if pairs:
-            better = np.array([100 * (row.accuracy - beside.accuracy) for row, beside in pairs])
-            time = np.median([row.seconds / beside.seconds for row, beside in pairs])
+            better = np.array([100 * (row.accuracy - baseline.accuracy) for row, baseline in pairs])
+            time = np.median([row.seconds / baseline.seconds for row, baseline in pairs])
             accuracy = np.mean([100 * row.accuracy for row, _ in pairs])
             least = f"{better.mean() - margin(better):+.2f}" if len(pairs) > 1 else "-"
             steps = str(pairs[0][0].steps)

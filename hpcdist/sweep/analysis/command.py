@@ -73,7 +73,7 @@ def analyze(
     figure: Path | None,
     write_topology: Path | None,
     out: str | None,
-    **facts: Any,
+    **hardware: Any,
 ) -> None:
     """Judge whether LOG, the output of nccl-tests, OSU, IMB or `hpcdist sweep`, is normal for its machine.
 
@@ -87,7 +87,7 @@ def analyze(
 
         hpcdist analyze pairs/*.log --heat-map
     """
-    given = Given(**{name: value for name, value in facts.items() if value})
+    given = Given(**{name: value for name, value in hardware.items() if value})
     if given.topology and given.topology not in PRESETS and not Path(given.topology).is_file():
         raise ValueError(f"there is no topology {given.topology}; choose from {', '.join(PRESETS)}, or name a file")
     try:
@@ -95,7 +95,7 @@ def analyze(
         if not table and saved.are_comparable(tables):
             if figure or write_topology:
                 raise ValueError("--figure and --write-topology apply to one table here; choose it with --table")
-            if any(facts.values()):
+            if any(hardware.values()):
                 click.echo("hosts are compared without a model; the machine's options need --table", err=True)
             comparison = saved.compare(tables, unread)
             _print(comparison.text(heat_map), comparison.figures(), out)

@@ -235,9 +235,9 @@ def _forced(curve: Curve, given: Given) -> Forced:
     """Return the restrictions of NCCL's choice, from the options or else from the variables in the log."""
     if curve.collective in ("alltoall", "sendrecv"):
         return Forced()
-    words = _setting(curve, "NCCL_ALGO")
-    listed = {_NCCL_ALGORITHMS[each] for each in words.lstrip("^").split(",") if each in _NCCL_ALGORITHMS}
-    allowed = set(nccl.ALGORITHMS) - listed if words.startswith("^") or not listed else listed
+    setting = _setting(curve, "NCCL_ALGO")
+    listed = {_NCCL_ALGORITHMS[each] for each in setting.lstrip("^").split(",") if each in _NCCL_ALGORITHMS}
+    allowed = set(nccl.ALGORITHMS) - listed if setting.startswith("^") or not listed else listed
     if curve.settings.get("NCCL_NVLS_ENABLE") == "0":
         allowed.discard(nccl.NVLS)
     algorithms = given.algorithms or tuple(sorted(allowed))

@@ -33,8 +33,8 @@ def figures(found: Analysis) -> dict[str, Any]:
                 "algorithm": expected.name if expected else None,
             }
         )
-    facts = ("tool", "line", "collective", "variant", "ranks", "hosts", "device")
-    return {name: getattr(curve, name) or None for name in facts} | {
+    attributes = ("tool", "line", "collective", "variant", "ranks", "hosts", "device")
+    return {name: getattr(curve, name) or None for name in attributes} | {
         "host_names": list(curve.host_names),
         "failed": curve.failed,
         "wrong": curve.wrong,

@@ -20,7 +20,7 @@ FASTEST = "fastest hpcdist algorithm"
 _JOB = re.compile(r"(\d{1,9}) ranks on ([^(]*)")
 _SHARED_CORES = {"cores": "there are more ranks than cores"}
 _COLUMNS = [name for name, _, _ in WIDE]
-_BY_WORDS = {what.words: name for name, what in COLLECTIVES.items()}
+_BY_TITLE = {what.words: name for name, what in COLLECTIVES.items()}
 _DTYPES = {printed: name for name, printed in NCCL_TYPES.items()}
 
 
@@ -59,7 +59,7 @@ def read_text(lines: Sequence[Line]) -> Iterator[Curve]:
     algorithm, hosts = "", job.hosts
     for number, text in lines:
         if ": busbw" in text:
-            job.collective = _BY_WORDS.get(text.lstrip("# ").partition(": busbw")[0], job.collective)
+            job.collective = _BY_TITLE.get(text.lstrip("# ").partition(": busbw")[0], job.collective)
         if text.startswith("# Algorithm: "):
             algorithm = text.removeprefix("# Algorithm: ").split(",")[0].strip()
             hosts = 1 if "inside a node" in text else 2 if "between two nodes" in text else job.hosts

@@ -162,8 +162,8 @@ def test_best_library_must_have_run_in_half_of_the_rounds():
     rows = [timed(OPEN_MPI, i, auto=5.0, library=10.0) for i in range(11)]
     rows += [timed(MPICH, i, auto=4.0, library=1.0) for i in range(5)]
     (point,) = next(groups(rows, "node")).points
-    assert (point.home(AUTO), point.rival) == (Side(OPEN_MPI, AUTO), Side(OPEN_MPI, LIBRARY))
-    assert point.beside_best(AUTO) == Spread(0.5, 0.5, 0.5, 11)
+    assert (point.fastest_side(AUTO), point.rival) == (Side(OPEN_MPI, AUTO), Side(OPEN_MPI, LIBRARY))
+    assert point.over_best(AUTO) == Spread(0.5, 0.5, 0.5, 11)
     assert best([*rows, timed(MPICH, 5, library=1.0)], LIBRARY) == Side(MPICH, LIBRARY)  # in half of the rounds
 
 
@@ -175,14 +175,14 @@ def test_incorrect_results_are_excluded_from_ratios():
     assert ratio(rows, Side(OPEN_MPI, AUTO), Side(MPICH, LIBRARY)) == Spread.of([0.75])
     (point,) = next(groups(rows, "node")).points
     assert point.us(Side(MPICH, LIBRARY)) is WRONG
-    assert point.beside_best(AUTO).median == pytest.approx(6 / 9)
+    assert point.over_best(AUTO).median == pytest.approx(6 / 9)
 
 
 def test_hpcdist_on_its_fastest_mpi_is_compared_with_the_best_library():
     rows = [timed(OPEN_MPI, 0, auto=6.0, library=4.0), timed(MPICH, 0, auto=3.0, library=5.0)]
     (point,) = next(groups(rows, "node")).points
-    assert (point.home(AUTO), point.rival) == (Side(MPICH, AUTO), Side(OPEN_MPI, LIBRARY))
-    assert point.beside_best(AUTO).median == 0.75
+    assert (point.fastest_side(AUTO), point.rival) == (Side(MPICH, AUTO), Side(OPEN_MPI, LIBRARY))
+    assert point.over_best(AUTO).median == 0.75
 
 
 @pytest.mark.parametrize(("count", "rank"), [(4, 0), (5, 1), (7, 1), (8, 2), (11, 3), (30, 11)])
