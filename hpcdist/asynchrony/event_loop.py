@@ -29,18 +29,18 @@ class Role(Protocol):
         """Perform any work that is due at time `now`, and return whether there was any."""
 
 
-def run_event_loop(role: Role, messenger: Messenger, look: Callable[[], object] = lambda: None) -> None:
+def run_event_loop(role: Role, messenger: Messenger, poll: Callable[[], object] = lambda: None) -> None:
     """Feed incoming messages and rank failures to this rank's parameter server or worker pool until it finishes.
 
     Args:
         role: This rank's server or worker pool.
         messenger: Connection to the other ranks.
-        look: Callback invoked once per iteration, for example to check for a stop request.
+        poll: Callback invoked once per iteration, for example to check for a stop request.
     """
     since, moves = time.monotonic(), 0
     with waiting(lambda: f"rank {messenger.rank} is waiting for a message after {moves} active iterations"):
         while not role.ended:
-            look()
+            poll()
             heard = messenger.receive()
             for source, message in heard:
                 role.hear(source, message, time.monotonic())

@@ -45,12 +45,12 @@ class Server:
         others: All ranks that are not servers.
         spares: Ranks among `others` that wait to replace failed workers. Empty except on the first server.
         send: Callback `send(rank, message)`.
-        keeper: Recorder for log lines, snapshots and statistics.
+        recorder: Recorder for log lines, snapshots and statistics.
         pace: Function from the number of merged samples to (learning rate, momentum).
         marks: Ascending counts of merged samples at which a partition is snapshotted. The last one ends training.
 
     Attributes:
-        trouble: Error message if the run cannot continue, otherwise "".
+        error: Error message if the run cannot continue, otherwise "".
     """
 
     def __init__(
@@ -60,13 +60,13 @@ class Server:
         others: Iterable[int],
         spares: Iterable[int],
         send: Send,
-        keeper: Recorder,
+        recorder: Recorder,
         pace: Pace,
         marks: Sequence[int],
     ) -> None:
         self.shards = {shard.number: (shard, decider) for shard, decider in shards}
         self._ranks, self._others, self._spares = {**workers}, {*others}, [*spares]
-        self._send, self._keeper, self._pace, self._marks = send, keeper, pace, marks
+        self._send, self._recorder, self._pace, self._marks = send, recorder, pace, marks
         self._waiting: dict[int, dict[UpdateId, Update]] = {number: {} for number in self.shards}
         self._next = max(workers, default=-1) + 1  # number of the next replacement worker
         self._worker_ranks = frozenset(others)  # all non-server ranks at the start
@@ -74,7 +74,7 @@ class Server:
         self._stopped: set[int] = set()  # partitions that were stopped early
         self._announced: set[int] = set()  # partitions whose completion has been announced
         self._cut_off = False  # whether another server failed, leaving the model incomplete
-        self.trouble = ""
+        self.error = ""
 
     @property
     def complete(self) -> bool:
@@ -88,7 +88,7 @@ class Server:
         It exits once training has finished, its output is recorded and all workers have left. It also exits if another
         server has failed.
         """
-        return self._cut_off or (self.complete and not self._others and self._keeper.complete)
+        return self._cut_off or (self.complete and not self._others and self._recorder.complete)
 
     def _is_complete(self, shard: Shard) -> bool:
         return shard.seen >= self._marks[-1] or shard.number in self._stopped
@@ -98,7 +98,7 @@ class Server:
         if isinstance(message, Leave):
             self._others.discard(source)
         elif isinstance(message, Line | Snapshot):
-            self._keeper.take(message)
+            self._recorder.take(message)
         elif isinstance(message, Stop):
             self.stop()
         elif isinstance(message, Update):
@@ -113,7 +113,7 @@ class Server:
         if self._is_complete(shard):
             self._send(rank, Complete(shard.number))
             return
-        self._keeper.take(Line(line_of_steps(update) if update.number else line_of_rank(update.worker, rank)))
+        self._recorder.take(Line(line_of_steps(update) if update.number else line_of_rank(update.worker, rank)))
         self._waiting[shard.number][update[:2]] = update
         decider.come(Arrival(update.worker, update.number, update.samples, update.steps, update.version), now)
 
@@ -123,14 +123,14 @@ class Server:
         if not news:
             return
         self._lost |= news
-        if (servers := news - self._worker_ranks) and not (self.complete and self._keeper.complete):
-            self.trouble, self._cut_off = server_lost_message(servers), True
+        if (servers := news - self._worker_ranks) and not (self.complete and self._recorder.complete):
+            self.error, self._cut_off = server_lost_message(servers), True
         self._others -= news
         self._spares = [rank for rank in self._spares if rank not in news]
         for rank in sorted(news):
             self._replace([worker for worker, its in self._ranks.items() if its == rank])
         if not (self._others or self.complete):
-            self.trouble = "all workers were lost; restart with --resume auto"
+            self.error = "all workers were lost; restart with --resume auto"
 
     def _replace(self, workers: Sequence[int]) -> None:
         """Remove failed workers and, if a spare rank is available, start the same number of new workers on it."""
@@ -165,7 +165,7 @@ class Server:
     def _end(self, shard: Shard) -> None:
         """Record a partition's final snapshot and notify all worker and spare ranks that it is complete."""
         self._announced.add(shard.number)
-        self._keeper.take(shard.snapshot(last=True))
+        self._recorder.take(shard.snapshot(last=True))
         for rank in sorted(self._others):
             self._send(rank, Complete(shard.number))
 
@@ -174,12 +174,12 @@ class Server:
         if decision.merged:
             updates = {worker: (waiting[worker, number], by) for (worker, number), by in decision.merged.items()}
             shard.merge(updates, *self._pace(before))
-            self._keeper.learnt(shard.number, [update for update, _ in updates.values()])
-        self._keeper.take(Line(line_of(shard.number, shard.version, decision)))
+            self._recorder.learnt(shard.number, [update for update, _ in updates.values()])
+        self._recorder.take(Line(line_of(shard.number, shard.version, decision)))
         if self._is_complete(shard):
             return
         if decision.merged and any(before < mark <= shard.seen for mark in self._marks):
-            self._keeper.take(shard.snapshot(last=False))
+            self._recorder.take(shard.snapshot(last=False))
         for worker, number in decision.answered:
             update = waiting.pop((worker, number))
             if worker in self._ranks:

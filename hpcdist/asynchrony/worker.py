@@ -144,8 +144,8 @@ class Worker:
         # Use the server's sample count. The local estimate assumes equally fast workers, so with slow or failed ones
         # the learning rate would decay too early.
         self._seen = answer.seen + (self.step - part.at) * self._batch
-        for told in self._took.values():
-            told.append((self.step, part.number, answer.version))
+        for applied in self._took.values():
+            applied.append((self.step, part.number, answer.version))
 
     def _sends(self, part: Fragment) -> bool:
         """Return whether the worker should send its update of the parameter partition `part` after the current step.

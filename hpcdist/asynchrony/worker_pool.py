@@ -22,7 +22,7 @@ class WorkerPool:
 
     Attributes:
         ended: Whether this rank has finished.
-        trouble: Error message if the run cannot continue, otherwise "".
+        error: Error message if the run cannot continue, otherwise "".
     """
 
     def __init__(
@@ -34,7 +34,7 @@ class WorkerPool:
         repeats: bool = False,
     ) -> None:
         self.workers = {number: make(number) for number in numbers}
-        self.ended, self.trouble = False, ""
+        self.ended, self.error = False, ""
         self._make, self._send, self._repeats = make, send, repeats
         self._owners = dict(enumerate(owners))  # unfinished partition -> server rank
         self._servers = sorted({*self._owners.values()})
@@ -54,7 +54,7 @@ class WorkerPool:
     def lose(self, ranks: Iterable[int]) -> None:
         """Stop this rank with an error if the failed `ranks` include a parameter server that is still needed."""
         if lost := {*self._owners.values()}.intersection(ranks):
-            self.trouble, self.ended = server_lost_message(lost), True
+            self.error, self.ended = server_lost_message(lost), True
 
     def act(self, now: float) -> bool:
         """Let each ready worker take one step and return whether any did. When training is over, notify the servers."""

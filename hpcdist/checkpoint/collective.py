@@ -160,11 +160,11 @@ def _write_rows(comm: MPI.Intracomm, file: h5py.File, arrays: Mapping[str, NDArr
     """Write this rank's rows of all arrays to the shared HDF5 file, and close the file. Collective."""
     how = h5py.h5p.create(h5py.h5p.DATASET_XFER)
     how.set_dxpl_mpio(h5py.h5fd.MPIO_COLLECTIVE)
-    who = f"rank {comm.rank} of {comm.size} waits for all ranks to"
+    waiting = f"rank {comm.rank} of {comm.size} waits for all ranks to"
     for name, start, stop in _transfers(comm, arrays, share):
-        with watchdog.waiting(f"{who} write {name} to {file.filename} together"):
+        with watchdog.waiting(f"{waiting} write {name} to {file.filename} together"):
             _write(file[name].id, arrays[name], start, stop, how)
-    with watchdog.waiting(f"{who} close {file.filename} together"):
+    with watchdog.waiting(f"{waiting} close {file.filename} together"):
         file.close()
 
 

@@ -221,16 +221,16 @@ def _array_problem(entry: ArrayEntry, stored: int) -> str | None:
     return None
 
 
-def stored_facts(facts: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the user metadata `facts` after a JSON round trip, as a checkpoint stores it. Infinities and NaN are kept.
+def stored_metadata(metadata: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the user's `metadata` after a JSON round trip, as a checkpoint stores it. Infinities and NaN are kept.
 
     Raises:
         ValueError: JSON cannot hold a value, such as an array or a set.
     """
     try:
-        return json.loads(json.dumps(facts))
+        return json.loads(json.dumps(metadata))
     except (TypeError, ValueError) as error:
-        raise ValueError(f"invalid checkpoint metadata: the facts must be JSON-serializable: {error}") from None
+        raise ValueError(f"the checkpoint metadata must be JSON-serializable: {error}") from None
 
 
 def canonical(body: dict[str, Any]) -> bytes:

@@ -233,7 +233,9 @@ def _digest_of(descriptor: int, offset: int, nbytes: int, buffer: memoryview) ->
     return f"xxh3:{state.hexdigest()}"
 
 
-def assemble(step: int, token: str, facts: dict[str, Any], shapes: Shapes, parts: Sequence[WriterResult]) -> Manifest:
+def assemble(
+    step: int, token: str, metadata: dict[str, Any], shapes: Shapes, parts: Sequence[WriterResult]
+) -> Manifest:
     """Build a checkpoint's manifest from the results of all writers.
 
     Raises:
@@ -250,7 +252,7 @@ def assemble(step: int, token: str, facts: dict[str, Any], shapes: Shapes, parts
         if not entry.complete:
             spans = [(piece.start, piece.stop) for piece in pieces]
             raise ValueError(f"the writers supplied rows {spans} of {name}, which has {rows(entry)} rows")
-    return Manifest(step, token, facts, {name: n for part in parts for name, n in part.files.items()}, arrays)
+    return Manifest(step, token, metadata, {name: n for part in parts for name, n in part.files.items()}, arrays)
 
 
 def write_index(folder: Path, arrays: Mapping[str, ArrayEntry]) -> int:

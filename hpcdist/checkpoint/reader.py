@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint import layout
 from hpcdist.checkpoint.layout import COMMITTED, MANIFEST, ArrayEntry, Manifest, Piece, digest, rows_of
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.compat.formats import NewerFormatError
 from hpcdist.util.text_files import printable
 
@@ -54,9 +55,11 @@ class Checkpoint:
         return self.manifest.step
 
     @property
-    def facts(self) -> dict[str, Any]:
+    def metadata(self) -> dict[str, Any]:
         """The user metadata that was passed to `Store.save`."""
         return self.manifest.facts
+
+    facts = Renamed("metadata")
 
 
 def committed(directory: Path) -> list[Path]:

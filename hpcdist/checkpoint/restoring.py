@@ -76,8 +76,8 @@ def _restore_arrays(comm: MPI.Intracomm, checkpoint: Checkpoint, arrays: Mapping
     agree_on_arrays(comm, entries, into, str(checkpoint.path))
     pieces = [(name, piece) for name, entry in entries.items() if name in into for piece in entry.pieces]
     landing = RestoreBuffers(into)
-    trouble = on_all(comm, lambda: _read(checkpoint, pieces[comm.rank :: comm.size], landing, shards))
-    _raise_together(comm, checkpoint, trouble)
+    error = on_all(comm, lambda: _read(checkpoint, pieces[comm.rank :: comm.size], landing, shards))
+    _raise_together(comm, checkpoint, error)
     broadcast_pieces(comm, landing, [(number % comm.size, *each) for number, each in enumerate(pieces)])
 
 
@@ -192,8 +192,8 @@ def _read_shard(contents: PieceReader, name: str, shard: Shard) -> None:
             del buffer  # before the next one is allocated
 
 
-def _raise_together(comm: MPI.Intracomm, checkpoint: Checkpoint, trouble: DamagedCheckpoint | None) -> None:
-    reports = comm.allgather(trouble and (socket.gethostname(), trouble.why))
+def _raise_together(comm: MPI.Intracomm, checkpoint: Checkpoint, error: DamagedCheckpoint | None) -> None:
+    reports = comm.allgather(error and (socket.gethostname(), error.why))
     found = [f"{each[1]} (read by rank {rank} on {each[0]})" for rank, each in enumerate(reports) if each]
     if found:
         raise DamagedCheckpoint(checkpoint.path, "; ".join(found))

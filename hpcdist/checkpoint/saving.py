@@ -31,7 +31,8 @@ from hpcdist.checkpoint.writer import commit, prune
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import write_text
 
-LOOK_FIRST, LOOK_EVERY = 0.001, 0.02  # polling for marker files backs off exponentially between these seconds
+# Polling for marker files backs off exponentially between these seconds.
+MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.001, 0.02
 FENCE_EVERY = 50  # polls between checks that this run still owns the directory
 
 
@@ -42,7 +43,7 @@ class SaveSpec:
     fence: Fence
     draft: Path
     step: int
-    facts: dict[str, Any]
+    metadata: dict[str, Any]
     shapes: Shapes
     writers: Sequence[Writer]
     keep: int
@@ -70,7 +71,7 @@ def conclude(order: SaveSpec, parts: Sequence[WriterResult]) -> Path:
 
     `parts` holds the file sizes and checksums from every rank that wrote a shard.
     """
-    manifest = assemble(order.step, order.fence.token, order.facts, order.shapes, parts)
+    manifest = assemble(order.step, order.fence.token, order.metadata, order.shapes, parts)
     if STATE not in manifest.files:
         manifest.files[STATE] = write_index(order.draft, manifest.arrays)
     path = commit(order.fence, order.draft, manifest)
@@ -83,13 +84,13 @@ class BackgroundSave:
 
     Attributes:
         part: The result of this rank's write, or None until it has finished.
-        trouble: The exception raised in the thread, or None.
+        error: The exception raised in the thread, or None.
     """
 
     def __init__(self, order: SaveSpec, rank: int, previous: PreviousCheckpoint | None = None) -> None:
         self.order, self.rank, self.previous = order, rank, previous
         self.part: WriterResult | None = None
-        self.trouble: Exception | None = None
+        self.error: Exception | None = None
         self._path: Path | None = None
         self._ended = time.perf_counter()
         self._written, self._cancelled = threading.Event(), threading.Event()
@@ -112,7 +113,7 @@ class BackgroundSave:
         except Cancelled:
             pass
         except Exception as error:
-            self.trouble = self._reason(error)
+            self.error = self._reason(error)
         finally:
             self._ended = time.perf_counter()
             self._written.set()
@@ -138,7 +139,7 @@ class BackgroundSave:
             # List the directory: NFS would remember for up to a minute that a name was missing.
             if self._reported or names.issubset(os.listdir(self.order.draft)):
                 break
-            if self._cancelled.wait(min(LOOK_EVERY, LOOK_FIRST * 2 ** min(poll, 10))):
+            if self._cancelled.wait(min(MAX_POLL_INTERVAL, MIN_POLL_INTERVAL * 2 ** min(poll, 10))):
                 raise Cancelled
             if poll % FENCE_EVERY == 0:
                 with self.order.fence.held():  # a new owner deletes the draft, so the markers would never come
@@ -167,8 +168,8 @@ class BackgroundSave:
 
     def check(self) -> None:
         """Raise the exception from the background thread, if there was one."""
-        if self.trouble:
-            raise self.trouble
+        if self.error:
+            raise self.error
 
     def report(self, parts: Sequence[WriterResult | None]) -> None:
         """Hand over every rank's `part`, so that the commit need not wait for marker files. Call on rank 0 only."""
@@ -183,8 +184,8 @@ class BackgroundSave:
             Exception: The error that prevented the commit.
         """
         self._thread.join()
-        if self.trouble or not self._path:
-            raise self.trouble or RuntimeError("nothing was committed")
+        if self.error or not self._path:
+            raise self.error or RuntimeError("nothing was committed")
         return self._path, self._ended - self.order.began
 
     def cancel(self) -> None:

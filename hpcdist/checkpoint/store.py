@@ -20,7 +20,7 @@ from hpcdist.checkpoint.collective import shares_of, unavailable, write_collecti
 from hpcdist.checkpoint.fence import Fence
 from hpcdist.checkpoint.host import Joined, Snapshot, in_host
 from hpcdist.checkpoint.incremental import PreviousCheckpoint
-from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS, STATE, Shapes, shapes_of, stored_facts
+from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS, STATE, Shapes, shapes_of, stored_metadata
 from hpcdist.checkpoint.partition import PER_NODE, Writer, own_rows, spread, with_shards, writers_of
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, check, inspect, newest
 from hpcdist.checkpoint.restoring import restore
@@ -29,6 +29,7 @@ from hpcdist.checkpoint.sharded_saving import ShardedWrites, gathered, plan_writ
 from hpcdist.checkpoint.shards import Shard, separate
 from hpcdist.checkpoint.state_dicts import flatten
 from hpcdist.checkpoint.writer import begin, claim, set_aside
+from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.device import accelerator_of
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import on_all, on_root
@@ -190,7 +191,8 @@ class Store:
 
     # --- writing ---
 
-    def save(self, step: int, arrays: Mapping[Any, Any], facts: dict[str, Any]) -> None:
+    @renamed_arguments(facts="metadata")
+    def save(self, step: int, arrays: Mapping[Any, Any], metadata: dict[str, Any]) -> None:
         """Save a checkpoint, then remove all but the newest `keep` checkpoints. Collective.
 
         The arrays may be modified as soon as this returns. In background mode, a thread writes a copy of them and rank
@@ -202,7 +204,7 @@ class Store:
             step: Number of completed steps. It must be greater than the step of every checkpoint in the directory.
             arrays: Boolean or numeric arrays by name, in host memory or C-contiguous on a device. Values may also be
                 tensors, DTensors, numbers, strings, and dicts, lists or tuples of these, as in PyTorch's state dicts.
-            facts: JSON-serializable metadata, returned as `Checkpoint.facts`. Only rank 0's value is saved.
+            metadata: JSON-serializable metadata, returned as `Checkpoint.metadata`. Only rank 0's value is saved.
 
         Raises:
             AgreedError: On all ranks, if this save or the previous one failed on any rank. Causes include a write
@@ -222,12 +224,14 @@ class Store:
             if self.layout != "shards":
                 arrays, sharded = {**arrays, **gathered(self.comm, shards)}, ShardedWrites({}, {}, {})
         shapes = {**shapes_of(arrays), **sharded.shapes}
-        facts, draft = on_root(self.comm, lambda: (stored_facts(facts), begin(self.fence, step)))
+        metadata, draft = on_root(self.comm, lambda: (stored_metadata(metadata), begin(self.fence, step)))
         if together := self.layout == "collective":
             writers = [Writer(rank, STATE, share) for rank, share in enumerate(shares_of(arrays, self.comm.size))]
         else:
             writers = with_shards(writers_of(arrays, self._ranks, self.writers), sharded.ranges)
-        order = SaveSpec(self.fence, draft, step, facts, shapes, writers, self.keep, self.compression, self.rate, began)
+        order = SaveSpec(
+            self.fence, draft, step, metadata, shapes, writers, self.keep, self.compression, self.rate, began
+        )
         try:
             self._write_together(order, arrays) if together else self._start_writing(order, arrays, sharded.rows)
         except AgreedError:
@@ -279,7 +283,7 @@ class Store:
     @property
     def failed(self) -> bool:
         """Whether the save in progress has failed on this rank. The next `save` or `wait` then raises on all ranks."""
-        return bool(self._saving and self._saving.trouble)
+        return bool(self._saving and self._saving.error)
 
     def wait(self) -> Path | None:
         """Block until the save in progress is committed. Collective.

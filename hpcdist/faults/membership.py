@@ -16,6 +16,7 @@ from dataclasses import replace
 from itertools import groupby
 from typing import Any
 
+from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.faults.quorum import Quorum, Rules
 from hpcdist.faults.quorum_server import AbortRound, DeathNotice, Heartbeat, QuorumServer, Receipt
 from hpcdist.faults.raft.messages import Message
@@ -38,34 +39,35 @@ class Membership:
     Args:
         rank: This process's rank.
         listening: A bound UDP socket.
-        keepers: The ranks that can host a quorum server, in order of preference, each with its candidate addresses. If
+        candidates: The ranks that can host a quorum server, in order of preference, each with its addresses. If
             `rules.closed` is set, the next rank in this order replaces an excluded server.
         secret: HMAC key. It must be the same on all ranks and private to the job.
         rules: Conditions and timeouts for forming a quorum.
         expected: Ranks that are assumed to be alive at the start.
-        many: Number of quorum servers; an odd number.
+        servers: Number of quorum servers; an odd number.
     """
 
+    @renamed_arguments(keepers="candidates", many="servers")
     def __init__(
         self,
         rank: int,
         listening: socket.socket,
-        keepers: Mapping[int, Sequence[Address]],
+        candidates: Mapping[int, Sequence[Address]],
         secret: bytes,
         rules: Rules,
         expected: Iterable[int] = (),
-        many: int = 3,
+        servers: int = 3,
     ) -> None:
         self.rank, self.rules = rank, rules
         self._socket, self._secret = listening, secret
-        self._addresses: dict[int, Sequence[Address]] = {**keepers}
-        self._order, self._many = tuple(keepers), many
-        self._keepers = self._choose_servers(self._order)
-        self._keeper = QuorumServer(rank, self._keepers, rules, expected) if rank in self._keepers else None
+        self._addresses: dict[int, Sequence[Address]] = {**candidates}
+        self._order, self._server_count = tuple(candidates), servers
+        self._servers = self._choose_servers(self._order)
+        self._server = QuorumServer(rank, self._servers, rules, expected) if rank in self._servers else None
         self._changes: dict[int, Quorum] = {}  # by quorum number: the quorums at which the servers changed
         self._since = 0  # number of the quorum at which the servers last changed
         self._last, self._asks, self._agrees, self._hopeless = Quorum(), False, True, -1
-        self._receipts = dict.fromkeys(self._keepers, 0.0)  # the time of the last one from each server
+        self._receipts = dict.fromkeys(self._servers, 0.0)  # the time of the last one from each server
         self._receipted: dict[int, float] = {}  # on a server, the time of the last one to each rank
         self._silence = 0.0  # seconds since a majority of the servers was last heard
         self._changed, self._ended = threading.Condition(), False
@@ -90,7 +92,7 @@ class Membership:
         """Raise TimeoutError if a majority of the servers is dead or unreachable, so that no quorum can form."""
         if self._silence > SILENT_TIMEOUTS * self.rules.healthy:
             raise TimeoutError(
-                f"rank {self.rank} has not heard from a majority of the quorum servers, on ranks {[*self._keepers]}, "
+                f"rank {self.rank} has not heard from a majority of the quorum servers, on ranks {[*self._servers]}, "
                 f"for {self._silence:.0f} s: too many ranks have failed at once"
             )
 
@@ -134,7 +136,7 @@ class Membership:
             with self._changed:
                 if isinstance(message, Quorum) and message.number > self._last.number:
                     self._last, self._asks = message, False
-                    self._replace_keepers(now)
+                    self._replace_servers(now)
                     self._changed.notify_all()
                 elif isinstance(message, AbortRound):
                     self._hopeless = message.after
@@ -148,8 +150,8 @@ class Membership:
                 self._send_receipt(message.rank, now)
             if isinstance(message, Heartbeat) and message.after is not None and message.after + 1 in self._changes:
                 self._send([message.rank], self._changes[message.after + 1])
-            elif self._keeper:
-                sent = self._keeper.hear(now, None if isinstance(message, Quorum | AbortRound | Receipt) else message)
+            elif self._server:
+                sent = self._server.hear(now, None if isinstance(message, Quorum | AbortRound | Receipt) else message)
                 for _, same in groupby(sent, key=lambda each: id(each[1])):  # pack an announcement only once
                     ranks, (each, *_) = zip(*same, strict=True)
                     self._send(ranks, each)
@@ -164,21 +166,21 @@ class Membership:
 
         Their number is odd, for majority votes, unless there are only two ranks.
         """
-        return tuple(ranks[: min(self._many, len(ranks) - (len(ranks) > 2 and len(ranks) % 2 == 0))])
+        return tuple(ranks[: min(self._server_count, len(ranks) - (len(ranks) > 2 and len(ranks) % 2 == 0))])
 
-    def _replace_keepers(self, now: float) -> None:
+    def _replace_servers(self, now: float) -> None:
         """Choose new membership servers if a rank that ran one has been permanently excluded from the job.
 
         The membership decision that excluded it is kept, so that it can be sent to ranks that still contact the old
         servers.
         """
-        if not self.rules.closed or all(map(self._last.has, self._keepers)):
+        if not self.rules.closed or all(map(self._last.has, self._servers)):
             return
         self._changes[self._last.number], self._since = self._last, self._last.number
-        self._keepers = self._choose_servers([rank for rank in self._order if self._last.has(rank)])
-        self._keeper, self._receipts = None, dict.fromkeys(self._keepers, now)
-        if self.rank in self._keepers:
-            self._keeper = QuorumServer(self.rank, self._keepers, self.rules, self._last.ranks, now, self._last)
+        self._servers = self._choose_servers([rank for rank in self._order if self._last.has(rank)])
+        self._server, self._receipts = None, dict.fromkeys(self._servers, now)
+        if self.rank in self._servers:
+            self._server = QuorumServer(self.rank, self._servers, self.rules, self._last.ranks, now, self._last)
         self._register_death_notice()
 
     def _register_death_notice(self) -> None:
@@ -187,11 +189,11 @@ class Membership:
         The notice is handed in advance to the rank's supervisor, the parent process that outlives it.
         """
         if supervisor.is_supervised():
-            addresses = [address for keeper in self._keepers for address in self._addresses[keeper]]
+            addresses = [address for server in self._servers for address in self._addresses[server]]
             supervisor.leave(self._packed(DeathNotice(self.rank)), addresses)
 
     def _send_heartbeat(self) -> None:
-        self._send(self._keepers, Heartbeat(self.rank, self._last.number if self._asks else None, self._agrees))
+        self._send(self._servers, Heartbeat(self.rank, self._last.number if self._asks else None, self._agrees))
 
     def _received(self) -> Any:
         """Return the next authenticated message and record its sender's address, or None after a short timeout."""
@@ -218,13 +220,14 @@ class Membership:
                 self._socket.sendto(packed, address)
 
 
-def join(comm: Any, rules: Rules, keepers: int = 3) -> Membership:
+@renamed_arguments(keepers="servers")
+def join(comm: Any, rules: Rules, servers: int = 3) -> Membership:
     """Start membership tracking on all ranks of a communicator. Collective over `comm`.
 
     Args:
         comm: The ranks to track. The communicator is used only during this call, to exchange addresses and a key.
         rules: Conditions and timeouts for forming a quorum.
-        keepers: Number of quorum servers; an odd number. They are placed on different hosts where possible.
+        servers: Number of quorum servers; an odd number. They are placed on different hosts where possible.
 
     Returns:
         This rank's `Membership`.
@@ -246,4 +249,4 @@ def join(comm: Any, rules: Rules, keepers: int = 3) -> Membership:
     for rank in sorted(range(comm.size), key=lambda rank: (local_ranks[rank], rank)):
         host, port, there = endpoints[rank]
         ends[rank] = [(address, port) for address in (["127.0.0.1"] if host == here and not chosen else there)]
-    return Membership(comm.rank, listening, ends, secret, rules, range(comm.size), keepers)
+    return Membership(comm.rank, listening, ends, secret, rules, range(comm.size), servers)

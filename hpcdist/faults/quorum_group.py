@@ -67,7 +67,7 @@ class QuorumGroup(FaultTolerantGroup):
         self._all = transport_of(self._comm)
         self._table = on_root(self._comm, lambda: load_selection(None))
         self._timeout = 2 * rules.healthy
-        self._membership = join(self._comm, rules, keepers=5 if comm.size >= 5 else 3)
+        self._membership = join(self._comm, rules, servers=5 if comm.size >= 5 else 3)
         self._quorum = Quorum(ranks=tuple(self.ranks))
         self._losses = self._bound = 0
         self._survivors = self._comm
@@ -162,12 +162,12 @@ class _IsolatedAllReduce:
 class _SubsetTransport(MpiTransport):
     """A view of an MPI transport that covers only the surviving ranks and uses one fixed message tag."""
 
-    def __init__(self, whole: MpiTransport, ranks: Sequence[int], tag: int, look: Callable[[], None]) -> None:
+    def __init__(self, whole: MpiTransport, ranks: Sequence[int], tag: int, check_aborted: Callable[[], None]) -> None:
         # Copy the parent's state: the base constructor is collective and would wait for the dead ranks.
         vars(self).update(vars(whole))
         self.rank, self.size = ranks.index(whole.rank), len(ranks)
         self.topology = numbered([whole.topology[rank] for rank in ranks])
-        self.peers, self._tag, self.check_aborted = ranks, 1 + tag % (self._last_tag - 1), look
+        self.peers, self._tag, self.check_aborted = ranks, 1 + tag % (self._last_tag - 1), check_aborted
 
     def take_tag(self) -> int:
         """Return the MPI tag for this transport's messages. It is always the same, because one all-reduce owns it."""

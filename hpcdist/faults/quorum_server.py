@@ -62,11 +62,11 @@ class QuorumServer:
 
     Args:
         rank: The rank that hosts this server.
-        keepers: The ranks of all servers; an odd number.
+        servers: The ranks of all servers; an odd number.
         rules: Conditions and timeouts for forming a quorum.
         expected: Ranks that are assumed to be alive at the start, so that the first quorum waits for them.
         now: Current time on this rank's clock, in seconds.
-        last: The last quorum, if these servers replace an earlier set. The first of `keepers` then starts as leader.
+        last: The last quorum, if these servers replace an earlier set. The first of `servers` then starts as leader.
 
     Attributes:
         last: The last committed quorum.
@@ -75,17 +75,17 @@ class QuorumServer:
     def __init__(
         self,
         rank: int,
-        keepers: tuple[int, ...],
+        servers: tuple[int, ...],
         rules: Rules,
         expected: Iterable[int] = (),
         now: float = 0.0,
         last: Quorum | None = None,
     ) -> None:
-        self.keepers, self.rules, self.last = keepers, rules, last or Quorum()
-        group = Group(keepers, heartbeat=rules.heartbeat / 4, patience=rules.heartbeat / 2, batch=BATCH)
+        self.servers, self.rules, self.last = servers, rules, last or Quorum()
+        group = Group(servers, heartbeat=rules.heartbeat / 4, patience=rules.heartbeat / 2, batch=BATCH)
         self.raft = State(rank, group, now=now, heard=now)
         if last:
-            self.raft = appointed(self.raft, keepers[0])
+            self.raft = appointed(self.raft, servers[0])
         self._heard = dict.fromkeys(expected, now)
         self._asked: dict[int, float] = {}
         self._against: set[int] = set()  # ranks that requested the quorum with agrees=False
@@ -134,7 +134,7 @@ class QuorumServer:
     @property
     def _replaced(self) -> bool:
         """Whether this server is obsolete: all servers are replaced once one of them is excluded from the job."""
-        return self.rules.closed and bool(self.last.ranks) and not all(map(self.last.has, self.keepers))
+        return self.rules.closed and bool(self.last.ranks) and not all(map(self.last.has, self.servers))
 
     def _warn(self, now: float) -> list[tuple[int, Any]]:
         """Return notices that tell all ranks to abandon the current collective if a rank is silent or reported failure.

@@ -87,7 +87,7 @@ class BucketReducer:
         `momentum` is the optimizer's momentum, for subclasses that apply it themselves.
         """
         if step < self.plain and not self._plain_plan:
-            self._plain_plan = self.beside(self.values)
+            self._plain_plan = self.extra_plan(self.values)
         elif step >= self.plain and self._plain_plan:
             self._plain_plan.close()
             self._plain_plan = None
@@ -107,7 +107,7 @@ class BucketReducer:
 
     # --- the interface of `Plan` ---
 
-    def beside(self, values: Floats) -> Plan:
+    def extra_plan(self, values: Floats) -> Plan:
         """Plan an additional, uncompressed all-reduce of `values`. Collective.
 
         It uses the same algorithm as the bucket's main all-reduce, because checkpoints record only that algorithm.
@@ -218,7 +218,7 @@ class DeepCompression(CodecReducer):
         self.velocity, self.momentum = np.zeros_like(task.values), 0.0
         self._layers = task.views()
         self.norms = norms = np.zeros_like(task.values, shape=len(self._layers))
-        self._norms, self._stats_plan = norms, self.beside(norms)
+        self._norms, self._stats_plan = norms, self.extra_plan(norms)
 
     def prepare(self, step: int, momentum: float) -> None:
         """Set the momentum, and the fraction of values to send in training step `step`.
@@ -278,7 +278,7 @@ class MajorityVote(BucketReducer):
         self._layers = task.views()
         self._magnitudes = np.zeros_like(task.values, shape=len(self._layers))
         super().__init__(task, task.plan(task.values, codec=f"votes:{task.comm.size}"))
-        self._stats_plan = self.beside(self._magnitudes)
+        self._stats_plan = self.extra_plan(self._magnitudes)
 
     def steps(self) -> Iterator[Plan]:
         """Yield the two all-reduces of a signSGD step: the per-layer gradient magnitudes, then the gradient signs."""

@@ -44,7 +44,7 @@ class LowRank(BucketReducer):
         right, self._right = _allocate_factors(task.values, widths, rank, 0)
         self._rest = left[rank * sum(heights) :]
         super().__init__(task, task.plan(left))
-        self._second = self.beside(right)
+        self._second = self.extra_plan(right)
 
     def steps(self) -> Iterator[Plan]:
         """Yield the two all-reduces of a PowerSGD step: the left factors, then the right factors.
@@ -86,12 +86,12 @@ class LowRank(BucketReducer):
         return {f"directions/{name}": right for name, right in zip(self._matrices, self._right, strict=True)}
 
 
-def _allocate_factors(beside: Floats, heights: list[int], width: int, more: int) -> tuple[Floats, list[Floats]]:
-    """Allocate low-rank factor matrices in one flat buffer, in the same kind of memory as `beside`.
+def _allocate_factors(prototype: Floats, heights: list[int], width: int, more: int) -> tuple[Floats, list[Floats]]:
+    """Allocate low-rank factor matrices in one flat buffer, in the same kind of memory as `prototype`.
 
     Returns the buffer, which ends with `more` extra elements, and a (height, width) view for each of `heights`.
     """
-    flat_buffer = np.zeros_like(beside, shape=width * sum(heights) + more)
+    flat_buffer = np.zeros_like(prototype, shape=width * sum(heights) + more)
     ends = accumulate((height * width for height in heights), initial=0)
     return flat_buffer, [flat_buffer[start:stop].reshape(-1, width) for start, stop in pairwise(ends)]
 

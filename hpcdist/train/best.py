@@ -44,7 +44,7 @@ class BestCheckpoint:
 
     def _stored(self) -> dict[str, Any] | None:
         found = newest(self._directory)[0]
-        record = found.facts.get(BEST) if found else None
+        record = found.metadata.get(BEST) if found else None
         return record if record and record["criterion"] == self._criterion else None
 
     def consider(
@@ -54,7 +54,7 @@ class BestCheckpoint:
         value = getattr(scores[self._split], self._field)
         if not self._is_wanted or not math.isfinite(value):
             return
-        arrays, facts = state()  # this redistributes a codec's state, which must not depend on the record so far
+        arrays, metadata = state()  # this redistributes a codec's state, which must not depend on the record so far
         if self.record and self._sign * value <= self._sign * self.record["value"]:
             return
         results = {
@@ -68,7 +68,7 @@ class BestCheckpoint:
         store = Store(self._comm, self._directory, 1, background=False, compression=compression, compare=False)
         try:
             on_root(self._comm, lambda: self._remove_from(step))
-            store.save(step, arrays, facts | {BEST: record})
+            store.save(step, arrays, metadata | {BEST: record})
         except AgreedError:
             store.close()
             raise

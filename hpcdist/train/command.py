@@ -162,8 +162,8 @@ def final_message(outcome: Outcome) -> str:
     return f"stopped on request after {outcome.steps} steps, with a checkpoint; continue with --resume auto"
 
 
-def exit_on_all_ranks(comm: MPI.Intracomm, code: int, words: str) -> None:
-    """Print the message `words` on the lowest surviving rank, then exit with `code` on all ranks. Collective."""
+def exit_on_all_ranks(comm: MPI.Intracomm, code: int, message: str) -> None:
+    """Print `message` on the lowest surviving rank, then exit with `code` on all ranks. Collective."""
     from mpi4py import MPI
 
     from hpcdist.mpi.failures import survives
@@ -171,6 +171,6 @@ def exit_on_all_ranks(comm: MPI.Intracomm, code: int, words: str) -> None:
     if survives():
         comm = MPI.Intracomm(comm.Shrink())
     if comm.rank == 0:
-        click.echo("\n".join(map(printable, words.split("\n"))), err=code not in (0, STOPPED))
+        click.echo("\n".join(map(printable, message.split("\n"))), err=code not in (0, STOPPED))
     comm.Barrier()
     sys.exit(code)

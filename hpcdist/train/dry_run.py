@@ -10,7 +10,7 @@ from rich.console import Console
 
 from hpcdist.train import resume, setup
 from hpcdist.train.config import Config
-from hpcdist.train.progress import say
+from hpcdist.train.progress import print_line
 from hpcdist.train.trainer import Trainer
 from hpcdist.util.user_code import names_code
 
@@ -32,7 +32,7 @@ def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], given: Mapping
     def show(trainer: Trainer, start: resume.Start) -> None:
         setup.describe(trainer, start, console, [], explain=True)
         for line in (*_data_and_layer_lines(trainer), *_settings(start, given)):
-            say(console, line)
+            print_line(console, line)
 
     setup.preflight(comm, settings, show)
 

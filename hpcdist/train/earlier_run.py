@@ -81,7 +81,7 @@ class EarlierRun:
     def gives_up(self, directory: Path) -> bool:
         """Return whether the checkpoints in `directory` are this run's, and would be moved aside with it."""
         last = newest(directory)[0] if self.saves_to(directory) else None
-        return last is not None and not self.differences(last.facts.get("configuration", {}))
+        return last is not None and not self.differences(last.metadata.get("configuration", {}))
 
     def differences(self, settings: dict[str, Any]) -> dict[str, str]:
         """Describe each of `settings` that would make this run another one, such as "--epochs 1, not 2"."""

@@ -50,7 +50,7 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, **code: str | N
     from hpcdist.train.accuracy import Evaluator, rmse_of, whole_model_pass
     from hpcdist.train.inputs import open_for_evaluation
     from hpcdist.train.migration import was_trained_on
-    from hpcdist.train.state import load_model_facts
+    from hpcdist.train.state import load_model_metadata
     from hpcdist.train.threads import threads_per_rank
 
     found, weights, untrained = on_root(comm, lambda: _read(path))
@@ -59,10 +59,10 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, **code: str | N
     unneeded = {"algorithm": AUTO, "metric": AUTO, "minimize": False}
     if data and not names_code(data):
         unneeded["collate"] = ""
-    config = Config.after(found.facts["configuration"], unneeded | given)
+    config = Config.after(found.metadata["configuration"], unneeded | given)
     if data is None:
         on_root(comm, lambda: _require_data(config.data))
-    opened, notes = open_for_evaluation(comm, config, found.facts, data is not None)
+    opened, notes = open_for_evaluation(comm, config, found.metadata, data is not None)
     with opened, threadpool_limits(threads_per_rank(comm), "blas"):
         if data is None and not on_root(comm, lambda: was_trained_on(found, opened)):
             raise AgreedError(
@@ -70,7 +70,7 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, **code: str | N
                 f"pass --data {config.data}"
             )
         model = on_all(comm, lambda: _model(config, opened, weights, untrained))
-        on_all(comm, lambda: load_model_facts(model, found.facts))
+        on_all(comm, lambda: load_model_metadata(model, found.metadata))
         model.use_threads(threads_per_rank(comm))
         parameters = [weights[name] for name in ([PARAMETERS] if [*weights] == [PARAMETERS] else model.shapes)]
         run = whole_model_pass(model, np.concatenate([each.reshape(-1) for each in parameters]))
@@ -120,7 +120,7 @@ def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray], dict[str, np.n
 
     found = whole(resolve_checkpoint(_checkpoints_at(path)))
     layers = [PARAMETERS] if is_flat(found) else [name for name in found.manifest.arrays if name.startswith(LAYERS)]
-    if not layers or "configuration" not in found.facts:
+    if not layers or "configuration" not in found.metadata:
         raise ValueError(f"{found.path} does not contain a model saved by hpcdist train")
     with PieceReader(found) as contents:
         arrays = Arrays(contents, layers, lambda nbytes: None)
@@ -144,10 +144,10 @@ def _model(config: Config, data: Dataset, weights: dict[str, np.ndarray], untrai
     own = untrained_arrays(model)
     if names_code(config.model):
         shapes = ({name: each.shape for name, each in arrays.items()} for arrays in (untrained, own))
-        theirs, ours = stored | next(shapes), model.shapes | next(shapes)
-        for name in (name for name in theirs | ours if theirs.get(name) != ours.get(name)):
+        saved, built = stored | next(shapes), model.shapes | next(shapes)
+        for name in (name for name in saved | built if saved.get(name) != built.get(name)):
             raise ValueError(
-                f"{name} has shape {theirs.get(name)} in the checkpoint, but {ours.get(name)} in {config.model}"
+                f"{name} has shape {saved.get(name)} in the checkpoint, but {built.get(name)} in {config.model}"
             )
     if stored not in (model.shapes, {PARAMETERS: (model.size,)}):
         raise ValueError(

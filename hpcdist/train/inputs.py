@@ -52,29 +52,29 @@ def open_data(
 
 
 def open_for_evaluation(
-    comm: MPI.Intracomm, config: Config, facts: Mapping[str, Any], is_other_data: bool
+    comm: MPI.Intracomm, config: Config, metadata: Mapping[str, Any], is_other_data: bool
 ) -> tuple[Dataset, list[str]]:
     """Open the data set on which a checkpoint is evaluated, and return it with messages for the user. Collective.
 
     Args:
         comm: All ranks.
         config: The checkpoint's settings, with the data set to evaluate on.
-        facts: The checkpoint's metadata.
+        metadata: The checkpoint's metadata.
         is_other_data: Whether the user has named the data set. It is then matched to the classes, the columns and the
             table encoding of the training data.
     """
     if not is_other_data:
-        return open_data(comm, config, stored=facts), []
+        return open_data(comm, config, stored=metadata), []
     config = replace(config, validation=0.0)
     if names_code(config.data):
-        return _open_code(comm, config, facts), []
-    trained, source = facts["data"], Path(config.data)
+        return _open_code(comm, config, metadata), []
+    trained, source = metadata["data"], Path(config.data)
     is_reencoded = ENCODING in trained and on_root(comm, lambda: _is_table(config.data))
     if is_reencoded:
         path = on_root(comm, lambda: importing.cached_for_evaluation(source, _encoding_of(trained), trained["digest"]))
     else:
-        path = on_root(comm, lambda: _file_of(config, facts))
-    data = _open_file(comm, config, path, None, facts, test_only=is_reencoded)
+        path = on_root(comm, lambda: _file_of(config, metadata))
+    data = _open_file(comm, config, path, None, metadata, test_only=is_reencoded)
     with _closed_on_error(data):
         on_all(comm, lambda: _match_labels(data, trained, config.data))
         if is_reencoded:
@@ -82,7 +82,7 @@ def open_for_evaluation(
         return data, on_all(comm, lambda: _match_features(data, trained, config.data))
 
 
-def data_facts(data: Dataset) -> dict[str, Any]:
+def data_metadata(data: Dataset) -> dict[str, Any]:
     """Return the checkpoint metadata that describes the data set: its path, digest, classes, columns and scaling."""
     described: dict[str, Any] = {"path": str(data.path), "digest": data.digest}
     if isinstance(data, CodeDataset):
@@ -95,8 +95,8 @@ def data_facts(data: Dataset) -> dict[str, Any]:
         ENCODING: data.encoding and data.encoding.to_json(),
     }
     scalings = {INPUT_SCALING: data.scaling, TARGET_SCALING: data.target_scaling}
-    facts = {"data": described | {key: each for key, each in optional.items() if each}}
-    return facts | {key: asdict(each) for key, each in scalings.items() if each}
+    metadata = {"data": described | {key: each for key, each in optional.items() if each}}
+    return metadata | {key: asdict(each) for key, each in scalings.items() if each}
 
 
 def _open_code(comm: MPI.Intracomm, config: Config, stored: Mapping[str, Any] | None) -> Dataset:
@@ -185,8 +185,8 @@ def _encoding_of(trained: Mapping[str, Any]) -> Encoding:
 
 def _check_same_encoding(data: Dataset, trained: Mapping[str, Any], name: str) -> None:
     """Refuse a data set whose features mean something else than those of the checkpoint's training table."""
-    theirs, ours = _encoding_of(trained) if ENCODING in trained else None, data.encoding
-    if theirs and ours and not (theirs.is_plain and ours.is_plain) and theirs.columns != ours.columns:
+    before, now = _encoding_of(trained) if ENCODING in trained else None, data.encoding
+    if before and now and not (before.is_plain and now.is_plain) and before.columns != now.columns:
         raise DataError(
             f"the checkpoint was trained on other data: {name} has other columns, categories or fill values. To "
             "evaluate on another table, give the table itself to --data, not its import"
@@ -258,6 +258,6 @@ def check_back_end_unused(back_end: str, paths: dict[str, Path]) -> None:
         raise ValueError(f"--back-end: there is no interface {back_end}; choose from {', '.join(names)}")
     for name, path in paths.items():
         server = mount_of(path).server
-        if server and (way := interfaces.interface_for_host(server)) in (back_end, ""):
-            how = f"over the --back-end interface {back_end}" if way else "over an unknown interface"
+        if server and (interface := interfaces.interface_for_host(server)) in (back_end, ""):
+            how = f"over the --back-end interface {back_end}" if interface else "over an unknown interface"
             raise ValueError(f"{flag(name)} {path} is mounted from {server} {how}; use a path on the front-end network")

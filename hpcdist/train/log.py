@@ -166,12 +166,12 @@ class Log:
             csv.writer(file).writerows(_cells(row) for row in earlier)
         self._file = open(path, "a", newline="", encoding="utf-8", buffering=1)  # noqa: SIM115, kept open
         self._writer = csv.writer(self._file)
-        self._trouble: OSError | None = None
+        self._error: OSError | None = None
 
     @property
     def failed(self) -> bool:
         """Whether appending a row to the log file has failed. The error is raised by the next call of `sync`."""
-        return self._trouble is not None
+        return self._error is not None
 
     def append(self, row: Row) -> None:
         """Append a step's row to the log file.
@@ -183,7 +183,7 @@ class Log:
         try:
             self._writer.writerow(_cells(row))
         except OSError as error:
-            self._trouble = OSError(error.errno, error.strerror, self._file.name)
+            self._error = OSError(error.errno, error.strerror, self._file.name)
 
     def sync(self) -> None:
         """Flush the training log to disk.
@@ -194,8 +194,8 @@ class Log:
         Raises:
             OSError: The flush or an earlier `append` failed.
         """
-        if self._trouble:
-            raise self._trouble
+        if self._error:
+            raise self._error
         self._file.flush()
         os.fsync(self._file.fileno())
 

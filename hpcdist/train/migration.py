@@ -40,11 +40,11 @@ def is_flat(checkpoint: object) -> bool:
     return (
         isinstance(checkpoint, Checkpoint)
         and PARAMETERS in checkpoint.manifest.arrays
-        and "configuration" in checkpoint.facts
+        and "configuration" in checkpoint.metadata
     )
 
 
-def with_current_facts(checkpoint: T) -> T:
+def with_current_metadata(checkpoint: T) -> T:
     """Return the checkpoint with its metadata converted to the current format.
 
     Only checkpoints of the first release, which have one flat parameter array, need this. Others are returned
@@ -52,13 +52,13 @@ def with_current_facts(checkpoint: T) -> T:
     """
     if not (isinstance(checkpoint, Checkpoint) and is_flat(checkpoint)):
         return checkpoint
-    facts = dict(checkpoint.facts)
-    position, execution = facts["position"], dict(facts["execution"])
-    samples = position["step_in_epoch"] * facts["configuration"]["batch"]
-    facts["position"] = {"epoch": position["epoch"], "samples_in_epoch": samples}
+    metadata = dict(checkpoint.metadata)
+    position, execution = metadata["position"], dict(metadata["execution"])
+    samples = position["step_in_epoch"] * metadata["configuration"]["batch"]
+    metadata["position"] = {"epoch": position["epoch"], "samples_in_epoch": samples}
     execution["plans"] = [[execution["algorithm"], execution.pop("segment_nbytes")]]
-    facts["execution"] = execution
-    stored = {**checkpoint.manifest.facts, "facts": facts} if isinstance(checkpoint, Recovery) else facts
+    metadata["execution"] = execution
+    stored = {**checkpoint.manifest.facts, "facts": metadata} if isinstance(checkpoint, Recovery) else metadata
     return replace(checkpoint, manifest=msgspec.structs.replace(checkpoint.manifest, facts=stored))
 
 
@@ -67,7 +67,7 @@ def was_trained_on(checkpoint: Checkpoint, data: Dataset) -> bool:
 
     For a checkpoint of hpcdist's first release, the digest is computed as that release did.
     """
-    digest = checkpoint.facts["data"]["digest"]
+    digest = checkpoint.metadata["data"]["digest"]
     return data.has_legacy_digest(digest) if is_flat(checkpoint) else digest == data.digest
 
 

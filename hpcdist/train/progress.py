@@ -26,7 +26,7 @@ def clock(seconds: float | None) -> str:
     return str(timedelta(seconds=round(seconds or 0)))
 
 
-def say(console: Console, line: str) -> None:
+def print_line(console: Console, line: str) -> None:
     """Print one line as plain text. Markup and control characters, which file names may contain, have no effect."""
     console.print(printable(line), highlight=False, soft_wrap=True, markup=False, emoji=False)
 
@@ -55,7 +55,7 @@ class Display:
 
     def note(self, text: str) -> None:
         """Print `text` as a note or a warning."""
-        say(self._console, as_note(text))
+        print_line(self._console, as_note(text))
 
     def close(self) -> None:
         """Remove the progress bar."""

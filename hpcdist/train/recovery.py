@@ -56,7 +56,7 @@ class SurvivorState:
         holder: The rank that holds the state, in the communicator of survivors.
         name: The holder's rank in the original communicator.
         step: Number of completed steps.
-        facts: The metadata that a checkpoint of this state would contain.
+        metadata: The metadata that a checkpoint of this state would contain.
         config: The run's settings.
         last: The log row of the last completed step.
     """
@@ -64,7 +64,7 @@ class SurvivorState:
     holder: int
     name: int
     step: int
-    facts: dict[str, Any]
+    metadata: dict[str, Any]
     config: Config
     last: Row | None
 

@@ -37,8 +37,8 @@ def snapshot(trainer: Trainer) -> dict[str, Shard]:
 
 def restore(trainer: Trainer, store: Store, checkpoint: Checkpoint) -> None:
     """Load this rank's own state, if `checkpoint` has it and the ranks divide the work as they did. Collective."""
-    entry, before = checkpoint.manifest.arrays.get(BY_RANK), checkpoint.facts["configuration"]
-    if entry is None or checkpoint.facts["execution"]["ranks"] != trainer.comm.size:
+    entry, before = checkpoint.manifest.arrays.get(BY_RANK), checkpoint.metadata["configuration"]
+    if entry is None or checkpoint.metadata["execution"]["ranks"] != trainer.comm.size:
         return
     if any(before[name] != getattr(trainer.config, name) for name in ("codec", "pp", "schedule", "bucket_bytes")):
         return

@@ -98,17 +98,17 @@ class Results:
         with self._fence.held():
             write_text(self.directory / STOPPED, typed_json.text(outcome, None))
 
-    def finish(self, outcome: dict[str, Any], facts: dict[str, Any], samples: int) -> None:
+    def finish(self, outcome: dict[str, Any], metadata: dict[str, Any], samples: int) -> None:
         """Write `summary.json`, then plot loss and accuracy. A plotting failure only adds a note to the summary.
 
         Args:
             outcome: The final metrics.
-            facts: The checkpoint metadata of the final state, including the settings.
+            metadata: The checkpoint metadata of the final state, including the settings.
             samples: Number of samples per epoch, for the plot's x axis.
         """
         self.log.sync()
         rows = read(self.directory / LOG)
-        settings, how = facts["configuration"], facts["execution"]
+        settings, how = metadata["configuration"], metadata["execution"]
         title = f"{settings['model']} on {settings['data']}: {how['ranks']} ranks, {how['algorithm']}"
         summary = {
             **outcome,
@@ -116,7 +116,7 @@ class Results:
             "train_seconds": sum(row.seconds for row in rows),
             "configuration": settings,
             "execution": {**how, "segment_nbytes": how["plans"][0][1]} if how.get("plans") else how,
-            "data": facts["data"],
+            "data": metadata["data"],
             "versions": versions(),
             "notes": list(self._notes),
             "epochs": [asdict(row) for row in rows if row.test_loss is not None],

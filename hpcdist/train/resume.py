@@ -50,7 +50,7 @@ class Start:
     @property
     def stored(self) -> dict[str, Any] | None:
         """The metadata of the checkpoint to resume from, or None if training starts from scratch."""
-        return self.checkpoint.facts if self.checkpoint else None
+        return self.checkpoint.metadata if self.checkpoint else None
 
 
 def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
@@ -162,8 +162,8 @@ def continue_from(settings: dict[str, Any], checkpoint: Saved, notes: list[str])
             and was not set explicitly.
     """
     if migration.is_flat(checkpoint):
-        checkpoint, notes = migration.with_current_facts(checkpoint), [*notes, migration.NOTE]
-    effective = Config.after(checkpoint.facts["configuration"], settings)
+        checkpoint, notes = migration.with_current_metadata(checkpoint), [*notes, migration.NOTE]
+    effective = Config.after(checkpoint.metadata["configuration"], settings)
     check_same_device(settings, checkpoint, effective)
     return Start(effective, checkpoint, notes + changes(checkpoint, effective))
 
@@ -277,12 +277,12 @@ def execution(config: Config, ranks: int, threads: int, checkpoint: Saved | None
 
 def stored_settings(checkpoint: Saved) -> dict[str, Any]:
     """Return the settings stored in `checkpoint`, with defaults for those that it lacks."""
-    return {**Config().lasting(), **BEFORE_INTRODUCTION, **checkpoint.facts["configuration"]}
+    return {**Config().lasting(), **BEFORE_INTRODUCTION, **checkpoint.metadata["configuration"]}
 
 
 def stored_execution(checkpoint: Saved) -> Execution:
     """Return the all-reduce configuration stored in `checkpoint`."""
-    stored = checkpoint.facts["execution"]
+    stored = checkpoint.metadata["execution"]
     plans = tuple((algorithm, segment) for algorithm, segment in stored["plans"])
     domains = stored.get("domains") and tuple(map(tuple, stored["domains"]))
     return Execution(**{**stored, "topology": tuple(stored["topology"]), "plans": plans, "domains": domains})
@@ -294,7 +294,7 @@ def keep_sample_order(data: Dataset, checkpoint: Saved) -> None:
     Large compressed files are normally shuffled a few HDF5 chunks at a time, which hpcdist's first release (ccea8a9)
     did not do. Switching to that method on resume would change the sample order.
     """
-    stored, count = checkpoint.facts["random"], data.sizes["train"]
+    stored, count = checkpoint.metadata["random"], data.sizes["train"]
     if data.block > 1 and stored == Sampler(count, stored["seed"]).random_state(stored["epoch"] * count):
         data.block = data.window = 1
         data.notes[:] = [f"{data.path}: samples are shuffled over the whole file, as before the checkpoint"]
@@ -308,11 +308,11 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes | 
     Raises:
         ResumeError: The checkpoint does not match. The message names the mismatch.
     """
-    facts = checkpoint.facts
+    metadata = checkpoint.metadata
     if not migration.was_trained_on(checkpoint, trainer.data):
         raise ResumeError(
-            f"{checkpoint.path} was trained on other data: {facts['data']['path']} had the digest "
-            f"{facts['data']['digest']}, {trainer.data.path} has {trainer.data.digest}"
+            f"{checkpoint.path} was trained on other data: {metadata['data']['path']} had the digest "
+            f"{metadata['data']['digest']}, {trainer.data.path} has {trainer.data.digest}"
         )
     shapes = {name: tuple(kind) for name, kind in (needed or shapes_of(trainer.state_dict())).items()}
     stored = {name: tuple(kind) for name, kind in migration.current_shapes(checkpoint, trainer.model.shapes).items()}
@@ -326,17 +326,17 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes | 
                     "original value, or start a new run in another --checkpoint-dir"
                 )
         raise ResumeError(f"{checkpoint.path} holds {stored}, but these settings need the arrays {shapes}")
-    seen = trainer.seen_at(facts)
+    seen = trainer.seen_at(metadata)
     if seen > trainer.samples:
         raise ResumeError(
             f"{checkpoint.path} has already processed {seen} samples, but --epochs {trainer.config.epochs} ends after "
             f"{trainer.samples}; increase --epochs"
         )
     drawn = trainer.sampler.random_state(seen)
-    if drawn != facts["random"]:
+    if drawn != metadata["random"]:
         raise ResumeError(
             f"{checkpoint.path}: the sample order cannot be reproduced (random state {drawn}, expected "
-            f"{facts['random']}); check that the NumPy version is the same"
+            f"{metadata['random']}); check that the NumPy version is the same"
         )
 
 

@@ -35,7 +35,7 @@ class Saver:
         trainer, config = run.trainer, run.trainer.config
         self._shadowed = config.shadow and trainer.comm.size > 1
         self._writes = trainer.comm.rank == trainer.comm.size - 1
-        self._trouble: AgreedError | None = None  # the shadow rank's error, until `wait` raises it on all ranks
+        self._error: AgreedError | None = None  # the shadow rank's error, until `wait` raises it on all ranks
         self._trainer, self._store, self._copies, self._results = trainer, run.store, run.copies, results
         if self._shadowed and self._writes:
             self._store = open_store(MPI.COMM_SELF, config, run.store.fence)
@@ -48,7 +48,7 @@ class Saver:
     @property
     def failed(self) -> bool:
         """Whether this rank failed to write the log or a checkpoint. The next `save` or `wait` raises the error."""
-        return self._store.failed or self._trouble is not None or bool(self._results and self._results.log.failed)
+        return self._store.failed or self._error is not None or bool(self._results and self._results.log.failed)
 
     def due(self) -> bool:
         """Return whether a checkpoint is scheduled after the current step."""
@@ -105,13 +105,13 @@ class Saver:
         """
         trainer = self._trainer
         self._frequency.saved(trainer.done)
-        if self._writes and not self._trouble:
+        if self._writes and not self._error:
             try:
                 trainer.check_parameters()
-                facts = trainer.metadata() | ({LAST: asdict(trainer.last)} if trainer.last else {})
-                self._store.save(trainer.done, trainer.state_dict(), facts)
+                metadata = trainer.metadata() | ({LAST: asdict(trainer.last)} if trainer.last else {})
+                self._store.save(trainer.done, trainer.state_dict(), metadata)
             except AgreedError as error:
-                self._trouble = error
+                self._error = error
 
     def wait(self) -> None:
         """Wait until the most recent checkpoint is committed.
@@ -124,8 +124,8 @@ class Saver:
             return
 
         def end() -> None:
-            if self._trouble:
-                raise self._trouble
+            if self._error:
+                raise self._error
             if self._writes:
                 self._store.wait()
 

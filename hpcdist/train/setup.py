@@ -41,7 +41,7 @@ from hpcdist.train.inputs import open_data
 from hpcdist.train.log import LAST, Row
 from hpcdist.train.mesh_trainer import MeshTrainer
 from hpcdist.train.models import check_on_samples, model_of
-from hpcdist.train.progress import say
+from hpcdist.train.progress import print_line
 from hpcdist.train.recovery import RecoveryState, SurvivorState, newest
 from hpcdist.train.results import Results
 from hpcdist.train.threads import threads_per_rank
@@ -118,7 +118,7 @@ def unlogged_in(checkpoint: resume.Saved | None) -> Row | None:
     With `--shadow`, a dedicated rank writes checkpoints without waiting for rank 0. It stores this row because rank 0
     may die before logging it.
     """
-    return Row(**checkpoint.facts[LAST]) if checkpoint and LAST in checkpoint.facts else None
+    return Row(**checkpoint.metadata[LAST]) if checkpoint and LAST in checkpoint.metadata else None
 
 
 def open_copies(comm: MPI.Intracomm, config: Config, fence: Fence) -> PartnerCopies | None:
@@ -170,11 +170,11 @@ def restore(run: Run, start: resume.Start, memory: RecoveryState) -> str | None:
         arrays = run.trainer.state_dict() if is_whole else run.trainer.shards()
         if isinstance(start.checkpoint, SurvivorState):
             start.checkpoint.give(run.trainer.comm, memory, arrays)
-            run.trainer.load_state_dict(start.checkpoint.step, start.checkpoint.facts, arrays)
+            run.trainer.load_state_dict(start.checkpoint.step, start.checkpoint.metadata, arrays)
             return None
         try:
             migration.read_state(start.checkpoint, run.trainer, arrays, run.store.restore)
-            run.trainer.load_state_dict(start.checkpoint.step, start.checkpoint.facts, arrays)
+            run.trainer.load_state_dict(start.checkpoint.step, start.checkpoint.metadata, arrays)
             residuals.restore(run.trainer, run.store, start.checkpoint)
         except DamagedCheckpoint as error:
             # A checkpoint that was requested by path has no fallback.
@@ -194,7 +194,7 @@ def restore_from_copies(run: Run, recovery: Recovery) -> str | None:
         raise
     except AgreedError as error:
         return f"partner copies: {error}"
-    run.trainer.load_state_dict(recovery.step, recovery.facts, arrays)
+    run.trainer.load_state_dict(recovery.step, recovery.metadata, arrays)
     return None
 
 
@@ -273,7 +273,7 @@ def check_own_model(trainer: Trainer) -> None:
     is_equal = len({*replicas.allgather(tuple(digest(in_host(each)) for each in arrays))}) == 1
     agree(trainer.comm, is_equal, f"{config.model} gives the ranks different initial values; seed its own generators")
 
-    on_all(trainer.comm, lambda: state.model_facts(model))
+    on_all(trainer.comm, lambda: state.model_metadata(model))
     on_all(trainer.comm, lambda: check_on_samples(config, model, trainer.data, trainer.parameters, trainer.device))
 
 
@@ -370,7 +370,7 @@ def describe(trainer: Trainer, start: resume.Start, console: Console, notes: lis
     notes = notes + start.notes + trainer.notes
     notes += setting_warnings(config, trainer.total, trainer.sampler.count, trainer.sends_messages, trainer.comm.size)
     if start.checkpoint:
-        stored = start.checkpoint.facts["configuration"]
+        stored = start.checkpoint.metadata["configuration"]
         notes += learning_rate_jump_warnings(config, stored, trainer.done, trainer.seen, trainer.sampler.count)
         notes += [f"resumed from {start.checkpoint.path} after {start.checkpoint.step} of {trainer.total} steps"]
         if not (config.reproducible and stored.get("reproducible")):
@@ -378,7 +378,7 @@ def describe(trainer: Trainer, start: resume.Start, console: Console, notes: lis
             notes += resume.placement_notes(start.checkpoint, how, topology, trainer.model.depends_on_split)
     spread = "" if trainer.strategy.holds_all else f", {trainer.strategy}"
     most = "up to " if config.policy == NOISE_SCALE_POLICY else ""
-    say(
+    print_line(
         console,
         f"{config.model} of {trainer.model.size} parameters on {config.data}: {most}{trainer.total} steps of "
         f"{config.batch} samples by {config.optimizer}, {how.ranks} ranks of {how.threads} threads{where}{spread}, "
@@ -388,7 +388,7 @@ def describe(trainer: Trainer, start: resume.Start, console: Console, notes: lis
     if how.device != CPU:
         reasons.append(f"{trainer.plan.path}: {trainer.plan.why_path}")
     for line in (reasons if explain else []) + [as_note(each) for each in notes]:
-        say(console, line)
+        print_line(console, line)
 
 
 def open_results(run: Run, console: Console) -> Results | None:

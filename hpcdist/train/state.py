@@ -50,7 +50,7 @@ def untrained_arrays(model: Model) -> dict[str, np.ndarray]:
     return {f"{BUFFERS}{name}": each for name, each in {**model.frozen, **model.buffers}.items()}
 
 
-def model_facts(model: Model) -> dict[str, Any]:
+def model_metadata(model: Model) -> dict[str, Any]:
     """Return the checkpoint metadata from which `hpcdist checkpoint export` rebuilds a PyTorch state dict.
 
     Raises:
@@ -63,9 +63,9 @@ def model_facts(model: Model) -> dict[str, Any]:
     return {key: each for key, each in {STATE_DICT: names, EXTRA_STATE: extra}.items() if each}
 
 
-def load_model_facts(model: Model, facts: Mapping[str, Any]) -> None:
-    """Restore the state that `model_facts` has stored."""
-    model.load_extra_state({key: decode(each) for key, each in facts.get(EXTRA_STATE, {}).items()})
+def load_model_metadata(model: Model, metadata: Mapping[str, Any]) -> None:
+    """Restore the state that `model_metadata` has stored."""
+    model.load_extra_state({key: decode(each) for key, each in metadata.get(EXTRA_STATE, {}).items()})
 
 
 def of_model(trainer: Holder) -> dict[str, Any]:

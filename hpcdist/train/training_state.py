@@ -18,7 +18,7 @@ from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives import calls
 from hpcdist.collectives.decide import is_shared
 from hpcdist.collectives.plan import Plan
-from hpcdist.compat.deprecation import Renamed
+from hpcdist.compat.deprecation import Renamed, renamed_arguments
 from hpcdist.data.dataset import Dataset
 from hpcdist.device.host import CPU, Host
 from hpcdist.device.kinds import Device
@@ -37,7 +37,7 @@ from hpcdist.schedule.hierarchy import Domains, hierarchy_of
 from hpcdist.train import state
 from hpcdist.train.batches import check_batch_size, sampler_for
 from hpcdist.train.config import AUTO, Config
-from hpcdist.train.inputs import data_facts
+from hpcdist.train.inputs import data_metadata
 from hpcdist.train.profile import Profile
 from hpcdist.train.rebalancing import Rebalancer, migrating
 from hpcdist.train.replicas import Replicas
@@ -309,40 +309,41 @@ class TrainingState:
         return {
             "position": {"epoch": epoch, "samples_in_epoch": place},
             "random": self.sampler.random_state(self.seen),
-            **data_facts(self.data),
+            **data_metadata(self.data),
             "configuration": self.config.lasting(),
             "execution": asdict(self.execution),
-            **state.model_facts(self.model),
+            **state.model_metadata(self.model),
             **({MISSED: dict(self.optimizer.missed)} if self.optimizer.missed else {}),
             **({EXPERTS: self.rebalancer.state()} if self.rebalancer else {}),
         }
 
     facts = Renamed("metadata")
 
-    def seen_at(self, facts: Mapping[str, Any]) -> int:
-        """Return the number of samples processed before the checkpoint whose metadata is `facts`."""
-        position = facts["position"]
+    def seen_at(self, metadata: Mapping[str, Any]) -> int:
+        """Return the number of samples processed before the checkpoint that has this `metadata`."""
+        position = metadata["position"]
         return int(position["epoch"] * self.sampler.count + position["samples_in_epoch"])
 
-    def load_state_dict(self, step: int, facts: Mapping[str, Any], arrays: Mapping[str, Any]) -> None:
+    @renamed_arguments(facts="metadata")
+    def load_state_dict(self, step: int, metadata: Mapping[str, Any], arrays: Mapping[str, Any]) -> None:
         """Resume from a checkpoint.
 
         Args:
             step: Number of completed steps.
-            facts: The checkpoint's metadata.
+            metadata: The checkpoint's metadata.
             arrays: The result of this trainer's `shards()` or `state_dict()`, filled in place from the checkpoint.
         """
-        self.done, self.seen = step, self.seen_at(facts)
+        self.done, self.seen = step, self.seen_at(metadata)
         self.__dict__.pop("total", None)
-        self.optimizer.missed = Counter(facts.get(MISSED, {}))
-        state.load_model_facts(self.model, facts)
+        self.optimizer.missed = Counter(metadata.get(MISSED, {}))
+        state.load_model_metadata(self.model, metadata)
         if self.loss_scale:
             self.loss_scale.restore()
         for name, shard in (state.of_model(self) | state.of_optimizer(self)).items():
             if isinstance(shard, Shard) and not isinstance(arrays[name], Shard):
                 shard.fill(0, arrays[name])
         state.load_codec(self, {name.removeprefix(CODEC): arrays[name] for name in arrays if name.startswith(CODEC)})
-        if self.rebalancer and (placement := self.rebalancer.restore(facts.get(EXPERTS))):
+        if self.rebalancer and (placement := self.rebalancer.restore(metadata.get(EXPERTS))):
             self._place_experts(placement)
 
     go_on = Renamed("load_state_dict")

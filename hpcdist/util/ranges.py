@@ -34,9 +34,10 @@ def violations(settings: Any) -> Iterator[tuple[str, str]]:
     A field's default is always valid, so it may be a sentinel such as -1. Unlike `msgspec.convert`, this function does
     not check types, so NumPy scalars are accepted.
     """
-    for name, meta in _annotations(type(settings)).items():
+    kind: Any = type(settings)
+    for name, meta in _annotations(kind).items():
         value = getattr(settings, name)
-        if value != getattr(type(settings), name) and (rule := _violated_rule(value, meta)):
+        if value != getattr(kind, name) and (rule := _violated_rule(value, meta)):
             yield name, meta.description or rule
 
 

@@ -95,7 +95,7 @@ def test_a_flat_checkpoint_restores_parameters_velocity_and_position_exactly(sto
             joined = np.concatenate([state[f"{name}/{layer}"].reshape(-1) for layer in trainer.model.shapes])
             assert joined.tobytes() == flat.tobytes()
         assert trainer.done == state["optimizer/steps"][0] == saved.step
-        position = saved.facts["position"]
+        position = saved.metadata["position"]
         assert trainer.sampler.position(trainer.seen) == (position["epoch"], 32 * position["step_in_epoch"])
 
 
@@ -164,7 +164,7 @@ def test_store_checkpoints_are_restored_and_continued(stored, release, folder):
         saved, damaged = store.newest()
         store.restore(saved, arrays)
         store.save(3, arrays, {})
-    assert (saved.facts, damaged) == ({"learning_rate": 0.1, "note": "größer"}, [])
+    assert (saved.metadata, damaged) == ({"learning_rate": 0.1, "note": "größer"}, [])
     assert all(np.array_equal(arrays[name], values) for name, values in expected.items())
     hpcdist("checkpoint", "verify", "--all", folder)
 
@@ -173,7 +173,7 @@ def test_a_checkpoint_with_an_infinite_fact_is_converted(stored):
     path = stored(FIRST) / "store/shards/step-00000002"
     rewrite_manifest(path, lambda outer: outer["manifest"]["facts"].update(best=np.inf))
     hpcdist("checkpoint", "convert", path, "converted")
-    assert checkpoint.newest(Path("converted"))[0].facts["best"] == np.inf
+    assert checkpoint.newest(Path("converted"))[0].metadata["best"] == np.inf
 
 
 @pytest.mark.parametrize(("release", "file"), found("data/*.h5"))

@@ -77,7 +77,7 @@ for directory in sys.argv[1:]:
     assert found, started.notes
     into = {name: np.zeros(entry.shape, entry.dtype) for name, entry in found.manifest.arrays.items()}
     started.restore(found, into)
-    assert found.facts == {"step": found.step}
+    assert found.metadata == {"step": found.step}
     assert {name: values.tobytes() for name, values in into.items()} == {
         name: values.tobytes() for name, values in arrays(found.step).items()}
     steps.append(found.step)

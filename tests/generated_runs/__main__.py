@@ -102,7 +102,7 @@ def train(teams, ranks, out, settings, stop=None):
 def final_state(out):
     found = checkpoint.newest(Path(out, "checkpoints"))[0]
     arrays = {name: each.tobytes() for name, each in checkpoint.read(found).items()}
-    return arrays, found.facts.get("extra_state")
+    return arrays, found.metadata.get("extra_state")
 
 
 def summary(out):

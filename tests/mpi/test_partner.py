@@ -93,7 +93,7 @@ def recovered(started: PartnerCopies, comm: MPI.Intracomm = COMM) -> int | None:
     """Restore the newest state, check it bitwise on all ranks, and return its step."""
     found = started.newest()
     if found:
-        assert found.facts == FACTS
+        assert found.metadata == FACTS
         check_restored(started, found)
     steps = comm.allgather(found.step if found else None)
     assert len(set(steps)) == 1
@@ -670,7 +670,7 @@ def test_manifest_lists_the_holders_of_each_shard(shared: Path) -> None:
     started.save(5, arrays(5), {"rank": RANK})  # only the metadata of rank 0 is stored
     found = started.newest()
     assert found
-    assert found.facts == {"rank": 0}
+    assert found.metadata == {"rank": 0}
     started.close()
     texts = once(lambda: [path.read_text() for path in shared.glob("node*/*/*/*/manifest.json")])
     assert len(texts) == SIZE

@@ -49,25 +49,25 @@ def alone(parameters, numbers):
     return whole.gradient, losses
 
 
-def run(comm, order, parameters, room, feed=lambda number: samples(number)[0]):
+def run(comm, order, parameters, extra, feed=lambda number: samples(number)[0]):
     """Run the pipeline and return this rank's (gradients by stage, losses)."""
     stages = stages_of(model(), parameters, order, comm.rank)
-    pipeline = Pipeline(comm, order, stages, room=room)
+    pipeline = Pipeline(comm, order, stages, extra_micro_batches=extra)
     losses = pipeline(feed, loss)
     pipeline.close()
     return {stage: mine.gradient for stage, mine in stages.items()}, losses
 
 
 @pytest.mark.every_size
-@pytest.mark.parametrize("room", [None, 2], ids=["strictly", "as a hint"])
-def test_gradients_are_bitwise_equal_to_a_single_rank(comm, room):
+@pytest.mark.parametrize("extra", [None, 2], ids=["strictly", "as a hint"])
+def test_gradients_are_bitwise_equal_to_a_single_rank(comm, extra):
     parameters = np.random.default_rng(9).normal(0, 0.7, model().size)
     count = 2 * comm.size
     for name in NAMES:
         if name == "dualpipe" and comm.size % 2:
             continue
         order = make(name, comm.size, count)
-        found, losses = run(comm, order, parameters, room)
+        found, losses = run(comm, order, parameters, extra)
         everywhere = {stage: each for part in comm.allgather(found) for stage, each in part.items()}
         copies = range(0, len(everywhere), order.depth)  # model replicas, which split the micro-batches
         for copy in copies:
@@ -96,14 +96,14 @@ def test_rank_delays_do_not_change_the_gradients(comm):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("room", [None, 2], ids=["strictly", "as a hint"])
+@pytest.mark.parametrize("extra", [None, 2], ids=["strictly", "as a hint"])
 @pytest.mark.parametrize("name", NAMES)
-def test_consecutive_calls_pair_each_output_with_its_own_labels(comm, name, room):
+def test_consecutive_calls_pair_each_output_with_its_own_labels(comm, name, extra):
     if name == "dualpipe" and comm.size % 2:
         pytest.skip("dualpipe needs an even number of ranks")
     parameters, count = np.random.default_rng(9).normal(0, 0.7, model().size), 2 * comm.size
     order = make(name, comm.size, count)
-    pipeline = Pipeline(comm, order, stages_of(model(), parameters, order, comm.rank), room=room)
+    pipeline = Pipeline(comm, order, stages_of(model(), parameters, order, comm.rank), extra_micro_batches=extra)
     pipeline.watch = lambda cell, began: time.sleep(2e-4 * comm.rank)  # lets the early stages run ahead
     calls, losses = "eeeetetteeeee", {}
     for first, call in zip(range(0, len(calls) * count, count), calls, strict=True):
@@ -141,7 +141,7 @@ def test_invalid_pipeline_arguments_are_rejected_on_all_ranks(comm):
     with pytest.raises(AgreedError, match=r"the order must be the same on all ranks, but rank.* '1f1b, \w{16}'"):
         Pipeline(comm, make("gpipe", comm.size, 4) if comm.rank == 1 else order, stages)
     with pytest.raises(AgreedError, match="at least 0, got -1"):
-        Pipeline(comm, order, stages, room=-1)
+        Pipeline(comm, order, stages, extra_micro_batches=-1)
 
 
 def test_closed_or_failed_pipeline_cannot_run_again(comm):

@@ -59,7 +59,7 @@ def test_saved_state_is_restored(shared: Path, options: dict[str, Any], backgrou
         assert [path.name for path in committed(shared)] == ["step-00000002", "step-00000003"]
         for path in committed(shared):
             step = inspect(path).step
-            assert inspect(path).facts == {"step": step}
+            assert inspect(path).metadata == {"step": step}
             assert equal(restored(store, path), arrays(step))
             assert equal(read(inspect(path)), arrays(step))
         checkpoint, damaged = store.newest()
@@ -285,13 +285,13 @@ def test_metadata_preserves_infinities_and_nan(shared: Path) -> None:
         store.wait()
         found, damaged = store.newest()
     assert not damaged
-    assert repr(found.facts) == "{'best_loss': inf, 'worst': [-inf, nan]}"
+    assert repr(found.metadata) == "{'best_loss': inf, 'worst': [-inf, nan]}"
 
 
 @pytest.mark.parametrize("best", [np.ones(2), {1}], ids=str)
 def test_non_json_metadata_is_rejected_on_all_ranks_before_writing(shared: Path, best: Any) -> None:
     with Store(COMM, shared) as store:
-        with pytest.raises(AgreedError, match="the facts must be JSON-serializable"):
+        with pytest.raises(AgreedError, match="the checkpoint metadata must be JSON-serializable"):
             store.save(1, arrays(1), {"best_loss": best})
         assert not [path for path in shared.iterdir() if "step" in path.name]
         store.save(2, arrays(2), {"best_loss": None})
@@ -306,7 +306,7 @@ def test_metadata_is_copied_at_save_time(shared: Path) -> None:
         facts["list"].append(2)
         path = store.wait()
         assert path
-        assert inspect(path).facts == {"9": "nine", "10": "ten", "list": [1]}
+        assert inspect(path).metadata == {"9": "nine", "10": "ten", "list": [1]}
         with pytest.raises(AgreedError, match="not JSON serializable"):
             store.save(2, arrays(2), {"set": {1}})
 

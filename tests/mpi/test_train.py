@@ -281,7 +281,7 @@ def test_resume_reuses_the_stored_algorithm(shared: Path) -> None:
     train(shared, checkpoint_every=10)
     chosen = json.loads((shared / "summary.json").read_text())["execution"]
     path = committed(shared / "checkpoints")[0]
-    stored = inspect(path).facts["execution"]
+    stored = inspect(path).metadata["execution"]
     assert chosen.pop("segment_nbytes") == stored["plans"][0][1]  # only the summary has this key
     assert {**stored, "threads": 0} == {**chosen, "threads": 0}
     assert stored["algorithm"] in (*ALLREDUCE, SHARED)
@@ -680,7 +680,7 @@ def test_log_write_failure_raises_on_all_ranks(shared: Path, monkeypatch: pytest
 
     def fail(log: Log, row: Row) -> None:
         if row.step == 7:
-            log._trouble = OSError(28, "No space left on device", "log.csv")
+            log._error = OSError(28, "No space left on device", "log.csv")
         append(log, row)
 
     monkeypatch.setattr(Log, "append", fail)
@@ -806,7 +806,7 @@ def test_custom_hdf5_dataset_trains_and_its_digest_is_stored(shared: Path) -> No
     train(shared / "run", data=path, epochs=1, checkpoint_every=2)
     with Dataset(Path(path)) as alone:
         alone.validate_all()
-        kept = inspect(committed(shared / "run" / "checkpoints")[-1]).facts["data"]
+        kept = inspect(committed(shared / "run" / "checkpoints")[-1]).metadata["data"]
     assert kept == {"path": path, "digest": alone.digest, "classes": 4}
 
 

@@ -15,7 +15,7 @@ from typing import Any
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.layout import Manifest, Shapes, shapes_of, stored_facts
+from hpcdist.checkpoint.layout import Manifest, Shapes, shapes_of, stored_metadata
 from hpcdist.checkpoint.part import WriterResult, assemble
 from hpcdist.checkpoint.partition import Share, shares
 from hpcdist.checkpoint.partner import recovery as recovering
@@ -23,6 +23,7 @@ from hpcdist.checkpoint.partner.contents import Bytes, describe, fill, nbytes_of
 from hpcdist.checkpoint.partner.memory import COPY, KEY, SHARED_MEMORY, TOKEN, NodeMemory, generation, reserve
 from hpcdist.checkpoint.partner.placement import RankPlacement, exchange
 from hpcdist.checkpoint.partner.recovery import Recovery, Search
+from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all, raise_together
 from hpcdist.transport.mpi import MpiTransport
@@ -40,7 +41,7 @@ class PartnerSaveSpec:
 
     name: str
     step: int
-    facts: dict[str, Any]
+    metadata: dict[str, Any]
     shapes: Shapes
     shares: list[Share]
 
@@ -109,13 +110,14 @@ class PartnerCopies:
 
     # --- save ---
 
-    def save(self, step: int, arrays: Mapping[str, NDArray], facts: dict[str, Any]) -> None:
+    @renamed_arguments(facts="metadata")
+    def save(self, step: int, arrays: Mapping[str, NDArray], metadata: dict[str, Any]) -> None:
         """Save an in-memory checkpoint, then delete the previous one. Blocks until all nodes have committed it.
 
         Args:
             step: Number of completed steps. It must be greater than at the previous save.
             arrays: Arrays by name. They must be equal on all ranks; their values are not compared.
-            facts: JSON-serializable metadata. Only rank 0's value is saved.
+            metadata: JSON-serializable metadata. Only rank 0's value is saved.
 
         Raises:
             ArgumentError: On all ranks, if an argument is invalid, or the step, names, shapes or dtypes differ between
@@ -123,7 +125,7 @@ class PartnerCopies:
             AgreedError: On all ranks, if the save failed on any rank, for example for lack of memory. The previous
                 state is then still available.
         """
-        order = self._agree_on(step, arrays, facts)
+        order = self._agree_on(step, arrays, metadata)
         files: dict[int, Bytes] = {}
         try:
             on_all(self._comm, lambda: self._begin(order))
@@ -145,8 +147,8 @@ class PartnerCopies:
     def _comm(self) -> MPI.Intracomm:
         return self._transport.comm
 
-    def _agree_on(self, step: int, arrays: Mapping[str, NDArray], facts: dict[str, Any]) -> PartnerSaveSpec:
-        problem = self._problem_of(step, arrays, facts)
+    def _agree_on(self, step: int, arrays: Mapping[str, NDArray], metadata: dict[str, Any]) -> PartnerSaveSpec:
+        problem = self._problem_of(step, arrays, metadata)
         shapes = shapes_of(arrays) if problem is None else {}
         checksum = zlib.crc32(repr((step, list(shapes.items()))).encode())
         answers = self._transport.exchange((problem, checksum), "compare the arguments of PartnerCopies.save")
@@ -157,10 +159,12 @@ class PartnerCopies:
                 "the step and the names, shapes and dtypes of the saved arrays must be the same on all ranks, "
                 f"but rank {other} differs from rank 0"
             )
-        facts = self._transport.from_rank_0(stored_facts(facts), "receive the checkpoint metadata from rank 0")
-        return PartnerSaveSpec(generation(step, self.token), step, facts, shapes, shares(shapes, self._transport.size))
+        metadata = self._transport.from_rank_0(stored_metadata(metadata), "receive the checkpoint metadata from rank 0")
+        return PartnerSaveSpec(
+            generation(step, self.token), step, metadata, shapes, shares(shapes, self._transport.size)
+        )
 
-    def _problem_of(self, step: int, arrays: Mapping[str, NDArray], facts: dict[str, Any]) -> str | None:
+    def _problem_of(self, step: int, arrays: Mapping[str, NDArray], metadata: dict[str, Any]) -> str | None:
         if not isinstance(step, int) or step < 0:
             return f"step must be a non-negative integer, got {step!r}"
         if self._step is not None and step <= self._step:
@@ -169,7 +173,7 @@ class PartnerCopies:
         if wrong:
             return f"{', '.join(wrong)}: arrays of Python objects cannot be saved"
         try:
-            stored_facts(facts)
+            stored_metadata(metadata)
         except ValueError as error:
             return str(error)
         return None
@@ -209,8 +213,8 @@ class PartnerCopies:
         rank = self._place.rank
         partner = self._place.partners[rank]
         outgoing = {partner: files[rank]} if partner != rank else {}
-        trouble = exchange(self._transport, outgoing, {other: files[other] for other in files if other != rank})
-        agree(self._comm, trouble is None, str(trouble))
+        error = exchange(self._transport, outgoing, {other: files[other] for other in files if other != rank})
+        agree(self._comm, error is None, str(error))
         found = {other: describe(memory, order.file(other), order.shares[other], order.shapes)
                  for other, memory in files.items()}  # fmt: skip
         everywhere: list[dict[int, WriterResult]] = self._transport.exchange(found, "compare their partner copies")
@@ -218,8 +222,8 @@ class PartnerCopies:
             if everywhere[owner][owner] != everywhere[partner][owner]:
                 raise AgreedError(f"the shard of rank {owner} was corrupted in transfer to rank {partner}")
         parts = [each[owner] for owner, each in enumerate(everywhere)]
-        facts = {"facts": order.facts, "holders": self._holders(order)}
-        return assemble(order.step, self.token, facts, order.shapes, parts)
+        metadata = {"facts": order.metadata, "holders": self._holders(order)}
+        return assemble(order.step, self.token, metadata, order.shapes, parts)
 
     def _holders(self, order: PartnerSaveSpec) -> dict[str, list[tuple[int, str]]]:
         """Return the (rank, host) pairs that store each shard, for error messages."""

@@ -140,7 +140,7 @@ class NodeMemory:
         (self.draft(name) / MANIFEST).write_text(manifest.to_json(), encoding="utf-8")
         os.rename(self.draft(name), self.path / name)
 
-    def look(self, name: str) -> Manifest:
+    def manifest_of(self, name: str) -> Manifest:
         """Read and return the manifest of the committed in-memory checkpoint `name`.
 
         Raises:

@@ -97,7 +97,7 @@ def exchange(
     receives = [transport.receive(part, peer, TAG) for peer, memory in incoming.items() for part in segments(memory)]
     sends = [transport.send(part, peer, TAG) for peer, memory in outgoing.items() for part in segments(memory)]
     requests = [*receives, *sends]
-    trouble = None
+    first_error = None
     for request in requests:
         request.start()
     with watchdog.waiting(f"rank {transport.rank} of {transport.size} exchanges partner copies"):
@@ -105,7 +105,7 @@ def exchange(
             try:
                 request.wait()
             except TransferError as error:
-                trouble = trouble or error
+                first_error = first_error or error
     for request in requests:
         request.free()
-    return trouble
+    return first_error

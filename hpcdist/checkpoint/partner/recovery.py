@@ -46,7 +46,7 @@ class Recovery(Checkpoint):
     readers: Mapping[str, Reader]
 
     @property
-    def facts(self) -> dict[str, Any]:
+    def metadata(self) -> dict[str, Any]:
         """The user metadata that was passed to `PartnerCopies.save`."""
         return self.manifest.facts["facts"]
 
@@ -68,7 +68,7 @@ class NodeGeneration:
     """One node's part of an in-memory checkpoint: the manifest (or the error reading it) and the shard files."""
 
     manifest: Manifest | None
-    trouble: str | None
+    error: str | None
     files: list[str]
 
 
@@ -86,7 +86,7 @@ class Search:
     def newest(self) -> Recovery | None:
         """Return the newest in-memory checkpoint with an intact copy of every shard, or None. Collective."""
         self._seen = on_all(self.transport.comm, self._scan_node)
-        mine = {name: (seen.trouble, seen.files) for name, seen in self._seen.items()}
+        mine = {name: (seen.error, seen.files) for name, seen in self._seen.items()}
         listed: list[dict[str, Listed]] = self.transport.exchange(mine, "list their partner copies")
         names = {name for each in listed for name in each}
         for name in sorted(names, key=lambda name: (step_of(name), name), reverse=True):
@@ -102,7 +102,7 @@ class Search:
 
     def _read_generation(self, name: str) -> NodeGeneration:
         try:
-            return NodeGeneration(self.node.look(name), None, self.node.files(name))
+            return NodeGeneration(self.node.manifest_of(name), None, self.node.files(name))
         except DamagedCheckpoint as error:
             return NodeGeneration(None, str(error), self.node.files(name))
 
@@ -111,8 +111,8 @@ class Search:
 
         Collective.
         """
-        self.notes += [trouble for trouble, _ in listed.values() if trouble]
-        good = [rank for rank, (trouble, _) in listed.items() if trouble is None]
+        self.notes += [error for error, _ in listed.values() if error]
+        good = [rank for rank, (error, _) in listed.items() if error is None]
         if not good:
             return None
         own = self._seen.get(name)

@@ -19,7 +19,7 @@ from hpcdist.checkpoint.tool.find import all_below, is_checkpoint, resolve_check
 from hpcdist.checkpoint.tool.owner import DirectoryInUse
 from hpcdist.checkpoint.tool.progress import Bar
 from hpcdist.checkpoint.tool.rows import state_nbytes
-from hpcdist.checkpoint.tool.verify import damages, fact_differences, state_differences
+from hpcdist.checkpoint.tool.verify import damages, metadata_differences, state_differences
 from hpcdist.compat.formats import NewerFormatError
 from hpcdist.util.parameters import reported
 from hpcdist.util.sizes import format_bytes
@@ -133,10 +133,10 @@ def _verify(path: Path) -> bool:
         return True
     count = 0
     with Bar(path.name, state_nbytes(found)) as shown:
-        for problem in damages(found, shown.told):
+        for problem in damages(found, shown.add_bytes):
             if not path.exists():
                 raise DamagedCheckpoint(path, problem)
-            shown.say(f"{path}: {problem}")
+            shown.print_line(f"{path}: {problem}")
             count += 1
     if not count:
         click.echo(printable(f"{path}: intact, {_size(found)}"))
@@ -158,10 +158,10 @@ def compare(one: Path, other: Path, facts: bool) -> None:
     a, b = whole(_resolve(one)), whole(_resolve(other))
     count = 0
     with Bar("comparing", state_nbytes(a) + state_nbytes(b)) as shown:
-        for difference in state_differences(a, b, shown.told):
-            shown.say(difference)
+        for difference in state_differences(a, b, shown.add_bytes):
+            shown.print_line(difference)
             count += 1
-    for difference in fact_differences(a.facts, b.facts):
+    for difference in metadata_differences(a.metadata, b.metadata):
         click.echo(printable(difference))
         count += facts
     if not count:
@@ -200,7 +200,7 @@ def convert(source: Path, directory: Path, layout: str, writers: int | None, com
     found = whole(_resolve(source))
     count = 1 if layout == "single" else writers or 0
     with Bar("converting", 2 * state_nbytes(found)) as shown:  # the source and the copy are both read
-        path = conversion.convert(found, directory, count, compression, force, shown.told)
+        path = conversion.convert(found, directory, count, compression, force, shown.add_bytes)
     click.echo(printable(f"{path}: written and verified, {_size(found)}"))
 
 
@@ -258,7 +258,7 @@ def export(path: Path, file: Path, only: str | None) -> None:
     names = [*keys.values()] if keys else exporting.matching(found, "parameters*" if only is None else only)
     nbytes = exporting.nbytes_of(found, names)
     with Bar("exporting", nbytes) as shown:
-        notes = exporting.export(found, names, file, shown.told, keys)
+        notes = exporting.export(found, names, file, shown.add_bytes, keys)
     listed = f"a state dict of {len(keys)} tensors" if keys else ", ".join(names)
     click.echo(printable(f"{file}: {listed}, {format_bytes(nbytes)}, from step {found.step}"))
     for line in notes:

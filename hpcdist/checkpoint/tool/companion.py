@@ -40,11 +40,11 @@ def contents(checkpoint: Checkpoint, names: Collection[str], included: Collectio
 
     `included` are the keys of the extra state that the export itself holds.
     """
-    facts = checkpoint.facts
-    if not any(map(_is_of_model, names)) or not isinstance(facts.get("data"), dict):
+    metadata = checkpoint.metadata
+    if not any(map(_is_of_model, names)) or not isinstance(metadata.get("data"), dict):
         return {}
-    extra = {key: each for key, each in facts.get(EXTRA_STATE, {}).items() if key not in included}
-    known = {**facts["data"], **facts, EXTRA_STATE: extra}
+    extra = {key: each for key, each in metadata.get(EXTRA_STATE, {}).items() if key not in included}
+    known = {**metadata["data"], **metadata, EXTRA_STATE: extra}
     classes = known.get("classes")
     if not isinstance(classes, list) or classes == [*map(str, range(len(classes)))]:  # output i is class i
         known["classes"] = None

@@ -70,7 +70,7 @@ def _write(
             _write_part(contents, draft, name, share, compression, advance)
             for name, share in zip(names, parts, strict=True)
         ]
-    manifest = assemble(source.step, token, source.facts, _shapes(source), written)
+    manifest = assemble(source.step, token, source.metadata, _shapes(source), written)
     if STATE not in manifest.files:
         manifest.files[STATE] = write_index(draft, manifest.arrays)
     return manifest

@@ -95,7 +95,7 @@ def state_dict_keys(checkpoint: Checkpoint, pattern: str | None, suffix: str) ->
     if suffix not in (".pt", SAFETENSORS):
         return None
     if pattern is None:
-        return checkpoint.facts.get(STATE_DICT)
+        return checkpoint.metadata.get(STATE_DICT)
     names, group = checkpoint.manifest.arrays, f"{pattern}/"
     return {name.removeprefix(group): name for name in names if name.startswith(group) and OUTLINE in names} or None
 
@@ -118,8 +118,8 @@ def export(
     """
     if file.suffix == SAFETENSORS and RESERVED in (keys or names):
         raise ValueError(f"safetensors reserves the name {RESERVED}; use another format, or leave it out with --only")
-    is_module = bool(keys) and keys == checkpoint.facts.get(STATE_DICT)
-    extra = checkpoint.facts.get(EXTRA_STATE, {}) if is_module else {}
+    is_module = bool(keys) and keys == checkpoint.metadata.get(STATE_DICT)
+    extra = checkpoint.metadata.get(EXTRA_STATE, {}) if is_module else {}
     included = {key: each for key, each in extra.items() if file.suffix != SAFETENSORS or tensor_in(each)}
     needed = companion.contents(checkpoint, names, included)
     with PieceReader(checkpoint) as contents, replacing(file) as draft:
@@ -134,7 +134,7 @@ def export(
     notes = [*companion.notes(file, needed)]
     if not is_module and (missing := companion.left_out(checkpoint, names)):
         listed = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if missing[3:] else "")
-        other = f", or export to .pt or {SAFETENSORS} without --only" if STATE_DICT in checkpoint.facts else ""
+        other = f", or export to .pt or {SAFETENSORS} without --only" if STATE_DICT in checkpoint.metadata else ""
         notes.append(f"{file} lacks {listed}, which the predictions also need; add --only '*'{other}")
     return notes
 

@@ -140,10 +140,10 @@ def _section(title: str, rows: list[tuple[str, ...]]) -> Iterator[str]:
         yield "  " + "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
 
 
-def flat(facts: dict[str, Any], before: str = "") -> dict[str, str]:
+def flat(metadata: dict[str, Any], before: str = "") -> dict[str, str]:
     """Flatten nested metadata to dotted keys and JSON values: {"data": {"path": "x"}} -> {"data.path": '"x"'}."""
     found: dict[str, str] = {}
-    for name, value in facts.items():
+    for name, value in metadata.items():
         if isinstance(value, dict) and value:
             found |= flat(value, f"{before}{name}.")
         else:

@@ -18,7 +18,7 @@ class Bar(Progress):
     """A context manager that shows a progress bar on stderr, if stderr is a terminal.
 
     Attributes:
-        told: Callback that advances the bar by a number of bytes.
+        add_bytes: Callback that advances the bar by a number of bytes.
     """
 
     def __init__(self, what: str, nbytes: int) -> None:
@@ -31,14 +31,14 @@ class Bar(Progress):
             TimeRemainingColumn(),
         )
         super().__init__(*columns, console=console, disable=not console.is_terminal, transient=True)
-        self.told: Advance = partial(self.advance, self.add_task(printable(what), total=nbytes))
+        self.add_bytes: Advance = partial(self.advance, self.add_task(printable(what), total=nbytes))
 
     def stop(self) -> None:
         """Remove the bar from the terminal."""
         if not self.disable:  # some releases of rich print an empty line when a disabled bar stops
             super().stop()
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Print a line to stdout, hiding the bar meanwhile."""
         self.stop()
         click.echo(printable(text))

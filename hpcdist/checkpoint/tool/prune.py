@@ -92,5 +92,5 @@ def read_whole(path: Path) -> None:
     """
     checkpoint = Checkpoint(path, read_manifest(path))
     with Bar(f"reading {path.name}", state_nbytes(checkpoint)) as shown:
-        if problem := next(damages(checkpoint, shown.told), None):
+        if problem := next(damages(checkpoint, shown.add_bytes), None):
             raise DamagedCheckpoint(path, problem)

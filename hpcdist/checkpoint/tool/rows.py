@@ -58,10 +58,10 @@ def in_step(one: PieceReader, other: PieceReader, name: str) -> Iterator[tuple[i
     Yields:
         (first row, rows of `one`, rows of `other`) for each range.
     """
-    mine, theirs = Cursor(one, name), Cursor(other, name)
+    left, right = Cursor(one, name), Cursor(other, name)
     start = 0
     for stop in sorted({piece.stop for contents in (one, other) for piece in contents.entries[name].pieces}):
-        yield start, mine.rows(start, stop), theirs.rows(start, stop)
+        yield start, left.rows(start, stop), right.rows(start, stop)
         start = stop
 
 

@@ -132,31 +132,31 @@ def state_differences(one: Checkpoint, other: Checkpoint, advance: Advance) -> I
     """
     if one.step != other.step:
         yield f"step: {one.step} and {other.step}"
-    with PieceReader(one) as mine, PieceReader(other) as theirs:
-        for name in dict.fromkeys([*mine.entries, *theirs.entries]):
-            yield from _difference(mine, theirs, name, advance)
+    with PieceReader(one) as left, PieceReader(other) as right:
+        for name in dict.fromkeys([*left.entries, *right.entries]):
+            yield from _difference(left, right, name, advance)
 
 
-def _difference(mine: PieceReader, theirs: PieceReader, name: str, advance: Advance) -> Iterator[str]:
+def _difference(left: PieceReader, right: PieceReader, name: str, advance: Advance) -> Iterator[str]:
     kinds = [
         f"{entry.dtype}{list(entry.shape)}" if (entry := contents.entries.get(name)) else "missing"
-        for contents in (mine, theirs)
+        for contents in (left, right)
     ]
     if kinds[0] == kinds[1]:
-        yield from _values(mine, theirs, name, mine.entries[name], advance)
+        yield from _values(left, right, name, left.entries[name], advance)
         return
     yield f"{name}: {kinds[0]} and {kinds[1]}"
-    for contents in (mine, theirs):
+    for contents in (left, right):
         if entry := contents.entries.get(name):  # not comparable, but still verify its checksums
             for piece in entry.pieces:
                 contents.check(name, piece)
                 advance(piece_nbytes(entry, piece))
 
 
-def _values(mine: PieceReader, theirs: PieceReader, name: str, entry: ArrayEntry, advance: Advance) -> Iterator[str]:
+def _values(left: PieceReader, right: PieceReader, name: str, entry: ArrayEntry, advance: Advance) -> Iterator[str]:
     """Compare the array `name` in two checkpoints. If it differs, yield a message with the count and first index."""
     count, first = 0, ""
-    for start, here, there in in_step(mine, theirs, name):
+    for start, here, there in in_step(left, right, name):
         unequal = unequal_elements(here, there)
         advance(2 * here.nbytes)
         if unequal.any() and not first:
@@ -185,9 +185,9 @@ def _first(entry: ArrayEntry, start: int, unequal: NDArray[np.bool_], here: NDAr
     return f"at [{', '.join(map(str, index))}]: {values}"
 
 
-def fact_differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> Iterator[str]:
+def metadata_differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> Iterator[str]:
     """Yield a message for every key whose value differs between the metadata of two checkpoints."""
-    mine, theirs = flat(dict(one)), flat(dict(other))
-    for name in dict.fromkeys([*mine, *theirs]):
-        if mine.get(name) != theirs.get(name):
-            yield f"fact {name}: {mine.get(name, 'missing')} and {theirs.get(name, 'missing')}"
+    left, right = flat(dict(one)), flat(dict(other))
+    for name in dict.fromkeys([*left, *right]):
+        if left.get(name) != right.get(name):
+            yield f"fact {name}: {left.get(name, 'missing')} and {right.get(name, 'missing')}"

@@ -224,5 +224,5 @@ def run_with_faults(
         if not found.exists():
             why = f"no rank finished; mpirun exited with {done.returncode}:\n{done.stderr.strip()}"
             raise click.ClickException(why)
-        said = dict.fromkeys(re.findall(r"^hpcdist: (rank .* is stopped.*)$", done.stderr, re.MULTILINE))
-        return {**json.loads(found.read_text()), "said": [*said]}
+        reports = dict.fromkeys(re.findall(r"^hpcdist: (rank .* is stopped.*)$", done.stderr, re.MULTILINE))
+        return {**json.loads(found.read_text()), "said": [*reports]}

@@ -89,17 +89,17 @@ class ReplicatedProgram(Bound):
         """
         self.replica, self._buffer = replica, _bytes_of(buffer)
         self.name = f"{schedule.name} of {buffer.size} {buffer.dtype} ({op})"
-        room = accumulator_format(buffer.dtype, op, at_once=False)
+        accumulator = accumulator_format(buffer.dtype, op, at_once=False)
         chunk_map = ChunkMap.near_equal(schedule, buffer.size)
-        if room.each > 1:
-            chunk_map = chunk_map.stretched(room.each)
-        segment = max(1, SEGMENT // room.dtype.itemsize)
-        program = lower(schedule, replica.group, chunk_map, segment, average=room.op == "avg")
-        bind = partial(BoundProgram, program, GroupTransport(replica, program), op=room.op)
-        if room == (1, buffer.dtype, op):
+        if accumulator.each > 1:
+            chunk_map = chunk_map.stretched(accumulator.each)
+        segment = max(1, SEGMENT // accumulator.dtype.itemsize)
+        program = lower(schedule, replica.group, chunk_map, segment, average=accumulator.op == "avg")
+        bind = partial(BoundProgram, program, GroupTransport(replica, program), op=accumulator.op)
+        if accumulator == (1, buffer.dtype, op):
             self.inner: Bound = bind(buffer)
         else:
-            array = np.empty(room.each * buffer.size, room.dtype)
+            array = np.empty(accumulator.each * buffer.size, accumulator.dtype)
             self.inner = Averaged(bind(array), array, buffer, buffer, schedule.size, None)
         self._source_groups = {op.peer for op in program.operations if op.kind is OpKind.RECV}
         self._target_groups = {op.peer for op in program.operations if op.kind is OpKind.SEND}
@@ -136,10 +136,10 @@ class ReplicatedProgram(Bound):
         self.inner.start()
         while not self.inner.test():
             yield MESSAGES
-        replica.tell_done(self._source_groups)
+        replica.send_done(self._source_groups)
         while not replica.is_agreed():
             yield "a majority of its group to commit matching checksums"
-        replica.tell_done([replica.group])
+        replica.send_done([replica.group])
         while not replica.is_free():
             yield "the other replicas to finish the run"
 

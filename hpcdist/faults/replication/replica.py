@@ -172,7 +172,7 @@ class Replica:
                 )
         return True
 
-    def tell_done(self, groups: Collection[int]) -> None:
+    def send_done(self, groups: Collection[int]) -> None:
         """Tell all ranks of the replica groups `groups` that this rank needs no more data for this all-reduce."""
         for rank in self._ranks_of(groups):
             self.messenger.send(rank, Done(self.run))
@@ -194,7 +194,7 @@ class Replica:
         The shutdown is complete when all live ranks have called this method.
         """
         self.run, self._target_groups, self._error = END, range(len(self.groups)), "the replica groups are closed"
-        self.tell_done(self._target_groups)
+        self.send_done(self._target_groups)
 
     # --- incoming messages ---
 

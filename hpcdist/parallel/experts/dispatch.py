@@ -25,6 +25,7 @@ from mpi4py import MPI
 from numpy.typing import DTypeLike, NDArray
 
 from hpcdist.collectives.facts import gpu_for_messages
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.device import Accelerator, accelerator_of, problem_with
 from hpcdist.device.foreign import as_array, as_operand
 from hpcdist.device.paths import AUTO
@@ -93,12 +94,12 @@ class Dispatcher:
         members = [np.flatnonzero(node == number) for number in range(len(numbers))]
         together: Any = self.transport.comm.Split(int(node[rank]), rank)
         self._comm: MPI.Intracomm = together
-        self.room, self.inputs = (Workspace(transport_of(self._comm)) for _ in range(2))
+        self.workspace, self.inputs = (Workspace(transport_of(self._comm)) for _ in range(2))
         self.copies, self.totals = (RowBuffer(width, self.dtype) for _ in range(2))
-        self.peers = [int(ranks[self.room.me % len(ranks)]) for ranks in members]
+        self.peers = [int(ranks[self.workspace.me % len(ranks)]) for ranks in members]
         self.node_of = node[owner]
         self.member = np.where(
-            self.node_of == node[rank], np.searchsorted(members[node[rank]], owner), self.room.node.size
+            self.node_of == node[rank], np.searchsorted(members[node[rank]], owner), self.workspace.node.size
         )
         self.tag, self.path, self._owner, self._nodes = self.transport.take_tag(), path, owner, node
 
@@ -141,8 +142,8 @@ class Dispatcher:
         """
         chosen, weights, wrong = on_host(as_array(experts)), on_host(as_array(weights)), None
         if chosen.ndim != 2 or chosen.shape != weights.shape or not chosen.shape[1] or chosen.dtype.kind not in "iu":
-            told = [f"{each.dtype}{list(each.shape)}" for each in (chosen, weights)]
-            wrong = f"experts must be integers and weights floats, both [tokens, top_k], got {' and '.join(told)}"
+            given = [f"{each.dtype}{list(each.shape)}" for each in (chosen, weights)]
+            wrong = f"experts must be integers and weights floats, both [tokens, top_k], got {' and '.join(given)}"
         elif chosen.size and not 0 <= chosen.min() <= chosen.max() < self.experts:
             wrong = f"expert indices must be in 0..{self.experts - 1}, got {chosen.min()}..{chosen.max()}"
         self.agree(wrong, 0 if wrong else chosen.shape[1])
@@ -177,17 +178,19 @@ class Dispatcher:
             wait_until(request.Test)
         if most[0] or most[1] != -most[2]:
             raise_together(transport.exchange(wrong, "report argument errors"), ArgumentError)
-            said = transport.exchange(f"top_k is {top_k}", "report their top_k")
-            raise ArgumentError(f"top_k must be the same on all ranks. {format_rank_messages(said)}")
+            reports = transport.exchange(f"top_k is {top_k}", "report their top_k")
+            raise ArgumentError(f"top_k must be the same on all ranks. {format_rank_messages(reports)}")
         return [not each for each in most[3:]]
 
     def close(self) -> None:
         """Free the dispatcher's shared memory, its intra-node communicator and its MPI tag. Collective."""
         self.agree(None)
-        self.room.free()
+        self.workspace.free()
         self.inputs.free()
         self._comm.Free()
         self.transport.return_tag(self.tag)
+
+    room = Renamed("workspace")
 
 
 class Batch:
@@ -206,7 +209,7 @@ class Batch:
     """
 
     def __init__(self, dispatcher: Dispatcher, choices: Choices) -> None:
-        transport, room = dispatcher.transport, dispatcher.room
+        transport, workspace = dispatcher.transport, dispatcher.workspace
         goes = destination_mask(dispatcher.node_of[choices[:, 0]], len(dispatcher.peers))
         self.sent = {peer: np.flatnonzero(its) for peer, its in zip(dispatcher.peers, goes.T, strict=True)}
         messages = {peer: choices[its] for peer, its in self.sent.items()}
@@ -218,8 +221,8 @@ class Batch:
         held = dict(sorted(held.items()))
         self._dispatcher, self._shape, self._me = dispatcher, choices[:, 0].shape, transport.rank
         self._held, self._back, self._copies = _parts(held), _parts(self.sent), TokenCopies.of(goes)
-        told = room.node.exchange(np.concatenate([*held.values()]), "exchange their routing decisions")
-        self._plan, self._count = NodePlan(told, dispatcher.member, room.me), len(told[room.me])
+        routings = workspace.node.exchange(np.concatenate([*held.values()]), "exchange their routing decisions")
+        self._plan, self._count = NodePlan(routings, dispatcher.member, workspace.me), len(routings[workspace.me])
         self.experts, self._choices = self._plan.experts, choices
 
     @cached_property
@@ -242,9 +245,9 @@ class Batch:
         Raises:
             AgreedError: On all ranks, if there is not enough shared memory.
         """
-        dispatcher, room = self._dispatcher, self._dispatcher.inputs
-        dispatcher.agree(room.reserve(int(self._plan.inputs.max()) * dispatcher.width * dispatcher.dtype.itemsize))
-        return self._memories(room)[room.me][: len(self.experts)]
+        dispatcher, workspace = self._dispatcher, self._dispatcher.inputs
+        dispatcher.agree(workspace.reserve(int(self._plan.inputs.max()) * dispatcher.width * dispatcher.dtype.itemsize))
+        return self._memories(workspace)[workspace.me][: len(self.experts)]
 
     def by_expert(self) -> Iterator[tuple[int, slice]]:
         """Yield (expert index, slice of the rows that `dispatch` returns) for each local expert.
@@ -272,7 +275,7 @@ class Batch:
         rows, shared = self._checked("x", x, self._shape[0], out, len(self.experts), out)
         if accelerator_of(rows):
             return _delivered(self._device_route.dispatch(rows), x, out)
-        room, plan, inputs = self._dispatcher.room, self._plan, self._memory(len(self.experts), out)
+        workspace, plan, inputs = self._dispatcher.workspace, self._plan, self._memory(len(self.experts), out)
         if shared:
             alone, memories = len(self.sent) == 1, self._memories(self._dispatcher.inputs)
             parts = ((memories[member], its) for member, its in plan.by_member.items())
@@ -280,8 +283,8 @@ class Batch:
             self._dispatcher.inputs.meet()
         else:
             self._send_to_nodes(rows)
-            room.meet()
-            for memory, its in zip(self._memories(room), plan.by_holder, strict=True):
+            workspace.meet()
+            for memory, its in zip(self._memories(workspace), plan.by_holder, strict=True):
                 spread_rows(memory[: len(its.terms)], (inputs, its))
         return _delivered(inputs, x, out)
 
@@ -290,8 +293,8 @@ class Batch:
 
         Return the tokens that this rank received for its node, which are stored in shared memory.
         """
-        room = self._dispatcher.room
-        memory = self._memories(room)[room.me][: self._count]
+        workspace = self._dispatcher.workspace
+        memory = self._memories(workspace)[workspace.me][: self._count]
         held = {source: memory[part] for source, part in self._held.items()}
         leaving = {peer: self._dispatched()[part] for peer, part in self._back.items() if peer != self._me}
         for peer, copies in leaving.items():
@@ -333,11 +336,11 @@ class Batch:
 
         The outputs are read directly from the shared memory of the node's ranks.
         """
-        room = self._dispatcher.inputs
-        memories = self._memories(room)
-        room.meet()
+        workspace = self._dispatcher.inputs
+        memories = self._memories(workspace)
+        workspace.meet()
         sum_rows(totals, *((memories[each], _weighted(its, weighted)) for each, its in self._plan.by_member.items()))
-        room.meet()  # no rank may overwrite its buffer until all have read it
+        workspace.meet()  # no rank may overwrite its buffer until all have read it
 
     def _sum_partials(self, totals: NDArray, rows: NDArray, weighted: bool) -> None:
         """Write to `totals` the per-token sums of this node's expert outputs, if the outputs are not in shared memory.
@@ -345,13 +348,13 @@ class Batch:
         Each rank sums its own outputs per token, into the shared memory of the rank that received the token for this
         node. That rank then adds up these partial sums.
         """
-        room, plan = self._dispatcher.room, self._plan
-        memories = self._memories(room)
+        workspace, plan = self._dispatcher.workspace, self._plan
+        memories = self._memories(workspace)
         for holder, first, its in plan.given:
             sum_rows(memories[holder][first : first + len(its.terms)], (rows, _weighted(its, weighted)))
-        room.meet()
-        own = rows, _weighted(plan.by_holder[room.me], weighted)
-        sum_rows(totals, own, *((memories[room.me], its) for its in plan.taken))
+        workspace.meet()
+        own = rows, _weighted(plan.by_holder[workspace.me], weighted)
+        sum_rows(totals, own, *((memories[workspace.me], its) for its in plan.taken))
 
     def _return_to_sources(self, totals: NDArray, found: NDArray) -> None:
         """Send this node's sums of expert outputs to the ranks that the tokens came from.
@@ -379,13 +382,13 @@ class Batch:
             AgreedError: On all ranks, if `slopes` has the wrong shape on any rank.
         """
         slopes = as_array(slopes)
-        room, plan, top_k, mine = self._dispatcher.room, self._plan, self._shape[1], on_host(slopes)
+        workspace, plan, top_k, mine = self._dispatcher.workspace, self._plan, self._shape[1], on_host(slopes)
         fits = mine.shape == self.experts.shape
         self._dispatcher.agree(None if fits else f"slopes must have shape {[*self.experts.shape]}, got {[*mine.shape]}")
         found = np.zeros(plan.ends[-1] * top_k, np.float32)
-        for choices, its in room.node.exchange((plan.choices, mine), "exchange routing-weight gradients"):
+        for choices, its in workspace.node.exchange((plan.choices, mine), "exchange routing-weight gradients"):
             found[choices] = its
-        held = found.reshape(-1, top_k)[plan.ends[room.me] :]
+        held = found.reshape(-1, top_k)[plan.ends[workspace.me] :]
         leaving = {source: held[part] for source, part in self._held.items()}
         coming = {peer: np.empty((len(its), top_k), np.float32) for peer, its in self.sent.items()}
         with exchanging(self._dispatcher.transport, leaving, coming, self._dispatcher.tag):
@@ -408,7 +411,7 @@ class Batch:
         """
         width, dtype = self._dispatcher.width, self._dispatcher.dtype
         # Reserve on every call: the workspace is released if growing it for another batch failed.
-        lacking = self._dispatcher.room.reserve(self._plan.rows * width * dtype.itemsize)
+        lacking = self._dispatcher.workspace.reserve(self._plan.rows * width * dtype.itemsize)
         wrong = lacking or problem_with(name, array, writable=False)
         rows = np.empty(0) if wrong else as_operand(array, "sum")
         if not wrong and (rows.shape != (count, width) or rows.dtype != dtype):
@@ -421,10 +424,10 @@ class Batch:
         shared, on_device = self._dispatcher.vote(wrong, 0, self._dispatcher.inputs.begins(of_experts), on_device)
         return rows if on_device and self._dispatcher.gpu else on_host(rows), shared
 
-    def _memories(self, room: Workspace) -> list[NDArray]:
-        """Return each node-local rank's region of the shared-memory workspace `room`, as a [rows, width] array."""
+    def _memories(self, workspace: Workspace) -> list[NDArray]:
+        """Return each node-local rank's region of the shared-memory `workspace`, as a [rows, width] array."""
         width, dtype = self._dispatcher.width, self._dispatcher.dtype
-        return [np.ndarray((part.size // (width * dtype.itemsize), width), dtype, part) for part in room.parts]
+        return [np.ndarray((part.size // (width * dtype.itemsize), width), dtype, part) for part in workspace.parts]
 
     def _memory(self, rows: int, out: NDArray | None) -> NDArray:
         """Return the first `rows` rows of `out`, or a new host array if `out` is None or on a device."""

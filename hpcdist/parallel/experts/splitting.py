@@ -65,11 +65,11 @@ def split(tokens: Ints, phy2log: Ints, gpus: int) -> Ints:
 class _Flow:
     """The state of the maximum-flow algorithm that assigns tokens to expert replicas.
 
-    It holds the token count of each replica. Each GPU has a capacity of `room` tokens.
+    It holds the token count of each replica. Each GPU takes up to `capacity` tokens.
     """
 
-    def __init__(self, copies: list[list[int]], gpus: int, room: int) -> None:
-        self.copies, self.room = copies, room  # copies[slot]: all slots of the same expert
+    def __init__(self, copies: list[list[int]], gpus: int, capacity: int) -> None:
+        self.copies, self.capacity = copies, capacity  # copies[slot]: all slots of the same expert
         self.gpu = [slot // (len(copies) // gpus) for slot in range(len(copies))]
         self.tokens, self.load = [0] * len(copies), [0] * gpus
         self.here: list[list[int]] = [[] for _ in range(gpus)]  # per GPU: slots whose expert has other replicas
@@ -89,7 +89,7 @@ class _Flow:
             parents = {self.gpu[slot]: (slot, -1) for slot in slots}  # GPU -> (receiving slot, source slot)
             reached = list(parents)
             for gpu in reached:
-                if self.load[gpu] < self.room:
+                if self.load[gpu] < self.capacity:
                     count -= self._shift(parents, gpu, count)
                     break
                 for source in self.here[gpu]:
@@ -98,15 +98,15 @@ class _Flow:
                             parents[self.gpu[slot]] = slot, source
                             reached.append(self.gpu[slot])
             else:
-                self.room = -(-(sum(self.load[gpu] for gpu in reached) + count) // len(reached))
+                self.capacity = -(-(sum(self.load[gpu] for gpu in reached) + count) // len(reached))
 
     def _shift(self, parents: dict[int, tuple[int, int]], gpu: int, most: int) -> int:
         """Push up to `most` tokens along the augmenting path that ends at `gpu`, and return the number pushed."""
-        way = [parents[gpu]]
-        while way[-1][1] >= 0:
-            way.append(parents[self.gpu[way[-1][1]]])
-        count = min([most, self.room - self.load[gpu], *(self.tokens[source] for _, source in way[:-1])])
-        for slot, source in way:
+        path = [parents[gpu]]
+        while path[-1][1] >= 0:
+            path.append(parents[self.gpu[path[-1][1]]])
+        count = min([most, self.capacity - self.load[gpu], *(self.tokens[source] for _, source in path[:-1])])
+        for slot, source in path:
             self.tokens[slot] += count
             if source >= 0:
                 self.tokens[source] -= count

@@ -30,10 +30,10 @@ _micro_batches = click.option(
 )
 
 
-def _cost(name: str, words: str, default: float | None) -> Callable:
-    """Return the click option `--name` for one of the simulated times, with the help text `words`."""
+def _cost(name: str, text: str, default: float | None) -> Callable:
+    """Return the click option `--name` for one of the simulated times, with the help text `text`."""
     allowed = click.FloatRange(min=0, max=1e9)
-    return click.option(f"--{name}", type=allowed, default=default, help=words)
+    return click.option(f"--{name}", type=allowed, default=default, help=text)
 
 
 _costs = options(

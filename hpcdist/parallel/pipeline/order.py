@@ -170,15 +170,15 @@ def checked(order: Order) -> Order:
     if idle:
         raise ScheduleError(f"{order.name}: rank {idle[0]} has no actions; every rank needs at least one stage.")
     placed: dict[Action, int] = {}
-    home: dict[int, int] = {}
+    owner: dict[int, int] = {}
     for rank, row in enumerate(order.rows):
         for action in (action for cell in row for action in cell):
             if action in placed:
                 raise ScheduleError(f"{order.name}: {action} appears twice, on ranks {placed[action]} and {rank}.")
             placed[action] = rank
-            if home.setdefault(action.stage, rank) != rank:
+            if owner.setdefault(action.stage, rank) != rank:
                 raise ScheduleError(
-                    f"{order.name}: stage {action.stage} is on ranks {home[action.stage]} and {rank}; "
+                    f"{order.name}: stage {action.stage} is on ranks {owner[action.stage]} and {rank}; "
                     "all actions of a stage must be on one rank."
                 )
     passed: dict[int, set[int]] = defaultdict(set)

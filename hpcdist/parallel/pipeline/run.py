@@ -15,6 +15,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives.facts import gpu_for_messages
+from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.device import Accelerator, Stream, accelerator_of
 from hpcdist.device.paths import AUTO
 from hpcdist.executor.progress_thread import background_progress
@@ -52,8 +53,8 @@ class Pipeline:
         comm: Communicator with as many ranks as the schedule has.
         order: The pipeline schedule. Must be the same on all ranks.
         stages: This rank's stages, keyed by stage index.
-        room: None to follow the schedule strictly. An integer enables dynamic reordering, and is the number of extra
-            micro-batches whose activations a rank may hold beyond the schedule's own peak.
+        extra_micro_batches: None to follow the schedule strictly. An integer enables dynamic reordering, and is the
+            number of extra micro-batches whose activations a rank may hold beyond the schedule's own peak.
         sum_tied: Whether each call sums the gradients of tied weights over the stages that use them.
         path: "staged" sends CuPy arrays through host memory in any case. See `hpcdist.plan`.
 
@@ -65,25 +66,28 @@ class Pipeline:
 
     Raises:
         AgreedError: On all ranks, if the schedule does not match `comm` or `stages`, would deadlock, or differs between
-            ranks, if `room` is negative, or if stages seem to share a weight that they do not declare as tied.
+            ranks, if `extra_micro_batches` is negative, or if stages seem to share a weight that they do not
+            declare as tied.
     """
 
+    @renamed_arguments(room="extra_micro_batches")
     def __init__(
         self,
         comm: MPI.Intracomm,
         order: Order,
         stages: Mapping[int, Stage],
         *,
-        room: int | None = None,
+        extra_micro_batches: int | None = None,
         sum_tied: bool = True,
         path: str = AUTO,
     ) -> None:
         abort_on_error()  # a rank whose stage raises stops sending, so the other ranks would hang
-        on_all(comm, lambda: _validate(comm, order, stages, room))
-        agree_on(comm, {"the order": f"{order.name}, {xxhash.xxh64_hexdigest(str(order).encode())}", "room": room})
+        on_all(comm, lambda: _validate(comm, order, stages, extra_micro_batches))
+        digest = f"{order.name}, {xxhash.xxh64_hexdigest(str(order).encode())}"
+        agree_on(comm, {"the order": digest, "extra_micro_batches": extra_micro_batches})
         agree_on(comm, {"sum_tied": sum_tied})
         self._tied = TiedGradients(comm, order, stages if sum_tied else {})
-        self.order, self.stages, self._room = order, stages, room
+        self.order, self.stages, self._extra_micro_batches = order, stages, extra_micro_batches
         self.watch: Callable[[Cell, float], object] = lambda cell, began: None
         self.comm = revoke_with_parent(comm.Dup(), comm)
         self._mailbox = Mailbox(self.comm, gpu_for_messages(comm, path))
@@ -137,7 +141,7 @@ class Pipeline:
         self._evaluating = order is not self.order
         self._mailbox.next_round()  # a rank that is ahead may have sent the messages of its next call already
         losses: dict[int, float] = {}
-        agenda, done = ActionQueue(order, self.comm.rank, self._room), set[Action]()
+        agenda, done = ActionQueue(order, self.comm.rank, self._extra_micro_batches), set[Action]()
         while agenda.left:
             cell = self._next(agenda, done)
             began = perf_counter()
@@ -240,11 +244,12 @@ class Pipeline:
         self._unusable = "it was closed"
 
 
-def _validate(comm: MPI.Intracomm, order: Order, stages: Mapping[int, Stage], room: int | None) -> None:
+def _validate(comm: MPI.Intracomm, order: Order, stages: Mapping[int, Stage], extra_micro_batches: int | None) -> None:
     """Check that the schedule can run on `comm` with this rank's stages.
 
     Raises:
-        ValueError: If the number of ranks or this rank's stages do not match the schedule, or `room` is negative.
+        ValueError: If the number of ranks or this rank's stages do not match the schedule, or if
+            `extra_micro_batches` is negative.
         ScheduleError: If the schedule would deadlock.
     """
     if len(order.rows) != comm.size:
@@ -254,6 +259,6 @@ def _validate(comm: MPI.Intracomm, order: Order, stages: Mapping[int, Stage], ro
     mine = sorted(stage for stage, rank in order.rank_of.items() if rank == comm.rank)
     if sorted(stages) != mine:
         raise ValueError(f"schedule {order.name} assigns stages {mine} to rank {comm.rank}, got {sorted(stages)}")
-    if room is not None and room < 0:
-        raise ValueError(f"room (extra micro-batches of activation memory) must be None or at least 0, got {room}")
+    if extra_micro_batches is not None and extra_micro_batches < 0:
+        raise ValueError(f"extra_micro_batches must be None or at least 0, got {extra_micro_batches}")
     simulate(order)

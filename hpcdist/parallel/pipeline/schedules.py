@@ -107,14 +107,14 @@ class _RowBuilder:
         self._done = dict.fromkeys([kind + chunk for kind in (FORWARD, BACKWARD) for chunk in "01"], 0)
         self._pending_weights: deque[Action] = deque()
 
-    def add(self, words: str, times: int = 1) -> None:
-        """Append the space-separated actions in `words`, repeated `times` times.
+    def add(self, actions: str, times: int = 1) -> None:
+        """Append the space-separated actions in `actions`, repeated `times` times.
 
         `F0` is the next forward pass of local stage 0, and `I1` the next input gradient of local stage 1. `W` is the
         oldest pending weight gradient, and `W1` the oldest of local stage 1. `F0&B1` overlaps two actions.
         """
         for _ in range(times):
-            self.cells += [tuple(map(self._next, word.split("&"))) for word in words.split()]
+            self.cells += [tuple(map(self._next, word.split("&"))) for word in actions.split()]
 
     def _next(self, word: str) -> Action:
         kind, chunk = word[0], word[1:]
@@ -177,10 +177,10 @@ def _dualpipe(ranks: int, micro_batches: int, rank: int) -> tuple[Cell, ...]:
     _check_micro_batches(ranks, micro_batches)
     if ranks % 2 or micro_batches % 2:
         raise ValueError(f"the numbers of ranks and micro-batches must both be even, got {ranks} and {micro_batches}")
-    ways = [(rank, 0), (2 * ranks - 1 - rank, micro_batches // 2)]
+    directions = [(rank, 0), (2 * ranks - 1 - rank, micro_batches // 2)]
     if rank >= ranks // 2:
-        ways.reverse()  # these ranks are nearer to the first stage of the second replica
-    (stage0, first0), (stage1, first1) = ways
+        directions.reverse()  # these ranks are nearer to the first stage of the second replica
+    (stage0, first0), (stage1, first1) = directions
     row = _RowBuilder((stage0, stage1), (first0, first1))
     return _crossing(row, ranks // 2, micro_batches // 2, min(rank, ranks - 1 - rank))
 

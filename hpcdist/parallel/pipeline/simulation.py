@@ -15,6 +15,7 @@ from math import inf
 from statistics import fmean
 from typing import NamedTuple
 
+from hpcdist.compat.deprecation import Renamed, renamed_arguments
 from hpcdist.errors import ScheduleError
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Action, Cell, Order, format_cell, row_of
 
@@ -121,20 +122,23 @@ class ActionQueue:
     Args:
         order: The pipeline schedule.
         rank: The rank whose cells to queue.
-        room: None to follow the schedule strictly. An integer enables dynamic reordering, with activation memory for
-            this number of extra micro-batches.
+        extra_micro_batches: None to follow the schedule strictly. An integer enables dynamic reordering, with
+            activation memory for this number of extra micro-batches.
 
     Attributes:
         left: The remaining cells, in schedule order.
         peak: Peak number of stored activations so far.
     """
 
-    def __init__(self, order: Order, rank: int, room: int | None) -> None:
-        cells, self.strict = order.rows[rank], room is None
-        apart = cells if room is None else row_of([action for cell in cells for action in cell])
+    @renamed_arguments(room="extra_micro_batches")
+    def __init__(self, order: Order, rank: int, extra_micro_batches: int | None) -> None:
+        cells, self.strict = order.rows[rank], extra_micro_batches is None
+        apart = cells if extra_micro_batches is None else row_of([action for cell in cells for action in cell])
         self.left = [*map(ActivationDelta.of, apart)]
-        self.room = peak_activations(cells) + (room or 0) * (order.depth // len(order.rows))
+        self.capacity = peak_activations(cells) + (extra_micro_batches or 0) * (order.depth // len(order.rows))
         self.now = self.peak = 0
+
+    room = Renamed("capacity")
 
     def take(self, ready: Callable[[Action], bool]) -> Cell | None:
         """Remove and return the next action (or overlapped pair) that can run, or return None if there is none yet.
@@ -156,7 +160,7 @@ class ActionQueue:
         most = now = self.now  # peak and current activations if all earlier cells ran first
         weights = None
         for place, (cell, more, change) in enumerate(self.left[:1] if self.strict else self.left):
-            if self.now + more <= self.room >= most + change and all(map(ready, cell)):
+            if self.now + more <= self.capacity >= most + change and all(map(ready, cell)):
                 if self.strict or cell[0].kind != WEIGHT:
                     return place
                 weights = place if weights is None else weights
@@ -164,11 +168,12 @@ class ActionQueue:
         return weights
 
 
+@renamed_arguments(room="extra_micro_batches")
 def simulate(
     order: Order,
     costs: Costs = UNIT,
     *,
-    room: int | None = None,
+    extra_micro_batches: int | None = None,
     jitter: Callable[[Action], float] = lambda action: 1.0,
 ) -> PipelineSimulation:
     """Simulate one step of a pipeline schedule.
@@ -176,8 +181,8 @@ def simulate(
     Args:
         order: The pipeline schedule.
         costs: The times of passes and transfers.
-        room: None to follow the schedule strictly. An integer enables dynamic reordering, and is the number of extra
-            micro-batches whose activations a rank may hold beyond the schedule's own peak.
+        extra_micro_batches: None to follow the schedule strictly. An integer enables dynamic reordering, and is the
+            number of extra micro-batches whose activations a rank may hold beyond the schedule's own peak.
         jitter: Maps an action to the factor by which its time is multiplied.
 
     Returns:
@@ -187,14 +192,14 @@ def simulate(
         ScheduleError: If the schedule deadlocks. The message lists the actions that each rank is waiting for.
     """
     share = len(order.rows) / order.depth  # size of one stage, as a fraction of a rank's share of the model
-    home = order.rank_of
+    rank_of = order.rank_of
     needs = {
-        action: [(need, costs.transfer * (home[need.stage] != rank)) for need in order.needs(action)]
+        action: [(need, costs.transfer * (rank_of[need.stage] != rank)) for need in order.needs(action)]
         for rank, row in enumerate(order.rows)
         for cell in row
         for action in cell
     }
-    ranks = [ActionQueue(order, rank, room) for rank in range(len(order.rows))]
+    ranks = [ActionQueue(order, rank, extra_micro_batches) for rank in range(len(order.rows))]
     free = [0.0] * len(ranks)  # the time at which each rank becomes idle
     ends: dict[Action, float] = {}
     spans: list[Span] = []
@@ -216,7 +221,7 @@ def simulate(
         heapq.heappush(wakeups, (end, number))
         for action in cell:
             ends[action] = end
-            for neighbour in {home.get(action.stage + hop, number) for hop in (-1, 1)} - {number}:
+            for neighbour in {rank_of.get(action.stage + hop, number) for hop in (-1, 1)} - {number}:
                 heapq.heappush(wakeups, (end + costs.transfer, neighbour))
     if any(rank.left for rank in ranks):
         raise ScheduleError(f"{order.name}: the schedule deadlocks: {_describe_deadlock(order, ranks, ends)}.")

@@ -154,7 +154,7 @@ def cut(layers: Sequence[Layer], stages: int) -> list[slice]:
 def parts_of(model: Model, order: Order, rank: int) -> dict[int, slice]:
     """Return the slice of `model.layers` for each stage that the schedule assigns to `rank`."""
     parts = cut(model.layers, order.depth)
-    return {stage: parts[stage % order.depth] for stage, home in sorted(order.rank_of.items()) if home == rank}
+    return {stage: parts[stage % order.depth] for stage, owner in sorted(order.rank_of.items()) if owner == rank}
 
 
 def stages_of(

@@ -117,7 +117,7 @@ class StepConfig:
 
         The DualPipe schedule keeps two copies of each stage. Both have the same index here.
         """
-        return sorted({stage % self.order.depth for stage, home in self.order.rank_of.items() if home == rank})
+        return sorted({stage % self.order.depth for stage, owner in self.order.rank_of.items() if owner == rank})
 
     def layers_of(self, rank: int) -> list[int]:
         """Return the indices of the layers that pipeline rank `rank` holds."""

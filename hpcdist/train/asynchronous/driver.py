@@ -35,11 +35,11 @@ from hpcdist.train.config_warnings import setting_warnings
 from hpcdist.train.inputs import open_data
 from hpcdist.train.loop import Outcome
 from hpcdist.train.models import model_of
-from hpcdist.train.progress import say
+from hpcdist.train.progress import print_line
 from hpcdist.train.results import Results
 from hpcdist.train.setup import check_folders, open_store
 from hpcdist.train.signals import StopRequest
-from hpcdist.train.state import load_model_facts, model_facts
+from hpcdist.train.state import load_model_metadata, model_metadata
 from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.training_state import Execution
 from hpcdist.transport.messenger import MpiMessenger
@@ -89,14 +89,14 @@ class RetryGroup:
 
 @dataclass
 class RankContext:
-    """One rank's state in asynchronous training. `keeper` writes the logs and checkpoints, on rank 0 only."""
+    """One rank's state in asynchronous training. `recorder` writes the logs and checkpoints, on rank 0 only."""
 
     config: Config
     data: Dataset
     role: Server | WorkerPool
     messenger: MpiMessenger
     threads: int
-    keeper: RunRecorder | None
+    recorder: RunRecorder | None
 
     def live(self, stop: StopRequest) -> None:
         """Run this rank's server or worker event loop until training completes or any rank is asked to stop."""
@@ -104,7 +104,7 @@ class RankContext:
 
         def poll_stop() -> None:
             nonlocal asked
-            if not asked and (stop.requested or (self.keeper and self.keeper.trouble)):
+            if not asked and (stop.requested or (self.recorder and self.recorder.error)):
                 asked = True
                 for rank in range(self.config.servers):
                     self.messenger.send(rank, Stop())
@@ -112,24 +112,24 @@ class RankContext:
         with threadpool_limits(self.threads, "blas"):
             run_event_loop(self.role, self.messenger, poll_stop)
 
-    def end(self, troubles: list[str], nbytes: int, traffic: dict[str, Any]) -> Outcome | str | None:
+    def end(self, errors: list[str], nbytes: int, traffic: dict[str, Any]) -> Outcome | str | None:
         """Close this rank's files and, on rank 0, write the final results.
 
         Returns:
             On rank 0, the outcome or an error message. None on other ranks.
         """
         try:
-            if not self.keeper:
+            if not self.recorder:
                 return None
-            well = self.keeper.complete and not self.keeper.trouble
-            outcome = self.keeper.end({"sent_bytes": nbytes, "network": traffic}) if well else None
-            return troubles[0] if troubles else outcome
+            well = self.recorder.complete and not self.recorder.error
+            outcome = self.recorder.end({"sent_bytes": nbytes, "network": traffic}) if well else None
+            return errors[0] if errors else outcome
         except (OSError, AgreedError) as error:
             return str(error)
         finally:
             self.data.close()
-            if self.keeper:
-                self.keeper.close()
+            if self.recorder:
+                self.recorder.close()
 
 
 def train(
@@ -157,13 +157,13 @@ def train(
     team, traffic = RetryGroup(comm), interfaces.traffic()
     context = team.together(lambda comm: prepare(comm, settings, console or Console(quiet=True), delays or Delays()))
     context.live(stop or StopRequest())
-    own = context.role.trouble or (context.keeper.trouble if context.keeper else ""), context.messenger.nbytes
+    own = context.role.error or (context.recorder.error if context.recorder else ""), context.messenger.nbytes
     reports = team.together(lambda comm: comm.allgather(own))
-    troubles = [trouble for trouble, _ in reports if trouble]
-    ending = context.end(troubles, sum(nbytes for _, nbytes in reports), interfaces.since(traffic))
+    errors = [error for error, _ in reports if error]
+    ending = context.end(errors, sum(nbytes for _, nbytes in reports), interfaces.since(traffic))
     endings = team.together(lambda comm: comm.allgather(ending))
     found = next(
-        (each for each in endings if each), troubles[0] if troubles else "rank 0, which records the results, has failed"
+        (each for each in endings if each), errors[0] if errors else "rank 0, which records the results, has failed"
     )
     if isinstance(found, str):
         raise AgreedError(found)
@@ -180,7 +180,7 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
     if begun.config.spares and not survives():
         raise ArgumentError("--spares requires a fault-tolerant job; launch it with hpcdist run --survive")
     on_root(comm, lambda: check_folders(begun.config))
-    with open_data(comm, begun.config, stored=begun.checkpoint.facts if begun.checkpoint else None) as examined:
+    with open_data(comm, begun.config, stored=begun.checkpoint.metadata if begun.checkpoint else None) as examined:
         model = on_all(comm, lambda: _checked_model(begun.config, examined, comm))
         fence = on_root(comm, lambda: claim(begun.config.checkpoints))
     start = on_root(comm, lambda: begin(settings, fence))
@@ -188,14 +188,14 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
     serves = comm.rank < config.servers
     arrays = on_all(comm, lambda: read_checkpoint(start.checkpoint) if start.checkpoint and serves else {})
     log = arrays.pop(LINES).tobytes().decode() if arrays else ""
-    data = open_data(comm, config, examined, start.checkpoint.facts if start.checkpoint else None)
+    data = open_data(comm, config, examined, start.checkpoint.metadata if start.checkpoint else None)
     threads = start.record.heads[0]["threads"] if start.record else config.threads or threads_per_rank(comm)
     first = max(DecisionLog(log.splitlines()).ranks, default=-1) + 1 if log else 0
     cast = RoleAssignment.of(config, comm.size, comm.bcast(first))
     if start.record:  # a replay keeps the recorded worker count, which determines the data shards
         cast = replace(cast, workers=len(start.record.heads[0]["ranks"]))
     if start.checkpoint:
-        load_model_facts(model, start.checkpoint.facts)
+        load_model_metadata(model, start.checkpoint.metadata)
     model.use_threads(threads)
     transport_of(comm)  # lets the watchdog ask other ranks which one is causing a stall
     messenger = MpiMessenger(comm)
@@ -205,10 +205,10 @@ def prepare(comm: MPI.Intracomm, settings: dict[str, Any], console: Console, del
         return RankContext(config, data, crew, messenger, threads, None)
 
     def serve() -> RankContext:
-        merges = start.checkpoint.facts[MERGES] if start.checkpoint else []
-        keeper = None if comm.rank else _make_recorder(factory, start, fence, threads, console, merges, log)
-        server = factory.server(comm.rank, keeper or RemoteRecorder(messenger.send), arrays, merges)
-        return RankContext(config, data, server, messenger, threads, keeper)
+        merges = start.checkpoint.metadata[MERGES] if start.checkpoint else []
+        recorder = None if comm.rank else _make_recorder(factory, start, fence, threads, console, merges, log)
+        server = factory.server(comm.rank, recorder or RemoteRecorder(messenger.send), arrays, merges)
+        return RankContext(config, data, server, messenger, threads, recorder)
 
     return on_all(comm, serve)
 
@@ -219,7 +219,7 @@ def _checked_model(config: Config, data: Dataset, comm: MPI.Intracomm) -> Model:
     RoleFactory(RoleAssignment.of(config, comm.size), config, model, data, lambda rank, message: None).check()
     if comm.rank == 0:  # only this rank evaluates
         Evaluator(MPI.COMM_SELF, config, model, data).check()
-    model_facts(model)
+    model_metadata(model)
     return model
 
 
@@ -236,7 +236,7 @@ def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], console: Conso
             )
             _describe(RoleFactory(cast, start.config, model, data, lambda rank, message: None), start, console, threads)
             for line in start.config.to_toml().split("\n"):
-                say(console, line)
+                print_line(console, line)
 
         on_root(comm, describe)
 
@@ -289,4 +289,4 @@ def _describe(factory: RoleFactory, start: Start, console: Console, threads: int
         *map(as_note, notes),
     ]
     for line in lines:
-        say(console, line)
+        print_line(console, line)

@@ -30,11 +30,11 @@ from hpcdist.train.asynchronous.roles import stored_name
 from hpcdist.train.best import BestCheckpoint
 from hpcdist.train.config import Config
 from hpcdist.train.config_warnings import outcome_warnings
-from hpcdist.train.inputs import data_facts
+from hpcdist.train.inputs import data_metadata
 from hpcdist.train.log import Row, Scores
 from hpcdist.train.loop import Outcome
 from hpcdist.train.results import Results
-from hpcdist.train.state import model_facts, untrained_arrays
+from hpcdist.train.state import model_metadata, untrained_arrays
 from hpcdist.train.training_state import Execution
 
 CALIBRATION_BATCHES = 32
@@ -46,7 +46,7 @@ class RunRecorder:
     """Logs, evaluates and checkpoints an asynchronous run on rank 0. Implements `asynchrony.server.Recorder`.
 
     Each parameter server owns partitions (contiguous slices) of the parameters and sends snapshots of them here. The
-    methods that servers call do not raise. They store errors in `trouble` instead.
+    methods that servers call do not raise. They store errors in `error` instead.
 
     Args:
         config: The run's settings.
@@ -62,7 +62,7 @@ class RunRecorder:
 
     Attributes:
         parts: The latest snapshot of each partition.
-        trouble: The error that should end the run, or "".
+        error: The error that should end the run, or "".
         tested: The test scores of the latest evaluation.
     """
 
@@ -81,7 +81,7 @@ class RunRecorder:
         self._config, self._model, self._data, self._execution = config, model, data, execution
         self._results, self._store, self._count = results, store, parts
         self.parts: dict[int, Snapshot] = {}
-        self.trouble = ""
+        self.error = ""
         self.tested = Scores(math.nan, math.nan)
         self._evaluator = Evaluator(MPI.COMM_SELF, config, model, data)
         self._best = BestCheckpoint(MPI.COMM_SELF, config, "validation" in data.sizes, seen > 0)
@@ -108,7 +108,7 @@ class RunRecorder:
                 if len(self.parts) == self._count:
                     self._evaluate_and_save()
         except (OSError, AgreedError) as error:
-            self.trouble = self.trouble or str(error)
+            self.error = self.error or str(error)
 
     def _write(self, text: str) -> None:
         self._lines.append(text + "\n")
@@ -126,7 +126,7 @@ class RunRecorder:
             self._log()
             self._row = self._new_row()
             if not math.isfinite(self._row.loss):
-                self.trouble = (
+                self.error = (
                     f"the loss became {self._row.loss} after {self._seen} samples: training diverged; lower "
                     f"--learning-rate, or raise --warmup ({self._config.warmup} steps)"
                 )
@@ -228,10 +228,10 @@ class RunRecorder:
         epoch, place = divmod(min(part.seen for part in parts), self._data.sizes["train"])
         return {
             "position": {"epoch": epoch, "samples_in_epoch": place},
-            **data_facts(self._data),
+            **data_metadata(self._data),
             "configuration": self._config.lasting(),
             "execution": asdict(self._execution),
-            **model_facts(self._model),
+            **model_metadata(self._model),
             MERGES: [[part.version, part.seen] for part in parts],
         }
 

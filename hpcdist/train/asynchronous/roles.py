@@ -142,13 +142,13 @@ class RoleFactory:
             )
 
     def server(
-        self, rank: int, keeper: Recorder, arrays: Mapping[str, NDArray[Any]], merges: list[list[int]]
+        self, rank: int, recorder: Recorder, arrays: Mapping[str, NDArray[Any]], merges: list[list[int]]
     ) -> Server:
         """Create the parameter server of a rank.
 
         Args:
             rank: The server's rank.
-            keeper: Receives the server's log of merged updates and the snapshots of its state.
+            recorder: Receives the server's log of merged updates and the snapshots of its state.
             arrays: The checkpoint arrays to resume from. Empty for a new run.
             merges: The checkpointed (version, merged samples) of each partition (slice) of the parameters. Empty for a
                 new run.
@@ -170,7 +170,7 @@ class RoleFactory:
             )
         known = {} if self.record else self.cast.ranks
         spares = () if rank or self.record else self.cast.others[len(self.cast.busy) :]
-        return Server(shards, known, self.cast.others, spares, self.send, keeper, self._pace, self.marks)
+        return Server(shards, known, self.cast.others, spares, self.send, recorder, self._pace, self.marks)
 
     def _server_optimizer(self, values: NDArray[np.float32], ends: slice) -> Optimizer:
         """Create a server's optimizer, which applies merged worker updates to the slice `ends` of the parameters."""

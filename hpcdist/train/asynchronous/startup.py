@@ -59,7 +59,7 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
     if checkpoint is None:
         return Start(start.config, notes=start.notes)
     assert isinstance(checkpoint, Checkpoint)  # asynchronous runs have no partner copies
-    if MERGES not in checkpoint.facts:
+    if MERGES not in checkpoint.metadata:
         raise resume.ResumeError(f"{checkpoint.path} was saved without --preset; use another --checkpoint-dir")
     try:
         if fence:

@@ -55,7 +55,7 @@ def see(seed):
     for rank, time in killed.items():
         network.kill(rank, time)
     network.run()
-    assert not any(role.trouble for rank, role in network.roles.items() if rank not in network.dead)
+    assert not any(role.error for rank, role in network.roles.items() if rank not in network.dead)
     np.testing.assert_array_equal(repeated(kept.lines, seed + 1, preset, **how), kept.result)
 
 
@@ -79,7 +79,7 @@ def test_server_failure_stops_the_other_ranks_with_an_error(time, servers):
     network, _ = job("server", workers=3, servers=servers, spares=1, samples=4000)
     network.kill(servers - 1, time)
     network.run()
-    said = {role.trouble for rank, role in network.roles.items() if rank != servers - 1}
+    said = {role.error for rank, role in network.roles.items() if rank != servers - 1}
     assert said == {
         f"parameter server rank {servers - 1} was lost and its parameters have no replica; restart with --resume auto"
     }
@@ -98,7 +98,7 @@ def test_server_stops_and_keeps_the_parameters_when_all_workers_fail():
     network.kill(1, 30.0)
     network.kill(2, 31.0)
     network.run()
-    assert network.roles[0].trouble == "all workers were lost; restart with --resume auto"
+    assert network.roles[0].error == "all workers were lost; restart with --resume auto"
     assert kept.merges
     assert len(kept.result) == SIZE
 

@@ -99,4 +99,4 @@ def test_partner_copies_of_a_newer_format_are_not_damaged(tmp_path):
     (node.path / name).mkdir(parents=True)
     (node.path / name / MANIFEST).write_text(json.dumps({"format": 99}))
     with pytest.raises(NewerFormatError, match="Upgrade hpcdist"):
-        node.look(name)
+        node.manifest_of(name)

@@ -79,7 +79,7 @@ def steps(directory: Path) -> list[int]:
     for checkpoint in found:
         got, expected = read(checkpoint), arrays(checkpoint.step)
         assert checkpoint.path.name == directory_name(checkpoint.step)
-        assert checkpoint.facts == FACTS
+        assert checkpoint.metadata == FACTS
         assert same(got, expected)
     return [checkpoint.step for checkpoint in found]
 

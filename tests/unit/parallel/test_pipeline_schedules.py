@@ -111,11 +111,16 @@ def test_dynamic_reordering_never_deadlocks(seeds):
         generator = np.random.default_rng(seed)
         name, ranks = NAMES[seed % len(NAMES)], int(generator.integers(1, 4)) * 2
         order = make(name, ranks, int(generator.integers(1, 3)) * 2 * ranks)
-        costs, room = Costs(*generator.uniform(0.1, 2, 3), transfer=generator.uniform(0, 1)), int(generator.integers(3))
-        played = simulate(order, costs, room=room, jitter=lambda action, draw=generator: draw.lognormal(0, 0.5))
+        costs, extra = (
+            Costs(*generator.uniform(0.1, 2, 3), transfer=generator.uniform(0, 1)),
+            int(generator.integers(3)),
+        )
+        played = simulate(
+            order, costs, extra_micro_batches=extra, jitter=lambda action, draw=generator: draw.lognormal(0, 0.5)
+        )
         share = ranks / order.depth
         for row, peak in zip(order.rows, played.peaks, strict=True):
-            assert peak <= peak_activations(row) * share + room
+            assert peak <= peak_activations(row) * share + extra
 
 
 @pytest.mark.sampled
@@ -126,7 +131,8 @@ def test_reordering_with_two_extra_activations_is_faster_under_jitter(name):
     for seed in range(16):
         times = dict(zip(actions, np.random.default_rng(seed).lognormal(0, 0.3, len(actions)), strict=True))
         strict, hint = (
-            simulate(order, Costs(transfer=0.05), room=room, jitter=times.__getitem__).seconds for room in (None, 2)
+            simulate(order, Costs(transfer=0.05), extra_micro_batches=extra, jitter=times.__getitem__).seconds
+            for extra in (None, 2)
         )
         gains.append(strict / hint)
     assert np.percentile(gains, 1) > 0.99

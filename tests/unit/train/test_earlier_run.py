@@ -87,7 +87,7 @@ def test_second_run_moves_a_complete_one_aside(place):
     assert files() == before
     for seed, run in enumerate(map(Path, ["run/previous-1", "run/previous-2"])):
         (checkpoint,) = committed(run / "checkpoints")
-        assert inspect(checkpoint).facts["configuration"]["seed"] == seed
+        assert inspect(checkpoint).metadata["configuration"]["seed"] == seed
         assert tomllib.loads((run / "config.toml").read_text())["seed"] == seed
         assert json.loads((run / "summary.json").read_text())["steps"] == len(rows(run))
 

@@ -17,7 +17,7 @@ from hpcdist import checkpoint
 from hpcdist.cli.main import main
 from hpcdist.data.dataset import store
 from hpcdist.train.config import Config
-from hpcdist.train.inputs import data_facts, open_data, open_for_evaluation
+from hpcdist.train.inputs import data_metadata, open_data, open_for_evaluation
 
 COMM = MPI.COMM_SELF
 
@@ -72,7 +72,7 @@ def test_a_real_valued_target_is_learned():
     write("t.csv", parcels())
     printed = hpcdist("train --data t.csv --label cost --epochs 10")
     assert float(re.findall(r"test RMSE ([\d.]+)", printed)[-1]) < 0.2 * np.std(parcels()["cost"])
-    facts = checkpoint.newest(Path("run/checkpoints"))[0].facts
+    facts = checkpoint.newest(Path("run/checkpoints"))[0].metadata
     assert 1 / facts["target_scaling"]["factor"][0] == pytest.approx(np.std(parcels()["cost"]), rel=0.05)
     assert "cost" not in facts["data"]["columns"]
 
@@ -81,7 +81,7 @@ def test_a_real_valued_target_is_learned():
 def facts():
     write("t.csv", parcels())
     with open_data(COMM, Config(data="t.csv", label="late")) as data:
-        return json.loads(json.dumps(data_facts(data)))
+        return json.loads(json.dumps(data_metadata(data)))
 
 
 OTHER = {
@@ -145,11 +145,11 @@ def test_a_checkpoint_without_an_encoding_gets_the_samples_of_its_release(labels
     x, y = np.float32(times)[:, np.newaxis], np.arange(50)
     store(Path("old.h5"), train=(x[~tested], y[~tested]), test=(x[tested], y[tested]), classes=50)
     with open_data(COMM, Config(data="old.h5")) as old:
-        stored = data_facts(old)
+        stored = data_metadata(old)
     for _ in range(2):  # the checkpoint of the resumed run must resume too
         with open_data(COMM, Config(data="t.csv"), stored=stored) as data:
             assert data.digest == old.digest
-            stored = data_facts(data)
+            stored = data_metadata(data)
     with open_data(COMM, Config(data="t.csv")) as new, h5py.File(new.path, locking=False) as file:
         assert new.digest != old.digest
         assert file.attrs["hpcdist_format"] == 2
