@@ -11,7 +11,7 @@ from hpcdist.graph.lower import lower
 from hpcdist.graph.serial import run_serially
 from hpcdist.schedule.layout import Layout, Piece
 from hpcdist.schedule.program import Memory
-from hpcdist.simulate.interleavings import play
+from hpcdist.simulate.interleavings import run_interleaved
 from hpcdist.transport.threads import ThreadWorld
 
 
@@ -103,7 +103,7 @@ def play_graph(graph, programs, seeds, inputs=None):
         for held in arrays:
             for key in held.keys() & inputs.keys():
                 held[key][...] = inputs[key]
-        play(programs, memories, random.Random(seed), "in_order" if seed % 8 == 7 else "any")
+        run_interleaved(programs, memories, random.Random(seed), "in_order" if seed % 8 == 7 else "any")
         for held in arrays:
             check(held, wanted)
 

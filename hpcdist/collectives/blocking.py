@@ -21,7 +21,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.collectives.arguments import Arguments, DeviceCall, InvalidCallError, PlannedCall, ValidCall, validated
-from hpcdist.collectives.facts import Table, agreed_on_engine, engine_here, is_shared, why_not_bounced, without_order
+from hpcdist.collectives.call_info import (
+    Table,
+    agreed_on_engine,
+    engine_here,
+    is_shared,
+    why_not_bounced,
+    without_order,
+)
 from hpcdist.collectives.programs import conversions_for, identity_of
 from hpcdist.collectives.signature import Signature, compare
 from hpcdist.collectives.size_classes import MAX_RIDING, CallKind, SizeClass, SizeClasses
@@ -141,7 +148,7 @@ class BlockingCalls:
         self._entries: set[tuple] = set()
         self._repeat: Callable[[Arguments], bool | None] | None = None  # of `on_device`, once that exists
         self._has_read_table = not transport.has_messages  # a table may choose an algorithm that sends them
-        self._trouble: Exception | None = None  # why this rank could not take part in the current call
+        self._setup_error: Exception | None = None  # why this rank could not take part in the current call
         WATCHDOG.watch(self.executor)
         transport.on_free.append(self._free)
         if banks and not (self.is_one_node and self._all_can_read(probes)):
@@ -259,7 +266,7 @@ class BlockingCalls:
 
     def _attempt_program(self, call: ValidCall, given: Arguments) -> bool:
         kind = CallKind(call.collective, call.dtype, call.op, call.algorithm, call.root, call.has_own_counts)
-        self._trouble = None
+        self._setup_error = None
         if kind.uses_table and not self._has_table():
             return False
         counts = _UnequalCounts(0, call.count)
@@ -271,7 +278,7 @@ class BlockingCalls:
             size_class = self._size_class(kind, counts.largest * self.transport.size if call.starts else call.count)
             arguments, convert_back = self._converted(call, size_class, counts)
         except Exception as error:
-            self._trouble = error
+            self._setup_error = error
             return self.same_call()
         if self.executor.compiled and not (call.starts or size_class.accumulator or size_class.uses_library):
             self._add_entry(call, given, size_class)
@@ -404,7 +411,7 @@ class BlockingCalls:
 
     def _agree(self, given: Arguments) -> tuple[ValidCall, list[_Answer]]:
         """Raise the same error on all ranks unless their calls are valid and equal. Collective."""
-        trouble, self._trouble = self._trouble, None
+        own_error, self._setup_error = self._setup_error, None
         call = None
         try:
             call = validated(given, self.transport)
@@ -414,17 +421,17 @@ class BlockingCalls:
             if call.starts and call.has_own_counts:
                 mine = mine._replace(counts=(np.diff(call.starts[0]).tolist(), np.diff(call.starts[1]).tolist()))
         except (InvalidCallError, MemoryError) as error:
-            mine, trouble = _Answer(None), error
-        if isinstance(trouble, InvalidCallError | ArgumentError):
-            mine = mine._replace(problem=str(trouble))
-        elif trouble:
-            mine = mine._replace(failure=f"the call cannot be set up: {type(trouble).__name__}: {trouble}")
+            mine, own_error = _Answer(None), error
+        if isinstance(own_error, InvalidCallError | ArgumentError):
+            mine = mine._replace(problem=str(own_error))
+        elif own_error:
+            mine = mine._replace(failure=f"the call cannot be set up: {type(own_error).__name__}: {own_error}")
         answers = self.transport.exchange(mine, f"agree on {given.collective}")
         raise_together([answer.problem for answer in answers], ArgumentError)
         try:
             raise_together([answer.failure for answer in answers])
         except AgreedError as agreed:
-            raise agreed from trouble
+            raise agreed from own_error
         compare([answer.signature for answer in answers])
         if mine.counts:
             _compare_counts([answer.counts for answer in answers])

@@ -19,7 +19,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from hpcdist.collectives.arguments import NOTHING, PART, WHOLE, Arguments
 from hpcdist.collectives.blocking import calls_of, existing_calls_of
-from hpcdist.collectives.facts import Table
+from hpcdist.collectives.call_info import Table
 from hpcdist.collectives.shortcut import with_shortcut
 from hpcdist.collectives.signature import Signature, agree_on
 from hpcdist.device.foreign import as_array
@@ -159,9 +159,9 @@ def release(comm: MPI.Intracomm) -> int:
         calls.release()
     gc.collect()
     transport.take_back(transport.exchange(frozenset(transport.dropped), "release arrays"))
-    home = pool_of(transport)
-    home.forget_bounce_buffers(transport.free_tags)
-    return home.collect()
+    pool = pool_of(transport)
+    pool.forget_bounce_buffers(transport.free_tags)
+    return pool.collect()
 
 
 def _shape_and_dtype(shape: Any, dtype: Any) -> tuple[tuple[int, ...], np.dtype, str | None]:

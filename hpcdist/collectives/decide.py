@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING
 
 from hpcdist import algorithms
 from hpcdist.algorithms.multilevel import MULTILEVEL
-from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, NO_NEIGHBORS, OTHER_NODES, Facts, is_shared, without_order
+from hpcdist.collectives.call_info import (
+    FAULT_TOLERANT_JOB,
+    NO_NEIGHBORS,
+    OTHER_NODES,
+    CallInfo,
+    is_shared,
+    without_order,
+)
 from hpcdist.collectives.library_limits import why_unsupported
 from hpcdist.collectives.signature import REDUNDANT, Signature
 from hpcdist.device import paths
@@ -57,8 +64,8 @@ class Decision:
         why_path: Human-readable reason for the choice of path.
         bounced: Whether the data passes through shared bounce buffers within each node.
         compiled: Whether all ranks have the C engine.
-        domains: As in `Facts`.
-        nics: As in `Facts`.
+        domains: As in `CallInfo`.
+        nics: As in `CallInfo`.
         by_levels: The schedule and its predicted time, if the cost model has chosen one for shared memory.
     """
 
@@ -106,44 +113,44 @@ class Sharing:
     remark: str | None = None
 
 
-def decide(facts: Facts, table: Selection | None) -> Decision:
+def decide(info: CallInfo, table: Selection | None) -> Decision:
     """Choose the algorithm, data path and segment sizes for a call.
 
     Args:
-        facts: Information gathered from all ranks.
+        info: Information gathered from all ranks.
         table: Selection table for algorithm="auto", or None to use the cost model.
 
     Raises:
         ArgumentError: On all ranks, if the requested algorithm or path cannot be used.
     """
-    if without_order(facts.signature.algorithm, len(facts.topology)) != facts.signature.algorithm:
-        return decide(replace(facts, signature=replace(facts.signature, algorithm=AUTO)), None)
+    if without_order(info.signature.algorithm, len(info.topology)) != info.signature.algorithm:
+        return decide(replace(info, signature=replace(info.signature, algorithm=AUTO)), None)
     path, why_path = HOST, paths.IN_HOST_MEMORY
-    if facts.device:
-        path, why_path = paths.decide(facts.signature.path, facts.device)
-    if algorithms.is_reproducible(facts.signature.algorithm):
-        return _in_canonical_order(facts, path, why_path)
-    sharing = _sharing(facts, path, why_path)
-    name, segment, why = _algorithm(facts, table, sharing, path)
-    if unusable := _unusable(facts, sharing, name):
-        other = decide(replace(facts, signature=replace(facts.signature, algorithm=AUTO)), None)
+    if info.device:
+        path, why_path = paths.decide(info.signature.path, info.device)
+    if algorithms.is_reproducible(info.signature.algorithm):
+        return _in_canonical_order(info, path, why_path)
+    sharing = _sharing(info, path, why_path)
+    name, segment, why = _algorithm(info, table, sharing, path)
+    if unusable := _unusable(info, sharing, name):
+        other = decide(replace(info, signature=replace(info.signature, algorithm=AUTO)), None)
         return replace(other, why=f"{name} is not used although {why}, because {unusable}; {other.why}")
-    if name == algorithms.ONE_KERNEL and (reason := _against_one_kernel(facts, path)):
+    if name == algorithms.ONE_KERNEL and (reason := _against_one_kernel(info, path)):
         raise ArgumentError(f"algorithm={name!r} cannot be used, because {reason}. Choose another algorithm.")
     if is_shared(name) and sharing.hindrance:
         instead = "Choose another algorithm."
-        if path == HOST and facts.signature.call == "allreduce":
+        if path == HOST and info.signature.call == "allreduce":
             instead = (
                 "Allocate buffers with hpcdist.empty(shape, dtype, comm) on all ranks or choose another algorithm."
             )
         raise ArgumentError(
             f"algorithm={name!r} requires shared memory within a node, but {sharing.hindrance}. {instead}"
         )
-    segments = _segments(facts, path, segment)
+    segments = _segments(info, path, segment)
     bounced = sharing.bounced and is_shared(name)
-    signature, hierarchy, by_levels = facts.signature, facts.hierarchy, None
+    signature, hierarchy, by_levels = info.signature, info.hierarchy, None
     if bounced or (is_shared(name) and path == HOST and not hierarchy.is_flat):
-        call = signature.call, hierarchy, facts.nbytes, signature.root, signature.counts is not None
+        call = signature.call, hierarchy, info.nbytes, signature.root, signature.counts is not None
         by_levels = levels.choose(*call, outer=name.partition(":")[2], model=model_of(table))
         if (signature.call, signature.algorithm) == ("allreduce", AUTO) and (
             outer := by_levels.schedule.name.partition("+")[2]
@@ -154,22 +161,22 @@ def decide(facts: Facts, table: Selection | None) -> Decision:
         if not bounced and len(hierarchy.sizes) > 1:
             by_levels = None  # zero-copy arrays are large, so every rank is a leader, as `algorithms.shared` has it
     signature = replace(signature, algorithm=name)
-    decision = Decision(signature, facts.topology, *segments, why, path, why_path, bounced, bool(facts.compiled))
-    return replace(decision, domains=facts.domains, nics=facts.nics, by_levels=by_levels)
+    decision = Decision(signature, info.topology, *segments, why, path, why_path, bounced, bool(info.compiled))
+    return replace(decision, domains=info.domains, nics=info.nics, by_levels=by_levels)
 
 
-def decide_together(transport: Members, facts: Facts, table: Selection | None) -> Decision:
+def decide_together(transport: Members, info: CallInfo, table: Selection | None) -> Decision:
     """Like `decide`, but check that all ranks have the same definition of a custom algorithm that `table` selects.
 
     Collective, but communicates only in that case.
     """
-    if not (table and _selects_custom(facts, table)):
-        return decide(facts, table)
+    if not (table and _selects_custom(info, table)):
+        return decide(info, table)
     name = problem = None
     try:
-        decision = decide(facts, table)
-        name = algorithms.settled(decision.signature.algorithm, transport.size, facts.topology)
-        algorithms.allreduce(name, transport.size, facts.topology)
+        decision = decide(info, table)
+        name = algorithms.settled(decision.signature.algorithm, transport.size, info.topology)
+        algorithms.allreduce(name, transport.size, info.topology)
     except ArgumentError as error:
         problem = str(error)
     except ValueError as error:
@@ -183,25 +190,25 @@ def decide_together(transport: Members, facts: Facts, table: Selection | None) -
     return decision
 
 
-def _selects_custom(facts: Facts, table: Selection) -> bool:
+def _selects_custom(info: CallInfo, table: Selection) -> bool:
     from hpcdist.tuning.table import is_built_in  # loads msgspec
 
-    signature, topology = facts.signature, facts.topology
-    path = paths.decide(signature.path, facts.device)[0] if facts.device else HOST
-    ruled = table.choose(len(topology), len(set(topology)), signature.dtype, facts.nbytes, signature.memory, path)
+    signature, topology = info.signature, info.topology
+    path = paths.decide(signature.path, info.device)[0] if info.device else HOST
+    ruled = table.choose(len(topology), len(set(topology)), signature.dtype, info.nbytes, signature.memory, path)
     return signature.call == "allreduce" and ruled is not None and not is_built_in(ruled.algorithm)
 
 
-def _in_canonical_order(facts: Facts, path: str, why_path: str) -> Decision:
+def _in_canonical_order(info: CallInfo, path: str, why_path: str) -> Decision:
     """Decide a reproducible reduction. A selection table has no say, because it may name any algorithm."""
-    signature, bounced = facts.signature, path == HOST and facts.not_bounced is None
-    choice = reproducible.choose(signature.call, facts.hierarchy, facts.nbytes, signature.root, bounced)
+    signature, bounced = info.signature, path == HOST and info.not_bounced is None
+    choice = reproducible.choose(signature.call, info.hierarchy, info.nbytes, signature.root, bounced)
     if signature.algorithm == algorithms.REPRODUCIBLE:
         signature = replace(signature, algorithm=choice.algorithm)
     why = choice.why if signature.algorithm == choice.algorithm else "this variant was requested"
-    segment, node_segment = _segments(facts, path, signature.segment_nbytes)
-    how = why, path, why_path, bounced, bool(facts.compiled), facts.domains, facts.nics
-    return Decision(signature, facts.topology, segment, node_segment, *how)
+    segment, node_segment = _segments(info, path, signature.segment_nbytes)
+    how = why, path, why_path, bounced, bool(info.compiled), info.domains, info.nics
+    return Decision(signature, info.topology, segment, node_segment, *how)
 
 
 def model_of(table: Selection | None) -> Model | None:
@@ -209,89 +216,89 @@ def model_of(table: Selection | None) -> Model | None:
     return table.model if table else None
 
 
-def _unusable(facts: Facts, sharing: Sharing, name: str) -> str | None:
+def _unusable(info: CallInfo, sharing: Sharing, name: str) -> str | None:
     """Return why the algorithm `name` must give way to the choice without a table, or None."""
-    signature = facts.signature
+    signature = info.signature
     if name == LIBRARY:
-        if facts.not_bounced == FAULT_TOLERANT_JOB:
+        if info.not_bounced == FAULT_TOLERANT_JOB:
             return "a fault-tolerant job must be able to abandon a collective"
-        return why_unsupported(signature) or facts.not_library
+        return why_unsupported(signature) or info.not_library
     if is_shared(name) and signature.call != "allreduce" and signature.algorithm == AUTO and not sharing.bounced:
         return sharing.hindrance or "the arrays are in device memory"
     return None
 
 
-def _against_one_kernel(facts: Facts, path: str) -> str | None:
+def _against_one_kernel(info: CallInfo, path: str) -> str | None:
     """Return why the all-reduce cannot run as one kernel per rank, or None if it can."""
     from hpcdist.kernels.allreduce import why_unsupported
 
-    signature = facts.signature
-    if not facts.device or signature.memory != "cuda":
+    signature = info.signature
+    if not info.device or signature.memory != "cuda":
         return "the buffers are not on NVIDIA GPUs"
     if path != PEER:
-        return paths.against_peer(facts.device) or f"the data path is {path}"
+        return paths.against_peer(info.device) or f"the data path is {path}"
     if signature.codec:
         return "a codec can only compress messages"
-    return facts.device.shared_gpu or why_unsupported(signature.op, signature.dtype, len(facts.topology))
+    return info.device.shared_gpu or why_unsupported(signature.op, signature.dtype, len(info.topology))
 
 
-def _sharing(facts: Facts, path: str, why_path: str) -> Sharing:
+def _sharing(info: CallInfo, path: str, why_path: str) -> Sharing:
     """Decide how the ranks of a node can share memory: by accessing each other's arrays, by bounce buffers, or not.
 
     If both ways are possible, small arrays use bounce buffers, which are faster for them.
     """
-    if facts.signature.codec:
+    if info.signature.codec:
         return Sharing("a codec can only compress messages")
-    if facts.device and facts.signature.call == "allreduce" and algorithms.layered(facts.hosts):
-        is_real = numbered(facts.topology) == tuple(facts.hosts)
-        return Sharing(paths.against_peer_in_nodes(facts.device) if is_real else OTHER_NODES)
+    if info.device and info.signature.call == "allreduce" and algorithms.layered(info.hosts):
+        is_real = numbered(info.topology) == tuple(info.hosts)
+        return Sharing(paths.against_peer_in_nodes(info.device) if is_real else OTHER_NODES)
     if path != HOST:
         return Sharing(None if path == PEER else f"the data path is {path}: {why_path}")
-    in_place, bounced = facts.not_in_place, facts.not_bounced
-    if facts.signature.call != "allreduce":
+    in_place, bounced = info.not_in_place, info.not_bounced
+    if info.signature.call != "allreduce":
         return Sharing(f"bounce buffers are unavailable: {bounced}") if bounced else Sharing(None, bounced=True)
-    if in_place is None and (bounced or facts.nbytes > SMALL):
+    if in_place is None and (bounced or info.nbytes > SMALL):
         return Sharing(None)
     remark = None if in_place in (None, NO_SHARED_BUFFERS) else f"zero-copy is unavailable: {in_place}"
-    if bounced is None and facts.asks_for_memory:
+    if bounced is None and info.asks_for_memory:
         return Sharing(None, bounced=True, remark=remark)
-    if not facts.asks_for_memory:
+    if not info.asks_for_memory:
         return Sharing(in_place)
     remarks = [remark, None if bounced in (NO_NEIGHBORS, OTHER_NODES) else f"bounce buffers are unavailable: {bounced}"]
     remark = "; ".join(filter(None, remarks)) or None
     return Sharing(f"{in_place}; and bounce buffers are unavailable: {bounced}", remark=remark)
 
 
-def _algorithm(facts: Facts, table: Selection | None, sharing: Sharing, path: str) -> tuple[str, int | None, str]:
+def _algorithm(info: CallInfo, table: Selection | None, sharing: Sharing, path: str) -> tuple[str, int | None, str]:
     """Resolve the requested algorithm and return (name, segment size in bytes or None, reason)."""
-    signature, topology, nics = facts.signature, facts.topology, facts.nics
+    signature, topology, nics = info.signature, info.topology, info.nics
     if signature.algorithm != AUTO:
         return signature.algorithm, signature.segment_nbytes, EXPLICIT
     if signature.call != "allreduce":
-        case = len(topology), len(set(topology)), signature.dtype, facts.nbytes, signature.memory, path
+        case = len(topology), len(set(topology)), signature.dtype, info.nbytes, signature.memory, path
         if table and (ruled := table.choose(*case, collective=signature.call)):
             segment = signature.segment_nbytes
             return ruled.algorithm, ruled.segment_nbytes if segment is None else segment, ruled.why
         if sharing.bounced:
             return algorithms.SHARED, signature.segment_nbytes, BOUNCED
-        choice = choose_messages(signature.call, topology, facts.nbytes, model_of(table) or DEFAULT, nics)
+        choice = choose_messages(signature.call, topology, info.nbytes, model_of(table) or DEFAULT, nics)
         return choice.algorithm, signature.segment_nbytes, choice.why
-    if not sharing.hindrance and (slow := _too_small(facts)):
+    if not sharing.hindrance and (slow := _too_small(info)):
         sharing = Sharing(slow, remark=f"shared memory is not used: {slow}")
     in_place = not sharing.hindrance and not sharing.bounced
-    what = (signature.dtype, facts.nbytes, signature.memory, path)
+    what = (signature.dtype, info.nbytes, signature.memory, path)
     ruled = table.choose(len(topology), len(set(topology)), *what) if table else None
     if ruled and ruled.algorithm == algorithms.ONE_KERNEL:
-        if not (reason := _against_one_kernel(facts, path)):
+        if not (reason := _against_one_kernel(info, path)):
             return ruled.algorithm, signature.segment_nbytes, ruled.why
-        name, segment, why = _algorithm(facts, None, sharing, path)
+        name, segment, why = _algorithm(info, None, sharing, path)
         return name, segment, f"{ruled.algorithm} is not used although {ruled.why}, because {reason}; {why}"
     if in_place and len(set(topology)) == 1 < len(topology):
         return algorithms.SHARED, signature.segment_nbytes, IN_PLACE
     is_layered = in_place and path != PEER and algorithms.layered(topology)
     choice = resolve(table, len(topology), topology, *what, bounced=sharing.bounced or is_layered, nics=nics)
-    if is_layered and facts.device and choice.algorithm == algorithms.SHARED:
-        choice = _through_peer_memory(facts, table)
+    if is_layered and info.device and choice.algorithm == algorithms.SHARED:
+        choice = _through_peer_memory(info, table)
     name, why = _in_memory(choice, in_place)
     if signature.codec and name in REDUNDANT:
         name, why = "ring", f"{why}; using ring instead, because {name} does not support codecs"
@@ -299,18 +306,18 @@ def _algorithm(facts: Facts, table: Selection | None, sharing: Sharing, path: st
     return name, choice.segment_nbytes if signature.segment_nbytes is None else signature.segment_nbytes, why
 
 
-def _through_peer_memory(facts: Facts, table: Selection | None) -> Choice:
+def _through_peer_memory(info: CallInfo, table: Selection | None) -> Choice:
     """Choose how the ranks all-reduce their shares between nodes, after reducing within each node's GPUs."""
-    nodes, why = len(set(facts.topology)), "the ranks of each node can map each other's device memory"
-    outer = choose_by_cost_model(nodes, None, facts.nbytes // max(1, facts.nics), model_of(table) or DEFAULT)
+    nodes, why = len(set(info.topology)), "the ranks of each node can map each other's device memory"
+    outer = choose_by_cost_model(nodes, None, info.nbytes // max(1, info.nics), model_of(table) or DEFAULT)
     return Choice(f"{algorithms.SHARED}:{outer.algorithm}", None, f"{why}; between nodes, {outer.why}")
 
 
-def _too_small(facts: Facts) -> str | None:
+def _too_small(info: CallInfo) -> str | None:
     """Return why messages beat shared memory if the buffer is small and there is no C engine; otherwise None."""
-    if facts.device or facts.nbytes >= LEAST_WITHOUT_FLAGS or facts.compiled:
+    if info.device or info.nbytes >= LEAST_WITHOUT_FLAGS or info.compiled:
         return None
-    return f"messages are faster for {format_bytes(facts.nbytes)} without the compiled engine's barriers"
+    return f"messages are faster for {format_bytes(info.nbytes)} without the compiled engine's barriers"
 
 
 def _in_memory(choice: Choice, in_place: bool) -> tuple[str, str]:
@@ -330,16 +337,16 @@ def _in_memory(choice: Choice, in_place: bool) -> tuple[str, str]:
     return name, f"{choice.why}; the intra-node phase works directly in the shared buffers"
 
 
-def _segments(facts: Facts, path: str, asked: int | None) -> tuple[int, int]:
+def _segments(info: CallInfo, path: str, asked: int | None) -> tuple[int, int]:
     """Return the segment sizes in bytes for inter-node and intra-node messages.
 
     `asked` is the user's segment size: 0 for whole messages, or None for the default. With several nodes, intra-node
     segments are never smaller than the default, because memory copies are faster in larger blocks.
     """
     default = SEGMENTS[path]
-    if facts.signature.codec:  # codecs encode whole chunks
+    if info.signature.codec:  # codecs encode whole chunks
         return LARGEST_MESSAGE, LARGEST_MESSAGE
     if asked is not None:
         between = min(asked or LARGEST_MESSAGE, LARGEST_MESSAGE)
-        return between, between if len(set(facts.hosts)) == 1 else max(between, default)
-    return segment_between_hosts(facts.nbytes, facts.sent_at_once) if path == HOST else default, default
+        return between, between if len(set(info.hosts)) == 1 else max(between, default)
+    return segment_between_hosts(info.nbytes, info.sent_at_once) if path == HOST else default, default

@@ -21,8 +21,8 @@ from numpy.typing import DTypeLike
 
 from hpcdist.algorithms import ONE_KERNEL, REPRODUCIBLE, SHARED
 from hpcdist.collectives.arguments import Arguments, DeviceCall, PlannedCall
+from hpcdist.collectives.call_info import CallInfo, gather
 from hpcdist.collectives.decide import Decision, decide_together
-from hpcdist.collectives.facts import Facts, gather
 from hpcdist.collectives.peer_access import neighbors
 from hpcdist.collectives.plan import Plan
 from hpcdist.collectives.plan_cache import INTERRUPTED, PlanCache
@@ -90,7 +90,7 @@ class DeviceCalls:
         self._transport, self._same_call = transport, same_call
         self.plans = PlanCache(transport, same_call)
         self._workspace: Workspace | None = None
-        self._facts: dict[Signature, tuple[Facts, Selection | None]] = {}  # by `_kind`; the same keys on all ranks
+        self._infos: dict[Signature, tuple[CallInfo, Selection | None]] = {}  # by `_kind`; the same keys on all ranks
         self._entries: dict[tuple, _Entry] = {}
         self._one_kernel: OneKernel | None = None
         self._launches: dict[tuple[str, np.dtype], Launch] = {}  # of `_one_kernel`, by operator and dtype
@@ -123,7 +123,7 @@ class DeviceCalls:
         if (
             not self._fits(call)
             or _is_split(call)
-            or _kind(signature) not in self._facts
+            or _kind(signature) not in self._infos
             or self._is_spoiled(signature)
         ):
             return self._same_call()
@@ -151,8 +151,8 @@ class DeviceCalls:
         signature = _padded(call)
         problem = problem_of_sharing(signature) or problem_of_options(signature, self._transport)
         problem = problem or (INTERRUPTED if self._is_spoiled(signature) else None)
-        facts, table, _ = gather(self._transport, signature, problem, self._workspace.data, None, None)
-        self._facts[_kind(signature)] = facts, table
+        info, table, _ = gather(self._transport, signature, problem, self._workspace.data, None, None)
+        self._infos[_kind(signature)] = info, table
         self._run_known(call, signature)
 
     def _is_spoiled(self, signature: Signature) -> bool:
@@ -166,8 +166,8 @@ class DeviceCalls:
             (plan,) = known.plans.values()
             run: Callable[[], None] = partial(self.plans.execute, plan)
         else:
-            facts, table = self._facts[_kind(signature)]
-            decision = decide_together(self._transport, replace(facts, signature=signature), table)
+            info, table = self._infos[_kind(signature)]
+            decision = decide_together(self._transport, replace(info, signature=signature), table)
             if decision.signature.algorithm == ONE_KERNEL:
                 self._run_one_kernel(call, signature)
                 return
@@ -246,7 +246,7 @@ class DeviceCalls:
     def _forget(self) -> None:
         """Drop what refers to the other ranks' memory, except for the plans."""
         self._entries.clear()
-        self._facts.clear()
+        self._infos.clear()
         self._launches.clear()
         if self._workspace:
             self._workspace.peers = []

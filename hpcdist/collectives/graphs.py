@@ -53,7 +53,7 @@ class GraphPlan:
 
         With MPI_THREAD_MULTIPLE, a progress thread advances messages while the graph's compute functions run.
         """
-        with self._let_messages_travel():
+        with self._background_progress():
             self._bound()
 
     def record(self) -> list[Event]:
@@ -62,12 +62,12 @@ class GraphPlan:
         Returns:
             The events of all ranks. Times are in seconds since the run began on the event's rank.
         """
-        with self._let_messages_travel():
+        with self._background_progress():
             mine = self._bound.record()
         everywhere = self._transport.exchange(mine, "exchange their timelines")
         return [event for events in everywhere for event in events]
 
-    def _let_messages_travel(self) -> AbstractContextManager[object]:
+    def _background_progress(self) -> AbstractContextManager[object]:
         return background_progress(lambda: self._bound.computing) if self._computes_and_sends else nullcontext()
 
     def close(self) -> None:

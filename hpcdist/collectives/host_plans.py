@@ -9,8 +9,8 @@ from numpy.typing import NDArray
 
 from hpcdist import algorithms
 from hpcdist.collectives.arguments import ValidCall
+from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decide import Decision
-from hpcdist.collectives.facts import is_shared
 from hpcdist.collectives.programs import Format, conversions_for, lowered, sizes_for, wants_single_copy
 from hpcdist.device.buffers import address_of
 from hpcdist.executor.unbound.arguments import TypedProgram

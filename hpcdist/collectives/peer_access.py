@@ -18,7 +18,7 @@ from hpcdist.mpi.collective_errors import format_rank_messages
 if TYPE_CHECKING:
     from hpcdist.transport.mpi import MpiTransport
 
-WORDS = 64  # random values for each pair of ranks
+PROBE_VALUES = 64  # random values for each pair of ranks
 LARGEST = 1 << 23  # the sum of two smaller integers is exact in float32
 
 
@@ -73,8 +73,8 @@ def _lost_data(transport: MpiTransport, device: Accelerator) -> str | None:
     """
     ranks = neighbors(transport)
     rank, size = ranks.index(transport.rank), len(ranks)
-    table, share, problem = np.zeros((1 + 2 * size, WORDS), np.float32), None, None
-    table[0] = np.random.default_rng().integers(1, LARGEST, WORDS)
+    table, share, problem = np.zeros((1 + 2 * size, PROBE_VALUES), np.float32), None, None
+    table[0] = np.random.default_rng().integers(1, LARGEST, PROBE_VALUES)
     try:
         share = device.share(own := device.put(table.ravel()))
     except Exception as error:
@@ -88,7 +88,7 @@ def _lost_data(transport: MpiTransport, device: Accelerator) -> str | None:
         problem = f"cannot test peer access: {error}"
     if failed := format_rank_messages(transport.exchange(problem, "write to each other's memory")):
         return failed
-    lost = [ranks[each] for each in _wrong_peers(device.get(own).reshape(-1, WORDS), values, rank)]
+    lost = [ranks[each] for each in _wrong_peers(device.get(own).reshape(-1, PROBE_VALUES), values, rank)]
     problem = f"data to or from the GPU of rank {lost[0]} is lost; check the IOMMU and PCIe ACS" if lost else None
     return format_rank_messages(transport.exchange(problem, "check each other's data")) or None
 
@@ -97,7 +97,7 @@ def _move(device: Accelerator, own: DeviceArray, shares: Sequence[Share], rank: 
     """Use each peer's memory as the executors do: a kernel reads and writes it, and a copy reads it."""
 
     def row(table: DeviceArray, number: int) -> DeviceArray:
-        return table[number * WORDS :][:WORDS]
+        return table[number * PROBE_VALUES :][:PROBE_VALUES]
 
     stream = device.stream()
     tables = {peer: device.opened(share, np.float32) for peer, share in enumerate(shares) if peer != rank}
@@ -108,6 +108,6 @@ def _move(device: Accelerator, own: DeviceArray, shares: Sequence[Share], rank: 
 
 
 def _wrong_peers(table: NDArray, values: Sequence[NDArray], rank: int) -> list[int]:
-    sums, copies = table[1:].reshape(2, len(values), WORDS)
+    sums, copies = table[1:].reshape(2, len(values), PROBE_VALUES)
     is_right = ((sums == values[rank] + np.array(values)) & (copies == values)).all(axis=1)
     return [peer for peer in range(len(values)) if peer != rank and not is_right[peer]]

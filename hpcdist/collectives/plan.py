@@ -15,8 +15,8 @@ from numpy.typing import DTypeLike, NDArray
 from hpcdist.algorithms import ONE_KERNEL
 from hpcdist.codecs import codec_of
 from hpcdist.collectives.arguments import Arguments, validated_for_plan
+from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decide import Decision
-from hpcdist.collectives.facts import is_shared
 from hpcdist.collectives.host_plans import HostPlans
 from hpcdist.collectives.library import LIBRARY, LibraryPlans
 from hpcdist.collectives.peer_access import neighbors
@@ -286,10 +286,10 @@ class Collective:
 
     def _elements(self, nbytes: int) -> int:
         """Convert `nbytes` to a number of elements, at least 1, of the dtype in which the reduction is computed."""
-        return max(1, nbytes // self.room.dtype.itemsize)
+        return max(1, nbytes // self._format.dtype.itemsize)
 
     @cached_property
-    def room(self) -> AccumulatorFormat:
+    def _format(self) -> AccumulatorFormat:
         """The format in which device arrays are reduced."""
         return accumulator_format(HOST_DTYPES[self.signature.dtype], self.signature.op, at_once=False)
 
@@ -315,8 +315,8 @@ class Collective:
             chunk_map = ChunkMap(schedule.chunks, target[-1], starts=target)
             if inputs := schedule.input_chunks:
                 chunk_map = replace(chunk_map, input_chunks=inputs, input_count=source[-1], input_starts=source)
-        if self.room.each > 1:
-            chunk_map = chunk_map.stretched(self.room.each)
+        if self._format.each > 1:
+            chunk_map = chunk_map.stretched(self._format.each)
         topology, rank = self.transport.topology, self.transport.rank
         between, inside = map(self._elements, (self.decision.segment_nbytes, self.decision.node_segment_nbytes))
         segments = [inside if node == topology[rank] else between for node in topology]
@@ -326,7 +326,7 @@ class Collective:
             chunk_map,
             segments,
             staged=self.decision.path == STAGED and not self.signature.codec,  # a codec stages its own messages
-            average=self.room.op == "avg",
+            average=self._format.op == "avg",
             reachable=self._reach,
             reads_input=reads_input,
         )
@@ -358,27 +358,27 @@ class Collective:
             return self._host.bind(validated_for_plan(given, self.transport))
         if self._one_kernel:
             return OneKernelProgram(self._one_kernel, signature.op, buffer, buffer if out is None else out)
-        if self.room == (1, HOST_DTYPES[self.signature.dtype], self.signature.op):
+        if self._format == (1, HOST_DTYPES[self.signature.dtype], self.signature.op):
             return self._reduced(buffer, out)
         device = accelerator_of(buffer)
         assert device  # codecs need no accumulator
-        room = self._accumulator(device)
+        accumulator = self._accumulator(device)
         result = buffer if out is None else out
-        return Averaged(self._reduced(room, None), room, buffer, result, self.transport.size, device)
+        return Averaged(self._reduced(accumulator, None), accumulator, buffer, result, self.transport.size, device)
 
     def _accumulator(self, device: Accelerator) -> NDArray:
         """Return the wider array in which an average is summed, shared by all plans of this collective on `device`."""
-        key, count = device.identity, self.room.each * self.signature.count
+        key, count = device.identity, self._format.each * self.signature.count
         if key not in self._accumulators:
             if self._scratch:
-                self._accumulators[key] = self._scratch("accumulator", count, self.room.dtype, False)
+                self._accumulators[key] = self._scratch("accumulator", count, self._format.dtype, False)
             else:
-                self._accumulators[key] = idle(device, count, self.room.dtype)
+                self._accumulators[key] = idle(device, count, self._format.dtype)
         return self._accumulators[key]
 
     def _reduced(self, buffer: NDArray, out: NDArray | None) -> Bound:
         """Choose and create the executor for `buffer` and `out`, which must need no conversion to a wider dtype."""
-        op, tag, transport = self.room.op, self.tag, self.transport
+        op, tag, transport = self._format.op, self.tag, self.transport
         result = buffer if out is None else out
         device = accelerator_of(buffer)
         if self.shared and device:

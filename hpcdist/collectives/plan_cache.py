@@ -13,8 +13,8 @@ from dataclasses import replace
 from numpy.typing import NDArray
 
 from hpcdist.collectives.arguments import PER_RANK, PlannedCall
+from hpcdist.collectives.call_info import gather, places_of
 from hpcdist.collectives.decide import Decision, decide_together
-from hpcdist.collectives.facts import gather, places_of
 from hpcdist.collectives.plan import Collective, Plan, Scratch
 from hpcdist.collectives.programs import identity_of
 from hpcdist.collectives.signature import problem_of_options, problem_of_sharing
@@ -66,13 +66,13 @@ class PlanCache:
         spoiled = any(self.collectives[each].spoiled for each in (key, otherwise) if each in self.collectives)
         problem = problem_of_sharing(signature) or problem_of_options(signature, self._transport)
         problem = problem or (INTERRUPTED if spoiled else None)
-        facts, table, alike = gather(self._transport, signature, problem, buffer, out, None)
+        info, table, alike = gather(self._transport, signature, problem, buffer, out, None)
         key = key if alike else otherwise
         if key in self.collectives:
             self.execute(self.collectives[key].bind_cached(buffer, out))
             return
-        facts = replace(facts, not_bounced=facts.not_bounced or "the arrays were to be reduced without copies")
-        decision = decide_together(self._transport, facts, table)
+        info = replace(info, not_bounced=info.not_bounced or "the arrays were to be reduced without copies")
+        decision = decide_together(self._transport, info, table)
         self.keep(key, self.collective_for(key, decision, starts).bind_together(buffer, out))
 
     def collective_for(self, key: tuple, decision: Decision, starts: tuple[NDArray, NDArray] | None) -> Collective:

@@ -10,8 +10,8 @@ import numpy as np
 
 from hpcdist.algorithms import BY_COLLECTIVE, SHARED, is_reproducible, settled
 from hpcdist.collectives.arguments import Arguments, DeviceCall, InvalidCallError, ValidCall, validated_for_plan
+from hpcdist.collectives.call_info import Table, gather
 from hpcdist.collectives.decide import decide_together
-from hpcdist.collectives.facts import Table, gather
 from hpcdist.collectives.plan import Collective, Plan
 from hpcdist.collectives.signature import (
     CALLS,
@@ -54,20 +54,20 @@ def make_plan(transport: MpiTransport, given: Arguments, options: PlanOptions) -
         call, signature = _validated(transport, given, options)
     except InvalidCallError as error:
         problem = str(error)
-    facts, table, _ = gather(transport, signature, problem, out if buffer is None else buffer, out, options.selection)
+    info, table, _ = gather(transport, signature, problem, out if buffer is None else buffer, out, options.selection)
     assert call
     if isinstance(stored, Hierarchy):
-        facts = replace(facts, domains=stored.domains, nics=stored.nics)
+        info = replace(info, domains=stored.domains, nics=stored.nics)
     if call.has_own_counts:
-        facts = replace(facts, signature=replace(signature, count=_largest_count(transport, call) * transport.size))
-    decision = decide_together(transport, facts, table)
+        info = replace(info, signature=replace(signature, count=_largest_count(transport, call) * transport.size))
+    decision = decide_together(transport, info, table)
     try:
         return Collective(transport, decision, starts=call.starts).bind_together(buffer, out)
     except SharedMemoryError as error:
         if not decision.bounced:
             raise
-        facts = replace(facts, not_bounced=error.reason)
-    decision = decide_together(transport, facts, table)
+        info = replace(info, not_bounced=error.reason)
+    decision = decide_together(transport, info, table)
     return Collective(transport, decision, starts=call.starts).bind_together(buffer, out)
 
 

@@ -1,6 +1,6 @@
 """Build the programs of collectives on host arrays. Blocking calls and plans get theirs from the same functions.
 
-The result depends only on the call's arguments and on facts that the ranks have agreed on. So a rank builds a program
+The result depends only on the call's arguments and on what the ranks have agreed on. So a rank builds a program
 without communicating, and ranks that make the same call build matching programs.
 """
 

@@ -64,8 +64,8 @@ class Signature:
         """Size in bytes of the data that is communicated. Integer averages take more space than the buffer."""
         if self.call not in REDUCING:
             return self.count * (self.itemsize or HOST_DTYPES[self.dtype].itemsize)
-        room = accumulator_format(HOST_DTYPES[self.dtype], self.op, at_once=True)
-        return self.count * room.each * room.dtype.itemsize
+        wide = accumulator_format(HOST_DTYPES[self.dtype], self.op, at_once=True)
+        return self.count * wide.each * wide.dtype.itemsize
 
 
 def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -> Signature:

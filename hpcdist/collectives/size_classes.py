@@ -10,8 +10,8 @@ import numpy as np
 from hpcdist import algorithms
 from hpcdist.algorithms.custom import is_custom
 from hpcdist.algorithms.reproducible import EXCHANGE
+from hpcdist.collectives.call_info import CallInfo, without_order
 from hpcdist.collectives.decide import Decision, decide, model_of
-from hpcdist.collectives.facts import Facts, without_order
 from hpcdist.collectives.programs import Format, chosen_schedule, identity_of, lowered, sizes_for
 from hpcdist.collectives.signature import REDUCING, Signature, problem_of_options
 from hpcdist.device.paths import AUTO
@@ -166,8 +166,8 @@ class SizeClasses:
         signature = kind._replace(algorithm=without_order(kind.algorithm, transport.size)).signature(count)
         nodes, compiled = transport.topology, self._executor.compiled
         known = transport.sent_at_once, compiled, NO_SHARED_BUFFERS, self._not_bounced
-        facts = Facts(signature, nodes, nodes, *known, domains=transport.domains, nics=transport.nics)
-        decision = decide(facts, load_selection(self.table) if self.table and kind.uses_table else None)
+        info = CallInfo(signature, nodes, nodes, *known, domains=transport.domains, nics=transport.nics)
+        decision = decide(info, load_selection(self.table) if self.table and kind.uses_table else None)
         if decision.signature.algorithm == LIBRARY:
             return self.bare_check(LIBRARY, identity), None
         if kind.uses_table and is_custom(decision.signature.algorithm):  # its definition may differ between ranks

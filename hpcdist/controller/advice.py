@@ -6,14 +6,16 @@ import traceback
 from collections.abc import Sequence
 from typing import Any
 
-from hpcdist.controller.call_sites import OURS
+from hpcdist.controller.call_sites import PACKAGE_FOLDER
 
 _LIKE = "supply a function for shape inference with @sharded(like=...)."
 
 
 def failed_on_zeros(name: str, inputs: Sequence[Any], error: Exception) -> str:
     """Return the message for a function that raised `error` when it was called on zeros of the shapes of `inputs`."""
-    frames = [each for each in traceback.extract_tb(error.__traceback__) if not each.filename.startswith(OURS)]
+    frames = [
+        each for each in traceback.extract_tb(error.__traceback__) if not each.filename.startswith(PACKAGE_FOLDER)
+    ]
     where = "".join(traceback.format_list(frames[:1]))
     given = ", ".join(map(_described, inputs))
     message = f"{name} was called with zeros to infer its output shapes, and failed for {given}: {error!r}."

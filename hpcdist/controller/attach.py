@@ -84,10 +84,10 @@ def read_address(file: Path) -> Address:
             )
         text = os.read(descriptor, found.st_size)
     try:
-        said = json.loads(text)
-        host, addresses, port = said["contact"]
+        fields = json.loads(text)
+        host, addresses, port = fields["contact"]
         contact = Contact(host, tuple(addresses), port)
-        return Address(contact, said["secret"], said["folder"], tuple(said["command"]))
+        return Address(contact, fields["secret"], fields["folder"], tuple(fields["command"]))
     except (ValueError, KeyError, TypeError) as error:
         raise LaunchError(f"{file} is not a valid controller file (check --file): {error!r}") from None
 

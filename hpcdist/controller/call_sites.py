@@ -9,7 +9,7 @@ from pathlib import Path
 from types import CodeType, FrameType
 
 LINES = 8  # maximum number of client stack frames kept for error messages
-OURS = str(Path(__file__).parent)
+PACKAGE_FOLDER = str(Path(__file__).parent)
 Line = tuple[CodeType, int] | str  # a stack frame: its code and line number, or its text if it is of another process
 
 
@@ -22,7 +22,7 @@ def stack(until: Callable[..., object]) -> list[Line]:
     found: list[Line] = []
     frame: FrameType | None = sys._getframe(1)
     while frame and len(found) < LINES and frame.f_code is not until.__code__:
-        if not frame.f_code.co_filename.startswith(OURS):
+        if not frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
             found.append((frame.f_code, frame.f_lineno))
         frame = None if frame.f_code.co_name == "<module>" else frame.f_back
     return found[::-1]

@@ -22,7 +22,7 @@ from hpcdist.controller.call_sites import Line
 from hpcdist.controller.fan_out import opened_notice
 from hpcdist.controller.members import Members
 from hpcdist.controller.memory import Bytes, Ledger, Reservation
-from hpcdist.controller.messages import CONTROLLER, MAX_RESULTS, RESULT_BITS, SKIPPED, SLOT, Links, MessageKind, words
+from hpcdist.controller.messages import CONTROLLER, MAX_RESULTS, RESULT_BITS, SKIPPED, SLOT, Links, MessageKind, pack
 from hpcdist.controller.runs import ArrayHandle, Failure, RegisteredProgram, Run, StoredArray
 from hpcdist.controller.scheduler import Account
 from hpcdist.controller.slot_queue import SlotQueue
@@ -198,7 +198,7 @@ class Dispatcher:
         with self.lock:
             self.orders.drop()
             held = self.hold([*parts])
-            self.fan_out.broadcast(parts, MessageKind.EXPECT, words([held.number]))
+            self.fan_out.broadcast(parts, MessageKind.EXPECT, pack([held.number]))
             for rank, part in parts.items():
                 self.links.post(part, rank, held.number)
         return held

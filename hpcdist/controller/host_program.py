@@ -79,7 +79,7 @@ class HostProgram:
         placement: Rank of each virtual device.
         transport: This rank's transport for array transfers.
         order: The host's queue of turns, shared by all its programs. Only the program at the head may execute.
-        tell: Callback that sends a message to the controller.
+        report: Callback that sends a message to the controller.
         accelerator: The GPU that holds the arrays, or None for host memory.
 
     Attributes:
@@ -99,7 +99,7 @@ class HostProgram:
         placement: Mapping[int, int],
         transport: KeyedTransport,
         order: deque[Turn],
-        tell: Callable[[MessageKind, tuple[Any, ...]], None],
+        report: Callable[[MessageKind, tuple[Any, ...]], None],
         accelerator: Accelerator | None = None,
     ) -> None:
         self.number, self.program, graph = number, program, program.graph
@@ -113,7 +113,7 @@ class HostProgram:
         self.calls: deque[tuple[int, int, float, float]] = deque(maxlen=KEPT)
         self.newest = -1
         self.ends: deque[int] = deque()
-        self._order, self._report = order, tell
+        self._order, self._report = order, report
         self._seconds = 0.0  # total function time of the current run
         self._recent: deque[float] = deque(maxlen=TIMED_RUNS)  # the same for recent runs
         self._estimate = 0.0  # their median, as last reported to the controller

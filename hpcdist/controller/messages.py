@@ -64,7 +64,7 @@ PASSED = Struct("<QQ")
 CONTROLLER = 0  # global rank of the controller
 
 
-def words(numbers: Iterable[int]) -> bytes:
+def pack(numbers: Iterable[int]) -> bytes:
     """Pack array IDs compactly for a control message: each range of consecutive IDs becomes one 64-bit word.
 
     The word holds the first ID in its high bits and the length of the range in its low `RESULT_BITS` bits.

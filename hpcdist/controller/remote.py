@@ -139,7 +139,7 @@ class RemoteClient(BaseClient[RemoteArray]):
 
     # --- the connection ---
 
-    def _tell(self, name: str, *arguments: Any, reply: int = 0) -> None:
+    def _send_request(self, name: str, *arguments: Any, reply: int = 0) -> None:
         with self._sending:
             dropped = [self._dropped.popleft() for _ in range(len(self._dropped))]
             try:
@@ -155,7 +155,7 @@ class RemoteClient(BaseClient[RemoteArray]):
         self._replies[number] = reply
         if self._ended:  # the reader has already failed the other replies
             raise self._lost()
-        self._tell(name, *arguments, reply=number)
+        self._send_request(name, *arguments, reply=number)
         return reply
 
     def _ask(self, name: str, *arguments: Any) -> Any:
@@ -205,7 +205,7 @@ class RemoteClient(BaseClient[RemoteArray]):
                     self._deliver(*self.channel.receive())
                 elif self._dropped and not self._replies and self._sending.acquire(blocking=False):
                     try:
-                        self._tell("nothing")
+                        self._send_request("nothing")
                     finally:
                         self._sending.release()
         except OSError:
@@ -290,7 +290,7 @@ class RemoteClient(BaseClient[RemoteArray]):
         if array.dtype.hasobject:
             raise ArgumentError("an array of Python objects cannot be sent to the hosts; use a numeric dtype.")
         made = RemoteArray(self, next(self._numbers), spec)  # first, so that an interrupted request frees it too
-        self._tell("put", made.number, array, spec)
+        self._send_request("put", made.number, array, spec)
         return made
 
     def _number_of(self, array: RemoteArray) -> int:
@@ -308,11 +308,11 @@ class RemoteClient(BaseClient[RemoteArray]):
         results = [RemoteArray(self, number, spec) for number, spec in zip(numbers, specs, strict=True)]
         with self._sending:
             if lines not in self._sites:
-                self._tell("call_site", site := next(self._numbers), formatted(lines))
+                self._send_request("call_site", site := next(self._numbers), formatted(lines))
                 self._sites[lines] = site
             self._unconfirmed += 1
             if self._unconfirmed < WINDOW:
-                self._tell("call", program, self._sites[lines], arguments, numbers)
+                self._send_request("call", program, self._sites[lines], arguments, numbers)
             else:
                 if self._confirmation:
                     self._await(self._confirmation)

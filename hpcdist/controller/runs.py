@@ -65,14 +65,14 @@ class RegisteredProgram:
 class Failure:
     """An error in one execution of a program, with the graph node and the rank at which it occurred.
 
-    `told` records whether the error has already been raised in client code.
+    `is_reported` records whether the error has already been raised in client code.
     """
 
     run: Run
     node: int
     rank: int
     text: str
-    told: bool = False
+    is_reported: bool = False
 
     @property
     def place(self) -> tuple[int, int, int]:
@@ -81,7 +81,7 @@ class Failure:
 
     def error(self) -> HostError:
         """Build the exception for this failure, with the client's and the host's tracebacks. Marks it as reported."""
-        self.told = True
+        self.is_reported = True
         assert self.run.program
         graph = self.run.program.program.graph
         if self.run.cancelled and self.node in (NO_NODE, CANCELLED):

@@ -31,11 +31,11 @@ class Refusal:
     """Stands in for an array whose creation failed, so that the error is raised when the client uses the array."""
 
     def __init__(self, error: Exception) -> None:
-        self.kind, self.text, self.told = type(error), str(error), False  # its traceback would keep arrays alive
+        self.kind, self.text, self.is_reported = type(error), str(error), False  # its traceback would keep arrays alive
 
     def error(self) -> Exception:
         """Return the exception, and record that the client has seen it."""
-        self.told = True
+        self.is_reported = True
         return self.kind(self.text)
 
 
@@ -83,7 +83,7 @@ class Session:
         self.client.close()
         self._arrays.clear()
         self._programs.clear()
-        return [each.error() for each in self._dispatcher.take_failures(self.client.account) if not each.told]
+        return [each.error() for each in self._dispatcher.take_failures(self.client.account) if not each.is_reported]
 
     def _handle(self, name: str, reply: int, dropped: Sequence[int], *arguments: Any) -> None:
         for number in dropped:
@@ -110,9 +110,9 @@ class Session:
         try:
             self._arrays |= zip(numbers, create(), strict=True)
         except EXPECTED as error:
-            self._unseen = [*(each for each in self._unseen if not each.told), Refusal(error)]
+            self._unseen = [*(each for each in self._unseen if not each.is_reported), Refusal(error)]
             self._arrays |= dict.fromkeys(numbers, self._unseen[-1])
-            self._unseen[-1].told = self.client.account.interrupted
+            self._unseen[-1].is_reported = self.client.account.interrupted
 
     def _on_open(self, weight: float, name: str) -> int:
         self.client, self.name = Client(self._dispatcher, weight), name
@@ -126,7 +126,7 @@ class Session:
         """Do nothing: the request only carries dropped arrays."""
 
     def _on_close(self) -> None:
-        if errors := [*self._free(), *(each.error() for each in self._unseen if not each.told)]:
+        if errors := [*self._free(), *(each.error() for each in self._unseen if not each.is_reported)]:
             raise errors[0]
 
     def _on_islands(self) -> object:

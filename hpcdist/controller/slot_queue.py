@@ -11,7 +11,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Container
 
 from hpcdist.controller.fan_out import FanOut, Gang
-from hpcdist.controller.messages import HEAD, MAX_RESULTS, Links, MessageKind, words
+from hpcdist.controller.messages import HEAD, MAX_RESULTS, Links, MessageKind, pack
 from hpcdist.controller.resources import Resources
 from hpcdist.controller.runs import Run, StoredArray
 from hpcdist.controller.scheduler import Account, GangScheduler, Job, Slots
@@ -91,8 +91,8 @@ class SlotQueue:
         while again:
             again = False
             for island in range(len(self.resources.islands)):
-                while self._jobs and (room := self.ahead - self._slots[island] + self._passed_by_all(island)) > 0:
-                    slots = self.scheduler.place(island, room)
+                while self._jobs and (free_slots := self.ahead - self._slots[island] + self._passed_by_all(island)) > 0:
+                    slots = self.scheduler.place(island, free_slots)
                     if slots is None:
                         break
                     self._send_run(island, slots)
@@ -125,7 +125,7 @@ class SlotQueue:
         self._slots[island] += slots.stop - slots.first
         content = HEAD.pack(program.number, stop, run.number, self._slots[island])
         if slots.first == 0:
-            content += words(each.held.number for each in run.arguments)
+            content += pack(each.held.number for each in run.arguments)
         self._sort_unneeded()
         gang = program.gangs[island]
         for other in [other for other in self._drops if other is not gang and gang.overlaps(other)]:
@@ -175,7 +175,7 @@ class SlotQueue:
         """
         if not (numbers := self._drops.pop(gang, [])) or not self.resources.islands[gang.island]:  # it may be leaving
             return b""
-        found = words(numbers)
+        found = pack(numbers)
         if len(found) <= space:
             return found
         self.fan_out.send(gang, MessageKind.DROP, found)

@@ -160,7 +160,7 @@ def _serve(program: Callable[[Client], T], dispatcher: Dispatcher, while_it_runs
         except KeyboardInterrupt:
             client.cancel()
             raise
-    unknown = [failure for failure in dispatcher.causes if not failure.told]
+    unknown = [failure for failure in dispatcher.causes if not failure.is_reported]
     if unknown:
         raise unknown[0].error()
     return result

@@ -56,11 +56,11 @@ def known(library: str, environment: Mapping[str, str]) -> Awareness:
     Raises:
         ValueError: If HPCDIST_CUDA_AWARE is set to a value other than 0 or 1.
     """
-    said = environment.get(ENVIRONMENT)
-    if said:
-        if said not in ("0", "1"):
-            raise ValueError(f"{ENVIRONMENT} must be 0 or 1, not {said!r}")
-        return Awareness(said == "1", f"{ENVIRONMENT}={said}")
+    setting = environment.get(ENVIRONMENT)
+    if setting:
+        if setting not in ("0", "1"):
+            raise ValueError(f"{ENVIRONMENT} must be 0 or 1, not {setting!r}")
+        return Awareness(setting == "1", f"{ENVIRONMENT}={setting}")
     found = verdict(library, environment)
     return UNKNOWN if found is None else Awareness(found, "probed by `hpcdist doctor`")
 

@@ -200,6 +200,6 @@ def _shared(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> Iterator[
         for gpu in sorted({bookings[rank].taken for rank in ranks}):
             users = [rank for rank in ranks if bookings[rank].taken == gpu]
             if len(users) > 1:
-                who = ", ".join(map(str, users))
-                text = f"ranks {who} share GPU {gpu} ({len(gpus)} visible for {len(ranks)} ranks)"
+                ranks_text = ", ".join(map(str, users))
+                text = f"ranks {ranks_text} share GPU {gpu} ({len(gpus)} visible for {len(ranks)} ranks)"
                 yield place, len(ranks), len(gpus), text

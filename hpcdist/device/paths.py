@@ -66,7 +66,7 @@ def current_name(path: str, *, warn: bool = True) -> str:
     return PEER
 
 
-def decide(asked: str, facts: PathSupport) -> tuple[str, str]:
+def decide(asked: str, support: PathSupport) -> tuple[str, str]:
     """Choose how collectives transfer GPU data, and return (path name, reason for the choice).
 
     If `asked` is "auto", this is the first usable of "peer" (CUDA IPC), "aware" (CUDA-aware MPI) and "staged" (copies
@@ -76,31 +76,31 @@ def decide(asked: str, facts: PathSupport) -> tuple[str, str]:
         ArgumentError: If the requested path is unknown or cannot be used.
     """
     if asked not in SELECTABLE_PATHS:
-        who = f" ({ENVIRONMENT})" if os.environ.get(ENVIRONMENT) == asked else ""
-        raise ArgumentError(f"unknown path {asked!r}{who}; choose from {', '.join(SELECTABLE_PATHS)}")
-    forbidden = {PEER: against_peer(facts), AWARE: against_aware(facts), STAGED: None}
+        origin = f" ({ENVIRONMENT})" if os.environ.get(ENVIRONMENT) == asked else ""
+        raise ArgumentError(f"unknown path {asked!r}{origin}; choose from {', '.join(SELECTABLE_PATHS)}")
+    forbidden = {PEER: against_peer(support), AWARE: against_aware(support), STAGED: None}
     if asked == AUTO:
         path = next(path for path, reason in forbidden.items() if reason is None)
-        return path, _why(path, facts, forbidden)
+        return path, _why(path, support, forbidden)
     if forbidden[asked]:
-        raise ArgumentError(f"path={asked!r} is not possible: {forbidden[asked]}. {_instead(asked, facts)}")
+        raise ArgumentError(f"path={asked!r} is not possible: {forbidden[asked]}. {_instead(asked, support)}")
     return asked, f"{ENVIRONMENT}={asked}" if os.environ.get(ENVIRONMENT) == asked else "requested by the caller"
 
 
-def against_peer(facts: PathSupport) -> str | None:
+def against_peer(support: PathSupport) -> str | None:
     """Return the reason why the ranks cannot read each other's device memory, or None if they can."""
-    if facts.nodes > 1:
-        return f"the ranks are on {facts.nodes} nodes"
-    return facts.unshareable or facts.unopened or facts.no_peer_access
+    if support.nodes > 1:
+        return f"the ranks are on {support.nodes} nodes"
+    return support.unshareable or support.unopened or support.no_peer_access
 
 
-def against_peer_in_nodes(facts: PathSupport) -> str | None:
+def against_peer_in_nodes(support: PathSupport) -> str | None:
     """Return the reason why the ranks of each of several nodes cannot read each other's device memory, or None."""
-    untested = None if facts.is_tested else "another path was requested"
-    return facts.unshareable or facts.unopened or facts.no_peer_access or untested
+    untested = None if support.is_tested else "another path was requested"
+    return support.unshareable or support.unopened or support.no_peer_access or untested
 
 
-def against_aware(facts: PathSupport) -> str | None:
+def against_aware(support: PathSupport) -> str | None:
     """Return the reason why device pointers must not be passed to MPI, or None if that is safe.
 
     An MPI without CUDA support crashes on device pointers. Many CUDA-aware libraries use CUDA IPC internally, so they
@@ -108,23 +108,23 @@ def against_aware(facts: PathSupport) -> str | None:
     doctor` misses the last case, because its processes see the same GPUs. A pair of GPUs without peer access is
     harmless, because the libraries ask CUDA and then copy through the host.
     """
-    if facts.aware is None:
-        return f"this MPI is not known to be CUDA-aware ({facts.source})"
-    if not facts.aware:
-        return f"this MPI is not CUDA-aware ({facts.source})"
-    return facts.unshareable or (facts.unopened if facts.nodes == 1 or facts.is_tested else None)
+    if support.aware is None:
+        return f"this MPI is not known to be CUDA-aware ({support.source})"
+    if not support.aware:
+        return f"this MPI is not CUDA-aware ({support.source})"
+    return support.unshareable or (support.unopened if support.nodes == 1 or support.is_tested else None)
 
 
-def _why(path: str, facts: PathSupport, forbidden: dict[str, str | None]) -> str:
+def _why(path: str, support: PathSupport, forbidden: dict[str, str | None]) -> str:
     if path == PEER:
         return "all ranks are on one node and can map each other's device memory"
-    taken = f"this MPI is CUDA-aware ({facts.source})"
-    said = taken if path == AWARE else f"staged through host memory: {forbidden[AWARE]}"
-    return said if forbidden[AWARE] == forbidden[PEER] else f"{said}; no peer path: {forbidden[PEER]}"
+    taken = f"this MPI is CUDA-aware ({support.source})"
+    summary = taken if path == AWARE else f"staged through host memory: {forbidden[AWARE]}"
+    return summary if forbidden[AWARE] == forbidden[PEER] else f"{summary}; no peer path: {forbidden[PEER]}"
 
 
-def _instead(path: str, facts: PathSupport) -> str:
-    if path == AWARE and not facts.aware:
+def _instead(path: str, support: PathSupport) -> str:
+    if path == AWARE and not support.aware:
         return (
             "Run `hpcdist doctor` in a job on these nodes to probe for CUDA support, set HPCDIST_CUDA_AWARE=1 if you "
             "know that this MPI has it, or use path='auto'."

@@ -52,12 +52,12 @@ def _prepare_for_torch() -> None:
 
 def from_environment() -> None:
     """Turn the drop-in on as HPCDIST_DROPIN says. An invalid value is an error when the program imports MPI."""
-    words = {word.strip() for word in os.environ[ENVIRONMENT].split(",")}
-    if "torch" in words and words <= {"torch", "reproducible"}:
-        _OPTIONS.reproducible |= "reproducible" in words
+    options = {word.strip() for word in os.environ[ENVIRONMENT].split(",")}
+    if "torch" in options and options <= {"torch", "reproducible"}:
+        _OPTIONS.reproducible |= "reproducible" in options
         redirect_torch()
-    elif words <= {"1", "always", "report", "reproducible"}:
-        turn_on("always" in words, "report" in words, "reproducible" in words)
+    elif options <= {"1", "always", "report", "reproducible"}:
+        turn_on("always" in options, "report" in options, "reproducible" in options)
         redirect_torch()
     else:
         after_import("mpi4py.MPI", _refuse)

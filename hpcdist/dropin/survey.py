@@ -20,7 +20,7 @@ MAX_DISCARDED = 64  # engines, after which a program is known to create communic
 
 
 class Survey(NamedTuple):
-    """Facts that are equal on all ranks of a communicator.
+    """Properties that are equal on all ranks of a communicator.
 
     Attributes:
         is_one_host: Whether all ranks have the same processor name.

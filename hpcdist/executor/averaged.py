@@ -63,17 +63,17 @@ def _nothing() -> None:
     """Do nothing. Replaces the functions that convert to and from an accumulator array once that array is freed."""
 
 
-def host_conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Conversions:
-    """Return two functions: one converts `buffer` into the accumulator `room`, the other `room` into `out`.
+def host_conversions(accumulator: NDArray, buffer: NDArray, out: NDArray, size: int) -> Conversions:
+    """Return two functions: one converts `buffer` into `accumulator`, the other `accumulator` into `out`.
 
     The arrays are flat. The functions use compiled code where it exists and the arrays are aligned, and else NumPy.
     """
     name = buffer.dtype.name
-    is_plain = room.dtype == bool or room.nbytes == buffer.nbytes
-    if name not in WIDENED_DTYPES or is_plain or not (loops := loops_for(room, buffer, out)):
-        return _numpy_conversions(room, buffer, out, size)
+    is_plain = accumulator.dtype == bool or accumulator.nbytes == buffer.nbytes
+    if name not in WIDENED_DTYPES or is_plain or not (loops := loops_for(accumulator, buffer, out)):
+        return _numpy_conversions(accumulator, buffer, out, size)
     kind = WIDENED_DTYPES.index(name)
-    return partial(loops.widen, kind, room, buffer), partial(loops.narrow, kind, room, out, size)
+    return partial(loops.widen, kind, accumulator, buffer), partial(loops.narrow, kind, accumulator, out, size)
 
 
 def reduce_canonically(rows: NDArray, op: str) -> NDArray:
@@ -92,43 +92,43 @@ def reduce_canonically(rows: NDArray, op: str) -> NDArray:
     return result
 
 
-def _numpy_conversions(room: NDArray, buffer: NDArray, out: NDArray, size: int) -> Conversions:
+def _numpy_conversions(accumulator: NDArray, buffer: NDArray, out: NDArray, size: int) -> Conversions:
     if buffer.dtype.kind == "c":
-        buffer, out = buffer.view(room.dtype), out.view(room.dtype)
-    split = room.size > buffer.size
+        buffer, out = buffer.view(accumulator.dtype), out.view(accumulator.dtype)
+    split = accumulator.size > buffer.size
 
     def enter() -> None:
-        room[:] = split_up(buffer) if split else buffer
+        accumulator[:] = split_up(buffer) if split else buffer
 
     def leave() -> None:
         with np.errstate(all="ignore"):
             if split:
-                out[:] = joined(room, size)
-            elif room.dtype.kind == "i" and room.dtype != out.dtype:
-                out[:] = np.sign(room) * (np.abs(room) // size)
+                out[:] = joined(accumulator, size)
+            elif accumulator.dtype.kind == "i" and accumulator.dtype != out.dtype:
+                out[:] = np.sign(accumulator) * (np.abs(accumulator) // size)
             else:
-                out[:] = room
+                out[:] = accumulator
 
     return enter, leave
 
 
-def _device_conversions(accelerator: Accelerator, room: Any, buffer: Any, out: Any, size: int) -> Conversions:
-    """Return two GPU functions: one converts `buffer` into the wider accumulator `room`, the other `room` into `out`.
+def _device_conversions(accelerator: Accelerator, accumulator: Any, buffer: Any, out: Any, size: int) -> Conversions:
+    """Return two GPU functions: one converts `buffer` into `accumulator`, the other `accumulator` into `out`.
 
     Both run on the caller's stream. The second blocks until `out` is ready.
     """
-    has_kernels = accelerator.dtype_of(buffer).name in WIDENED_DTYPES and room.dtype != bool
+    has_kernels = accelerator.dtype_of(buffer).name in WIDENED_DTYPES and accumulator.dtype != bool
     integers = buffer.dtype.kind == "i"
-    array_enter, array_leave = _numpy_conversions(room, buffer, out, size)
+    array_enter, array_leave = _numpy_conversions(accumulator, buffer, out, size)
 
     def enter() -> None:
         stream = accelerator.current()
-        stream.split(room, buffer) if integers else stream.average(room, buffer, 1)
+        stream.split(accumulator, buffer) if integers else stream.average(accumulator, buffer, 1)
 
     def leave() -> None:
         stream = accelerator.current()
         if has_kernels:
-            stream.join(out, room, size) if integers else stream.average(out, room, 1)
+            stream.join(out, accumulator, size) if integers else stream.average(out, accumulator, 1)
         else:
             array_leave()
         stream.record().wait()
@@ -142,7 +142,7 @@ class Averaged(Bound):
     def __init__(
         self,
         inner: Bound,
-        room: NDArray | DeviceArray,
+        accumulator: NDArray | DeviceArray,
         buffer: NDArray | DeviceArray,
         out: NDArray | DeviceArray,
         size: int,
@@ -151,15 +151,15 @@ class Averaged(Bound):
         """Wrap an all-reduce of the accumulator with the conversions to and from the caller's arrays.
 
         Args:
-            inner: Bound in-place all-reduce of `room`.
-            room: Accumulator array, in the format returned by `accumulator_format`.
+            inner: Bound in-place all-reduce of `accumulator`.
+            accumulator: Accumulator array, in the format returned by `accumulator_format`.
             buffer: Input array. It is not modified unless it is also `out`.
             out: Output array.
             size: Number of ranks.
             accelerator: Device that holds the arrays, or None for host memory.
         """
         conversions = partial(_device_conversions, accelerator) if accelerator else host_conversions
-        arrays = room, buffer.reshape(-1), out.reshape(-1)
+        arrays = accumulator, buffer.reshape(-1), out.reshape(-1)
         self._inner, self._keep = inner, [*arrays]
         self._enter, self._leave = conversions(*arrays, size)
         self.executor, self.requests, self.payload = inner.executor, inner.requests, inner.payload

@@ -89,7 +89,7 @@ class BoundGraph(BoundCalls):
             _wait_call(call) if act is ExecutorAction.WAIT and call.request else call for act, call in ordered
         ]
         if turn:
-            waits = Call(ExecutorAction.WAIT, request=_Turn(turn), function=partial(wait_until, turn))
+            waits = Call(ExecutorAction.WAIT, request=_Condition(turn), function=partial(wait_until, turn))
             self._calls = [each for call in self._calls for each in ([waits, call] if _computes(call) else [call])]
         if self._stream:
             self._calls = on_stream(self._stream, self._calls)
@@ -220,7 +220,7 @@ def _computes(call: Call) -> bool:
     return call.operation is not None and call.operation.task is not None
 
 
-class _Turn:
+class _Condition:
     """Wraps a predicate as a request, so that the executor can wait for it to become true as it waits for a message."""
 
     def __init__(self, test: Callable[[], bool]) -> None:

@@ -35,7 +35,7 @@ class _Node:
     Attributes:
         key: Start priority; the lowest key starts first.
         lane: Queue identifier. Nodes in the same lane complete in the order in which they were started.
-        told: Whether the host or another stream needs to observe this node's completion.
+        tracked: Whether the host or another stream needs to observe this node's completion.
         on_start: Indices of the nodes that wait for this node to start.
         on_done: Indices of the nodes that wait for this node to complete.
         needs: Total number of dependencies.
@@ -46,8 +46,8 @@ class _Node:
     start: Callable[[], object]
     done: Callable[[], bool]
 
-    def __init__(self, key: Key, lane: Hashable, told: bool) -> None:
-        self.key, self.lane, self.told = key, lane, told
+    def __init__(self, key: Key, lane: Hashable, tracked: bool) -> None:
+        self.key, self.lane, self.tracked = key, lane, tracked
         # Indices avoid reference cycles, so device memory is freed with the plan without waiting for the collector.
         self.on_start: list[int] = []
         self.on_done: list[int] = []
@@ -57,15 +57,15 @@ class _Node:
 
 class _Message(_Node):
     def __init__(self, key: Key, operation: Operation, request: Request) -> None:
-        super().__init__(key, (operation.kind, operation.peer), told=True)
+        super().__init__(key, (operation.kind, operation.peer), tracked=True)
         self.start, self.done = request.start, request.test
 
 
 class _Work(_Node):
     """Device work that is enqueued on a stream, after waiting for its dependencies on other streams."""
 
-    def __init__(self, key: Key, stream: Stream, submit: Callable[[], object], told: bool = False) -> None:
-        super().__init__(key, id(stream), told)
+    def __init__(self, key: Key, stream: Stream, submit: Callable[[], object], tracked: bool = False) -> None:
+        super().__init__(key, id(stream), tracked)
         self.stream, self._submit = stream, submit
         self.others: list[_Work] = []
         self._event: Event
@@ -74,7 +74,7 @@ class _Work(_Node):
         for other in self.others:
             self.stream.follow(other._event)
         self._submit()
-        if self.told:
+        if self.tracked:
             self._event = self.stream.record()
 
     def done(self) -> bool:
@@ -157,12 +157,11 @@ class DeviceRunner:
             calls: An initial copy (without arrays if none is needed), followed by one call per operation.
         """
         streams = _Streams(*(accelerator.stream() for _ in range(3)))
+        begin = partial(streams.begin, accelerator.current, calls[0].arrays)
         self._nodes: list[_Node] = [
-            _Work(
-                (-1, False, 0), streams.work, partial(streams.begin, accelerator.current, calls[0].arrays), told=True
-            ),
+            _Work((-1, False, 0), streams.work, begin, tracked=True),
             *(streams.node(number, call) for number, call in enumerate(calls[1:], 1)),
-            _Work((math.inf, False, 0), streams.work, streams.end, told=True),
+            _Work((math.inf, False, 0), streams.work, streams.end, tracked=True),
         ]
         self._is_empty = not (program.operations or calls[0].arrays)
         self._link(program)
@@ -232,7 +231,7 @@ class DeviceRunner:
         while self._startable:
             node = heapq.heappop(self._startable)[1]
             node.start()
-            if node.told:
+            if node.tracked:
                 self._flights[node.lane].append(node)
             else:
                 node.complete = True
@@ -277,6 +276,6 @@ def _track_completion(first: _Node, node: _Node) -> None:
     """
     if isinstance(first, _Work) and isinstance(node, _Work) and first.stream is node.stream:
         return
-    first.told = True
+    first.tracked = True
     if isinstance(first, _Work) and isinstance(node, _Work):
         node.others.append(first)

@@ -30,11 +30,11 @@ class PendingRun:
         error: Exception that the run raised in the progress thread, if any.
     """
 
-    def __init__(self, look: Callable[[], bool]) -> None:
+    def __init__(self, poll: Callable[[], bool]) -> None:
         self.lock = threading.Lock()
         self.over = False
         self.error: BaseException | None = None
-        self._poll = look
+        self._poll = poll
 
     def advance(self) -> None:
         """Poll the non-blocking operation once from the progress thread, unless another thread is polling it."""
@@ -115,13 +115,13 @@ def background_progress(when: Callable[[], bool] = lambda: True) -> Iterator[Non
         yield
         return
 
-    def look() -> bool:
+    def poll() -> bool:
         if when():
             progress_mpi()
         return False
 
     PROGRESS.begin()
-    pending = PendingRun(look)
+    pending = PendingRun(poll)
     PROGRESS.take(pending)
     try:
         yield

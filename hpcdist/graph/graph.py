@@ -216,14 +216,14 @@ class Graph:
             reads.append(self.move(counts, after, name=f"{name}.counts"))
             reads.insert(1, counts)
         try:
-            way = transition(form.layout, after, algorithm, apart=bool(counts))
+            change = transition(form.layout, after, algorithm, apart=bool(counts))
         except ValueError as error:
             raise GraphError(f"{name}: {error}") from error
         if form.layout.partial and not _supports_addition(form.dtype):
             raise GraphError(f"{name}: {buffer.name} is a partial sum of {form.dtype}, which cannot be added.")
         number = len(self.nodes)
         made = self._buffer(name, form._replace(layout=after), number)
-        self._add(Move(number, name, way.ranks, tuple(reads), (made,), algorithm, bool(counts)))
+        self._add(Move(number, name, change.ranks, tuple(reads), (made,), algorithm, bool(counts)))
         return made
 
     def keep(self, *buffers: Buffer) -> None:

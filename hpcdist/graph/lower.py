@@ -185,13 +185,13 @@ def _scratch(nodes: Sequence[Node], devices: Sequence[int]) -> Iterator[MemoryRe
     The memory stays reserved during the following graph node, so that the two nodes can overlap.
     """
     for place, node in enumerate(nodes):
-        if isinstance(node, Move) and (way := _transition_of(node)).whole:
+        if isinstance(node, Move) and (change := _transition_of(node)).whole:
             form = node.fills[0].form
             for device in {*devices} & {*node.devices}:
                 ends = device, place, place + 1, form.dtype
-                if not _is_whole(way, device):
-                    yield MemoryRequest(node.name + WHOLE, *ends, way.after.length * form.row_elements)
-                if inbox := _lowered(way, device, form.row_elements, ALWAYS)[1]:
+                if not _is_whole(change, device):
+                    yield MemoryRequest(node.name + WHOLE, *ends, change.after.length * form.row_elements)
+                if inbox := _lowered(change, device, form.row_elements, ALWAYS)[1]:
                     yield MemoryRequest(node.name + INBOX, *ends, inbox)
 
 
@@ -247,21 +247,21 @@ def _transition_of(node: Move) -> Transition:
     return transition(node.reads[0].form.layout, node.fills[0].form.layout, node.algorithm, node.counted)
 
 
-def _is_whole(way: Transition, device: int) -> bool:
-    """Return whether `device` holds the whole array, contiguously, after the redistribution `way`.
+def _is_whole(change: Transition, device: int) -> bool:
+    """Return whether `device` holds the whole array, contiguously, after the redistribution `change`.
 
     Its output buffer can then serve as the workspace.
     """
-    return way.after.held(device) == ((0, (device, 0, way.after.length)),)
+    return change.after.held(device) == ((0, (device, 0, change.after.length)),)
 
 
 @lru_cache(maxsize=4096)
-def _lowered(way: Transition, device: int, row: int, segment: int) -> tuple[tuple[Operation, ...], int]:
-    """Return a device's operations for the redistribution `way`, and the elements it needs for staging received data.
+def _lowered(change: Transition, device: int, row: int, segment: int) -> tuple[tuple[Operation, ...], int]:
+    """Return a device's operations for the transition `change`, and the elements it needs for staging received data.
 
     The offsets are not yet mapped to the rank's memory, so graph nodes with the same redistribution share the result.
     """
-    program = lower_schedule(way.schedule, way.ranks.index(device), way.chunk_map(device, row), segment)
+    program = lower_schedule(change.schedule, change.ranks.index(device), change.chunk_map(device, row), segment)
     return program.operations, program.inbox
 
 
@@ -269,21 +269,21 @@ class _MoveLowering:
     """Generates one device's operations for a graph node that redistributes an array."""
 
     def __init__(self, node: Move, memory: MemoryPlan, device: int) -> None:
-        self.node, self.memory, self.device, self.way = node, memory, device, _transition_of(node)
+        self.node, self.memory, self.device, self.change = node, memory, device, _transition_of(node)
         self.row = node.fills[0].form.row_elements
         self.source, self.made = (memory.start(each[0].name, device) for each in (node.reads, node.fills))
-        self.whole = self.made if _is_whole(self.way, device) else memory.start(node.name + WHOLE, device)
+        self.whole = self.made if _is_whole(self.change, device) else memory.start(node.name + WHOLE, device)
 
     def parts(self, segment_nbytes: int) -> Iterator[_KeyedOperation]:
         """Yield the device's sends, receives and local operations, with offsets into the rank's memory."""
-        way, device = self.way, self.device
+        change, device = self.change, self.device
         segment = ALWAYS if self.node.counted else max(1, segment_nbytes // self.node.fills[0].form.dtype.itemsize)
-        operations, _ = _lowered(way, device, self.row, segment)
-        if way.whole:
-            yield from self._copies(way.before, self.source, -1)
+        operations, _ = _lowered(change, device, self.row, segment)
+        if change.whole:
+            yield from self._copies(change.before, self.source, -1)
         yield from self._bounds()
         for op in operations:
-            peer = way.ranks[op.peer]
+            peer = change.ranks[op.peer]
             there = replace(
                 op,
                 start=self._place(op.start),
@@ -298,19 +298,19 @@ class _MoveLowering:
                 yield _KeyedOperation(op.step, 1, peer, device, there)
             else:
                 yield _work(device, there)
-        if way.whole and self.whole != self.made:
-            yield from self._copies(way.after, self.made, len(way.schedule.steps))
+        if change.whole and self.whole != self.made:
+            yield from self._copies(change.after, self.made, len(change.schedule.steps))
 
     def _place(self, start: int) -> int:
         """Translate an element offset in the redistribution's schedule to an offset in the rank's memory."""
-        if self.way.whole:
-            inbox = self.way.after.length * self.row
+        if self.change.whole:
+            inbox = self.change.after.length * self.row
             return (
                 self.whole + start
                 if start < inbox
                 else self.memory.start(self.node.name + INBOX, self.device) + start - inbox
             )
-        made = self.way.after.rows(self.device) * self.row
+        made = self.change.after.rows(self.device) * self.row
         return self.made + start if start < made else self.source + start - made
 
     def _copies(self, layout: Layout, held: int, step: int) -> Iterator[_KeyedOperation]:

@@ -68,15 +68,15 @@ def on_all(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
     Raises:
         AgreedError: On all ranks, if `action` raised on any rank.
     """
-    result, trouble = None, None
+    result, own_error = None, None
     try:
         result = action()
     except Exception as error:
-        trouble = error
+        own_error = error
     try:
-        agree(comm, trouble is None, "" if trouble is None else Failure.of(trouble))
+        agree(comm, own_error is None, "" if own_error is None else Failure.of(own_error))
     except RuntimeError as agreed:
-        raise agreed from trouble
+        raise agreed from own_error
     return result  # type: ignore[return-value]  # it is None only if `action` returns None
 
 

@@ -175,8 +175,8 @@ class OutOfBand:
         refused), MUTE (connected, but no valid reply) or CUT (unreachable).
         """
         try:
-            said = {"question": question, "about": about}
-            return WAITS, ask(peer.contact, bytes.fromhex(peer.secret), said, LIMIT, limit)
+            request = {"question": question, "about": about}
+            return WAITS, ask(peer.contact, bytes.fromhex(peer.secret), request, LIMIT, limit)
         except (PeerUnresponsive, ValueError):  # no reply, or a malformed one
             return MUTE, None
         except ConnectionRefusedError:
@@ -188,9 +188,9 @@ class OutOfBand:
         """Return the status of `peer`. If the peer does not reply, ask ranks on its host to inspect its process."""
         if peer.space == _space() and (found := _process(peer.process)):
             return State(found)
-        how, told = self.ask(peer, "state")
-        if told:
-            return State(*told)
+        how, answer = self.ask(peer, "state")
+        if answer:
+            return State(*answer)
         if peer.space == _space():
             return State(FINISHED if how == DEAD and not _process(peer.process) else how)
         for other in self._same_host(peer)[:DELEGATES] if how != CUT else ():
@@ -216,8 +216,8 @@ class OutOfBand:
             replies = map_within(delegate, peers[:DELEGATES], 2.5 * LIMIT, DELEGATES)
         if all(how == CUT for how, _ in replies.values()):  # a live host accepts or refuses a connection at once
             return dict.fromkeys(peers, State(CUT))
-        told = next((reply for _, reply in replies.values() if isinstance(reply, dict)), {})
-        found = {peer: State(*told[str(peer.rank)]) for peer in peers if str(peer.rank) in told}
+        answer = next((reply for _, reply in replies.values() if isinstance(reply, dict)), {})
+        found = {peer: State(*answer[str(peer.rank)]) for peer in peers if str(peer.rank) in answer}
         return found | self._states([peer for peer in peers if peer not in found], 2.5 * LIMIT)
 
     def _same_host(self, peer: Peer) -> list[Peer]:
@@ -343,19 +343,19 @@ def verdict(states: Mapping[Peer, State], reached: Mapping[Peer, str]) -> str:
     of: dict[str, list[Peer]] = defaultdict(list)
     for peer, state in states.items():
         of[state.kind].append(peer)
-    said = []
+    findings = []
     for kind, text in DESCRIPTIONS.items():
-        said += _first([f"{peer} {text.format(process=peer.process)}" for peer in of[kind]], MAX_NAMED)
+        findings += _first([f"{peer} {text.format(process=peer.process)}" for peer in of[kind]], MAX_NAMED)
     here, hosts = socket.gethostname(), []
     for host, ranks in _by_host(of[CUT]).items():
         link = next((reached[peer] for peer in ranks if peer in reached), None)
         cause = f"the link from {here} is cut, as {link} reaches it" if link else "it is down, or cut off from all"
         hosts.append(f"{format_ranks([peer.rank for peer in ranks])} on {host} cannot be reached: {cause}")
-    said += _first(hosts, MAX_NAMED)
+    findings += _first(hosts, MAX_NAMED)
     if of[UNKNOWN]:
-        said.append(f"the status of {format_ranks([peer.rank for peer in of[UNKNOWN]])} was not determined in time")
-    if said:
-        return "; ".join(said)
+        findings.append(f"the status of {format_ranks([peer.rank for peer in of[UNKNOWN]])} was not determined in time")
+    if findings:
+        return "; ".join(findings)
     busy = [f"{peer} is busy in other code: {state.text}" for peer, state in states.items() if state.kind == BUSY]
     if busy:
         return "; ".join(_first(busy, 4))

@@ -122,7 +122,7 @@ class _Lowering:
     """
 
     def __init__(self, transfers: Transfers, node: Node, contents: Contents) -> None:
-        self._transfers, self._node, self._home, size = transfers, node, contents.home, len(node.ranks)
+        self._transfers, self._node, self._region, size = transfers, node, contents.region, len(node.ranks)
         rows = Rows.concatenate([*transfers.steps.values()])
         self.merged = int(
             np.gcd.reduce(np.concatenate([[transfers.chunks], rows.src_chunk, rows.dst_chunk, rows.count]))
@@ -195,7 +195,7 @@ class _Lowering:
         """Return where this rank's current value of a chunk is."""
         unit = int(self.chunks[chunk])
         if self.written[chunk]:
-            return Place(self._home, unit)
+            return Place(self._region, unit)
         if self._is_partly_written[chunk]:
             raise ValueError("chunks that move together through shared memory must have the same history")
         return Place(Region.SOURCE, unit % (self._transfers.chunks // self.merged), factor=self._transfers.factor)
@@ -265,7 +265,7 @@ class _Lowering:
         for chunk, senders in sorted(operands.items()):
             places = tuple(place for _, (place, _) in sorted(senders.items()))
             unit = int(self.chunks[chunk])
-            targets = (Place(self._home, unit),) * bool(kept[chunk]) + (self._cell(chunk),) * bool(sent[chunk])
+            targets = (Place(self._region, unit),) * bool(kept[chunk]) + (self._cell(chunk),) * bool(sent[chunk])
             divisor = transfers.divisor if sums[chunk] else 1.0
             work = Instruction(Action.COMBINE, number, 1, Place(Region.TARGET, unit), places, targets, divisor=divisor)
             awaited = tuple(sorted((src, phase) for src, (_, phase) in senders.items()))

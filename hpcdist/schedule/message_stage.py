@@ -63,7 +63,7 @@ class _Translation:
     """
 
     def __init__(self, program: Program, units: Units, contents: Contents, barrier: Barrier | None) -> None:
-        self._program, self._units, self._home, self._barrier = program, units, contents.home, barrier
+        self._program, self._units, self._region, self._barrier = program, units, contents.region, barrier
         self.written = np.repeat(contents.written, units.per_chunk)
         self._instructions: list[Instruction] = []
         self._messages: dict[int, int] = {}  # the index of each started message, by operation
@@ -96,7 +96,7 @@ class _Translation:
         factor, divisor = split_divisor(op.divisor)
         if op.kind is OpKind.DIVIDE and factor != 1 and not self._barrier:  # earlier stages scaled what they wrote
             written = self.written[op.start : op.stop]
-            self._instructions += copies(op.step, ~written, Region.SOURCE, self._home, op.start, factor)
+            self._instructions += copies(op.step, ~written, Region.SOURCE, self._region, op.start, factor)
             written[:] = True
             return
         places = op.operands or (Location(HERE, op.start),)
@@ -125,7 +125,7 @@ class _Translation:
         if op.start >= self._program.inbox_start:
             return Place(Region.INBOX, op.start - self._program.inbox_start)
         self.written[op.start : op.stop] = True
-        return Place(self._home, op.start, self._neighbor(op.owner))
+        return Place(self._region, op.start, self._neighbor(op.owner))
 
     def _read(self, op: Operation, at: Location) -> Place:
         """Return where the current data of a range is. A partly overwritten range is first completed from the input."""
@@ -138,6 +138,6 @@ class _Translation:
         if not written.any():
             return Place(Region.SOURCE, start)
         if not written.all():
-            self._instructions += copies(op.step, ~written, Region.SOURCE, self._home, start)
+            self._instructions += copies(op.step, ~written, Region.SOURCE, self._region, start)
             written[:] = True
-        return Place(self._home, start, neighbor)
+        return Place(self._region, start, neighbor)

@@ -123,7 +123,7 @@ def _arrows(axes: Axes, step: int, row: Transfer, colours: ScalarMappable | None
 def _label(axes: Axes, step: int, row: Transfer, alone: bool) -> None:
     """Label a transfer's arrow with its chunk indices, close to the sender so that crossing arrows do not hide it."""
     last = f"..{row.dst_chunk + row.count - 1}" if row.count > 1 else ""
-    way = min(FAN, NEAR / abs(row.dst - row.src)) if alone else FAN
-    place = step + 0.15 + 0.7 * way, row.src + way * (row.dst - row.src)
+    fraction = min(FAN, NEAR / abs(row.dst - row.src)) if alone else FAN
+    place = step + 0.15 + 0.7 * fraction, row.src + fraction * (row.dst - row.src)
     axes.text(*place, f"c{row.dst_chunk}{last}", fontsize=7, ha="center", va="center",
               bbox={"boxstyle": "square,pad=0.1", "facecolor": "white", "edgecolor": "none"})  # fmt: skip

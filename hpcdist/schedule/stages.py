@@ -66,13 +66,13 @@ def lower_unbound(
     if node and single_copy and (direct := lower_single_copy(schedule, node)):
         return direct
     delivered, stages, inbox = schedule.delivered_to(rank), list[Stage](), 0
-    contents = Contents(np.zeros(schedule.chunks, bool), _home(schedule, rank, average))
+    contents = Contents(np.zeros(schedule.chunks, bool), _written_region(schedule, rank, average))
     for steps, local in _phases(schedule, node):
         stage = None
         if local and node:
             if schedule.contract.kind == "allgather" and contents.written.any():  # own chunks join the received ones
                 own = schedule.supplied_by(rank) & ~contents.written
-                stages.append(Stage(tuple(copies(steps[0], own, Region.SOURCE, contents.home)), schedule.chunks))
+                stages.append(Stage(tuple(copies(steps[0], own, Region.SOURCE, contents.region)), schedule.chunks))
                 contents.written |= own
             transfers = _transfers(schedule, rank, local, steps, average)
             stage = bounce_stage(transfers, node, contents, sizes.length, sizes.itemsize, Action.VERDICT)
@@ -83,7 +83,7 @@ def lower_unbound(
         stages.append(stage)
     last = len(schedule.steps)
     rest = [*copies(last, delivered & ~contents.written, Region.SOURCE, Region.TARGET)]
-    if contents.home is Region.WORK:
+    if contents.region is Region.WORK:
         rest += copies(last, delivered & contents.written, Region.WORK, Region.TARGET)
     stages.append(Stage(tuple(rest), schedule.chunks))
     # The first stage stays even if it is empty: `with_check` needs to see the same kind on all neighbors.
@@ -93,7 +93,7 @@ def lower_unbound(
     return UnboundProgram(schedule, tuple(stages), work, inbox)
 
 
-def _home(schedule: Schedule, rank: int, average: bool) -> Region:
+def _written_region(schedule: Schedule, rank: int, average: bool) -> Region:
     """Return the region for intermediate results: the output if it has space for all of them, and otherwise WORK."""
     delivered = schedule.delivered_to(rank)
     if delivered.all():

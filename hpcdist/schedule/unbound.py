@@ -169,11 +169,11 @@ class Contents:
 
     Attributes:
         written: Whether each chunk has been overwritten. Other chunks are read from the input.
-        home: The region of the overwritten chunks.
+        region: The region of the overwritten chunks.
     """
 
     written: NDArray[np.bool_]
-    home: Region
+    region: Region
 
 
 def runs_of(mask: NDArray[np.bool_], first: int = 0) -> list[list[int]]:

@@ -111,14 +111,14 @@ def together(groups: Sequence[tuple[Schedule, Ints]], nbytes: float, network: Ne
     cut = [_StepRuns(schedule) for schedule, _ in groups]
     ranks = [each for _, each in groups]
 
-    def play(schedules: Sequence[Schedule]) -> Outcome:
+    def simulate_together(schedules: Sequence[Schedule]) -> Outcome:
         work = Workload(network)
         for schedule, each in zip(schedules, ranks, strict=True):
             add(work, schedule, nbytes, each)
         return work.simulate()
 
     if 2 * sum(each.messages() for each in cut) <= MAX_TASKS:
-        outcome = play([schedule for schedule, _ in groups])
+        outcome = simulate_together([schedule for schedule, _ in groups])
         return Simulated(outcome.seconds, outcome)
     if 2 * sum(each.messages(WARMUP_STEPS) for each in cut) > MAX_TASKS:
         schedule, messages = groups[0][0], sum(each.messages() for each in cut)
@@ -126,10 +126,10 @@ def together(groups: Sequence[tuple[Schedule, Ints]], nbytes: float, network: Ne
             f"{schedule.name} on {schedule.size} ranks has {messages:.1e} messages: too many to simulate; use fewer "
             "ranks"
         )
-    outcome = play([each.shortened(WARMUP_STEPS) for each in cut])
+    outcome = simulate_together([each.shortened(WARMUP_STEPS) for each in cut])
     seconds = outcome.seconds
     for number in range(max(len(each.long) for each in cut)):  # the groups' long runs are concurrent
-        longer = play([each.shortened(WARMUP_STEPS, number) for each in cut]).seconds
+        longer = simulate_together([each.shortened(WARMUP_STEPS, number) for each in cut]).seconds
         left = max(len(each.long[number]) for each in cut if number < len(each.long)) - WARMUP_STEPS
         seconds += (longer - outcome.seconds) / MORE * left
     return Simulated(seconds, outcome)

@@ -104,10 +104,10 @@ class Model:
             raise ValueError(
                 f"the cost model has no {', '.join(sorted(unknown))}; its parameters are {', '.join(asdict(cls()))}."
             )
-        for name, price in fields.items():
-            if price is not None and not (isinstance(price, int | float) and 0 <= price < float("inf")):
+        for name, value in fields.items():
+            if value is not None and not (isinstance(value, int | float) and 0 <= value < float("inf")):
                 unit = "bytes" if name == "burst" else "seconds"
-                raise ValueError(f"the model's {name} must be a number of {unit} >= 0, not {price!r}.")
+                raise ValueError(f"the model's {name} must be a number of {unit} >= 0, not {value!r}.")
         return cls(**fields)
 
 
@@ -327,10 +327,10 @@ class _Direction:
     ) -> None:
         model, node, nodes = step.model, step.node, step.nodes
         in_node, crossing = model.inside(), np.where(inside, 0.0, nbytes)
-        beside = model.alpha_beside((np.count_nonzero(~inside) - 1) / max(1, nodes - 1))
+        alpha_in_parallel = model.alpha_beside((np.count_nonzero(~inside) - 1) / max(1, nodes - 1))
         messages = np.bincount(rank[~inside], minlength=len(node))
         self.alone = np.bincount(rank, np.where(inside, in_node.alpha + in_node.beta * nbytes, 0.0), len(node))
-        self.alone = self.alone + model.start(messages, beside)
+        self.alone = self.alone + model.start(messages, alpha_in_parallel)
         self.crosses, self.link, links = messages > 0, step.link, int(step.link.max()) + 1
         self.nbytes = np.bincount(self.link[rank], crossing, links)
         self.surcharge = np.bincount(self.link[rank], model.pair_surcharge * crossing * mutual, links)

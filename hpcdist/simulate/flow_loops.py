@@ -40,7 +40,7 @@ class _Now(NamedTuple):
     drawn: NDArray[np.float64]  # consumption per second
     dated: NDArray[np.float64]  # time at which `spare` was last updated
     fast: NDArray[np.int64]  # whether it is in a burst
-    room: NDArray[np.float64]  # rate not yet allocated
+    free_rate: NDArray[np.float64]  # rate not yet allocated
     load: NDArray[np.float64]  # total weight of the tasks whose rate is not yet fixed
     open: NDArray[np.int64]  # number of those tasks
     mark: NDArray[np.int64]  # last rate update that visited it
@@ -124,7 +124,7 @@ def _open(found: list, time: float, tasks: Tasks, resources: Resources, now: _No
             elif now.spare[resource] == 0:
                 now.fast[resource] = 0
         now.dated[resource] = time
-        now.room[resource] = resources.burst[resource] if now.fast[resource] else resources.rate[resource]
+        now.free_rate[resource] = resources.burst[resource] if now.fast[resource] else resources.rate[resource]
         now.load[resource], now.open[resource], now.drawn[resource] = 0.0, 0, 0.0
         use = now.head[resource]
         while use >= 0:
@@ -148,12 +148,12 @@ def _share(found: list, turn: int, tasks: Tasks, now: _Now, speeds: NDArray, lim
             if now.open[resource]:
                 filling[kept] = resource
                 kept += 1
-                least = min(least, now.room[resource] / now.load[resource])
+                least = min(least, now.free_rate[resource] / now.load[resource])
         while len(filling) > kept:
             filling.pop()
         least = max(0.0, least)
         for full in filling:
-            if not now.open[full] or now.room[full] / now.load[full] > least * (1 + SAME):
+            if not now.open[full] or now.free_rate[full] / now.load[full] > least * (1 + SAME):
                 continue
             use = now.head[full]
             while use >= 0:
@@ -163,7 +163,7 @@ def _share(found: list, turn: int, tasks: Tasks, now: _Now, speeds: NDArray, lim
                     speeds[task], limit[task] = least, full
                     for other in range(tasks.first[task], tasks.first[task + 1]):
                         resource, weight = tasks.uses[other], tasks.weights[other]
-                        now.room[resource] -= weight * least
+                        now.free_rate[resource] -= weight * least
                         now.load[resource] -= weight
                         now.open[resource] -= 1
                         now.drawn[resource] += weight * least
@@ -171,19 +171,19 @@ def _share(found: list, turn: int, tasks: Tasks, now: _Now, speeds: NDArray, lim
 
 
 @inner
-def _end(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played: TaskResults) -> None:
+def _end(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, results: TaskResults) -> None:
     """Mark a task as finished, and schedule the tasks whose last dependency it was."""
-    now.state[task], played.end[task] = DONE, time
+    now.state[task], results.end[task] = DONE, time
     for place in range(tasks.first_after[task], tasks.first_after[task + 1]):
         other = tasks.after[place]
         tasks.missing[other] -= 1
         if tasks.missing[other] == 0:
-            played.start[other], played.cause[other], now.state[other] = time, task, STARTS
+            results.start[other], results.cause[other], now.state[other] = time, task, STARTS
             heapq.heappush(agenda, (time + tasks.latency[other], other))
 
 
 @inner
-def _queue(task: int, time: float, tasks: Tasks, resources: Resources, now: _Now, played: TaskResults) -> float:
+def _queue(task: int, time: float, tasks: Tasks, resources: Resources, now: _Now, results: TaskResults) -> float:
     """Append a task (a packet) to the FIFO queue of its link, and return the time at which it has been sent.
 
     The link is a token bucket. Queued bytes are represented as a negative number of tokens.
@@ -192,21 +192,21 @@ def _queue(task: int, time: float, tasks: Tasks, resources: Resources, now: _Now
     rate = resources.rate[resource]
     spare = min(resources.saved[resource], now.spare[resource] + rate * (time - now.dated[resource]))
     now.spare[resource], now.dated[resource] = spare - tasks.amount[task], time
-    now.state[task], played.limit[task] = QUEUED, resource
+    now.state[task], results.limit[task] = QUEUED, resource
     return time + max(0.0, -now.spare[resource]) / rate if rate > 0 else np.inf
 
 
 @inner
 def _yield(
-    task: int, time: float, agenda: list, tasks: Tasks, resources: Resources, now: _Now, played: TaskResults
+    task: int, time: float, agenda: list, tasks: Tasks, resources: Resources, now: _Now, results: TaskResults
 ) -> None:
     """Handle a task that only waits for its resource (a processor) to be idle.
 
     If the resource is idle, end the task. Otherwise check again just after the current work is expected to end.
     """
-    resource = played.limit[task] = tasks.uses[tasks.first[task]]
+    resource = results.limit[task] = tasks.uses[tasks.first[task]]
     if now.head[resource] < 0:
-        _end(task, time, agenda, tasks, now, played)
+        _end(task, time, agenda, tasks, now, results)
     elif resources.rate[resource] > 0:
         other = now.owner[now.head[resource]]
         left = max(0.0, now.left[other] - now.speed[other] * (time - now.since[other]))
@@ -214,21 +214,21 @@ def _yield(
 
 
 @inner
-def _lock(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played: TaskResults) -> None:
+def _lock(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, results: TaskResults) -> None:
     """Handle a task that acquires or releases a simulated lock.
 
     An acquiring task ends once it gets the lock, in FIFO order. A releasing task passes the lock to the next waiter.
     """
     lock = abs(tasks.lock[task])
     if tasks.lock[task] < 0:
-        _end(task, time, agenda, tasks, now, played)
+        _end(task, time, agenda, tasks, now, results)
         holder = now.holder[lock] = now.successor[now.holder[lock]]
         if holder >= 0:
-            played.start[holder], played.cause[holder] = time, task
-            _end(holder, time, agenda, tasks, now, played)
+            results.start[holder], results.cause[holder] = time, task
+            _end(holder, time, agenda, tasks, now, results)
     elif now.holder[lock] < 0:
         now.holder[lock] = now.latest[lock] = task
-        _end(task, time, agenda, tasks, now, played)
+        _end(task, time, agenda, tasks, now, results)
     else:
         now.successor[now.latest[lock]] = task
         now.latest[lock] = task
@@ -236,7 +236,7 @@ def _lock(task: int, time: float, agenda: list, tasks: Tasks, now: _Now, played:
 
 @inner
 def _handle_event(
-    task: int, when: float, time: float, agenda: list, tasks: Tasks, now: _Now, played: TaskResults
+    task: int, when: float, time: float, agenda: list, tasks: Tasks, now: _Now, results: TaskResults
 ) -> bool:
     """Start or finish a task whose event is due in the simulation, or ignore the event if it is out of date.
 
@@ -248,7 +248,7 @@ def _handle_event(
         _join(task, tasks, now)
         return True
     if now.state[task] == STARTS or now.state[task] == QUEUED:
-        _end(task, time, agenda, tasks, now, played)
+        _end(task, time, agenda, tasks, now, results)
         return False
     if now.state[task] == DONE or when != now.looked[task]:
         return False  # stale event: an earlier one replaced it
@@ -258,7 +258,7 @@ def _handle_event(
             heapq.heappush(agenda, (now.due[task], task))
         return False
     _leave(task, tasks, now)
-    _end(task, time, agenda, tasks, now, played)
+    _end(task, time, agenda, tasks, now, results)
     return True
 
 
@@ -276,14 +276,14 @@ def _set_rate(task: int, speed: float, time: float, agenda: list, now: _Now) -> 
 
 
 @inner
-def _run(tasks: Tasks, resources: Resources, now: _Now, played: TaskResults) -> None:
+def _run(tasks: Tasks, resources: Resources, now: _Now, results: TaskResults) -> None:
     """Run the simulator's main loop: process events in time order until none remain."""
     speeds, turn, changed = np.zeros(len(tasks.amount)), 0, [0]
     agenda = [(0.0, 0)]  # heap of (time, task), or (time, ~resource) for the end of a burst
     agenda.pop()
     for task in range(len(tasks.amount)):
         if tasks.missing[task] == 0:
-            played.start[task], now.state[task] = 0.0, STARTS
+            results.start[task], now.state[task] = 0.0, STARTS
             heapq.heappush(agenda, (tasks.latency[task], task))
     while len(agenda):
         time = agenda[0][0]
@@ -293,14 +293,14 @@ def _run(tasks: Tasks, resources: Resources, now: _Now, played: TaskResults) -> 
             if task < 0:
                 changed.append(~task)
             elif tasks.lock[task]:
-                _lock(task, time, agenda, tasks, now, played)
+                _lock(task, time, agenda, tasks, now, results)
             elif tasks.sort[task] == YIELDS:
-                _yield(task, time, agenda, tasks, resources, now, played)
+                _yield(task, time, agenda, tasks, resources, now, results)
             elif tasks.sort[task] == QUEUES and now.state[task] == STARTS:
-                passed = _queue(task, time, tasks, resources, now, played)
+                passed = _queue(task, time, tasks, resources, now, results)
                 if passed < np.inf:
                     heapq.heappush(agenda, (passed, task))
-            elif _handle_event(task, when, time, agenda, tasks, now, played):
+            elif _handle_event(task, when, time, agenda, tasks, now, results):
                 for use in range(tasks.first[task], tasks.first[task + 1]):
                     changed.append(tasks.uses[use])
         if not len(changed):
@@ -308,7 +308,7 @@ def _run(tasks: Tasks, resources: Resources, now: _Now, played: TaskResults) -> 
         turn += 1
         found, working = _connected(changed, turn, tasks, now)
         _open(found, time, tasks, resources, now)
-        _share(found, turn, tasks, now, speeds, played.limit)
+        _share(found, turn, tasks, now, speeds, results.limit)
         for task in working:
             _set_rate(task, speeds[task], time, agenda, now)
         for resource in found:
@@ -318,7 +318,7 @@ def _run(tasks: Tasks, resources: Resources, now: _Now, played: TaskResults) -> 
 
 
 @compiled
-def _play(
+def _simulate(
     latency: NDArray,
     amount: NDArray,
     weights: NDArray,
@@ -376,18 +376,18 @@ def _play(
 
 def cache_folder() -> Path | None:
     """Return the directory in which the compiled simulator is cached, or None if it is not cached."""
-    folder = _play.stats.cache_path if hasattr(_play, "stats") else None
+    folder = _simulate.stats.cache_path if hasattr(_simulate, "stats") else None
     return Path(folder) if folder else None
 
 
-def play(tasks: Tasks, resources: Resources) -> TaskResults:
+def simulate_flows(tasks: Tasks, resources: Resources) -> TaskResults:
     """Simulate tasks (messages and computations) on shared resources, and return when each one starts and ends.
 
     A task in a dependency cycle, or on a resource whose rate is zero, never ends. Its end time is NaN.
     """
     count = len(tasks.latency)
-    played = TaskResults(np.full(count, np.nan), np.full(count, np.nan), np.full(count, -1), np.full(count, -1))
-    floats = tasks.latency, tasks.amount, tasks.weights, *resources, played.start, played.end
+    results = TaskResults(np.full(count, np.nan), np.full(count, np.nan), np.full(count, -1), np.full(count, -1))
+    floats = tasks.latency, tasks.amount, tasks.weights, *resources, results.start, results.end
     order = tasks.first, tasks.uses, tasks.first_after, tasks.after, tasks.missing.copy(), tasks.sort, tasks.lock
-    _play(*floats, *order, played.cause, played.limit)
-    return played
+    _simulate(*floats, *order, results.cause, results.limit)
+    return results

@@ -269,7 +269,7 @@ def check_interleaving(
             contents[0] = np.full(count, -1)
         memories.append(np.concatenate([*contents, np.full(program.inbox + program.outbox, -1)]))
         programs.append(program)
-    play(programs, [Memory(memory) for memory in memories], random, driver)
+    run_interleaved(programs, [Memory(memory) for memory in memories], random, driver)
     lengths = np.diff(near_equal(count, schedule.chunks))
     if schedule.contract.kind == "allgather":
         expected, what = values[np.repeat(schedule.contract.owner, lengths), np.arange(count)], "wrong data"
@@ -303,18 +303,20 @@ def check_all_modes(schedule: Schedule, nodes: Sequence[int]) -> int:
     """
     count = 2 * schedule.size + 1
     one_node = [0] * schedule.size
-    ways: list[dict[str, Any]] = [{}, {"staged": True}, {"nodes": nodes}, {"nodes": one_node, "reads_input": True}]
-    orders = [(way, driver) for way in ways for driver in ("any", "in_order")]
+    variants: list[dict[str, Any]] = [{}, {"staged": True}, {"nodes": nodes}, {"nodes": one_node, "reads_input": True}]
+    orders = [(variant, driver) for variant in variants for driver in ("any", "in_order")]
     reduces = schedule.contract.kind != "allgather"
-    for seed, (way, driver) in enumerate(orders):
-        check_interleaving(schedule, count, 2, seed, driver, average=reduces and seed % 4 > 1, **way)
+    for seed, (variant, driver) in enumerate(orders):
+        check_interleaving(schedule, count, 2, seed, driver, average=reduces and seed % 4 > 1, **variant)
     return len(orders)
 
 
 Flights = dict[tuple[int, int], tuple[deque[int], deque[int]]]
 
 
-def play(programs: Sequence[RankProgram], memories: Sequence[Memory], random: Random, driver: str = "any") -> None:
+def run_interleaved(
+    programs: Sequence[RankProgram], memories: Sequence[Memory], random: Random, driver: str = "any"
+) -> None:
     """Execute the programs of all ranks in a random legal interleaving, until no rank can make progress.
 
     Args:

@@ -76,7 +76,7 @@ class MpiLibrary:
 
     def _message(self, pattern: str, nbytes: float) -> Prediction:
         network, topology = self.network, self.topology
-        (uses,), (latency,) = network.way(0, self.size - 1)
+        (uses,), (latency,) = network.route(0, self.size - 1)
         latency += topology.overhead
         if not len(links := uses[uses >= 0]):
             return Prediction(pattern, 0.0, float(latency), 0.0, "none", "")

@@ -65,8 +65,8 @@ class Network:
         hosts, size = len(topology.hosts), topology.size
         self.processors = self._add("processor", size, NANOSECONDS)
         inside = topology.inside if topology.inside < inf else 0.0
-        self.inside = [self._add(f"fast link {way}", size, inside) for way in ("out", "in")] if inside else []
-        self.nics = [self._add(f"NIC {way}", hosts * topology.nics, topology.nic) for way in ("out", "in")]
+        self.inside = [self._add(f"fast link {end}", size, inside) for end in ("out", "in")] if inside else []
+        self.nics = [self._add(f"NIC {end}", hosts * topology.nics, topology.nic) for end in ("out", "in")]
         # per tier: the up and down links, the switch of each NIC, and the number of separately modelled links
         self.links: list[tuple[list[ResourceGroup], Ints, int]] = []
         for number, tier in enumerate(topology.tiers):
@@ -77,9 +77,9 @@ class Network:
                 rate /= topology.nics
                 lanes = max(1, lanes // topology.nics)
             count, name = (int(switch.max()) + 1) * lanes, "leaf" if number == 0 else f"tier {number + 1}"
-            kinds = [self._add(f"link {way} of {name} switch", count, rate / lanes) for way in ("up", "down")]
+            kinds = [self._add(f"link {end} of {name} switch", count, rate / lanes) for end in ("up", "down")]
             self.links.append((kinds, switch, lanes))
-        self.sharp = [self._add(f"NVLink SHARP {way}", size, topology.sharp) for way in ("out", "in") if topology.sharp]
+        self.sharp = [self._add(f"NVLink SHARP {end}", size, topology.sharp) for end in ("out", "in") if topology.sharp]
         # Each end of a message copies it, which reads and writes every byte.
         self.memory = self._add("memory", hosts, topology.memory / 2) if topology.memory else None
         self.rates = np.concatenate([np.full(kind.count, kind.rate) for kind in self.kinds])
@@ -160,7 +160,7 @@ class Network:
         host, place = np.divmod(rank, self.topology.ranks)
         return host * self.topology.nics + place * self.topology.nics // self.topology.ranks
 
-    def way(self, src: ArrayLike, dst: ArrayLike, far: ArrayLike = False) -> tuple[Ints, NDArray[np.float64]]:
+    def route(self, src: ArrayLike, dst: ArrayLike, far: ArrayLike = False) -> tuple[Ints, NDArray[np.float64]]:
         """Route messages through the network.
 
         Args:
@@ -198,8 +198,10 @@ class Network:
             columns += [self.memory.first + end // topology.ranks for end in (src, dst)]
         return np.stack(columns, axis=1), latency
 
+    way = route
+
     def weights(self, uses: Ints, reduce: ArrayLike) -> NDArray[np.float64]:
-        """Return the load per byte on each resource in `uses`, a result of `way`, of messages that may be reduced."""
+        """Return the load per byte on each resource in `uses`, a result of `route`, of messages that may be reduced."""
         weights = np.ones(uses.shape)
         if self.memory:
             weights[:, -1] += REDUCTION_COPIES * np.logical_and(reduce, uses[:, -1] >= self.memory.first)
@@ -219,7 +221,7 @@ class Network:
 
         The links form one row per message, with -1 for an unused hop.
         """
-        uses, latency = self.way(src, dst)
+        uses, latency = self.route(src, dst)
         return np.concatenate([uses[:, ::2], uses[:, ::-2]], axis=1), latency
 
     def _to_switches(self, src: Ints, dst: Ints) -> tuple[Ints, NDArray[np.float64]]:
@@ -233,20 +235,20 @@ class Network:
         if self.links:
             of_leaf[:size] = self.links[0][1][self.nic_of(np.arange(size))]
             of_leaf[size + self.leaves] = of_leaf[:size]
-        for end, nics, way in ((src, self.nics[0], 0), (dst, self.nics[1], 1)):
+        for end, nics, direction in ((src, self.nics[0], 0), (dst, self.nics[1], 1)):
             is_rank = end < size
             columns.append(np.where(is_rank, nics.first + self.nic_of(np.minimum(end, size - 1)), -1))
             latency += np.where(is_rank, (self.topology.latency - self.topology.overhead) / 2, 0.0)
             if self.links:
                 kinds, _, lanes = self.links[0]
-                climbs = (end >= size) & (end < above) & ((src if way else dst) >= above)
+                climbs = (end >= size) & (end < above) & ((src if direction else dst) >= above)
                 leaf = of_leaf[np.minimum(end, above - 1)]
-                columns.append(np.where(climbs, kinds[way].first + leaf * lanes, -1))
+                columns.append(np.where(climbs, kinds[direction].first + leaf * lanes, -1))
         return np.stack(columns, axis=1), latency
 
     def exchange(self, src: ArrayLike, dst: ArrayLike, nbytes: ArrayLike) -> Exchange:
         """Combine messages that start and end together, as in an all-to-all, into one simulator task."""
-        uses, latency = self.way(src, dst)
+        uses, latency = self.route(src, dst)
         each = np.broadcast_to(np.asarray(nbytes, float)[:, np.newaxis], uses.shape)
         load = np.bincount(uses[uses >= 0], each[uses >= 0], len(self.rates))
         return self.combined(load, float(latency.max(initial=0.0)))

@@ -122,7 +122,7 @@ def step_costs(schedule: Schedule, network: Network, rates: Floats, ranks: Ints 
         if not len(rows):
             continue
         src, dst = (rows.src, rows.dst) if ranks is None else (ranks[rows.src], ranks[rows.dst])
-        uses, latency = network.way(src, dst)
+        uses, latency = network.route(src, dst)
         share = rows.count / schedule.chunks
         links, on_links = _sums(uses, share[:, np.newaxis] * network.weights(uses, rows.reduce), uses >= 0)
         if not rates[links].all():

@@ -188,8 +188,8 @@ class _Scripts:
         Return, for each task added to the graph, the index in `self.tasks` that it came from.
         """
         ranks, amounts, peers, late = (each[sends] for each in columns)
-        ways, latency = self.network.way(ranks, peers)
-        numbers[sends] = work.add("programs", ranks, amounts, ways, latency * late)
+        uses, latency = self.network.route(ranks, peers)
+        numbers[sends] = work.add("programs", ranks, amounts, uses, latency * late)
         return sends
 
     def simulate(self) -> Timeline:
@@ -198,22 +198,22 @@ class _Scripts:
         Raises:
             ScheduleError: On a deadlock. The message names a blocked rank and its operation.
         """
-        from hpcdist.simulate.flow_loops import play as play_flows  # imports Numba, which is slow
+        from hpcdist.simulate.flow_loops import simulate_flows  # imports Numba, which is slow
 
         work, numbers, task_of = self.workload()
-        played = play_flows(work.tasks(), self.network.resources)
-        ends = played.end[numbers]
+        results = simulate_flows(work.tasks(), self.network.resources)
+        ends = results.end[numbers]
         if np.isnan(ends).any():
             rank, index = min(self.tasks[task].ends[0] for task in np.flatnonzero(np.isnan(ends)))
             program = self.programs[rank]
             op = program.operations[index % len(program.operations)]
             raise ScheduleError(f"{program.name}: deadlock; rank {rank} waits to {op.kind.value}, peer {op.peer}.")
-        path = self._critical_path(played, numbers[ends.argmax()] if len(ends) else NONE, task_of)
-        return Timeline(tuple(self._events(played, numbers)), path, float(ends.max(initial=0.0)))
+        path = self._critical_path(results, numbers[ends.argmax()] if len(ends) else NONE, task_of)
+        return Timeline(tuple(self._events(results, numbers)), path, float(ends.max(initial=0.0)))
 
-    def _events(self, played: TaskResults, numbers: Ints) -> Iterator[Event]:
+    def _events(self, results: TaskResults, numbers: Ints) -> Iterator[Event]:
         """Yield the timeline events. A message that waited for an earlier one starts when that one arrives."""
-        starts, ends, causes = (each[numbers].tolist() for each in (played.start, played.end, played.cause))
+        starts, ends, causes = (each[numbers].tolist() for each in (results.start, results.end, results.cause))
         for at, task in enumerate(self.tasks):
             start, is_message = starts[at], task.peer >= 0
             if task.late or not (is_message or ends[at] > start):
@@ -222,12 +222,12 @@ class _Scripts:
                 start = starts[at - 1]
             yield from (self._event(number, start, ends[at]) for number in task.ends)
 
-    def _critical_path(self, played: TaskResults, last: int, task_of: Ints) -> tuple[Event, ...]:
+    def _critical_path(self, results: TaskResults, last: int, task_of: Ints) -> tuple[Event, ...]:
         path = []
         while last != NONE:
-            if played.end[last] > played.start[last]:
-                path.append(self._event(self.tasks[task_of[last]].ends[0], played.start[last], played.end[last]))
-            last = played.cause[last]
+            if results.end[last] > results.start[last]:
+                path.append(self._event(self.tasks[task_of[last]].ends[0], results.start[last], results.end[last]))
+            last = results.cause[last]
         return tuple(path[::-1])
 
     def _event(self, number: Number, start: float, end: float) -> Event:

@@ -134,7 +134,7 @@ class Workload:
         `reduce` also loads the receiver's memory and, if reductions are fused with transfers, its processor.
         """
         network = self.network
-        uses, latency = network.way(src, dst, far)
+        uses, latency = network.route(src, dst, far)
         weights = network.weights(uses, reduce)
         if network.topology.fused and network.topology.reducing and np.any(reduce):
             reduces = np.logical_and(reduce, np.less(dst, network.processors.count))  # switches have no processor
@@ -179,12 +179,12 @@ class Workload:
         Raises:
             ScheduleError: If the workload is empty or a task never ends. The message names the task and the cause.
         """
-        from hpcdist.simulate.flow_loops import play as play_flows  # imports Numba, which is slow
+        from hpcdist.simulate.flow_loops import simulate_flows  # imports Numba, which is slow
 
         if not self.count:
             raise ScheduleError("the workload has no tasks to simulate.")
         tasks = self.tasks()
-        outcome = Outcome(self, tasks, play_flows(tasks, self.network.resources))
+        outcome = Outcome(self, tasks, simulate_flows(tasks, self.network.resources))
         stuck = np.flatnonzero(np.isnan(outcome.played.end))
         if len(stuck):
             began = stuck[~np.isnan(outcome.played.start[stuck]) & (tasks.lock[stuck] == 0)]

@@ -35,7 +35,7 @@ class Members(ABC):
         any_oversubscribed: Whether those of any node do.
         sent_at_once: The eager limit of messages between nodes, if it is known.
         on_free: Functions that higher layers register to release their state when the group is freed.
-        home: The `SharedMemoryPool`, created on first use.
+        shared_pool: The `SharedMemoryPool`, created on first use.
     """
 
     rank: int
@@ -47,7 +47,8 @@ class Members(ABC):
     any_oversubscribed: bool
     sent_at_once: int | None = None
     on_free: list[Callable[[], object]]
-    home: Any = None
+    shared_pool: Any = None
+    home = property(lambda self: self.shared_pool)
     has_messages = False
 
     @abstractmethod
@@ -88,8 +89,8 @@ class Members(ABC):
         """Release everything that is built on the group, without waiting for other ranks."""
         while self.on_free:
             self.on_free.pop()()
-        if self.home is not None:
-            self.home.free()
+        if self.shared_pool is not None:
+            self.shared_pool.free()
 
     # --- what an engine needs for messages ---
 

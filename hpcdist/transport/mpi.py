@@ -68,7 +68,8 @@ class MpiTransport(Members):
         )
         raise_together(problems)
         OUT_OF_BAND.meet(peers)
-        OUT_OF_BAND.tolerates_failures = survives() or "HPCDIST_STAND_IN" in os.environ  # see `mpi.supervisor`
+        # Not `supervisor.is_supervised`: importing that module is slow, and registers MPI_Finalize at exit.
+        OUT_OF_BAND.tolerates_failures = survives() or "HPCDIST_STAND_IN" in os.environ
         self.sent_at_once = eager_limit(limits) if self.node.size < self.size else None
         self.any_oversubscribed = any(oversubscribed)
         self.domains, nics, parts = zip(*places, strict=True)
@@ -208,8 +209,8 @@ class MpiTransport(Members):
         self.dropped -= by_all
         self.exported = {tag: arrays for tag, arrays in self.exported.items() if tag not in by_all}
         self.free_tags[:0] = sorted(by_all)  # insert at the front: `coming_tag` may already be reserved
-        if self.home is not None:
-            self.home.forget_bounce_buffers(by_all)
+        if self.shared_pool is not None:
+            self.shared_pool.forget_bounce_buffers(by_all)
 
     def answering(self, tag: int) -> int:
         """Return the tag for acknowledgements of the messages with `tag`."""

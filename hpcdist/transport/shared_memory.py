@@ -187,9 +187,9 @@ _POOLS: set[SharedMemoryPool] = set()  # of the communicators that have not been
 
 def pool_of(transport: Members) -> SharedMemoryPool:
     """Return the shared-memory pool of a transport, creating it on first use. The first call is collective."""
-    if transport.home is None:
-        transport.home = SharedMemoryPool(transport)
-    return transport.home
+    if transport.shared_pool is None:
+        transport.shared_pool = SharedMemoryPool(transport)
+    return transport.shared_pool
 
 
 def memory_of(array: Any) -> Memory | None:

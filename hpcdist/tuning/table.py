@@ -316,9 +316,9 @@ def _located(rule: Rule, directory: Path) -> Rule:
     """Return `rule` with absolute paths for the files that are in `directory` and not in the working directory."""
 
     def locate(bracket: Bracket) -> Bracket:
-        beside = custom.absolute(bracket.algorithm, directory)
-        is_beside = not custom.is_defined(bracket.algorithm) and custom.is_defined(beside)
-        return msgspec.structs.replace(bracket, algorithm=beside) if is_beside else bracket
+        next_to_table = custom.absolute(bracket.algorithm, directory)
+        is_only_there = not custom.is_defined(bracket.algorithm) and custom.is_defined(next_to_table)
+        return msgspec.structs.replace(bracket, algorithm=next_to_table) if is_only_there else bracket
 
     return msgspec.structs.replace(rule, choose=tuple(map(locate, rule.choose)))
 

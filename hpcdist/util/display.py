@@ -28,7 +28,7 @@ class Progress:
         self.rank, self.weights = rank, weights
         self.before, self.after = ("\r\x1b[K", "") if direct else ("", "\n")
         self.every = 0.0 if direct or behind else EVERY
-        self.start = self.said = monotonic()
+        self.start = self.last_report = monotonic()
 
     def __enter__(self) -> Progress:
         return self
@@ -40,8 +40,8 @@ class Progress:
     def show(self, number: int, what: str) -> None:
         """Show that the benchmark is starting measurement `number` (counted from 0), described by `what`."""
         now = monotonic()
-        if now - self.said >= self.every:
-            self.said = now
+        if now - self.last_report >= self.every:
+            self.last_report = now
             self._write(f"[{number + 1}/{len(self.weights)}] {what}, {self._times(number, now - self.start)}")
 
     def _times(self, number: int, seconds: float) -> str:

@@ -14,7 +14,7 @@ from gpus import cupy
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.collectives import facts
+from hpcdist.collectives import call_info
 from hpcdist.collectives.plan import Collective
 from hpcdist.device import cuda_aware, paths
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
@@ -184,7 +184,7 @@ def test_first_call_may_be_on_device_memory_across_unequal_nodes(comm, monkeypat
 @cuda_emulation.only
 @pytest.mark.mpi(min_size=2)
 def test_ranks_that_share_a_gpu_while_others_are_idle_get_one_warning(comm, caplog):
-    facts._warn_once.cache_clear()
+    call_info._warn_once.cache_clear()
     with caplog.at_level(logging.WARNING), cupy.cuda.Device(0):
         for count in (1, 2):
             hpcdist.bcast(comm, cupy.zeros(count))

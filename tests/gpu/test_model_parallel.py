@@ -7,7 +7,7 @@ import pytest
 from cuda_emulation import counting
 from mpi4py import MPI
 
-from hpcdist.collectives.facts import gpu_for_messages
+from hpcdist.collectives.call_info import gpu_for_messages
 from hpcdist.device.paths import AWARE
 from hpcdist.parallel.experts import Dispatcher
 from hpcdist.transport.mailbox import Mailbox

@@ -159,7 +159,7 @@ def test_plans_started_in_different_orders_do_not_interfere(comm):
 def test_blocking_calls_of_all_sizes_share_one_bounce_buffer(comm):
     luck, late = random.Random(0), random.Random(RANK)
     hpcdist.allreduce(comm, np.zeros(BANK_NBYTES))
-    allocations = len(transport_of(comm).home.allocations)
+    allocations = len(transport_of(comm).shared_pool.allocations)
     for _ in range(150):
         count, op = luck.choice([1, 500, 5000, 40_000, 150_000]), luck.choice(["sum", "max"])
         values = distinct(SIZE, count, "int64") + luck.randrange(1000)
@@ -168,7 +168,7 @@ def test_blocking_calls_of_all_sizes_share_one_bounce_buffer(comm):
             time.sleep(late.random() * 0.003)
         hpcdist.allreduce(comm, buffer, op)
         np.testing.assert_array_equal(buffer, binary(op).reduce(values, axis=0))
-    assert len(transport_of(comm).home.allocations) == allocations
+    assert len(transport_of(comm).shared_pool.allocations) == allocations
 
 
 def test_larger_call_does_not_invalidate_the_bounce_buffer_of_smaller_calls(comm):
@@ -185,7 +185,7 @@ def test_larger_call_does_not_invalidate_the_bounce_buffer_of_smaller_calls(comm
 
 def test_bounce_buffer_of_a_closed_plan_is_reused(comm):
     hpcdist.plan(comm, np.zeros(BANK_NBYTES)).close()
-    allocations = len(transport_of(comm).home.allocations)
+    allocations = len(transport_of(comm).shared_pool.allocations)
     for count in (10, 5000, 100_000, 10):
         values = distinct(SIZE, count, "int64")
         buffer = values[RANK].copy()
@@ -193,7 +193,7 @@ def test_bounce_buffer_of_a_closed_plan_is_reused(comm):
         plan()
         np.testing.assert_array_equal(buffer, values.sum(axis=0))
         plan.close()
-    assert len(transport_of(comm).home.allocations) == allocations
+    assert len(transport_of(comm).shared_pool.allocations) == allocations
 
 
 # --- when bounce buffers are selected ---
@@ -206,7 +206,7 @@ def test_release_frees_the_bounce_buffers_of_closed_plans(comm):
     for plan in plans:
         plan.close()
     assert hpcdist.release(comm) >= 3 * BANK_NBYTES
-    assert len(transport_of(comm).home.allocations) == 0
+    assert len(transport_of(comm).shared_pool.allocations) == 0
     hpcdist.allreduce(comm, np.zeros(5000))
 
 

@@ -100,7 +100,7 @@ def test_unreferenced_plans_release_their_tags_and_memory():
     hpcdist.release(comm)
     assert transport.dropped == set()
     assert len(transport.free_tags) <= 4
-    assert transport.home.allocations == []
+    assert transport.shared_pool.allocations == []
     comm.Free()
 
 

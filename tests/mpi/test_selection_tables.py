@@ -14,8 +14,8 @@ from hpcdist.algorithms.custom import ALLOW_CODE
 from hpcdist.collectives import library, library_limits
 from hpcdist.collectives.arguments import Arguments, validated
 from hpcdist.collectives.blocking import calls_of
+from hpcdist.collectives.call_info import FAULT_TOLERANT_JOB, CallInfo
 from hpcdist.collectives.decide import decide
-from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, Facts
 from hpcdist.collectives.signature import Signature
 from hpcdist.device.paths import PathSupport
 from hpcdist.errors import AgreedError, ArgumentError
@@ -148,16 +148,16 @@ def test_what_the_library_cannot_run_is_chosen_as_without_a_table(arguments, sit
     where = ("cuda", "staged") if "memory" in arguments else ()
     selection = Selection((Rule(2, 2, "float32", (Bracket(None, "mpi"),), *where),))
     signature = replace(Signature("allreduce", 8, "float32", "sum", "auto"), **arguments)
-    facts = replace(Facts(signature, (0, 1), (0, 1), not_in_place="no", not_bounced="no"), **situation)
-    decision = decide(facts, selection)
-    assert decision.signature == decide(facts, None).signature
+    info = replace(CallInfo(signature, (0, 1), (0, 1), not_in_place="no", not_bounced="no"), **situation)
+    decision = decide(info, selection)
+    assert decision.signature == decide(info, None).signature
     assert reason in decision.why
 
 
 def test_a_rule_for_shared_memory_gives_way_if_there_is_none():
     selection = Selection((Rule(2, 1, "float32", (Bracket(None, "shared"),), collective="bcast"),))
-    facts = Facts(Signature("bcast", 8, "float32", "sum", "auto"), (0, 0), (0, 0), not_bounced="it is full")
-    assert decide(facts, selection).signature == decide(facts, None).signature
+    info = CallInfo(Signature("bcast", 8, "float32", "sum", "auto"), (0, 0), (0, 0), not_bounced="it is full")
+    assert decide(info, selection).signature == decide(info, None).signature
 
 
 @pytest.mark.parametrize("is_plan", [True, False], ids=["plan", "blocking"])

@@ -68,7 +68,7 @@ def same_everywhere(array, comm):
 
 def left(comm):
     """Return the number of live shared-memory allocations of `comm`."""
-    return len(transport_of(comm).home.allocations)
+    return len(transport_of(comm).shared_pool.allocations)
 
 
 # --- results ---
@@ -500,10 +500,10 @@ def test_arrays_of_blocking_calls_are_freed_with_the_communicator(waiting, algor
     array = hpcdist.empty(1000, "float64", comm)
     array[:] = RANK
     hpcdist.allreduce(comm, array, algorithm=algorithm)
-    home = transport_of(comm).home
+    shared_pool = transport_of(comm).shared_pool
     del array
     comm.Free()
-    assert home.allocations == []
+    assert shared_pool.allocations == []
 
 
 @pytest.mark.sampled
@@ -525,12 +525,12 @@ def test_freeing_a_communicator_releases_all_its_resources(waiting, kind):
             kept += [plan] if kind == "kept plan" else []
             del plan
         del y
-        home = transport.home
+        shared_pool = transport.shared_pool
         comm.Free()
         assert transport.freed
         assert not any(plan.bound.requests for plan in kept)
         assert not transport.on_free
-        assert home is None or home.allocations == []
+        assert shared_pool is None or shared_pool.allocations == []
 
 
 def test_running_plan_cannot_be_closed(comm):

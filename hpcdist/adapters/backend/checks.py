@@ -13,7 +13,7 @@ from hpcdist.kernels.reduce import ops_for
 
 _NAMES = {"SUM": "sum", "AVG": "avg", "PRODUCT": "prod", "MIN": "min", "MAX": "max"}
 _NAMES |= {"BAND": "band", "BOR": "bor", "BXOR": "bxor"}
-_OPERATORS = {int(getattr(ReduceOp, theirs)): ours for theirs, ours in _NAMES.items()}
+_OPERATORS = {int(getattr(ReduceOp, torch_name)): op for torch_name, op in _NAMES.items()}
 
 
 def single(tensors: Sequence[Tensor] | Tensor, allow_sparse: bool = False) -> Tensor:

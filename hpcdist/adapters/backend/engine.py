@@ -81,7 +81,7 @@ class Engine(Generic[L]):
         self.link, self.timeout, self.queued, self._has_thread = link, timeout, 0, has_thread
         self.collectives = TensorCollectives(link, algorithm)
         self._queue: deque[Job] = deque()
-        self._turn = threading.RLock()  # held by the thread that runs a collective, or the callbacks of one
+        self._run_lock = threading.RLock()  # held by the thread that runs a collective, or the callbacks of one
         self._wake: SimpleQueue[bool] = SimpleQueue()
         self._worker: threading.Thread | None = None
         self._completing: tuple[int, Job] | None = None  # the thread that runs a job's callbacks, and that job
@@ -100,7 +100,7 @@ class Engine(Generic[L]):
         Raises:
             DistBackendError: If the ranks' calls differ, the timeout passes, or the group is closed or broken.
         """
-        with self._turn:
+        with self._run_lock:
             if self._queue:
                 self._run_queue(self._completing[1].horizon if self._completing else self.queued)
             return self._execute(action, timeout or self.timeout)
@@ -128,16 +128,16 @@ class Engine(Generic[L]):
 
     def help_with(self, job: Job) -> None:
         """Run the queue up to `job` in this thread, unless another thread is running it."""
-        if self._turn.acquire(blocking=False):
+        if self._run_lock.acquire(blocking=False):
             try:
                 self._run_queue(job.number)
             finally:
-                self._turn.release()
+                self._run_lock.release()
 
     def _work(self) -> None:
         while self._wake.get():
             if self._queue:
-                with self._turn:
+                with self._run_lock:
                     self._run_queue(self.queued)
 
     def _run_queue(self, last: int) -> None:
@@ -199,7 +199,7 @@ class Engine(Generic[L]):
         """Finish the queued collectives and leave the group. They are abandoned if an exception is propagating."""
         if sys.exception() and (self._queue or self._is_executing):
             self.fail(RuntimeError("the process group was destroyed while collectives were pending"))
-        with self._turn:
+        with self._run_lock:
             if self._is_closed:
                 return
             self._run_queue(self.queued)

@@ -29,7 +29,7 @@ from hpcdist.adapters.backend.messages import Message, Messages
 from hpcdist.adapters.backend.waiting import FOREGROUND, LONGEST_NAP, Wait
 from hpcdist.collectives.arguments import Arguments
 from hpcdist.collectives.blocking import calls_of
-from hpcdist.collectives.facts import Table
+from hpcdist.collectives.call_info import Table
 from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.transport.mpi import transport_of
 

@@ -290,7 +290,9 @@ def check_program(
 def check_host_programs(schedule: Schedule, topology: Sequence[int]) -> int:
     """Check an all-reduce in each way that host arrays can run it, and return the number of interleavings checked."""
     uses_memory = schedule.name.partition(":")[0] in (SHARED, TWO_SHOT, "one_shot")
-    ways = [(mode, in_place) for mode in (MESSAGES, *[BOUNCED, ZERO_COPY] * uses_memory) for in_place in (False, True)]
-    for seed, (mode, in_place) in enumerate(ways):
+    variants = [
+        (mode, in_place) for mode in (MESSAGES, *[BOUNCED, ZERO_COPY] * uses_memory) for in_place in (False, True)
+    ]
+    for seed, (mode, in_place) in enumerate(variants):
         check_program(schedule, topology, mode, 2 * schedule.size + 1, seed, seed % 4 in (1, 2), in_place)
-    return len(ways)
+    return len(variants)

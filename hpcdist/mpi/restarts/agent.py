@@ -82,7 +82,7 @@ class Agent:
         self.reports.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
         self.reports.bind(f"\0{name}")
 
-    def _turn_to(self, attempt: int) -> None:
+    def _switch_to(self, attempt: int) -> None:
         if attempt > self._status.attempt:
             self._status, self._ranks, self._signalled = Status(attempt), {}, set()
 
@@ -95,7 +95,7 @@ class Agent:
                     self._note(*json.loads(data))
 
     def _note(self, attempt: int, rank: int, kind: str, value: int) -> None:
-        self._turn_to(attempt)
+        self._switch_to(attempt)
         if attempt < (status := self._status).attempt:
             return
         if kind == STARTED:
@@ -110,7 +110,7 @@ class Agent:
 
     def answer(self, request: Request) -> Status:
         """Carry out a request, and return the status."""
-        self._turn_to(request.attempt)
+        self._switch_to(request.attempt)
         status, last_over = self._status, request.attempt - (not request.is_over)
         status.request, status.remaining = request.number, 0
         if last_over > self._killed_until:

@@ -1,10 +1,10 @@
-"""Algorithm selection as a pure function of the gathered facts, tested without communication."""
+"""Algorithm selection as a pure function of the gathered information, tested without communication."""
 
 import pytest
 
 from hpcdist.algorithms import MULTI_NIC
+from hpcdist.collectives.call_info import NO_FLAGS, NO_NEIGHBORS, OTHER_NODES, CallInfo
 from hpcdist.collectives.decide import decide
-from hpcdist.collectives.facts import NO_FLAGS, NO_NEIGHBORS, OTHER_NODES, Facts
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.signature import Signature
 from hpcdist.device import paths
@@ -22,31 +22,31 @@ PLACES = "the ranks' result buffers come from different hpcdist.empty calls"
 RING = Selection([Rule(4, 1, "float32", [Bracket(None, "ring", 1 << 16)])])
 
 
-def facts(algorithm="auto", nbytes=1 << 20, hosts=ONE, **known):
+def call_info(algorithm="auto", nbytes=1 << 20, hosts=ONE, **known):
     signature = Signature("allreduce", nbytes // 4, "float32", "sum", algorithm)
     usual = {"compiled": True, "not_in_place": NO_SHARED_BUFFERS, "not_bounced": None}
-    return Facts(signature, hosts, hosts, **usual | known)
+    return CallInfo(signature, hosts, hosts, **usual | known)
 
 
 @pytest.mark.parametrize(
     ("known", "algorithm", "bounced"),
     [
-        (facts(), "shared", True),
-        (facts(nbytes=8), "shared", True),
-        (facts(not_bounced=NO_FLAGS, compiled=False), "binary_blocks", False),
-        (facts(not_in_place=None), "shared", False),
-        (facts(not_in_place=None, nbytes=4096), "shared", True),
-        (facts(not_in_place=None, nbytes=4100), "shared", False),
-        (facts(not_in_place=None, not_bounced=NO_FLAGS, compiled=False), "shared", False),
-        (facts(not_in_place=PLACES), "shared", True),
-        (facts("ring"), "ring", False),
-        (facts("ring", not_in_place=None), "ring", False),
-        (facts("shared"), "shared", True),
-        (facts("shared:ring", hosts=TWO, not_in_place=None), "shared:ring", False),
-        (facts("shared:ring", hosts=TWO), "shared:ring", True),
-        (facts(hosts=TWO), "shared:halving_doubling", True),
-        (facts(hosts=TWO, not_in_place=None), "shared:halving_doubling", False),
-        (facts(hosts=(0, 1, 2, 3), not_bounced=NO_NEIGHBORS), "binary_blocks", False),
+        (call_info(), "shared", True),
+        (call_info(nbytes=8), "shared", True),
+        (call_info(not_bounced=NO_FLAGS, compiled=False), "binary_blocks", False),
+        (call_info(not_in_place=None), "shared", False),
+        (call_info(not_in_place=None, nbytes=4096), "shared", True),
+        (call_info(not_in_place=None, nbytes=4100), "shared", False),
+        (call_info(not_in_place=None, not_bounced=NO_FLAGS, compiled=False), "shared", False),
+        (call_info(not_in_place=PLACES), "shared", True),
+        (call_info("ring"), "ring", False),
+        (call_info("ring", not_in_place=None), "ring", False),
+        (call_info("shared"), "shared", True),
+        (call_info("shared:ring", hosts=TWO, not_in_place=None), "shared:ring", False),
+        (call_info("shared:ring", hosts=TWO), "shared:ring", True),
+        (call_info(hosts=TWO), "shared:halving_doubling", True),
+        (call_info(hosts=TWO, not_in_place=None), "shared:halving_doubling", False),
+        (call_info(hosts=(0, 1, 2, 3), not_bounced=NO_NEIGHBORS), "binary_blocks", False),
     ],
 )
 def test_choice_of_algorithm_and_bounce_buffers(known, algorithm, bounced):
@@ -56,14 +56,14 @@ def test_choice_of_algorithm_and_bounce_buffers(known, algorithm, bounced):
 
 
 def test_small_shared_arrays_use_messages_without_compiled_polling():
-    known = facts(nbytes=512, not_in_place=None, not_bounced=NO_FLAGS, compiled=False)
+    known = call_info(nbytes=512, not_in_place=None, not_bounced=NO_FLAGS, compiled=False)
     decision = decide(known, None)
     assert decision.signature.algorithm != "shared"
     assert "messages are faster" in decision.why
 
 
 def test_bounce_buffers_on_several_nodes_follow_the_levels():
-    decision = decide(facts("shared:tree", hosts=TWO), None)
+    decision = decide(call_info("shared:tree", hosts=TWO), None)
     assert decision.by_levels.schedule.name == "multilevel:2+tree"
     assert not decision.is_direct
 
@@ -72,25 +72,25 @@ def test_multi_nic_algorithms_are_considered_if_nodes_have_several():
     hosts = tuple(rank // 4 for rank in range(12))
     model = Model(alpha=1e-6, node_alpha=1e-7, node_beta=1e-11)
     for nics, is_used in ((1, False), (4, True)):
-        known = facts(nbytes=1 << 28, hosts=hosts, not_bounced=NO_FLAGS, nics=nics)
+        known = call_info(nbytes=1 << 28, hosts=hosts, not_bounced=NO_FLAGS, nics=nics)
         name = decide(known, Selection([], model=model)).signature.algorithm
         assert (name.partition(":")[0] in MULTI_NIC) == is_used
 
 
 def test_selection_table_takes_precedence_over_bounce_buffers():
-    decision = decide(facts(), RING)
+    decision = decide(call_info(), RING)
     assert (decision.signature.algorithm, decision.segment_nbytes, decision.bounced) == ("ring", 1 << 16, False)
 
 
 @pytest.mark.parametrize(
     ("known", "why"),
     [
-        (facts("shared", not_bounced=NO_FLAGS, compiled=False), "compiled code on all ranks"),
+        (call_info("shared", not_bounced=NO_FLAGS, compiled=False), "compiled code on all ranks"),
         (
-            facts("shared", hosts=TWO, not_bounced=OTHER_NODES),
+            call_info("shared", hosts=TWO, not_bounced=OTHER_NODES),
             "no rank's result buffer was allocated with hpcdist.empty",
         ),
-        (facts("shared", hosts=TWO, not_in_place=PLACES, not_bounced=OTHER_NODES), "different hpcdist.empty calls"),
+        (call_info("shared", hosts=TWO, not_in_place=PLACES, not_bounced=OTHER_NODES), "different hpcdist.empty calls"),
     ],
 )
 def test_unavailable_requested_algorithm_is_rejected(known, why):
@@ -107,12 +107,12 @@ def test_unavailable_requested_algorithm_is_rejected(known, why):
     ],
 )
 def test_device_path_affects_the_algorithm(device, path, algorithm):
-    decision = decide(facts(device=device), None)
+    decision = decide(call_info(device=device), None)
     assert (decision.path, decision.signature.algorithm, decision.bounced) == (path, algorithm, False)
 
 
 def test_decision_includes_its_reason():
-    decision = decide(facts(not_in_place=PLACES), None)
+    decision = decide(call_info(not_in_place=PLACES), None)
     assert "zero-copy is unavailable" in decision.why
     assert "bounce buffers" in decision.why
 
@@ -121,7 +121,7 @@ def test_decision_includes_its_reason():
 def test_all_gpus_of_two_nodes_send_equal_shares_between_them(is_aware):
     hosts, nbytes = (0, 0, 0, 0, 1, 1, 1, 1), 64 << 20
     device = paths.PathSupport(2, None, None, is_aware, "a probe", is_tested=True)
-    decision = decide(facts(nbytes=nbytes, hosts=hosts, device=device, nics=0), None)
+    decision = decide(call_info(nbytes=nbytes, hosts=hosts, device=device, nics=0), None)
     schedule = chosen_schedule(decision)
     for rank, node in enumerate(hosts):
         inside = reach(schedule, range(4 * node, 4 * node + 4))

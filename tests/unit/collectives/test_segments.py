@@ -3,8 +3,8 @@
 import pytest
 from mpi4py import MPI
 
+from hpcdist.collectives.call_info import CallInfo
 from hpcdist.collectives.decide import LARGEST_MESSAGE, SEGMENTS, _segments
-from hpcdist.collectives.facts import Facts
 from hpcdist.collectives.signature import Signature
 from hpcdist.device.paths import AWARE, HOST, PEER, STAGED
 from hpcdist.schedule.lower import MAX_EAGER_BUFFER
@@ -17,7 +17,7 @@ ONE, TWO = (0, 0, 0), (0, 0, 1)
 def chosen(topology=TWO, path=HOST, nbytes=MIB, asked=None, sent_at_once=60 * KIB):
     """Return the (inter-node, intra-node) segment sizes for this configuration."""
     signature = Signature("allreduce", nbytes // 4, "float32", "sum", "ring")
-    return _segments(Facts(signature, topology, topology, sent_at_once), path, asked)
+    return _segments(CallInfo(signature, topology, topology, sent_at_once), path, asked)
 
 
 @pytest.mark.parametrize("path", [HOST, STAGED, AWARE, PEER])

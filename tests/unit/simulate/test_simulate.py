@@ -42,7 +42,7 @@ def sent(network, src, dst, nbytes):
 
 def fair(network, src, dst):
     """Compute max-min fair rates by definition: all rates rise together until a resource is full."""
-    uses, _ = network.way(src, dst)
+    uses, _ = network.route(src, dst)
     room, rates, rising = network.rates.copy(), np.zeros(len(uses)), np.ones(len(uses), bool)
     while rising.any():
         load = np.bincount(uses[rising][uses[rising] >= 0], minlength=len(room))
