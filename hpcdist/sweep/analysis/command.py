@@ -15,10 +15,9 @@ from hpcdist.simulate import libraries, nccl, topology_file
 from hpcdist.simulate.topology import PRESETS
 from hpcdist.sweep import logs
 from hpcdist.sweep.analysis import report
-from hpcdist.sweep.analysis.cross_check import cross_checked
 from hpcdist.sweep.analysis.fit import fitted_topology
 from hpcdist.sweep.analysis.machine import Given
-from hpcdist.sweep.analysis.verdict import NORMAL, NOT_NORMAL, UNDECIDED, Analysis, judge
+from hpcdist.sweep.analysis.verdict import NORMAL, NOT_NORMAL, UNDECIDED, Analysis, cross_checked, judge
 from hpcdist.sweep.hosts import saved
 from hpcdist.sweep.logs.sweeps import summarized
 from hpcdist.util import atomic_files

@@ -1,7 +1,8 @@
-"""Decide whether the times in one table of a benchmark log are normal for its machine."""
+"""Decide whether the times in the tables of a benchmark log are normal for its machine."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import median
@@ -15,6 +16,7 @@ from hpcdist.sweep.analysis import designs, evidence
 from hpcdist.sweep.analysis.causes import Fault, matching_faults
 from hpcdist.sweep.analysis.machine import Given, Machine, NoModelError, UndecidedError, machine_of
 from hpcdist.sweep.logs.curve import Curve
+from hpcdist.sweep.record import grouped
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import format_bytes
 
@@ -27,6 +29,8 @@ SAME_RATE = 1.15  # a table has the rate of another algorithm or design if their
 MOST_WARNINGS = 2
 NOTABLE_LATENCY = 1.5
 CLIFF = 4.0  # a size is an outlier if a larger one is this many times faster
+TOO_FAST = 0.8  # a table that takes less than this share of the time that a fault allows rules the fault out
+MOST_WITNESSES = 16  # tables that are simulated with each fault
 _UNKNOWN = "no common fault gives this rate; a single slow host or link limits all ranks, so test smaller sets of hosts"
 
 
@@ -245,3 +249,40 @@ def _outliers(found: Analysis) -> None:
             "the library chooses a poor algorithm or protocol at that size, or the run was disturbed; repeat it, and "
             "tune the library if it persists",
         )
+
+
+def cross_checked(found: Sequence[Analysis]) -> list[Analysis]:
+    """Return the analyses of a log without the causes that another table of the same hosts rules out.
+
+    A fault of the hardware slows down every test that uses it.
+    """
+    modelled = ((each, each.machine) for each in found if each.machine and each.expected)
+    for job in grouped(
+        modelled, lambda pair: (pair[0].curve.host_names, pair[0].curve.nccl, pair[1].topology)
+    ).values():
+        tables = [each for each, _ in job]
+        fastest = sorted(tables, key=lambda each: each.curve.points[-1].seconds / max(each.expected[-1].seconds, 1e-12))
+        for each in tables:
+            _remove_causes(each, [other for other in fastest[:MOST_WITNESSES] if other is not each])
+    return list(found)
+
+
+def _remove_causes(found: Analysis, others: Sequence[Analysis]) -> None:
+    witness = None
+    for fault in tuple(found.faults):
+        if other := next((other for other in others if _is_too_fast(other, fault)), None):
+            found.faults.remove(fault)
+            found.causes.remove(str(fault))
+            witness = witness or other.curve
+            found.remarks.append(f"the table at line {other.curve.line} is too fast for {fault.rate_of}")
+    if witness and not found.faults:
+        found.causes.append(
+            f"the same hosts are faster in the {witness.collective} at line {witness.line}, so suspect this test's "
+            "settings, congestion between switches, or a disturbance; repeat it"
+        )
+
+
+def _is_too_fast(other: Analysis, fault: Fault) -> bool:
+    largest = replace(other.curve, points=other.curve.points[-1:])
+    allowed = other.machine.expect(largest, fault.topology)[0].seconds if other.machine else 0.0
+    return largest.points[0].seconds < TOO_FAST * allowed

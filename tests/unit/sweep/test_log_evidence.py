@@ -6,9 +6,8 @@ import pytest
 from benchmark_logs import OSU, SIZES, nccl_log
 
 from hpcdist.sweep import logs
-from hpcdist.sweep.analysis.cross_check import cross_checked
 from hpcdist.sweep.analysis.machine import Given
-from hpcdist.sweep.analysis.verdict import NORMAL, NOT_NORMAL, UNDECIDED, judge
+from hpcdist.sweep.analysis.verdict import NORMAL, NOT_NORMAL, UNDECIDED, cross_checked, judge
 
 A100 = "NVIDIA A100-SXM4-80GB"
 FOUR_NICS = {"nics": 4, "nic_gbit": 200}
