@@ -114,6 +114,8 @@ class Hosts:
         hydra = [str(peer.python.with_name("mpiexec.hydra")), launcher, "ssh", agent, str(self.agent)]
         placed = [*hydra, "-hosts", used, "-ppn", str(self._per_host(count)), "-n", str(count)]
         variables = {**OVERSUBSCRIBED_VARIABLES[peer.name], **TCP[peer.name], "OMP_NUM_THREADS": "1"}
+        if peer.name == INTEL:  # its libfabric finds the TCP provider only through this variable
+            variables["FI_PROVIDER_PATH"] = str(peer.python.parents[1] / "lib" / "libfabric")
         return [Process([*cluster, "exec", "--name", self.cluster, "--", *placed, *command], variables)]
 
     def gloo(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:

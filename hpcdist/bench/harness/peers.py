@@ -18,10 +18,11 @@ NAMES = (*MPIS, GLOO)
 OLD, NEW = "old", "new"  # hpcdist at two commits, both on the current environment's MPI
 
 ASK_MPI = """
-import importlib.metadata, json, mpi4py
+import importlib.metadata, json, hpcdist, mpi4py
 mpi4py.rc.initialize = False
 from mpi4py import MPI
-versions = {name: importlib.metadata.version(name) for name in ("mpi4py", "numpy", "hpcdist")}
+versions = {name: importlib.metadata.version(name) for name in ("mpi4py", "numpy")}
+versions["hpcdist"] = hpcdist.__version__  # the metadata of an editable installation can be out of date
 library = " ".join(MPI.Get_library_version().replace("\\0", "").splitlines()[0].split(",")[0].split())
 print(json.dumps({"library": library, **versions}))
 """

@@ -469,6 +469,7 @@ def test_hydra_launches_through_an_agent_and_gloo_launches_on_each_host():
     assert process.variables["UCX_TLS"] == "tcp,self"
     (process,) = hosts.ranks(Peer(INTEL, Path("/i/bin/python"), ""), 2, ["-m", "program"])
     assert "-bootstrap ssh -bootstrap-exec /agent" in " ".join(process.argv)
+    assert process.variables["FI_PROVIDER_PATH"] == "/i/lib/libfabric"
     processes = hosts.gloo(Peer(GLOO, Path("/t/bin/python"), ""), 3, ["program"])
     assert [process.variables["RANK"] for process in processes] == ["0", "1", "2"]
     assert {process.variables["MASTER_ADDR"] for process in processes} == {"10.77.1.1"}
