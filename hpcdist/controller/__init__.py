@@ -8,7 +8,7 @@ programs asynchronously.
 - `remote` is the client in another process, `sessions` serves it, and `channel` connects the two.
 - `trace` turns a Python function into a dataflow graph, `trace_cache` keys it, and `shipping` packs its functions.
 - `definitions` notices when the user has changed a function or variable that a cached trace depends on.
-- `advice` words the errors of shape inference, and `call_sites` records where the client called a function.
+- `call_sites` records where the client called a function.
 - `scheduler` orders the computations of all clients on each island (gang scheduling).
 - `dispatch` submits runs and waits for them, `slot_queue` releases them, and `fan_out` relays commands within islands.
 - `host` and `host_program` execute the programs on a host.

@@ -7,6 +7,7 @@ independent of the number of devices.
 from __future__ import annotations
 
 import sys
+import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -17,7 +18,7 @@ from weakref import WeakValueDictionary
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.controller import advice
+from hpcdist.controller.call_sites import PACKAGE_FOLDER
 from hpcdist.controller.resources import Slice
 from hpcdist.device import accelerator_of, current_gpu
 from hpcdist.errors import ArgumentError
@@ -28,6 +29,7 @@ SHORT = 1 << 16  # all-reduces of up to this many bytes are latency-bound and us
 ARRAY = ...  # placeholder for an array in recorded arguments and return values
 
 # --- array specs and nested containers ---
+_LIKE = "supply a function for shape inference with @sharded(like=...)."
 
 
 @dataclass(frozen=True, eq=False)
@@ -255,7 +257,7 @@ class Kernel:
         known = slice(0 if self.function.sized else 1, None)
         for result, fill in zip(made, fills, strict=True):
             if result.shape[known] != fill.shape[known] or result.dtype != fill.dtype:
-                raise ValueError(advice.unexpected_output(result, fill, self.function.summed))
+                raise ValueError(_unexpected_output(result, fill, self.function.summed))
         return made
 
     def __call__(self, *arrays: NDArray) -> None:
@@ -427,7 +429,7 @@ def _results(
             with np.errstate(all="ignore"):
                 return mapped(_with_rows, _call_on_zeros(kernel, zeros))
         except Exception as error:
-            raise ArgumentError(advice.failed_on_zeros(function.name, zeros, error)) from error
+            raise ArgumentError(_failed_on_zeros(function.name, zeros, error)) from error
 
     function, dtypes = kernel.function, [form.dtype for form in reads]
     shapes = [tuple((form.layout.rows(device), *form.row) for form in reads) for device in devices]
@@ -461,3 +463,32 @@ def _form(kernel: Kernel, parts: Sequence[NDArray], devices: Sequence[int], repl
     form = Form(Layout.summands(len(first), devices), first.shape[1:], first.dtype)
     rows = {device: len(part) for device, part in zip(devices, parts, strict=True)}
     return form if summed else with_rows(form, replicated, rows)
+
+
+def _failed_on_zeros(name: str, inputs: Sequence[Any], error: Exception) -> str:
+    """Return the message for a function that raised `error` when it was called on zeros of the shapes of `inputs`."""
+    frames = [
+        each for each in traceback.extract_tb(error.__traceback__) if not each.filename.startswith(PACKAGE_FOLDER)
+    ]
+    where = "".join(traceback.format_list(frames[:1]))
+    given = ", ".join(map(_described, inputs))
+    message = f"{name} was called with zeros to infer its output shapes, and failed for {given}: {error!r}."
+    if isinstance(error, ImportError):
+        message += f" If the module is installed only on the hosts, {_LIKE}"
+    elif "cupy" in f"{error} {[each.filename for each in frames]}".lower():
+        message += f" If the function needs CuPy arrays, {_LIKE}"
+    elif not isinstance(error, (NameError, AttributeError, TypeError)):  # no values could cause these
+        message += f" If the function works on your data, {_LIKE}"
+    return f"{message}\n{where}".rstrip()
+
+
+def _unexpected_output(found: Any, traced: Any, summed: bool) -> str:
+    """Return the message for an output whose shape or dtype differs from the inferred one."""
+    message = f"the function returned {_described(found)}, but tracing it on zeros gave {_described(traced)}."
+    if (found.shape[1:], found.dtype) == (traced.shape[1:], traced.dtype) and not summed:
+        return f"{message} If the number of rows depends on the data, as in a filter, use @sharded(sized=False)."
+    return f"{message} Return the same shape and dtype for any values, or {_LIKE}"
+
+
+def _described(array: Any) -> str:
+    return f"{array.dtype}{list(array.shape)}"

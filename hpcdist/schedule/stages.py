@@ -16,18 +16,22 @@ from hpcdist.schedule.ir import Rows, Schedule
 from hpcdist.schedule.lower import completed_sums, lower, prescale_for
 from hpcdist.schedule.message_stage import Units, message_stage
 from hpcdist.schedule.reach import Reach
-from hpcdist.schedule.single_copy import lower_single_copy
 from hpcdist.schedule.unbound import (
+    FLAG_AND_STAMP,
+    LAST_PHASE,
     NOWHERE,
     Action,
     Contents,
     Instruction,
     Node,
+    Place,
     Region,
     Stage,
     UnboundProgram,
     copies,
 )
+
+ADDRESS_NBYTES = 8
 
 
 class Sizes(NamedTuple):
@@ -60,10 +64,10 @@ def lower_unbound(
         sizes: The sizes to serve.
         average: Whether to divide the sums by the number of ranks.
         node: If given, the steps that are declared local use shared memory. On a single node, all steps do.
-        single_copy: Whether a direct schedule on one node reads the neighbors' inputs; see `single_copy`.
+        single_copy: Whether a direct schedule on one node reads the neighbors' inputs; see `_single_copy`.
     """
     average = average and schedule.size > 1
-    if node and single_copy and (direct := lower_single_copy(schedule, node)):
+    if node and single_copy and (direct := _single_copy(schedule, node)):
         return direct
     delivered, stages, inbox = schedule.delivered_to(rank), list[Stage](), 0
     contents = Contents(np.zeros(schedule.chunks, bool), _written_region(schedule, rank, average))
@@ -248,3 +252,43 @@ def _payload_stage(steps: Sequence[Rows], node: Node, chunks: int, sizes: Sizes,
     if stage is None:
         raise ValueError(f"banks of {node.bank_nbytes} bytes are too small for elements of {sizes.itemsize} bytes")
     return stage
+
+
+def _single_copy(schedule: Schedule, node: Node) -> UnboundProgram | None:
+    """Return this rank's program, or None unless the schedule only copies single chunks, in one step on one node.
+
+    The cells hold the addresses of the senders' inputs, and the receivers copy from there with a system call. A sender
+    returns only after its readers have finished. No rank's output may overlap an input that others read.
+    """
+    me, chunks = node.me, schedule.chunks
+    if (len(schedule.steps), len(node.ranks)) != (1, schedule.size) or "reduce" in schedule.contract.kind:
+        return None
+    if FLAG_AND_STAMP + chunks * ADDRESS_NBYTES > node.bank_nbytes:
+        return None
+    rows = schedule.steps[0].rows_of(me)
+    outgoing, incoming = rows.select((rows.src == me) & (rows.dst != me)), rows.select(rows.dst == me)
+    instructions = [
+        Instruction(Action.OFFER, operands=(Place(Region.SOURCE, chunk),), targets=(Place(Region.BANK, chunk),))
+        for chunk in sorted({*(outgoing.src_chunk % chunks).tolist()})
+    ]
+    instructions += [*flag_barrier(node), Instruction(Action.VERDICT)]
+    own = []
+    for row in sorted(incoming, key=lambda row: (row.src - me) % schedule.size):
+        chunk, target = row.src_chunk % chunks, Place(Region.TARGET, row.dst_chunk)
+        if row.src == me:
+            own.append(Instruction(Action.COMBINE, 0, 1, target, (Place(Region.SOURCE, chunk),), (target,)))
+        else:
+            instructions.append(
+                Instruction(Action.FETCH, 0, 1, target, (Place(Region.BANK, chunk, row.src),), (target,))
+            )
+    kept = schedule.delivered_to(me)
+    kept[incoming.dst_chunk] = False
+    instructions += [
+        Instruction(Action.SIGNAL, number=LAST_PHASE),
+        *own,
+        *copies(0, kept, Region.SOURCE, Region.TARGET),
+    ]
+    instructions += [
+        Instruction(Action.AWAIT, peer=peer, number=LAST_PHASE) for peer in sorted({*outgoing.dst.tolist()})
+    ]
+    return UnboundProgram(schedule, (Stage(tuple(instructions), chunks, uses_banks=True),))

@@ -5,8 +5,7 @@ Slurm or MPI, and the ranks' own communication is untouched. Nothing here import
 
 Modules:
     options: The flags.
-    attempts: The main loop: start an attempt, watch it, end it, and find its cause.
-    policy: Which hosts the next attempt gets, and when to give up.
+    attempts: The main loop: choose hosts, start an attempt, watch it, end it, and find its cause.
     record: The file of attempts, and the goodput.
     places: The command lines for this machine and for a Slurm allocation.
     hosts: The connections to the agents.

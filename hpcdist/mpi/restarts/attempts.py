@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from types import FrameType
@@ -21,7 +22,6 @@ from hpcdist.mpi.restarts.agent import Status
 from hpcdist.mpi.restarts.hosts import Hosts
 from hpcdist.mpi.restarts.options import Settings
 from hpcdist.mpi.restarts.places import Place
-from hpcdist.mpi.restarts.policy import choose_hosts, reason_to_give_up
 from hpcdist.mpi.restarts.record import Attempt, Record
 from hpcdist.mpi.restarts.reports import AGENT, ATTEMPT
 from hpcdist.mpi.torch_variables import free_port
@@ -43,6 +43,7 @@ SAVE_EVERY = 10.0  # seconds
 FROM_OUTSIDE = (-signal.SIGKILL, -signal.SIGTERM, -signal.SIGBUS, -signal.SIGHUP)  # other signals come from a bug
 
 Verdict = tuple[str, Sequence[str], str, int]  # the cause, the failed hosts, the detail and the exit code
+MAX_FAULTS = 2  # of one host, after which it is left out
 
 
 class Supervisor:
@@ -252,3 +253,35 @@ def supervise(settings: Settings, place: Place, command: Sequence[str], environm
         code = supervisor.run()
     logger.warning("hpcdist run: %s", supervisor.record.describe())
     return code
+
+
+def choose_hosts(settings: Settings, up: Sequence[str], attempts: Sequence[Attempt]) -> list[str]:
+    """Return the hosts of the next attempt in the order of `up`, or none if there are too few.
+
+    The last attempt's healthy hosts come first, because they hold its partner copies, and then those with the fewest
+    faults. A host that has failed repeatedly is taken only if the job could not run otherwise.
+    """
+    faults = Counter(host for each in attempts if each.cause in record.HOST_FAULTS for host in each.failed_hosts)
+    last = attempts[-1] if attempts else None
+    kept = set(last.hosts).difference(last.failed_hosts if last.cause == record.HOST_LOST else ()) if last else set()
+    ranked = sorted(up, key=lambda host: (faults[host] >= MAX_FAULTS, host not in kept, faults[host]))
+    trusted = sum(faults[host] < MAX_FAULTS for host in up)
+    count = next(filter(None, map(settings.usable, range(trusted, len(up) + 1))), 0)
+    chosen = set(ranked[:count])
+    return [host for host in up if host in chosen]
+
+
+def reason_to_give_up(settings: Settings, attempts: Sequence[Attempt]) -> str | None:
+    """Return why no further attempt follows those of this process, or None.
+
+    An error gets one more attempt, because it may come from the machine. It recurs if the exit code is the same, and
+    the run has not got further.
+    """
+    if sum(each.cause in (*record.HOST_FAULTS, record.HANG, record.ERROR) for each in attempts) > settings.restarts:
+        return f"--restarts {settings.restarts} allows no more"
+    if len(attempts) > 1:
+        before, last = attempts[-2:]
+        is_same = before.cause == last.cause == record.ERROR and before.exit_code == last.exit_code
+        if is_same and (last.last_step or 0) <= (before.last_step or 0):
+            return "the same error has ended two attempts in a row"
+    return None

@@ -3,8 +3,8 @@
 import click
 import pytest
 
+from hpcdist.mpi.restarts.attempts import choose_hosts, reason_to_give_up
 from hpcdist.mpi.restarts.options import settings_from
-from hpcdist.mpi.restarts.policy import choose_hosts, reason_to_give_up
 from hpcdist.mpi.restarts.record import ERROR, GROWTH, HOST_LOST, KILLED, REQUEUED, Attempt, Record
 
 JOB = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "6", "SLURM_NTASKS_PER_NODE": "2"}
