@@ -1,16 +1,18 @@
-"""Run the examples in Markdown pages and check that their output has the form that the page shows.
+"""Run the examples in Markdown pages and check that they print what the page shows.
 
 A ```console block has `$ command` lines, each followed by its output. A trailing backslash continues a line. All
 commands of a page run in one directory, which contains the repository's job scripts and every Python block that names a
 file in its first line (`# average.py`). The other Python blocks are joined into one program, which runs on 2 ranks.
 
-Two lines have the same form if they differ only in numbers. A line `...` matches any number of lines, and a trailing
-`...` matches the rest of a line. A ```console cluster block runs where virtual hosts can be created, and a
-```console slurm block runs under Slurm on those hosts. Blocks in other languages are not run.
+A line `...` matches any number of lines, and a trailing `...` matches the rest of a line. Words and numbers must be
+equal, with the exceptions in `VARYING`, `TOLERANCES` and `TIMING_DEPENDENT`. A ```console cluster block runs where
+virtual hosts can be created, and a ```console slurm block runs under Slurm on those hosts. Blocks in other languages
+are not run.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import subprocess
@@ -29,6 +31,30 @@ BLOCK = re.compile(r"^```(\S+)(?: (\S+))?\n(.*?)^```$", re.MULTILINE | re.DOTALL
 NUMBER = re.compile(r"(?<![A-Za-z0-9_.])[-+]?\d+(\.\d+)?([eE][-+]?\d+)?")
 FILE = re.compile(r"# (\S+\.py)\n")
 LIMIT = 120  # time limit per command, in seconds
+
+# The groups of these patterns are not compared: they are measured, or depend on the machine.
+VARYING = (
+    r"interleavings checked, in (\S+) s$",  # verify
+    r"^recovered (\S+) ms",  # faults run
+    r" (\d+ samples/s .*)",  # train
+    r"^\d+ \d+ float \w+ -?\d+ (\S+ \S+ \S+) \S+ (\S+ \S+ \S+) \S+$",  # sweep: times and bandwidths
+    r"^# \d+ \w*B (\S+ \S+ \S+ \S+ \S+)$",  # sweep: the fastest algorithm
+    r"^(.*) table\.json selects it for .* buffers (.*)",  # train --explain
+    r"after / before = (\S+) .*: (\d+) faster, (\d+) even, (\d+) slower$",  # compare
+    r"^│ \w+ │ \S+ KiB │ \S+ ms │ (.*)",  # compression: everything that depends on the CPU time
+    r"^\S+\.h5: (\S+ \w+),",  # a file's size depends on the HDF5 version
+    r"^Submitted batch job (\d+)",
+)
+# A number after these words depends on the BLAS kernels of the CPU: (relative, absolute) tolerance.
+TOLERANCES = {
+    "loss": (0.05, 0.002),
+    "accuracy": (0, 1.5),
+    "metric": (0, 0.06),
+    "worst:": (0, 0.06),
+    "gradient": (1e-4, 0),
+}
+# No number is compared for asynchronous training, or after a kill that races with a background save.
+TIMING_DEPENDENT = re.compile(r"--preset |--replay |python resume\.py")
 
 
 @dataclass(frozen=True)
@@ -105,11 +131,16 @@ def cluster_of_pages() -> Iterator[None]:
 
 
 def form(line: str) -> str:
-    """Replace the numbers in a line with `#` and collapse whitespace."""
-    return re.sub(r"\s+", " ", NUMBER.sub("#", line)).strip()
+    """Collapse the whitespace and table rules of a line, and replace its `VARYING` parts with `*`."""
+    line = re.sub(r"([━─])+", r"\1", " ".join(line.split()))
+    for pattern in VARYING:
+        if found := re.search(pattern, line):
+            for start, end in reversed(found.regs[1:]):
+                line = f"{line[:start]}*{line[end:]}"
+    return line
 
 
-def missing(prints: tuple[str, ...], output: str) -> str | None:
+def missing(prints: tuple[str, ...], output: str, compare_numbers: bool = True) -> str | None:
     """Return the first expected line that does not match the output at its position, or None if all match."""
     lines = [form(line) for line in output.splitlines()]
     at, anywhere = 0, False
@@ -118,15 +149,24 @@ def missing(prints: tuple[str, ...], output: str) -> str | None:
             anywhere = True
             continue
         places = range(at, len(lines)) if anywhere else range(at, min(at + 1, len(lines)))
-        found = next((place for place in places if _same(form(wanted), lines[place])), None)
+        found = next((place for place in places if _same(form(wanted), lines[place], compare_numbers)), None)
         if found is None:
             return wanted
         at, anywhere = found + 1, False
     return None if anywhere or at == len(lines) or not prints else "(nothing more)"
 
 
-def _same(wanted: str, line: str) -> bool:
-    return line.startswith(wanted[:-3].rstrip()) if wanted.endswith("...") else line == wanted
+def _same(wanted: str, line: str, compare_numbers: bool) -> bool:
+    words, printed = NUMBER.sub("#", wanted), NUMBER.sub("#", line)
+    if not (printed.startswith(words[:-3].rstrip()) if words.endswith("...") else printed == words):
+        return False
+    return not compare_numbers or all(map(_close, NUMBER.finditer(wanted), NUMBER.finditer(line)))
+
+
+def _close(wanted: re.Match[str], printed: re.Match[str]) -> bool:
+    label = wanted.string[: wanted.start()].rstrip().rpartition(" ")[2]
+    relative, absolute = TOLERANCES.get(label, (0, 0))
+    return math.isclose(float(wanted[0]), float(printed[0]), rel_tol=relative, abs_tol=absolute)
 
 
 def check(page: Path, folder: Path, where: str | None = None) -> None:
@@ -138,5 +178,5 @@ def check(page: Path, folder: Path, where: str | None = None) -> None:
             environment[exported[1]] = exported[2]
             continue
         output = run(command.text, folder, environment)
-        lacking = missing(command.prints, output)
+        lacking = missing(command.prints, output, compare_numbers=not TIMING_DEPENDENT.search(command.text))
         assert lacking is None, f"{place}: $ {command.text}\nexpected: {lacking}\nactual output:\n{output}"

@@ -44,5 +44,7 @@ def test_example_programs_run_with_their_documented_commands(name, tmp_path):
     text = (ROOT / "jobscripts" / name).read_text()
     lines = [line for line in text.splitlines() if line.startswith(("hpcdist ", "python "))]
     assert lines
+    checked_on_a_page = {command.text for page in PAGES for command in commands(page)}
     for line in lines:
-        run(line, tmp_path)
+        if line not in checked_on_a_page:
+            run(line, tmp_path)

@@ -48,8 +48,16 @@ def test_commands_are_parsed_with_line_numbers_and_expected_output(tmp_path):
 @pytest.mark.parametrize(
     ("prints", "output", "lacking"),
     [
-        (("took 1.5 us",), "took    0.25 us\n", None),
-        (("took 1.5 us",), "took 0.25 ms\n", "took 1.5 us"),
+        (("predicted 1.5 us",), "predicted    1.5 us\n", None),
+        (("predicted 1.5 us",), "predicted 1.6 us\n", "predicted 1.5 us"),
+        (("predicted 1.5 us",), "predicted 1.5 ms\n", "predicted 1.5 us"),
+        (("step 4 ...",), "step 45 of 90\n", "step 4 ..."),
+        (("...", "step 90 ..."), "step 45 of 90\nstep 90 of 90\n", None),
+        (("loss 0.2000, accuracy 93.04 %",), "loss 0.2003, accuracy 93.31 %\n", None),
+        (("loss 0.2000",), "loss 0.2500\n", "loss 0.2000"),
+        (("accuracy 93.04 %",), "accuracy 96.39 %\n", "accuracy 93.04 %"),
+        (("30 interleavings checked, in 0.2 s",), "30 interleavings checked, in 5.5 s\n", None),
+        (("3 interleavings checked, in 1 s",), "4 interleavings checked, in 1 s\n", "3 interleavings checked, in 1 s"),
         (("a", "b"), "a\nc\n", "b"),
         (("a", "...", "d"), "a\nb\nc\nd\n", None),
         (("a",), "a\nb\n", "(nothing more)"),
@@ -63,8 +71,14 @@ def test_output_mismatch_is_detected(prints, output, lacking):
     assert missing(prints, output) == lacking
 
 
-def test_digits_in_names_are_not_treated_as_numbers():
-    assert form("float32  on rank 3") == "float32 on rank #"
+def test_names_are_compared_even_if_numbers_are_not():
+    assert missing(("float32 on rank 3",), "float32 on rank 2\n", compare_numbers=False) is None
+    assert missing(("float32 on rank 3",), "float64 on rank 3\n", compare_numbers=False)
+
+
+def test_a_sweep_row_keeps_its_sizes_and_counts_of_wrong_elements():
+    row = "  1024  256  float  sum  -1  18610.2  5.50e-05  5.50e-05  0  4.58  0.223  0.223  7"
+    assert form(row) == "1024 256 float sum -1 * 0 * 7"
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
