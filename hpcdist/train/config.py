@@ -414,7 +414,7 @@ def launch_config(settings: dict[str, Any]) -> Config:
 def _invalid_values(config: Config) -> list[tuple[str, str]]:
     """Return the name and the violated rule of each invalid setting, in the order of the fields."""
     invalid = dict(violations(config))
-    for name, choices in {"model": NAMES, "loss": LOSSES, "metric": METRICS}.items():
+    for name, choices in {"model": (*MODELS, MOE), "loss": LOSSES, "metric": METRICS}.items():
         if (value := getattr(config, name)) not in choices and not names_code(value):
             invalid[name] = f"one of {', '.join(choices)}, or FILE.py:FUNCTION"
     if config.collate not in ("", PAD) and not names_code(config.collate):
