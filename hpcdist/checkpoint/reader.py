@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint import layout
 from hpcdist.checkpoint.layout import COMMITTED, MANIFEST, ArrayEntry, Manifest, Piece, digest, rows_of
-from hpcdist.compat.deprecation import Renamed
 from hpcdist.compat.formats import NewerFormatError
 from hpcdist.util.text_files import printable
 
@@ -59,7 +58,10 @@ class Checkpoint:
         """The user metadata that was passed to `Store.save`."""
         return self.manifest.facts
 
-    facts = Renamed("metadata")
+    @property
+    def facts(self) -> dict[str, Any]:
+        """The same as `metadata`, under the name that the manifest and `hpcdist checkpoint` use."""
+        return self.metadata
 
 
 def committed(directory: Path) -> list[Path]:
