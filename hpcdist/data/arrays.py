@@ -25,7 +25,7 @@ from hpcdist.util import text_files
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
-NPY, ZIP = b"\x93NUMPY", b"PK"
+NPY = b"\x93NUMPY"
 IDX_TYPES = {0x08: ">u1", 0x09: ">i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}
 # Words in the name of an array or an IDX file, and what they mean.
 ROLES = dict.fromkeys(("x", "image", "images", "data", "features", "inputs"), "x")

@@ -12,7 +12,8 @@ SKIP: Final = "skip"
 CLASS: Final = "class"
 REFUSE: Final = "refuse"
 MISSING_LABELS = SKIP, CLASS, REFUSE
-DAY_FIRST, MONTH_FIRST = DATE_ORDERS = "day-first", "month-first"
+DAY_FIRST = "day-first"
+DATE_ORDERS = DAY_FIRST, "month-first"
 
 
 @dataclass(frozen=True)

@@ -5,10 +5,9 @@ Create a model with `MODELS[name](sample_shape, classes)`.
 
 from collections.abc import Callable
 
-from hpcdist.models.characters import Characters
 from hpcdist.models.convnet import ConvNet
 from hpcdist.models.layers import Shape
-from hpcdist.models.mlp import MLP, Softmax
+from hpcdist.models.mlp import MLP, Characters, Softmax
 from hpcdist.models.model import Model
 from hpcdist.models.transformer import Transformer
 

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 from mpi4py import MPI
+from xxhash import xxh64_hexdigest
 
 from hpcdist.checkpoint.layout import INPUT_SCALING, TARGET_SCALING
 from hpcdist.data import digits, importing, scaling, teacher, text
-from hpcdist.data.dataset import COLUMNS, STANDARDISED, DataError, Dataset, as_note
+from hpcdist.data.dataset import COLUMNS, STANDARDISED, BlockSummary, DataError, Dataset, as_note
 from hpcdist.data.encoding import Encoding
 from hpcdist.data.from_code import CodeDataset
 from hpcdist.data.scaling import Scaling
@@ -21,7 +22,6 @@ from hpcdist.doctor.mounts import mount_of
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import agree_on, on_all, on_root
 from hpcdist.train.config import AUTO, MOE, Config, flag
-from hpcdist.train.validate_data import validate_dataset
 from hpcdist.util import interfaces
 from hpcdist.util.text_files import printable
 from hpcdist.util.user_code import names_code
@@ -261,3 +261,38 @@ def check_back_end_unused(back_end: str, paths: dict[str, Path]) -> None:
         if server and (interface := interfaces.interface_for_host(server)) in (back_end, ""):
             how = f"over the --back-end interface {back_end}" if interface else "over an unknown interface"
             raise ValueError(f"{flag(name)} {path} is mounted from {server} {how}; use a path on the front-end network")
+
+
+def validate_dataset(comm: MPI.Intracomm, data: Dataset, before: Dataset | None = None) -> None:
+    """Validate every sample and label, and check that all ranks see the same data. Collective over `comm`.
+
+    Ranks that opened the same file split the work. Separate copies, such as on node-local disks, are each validated,
+    and their digests are compared.
+
+    Args:
+        comm: All ranks.
+        data: The data set, open on every rank.
+        before: A data set that was already validated. If the files are unchanged, its results are reused.
+
+    Raises:
+        AgreedError: On all ranks, if a sample or label is invalid, or the data differs between ranks.
+    """
+    agree_on(comm, {"the data set": data.form, "the number of samples": data.sizes})
+    known = before.found if before and before.identity == data.identity else ()
+    everywhere = comm.allreduce(bool(known), MPI.LAND)
+    data.apply_summaries(known if everywhere else _validate_blocks(comm, data))
+    agree_on(comm, {"the digest of the data set": data.digest})
+    agree_on(comm, {"the digest of the validation set": xxh64_hexdigest(repr(data.found).encode())})
+
+
+def _validate_blocks(comm: MPI.Intracomm, data: Dataset) -> Sequence[BlockSummary]:
+    """Validate the data set block by block, dividing the blocks among the ranks that opened the same file.
+
+    Return the validation results of all blocks, in order. Collective.
+    """
+    owners = comm.allgather(data.identity)
+    together = [rank for rank, identity in enumerate(owners) if identity == data.identity]
+    blocks = data.blocks()
+    mine = blocks[together.index(comm.rank) :: len(together)]
+    found = comm.allgather(on_all(comm, lambda: [data.validate_block(*block) for block in mine]))
+    return [found[together[number % len(together)]][number // len(together)] for number in range(len(blocks))]
