@@ -54,8 +54,9 @@ def _topology(size: int, ranks_per_node: int | None, topology: str | None) -> tu
         try:
             nodes = tuple(int(node) for node in topology.split(","))
         except ValueError:
+            advice = "; hpcdist simulate reads topology files" * os.path.isfile(topology)
             raise click.BadParameter(
-                f"--topology must be a list of node numbers such as 0,0,1,1, got {topology!r}"
+                f"--topology must be a list of node numbers such as 0,0,1,1, got {topology!r}{advice}"
             ) from None
         if len(nodes) != size:
             raise click.BadParameter(f"--topology lists the nodes of {len(nodes)} ranks, but -n is {size}")
@@ -325,6 +326,7 @@ def predict(
     describe a 100 Gbit/s network.
     """
     nodes = _topology(ranks, ranks_per_node, topology)
+    _warn_about_bandwidths(parameters)
     for name in (*names, *(algorithms.ALLREDUCE if explain or not names else ())):
         limits.check_predict(_builder(name, nodes), ranks)
     given = model is not None or any(value is not None for value in parameters.values())
@@ -386,6 +388,15 @@ def predict(
         _explain(ranks, nbytes, nodes or tuple(range(ranks)), table, fitted)
 
 
+def _warn_about_bandwidths(parameters: dict[str, float | None]) -> None:
+    """Warn about times per byte that look like bytes per second."""
+    for name, value in parameters.items():
+        if name.endswith(("beta", "gamma")) and value is not None and value > 1:
+            option = f"--{name.replace('_', '-')}"
+            advice = f"for {value:g} bytes per second, give {1 / value:.3g}"
+            click.echo(f"warning: {option} is in seconds per byte; {advice}", err=True)
+
+
 def load_cost_model(path: Path) -> tuple[cost.Model, int]:
     """Load the cost model from a sweep result or selection table (JSON).
 
@@ -427,5 +438,6 @@ def _explain(ranks: int, nbytes: int, nodes: tuple[int, ...], table: Selection |
     ignored = table is None and ENVIRONMENT in os.environ
     asked = table.path if table else "ignored, because cost parameters were given" if ignored else "none"
     click.echo(printable(f"auto: {choice.algorithm}, because {choice.why} (table: {asked})"))
-    if len(set(nodes)) < ranks:
-        click.echo("ranks share a node, so auto uses shared if the C extension loads, unless a table overrides it")
+    has_rule = table is not None and table.choose(ranks, len(set(nodes)), "float32", nbytes) is not None
+    if len(set(nodes)) < ranks and not has_rule:
+        click.echo("ranks share a node, so auto uses shared if the C extension loads")

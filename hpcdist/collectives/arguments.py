@@ -186,7 +186,7 @@ def validated(given: Arguments, transport: Members) -> ValidCall:
     """
     root = operator.index(given.root) if isinstance(given.root, np.integer) else given.root
     _refuse(problem_of_root(root, transport.size))
-    algorithm = given.algorithm
+    refuse_function(algorithm := given.algorithm)
     algorithm = settled(algorithm, transport.size, transport.topology) if given.collective == "allreduce" else algorithm
     form = form_of(given.collective, root == transport.rank, given.out is not None)
     view = partial(as_operand, op=given.op) if given.collective in REDUCING else as_array
@@ -206,6 +206,15 @@ def validated(given: Arguments, transport: Members) -> ValidCall:
     own = _measure(call, given, buffer, out, transport)
     _attach(call, buffer, out, own)
     return call
+
+
+def refuse_function(algorithm: Any) -> None:
+    """Raise `InvalidCallError` if `algorithm` is a function instead of the schedule that it returns."""
+    if callable(algorithm):
+        raise InvalidCallError(
+            "algorithm must be a name or a Schedule, got a function; pass its result for comm.size, or name it with "
+            "hpcdist.register(name, function)"
+        )
 
 
 def validated_for_plan(given: Arguments, transport: Members) -> ValidCall:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from hpcdist import algorithms
@@ -181,13 +182,28 @@ def decide_together(transport: Members, info: CallInfo, table: Selection | None)
         problem = str(error)
     except ValueError as error:
         problem = f"{table.path} selects an algorithm that cannot run: {error}"
+    _agree_on_definition(transport, table, name, problem)
+    return decision
+
+
+def agree_on_custom_algorithms(transport: Members, table: Selection | None) -> None:
+    """Raise `ArgumentError` on all ranks if they define any custom all-reduce of `table` differently. Collective."""
+    if table is None:
+        return
+    from hpcdist.tuning.table import is_built_in  # loads msgspec
+
+    names = {bracket.algorithm for rule in table.rules if rule.collective == "allreduce" for bracket in rule.choose}
+    for name in sorted(filterfalse(is_built_in, names - table.blocked)):
+        _agree_on_definition(transport, table, algorithms.settled(name, transport.size, transport.topology), None)
+
+
+def _agree_on_definition(transport: Members, table: Selection, name: str | None, problem: str | None) -> None:
     names, problems = zip(*transport.exchange((name, problem), "compare their custom algorithms"), strict=True)
     raise_together(problems, ArgumentError)
     if len(set(names)) > 1:
         raise ArgumentError(
             f"{table.path} selects an algorithm that differs between ranks: {format_rank_messages(names)}"
         )
-    return decision
 
 
 def _selects_custom(info: CallInfo, table: Selection) -> bool:

@@ -9,7 +9,14 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcdist.algorithms import BY_COLLECTIVE, SHARED, is_reproducible, settled
-from hpcdist.collectives.arguments import Arguments, DeviceCall, InvalidCallError, ValidCall, validated_for_plan
+from hpcdist.collectives.arguments import (
+    Arguments,
+    DeviceCall,
+    InvalidCallError,
+    ValidCall,
+    refuse_function,
+    validated_for_plan,
+)
 from hpcdist.collectives.call_info import Table, gather
 from hpcdist.collectives.decide import decide_together
 from hpcdist.collectives.plan import Collective, Plan
@@ -82,6 +89,7 @@ def _validated(transport: MpiTransport, given: Arguments, options: PlanOptions) 
         raise InvalidCallError(
             f"the topology must be node numbers, one per rank, not {options.topology!r:.60}: {error}"
         ) from None
+    refuse_function(given.algorithm)
     call = validated_for_plan(given._replace(algorithm=AUTO), transport)
     if collective == "allreduce":
         algorithm = settled(given.algorithm, transport.size, nodes or transport.topology)

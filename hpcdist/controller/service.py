@@ -34,7 +34,9 @@ def serve(file: Path, islands: int, policy: str, ahead: int | None, memory: int 
             pass
 
     with handled(ENDINGS if comm.rank == 0 else (), lambda *_: threading.Thread(target=stop.set).start()):
-        start.launch(wait, comm, file, islands, policy, ahead, memory, device, stop)
+        start.launch(
+            wait, comm, file=file, islands=islands, policy=policy, ahead=ahead, memory=memory, device=device, stop=stop
+        )
 
 
 def _is_running(file: Path) -> bool:

@@ -89,12 +89,13 @@ def run(
             sys.exit(f"hpcdist: {error}")
         return None
     file = file or (Path(os.environ[OPENED]) if OPENED in os.environ else None)
-    return launch(program, comm, file, islands, policy, ahead, memory, device)
+    return launch(program, comm, file=file, islands=islands, policy=policy, ahead=ahead, memory=memory, device=device)
 
 
 def launch(
     program: Callable[[Client], T],
     comm: MPI.Intracomm,
+    *,
     file: Path | None,
     islands: int,
     policy: str,

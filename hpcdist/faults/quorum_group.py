@@ -21,8 +21,8 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.collectives.decide import decide
-from hpcdist.collectives.facts import FAULT_TOLERANT_JOB, Facts, engine_here
+from hpcdist.collectives.call_info import FAULT_TOLERANT_JOB, CallInfo, engine_here
+from hpcdist.collectives.decide import agree_on_custom_algorithms, decide
 from hpcdist.collectives.plan import Collective, Plan
 from hpcdist.collectives.signature import problem_of, signature_of
 from hpcdist.errors import ArgumentError
@@ -66,6 +66,7 @@ class QuorumGroup(FaultTolerantGroup):
         self._comm, self._me, self.ranks = comm.Dup(), comm.rank, list(range(comm.size))
         self._all = transport_of(self._comm)
         self._table = on_root(self._comm, lambda: load_selection(None))
+        agree_on_custom_algorithms(self._all, self._table)  # here, because `bind` must not communicate
         self._timeout = 2 * rules.healthy
         self._membership = join(self._comm, rules, servers=5 if comm.size >= 5 else 3)
         self._quorum = Quorum(ranks=tuple(self.ranks))
@@ -123,8 +124,8 @@ class QuorumGroup(FaultTolerantGroup):
         if problem := problem_of(signature, transport, memory, None):
             raise ArgumentError(problem)
         nodes, (compiled, _) = transport.topology, engine_here(transport)  # both engines send the same messages
-        facts = Facts(signature, nodes, nodes, None, compiled, FAULT_TOLERANT_JOB, FAULT_TOLERANT_JOB)
-        return _IsolatedAllReduce(Plan(Collective(transport, decide(facts, self._table)), memory, None), memory, buffer)
+        info = CallInfo(signature, nodes, nodes, None, compiled, FAULT_TOLERANT_JOB, FAULT_TOLERANT_JOB)
+        return _IsolatedAllReduce(Plan(Collective(transport, decide(info, self._table)), memory, None), memory, buffer)
 
     def _check_aborted(self) -> None:
         """Raise `RoundAbortedError` if a rank failure has aborted the current all-reduce. Polled during every wait."""

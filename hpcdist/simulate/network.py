@@ -198,8 +198,6 @@ class Network:
             columns += [self.memory.first + end // topology.ranks for end in (src, dst)]
         return np.stack(columns, axis=1), latency
 
-    way = route
-
     def weights(self, uses: Ints, reduce: ArrayLike) -> NDArray[np.float64]:
         """Return the load per byte on each resource in `uses`, a result of `route`, of messages that may be reduced."""
         weights = np.ones(uses.shape)

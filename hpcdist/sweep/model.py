@@ -9,7 +9,7 @@ from dataclasses import replace
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.collectives.facts import engine_here
+from hpcdist.collectives.call_info import engine_here
 from hpcdist.device.buffers import address_of
 from hpcdist.executor.unbound.arguments import Elements, RunArguments, TypedProgram
 from hpcdist.executor.unbound.bound import HostRun

@@ -16,7 +16,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.algorithms import ONE_KERNEL, SHARED, SPARING
-from hpcdist.collectives.facts import agreed_on_engine, engine_here, is_shared
+from hpcdist.collectives.call_info import agreed_on_engine, engine_here, is_shared
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import HOST, PEER
 from hpcdist.executor.gpu_streams import DeviceRunner

@@ -48,7 +48,6 @@ class Members(ABC):
     sent_at_once: int | None = None
     on_free: list[Callable[[], object]]
     shared_pool: Any = None
-    home = property(lambda self: self.shared_pool)
     has_messages = False
 
     @abstractmethod

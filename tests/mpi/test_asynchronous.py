@@ -6,6 +6,7 @@ import io
 import json
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,6 +20,7 @@ from hpcdist.checkpoint import committed
 from hpcdist.errors import AgreedError
 from hpcdist.train.asynchronous import driver
 from hpcdist.train.loop import Outcome
+from hpcdist.transport.messenger import MpiMessenger
 
 pytestmark = [
     pytest.mark.mpi,
@@ -45,18 +47,6 @@ def digest(out: Path) -> str:
     return str(json.loads(last)["digest"])
 
 
-class Soon:
-    """A stop request that becomes true after it has been polled `looks` times."""
-
-    def __init__(self, looks: int) -> None:
-        self.looks = looks
-
-    @property
-    def requested(self) -> bool:
-        self.looks -= 1
-        return self.looks < 0
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize("preset", PRESETS)
 def test_each_preset_learns_digits_and_replays_exactly(shared: Path, preset: str) -> None:
@@ -70,9 +60,17 @@ def test_each_preset_learns_digits_and_replays_exactly(shared: Path, preset: str
     assert again == outcome
 
 
-def test_stopped_run_resumes_and_replays_from_the_start(shared: Path) -> None:
+def test_stopped_run_resumes_and_replays_from_the_start(shared: Path, monkeypatch) -> None:
+    stop, received, receive = SimpleNamespace(requested=False), [], MpiMessenger.receive
+
+    def receive_and_count(messenger):
+        received.extend(messages := receive(messenger))
+        stop.requested = COMM.rank == 0 and len(received) >= 40  # the server's count does not depend on timing
+        return messages
+
+    monkeypatch.setattr(MpiMessenger, "receive", receive_and_count)
     settings: dict[str, Any] = {"preset": "server", "epochs": 3, "out": str(shared / "run")}
-    stopped = driver.train(COMM, settings, stop=Soon(500 if COMM.rank == COMM.size - 1 else 1 << 60))  # type: ignore[arg-type]
+    stopped = driver.train(COMM, settings, stop=stop)
     assert not stopped.completed
     assert 0 < stopped.steps < 134
     assert len(committed(shared / "run/checkpoints")) == 1

@@ -19,6 +19,7 @@ from hpcdist.collectives.decide import decide
 from hpcdist.collectives.signature import Signature
 from hpcdist.device.paths import PathSupport
 from hpcdist.errors import AgreedError, ArgumentError
+from hpcdist.faults.quorum_group import QuorumGroup
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.table import Bracket, Rule, Selection
@@ -160,7 +161,7 @@ def test_a_rule_for_shared_memory_gives_way_if_there_is_none():
     assert decide(info, selection).signature == decide(info, None).signature
 
 
-@pytest.mark.parametrize("is_plan", [True, False], ids=["plan", "blocking"])
+@pytest.mark.parametrize("start", [hpcdist.plan, hpcdist.allreduce, None], ids=["plan", "blocking", "quorum"])
 @pytest.mark.parametrize(
     ("on_last_rank", "message"),
     [
@@ -171,7 +172,7 @@ def test_a_rule_for_shared_memory_gives_way_if_there_is_none():
     ids=["missing", "invalid", "different"],
 )
 def test_ranks_agree_on_the_error_if_one_has_another_algorithm_file(
-    comm, monkeypatch, tmp_path, is_plan, on_last_rank, message
+    comm, monkeypatch, tmp_path, start, on_last_rank, message
 ):
     if comm.size == 1:
         pytest.skip("needs two ranks")
@@ -182,8 +183,8 @@ def test_ranks_agree_on_the_error_if_one_has_another_algorithm_file(
     monkeypatch.chdir(directory)
     monkeypatch.setenv(ALLOW_CODE, "mine.py:f")
     monkeypatch.setenv("HPCDIST_SELECTION", "t")
-    with pytest.raises(AgreedError, match=message) as raised:
-        (hpcdist.plan if is_plan else hpcdist.allreduce)(comm, np.ones(1000))
+    with pytest.raises(AgreedError, match=message if start else "differs between ranks") as raised:
+        start(comm, np.ones(1000)) if start else QuorumGroup(comm)
     assert len(set(comm.allgather(str(raised.value)))) == 1
     hpcdist.allreduce(comm, ones := np.ones(1000), algorithm="ring")
     assert ones[0] == comm.size
@@ -195,3 +196,9 @@ def test_a_table_can_select_a_custom_algorithm_that_all_ranks_have(comm):
     plan = hpcdist.plan(comm, ones := np.ones(1000), selection=selection)
     plan()
     assert (plan.algorithm, ones[0]) == ("registered_everywhere", comm.size)
+
+
+@pytest.mark.parametrize("start", [hpcdist.plan, hpcdist.allreduce])
+def test_a_function_in_place_of_an_algorithm_gets_advice(comm, start):
+    with pytest.raises(ArgumentError, match=r"got a function.*hpcdist\.register"):
+        start(comm, np.ones(3), algorithm=hpcdist.algorithms.ring)

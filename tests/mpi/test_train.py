@@ -366,7 +366,7 @@ def test_partial_allocations_are_released_when_shared_memory_runs_out(
     trainer = make_trainer(data, comm)
     assert trainer.plan.algorithm in ALLREDUCE
     assert trainer.notes == ["gradients are not reduced in shared memory: no room"]
-    assert transport_of(comm).home.allocations == []
+    assert transport_of(comm).shared_pool.allocations == []
     trainer.close()
     with pytest.raises(AgreedError, match="no room"):
         make_trainer(data, comm, algorithm=SHARED)

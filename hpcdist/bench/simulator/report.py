@@ -166,7 +166,7 @@ def _simgrid(python: Path) -> Iterator[SimulatorResult]:
     output = Process([str(python), str(program)]).output(json.dumps({**asked, "sets": messages}))
     for number, ((src, _, nbytes, begin), end) in enumerate(zip(sets, json.loads(output), strict=True)):
         work = Workload(network)
-        uses, _ = network.way(src, sets[number][1])
+        uses, _ = network.route(src, sets[number][1])
         work.add("messages", src, nbytes, uses, begin)
         yield _timed(f"set {number}, {len(src)} messages", work.simulate, beside=end - number * APART)
 

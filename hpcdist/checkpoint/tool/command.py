@@ -10,12 +10,12 @@ import click
 
 from hpcdist.checkpoint.fence import FencedOut
 from hpcdist.checkpoint.layout import COMPRESSIONS
-from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, read_manifest
+from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed, read_manifest
 from hpcdist.checkpoint.tool import convert as conversion
 from hpcdist.checkpoint.tool import export as exporting
 from hpcdist.checkpoint.tool import listing
 from hpcdist.checkpoint.tool import prune as pruning
-from hpcdist.checkpoint.tool.find import all_below, is_checkpoint, resolve_checkpoint, whole
+from hpcdist.checkpoint.tool.find import all_below, is_checkpoint, resolve_checkpoint, run_hint, whole
 from hpcdist.checkpoint.tool.owner import DirectoryInUse
 from hpcdist.checkpoint.tool.progress import Bar
 from hpcdist.checkpoint.tool.rows import state_nbytes
@@ -80,6 +80,8 @@ def list_(directory: Path, as_json: bool) -> None:
     found = listing.listing(directory)
     for line in [json.dumps(found.to_json(), indent=1)] if as_json else map(printable, listing.text(found)):
         click.echo(line)
+    if not committed(directory) and (hint := run_hint(directory)):
+        click.echo(printable(f"{directory} contains no checkpoints itself{hint}"), err=True)
 
 
 @checkpoint.command()

@@ -33,8 +33,16 @@ def all_below(path: Path) -> list[Path]:
         raise click.UsageError(f"{path} is a checkpoint; pass its parent directory to select all checkpoints")
     below = committed(path)
     if not below:
-        raise click.UsageError(f"{path} is not a checkpoint (no {MANIFEST}) and contains no checkpoints (no step-*)")
+        raise click.UsageError(
+            f"{path} is not a checkpoint (no {MANIFEST}) and contains no checkpoints (no step-*){run_hint(path)}"
+        )
     return below
+
+
+def run_hint(path: Path) -> str:
+    """Return the end of a message that points from a run's output directory to its checkpoints, or else ""."""
+    below = path / "checkpoints"
+    return f"; did you mean {below}?" if below.is_dir() and committed(below) else ""
 
 
 def is_checkpoint(path: Path) -> bool:

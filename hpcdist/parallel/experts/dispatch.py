@@ -24,7 +24,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import DTypeLike, NDArray
 
-from hpcdist.collectives.facts import gpu_for_messages
+from hpcdist.collectives.call_info import gpu_for_messages
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.device import Accelerator, accelerator_of, problem_with
 from hpcdist.device.foreign import as_array, as_operand

@@ -14,7 +14,7 @@ import xxhash
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.collectives.facts import gpu_for_messages
+from hpcdist.collectives.call_info import gpu_for_messages
 from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.device import Accelerator, Stream, accelerator_of
 from hpcdist.device.paths import AUTO

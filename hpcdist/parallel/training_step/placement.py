@@ -73,7 +73,7 @@ def ring_lap(network: Network, members: Ints, simulated: Ints, crowding: float =
     peer = members[row, (column + near) % count]
     far = peer >= topology.size
     peer = np.where(far, src, peer)
-    (out, latency), (back, _) = network.way(src, peer, far), network.way(peer, src, far)
+    (out, latency), (back, _) = network.route(src, peer, far), network.route(peer, src, far)
     uses = np.concatenate([out[:, ::2], back[:, 1::2]], axis=1)
     each = np.broadcast_to((crowding * share * remote)[:, np.newaxis], uses.shape)
     load += np.bincount(uses[uses >= 0], each[uses >= 0], len(load))

@@ -144,7 +144,7 @@ class WorkloadBuilder:
         order, done = self.step.order, dict[Action, Ints]()
         left = [deque(row) for row in order.rows]
         nbytes = self.token_bytes / self.split.tensor
-        route = cache(lambda src, dst: self.work.network.way(src.gpus, dst.gpus))
+        route = cache(lambda src, dst: self.work.network.route(src.gpus, dst.gpus))
         while any(left):
             for rank, cells in zip(ranks, left, strict=True):
                 while cells and all(need in done for action in cells[0] for need in order.needs(action)):

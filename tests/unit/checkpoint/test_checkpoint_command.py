@@ -185,6 +185,13 @@ def test_list_of_an_empty_directory(tmp_path: Path) -> None:
     assert good("list", tmp_path).splitlines() == [f"{tmp_path}: no owner", "  no checkpoints"]
 
 
+def test_a_runs_output_directory_is_answered_with_its_checkpoint_directory(tmp_path: Path) -> None:
+    save(tmp_path / "checkpoints")
+    hint = f"did you mean {tmp_path / 'checkpoints'}?"
+    assert hint in call("list", tmp_path).stderr
+    assert hint in failed("verify", tmp_path, code=2)
+
+
 def test_list_on_a_single_checkpoint_is_a_usage_error(tmp_path: Path) -> None:
     assert "pass its parent directory" in failed("list", save(tmp_path), code=2)
 

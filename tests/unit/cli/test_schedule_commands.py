@@ -33,6 +33,7 @@ def invoke(*arguments):
         (["show", "ring", "-n", "4", "--figure", "ring"], "must end in .png, .svg or .pdf"),
         (["show", "ring", "-n", "4", "--figure", "ring.jpg"], "must end in .png, .svg or .pdf"),
         (["show", "ring", "-n", "2", "--topology", "0,1", "--ranks-per-node", "1"], "give one of them"),
+        (["predict", "-n", "2", "--topology", __file__], "hpcdist simulate reads topology files"),
         (["predict", "-n", "2", "--topology", "0,1", "--ranks-per-node", "1"], "give one of them"),
     ],
 )
@@ -79,6 +80,17 @@ def test_explain_uses_the_cost_model_of_the_table(table):
     assert output.startswith("alpha 7 us")
     assert f"using the cost model of {table}" in output
     assert "auto: tree, because" in output
+
+
+def test_explain_mentions_shared_memory_only_if_no_rule_applies(table):
+    Selection((Rule(4, 1, "float32", (Bracket(None, "tree"),)),)).write(table)
+    assert "auto uses shared" not in invoke("predict", "-n", "4", "--ranks-per-node", "4", "--explain").output
+    assert "auto uses shared" in invoke("predict", "-n", "4", "--ranks-per-node", "2", "--explain").output
+
+
+def test_a_bandwidth_in_place_of_a_time_per_byte_gets_a_warning():
+    assert "per second, give 8e-11" in invoke("predict", "-n", "4", "--node-beta", "12.5e9").stderr
+    assert invoke("predict", "-n", "4", "--node-beta", "8e-11").stderr == ""
 
 
 @pytest.mark.parametrize("price", ["0", "2e-6"])
