@@ -68,6 +68,7 @@ command = options.subcommand(
     click.option(
         "--only",
         default="",
+        show_default=False,
         help="Test only the --each-setting configurations whose flags contain this text, e.g. codec.  [default: all]",
     ),
     click.option("--seed", type=int, default=0, help="Random seed that selects which ranks are killed, and when."),

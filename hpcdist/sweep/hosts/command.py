@@ -44,7 +44,12 @@ RUN_TIME = "run time of the command, which printed no known table"
 @click.command(context_settings={"allow_interspersed_args": False})
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--ranks-per-host", type=click.IntRange(1), default=1, help="Tasks on each host.")
-@click.option("--launcher", default="", help="srun or mpirun with options.  [default: the mpirun of mpi4py's library]")
+@click.option(
+    "--launcher",
+    default="",
+    show_default=False,
+    help="srun or mpirun with options.  [default: the mpirun of mpi4py's library]",
+)
 @click.option("--timeout", type=Finite(1, 86400), default=120.0, help="Seconds after which a test has hung.")
 @click.option("--rounds", type=click.IntRange(3), default=ROUNDS, help="The most rounds to run.")
 @click.option(
