@@ -209,7 +209,7 @@ docs: $(VENV)/.installed-lint
 
 figures: $(STAMP)
 	$(HPCDIST) show binary_blocks -n 6 --figure results/figures/binary_blocks-6.png
-	$(HPCDIST) run -n 7 -- hpcdist sweep --min-bytes 8 --max-bytes 4MiB --json results/sweep-7-ranks/sweep.json \
+	$(HPCDIST) run -n 7 -- hpcdist sweep --min-bytes 8 --max-bytes 4MiB --step-factor 8 --json results/sweep-7-ranks/sweep.json \
 	    --csv results/sweep-7-ranks/sweep.csv --figure results/sweep-7-ranks/sweep
 
 # --- Static checks ---

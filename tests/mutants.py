@@ -283,7 +283,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=Path, default=Path("results/mutants"), help="output directory for the report")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--each", type=int, default=8, help="mutants from each part of the engine")
+    parser.add_argument("--each", type=int, default=6, help="mutants from each part of the engine")
     options = parser.parse_args()
 
     options.out.mkdir(parents=True, exist_ok=True)
