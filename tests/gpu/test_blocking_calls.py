@@ -14,7 +14,7 @@ from gpus import cupy
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.collectives import call_info
+from hpcdist.collectives import blocking, call_info
 from hpcdist.collectives.plan import Collective
 from hpcdist.device import cuda_aware, paths
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
@@ -164,6 +164,15 @@ def test_stream_selected_with_use_stays_current(comm, memory):
     finally:
         cupy.cuda.Stream.null.use()
     assert [each.get().tolist() for each in arrays] == [[8] * 1000] * 2
+
+
+@sample
+@pytest.mark.mpi(min_size=2)
+def test_repeated_allreduce_skips_validation(comm, monkeypatch):
+    for _ in range(2):
+        hpcdist.allreduce(comm, gpus.put(np.ones(8, np.float32)))
+    monkeypatch.setattr(blocking, "validated", None)
+    assert hpcdist.allreduce(comm, gpus.put(np.ones(8, np.float32))).tolist() == [SIZE] * 8
 
 
 @sample

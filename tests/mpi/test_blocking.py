@@ -21,9 +21,11 @@ from mpi4py import MPI
 import hpcdist
 from hpcdist.collectives import blocking
 from hpcdist.collectives.blocking import calls_of
+from hpcdist.collectives.programs import SINGLE_COPY
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.kernels.extension import SWITCH
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
+from hpcdist.schedule.unbound import Action
 from hpcdist.transport import node_memory
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.auto import ENVIRONMENT
@@ -62,11 +64,15 @@ def error_of(comm, call, kind=ArgumentError):
     return str(raised.value)
 
 
-def schedule_name(comm, count):
-    """Return the name of the schedule that the communicator's only kind of call runs for `count` elements."""
+def program_of(comm, count):
+    """Return the program that the communicator's only kind of call runs for `count` elements."""
     programs = calls_of(comm).programs
     (kind,) = programs._classes
-    return programs.get(kind, count).program.code.schedule.name
+    return programs.get(kind, count).program.code
+
+
+def instructions_of(comm, count):
+    return [instruction for stage in program_of(comm, count).stages for instruction in stage.instructions]
 
 
 # --- results ---
@@ -208,6 +214,30 @@ def test_plain_arrays_of_a_known_size_class_skip_python_validation(comm, monkeyp
         run(comm, Case(collective, 100 * SIZE - seed, seed=seed, layouts=("plain", "offset", "buffer")))
 
 
+@several_ranks
+@pytest.mark.compiled
+def test_large_shared_array_gets_a_plan_although_its_size_class_is_known(comm):
+    count = 2 * blocking.ZERO_COPY_FROM // 8
+    private, shared = np.frombuffer(bytearray(8 * count)), hpcdist.empty(count, np.float64, comm=comm)
+    for array, plans in ((private, 0), (private, 0), (shared, 1)):
+        array.fill(1)
+        assert (hpcdist.allreduce(comm, array) == SIZE).all()
+        assert len(calls_of(comm).plans.collectives) == plans
+
+
+@several_ranks
+@pytest.mark.compiled
+@pytest.mark.parametrize("medium", ["one node", "no single copy"], indirect=True)
+@pytest.mark.parametrize("collective", ["gather", "scatter", "alltoall"])
+def test_large_chunks_are_copied_once_if_all_ranks_can_read_each_other(comm, medium, collective):
+    count = SINGLE_COPY * SIZE
+    run(comm, Case(collective, count, layouts=PLAIN))
+    if medium == "one node" and not calls_of(comm).executor.banks.processes:
+        pytest.skip("this system does not let the ranks read each other's memory")
+    actions = {instruction.action for instruction in instructions_of(comm, count)}
+    assert any(comm.allgather(Action.FETCH in actions)) == (medium == "one node")
+
+
 @pytest.mark.sampled
 def test_calls_keep_no_array_alive_and_memory_stays_flat(comm, medium):
     def calls(number):
@@ -246,11 +276,11 @@ def test_size_classes_end_where_the_brackets_of_the_selection_table_end(comm, mo
     monkeypatch.setenv(ENVIRONMENT, str(tmp_path / "table.json"))
     for count, name in ((125, "tree"), (126, "ring"), (625, "ring"), (626, "halving_doubling"), (124, "tree")):
         run(comm, Case("allreduce", count))
-        assert schedule_name(comm, count) == name
+        assert program_of(comm, count).schedule.name == name
     monkeypatch.delenv(ENVIRONMENT)
     hpcdist.release(comm)
     run(comm, Case("allreduce", 125))
-    assert schedule_name(comm, 125) != "tree"
+    assert program_of(comm, 125).schedule.name != "tree"
 
 
 def test_unusable_selection_table_is_reported_until_it_is_repaired(comm, monkeypatch, tmp_path):
@@ -269,7 +299,10 @@ def test_unusable_selection_table_is_reported_until_it_is_repaired(comm, monkeyp
 def test_small_payload_rides_with_the_check_between_nodes(comm, medium, collective):
     for count, rides in ((6 * SIZE, True), (60_000 * SIZE, False)):
         run(comm, Case(collective, count))
-        assert (schedule_name(comm, count) == "recursive_doubling") == rides
+        with_payload = [
+            each for each in instructions_of(comm, count) if each.action is Action.SEND_CHECK and each.units
+        ]
+        assert any(comm.allgather(bool(with_payload))) == rides
 
 
 @several_ranks
@@ -414,6 +447,28 @@ def test_interrupted_call_keeps_its_array_alive_and_blocks_further_calls(comm, m
         assert kept() is not None
         with pytest.raises(RuntimeError, match="an earlier call on this communicator was interrupted"):
             hpcdist.allreduce(comm, np.zeros(4))
+    comm.Barrier()
+
+
+@several_ranks
+@pytest.mark.parametrize("medium", ["a node each"], indirect=True)
+@pytest.mark.parametrize("compiled", [pytest.param("1", marks=pytest.mark.compiled), "0"])
+def test_closing_frees_the_requests_of_an_interrupted_call(comm, medium, monkeypatch, compiled):
+    def interrupted():
+        raise KeyboardInterrupt
+
+    monkeypatch.setenv(SWITCH, compiled)
+    hpcdist.allreduce(comm, np.zeros(4))
+    if RANK == 0:
+        executor, freed = calls_of(comm).executor, []
+        monkeypatch.setattr(executor, "drive_mpi", interrupted)
+        monkeypatch.setattr(executor.transport, "free_request", freed.append)
+        with pytest.raises(KeyboardInterrupt):
+            hpcdist.allreduce(comm, np.zeros(4))
+        executor.close()
+        assert freed
+        for handle in freed:
+            type(executor.transport).free_request(executor.transport, handle)
     comm.Barrier()
 
 

@@ -2,6 +2,8 @@
 
 import itertools
 import random
+import re
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -11,6 +13,7 @@ from hpcdist import algorithms
 from hpcdist.executor.unbound.arguments import DIFFERENT, DONE, Elements, TypedProgram
 from hpcdist.executor.unbound.interleavings import nodes_of
 from hpcdist.kernels.reduce import HALF_FLOATS, HOST_DTYPES, LOGICAL, ops_for
+from hpcdist.schedule import unbound
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.stages import Sizes, lower_unbound
 from hpcdist.schedule.unbound import Action, Instruction, Place, Region, Stage, UnboundProgram
@@ -156,3 +159,11 @@ def test_program_without_instructions_has_no_position():
     node.bind([TypedProgram(UnboundProgram(Schedule("", 1, 1, ()), ()), Elements.moved(8), "")], arrays, arrays)
     node.engines[0].begin()
     assert node.engines[0].position() is None
+
+
+@pytest.mark.parametrize(
+    "name", ["CACHE_LINE", "CHECK_HEADER", "ENTRY_BANKS", "RING_BANKS", "BANK_HEADER", "LAST_PHASE"]
+)
+def test_layout_constants_equal_those_of_the_c_headers(name):
+    headers = "".join(each.read_text() for each in (Path(__file__).parents[3] / "kernels/engine").glob("*.h"))
+    assert [int(value, 0) for value in re.findall(rf"\b{name} = (\w+)", headers)] == [getattr(unbound, name)]
