@@ -25,7 +25,7 @@ from hpcdist.kernels.extension import SWITCH
 pytestmark = [pytest.mark.long, pytest.mark.digits]
 
 
-TRIALS = int(os.environ.get("HPCDIST_KILL_TRIALS", "4" if WHOLE else "2"))
+TRIALS = int(os.environ.get("HPCDIST_KILL_TRIALS", "5"))  # the fifth sees what the ranks of a killed launcher saved
 RANKS, EVERY, STEPS = 4 if WHOLE else 2, 3, 120
 COMMAND = [sys.executable, "-m", "hpcdist"]
 LAUNCH = [*COMMAND, "run", "-n", str(RANKS), "--", *COMMAND]

@@ -269,8 +269,9 @@ class Chain:
                 wrong += [] if same else [f"{path.name} differs from the reference run"]
             except DamagedCheckpoint as error:
                 wrong.append(str(error))
-        last = sorted(self.reference.digests)[-KEEP:]
-        if [int(path.name.removeprefix("step-")) for path in found] != last:
+        steps = [int(path.name.removeprefix("step-")) for path in found]
+        last = sorted({*range(EVERY, self.reference.steps, EVERY), self.reference.steps, *steps})[-KEEP:]
+        if steps != last:
             wrong.append(f"a completed run has checkpoints {[path.name for path in found]}, expected steps {last}")
         return wrong
 

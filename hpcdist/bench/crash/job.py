@@ -74,9 +74,9 @@ class Job:
     folder: Path
     settings: tuple[str, ...] = ()
 
-    def start(self, out: Path, keep: int = KEEP) -> subprocess.Popen[bytes]:
+    def start(self, out: Path, keep: int = KEEP, every: int = EVERY) -> subprocess.Popen[bytes]:
         """Start or resume a training run in the directory `out`, appending its output to `out/output.txt`."""
-        options = ["--checkpoint-every", str(EVERY), "--checkpoint-writers", str(self.writers), "--keep", str(keep)]
+        options = ["--checkpoint-every", str(every), "--checkpoint-writers", str(self.writers), "--keep", str(keep)]
         train = [*HPCDIST, *TRAIN, *self.settings, *options, "--out", str(out), "--resume", "auto"]
         own = {
             "XDG_CACHE_HOME": str(self.folder),
@@ -88,13 +88,13 @@ class Job:
         with open(out / "output.txt", "ab") as output:
             return Process([*HPCDIST, "run", "-n", str(self.ranks), "--", *train], own).start(output)
 
-    def finish(self, out: Path, keep: int = KEEP) -> None:
+    def finish(self, out: Path, keep: int = KEEP, every: int = EVERY) -> None:
         """Start or resume a training run in the directory `out`, and wait for it to complete.
 
         Raises:
             JobError: The run failed or timed out.
         """
-        process = self.start(out, keep)
+        process = self.start(out, keep, every)
         try:
             code = process.wait(PATIENCE)
         except subprocess.TimeoutExpired:
@@ -148,8 +148,11 @@ class Reference:
 
     @classmethod
     def of(cls, job: Job, out: Path) -> Reference:
-        """Train without interruption in the directory `out`, and collect the log and the checkpoints' hashes."""
-        job.finish(out, keep=ALL)
+        """Train without interruption in the directory `out`, and collect the log and the checkpoints' hashes.
+
+        Every step is saved, because ranks that lose their launcher write a checkpoint of whichever step they are at.
+        """
+        job.finish(out, keep=ALL, every=1)
         found = [inspect(path) for path in committed(out / "checkpoints")]
         return cls(log(out), {checkpoint.step: digests(checkpoint) for checkpoint in found})
 
