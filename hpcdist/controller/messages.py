@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import time
 from array import array
-from collections import deque
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from struct import Struct
@@ -18,14 +17,14 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.mpi.failures import acknowledge_failures, has_ended, is_failure, survives
+from hpcdist.mpi.failures import acknowledge_failures, is_failure, survives
 from hpcdist.mpi.large_messages import as_bytes
 from hpcdist.mpi.world import sleeping_barrier
+from hpcdist.transport.channel import Channel
 from hpcdist.transport.keyed import KeyedTransport
 from hpcdist.transport.mailbox import Mailbox, packed
 from hpcdist.transport.mpi import transport_of
 from hpcdist.transport.tcp import JointTransport, TcpTransport
-from hpcdist.util.backoff import wait_until
 
 RESULT_BITS = 12  # width of the result index in an array ID, and of the count in a run-length encoded word
 MAX_RESULTS = (1 << RESULT_BITS) - 1
@@ -109,7 +108,7 @@ class Links:
     def __init__(self, comm: MPI.Intracomm, others: TcpTransport | None = None, first: int = 0) -> None:
         self.rank, self.job, self.others = first + comm.rank, range(first, first + comm.size), others
         self._comm, self._status = comm.Dup(), MPI.Status()
-        self._sent: deque[tuple[MPI.Request, bytes]] = deque()
+        self._channel = Channel(self._comm)
         self._known: frozenset[int] = frozenset()  # ranks of this job known to have failed
         self._lost: list[int] = []  # failed ranks that `receive` has not reported yet
         self._closed = False
@@ -124,16 +123,11 @@ class Links:
 
     def send(self, rank: int, kind: int, content: bytes = b"") -> None:
         """Send a control message to a global rank without blocking."""
-        if rank not in self.job:
+        if rank in self.job:
+            self._channel.send(content, rank - self.job.start, kind)
+        else:
             assert self.others
             self.others.send(rank, kind, content)
-            return
-        with as_bytes(content) as message:
-            request = self._comm.Isend(message, rank - self.job.start, kind)
-        if not has_ended(request):
-            self._sent.append((request, content))
-        while self._sent and has_ended(self._sent[0][0]):
-            self._sent.popleft()
 
     def post(self, array: NDArray, rank: int, number: int) -> None:
         """Send an array to a global rank, which retrieves it by the ID `number` without posting a receive first."""
@@ -194,7 +188,7 @@ class Links:
         Collective over this job, unless MPI runs in fault-tolerant mode: then the communicators are not freed.
         """
         self.mail.settle()
-        wait_until(lambda: all(has_ended(request) for request, _ in self._sent))
+        self._channel.settle()
         if self.others:
             self.others.close()
         if self.survives:

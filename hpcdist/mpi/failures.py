@@ -96,9 +96,9 @@ def acknowledge_failures(comm: MPI.Intracomm) -> frozenset[int]:
 
     After the acknowledgement, MPI no longer reports these failures to wildcard receives.
     """
+    comm.Ack_failed()  # first, so that no failure is acknowledged without being returned
     failed, here = comm.Get_failed(), comm.Get_group()
     ranks = MPI.Group.Translate_ranks(failed, range(failed.size), here)
-    comm.Ack_failed()
     failed.Free()
     here.Free()
     return frozenset(ranks)

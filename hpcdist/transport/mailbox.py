@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import deque
-from functools import partial
 from threading import Lock
-from typing import Any
 
 import numpy as np
 from mpi4py import MPI
@@ -17,9 +14,7 @@ from hpcdist.device import Accelerator, accelerator_of, current_gpu
 from hpcdist.device.accelerator import idle
 from hpcdist.device.transfers import on_host
 from hpcdist.kernels.reduce import DTYPES
-from hpcdist.mpi.failures import has_ended, is_failure, unless_lost
-from hpcdist.mpi.large_messages import as_bytes
-from hpcdist.util.backoff import wait_until
+from hpcdist.transport.channel import Channel
 
 HEAD = 16  # header length in int64 words: ID, dtype index, number of dimensions, shape
 ON_DEVICE = 1 << 8  # added to the dtype index
@@ -41,10 +36,9 @@ class Mailbox:
 
     def __init__(self, comm: MPI.Intracomm, gpu: Accelerator | None = None) -> None:
         self.comm, self._gpu = comm, gpu
-        self._tag = 0
+        self._channel, self._tag = Channel(comm), 0
         self._arrived: dict[int, list[tuple[NDArray, bool]]] = {}  # ID -> (array, whether to copy it to the GPU)
-        self._incoming: dict[int, deque[tuple[MPI.Request, NDArray[np.uint8], Any]]] = {}  # by sender
-        self._sent: list[tuple[MPI.Request, NDArray[np.uint8]]] = []
+        self._announced: dict[int, tuple[int, NDArray]] = {}  # sender -> (ID, device array that is being received)
         self._sending, self._sorting = Lock(), Lock()
 
     def next_round(self) -> None:
@@ -76,42 +70,29 @@ class Mailbox:
         else:
             messages = [packed(array, number)]
         self.release_sent()
-        start = self.comm.Issend if synchronous else self.comm.Isend
-        with self._sending:
+        with self._sending:  # keeps headers and elements in the same order
             for message, tag in zip(messages, (self._tag, self._tag + TAGS), strict=False):
-                with as_bytes(message) as content:
-                    self._sent.append((start(content, rank, tag), message))
+                self._channel.send(message, rank, tag, synchronous=synchronous)
 
     def poll(self) -> None:
         """Poll for incoming arrays without blocking. An array whose sender dies during the transfer is dropped."""
-        status = MPI.Status()
-        while found := self._next(status):
-            message = np.empty(status.Get_elements(MPI.BYTE), np.uint8)
-            with as_bytes(message) as content:
-                if request := unless_lost(found.Irecv, content):
-                    self._incoming.setdefault(status.source, deque()).append((request, message, None))
-        for sender, queue in [*self._incoming.items()]:  # in order, because a short array may overtake a long one
-            while queue and (done := unless_lost(queue[0][0].Test)) is not False:
-                _, message, array = queue.popleft()
-                if done and array is not None:
-                    self._deliver(_read_header(message)[0], array, False)
-                elif done and _read_header(message)[3] == DETACHED:
-                    self._receive_elements(sender, message)
-                elif done:
-                    self.put(message)
-            if not queue:
-                del self._incoming[sender]
+        for sender, message in self._channel.receive(self._tag):
+            if sender in self._announced:
+                self._deliver(*self._announced.pop(sender), False)
+            elif _read_header(message)[3] == DETACHED:
+                self._receive_elements(sender, message)
+            else:
+                self.put(message)
 
     look = Renamed("poll")
 
     def _receive_elements(self, sender: int, header: NDArray[np.uint8]) -> None:
         """Start receiving into device memory the array that `header` announces, before later arrays of `sender`."""
         assert self._gpu
-        _, dtype, shape, _ = _read_header(header)
+        number, dtype, shape, _ = _read_header(header)
         array = idle(self._gpu, math.prod(shape), dtype)
-        with as_bytes(array.view(np.uint8)) as content:
-            if request := unless_lost(partial(self.comm.Irecv, source=sender, tag=self._tag + TAGS), content):
-                self._incoming[sender].appendleft((request, header, array.reshape(shape)))
+        self._announced[sender] = number, array.reshape(shape)
+        self._channel.receive_next_into(array.view(np.uint8), sender, self._tag + TAGS)
 
     def put(self, message: NDArray[np.uint8]) -> None:
         """Deliver a serialized array (see `packed`) that did not arrive through this communicator."""
@@ -120,16 +101,6 @@ class Mailbox:
     def _deliver(self, number: int, array: NDArray, is_for_device: bool) -> None:
         with self._sorting:
             self._arrived.setdefault(number, []).append((array, is_for_device))
-
-    def _next(self, status: MPI.Status) -> MPI.Message | None:
-        """Probe for the next message, acknowledging and ignoring rank failures. Return None if there is none."""
-        try:
-            return self.comm.Improbe(tag=self._tag, status=status)
-        except MPI.Exception as error:
-            if not is_failure(error):
-                raise
-            self.comm.Ack_failed()
-            return self.comm.Improbe(tag=self._tag, status=status)
 
     def has(self, number: int) -> bool:
         """Return whether an array with ID `number` has arrived."""
@@ -145,14 +116,11 @@ class Mailbox:
 
     def release_sent(self) -> None:
         """Free the copies of the arrays whose sends have completed."""
-        if self._sent:
-            with self._sending:
-                self._sent = [(request, message) for request, message in self._sent if not has_ended(request)]
+        self._channel.release_sent()
 
     def settle(self) -> None:
         """Block until all sends have completed."""
-        wait_until(lambda: all(has_ended(request) for request, _ in self._sent))
-        self._sent.clear()
+        self._channel.settle()
 
 
 def problem_with(dtype: np.dtype, axes: int) -> str | None:

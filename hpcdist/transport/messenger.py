@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import pickle
-from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections import defaultdict
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
 from mpi4py import MPI
-from numpy.typing import NDArray
 
-from hpcdist.mpi.failures import acknowledge_failures, has_ended, unless_lost
+from hpcdist.mpi.failures import acknowledge_failures
 from hpcdist.mpi.quirks import eager_limit, own_limit
+from hpcdist.transport.channel import Bytes, Channel
 
-Bytes = NDArray[np.uint8]
-Piece = tuple[MPI.Request | None, Bytes]  # the request is None if the sender died during the transfer
 LARGEST = 1 << 30  # maximum piece size in bytes
 
 
@@ -35,8 +32,7 @@ class MpiMessenger:
         self._comm.Set_errhandler(MPI.ERRORS_RETURN)
         self.rank, self.lost, self.nbytes = comm.rank, frozenset[int](), 0
         self._piece = eager_limit([own_limit()]) or LARGEST
-        self._sent: list[tuple[MPI.Request, Bytes]] = []
-        self._incoming: dict[int, deque[Piece]] = defaultdict(deque)  # by sender
+        self._channel = Channel(self._comm)
         self._begun: dict[int, list[Bytes]] = defaultdict(list)  # by sender: pieces of an incomplete message
 
     def send(self, rank: int, message: Any) -> None:
@@ -46,33 +42,20 @@ class MpiMessenger:
         packed = pack(message)
         self.nbytes += packed.size
         for start in range(0, packed.size, self._piece):
-            piece = packed[start : start + self._piece]
-            if request := unless_lost(self._comm.Isend, [piece, MPI.BYTE], rank):
-                self._sent.append((request, piece))
+            self._channel.send(packed[start : start + self._piece], rank)
 
     def receive(self) -> list[tuple[int, Any]]:
         """Return the (sender, message) pairs that have arrived completely, and update the set of dead ranks, `lost`."""
-        self._sent = [each for each in self._sent if not has_ended(each[0])]
-        status = MPI.Status()
-        while message := unless_lost(self._comm.Improbe, status=status):
-            memory = np.empty(status.Get_count(MPI.BYTE), np.uint8)
-            self._incoming[status.source].append((unless_lost(message.Irecv, [memory, MPI.BYTE]), memory))
-        found = [(src, message) for src in self._incoming for message in self._complete(src)]
+        self._channel.release_sent()
+        messages = []
+        for sender, piece in self._channel.receive():
+            pieces = self._begun[sender]
+            pieces.append(piece)
+            if sum(map(len, pieces)) == length_of(pieces[0]):
+                messages.append((sender, unpack(piece if len(pieces) == 1 else np.concatenate(pieces))))
+                pieces.clear()
         self._update_lost()
-        return found
-
-    def _complete(self, src: int) -> Iterator[Any]:
-        """Reassemble and yield the messages from rank `src` whose fragments have all arrived."""
-        pieces, begun = self._incoming[src], self._begun[src]
-        while pieces and (request := pieces[0][0]) is not None:
-            if (done := unless_lost(request.Test)) is None:
-                pieces[0] = None, pieces[0][1]  # a second Test would report success despite undefined contents
-            if not done:
-                return
-            begun.append(pieces.popleft()[1])
-            if sum(each.size for each in begun) == length_of(begun[0]):
-                yield unpack(begun[0] if len(begun) == 1 else np.concatenate(begun))
-                begun.clear()
+        return messages
 
     def _update_lost(self) -> None:
         """Query MPI for newly failed ranks and add them to `lost`, the set of dead ranks."""

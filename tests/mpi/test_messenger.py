@@ -2,11 +2,13 @@
 
 import tracemalloc
 from collections import deque
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from mpi4py import MPI
 
+from hpcdist.mpi.failures import acknowledge_failures
 from hpcdist.transport.mailbox import Mailbox, packed
 from hpcdist.transport.messenger import MpiMessenger, pack
 from hpcdist.util.backoff import wait_until
@@ -57,10 +59,28 @@ class Torn:
 def test_partial_message_from_a_failed_sender_is_never_delivered(comm):
     """The uninitialized receive buffer may still hold an earlier message."""
     messenger, mailbox = MpiMessenger(comm), Mailbox(comm)
-    messenger._incoming[0].extend([(Torn(), pack("earlier")), (MPI.REQUEST_NULL, pack("its second half"))])
-    mailbox._incoming[0] = deque([(Torn(), packed(np.zeros(1), 7), None)])
+    messenger._channel._incoming[0] = deque([(Torn(), pack("earlier")), (MPI.REQUEST_NULL, pack("its second half"))])
+    mailbox._channel._incoming[0] = deque([(Torn(), packed(np.zeros(1), 7)), (MPI.REQUEST_NULL, packed(np.ones(1), 7))])
     for _ in range(3):
         mailbox.poll()
         assert messenger.receive() == []
         assert not mailbox.has(7)
     comm.Barrier()
+
+
+def test_polling_survives_a_second_failure_but_reports_a_revocation():
+    errors = MPI.ERR_PROC_FAILED, MPI.ERR_PROC_FAILED, MPI.ERR_REVOKED, MPI.ERR_REVOKED
+    mailbox = Mailbox(Mock(Improbe=Mock(side_effect=map(MPI.Exception, errors))))
+    mailbox.poll()
+    with pytest.raises(MPI.Exception) as raised:
+        mailbox.poll()
+    assert raised.value.Get_error_class() == MPI.ERR_REVOKED
+
+
+def test_rank_that_dies_just_before_the_acknowledgement_is_returned(comm):
+    """MPI never reports an acknowledged failure again."""
+    dead = []
+    failing = Mock(
+        Get_group=comm.Get_group, Get_failed=lambda: comm.group.Incl(dead), Ack_failed=lambda: dead.append(0)
+    )
+    assert acknowledge_failures(failing) == {0}
