@@ -13,6 +13,7 @@ import click
 import numpy as np
 from machines import CACHE, machine, sent_by_nodes
 from one_process import OneNode, aligned
+from reports import heading, table
 
 from hpcdist.device.buffers import address_of
 from hpcdist.executor.unbound.arguments import DONE, Elements, TypedProgram
@@ -98,10 +99,6 @@ class FullNode:
         return float(np.median(samples[3:]))
 
 
-def table(columns, rows):
-    return [f"| {' | '.join(map(str, row))} |" for row in (columns, ["---"] * len(columns), *rows)]
-
-
 def counted(ranks, nbytes):
     node = FullNode(ranks, nbytes)
     return ranks, format_bytes(nbytes), node.schedule.name, *map("{:.2f}".format, node.fetched()), node.flag_reads()
@@ -127,10 +124,9 @@ def main(out):
         for width in (8, 96, 128)
     ]
     lines = [
-        "# Full nodes, counted on a small machine",
-        "",
+        *heading("Full nodes, counted on a small machine", "make large-jobs"),
         "No full node has been timed, and counts cannot show contention. The nodes here have 8 ranks per L3 cache and",
-        "two sockets. `make large-jobs`.",
+        "two sockets.",
         "",
         "## All-reduce on one node",
         "",
@@ -141,14 +137,12 @@ def main(out):
             ("Ranks", "Size", "Schedule", "Per L3 cache", "Per socket", "Flags that a rank reads per round"),
             [counted(ranks, nbytes) for ranks in (32, 128, 192) for nbytes in (1 << 12, 1 << 16, 1 << 20)],
         ),
-        "",
         "## One rank's own time",
         "",
         "Microseconds that rank 0 spends in the C engine for an all-reduce of float32, as the median of 57 calls. The",
         "other ranks run on another core whenever it would wait. This is a lower bound for the call.",
         "",
         *table(("Size", *(f"{ranks} ranks" for ranks in widths)), times),
-        "",
         "## Bytes on the network",
         "",
         "Array sizes that the busiest node sends, for 64 KiB / 1 MiB, counted in the schedules that `auto` chooses.",
@@ -156,7 +150,7 @@ def main(out):
         *table(("Nodes x ranks", *collectives), traffic),
     ]
     out.mkdir(parents=True, exist_ok=True)
-    (out / "full-nodes.md").write_text("\n".join(lines) + "\n")
+    (out / "full-nodes.md").write_text("\n".join(lines))
 
 
 if __name__ == "__main__":

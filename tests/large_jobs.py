@@ -171,26 +171,27 @@ def main(out, only):
         run()
         print(json.dumps([time.process_time() - began, peak_mib()]))
         return
-    lines = [
-        "# One rank's cost in a large job",
-        "",
-        "CPU seconds of rank 0, and the peak resident memory of its process in MiB, including Python, NumPy and MPI.",
-        "Each cell is one run in a new process. The communicator is replaced: it unpickles one item per rank and",
-        "sends nothing. The MPI library's own time and memory in a large job are not included. `make large-jobs`.",
-        "",
-        f"| Case | Ranks per node | {' | '.join(f'{size:,} ranks' for size in SIZES)} |",
-        "|---" * (2 + len(SIZES)) + "|",
-    ]
+    from reports import heading, table  # imported late, to keep it out of the measured processes
+
+    rows = []
     for case in CASES:
         for per_node in RANKS_PER_NODE[: 1 if CASES[case] is quorum else None]:
             cells = [
                 "{:.2f} s, {:.0f} MiB".format(*measure(case, size, per_node)) if size > per_node else "one node"
                 for size in SIZES
             ]
-            lines.append(f"| {case} | {per_node} | {' | '.join(cells)} |")
-            print(lines[-1], flush=True)
+            rows.append([case, per_node, *cells])
+            print(*rows[-1], sep=" | ", flush=True)
+    lines = [
+        *heading("One rank's cost in a large job", "make large-jobs"),
+        "CPU seconds of rank 0, and the peak resident memory of its process in MiB, including Python, NumPy and MPI.",
+        "Each cell is one run in a new process. The communicator is replaced: it unpickles one item per rank and",
+        "sends nothing. The MPI library's own time and memory in a large job are not included.",
+        "",
+        *table(("Case", "Ranks per node", *(f"{size:,} ranks" for size in SIZES)), rows),
+    ]
     out.mkdir(parents=True, exist_ok=True)
-    (out / "one-rank.md").write_text("\n".join(lines) + "\n")
+    (out / "one-rank.md").write_text("\n".join(lines))
 
 
 if __name__ == "__main__":

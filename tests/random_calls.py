@@ -18,6 +18,8 @@ import sys
 import time
 from pathlib import Path
 
+from reports import heading, table
+
 RANKS = range(1, 10)
 PRIME = 997
 COUNTS = (0, 1, 2, 7, 600, 5_000, 200_000)  # the last three are upper bounds for a random count
@@ -160,9 +162,7 @@ def main() -> int:
     if asked.here:
         ranks(asked.seed, asked.seconds)
         return 0
-    command = ["python", *sys.argv]
-    lines = [f"    {' '.join(command)}", "", f"{time.strftime('%F %T %z')}. Seed {asked.seed}.", ""]
-    lines += ["| ranks | calls | rejected | incorrect |", "|---|---|---|---|"]
+    rows = []
     wrong: list[dict] = []
     for size in RANKS:
         program = [
@@ -177,13 +177,17 @@ def main() -> int:
         start = [sys.executable, "-m", "hpcdist", "run", "-n", str(size), "--", *program]
         done = subprocess.run(start, stdout=subprocess.PIPE, text=True, check=True)
         found = json.loads(done.stdout.splitlines()[-1])
-        lines.append(f"| {size} | {found['calls']} | {found['refused']} | {len(found['wrong'])} |")
-        print(lines[-1], flush=True)
+        rows.append((size, found["calls"], found["refused"], len(found["wrong"])))
+        print(*rows[-1], sep=" | ", flush=True)
         wrong += [{"ranks": size, **each} for each in found["wrong"]]
-    lines += ["", *(f"- WRONG: {json.dumps(each)}" for each in wrong)]
+    lines = [
+        *heading("Randomized calls", " ".join(["python", *sys.argv])),
+        *table(("ranks", "calls", "rejected", "incorrect"), rows),
+        *(f"- WRONG: {json.dumps(each)}" for each in wrong),
+    ]
     if asked.out:
         asked.out.mkdir(parents=True, exist_ok=True)
-        (asked.out / "random-calls.md").write_text("\n".join(["# Randomized calls", "", *lines]).rstrip() + "\n")
+        (asked.out / "random-calls.md").write_text("\n".join(lines).rstrip() + "\n")
     print(*lines[-len(wrong) :] if wrong else ["all results correct"], sep="\n")
     return int(bool(wrong))
 

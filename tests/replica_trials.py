@@ -26,6 +26,7 @@ from typing import NamedTuple
 
 import numpy as np
 from buffers import distinct
+from reports import heading
 
 from hpcdist import algorithms
 
@@ -203,7 +204,7 @@ def report(folder: Path, row: str, wrong: list[str]) -> None:
     file, kind = folder / "trials.md", row.split("|")[1]
     before = file.read_text().splitlines() if file.exists() else []
     others = [line for line in before if line.startswith("| ") and line.split("|")[1] not in (kind, " trials of ")]
-    lines = ["# Fault-injection trials of Raft and replica groups", "", "    make replica-trials", ""]
+    lines = heading("Fault-injection trials of Raft and replica groups", "make replica-trials")
     lines += ["| trials of | count | events | incorrect | duration |", "|---|---|---|---|---|", *sorted([*others, row])]
     file.write_text("\n".join([*lines, *(f"\nWRONG: {each}" for each in wrong)]) + "\n")
 

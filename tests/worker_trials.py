@@ -20,6 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
+from reports import heading, table
 
 from hpcdist.asynchrony.presets import PRESETS
 from hpcdist.faults.injection.command import launch_command
@@ -102,16 +103,12 @@ def main():
             preset, killed, why = trial(Path(folder), seed)
         print(why or f"seed {seed}, {preset}: {killed} killed, replay identical", flush=True)
         runs[preset], kills[preset], wrong = runs[preset] + 1, kills[preset] + killed, wrong + [why] * bool(why)
-        lines = [
-            "# Asynchronous training: worker failures and replay",
-            "",
-            f"    make worker-trials SEED={asked.seed}",
-            "",
-        ]
-        lines += ["| preset | runs | ranks killed |", "|---|---|---|"]
-        lines += [f"| {name} | {runs[name]} | {kills[name]} |" for name in PRESETS]
         right = f"{runs.total() - len(wrong)} of {runs.total()} runs with {kills.total()} kills"
-        lines += ["", f"{time.strftime('%F')}: {right} completed and replayed bit for bit."]
+        lines = [
+            *heading("Asynchronous training: worker failures and replay", f"make worker-trials SEED={asked.seed}"),
+            *table(("preset", "runs", "ranks killed"), ((name, runs[name], kills[name]) for name in PRESETS)),
+            f"{right} completed and replayed bit for bit.",
+        ]
         (asked.out / "trials.md").write_text("\n".join([*lines, *(f"\nWRONG: {each}" for each in wrong)]) + "\n")
     return int(bool(wrong))
 

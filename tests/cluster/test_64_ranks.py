@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
+from reports import heading
 from virtual_hosts import HPCDIST, Cluster, missing
 from waiting import eventually
 
@@ -41,10 +42,9 @@ found = comm.gather((initialized, reduced, memory.rss >> 20, memory.pss >> 20))
 if found:
     print(json.dumps([max(column) for column in zip(*found)]))
 """
-REPORT = """# 64 ranks on 16 virtual hosts
-
-One run of `make large-jobs`. All ranks share the machine's {cores} cores, so the times are mostly Python's imports, one
-rank after another. Each figure is the largest of any rank.
+REPORT = """\
+All ranks share the cores, so the times are mostly Python's imports, one rank after another. Each figure is the largest
+of any rank, in one run.
 
 | | |
 |---|---|
@@ -77,8 +77,9 @@ def test_all_reduces_are_right():
     initialized, reduced, resident, proportional = json.loads(run(job(sys.executable, "-c", REDUCE)))
     if folder := os.environ.get("LARGE_JOBS_REPORT"):
         times = {"initialized": initialized - began, "reduced": reduced - began}
-        text = REPORT.format(cores=os.cpu_count(), resident=resident, proportional=proportional, **times)
-        Path(folder, "64-ranks.md").write_text(text)
+        text = REPORT.format(resident=resident, proportional=proportional, **times)
+        lines = [*heading("64 ranks on 16 virtual hosts", "make large-jobs"), text]
+        Path(folder, "64-ranks.md").write_text("\n".join(lines))
 
 
 def test_killed_training_resumes_bit_for_bit(tmp_path):

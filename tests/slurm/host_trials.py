@@ -16,13 +16,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
+from reports import heading, table
 from virtual_slurm import HPCDIST, Slurm, assert_nothing_is_left, hpcdist
 from waiting import eventually
 
 from hpcdist.checkpoint import committed, inspect, read
 from hpcdist.cluster import slurm as installed
 from hpcdist.cluster import state
-from hpcdist.util.sampling import now
 
 SCRIPT = Path(__file__).parents[2] / "jobscripts" / "restarts.sbatch"
 HOSTS = [f"n{number}" for number in range(1, 7)]
@@ -189,23 +189,21 @@ def trial(slurm, seed, wanted, host_timeout=10):
 
 def report(rows):
     deaths = [row["recovery"] for row in rows if not row["faults"][-1].startswith("stop")]
+    lists = "faults", "ranks", "steps lost"
+    cells = [
+        (row["seed"], row["kind"], *(", ".join(map(str, row[name])) for name in lists), f"{row['recovery']} s")
+        for row in rows
+    ]
     lines = [
-        "# Training through the loss of hosts",
-        "",
-        f"    make host-trials TRIALS={len(rows)}",
-        "",
-        f"{now()}, 6 virtual hosts under Slurm on {psutil.cpu_count()} cores, with the defaults of `restarts.sbatch`.",
+        *heading("Training through the loss of hosts", f"make host-trials TRIALS={len(rows)}"),
+        "The jobs ran on 6 virtual hosts under Slurm, with the defaults of `restarts.sbatch`.",
         "Every run below completed, left no process behind, and has the bits of an undisturbed run on one rank.",
         "Recovery is the time from the last fault until the next attempt begins its first step. After a host was",
         f"killed or cut off, its median is {statistics.median(deaths):.1f} s and its maximum {max(deaths):.1f} s.",
         "",
-        "| Seed | Kind | Faults | Ranks of each attempt | Steps repeated | Recovery |",
-        "|---|---|---|---|---|---|",
+        *table(("Seed", "Kind", "Faults", "Ranks of each attempt", "Steps repeated", "Recovery"), cells),
     ]
-    for row in rows:
-        cells = (", ".join(map(str, row[name])) for name in ("faults", "ranks", "steps lost"))
-        lines.append(f"| {row['seed']} | {row['kind']} | {' | '.join(cells)} | {row['recovery']} s |")
-    return "\n".join([*lines, ""])
+    return "\n".join(lines)
 
 
 def main():

@@ -14,13 +14,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-import psutil
+from reports import heading, table
 from virtual_slurm import Slurm, assert_nothing_is_left, hpcdist
 from waiting import eventually
 
 from hpcdist.cluster import namespaces, plan, state
 from hpcdist.simulate.hostlist import compress
-from hpcdist.util.sampling import now
 
 SCRIPT = Path(__file__).parents[2] / "jobscripts" / "slow-hosts.sbatch"
 BENCHMARK = sys.executable, Path(__file__).with_name("pair_benchmark.py")
@@ -136,12 +135,10 @@ def page(rows, options):
     sweep = options.sweep
     flags = f"--first {options.first} --trials {options.trials} --clusters {options.clusters}" + " --sweep" * sweep
     test = "the default `hpcdist sweep`" if sweep else "`tests/slurm/pair_benchmark.py`"
+    command = f"PYTHONPATH=tests python tests/slurm/slow_host_trials.py {flags} --out results/slow-hosts"
     lines = [
-        "# Naming slow hosts and uplinks",
-        "",
-        f"    PYTHONPATH=tests python tests/slurm/slow_host_trials.py {flags} --out results/slow-hosts",
-        "",
-        f"{now()}, 12 virtual hosts in two racks under Slurm on {psutil.cpu_count()} cores.",
+        *heading("Naming slow hosts and uplinks", command),
+        "The jobs ran on 12 virtual hosts in two racks under Slurm.",
         f"The links have {(SWEEP_RATE if sweep else RATE) // MBIT} Mbit/s, a slow host half of that, and a healthy "
         "uplink six times as much.",
         f"`slow-hosts.sbatch` ran {test} on the pairs. A cut host is never the one that runs the script.",
@@ -149,11 +146,9 @@ def page(rows, options):
         f"{sum(row['False'] for row in rows)} false accusations "
         f"and at most {max(row['Rounds'] for row in rows)} rounds.",
         "",
-        f"| {' | '.join(rows[0])} |",
-        "|---" * len(rows[0]) + "|",
-        *(f"| {' | '.join(map(str, row.values()))} |" for row in rows),
+        *table([*rows[0]], (row.values() for row in rows)),
     ]
-    return "\n".join([*lines, ""])
+    return "\n".join(lines)
 
 
 def on_one_cluster(seeds, sweep, logs):

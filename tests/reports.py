@@ -1,0 +1,17 @@
+"""Markdown for the reports that the long seeded runs write to results/."""
+
+import os
+
+from hpcdist.bench.harness.checkout import code_version
+from hpcdist.bench.harness.page import rows
+from hpcdist.util.sampling import now
+
+
+def heading(title, command):
+    """Return the lines with a report's title, the command that repeats it, the date and the commit."""
+    return [f"# {title}", "", f"    {command}", "", f"{now()}, {code_version()}, {os.cpu_count()} cores.", ""]
+
+
+def table(columns, lines):
+    """Return the lines of a table with cells of any type, and a blank line."""
+    return [*rows(columns, ([*map(str, line)] for line in lines))]
