@@ -66,7 +66,7 @@ def _lines(rows: Sequence[BackendResult]) -> Iterator[list[str]]:
             f"{1e3 * row.seconds[variant].median:.4g} ms" if variant in row.seconds else ""
             for variant in (ALONE, THEIRS, OURS)
         ]
-        yield [row.operation, *took, f"{row.ratio.median:.2f} ({row.ratio.low:.2f} to {row.ratio.high:.2f})"]
+        yield [row.operation, *took, page.ratio(row.ratio)]
 
 
 def _section(name: str, part: BackendSection) -> list[str]:

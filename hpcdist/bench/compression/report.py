@@ -99,9 +99,8 @@ def _lines(rows: Sequence[CompressionResult], costs: Mapping[str, Cost]) -> Iter
         pairs = (row.payload, plain.payload), (row.wire, plain.wire)
         sizes = (f"{format_bytes(each)} (1/{of / max(1, each):.3g})" for each, of in pairs)
         predicted = f"{costs[row.codec].took(row.rate) / row.messages.median:.2f}" if row.rate else ""
-        faster = f"{row.faster.median:.2f} ({row.faster.low:.2f} to {row.faster.high:.2f})"
         messages, step = (f"{digits(1e3 * each.median)} ms" for each in (row.messages, row.step))
-        yield [row.codec, *sizes, messages, predicted, step, faster]
+        yield [row.codec, *sizes, messages, predicted, step, page.ratio(row.faster)]
 
 
 def _even(by_rate: Sequence[Sequence[CompressionResult]], costs: Mapping[str, Cost]) -> Iterator[list[str]]:

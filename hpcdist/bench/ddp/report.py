@@ -71,8 +71,7 @@ HEAD = ("model", "gradient size", "no communication", DDP, OURS, "hpcdist time /
 def _lines(rows: Sequence[DdpResult]) -> Iterator[list[str]]:
     for row in rows:
         took = [f"{1e3 * row.seconds[variant].median:.4g} ms" for variant in (ALONE, DDP, OURS)]
-        ratio = f"{row.ratio.median:.2f} ({row.ratio.low:.2f} to {row.ratio.high:.2f})"
-        yield [row.model, format_bytes(row.nbytes), *took, ratio]
+        yield [row.model, format_bytes(row.nbytes), *took, page.ratio(row.ratio)]
 
 
 KIND = ReportKind("ddp", "ddp", DdpSection, text)

@@ -92,9 +92,16 @@ def _section(name: str, part: Part) -> Iterator[str]:
 def _lines(rows: Sequence[GradientOverlapResult]) -> Iterator[list[str]]:
     for row in rows:
         took = {variant: f"{1e3 * spread.median:.4g} ms" for variant, spread in row.seconds.items()}
-        faster = f"{row.faster.median:.2f} ({row.faster.low:.2f} to {row.faster.high:.2f})"
         lengths = f"{row.backward:g} ({1e3 * row.messages:.4g} ms)"
-        yield [row.model, lengths, took[APART], took[BUCKETS], page.percent(row.hidden), took[SPLIT], faster]
+        yield [
+            row.model,
+            lengths,
+            took[APART],
+            took[BUCKETS],
+            page.percent(row.hidden),
+            took[SPLIT],
+            page.ratio(row.faster),
+        ]
 
 
 text = page.by_part(

@@ -106,6 +106,11 @@ def picture(title: str, file: str | None) -> list[str]:
     return [f"![{title}]({file})", ""] if file else []
 
 
+def ratio(factor: Spread) -> str:
+    """Format a ratio with its range, such as "0.93 (0.80 to 0.98)"."""
+    return f"{factor.median:.2f} ({factor.low:.2f} to {factor.high:.2f})"
+
+
 def percent(share: Spread, decimals: int = 0) -> str:
     """Format a fraction as a percentage with its range, such as "93 % (80 to 98)"."""
     median, low, high = (f"{100 * value:.{decimals}f}" for value in (share.median, share.low, share.high))

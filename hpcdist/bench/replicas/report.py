@@ -58,8 +58,13 @@ def _section(name: str, part: Part) -> Iterator[str]:
 
 def _line(row: ReplicationResult) -> list[str]:
     times = (f"{digits(1e3 * each)} ms" for each in (row.seconds.median, row.predicted))
-    ratio = f"{row.ratio.median:.2f} ({row.ratio.low:.2f} to {row.ratio.high:.2f})"
-    return [format_bytes(row.nbytes), LABELS.get(row.way, row.way), *times, ratio, format_bytes(row.sent)]
+    return [
+        format_bytes(row.nbytes),
+        LABELS.get(row.way, row.way),
+        *times,
+        page.ratio(row.ratio),
+        format_bytes(row.sent),
+    ]
 
 
 text = page.by_part("Cost of the replicated all-reduce", EXPLANATION, _section)

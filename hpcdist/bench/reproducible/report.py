@@ -36,7 +36,7 @@ def _section(name: str, part: Part) -> list[str]:
         [
             row.operation,
             *(f"{1e3 * each.median:.4g} ms" for each in (row.usual, row.reproducible)),
-            f"{row.ratio.median:.2f} ({row.ratio.low:.2f} to {row.ratio.high:.2f})",
+            page.ratio(row.ratio),
         ]
         for row in part.rows
     )
