@@ -137,7 +137,7 @@ def _check_array_counts(targets: int, sources: int) -> None:
 def _check_kernel(op: str, kind: str) -> None:
     if kind not in HOST_DTYPES:
         raise ValueError(f"the dtype of the arrays must be one of {', '.join(HOST_DTYPES)}, got {kind}")
-    if op not in (defined := [each for each in OPS + BITWISE if each in ops_for(HOST_DTYPES[kind])]):
+    if op not in (defined := [candidate for candidate in OPS + BITWISE if candidate in ops_for(HOST_DTYPES[kind])]):
         raise ValueError(f"there is no kernel for {op!r} on {kind}; choose from {', '.join(defined)}")
 
 

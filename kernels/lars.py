@@ -58,7 +58,7 @@ def local_rates(
     ]
     rates = np.empty(len(sizes), np.float32)
     for s, (begin, end) in enumerate(pairwise(first)):
-        w, g = (np.sqrt(ordered_sum(each[begin:end])) for each in squares)
+        w, g = (np.sqrt(ordered_sum(values[begin:end])) for values in squares)
         rates[s] = rate * (trust * w / (g + decay * w) if w > 0 and g > 0 else 1.0)
     return rates
 
@@ -129,14 +129,16 @@ def update(
     )
     if segments.count == 0:
         return
-    each = len(segments.sizes)
-    squares, rates = on.empty(2 * segments.tiles, np.float64), on.empty(each, np.float32)
+    segment_count = len(segments.sizes)
+    squares, rates = on.empty(2 * segments.tiles, np.float64), on.empty(segment_count, np.float32)
     sums, scaled = (np.uint64(on.address("workspace", array)) for array in (squares, rates))
     tiles = segments.table, segments.tiles
     on.launch("lars", "lars_squares", segments.blocks, (sums, at["parameters"], at["gradient"], *tiles))
     is_plain, *optional = (np.uint64(0 if a is None else on.address("a table", a)) for a in (plain, norms, ratios))
     scalars = float(rate), float(trust), float(decay), is_plain, *optional
-    on.launch("lars", "lars_rates", each, (scaled, sums, segments.first, each, segments.tiles, *scalars))
+    on.launch(
+        "lars", "lars_rates", segment_count, (scaled, sums, segments.first, segment_count, segments.tiles, *scalars)
+    )
     buffers = at["parameters"], at["velocity"], at["gradient"]
     factors = np.float32(momentum), np.float32(decay)
     on.launch("lars", "lars_update", segments.blocks, (*buffers, *tiles, scaled, *factors, is_plain))

@@ -138,7 +138,7 @@ def combine_in_order(
         for first in range(0, count, length):
             piece = slice(first, first + length)
             pieces = [source[piece].astype(wide, copy=False) for source in sources]
-            pieces = [each if by == 1 else each * wide.type(by) for each, by in zip(pieces, factors, strict=True)]
+            pieces = [piece if by == 1 else piece * wide.type(by) for piece, by in zip(pieces, factors, strict=True)]
             total = _combined(binary(op or "sum"), pieces)
             if rest != 1:
                 average(total, rest)

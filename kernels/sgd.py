@@ -72,13 +72,13 @@ def update(
         TypeError: If an array is not in device memory or is not float32.
         ValueError: If an array has the wrong length, or the arrays overlap.
     """
-    whole, each = segments.count, len(segments.sizes)
+    whole, segment_count = segments.count, len(segments.sizes)
     names = ("parameters", "velocity", "gradient", "rates", "decays")
     at = addresses(
         on,
         {"parameters": parameters, "velocity": velocity},
         {"gradient": gradient, "rates": rates, "decays": decays},
-        counts=dict(zip(names, (whole, whole, whole, each, each), strict=True)),
+        counts=dict(zip(names, (whole, whole, whole, segment_count, segment_count), strict=True)),
         types=dict.fromkeys(names, "float32"),
     )
     if whole:

@@ -103,23 +103,23 @@ def select(
     search = _search(at["x"], x.size, k, len(DIGITS) if exact else passes, on)
     spans = -(-x.size // SPAN)
     counts = on.empty(spans + 1, np.int64)
-    found, table = (np.uint64(on.address("workspace", array)) for array in (search, counts))
+    search_address, table = (np.uint64(on.address("workspace", array)) for array in (search, counts))
     blocks = blocks_for(256 * spans)
-    on.launch("sparse", "count_selected", blocks, (table, at["x"], x.size, found))
+    on.launch("sparse", "count_selected", blocks, (table, at["x"], x.size, search_address))
     on.launch("sparse", "scan_counts", 1, (table, spans))
     into = at["indices"], at["values"], values.size
-    on.launch("sparse", "write_selected", blocks, (*into, at["x"], x.size, found, table, np.int32(exact)))
+    on.launch("sparse", "write_selected", blocks, (*into, at["x"], x.size, search_address, table, np.int32(exact)))
     return counts[spans:]
 
 
 def _search(x: np.uint64, count: int, k: int, passes: int, on: Device) -> Any:
     """Launch the radix-select kernels that find the top-k threshold, and return the device struct that will hold it."""
     search, counts = on.put(np.array([(0, k)], SEARCH).view(np.uint8)), on.zeros(BINS, np.uint64)
-    found, bins = (np.uint64(on.address("workspace", array)) for array in (search, counts))
+    search_address, bins = (np.uint64(on.address("workspace", array)) for array in (search, counts))
     for shift, width in DIGITS[:passes]:
         digit = np.int32(shift), np.int32(width)
-        on.launch("sparse", "count_digits", blocks_for(count // 16), (bins, x, count, found, *digit))
-        on.launch("sparse", "pick_digit", 1, (found, bins, digit[0]))
+        on.launch("sparse", "count_digits", blocks_for(count // 16), (bins, x, count, search_address, *digit))
+        on.launch("sparse", "pick_digit", 1, (search_address, bins, digit[0]))
     return search
 
 

@@ -107,9 +107,9 @@ def _counts(name: str, most: int, example: str) -> list[int]:
     """Return the integer parameters after the colon in `name`, of which there may be up to `most`."""
     family, _, text = name.partition(":")
     parts = text.split("+") if text else []
-    if len(parts) > most or not all(each.isdecimal() for each in parts):
+    if len(parts) > most or not all(part.isdecimal() for part in parts):
         raise ValueError(f"{family} takes integer parameters, as in {family}:{example}, got {text!r}.")
-    return [int(each) for each in parts]
+    return [int(part) for part in parts]
 
 
 def channels_of(name: str, size: int, topology: Sequence[int] | None) -> _multi_channel.Channels:
@@ -128,9 +128,9 @@ def _multi_nic(name: str, size: int, topology: Sequence[int] | None) -> Schedule
 
 
 def _ranks(text: str) -> list[int]:
-    if not all(each.isdecimal() for each in text.split("+")):
+    if not all(part.isdecimal() for part in text.split("+")):
         raise ValueError(f"sparing needs a list of slow ranks, as in sparing:3 or sparing:3+5, got {text!r}.")
-    return [int(each) for each in text.split("+")]
+    return [int(part) for part in text.split("+")]
 
 
 def allreduce(name: str, size: int, topology: Sequence[int] | None = None) -> Schedule:

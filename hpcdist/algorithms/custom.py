@@ -140,7 +140,7 @@ def is_allowed(name: str) -> bool:
     by passing it to `allow`, or by listing it in HPCDIST_ALLOW_CODE. All other names are allowed. Permission is for
     one file, and not for files of the same name in other directories.
     """
-    listed = (absolute(without_digest(each.strip())) for each in os.environ.get(ALLOW_CODE, "").split(","))
+    listed = (absolute(without_digest(entry.strip())) for entry in os.environ.get(ALLOW_CODE, "").split(","))
     return not names_code(name) or absolute(without_digest(name)) in {*_given, *listed}
 
 
@@ -175,10 +175,10 @@ def make(name: str, size: int, topology: Sequence[int] | None) -> Schedule:
     base = without_digest(name)
     digest = name[len(base) + 1 :]
     if digest and name in _kept:
-        found = _kept[name]
-        if isinstance(found, ValueError):
-            raise found
-        return found
+        outcome = _kept[name]
+        if isinstance(outcome, ValueError):
+            raise outcome
+        return outcome
     function, source = function_of(base), source_of(base, size)
     if not is_supported(base, size):
         ranks = getattr(function, SUPPORTS)
@@ -236,10 +236,10 @@ def _as_verified(step: Step) -> Step:
     return step if step.is_local else replace(step, make=lambda rank: step.rows())
 
 
-def _keep(name: str, found: Schedule | ValueError) -> None:
+def _keep(name: str, outcome: Schedule | ValueError) -> None:
     if len(_kept) >= KEPT:
         del _kept[next(iter(_kept))]
-    _kept[name] = found
+    _kept[name] = outcome
 
 
 def digest_of(schedule: Schedule) -> str:

@@ -66,10 +66,10 @@ def check_verify(build: Builder, sizes: Sequence[int], max_transfers: int) -> No
                 )
         steps, cells = max(1, len(schedule.steps)), size * schedule.all_chunks
         require_memory(24 * cells + 100 * transfers / steps, f"verifying {what}", "use fewer ranks")
-        each = 2e-4 * steps + 1e-7 * (transfers + cells)
-        each += 1e-8 * size * cells if size * cells <= EXACT_CELLS else 0
-        each += 5e-4 * transfers if size <= MAX_INTERLEAVED_RANKS else 0
-        seconds += weight * each
+        run_seconds = 2e-4 * steps + 1e-7 * (transfers + cells)
+        run_seconds += 1e-8 * size * cells if size * cells <= EXACT_CELLS else 0
+        run_seconds += 5e-4 * transfers if size <= MAX_INTERLEAVED_RANKS else 0
+        seconds += weight * run_seconds
         if seconds > 60 * MAX_VERIFY_MINUTES:
             raise ValueError(
                 f"verifying {schedule.name} on up to {max(sizes)} ranks would take more than the limit of "

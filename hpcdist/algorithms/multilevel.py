@@ -64,7 +64,7 @@ class Slots:
         ranks, levels = self.hierarchy.members(node), self.hierarchy.levels(node)
         has_root = self.count == 1 and self.hierarchy.nodes[self.root] == node
         holders = _holders(levels, len(ranks), self.count, int(ranks.searchsorted(self.root)) if has_root else None)
-        below, above = (ranks[holders[min(each, len(holders) - 1)]] for each in (level, level + 1))
+        below, above = (ranks[holders[min(depth, len(holders) - 1)]] for depth in (level, level + 1))
         return below, above
 
     def reducing(self, chunks: int) -> list[Step]:
@@ -200,7 +200,9 @@ def scatter(slots: Slots, between: Schedule) -> Schedule:
     return replace(schedule, steps=backwards(schedule.steps), contract=contract)
 
 
-BY_COLLECTIVE = {each.__name__: each for each in (allreduce, reduce, bcast, reduce_scatter, allgather, gather, scatter)}
+BY_COLLECTIVE = {
+    function.__name__: function for function in (allreduce, reduce, bcast, reduce_scatter, allgather, gather, scatter)
+}
 
 
 def _pairs(first: Ints, second: Ints) -> tuple[Ints, Ints]:

@@ -28,7 +28,7 @@ def shadowed(scatter_reduce: Schedule, all_gather: Schedule) -> Schedule:
     first, second = (relabel(phase, range(workers), size).steps for phase in (scatter_reduce, all_gather))
     turns = max(1, len(second))
     chunks_by_step = [np.flatnonzero(np.arange(chunks) % turns == turn) for turn in range(turns)]
-    to_shadow = [Step.of(Rows.of(owner[each], workers, each, reduce=False)) for each in chunks_by_step]
+    to_shadow = [Step.of(Rows.of(owner[chunk_ids], workers, chunk_ids, reduce=False)) for chunk_ids in chunks_by_step]
     have = np.ones((size, chunks), bool)
     give = have & (np.arange(size) < workers)[:, np.newaxis]
     steps = (*first, *merge_steps([second, to_shadow]))

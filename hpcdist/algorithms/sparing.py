@@ -59,8 +59,8 @@ def sparing(size: int, slow: Collection[int], parts: int = PARTS) -> Schedule:
             rows.append(Rows.of(others, np.roll(others, -1), first, reduce=adds, count=steps))
         for part, adds in ((window, True), (window - 2, False)):
             slices = (part * count + place) * steps + step
-            for each in slow if 0 <= part < parts else ():
-                src, dst = (each, others) if adds else (others, each)
+            for slow_rank in slow if 0 <= part < parts else ():
+                src, dst = (slow_rank, others) if adds else (others, slow_rank)
                 rows.append(Rows.of(src, dst, slices, reduce=adds))
         return Rows.concatenate(rows)
 

@@ -95,9 +95,9 @@ class Levels(Codec):
 
     def _largest(self, values: Floats) -> Floats:
         """Return the value of largest magnitude in each block. NaN counts as largest, and -x wins a tie with x."""
-        found = np.empty(-(-len(values) // self.block), np.float32)
-        if compiled("largest", values, self.block, found):
-            return found
+        maxima = np.empty(-(-len(values) // self.block), np.float32)
+        if compiled("largest", values, self.block, maxima):
+            return maxima
         rows = rows_of(values, self.block).view(np.uint32)
         most = (rows << 1 | rows >> 31).max(axis=1)  # rotate the sign into the lowest bit
         return (most >> 1 | most << 31).view(np.float32)

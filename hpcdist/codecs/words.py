@@ -35,7 +35,7 @@ def compiled(name: str, *arguments: NDArray | int) -> bool:
     It does not run if compiled code is unavailable, or if an array is misaligned or not contiguous. The caller must
     then fall back to NumPy.
     """
-    arrays = (each for each in arguments if isinstance(each, np.ndarray))
+    arrays = (argument for argument in arguments if isinstance(argument, np.ndarray))
     if not (call := loop(name)) or not loops_for(*arrays):
         return False
     call(*arguments)

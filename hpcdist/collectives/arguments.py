@@ -111,7 +111,7 @@ class ValidCall:
     def run_arguments(self, largest: int = 0) -> RunArguments:
         """Return the addresses of the host arrays. `largest` is the largest of any rank's unequal counts."""
         arrays = (self.source, self.source_first), (self.target, self.target_first)
-        bases = [address_of(each) - first * each.itemsize for each, first in arrays if each is not None] or [0]
+        bases = [address_of(array) - first * array.itemsize for array, first in arrays if array is not None] or [0]
         starts = map(address_of, self.starts) if self.starts else iter((0, 0))
         return RunArguments(bases[0], bases[-1], next(starts), next(starts), self.count, largest)
 
@@ -274,7 +274,7 @@ def _measure(call: ValidCall, given: Arguments, buffer: Any, out: Any, transport
     if given.counts is not None or given.out_counts is not None:
         starts = _starts("counts", given.counts, size)
         call.starts = starts, _starts("out_counts", given.out_counts, size) if call.collective == "alltoall" else starts
-        totals = [int(each[-1]) for each in call.starts]
+        totals = [int(offsets[-1]) for offsets in call.starts]
         own = slice(int(starts[rank]), int(starts[rank + 1]))
     else:
         whole = buffer if form.buffer is WHOLE else out if form.out is WHOLE else None

@@ -457,7 +457,7 @@ def _share_memory(transport: Members, compiled: bool) -> tuple[Banks | None, str
 
 def _compare_counts(counts: Sequence[tuple[list[int], list[int]]]) -> None:
     """Raise ArgumentError if a rank of an all-to-all expects another count than its peer sends."""
-    sent, expected = (np.array(each) for each in zip(*counts, strict=True))
+    sent, expected = (np.array(column) for column in zip(*counts, strict=True))
     for sender, receiver in np.argwhere(sent != expected.T)[:1].tolist():
         raise ArgumentError(
             f"the ranks' counts do not match: rank {sender} has counts[{receiver}]={sent[sender, receiver]}, but rank "

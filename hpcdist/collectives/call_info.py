@@ -179,14 +179,14 @@ def gather(
     own = _local_info(transport, signature, problem, places, device, (buffer, out), table)
     unpickle = cache(pickle.loads)  # most ranks send the same bytes
     answers: list[_RankInfo] = [*map(unpickle, transport.exchange(pickle.dumps(own), f"agree on {signature.call}"))]
-    raise_together([each.problem for each in answers], ArgumentError)
-    compare([each.signature for each in answers])
-    transport.take_back([each.dropped for each in answers])
+    raise_together([answer.problem for answer in answers], ArgumentError)
+    compare([answer.signature for answer in answers])
+    transport.take_back([answer.dropped for answer in answers])
     if answers[0].no_table:
         raise ArgumentError(answers[0].no_table)
-    compiled = agreed_on_engine([each.compiled for each in answers])
+    compiled = agreed_on_engine([answer.compiled for answer in answers])
     topology = transport.topology if signature.topology is None else signature.topology
-    alike = len({(each.places, each.unshareable) for each in answers}) == 1
+    alike = len({(answer.places, answer.unshareable) for answer in answers}) == 1
     is_real, not_in_place, not_bounced = numbered(topology) == transport.topology, None, None
     if device is None:
         not_in_place = _not_in_place(transport, buffer if out is None else out, answers, topology)
@@ -228,7 +228,7 @@ def _local_info(
     compiled = (False, None) if device else engine_here(transport)
     unshareable = aware = selection = no_table = None
     if device is not None:
-        unshareable = next(filter(None, (device.unshareable(each) for each in arrays if accelerator_of(each))), None)
+        unshareable = next(filter(None, (device.unshareable(array) for array in arrays if accelerator_of(array))), None)
         try:
             aware = _awareness(transport)
         except ValueError as error:
@@ -246,7 +246,7 @@ def _not_in_place(
     transport: MpiTransport, result: Any, answers: Sequence[_RankInfo], topology: Sequence[int]
 ) -> str | None:
     """Return why the ranks cannot access each other's arrays directly, or None if they can."""
-    known = [each.places for each in answers if each.places is not None]
+    known = [answer.places for answer in answers if answer.places is not None]
     if not known:
         return "this call does not support shared memory"
     results, inputs = zip(*known, strict=True)
@@ -292,7 +292,7 @@ def _path_support(
     from hpcdist.device.local import needlessly_shared
 
     nodes = len(set(transport.topology))
-    unshareable, obstacles = format_rank_messages([each.unshareable for each in answers]) or None, Obstacles()
+    unshareable, obstacles = format_rank_messages([answer.unshareable for answer in answers]) or None, Obstacles()
     path, algorithm = answers[0].signature.path, answers[0].signature.algorithm
     if nodes == 1:
         is_tested = path in (AUTO, PEER)
@@ -300,10 +300,10 @@ def _path_support(
         is_tested = nodes < transport.size and (path == AUTO or is_shared(algorithm))
     if is_tested and not unshareable:
         obstacles = find_obstacles(transport, device, [buffer] if out is None else [out, buffer])
-    gpus = [each.gpu for each in answers if each.gpu]
+    gpus = [answer.gpu for answer in answers if answer.gpu]
     if transport.rank == 0 and gpus and (warning := needlessly_shared(transport.topology, gpus)):
         _warn_once(warning)
-    aware = cuda_aware.least(each.aware for each in answers if each.aware)
+    aware = cuda_aware.least(answer.aware for answer in answers if answer.aware)
     tested = obstacles.no_peer_access, is_tested, obstacles.shared_gpu
     return paths.PathSupport(nodes, unshareable, obstacles.unopened, aware.aware, aware.source, *tested)
 

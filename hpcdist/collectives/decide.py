@@ -353,16 +353,16 @@ def _in_memory(choice: Choice, in_place: bool) -> tuple[str, str]:
     return name, f"{choice.why}; the intra-node phase works directly in the shared buffers"
 
 
-def _segments(info: CallInfo, path: str, asked: int | None) -> tuple[int, int]:
+def _segments(info: CallInfo, path: str, requested: int | None) -> tuple[int, int]:
     """Return the segment sizes in bytes for inter-node and intra-node messages.
 
-    `asked` is the user's segment size: 0 for whole messages, or None for the default. With several nodes, intra-node
+    `requested` is the segment size: 0 for whole messages, or None for the default. With several nodes, intra-node
     segments are never smaller than the default, because memory copies are faster in larger blocks.
     """
     default = SEGMENTS[path]
     if info.signature.codec:  # codecs encode whole chunks
         return LARGEST_MESSAGE, LARGEST_MESSAGE
-    if asked is not None:
-        between = min(asked or LARGEST_MESSAGE, LARGEST_MESSAGE)
+    if requested is not None:
+        between = min(requested or LARGEST_MESSAGE, LARGEST_MESSAGE)
         return between, between if len(set(info.hosts)) == 1 else max(between, default)
     return segment_between_hosts(info.nbytes, info.sent_at_once) if path == HOST else default, default

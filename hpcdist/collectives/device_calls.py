@@ -261,7 +261,10 @@ class DeviceCalls:
     def _on_workspace(self, call: DeviceCall, signature: Signature) -> PlannedCall:
         """Return the call on the workspace's arrays."""
         assert self._workspace
-        data, stored = self._workspace.data, next(each for each in (call.source, call.target) if each is not None).dtype
+        data, stored = (
+            self._workspace.data,
+            next(array for array in (call.source, call.target) if array is not None).dtype,
+        )
         buffer, *out = (data[start:stop].view(stored) for start, stop in _ranges(call))
         return PlannedCall(signature, buffer, out[0] if out else None, call.starts)
 
@@ -301,7 +304,9 @@ def _is_split(call: DeviceCall) -> bool:
 def _pieces(call: DeviceCall) -> Iterator[DeviceCall]:
     length = LARGEST_PIECE // call.dtype.itemsize
     for start in range(0, call.count, length):
-        source, target = (None if each is None else each[start : start + length] for each in (call.source, call.target))
+        source, target = (
+            None if array is None else array[start : start + length] for array in (call.source, call.target)
+        )
         yield replace(call, count=min(length, call.count - start), source=source, target=target, staged=None)
 
 

@@ -84,7 +84,7 @@ class GraphPlan:
         running = self._bound.running and not self._bound.failed
         wrong = f"{self._bound.program.name} is still running and cannot be closed; call wait() first"
         states = self._transport.exchange((wrong if running else None, self._bound.failed), "close a plan")
-        raise_together([each for each, _ in states])
+        raise_together([problem for problem, _ in states])
         self._dropping.detach()
         self._bound.free()
         if not any(failed for _, failed in states):
@@ -137,7 +137,7 @@ def plan_graph(
     text, places = on_all(transport.comm, described)
     _agree_on(transport, text)
     agree_on(transport.comm, {"placement": places, "epoch": epoch})
-    given = on_all(transport.comm, lambda: {key: as_array(each) for key, each in (arrays or {}).items()})
+    given = on_all(transport.comm, lambda: {key: as_array(array) for key, array in (arrays or {}).items()})
     is_on_device = any(transport.exchange(any(map(accelerator_of, given.values())), "compare their kinds of memory"))
     tag = transport.take_tag()
     try:
@@ -184,7 +184,7 @@ def _check_arrays(graph: Graph, arrays: Mapping[tuple[str, int], NDArray]) -> No
         (before,) = furthest
         if part[0] < before[1] and part[2] != before[2] and (part[3] or before[3]):
             raise GraphError(f"{before[4]} and {part[4]} overlap in memory at different rows; pass separate arrays.")
-        furthest = [max(before, part, key=lambda each: each[1])]
+        furthest = [max(before, part, key=lambda candidate: candidate[1])]
 
 
 def _agree_on(transport: MpiTransport, text: str) -> None:
@@ -225,15 +225,15 @@ def reshard(
         given = graph.input("array", Form(before, rows.shape[1:], rows.dtype))
         graph.keep(graph.move(given, after, name="moved"))
         shape = after.rows(rank), *rows.shape[1:]
-        found = np.empty_like(rows, shape=shape, order="C") if out is None else as_array(out)
-        if problem := problem_of_memories(rows, found):
+        resharded = np.empty_like(rows, shape=shape, order="C") if out is None else as_array(out)
+        if problem := problem_of_memories(rows, resharded):
             raise ArgumentError(problem)
-        source = rows.copy() if np.may_share_memory(rows, found) else rows
+        source = rows.copy() if np.may_share_memory(rows, resharded) else rows
         arrays = {("array", rank): source} if rank in before.ranks else {}
-        return graph, arrays | ({("moved", rank): found} if rank in after.ranks else {}), found
+        return graph, arrays | ({("moved", rank): resharded} if rank in after.ranks else {}), resharded
 
-    graph, arrays, found = on_all(transport_of(comm).comm, built)
+    graph, arrays, result = on_all(transport_of(comm).comm, built)
     plan = plan_graph(comm, graph, arrays=arrays)
     plan()
     plan.close()
-    return found if out is None else out
+    return result if out is None else out

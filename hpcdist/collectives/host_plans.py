@@ -68,7 +68,7 @@ class HostPlans:
         if self._is_zero_copy:
             assert source is not None
             assert target is not None
-            arrays = [views(transport, each, self._neighbors) for each in (source if reads_input else target, target)]
+            arrays = [views(transport, array, self._neighbors) for array in (source if reads_input else target, target)]
         addresses = [(address_of(one), address_of(other)) for one, other in zip(*arrays, strict=True)]
         executor = Executor(transport, self._tag, decision.compiled, self._banks, addresses)
         _make_abortable(executor, transport)
@@ -127,7 +127,8 @@ def _renumbered(program: UnboundProgram, transport: MpiTransport) -> UnboundProg
     stages = []
     for stage in program.stages:
         instructions = (
-            each._replace(peer=peers[each.peer]) if each.action in messages else each for each in stage.instructions
+            instruction._replace(peer=peers[instruction.peer]) if instruction.action in messages else instruction
+            for instruction in stage.instructions
         )
         stages.append(stage._replace(instructions=tuple(instructions)))
     return program._replace(stages=tuple(stages))

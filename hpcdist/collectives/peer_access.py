@@ -47,9 +47,9 @@ def find_obstacles(transport: MpiTransport, device: Accelerator, arrays: Sequenc
         except Exception as error:
             problem = problem or f"cannot open the memory of rank {peer}: {error}"
     answers = transport.exchange((problem, no_access), "open each other's buffers")
-    found = Obstacles(*(format_rank_messages(each) or None for each in zip(*answers, strict=True)))
-    if any(found) or transport.size == 1:
-        return found
+    obstacles = Obstacles(*(format_rank_messages(column) or None for column in zip(*answers, strict=True)))
+    if any(obstacles) or transport.size == 1:
+        return obstacles
     if devices not in transport.lost_peer_data:
         transport.lost_peer_data[devices] = _lost_data(transport, device)
         trim(device)
@@ -80,7 +80,7 @@ def _lost_data(transport: MpiTransport, device: Accelerator) -> str | None:
     except Exception as error:
         problem = f"cannot test peer access: {error}"
     answers = transport.exchange((table[0], share), "test peer access")
-    values, shares = zip(*(answers[each] for each in ranks), strict=True)
+    values, shares = zip(*(answers[member] for member in ranks), strict=True)
     try:
         if all(shares):
             _move(device, own, shares, rank)
@@ -88,7 +88,7 @@ def _lost_data(transport: MpiTransport, device: Accelerator) -> str | None:
         problem = f"cannot test peer access: {error}"
     if failed := format_rank_messages(transport.exchange(problem, "write to each other's memory")):
         return failed
-    lost = [ranks[each] for each in _wrong_peers(device.get(own).reshape(-1, PROBE_VALUES), values, rank)]
+    lost = [ranks[index] for index in _wrong_peers(device.get(own).reshape(-1, PROBE_VALUES), values, rank)]
     problem = f"data to or from the GPU of rank {lost[0]} is lost; check the IOMMU and PCIe ACS" if lost else None
     return format_rank_messages(transport.exchange(problem, "check each other's data")) or None
 
@@ -101,9 +101,9 @@ def _move(device: Accelerator, own: DeviceArray, shares: Sequence[Share], rank: 
 
     stream = device.stream()
     tables = {peer: device.opened(share, np.float32) for peer, share in enumerate(shares) if peer != rank}
-    for peer, theirs in tables.items():
-        stream.combine("sum", [row(theirs, 1 + rank)], [row(theirs, 0), row(own, 0)])
-        stream.copy(row(own, 1 + len(shares) + peer), row(theirs, 0))
+    for peer, peer_table in tables.items():
+        stream.combine("sum", [row(peer_table, 1 + rank)], [row(peer_table, 0), row(own, 0)])
+        stream.copy(row(own, 1 + len(shares) + peer), row(peer_table, 0))
     stream.record().wait()
 
 

@@ -311,7 +311,7 @@ class Collective:
         schedule, count = self.schedule, self.signature.count
         chunk_map = ChunkMap.near_equal(schedule, count, count if schedule.input_chunks else 0)
         if self._starts:
-            source, target = (tuple(each.tolist()) for each in self._starts)
+            source, target = (tuple(offsets.tolist()) for offsets in self._starts)
             chunk_map = ChunkMap(schedule.chunks, target[-1], starts=target)
             if inputs := schedule.input_chunks:
                 chunk_map = replace(chunk_map, input_chunks=inputs, input_count=source[-1], input_starts=source)
@@ -452,7 +452,7 @@ class Collective:
         if key in self.plans:
             return self.plans[key]
         if len(self.plans) == CACHED_BUFFERS:
-            self.drop(min(self.plans, key=lambda each: self.plans[each].last_call))
+            self.drop(min(self.plans, key=lambda key: self.plans[key].last_call))
         self.plans[key] = Plan(self, buffer, out)
         return self.plans[key]
 
@@ -480,5 +480,5 @@ class Collective:
 
 def addresses_of(buffer: NDArray, out: NDArray | None) -> tuple[int, int]:
     """Return the addresses of `buffer` and `out` (-1 for one that is no array), as the key of a cached plan."""
-    first, second = (address_of(each) if hasattr(each, "flags") else -1 for each in (buffer, out))
+    first, second = (address_of(array) if hasattr(array, "flags") else -1 for array in (buffer, out))
     return first, second

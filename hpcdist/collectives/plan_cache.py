@@ -63,7 +63,9 @@ class PlanCache:
         """Exchange and validate the arguments of all ranks, and run a cached or new plan for them. Collective."""
         signature, buffer, out, starts = call
         key, otherwise = self.key_of(call), (signature, DIFFERENT)
-        spoiled = any(self.collectives[each].spoiled for each in (key, otherwise) if each in self.collectives)
+        spoiled = any(
+            self.collectives[candidate].spoiled for candidate in (key, otherwise) if candidate in self.collectives
+        )
         problem = problem_of_sharing(signature) or problem_of_options(signature, self._transport)
         problem = problem or (INTERRUPTED if spoiled else None)
         info, table, alike = gather(self._transport, signature, problem, buffer, out, None)
@@ -78,7 +80,9 @@ class PlanCache:
     def collective_for(self, key: tuple, decision: Decision, starts: tuple[NDArray, NDArray] | None) -> Collective:
         """Return a new set-up for the cache key `key`, and evict another if the cache is full. Collective."""
         if len(self.collectives) == CACHED_PLANS:
-            oldest = min(self.collectives, key=lambda each: self.collectives[each].last_call)  # the same on all ranks
+            oldest = min(
+                self.collectives, key=lambda cached: self.collectives[cached].last_call
+            )  # the same on all ranks
             self.collectives.pop(oldest).free(self.all_true)
         return Collective(self._transport, decision, identity_of(key), starts, self.scratch)
 

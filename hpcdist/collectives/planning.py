@@ -51,7 +51,7 @@ class PlanOptions(NamedTuple):
 def make_plan(transport: MpiTransport, given: Arguments, options: PlanOptions) -> Plan:
     """Create the plan that `hpcdist.plan` documents. Collective."""
     buffer, out = (
-        as_operand(each, given.op) if given.collective in REDUCING else as_array(each) for each in given[1:3]
+        as_operand(array, given.op) if given.collective in REDUCING else as_array(array) for array in given[1:3]
     )
     given, stored = given._replace(buffer=buffer, out=out), options.topology
     if isinstance(stored, Hierarchy):  # from a checkpoint, whose order of sums must be kept

@@ -54,8 +54,8 @@ def conversions_for(call: ValidCall, accumulator: NDArray, size: int) -> Convers
     enter = host_conversions(accumulator, call.source, call.source, size)[0]
     if (target := call.target) is None:
         return enter, tuple
-    each = accumulator.size // max(1, call.count)
-    delivered = accumulator[each * call.target_first :][: each * target.size]
+    per_element = accumulator.size // max(1, call.count)
+    delivered = accumulator[per_element * call.target_first :][: per_element * target.size]
     return enter, host_conversions(delivered, target, target, size)[1]
 
 
@@ -68,7 +68,9 @@ def chosen_schedule(decision: Decision) -> Schedule:
 
 def sizes_for(transport: Members, decision: Decision, count: int, itemsize: int) -> Sizes:
     """Return the sizes with which to lower `decision` for up to `count` elements of `itemsize` bytes."""
-    between, inside = (max(1, each // itemsize) for each in (decision.segment_nbytes, decision.node_segment_nbytes))
+    between, inside = (
+        max(1, segment // itemsize) for segment in (decision.segment_nbytes, decision.node_segment_nbytes)
+    )
     own = transport.topology[transport.rank]
     return Sizes(count, itemsize, [inside if node == own else between for node in transport.topology])
 

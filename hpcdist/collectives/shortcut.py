@@ -40,11 +40,14 @@ def with_shortcut(returns: Holds) -> Callable[[F], F]:
         if (extension := load(ENGINE).module) is None:
             return function
         parameters, order = signature(function).parameters, [*SLOTS]
-        own = {name: ... if each.default is each.empty else each.default for name, each in parameters.items()}
+        own = {
+            name: ... if parameter.default is parameter.empty else parameter.default
+            for name, parameter in parameters.items()
+        }
         defaults = {name: own.get(name, value) for name, value in SLOTS.items()}
         defaults["collective"] = sys.intern(function.__name__)
         slots = bytes(order.index(name if name in SLOTS else "") for name in parameters)
-        positional = sum(each.kind is Parameter.POSITIONAL_OR_KEYWORD for each in parameters.values())
+        positional = sum(parameter.kind is Parameter.POSITIONAL_OR_KEYWORD for parameter in parameters.values())
         comm = MPI.COMM_SELF
         lookup = ENGINES, MPI.Intracomm, MPI._addressof(comm) - id(comm), MPI._sizeof(comm)
         how = (*parameters,), slots, positional, (*defaults.values(),), returns

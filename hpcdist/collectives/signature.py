@@ -132,14 +132,14 @@ def problem_of_buffers(call: str, buffer: Any, out: Any) -> str | None:
 
 
 def _buffer_problems(call: str, buffer: Any, out: Any) -> Iterator[str]:
-    if found := problem_with("buffer", buffer, out is None, HOST_DTYPES):
-        yield found
+    if problem := problem_with("buffer", buffer, out is None, HOST_DTYPES):
+        yield problem
     if out is not None:
-        if found := problem_with("out", out, True, HOST_DTYPES):
-            yield found
+        if problem := problem_with("out", out, True, HOST_DTYPES):
+            yield problem
         usual = type(buffer) is type(out) is np.ndarray
-        if not usual and (found := problem_of_memories(buffer, out)):
-            yield found
+        if not usual and (problem := problem_of_memories(buffer, out)):
+            yield problem
         if out.shape != buffer.shape or out.dtype != buffer.dtype:
             yield f"out is {out.dtype}{list(out.shape)}, but buffer is {buffer.dtype}{list(buffer.shape)}"
         if np.may_share_memory(buffer, out) if usual else _overlap(buffer, out):
@@ -208,7 +208,7 @@ def compare(signatures: Sequence[Signature]) -> None:
         return
     differing = [f.name for f in fields(Signature) if f.compare and len({getattr(s, f.name) for s in signatures}) > 1]
     text = format_rank_messages(
-        [", ".join(f"{name}={getattr(each, name)!r}" for name in differing) for each in signatures]
+        [", ".join(f"{name}={getattr(signature, name)!r}" for name in differing) for signature in signatures]
     )
     raise ArgumentError(f"the ranks do not make the same call. {text}. All must agree before data can move.")
 

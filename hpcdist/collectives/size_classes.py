@@ -149,14 +149,16 @@ class SizeClasses:
 
         Classes end at powers of two, and wherever a size range of the selection table ends.
         """
-        each = kind.signature(1).nbytes
-        nbytes = count * each
+        unit_nbytes = kind.signature(1).nbytes
+        nbytes = count * unit_nbytes
         above = max(SMALLEST_CLASS, 1 << (nbytes - 1).bit_length())
         ends = [above, above // 2 if above > SMALLEST_CLASS else -1]
         if kind.uses_table and self.table:
             case = self._transport.size, len(set(self._transport.topology)), kind.dtype.name
             ends += self.table.limits(*case, collective=kind.collective)
-        return max(end for end in ends if end < nbytes) // each + 1, min(end for end in ends if end >= nbytes) // each
+        return max(end for end in ends if end < nbytes) // unit_nbytes + 1, min(
+            end for end in ends if end >= nbytes
+        ) // unit_nbytes
 
     def _build(self, kind: CallKind, count: int, identity: int) -> tuple[TypedProgram, AccumulatorFormat | None]:
         """Return the program for up to `count` elements, and the conversion that it needs."""

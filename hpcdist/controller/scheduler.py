@@ -44,11 +44,11 @@ class Account:
         self.number, self.weight = number, weight
         self.had: dict[int, float] = {}
         self.cancelled = self.interrupted = False
-        self.unticketed: deque[Job] = deque()
+        self.unticketed: deque[ScheduledRun] = deque()
 
 
 @dataclass(eq=False)
-class Job:
+class ScheduledRun:
     """One execution of a traced program, as seen by the gang scheduler.
 
     Attributes:
@@ -76,12 +76,12 @@ class Job:
 class Slots(NamedTuple):
     """A scheduling decision: an island (a group of hosts) next executes a job's computations `first` to `stop - 1`."""
 
-    job: Job
+    job: ScheduledRun
     first: int
     stop: int
 
 
-Policy = Callable[[Job, int], tuple]  # (job, island) -> sort key; the job with the smallest key runs next
+Policy = Callable[[ScheduledRun, int], tuple]  # (job, island) -> sort key; the job with the smallest key runs next
 POLICIES: dict[str, Policy] = {
     "fifo": lambda job, island: (job.number,),
     "share": lambda job, island: (job.account.had[island], job.account.number),
@@ -103,8 +103,8 @@ class GangScheduler:
             raise ArgumentError(f"policy must be one of {', '.join(POLICIES)}, got {policy!r}.")
         self._policy, self._keeps_tickets = POLICIES[policy], tickets
         self._accounts = self._jobs = 0
-        self._queues: dict[int, dict[Account, deque[Job]]] = defaultdict(lambda: defaultdict(deque))
-        self._tickets: dict[int, deque[Job]] = defaultdict(deque)
+        self._queues: dict[int, dict[Account, deque[ScheduledRun]]] = defaultdict(lambda: defaultdict(deque))
+        self._tickets: dict[int, deque[ScheduledRun]] = defaultdict(deque)
         self._now: dict[int, float] = defaultdict(float)  # by island: pass value of the last scheduled client
 
     def account(self, weight: float = 1.0) -> Account:
@@ -114,12 +114,12 @@ class GangScheduler:
         self._accounts += 1
         return Account(self._accounts - 1, weight)
 
-    def submit(self, account: Account, seconds: Mapping[int, Sequence[float]]) -> Job:
+    def submit(self, account: Account, seconds: Mapping[int, Sequence[float]]) -> ScheduledRun:
         """Queue one program execution for the client that owns `account`, and return it as a job.
 
         `seconds` maps each island (group of hosts) to the estimated durations of the job's computations there.
         """
-        job = Job(self._jobs, account, seconds, dict.fromkeys(seconds, 0))
+        job = ScheduledRun(self._jobs, account, seconds, dict.fromkeys(seconds, 0))
         self._jobs += 1
         for island in seconds:
             queue, now = self._queues[island][account], self._now[island]
@@ -131,7 +131,7 @@ class GangScheduler:
             account.unticketed.append(job)
         return job
 
-    def forget(self, job: Job) -> None:
+    def forget(self, job: ScheduledRun) -> None:
         """Remove a job from all queues, so that its remaining computations are never scheduled."""
         for island in job.seconds:
             for jobs in (self._queues[island][job.account], self._tickets[island], job.account.unticketed):
@@ -168,14 +168,14 @@ class GangScheduler:
                 self._tickets[island].remove(job)
         return Slots(job, first, stop)
 
-    def _may_go(self, job: Job, island: int) -> bool:
+    def _may_go(self, job: ScheduledRun, island: int) -> bool:
         if not (job.has_ticket and self._keeps_tickets):
             return True
         if self._tickets[island]:
             return self._tickets[island][0] is job
         return job.account.unticketed[0] is job and not self._is_far_ahead(job)
 
-    def _is_far_ahead(self, job: Job) -> bool:
+    def _is_far_ahead(self, job: ScheduledRun) -> bool:
         """Return whether one of the job's islands has a backlog of tickets for programs on the same islands.
 
         Otherwise the fastest island would issue tickets in order of arrival, and the slowest, where clients compete,
@@ -186,5 +186,5 @@ class GangScheduler:
             sum(other.seconds.keys() == islands for other in self._tickets[each]) >= len(islands) for each in islands
         )
 
-    def _order(self, job: Job, island: int) -> tuple:
+    def _order(self, job: ScheduledRun, island: int) -> tuple:
         return not job.account.cancelled, *self._policy(job, island)

@@ -14,7 +14,7 @@ from hpcdist.controller.fan_out import FanOut, Gang
 from hpcdist.controller.messages import HEAD, MAX_RESULTS, Links, MessageKind, pack
 from hpcdist.controller.resources import Resources
 from hpcdist.controller.runs import Run, StoredArray
-from hpcdist.controller.scheduler import Account, GangScheduler, Job, Slots
+from hpcdist.controller.scheduler import Account, GangScheduler, ScheduledRun, Slots
 
 LONGEST = 64  # maximum payload bytes of a RUN message, unless the run's arguments come from many different runs
 
@@ -42,7 +42,7 @@ class SlotQueue:
         self.fan_out = FanOut(links, resources)
         self.unneeded: deque[StoredArray] = deque()
         self._started: dict[Account, int] = {}  # by client: the highest number of a run that has a slot
-        self._jobs: dict[Job, Run] = {}
+        self._jobs: dict[ScheduledRun, Run] = {}
         self._slots: Counter[int] = Counter()  # by island: number of slots granted
         self._working: dict[int, set[Gang]] = defaultdict(set)  # by island: gangs that may have unfinished slots
         self._drops: dict[Gang, list[int]] = defaultdict(list)  # IDs of the arrays that each gang may free
@@ -78,7 +78,7 @@ class SlotQueue:
         for gangs in self._working.values():
             gangs -= {gang for gang in gangs if not gang.members.isdisjoint(gone)}
 
-    def _end_waiting(self, job: Job) -> None:
+    def _end_waiting(self, job: ScheduledRun) -> None:
         del self._jobs[job]
         self.waiting[job.account] -= 1
 

@@ -186,4 +186,4 @@ def accelerator_of(array: Any) -> Accelerator | None:
     """Return the device that holds `array`, or None for host arrays and objects that are not arrays."""
     if type(array) is np.ndarray:  # fast path for the common case
         return None
-    return next((found for finder in _FINDERS if (found := finder(array))), None)
+    return next((accelerator for finder in _FINDERS if (accelerator := finder(array))), None)

@@ -61,8 +61,8 @@ def known(library: str, environment: Mapping[str, str]) -> Awareness:
         if setting not in ("0", "1"):
             raise ValueError(f"{ENVIRONMENT} must be 0 or 1, not {setting!r}")
         return Awareness(setting == "1", f"{ENVIRONMENT}={setting}")
-    found = verdict(library, environment)
-    return UNKNOWN if found is None else Awareness(found, "probed by `hpcdist doctor`")
+    awareness = verdict(library, environment)
+    return UNKNOWN if awareness is None else Awareness(awareness, "probed by `hpcdist doctor`")
 
 
 def verdict(library: str, environment: Mapping[str, str]) -> bool | None:
@@ -75,7 +75,7 @@ def verdict(library: str, environment: Mapping[str, str]) -> bool | None:
 
 def least(known_by: Iterable[Awareness]) -> Awareness:
     """Combine the ranks' answers to whether MPI is CUDA-aware. Any "no" wins; otherwise any "unknown" wins."""
-    return min(known_by, key=lambda each: (False, None, True).index(each.aware))
+    return min(known_by, key=lambda evidence: (False, None, True).index(evidence.aware))
 
 
 def key(library: str, environment: Mapping[str, str]) -> str:
@@ -122,6 +122,6 @@ def remember(library: str, environment: Mapping[str, str], aware: bool) -> None:
     from hpcdist.util import atomic_files, typed_json  # ranks only read the file, and should not load msgspec
 
     cache = cache_file(environment)
-    current = {name: each for name, each in read(cache).items() if CUPY in name}  # other keys may contain a secret
+    current = {name: entry for name, entry in read(cache).items() if CUPY in name}  # other keys may contain a secret
     atomic_files.write_text(cache, typed_json.text({**current, key(library, environment): aware}))
     protect(cache)

@@ -121,7 +121,7 @@ class CudaStream:
             return (*map(_layout, arrays),)
         except (AttributeError, ValueError):
             names = (f"targets[{row}]" if row < targets else f"sources[{row - targets}]" for row in range(len(arrays)))
-            return tuple((self._address(next(names), each), each.size, each.dtype) for each in arrays)
+            return tuple((self._address(next(names), array), array.size, array.dtype) for array in arrays)
 
     def _bind(self, key: Hashable, launcher: Callable[..., None], *arguments: Any) -> Launch | None:
         if len(_LAUNCHES) >= KNOWN_LAUNCHES:

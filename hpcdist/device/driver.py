@@ -124,9 +124,9 @@ def unique_name(number: int) -> str:
     """Return the UUID of the visible GPU with index `number`. Each MIG instance has its own UUID."""
     import uuid
 
-    found = (ctypes.c_ubyte * 16)()
-    _call("cuDeviceGetUuid_v2", ctypes.byref(found), _handle(number))
-    return str(uuid.UUID(bytes=bytes(found)))
+    identifier = (ctypes.c_ubyte * 16)()
+    _call("cuDeviceGetUuid_v2", ctypes.byref(identifier), _handle(number))
+    return str(uuid.UUID(bytes=bytes(identifier)))
 
 
 def _attribute(address: int, which: int) -> int:

@@ -93,11 +93,11 @@ class MappingCache:
 
         Before opening, this closes the mappings of freed allocations that had the same addresses.
         """
-        found = self._mappings.get(allocation)
-        if found is None:
+        opened = self._mappings.get(allocation)
+        if opened is None:
             self._close_replaced(allocation)
-            found = self._mappings[allocation] = Mapping(self._open(allocation), self._close)
-        return found
+            opened = self._mappings[allocation] = Mapping(self._open(allocation), self._close)
+        return opened
 
     def _close_replaced(self, allocation: IpcAllocation) -> None:
         for other, mapping in list(self._mappings.items()):

@@ -173,9 +173,12 @@ def double_booked(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str
 
 def needlessly_shared(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str | None:
     """Return a warning if ranks share a GPU while another on their host is idle."""
-    taken = {(host, each.taken) for host, each in zip(node, bookings, strict=True)}
+    taken = {(host, booking.taken) for host, booking in zip(node, bookings, strict=True)}
     wasteful = {
-        host for host, each in zip(node, bookings, strict=True) for gpu in each.visible if (host, gpu) not in taken
+        host
+        for host, booking in zip(node, bookings, strict=True)
+        for gpu in booking.visible
+        if (host, gpu) not in taken
     }
     texts = [text for host, _, _, text in _shared(node, bookings) if host in wasteful]
     return f"{texts[0]} while others are idle; call hpcdist.select_gpu() before creating arrays" if texts else None

@@ -67,7 +67,7 @@ def doctor(checkpoint_dir: Path, network: bool, network_seconds: float, timeout:
     """
     comm, problem = start(timeout)  # modules that need MPI are imported lazily, after this call
     first = is_first(os.environ) if problem else comm.rank == 0
-    report = Report(file) if first else None
+    report = DoctorReport(file) if first else None
     exit_if_report_unwritable(comm, report)
     checks = all_checks(checkpoint_dir, network_seconds if network else None)
     if first or not problem:  # if each process is a separate MPI world, only the first one reports
@@ -77,7 +77,7 @@ def doctor(checkpoint_dir: Path, network: bool, network_seconds: float, timeout:
     sys.exit(int(failed))
 
 
-def exit_if_report_unwritable(comm: MPI.Intracomm, report: Report | None) -> None:
+def exit_if_report_unwritable(comm: MPI.Intracomm, report: DoctorReport | None) -> None:
     """Exit on all ranks if the --json file cannot be written. The rank that holds `report` exits with status 2.
 
     Collective over `comm`.
@@ -109,7 +109,9 @@ def all_checks(checkpoint_dir: Path, network_seconds: float | None) -> list[Chec
     ]
 
 
-def run(comm: MPI.Intracomm, checks: list[Check], report: Report | None, timeout: float, problem: str | None) -> None:
+def run(
+    comm: MPI.Intracomm, checks: list[Check], report: DoctorReport | None, timeout: float, problem: str | None
+) -> None:
     """Run the doctor's `checks` and add their results to `report`, which is None on ranks that do not print.
 
     `problem` is an error message if the launcher gave each process its own MPI world. Collective over `comm`.
@@ -135,7 +137,7 @@ def run(comm: MPI.Intracomm, checks: list[Check], report: Report | None, timeout
     run_checks(job, checks, tell, alone=problem is not None)
 
 
-class Report:
+class DoctorReport:
     """The output of `hpcdist doctor`: prints check results as they arrive, and the summary and JSON at the end."""
 
     def __init__(self, file: str | None) -> None:

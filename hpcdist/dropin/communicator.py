@@ -90,7 +90,7 @@ class WrappedComm(MPI.Intracomm):
             super().free()
 
     def __reduce__(self) -> Any:
-        plain = next((each for each in (MPI.COMM_WORLD, MPI.COMM_SELF) if self == each), None)
+        plain = next((predefined for predefined in (MPI.COMM_WORLD, MPI.COMM_SELF) if self == predefined), None)
         return _unpickled, (plain or _base_of(self)(self), *self._options)
 
 

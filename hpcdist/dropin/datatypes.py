@@ -56,7 +56,7 @@ class Datatypes(dict[int | str, PlainType]):
         """Add all datatypes. Libraries differ in the maximum and minimum of NaNs, so `orders_floats` is optional."""
         named = (value for value in vars(MPI).values() if isinstance(value, MPI.Datatype) and value)
         types: dict[int | str, PlainType] = {
-            each.handle: PlainType(each.size) for each in named if each.size == each.extent > 0
+            datatype.handle: PlainType(datatype.size) for datatype in named if datatype.size == datatype.extent > 0
         }
         for names, defined in _DEFINED.items():
             operators = ARITHMETIC if names is _REAL and not orders_floats else defined

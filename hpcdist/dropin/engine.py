@@ -69,7 +69,9 @@ class Engine:
 
     def _by_table(self, defaults: Sizes) -> Sizes:
         """Return the sizes for which the selection table names an algorithm of hpcdist, or else has no rule."""
-        return Sizes({each.name: tuple(map(partial(self._mask, each), DTYPES, defaults[each.name])) for each in SIZED})
+        return Sizes(
+            {method.name: tuple(map(partial(self._mask, method), DTYPES, defaults[method.name])) for method in SIZED}
+        )
 
     def _mask(self, method: Method, dtype: str, default: int) -> int:
         table, collective = self._calls.programs.table, method.collective

@@ -92,21 +92,24 @@ def vector(specification: Any, blocks: int) -> Vector:
     raw, datatype = bytes_and_type(buffer, datatype)
     memory, length, size, extent = _usable_memory(buffer, raw, datatype), len(raw), datatype.size, datatype.extent
     if counts is None:
-        each, extra = divmod(entries_in(length, extent), blocks)
-        counts = [each + (rank < extra) for rank in range(blocks)]
+        per_block, extra = divmod(entries_in(length, extent), blocks)
+        counts = [per_block + (rank < extra) for rank in range(blocks)]
     counts = numbers(counts, blocks)
     if displacements is None:
         displacements = accumulate(counts[:-1], initial=0)
     elif isinstance(displacements, Integral):
         displacements = [operator.index(displacements) * rank for rank in range(blocks)]
-    sizes, offsets = [count * size for count in counts], [each * extent for each in numbers(displacements, blocks)]
+    sizes, offsets = (
+        [count * size for count in counts],
+        [displacement * extent for displacement in numbers(displacements, blocks)],
+    )
     inside = all(not size or 0 <= offset < offset + size <= length for offset, size in zip(offsets, sizes, strict=True))
     return Vector(sizes, offsets, memory if inside else None)
 
 
 def numbers(given: Any, blocks: int) -> list[int]:
     """Return one integer per block, from a sequence of that length or from a single integer."""
-    found = [operator.index(given)] * blocks if isinstance(given, Integral) else [*map(operator.index, given)]
-    if len(found) != blocks:
-        raise ValueError(f"expected {blocks} numbers, got {len(found)}")
-    return found
+    values = [operator.index(given)] * blocks if isinstance(given, Integral) else [*map(operator.index, given)]
+    if len(values) != blocks:
+        raise ValueError(f"expected {blocks} numbers, got {len(values)}")
+    return values

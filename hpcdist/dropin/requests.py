@@ -36,7 +36,7 @@ class Request(NamedTuple):
 
 
 def _usable(*buffers: Message | Vector | None) -> bool:
-    return all(each is None or each.memory is not None for each in buffers)
+    return all(buffer is None or buffer.memory is not None for buffer in buffers)
 
 
 def _memory(buffer: Message | None) -> Bytes | None:

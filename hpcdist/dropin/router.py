@@ -123,11 +123,11 @@ class Router:
         self._use(routers.fixed or sizes.BEFORE_SURVEY)
 
     def _use(self, served: Sizes) -> None:
-        self._sizes = asked = common(served, self._allowed) if self.is_usable else sizes.NONE
+        self._sizes = routed = common(served, self._allowed) if self.is_usable else sizes.NONE
         if self.is_usable and not self._is_surveyed and self._allowed is sizes.EVERY:
-            asked = with_method(asked, "Reduce", sizes.EVERY)  # `call` must see the first one
+            routed = with_method(routed, "Reduce", sizes.EVERY)  # `call` must see the first one
         otherwise, hooks = FASTER if self.is_usable else NOT_COVERED, self._engine.hooks if self._engine else None
-        self._routers.states[self._comm.handle] = RouterState(self._rank, self._size, asked.packed, otherwise, hooks)
+        self._routers.states[self._comm.handle] = RouterState(self._rank, self._size, routed.packed, otherwise, hooks)
 
     def disable(self) -> None:
         """Send all further calls to the library."""
@@ -141,7 +141,9 @@ class Router:
 
     def note_duplication(self, request: MPI.Request) -> None:
         """Remember the request of an `Idup` of the communicator, for as long as it is active."""
-        self._duplications = [each for each in self._duplications if each()] + [weakref.ref(request)]
+        self._duplications = [duplication for duplication in self._duplications if duplication()] + [
+            weakref.ref(request)
+        ]
 
     def _await_duplications(self) -> None:
         """Wait for the pending `Idup` calls, and leave their requests to the program.
@@ -216,15 +218,15 @@ class Router:
         return SERVED if self._engine.run(method, arguments, self._routers.algorithm) else BUFFERS
 
     def _survey(self) -> None:
-        found, self._is_surveyed = survey(self._comm, self._ranks), True
-        if found.engine:
-            self._attach(found.engine)
-        elif self._routers.fixed or (found.is_compiled and found.has_table):
+        result, self._is_surveyed = survey(self._comm, self._ranks), True
+        if result.engine:
+            self._attach(result.engine)
+        elif self._routers.fixed or (result.is_compiled and result.has_table):
             self._set_up()
         else:
-            defaults = sizes.ON_ONE_NODE if found.is_one_host else sizes.BETWEEN_NODES
-            self._allowed = common(self._allowed, defaults if found.is_compiled else sizes.NONE)
-            self._allowed = common(self._allowed, sizes.LARGE if found.is_wasteful else sizes.EVERY)
+            defaults = sizes.ON_ONE_NODE if result.is_one_host else sizes.BETWEEN_NODES
+            self._allowed = common(self._allowed, defaults if result.is_compiled else sizes.NONE)
+            self._allowed = common(self._allowed, sizes.LARGE if result.is_wasteful else sizes.EVERY)
             self._use(defaults)
 
     def _set_up(self) -> None:

@@ -51,7 +51,7 @@ class IdleEngines:
 
     def claim(self, ranks: Sequence[int]) -> Engine | None:
         """Take an engine for these ranks of the world. Processes that have the same engines take the same one."""
-        for engine in sorted(self._engines, key=lambda each: each.identity):
+        for engine in sorted(self._engines, key=lambda engine: engine.identity):
             if engine.ranks == ranks and self._take(engine):
                 return engine
         return None

@@ -58,13 +58,15 @@ def _with_arguments(
 
 
 def _redirect_default_group(arguments: dict[str, Any]) -> None:
-    torch, asked = sys.modules["torch"], str(arguments.get("backend") or "undefined").lower()
+    torch, requested = sys.modules["torch"], str(arguments.get("backend") or "undefined").lower()
     world_size = arguments.get("world_size", -1)
-    has_mpi = asked == "mpi" or is_mpi_rank(world_size if world_size > 0 else int(os.environ.get("WORLD_SIZE", "1")))
-    if asked == "mpi":  # as in PyTorch, MPI assigns the ranks
+    has_mpi = requested == "mpi" or is_mpi_rank(
+        world_size if world_size > 0 else int(os.environ.get("WORLD_SIZE", "1"))
+    )
+    if requested == "mpi":  # as in PyTorch, MPI assigns the ranks
         arguments.update(rank=-1, world_size=-1, store=None, init_method=None)
-    is_default_on_cpu = asked in ("undefined", "cpu:gloo,cuda:nccl", "cuda:nccl,cpu:gloo")
-    if asked in REPLACED or (is_default_on_cpu and not torch.accelerator.is_available()):
+    is_default_on_cpu = requested in ("undefined", "cpu:gloo,cuda:nccl", "cuda:nccl,cpu:gloo")
+    if requested in REPLACED or (is_default_on_cpu and not torch.accelerator.is_available()):
         arguments.update(backend=NAME, pg_options=None)
     has_address = arguments.get("init_method") or "RANK" in os.environ
     if arguments.get("backend") == NAME and arguments.get("store") is None and (has_mpi or not has_address):

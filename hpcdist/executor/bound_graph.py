@@ -90,7 +90,7 @@ class BoundGraph(BoundCalls):
         ]
         if turn:
             waits = Call(ExecutorAction.WAIT, request=_Condition(turn), function=partial(wait_until, turn))
-            self._calls = [each for call in self._calls for each in ([waits, call] if _computes(call) else [call])]
+            self._calls = [entry for call in self._calls for entry in ([waits, call] if _computes(call) else [call])]
         if self._stream:
             self._calls = on_stream(self._stream, self._calls)
         self._runner = PythonRunner(self._calls)
@@ -154,8 +154,8 @@ class BoundGraph(BoundCalls):
         wrong = np.flatnonzero((counts < 0) | (counts > op.most)).tolist()
         if wrong:
             where = f"{self.program.nodes[op.node]}, rank {self.program.rank}"
-            found = f"row {wrong[0]} has {counts[wrong[0]]} entries"
-            self._wrong_count = f"{where}: {found}; the count must be between 0 and {op.most}."
+            actual = f"row {wrong[0]} has {counts[wrong[0]]} entries"
+            self._wrong_count = f"{where}: {actual}; the count must be between 0 and {op.most}."
 
     def _raise_if_bad_count(self) -> None:
         if self._wrong_count:
@@ -249,8 +249,8 @@ def _slots(
         place = program.arrays[key]
         dtype = program.slot_at(place.start).dtype
         if array.shape != place.shape or array.dtype != dtype or not array.flags.c_contiguous:
-            found = f"{array.dtype}{list(array.shape)}"
-            raise GraphError(f"{where} must be a C-contiguous {dtype}{list(place.shape)} array, got {found}.")
+            actual = f"{array.dtype}{list(array.shape)}"
+            raise GraphError(f"{where} must be a C-contiguous {dtype}{list(place.shape)} array, got {actual}.")
         if array.size:
             provided[place.start] = array
     start = 0

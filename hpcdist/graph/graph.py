@@ -205,7 +205,7 @@ class Graph:
         form = buffer.form
         if form.layout == after and not name:
             return buffer
-        name = name or f"{buffer.name}>{sum(each.startswith(buffer.name + '>') for each in self.buffers)}"
+        name = name or f"{buffer.name}>{sum(existing.startswith(buffer.name + '>') for existing in self.buffers)}"
         reads = [buffer]
         if counts:
             if counts.form != Form(form.layout, (), np.int64) or not form.row or form.layout.partial:
@@ -284,15 +284,15 @@ class Graph:
         except CycleError as error:
             cycle = " before ".join(self.nodes[number].name for number in error.args[1])
             raise GraphError(f"{self.name} has a cycle: {cycle}.") from None
-        ready, found = list(sorter.get_ready()), []
+        ready, ordered = list(sorter.get_ready()), []
         heapq.heapify(ready)
         while ready:
             number = heapq.heappop(ready)
-            found.append(self.nodes[number])
+            ordered.append(self.nodes[number])
             sorter.done(number)
-            for each in sorter.get_ready():
-                heapq.heappush(ready, each)
-        return found
+            for successor in sorter.get_ready():
+                heapq.heappush(ready, successor)
+        return ordered
 
     # --- inspection ---
 

@@ -234,7 +234,9 @@ def _parts(node: Node, memory: MemoryPlan, device: int, segment_nbytes: int) -> 
     if isinstance(node, Move):
         yield from _MoveLowering(node, memory, device).parts(segment_nbytes)
     if isinstance(node, Compute):
-        reads, fills = ([_argument(buffer, memory, device) for buffer in each] for each in (node.reads, node.fills))
+        reads, fills = (
+            [_argument(buffer, memory, device) for buffer in buffers] for buffers in (node.reads, node.fills)
+        )
         task = Task(node.name, node.function, tuple(reads), tuple(fills), node.seconds)
         yield _work(device, Operation(OpKind.COMPUTE, 0, 0, 0, task=task))
 
@@ -271,7 +273,7 @@ class _MoveLowering:
     def __init__(self, node: Move, memory: MemoryPlan, device: int) -> None:
         self.node, self.memory, self.device, self.change = node, memory, device, _transition_of(node)
         self.row = node.fills[0].form.row_elements
-        self.source, self.made = (memory.start(each[0].name, device) for each in (node.reads, node.fills))
+        self.source, self.made = (memory.start(buffers[0].name, device) for buffers in (node.reads, node.fills))
         self.whole = self.made if _is_whole(self.change, device) else memory.start(node.name + WHOLE, device)
 
     def parts(self, segment_nbytes: int) -> Iterator[_KeyedOperation]:

@@ -93,8 +93,8 @@ def transition(before: Layout, after: Layout, algorithm: str = "ring", apart: bo
     if after.partial:
         raise ValueError(f"the target layout must not be a partial sum: {before} to {after}.")
     ranks = tuple(sorted({*before.ranks, *after.ranks}))
-    found = None if apart else _collective(before, after, algorithm)
-    cuts, schedule = found or _general(before, after, ranks, algorithm, apart)
+    builtin = None if apart else _collective(before, after, algorithm)
+    cuts, schedule = builtin or _general(before, after, ranks, algorithm, apart)
     holders = tuple(_holders(layout, ranks, cuts) for layout in (before, after))
     contract = Contract("sum" if before.partial else "move", holders=holders)
     steps = (
@@ -245,10 +245,10 @@ def _chunks_of(cuts: Sequence[int], start: int, stop: int) -> NDArray[np.bool_]:
 
 def _holders(layout: Layout, ranks: tuple[int, ...], cuts: Sequence[int]) -> NDArray[np.bool_]:
     """Return a [rank, chunk] mask of the chunks that each rank holds in `layout`."""
-    found = np.zeros((len(ranks), len(cuts) - 1), bool)
+    holds = np.zeros((len(ranks), len(cuts) - 1), bool)
     for rank, start, stop in layout.pieces:
-        found[ranks.index(rank)] |= _chunks_of(cuts, start, stop)
-    return found
+        holds[ranks.index(rank)] |= _chunks_of(cuts, start, stop)
+    return holds
 
 
 End = tuple[str, int]  # a rank as a sender, or as a receiver
@@ -263,10 +263,10 @@ def rounds_of(messages: Sequence[tuple[int, int]]) -> list[int]:
     """
     at: dict[End, dict[int, int]] = defaultdict(dict)  # endpoint -> round -> message
     ends = [(("sends", src), ("receives", dst)) for src, dst in messages]
-    found = [0] * len(messages)
+    rounds = [0] * len(messages)
 
     def put(message: int, number: int) -> None:
-        found[message] = number
+        rounds[message] = number
         for end in ends[message]:
             at[end][number] = message
 
@@ -275,15 +275,15 @@ def rounds_of(messages: Sequence[tuple[int, int]]) -> list[int]:
         path, end, number = [], receiver, free
         while free != other and number in at[end]:
             path.append(at[end][number])
-            end = next(each for each in ends[path[-1]] if each != end)
+            end = next(endpoint for endpoint in ends[path[-1]] if endpoint != end)
             number = free + other - number
-        for each in path:
-            for end in ends[each]:
-                del at[end][found[each]]
-        for each in path:
-            put(each, free + other - found[each])
+        for edge in path:
+            for end in ends[edge]:
+                del at[end][rounds[edge]]
+        for edge in path:
+            put(edge, free + other - rounds[edge])
         put(message, free)
-    return found
+    return rounds
 
 
 def _first_free(taken: dict[int, int]) -> int:

@@ -43,7 +43,7 @@ class Failure(str):
 def plain_message(error: Exception) -> str:
     """Return an error as one line for the user of a command: without class names, or a list of all ranks."""
     if isinstance(error, AgreedError) and error.problems:
-        texts = [each.plain if isinstance(each, Failure) else each for each in error.problems]
+        texts = [problem.plain if isinstance(problem, Failure) else problem for problem in error.problems]
         text = texts[0] if texts[0] and len(set(texts)) == 1 else format_rank_messages(texts)
     elif isinstance(error, TERSE) or not str(error):
         text = f"{type(error).__name__}: {error}".removesuffix(": ")
@@ -56,7 +56,7 @@ def is_caused_by(error: Exception, kind: type[Exception]) -> bool:
     """Return whether `error` is a `kind`, or reports that one was raised on some rank in `on_all` or `on_root`."""
     problems = error.problems if isinstance(error, AgreedError) else ()
     return isinstance(error, kind) or any(
-        isinstance(each, Failure) and kind.__name__ in each.kinds for each in problems
+        isinstance(problem, Failure) and kind.__name__ in problem.kinds for problem in problems
     )
 
 
@@ -128,9 +128,9 @@ def agree_on(comm: MPI.Intracomm, named: dict[str, object], error: type[AgreedEr
             return
         everywhere = comm.allgather(texts)
     different = [
-        f"{name} must be the same on all ranks, but {format_rank_messages([each.get(name) for each in everywhere])}"
+        f"{name} must be the same on all ranks, but {format_rank_messages([given.get(name) for given in everywhere])}"
         for name in everywhere[0]
-        if len({each.get(name) for each in everywhere}) > 1
+        if len({given.get(name) for given in everywhere}) > 1
     ]
     if different:
         raise error("; ".join(different))

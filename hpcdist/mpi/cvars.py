@@ -43,10 +43,10 @@ class Control:
     def __init__(self, name: str):
         self.name, index, handle = name, c_int(), c_void_p()
         try:
-            found = _library().MPI_T_cvar_get_index(name.encode(), byref(index)) == MPI.SUCCESS
+            exists = _library().MPI_T_cvar_get_index(name.encode(), byref(index)) == MPI.SUCCESS
         except AttributeError:
             raise LookupError("this MPI library does not export the MPI_T functions") from None
-        if not found:
+        if not exists:
             raise LookupError(f"this MPI library has no control variable {name}")
         self.length = c_int()
         code = _library().MPI_T_cvar_handle_alloc(index, None, byref(handle), byref(self.length))
@@ -88,13 +88,13 @@ class Control:
             return {}
         count, buffer = c_int(), create_string_buffer(TEXT)
         _check(_library().MPI_T_enum_get_info(self._enumeration, byref(count), buffer, byref(c_int(TEXT))), self.name)
-        found = {}
+        names = {}
         for number in range(count.value):
             value = c_int()
             code = _library().MPI_T_enum_get_item(self._enumeration, number, byref(value), buffer, byref(c_int(TEXT)))
             _check(code, self.name)
-            found[buffer.value.decode()] = value.value
-        return found
+            names[buffer.value.decode()] = value.value
+        return names
 
 
 def value_of(name: str) -> int | None:

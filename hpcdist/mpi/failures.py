@@ -117,7 +117,7 @@ def _made_from_keyval() -> int:
 def revoke_with_parent(made: MPI.Intracomm, comm: MPI.Intracomm) -> MPI.Intracomm:
     """Register `made` as derived from `comm`, so that `revoke(comm)` also revokes `made`. Return `made`."""
     if survives():
-        comm.Set_attr(_made_from_keyval(), [weakref.ref(each) for each in [*_made_from(comm), made]])
+        comm.Set_attr(_made_from_keyval(), [weakref.ref(child) for child in [*_made_from(comm), made]])
     return made
 
 
@@ -130,5 +130,5 @@ def revoke(comm: MPI.Intracomm) -> None:
 
 def _made_from(comm: MPI.Intracomm) -> list[MPI.Intracomm]:
     """Return the communicators derived from `comm` that have not been freed."""
-    found: Any = comm.Get_attr(_made_from_keyval()) or []
-    return [made for each in found if (made := each()) is not None and made != MPI.COMM_NULL]
+    references: Any = comm.Get_attr(_made_from_keyval()) or []
+    return [made for reference in references if (made := reference()) is not None and made != MPI.COMM_NULL]

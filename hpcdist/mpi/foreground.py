@@ -124,18 +124,18 @@ class _Job:
 
         Ctrl-C is passed on as SIGTERM too, as mpirun does. Python always handles SIGINT, but not inside an MPI call.
         """
-        handlers = [[each for each in rank if handles(each, signal.SIGTERM)] for rank in self._ranks()]
+        handlers = [[process for process in rank if handles(process, signal.SIGTERM)] for rank in self._ranks()]
         if not handlers or not all(handlers):
             self._abort()
             return
-        self._handlers = [each for rank in handlers for each in rank]
+        self._handlers = [process for rank in handlers for process in rank]
         send(self._handlers, signal.SIGTERM, signal.SIGCONT)
         self._notice_at, self._abort_at = monotonic() + NOTICE, monotonic() + LINGER
 
     def _ranks(self) -> list[list[psutil.Process]]:
         """Return the processes of each rank, and remember them in case they outlast their parents."""
         ranks = [*filter(None, map(family, ranks_of(self.mpirun.pid).values()))]
-        self._members += [each for rank in ranks for each in rank]
+        self._members += [process for rank in ranks for process in rank]
         return ranks
 
     def _abort(self) -> None:
@@ -150,7 +150,7 @@ class _Job:
             if now > self._kill_at:
                 self.kill_remains()
                 self.mpirun.kill()
-        elif any(each.is_running() for each in self._handlers):
+        elif any(process.is_running() for process in self._handlers):
             self._abort_at = now + LINGER
             if now > self._notice_at:
                 self._notice_at = math.inf

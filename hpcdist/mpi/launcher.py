@@ -168,11 +168,11 @@ def find(mpirun: str | None) -> Launcher:
         click.ClickException: There is no launcher, or it belongs to another MPI implementation than the library.
     """
     library = maker(_output([sys.executable, "-c", ASK_LIBRARY]))
-    found = [Launcher(path, made) for path in _candidates(mpirun) if (made := maker(_output([path, "--version"])))]
-    fitting = [launcher for launcher in found if not library or KIND[launcher.maker] == KIND[library]]
+    launchers = [Launcher(path, made) for path in _candidates(mpirun) if (made := maker(_output([path, "--version"])))]
+    fitting = [launcher for launcher in launchers if not library or KIND[launcher.maker] == KIND[library]]
     if fitting:
         return fitting[0]
-    raise click.ClickException(_mismatch(found, library) if found else _nothing_found(mpirun))
+    raise click.ClickException(_mismatch(launchers, library) if launchers else _nothing_found(mpirun))
 
 
 def _candidates(mpirun: str | None) -> Iterator[str]:
@@ -203,8 +203,8 @@ def _nothing_found(mpirun: str | None) -> str:
     )
 
 
-def _mismatch(found: Sequence[Launcher], library: str | None) -> str:
-    launchers = ", ".join(f"{launcher.path} ({launcher.maker})" for launcher in found)
+def _mismatch(candidates: Sequence[Launcher], library: str | None) -> str:
+    launchers = ", ".join(f"{launcher.path} ({launcher.maker})" for launcher in candidates)
     return (
         f"mpi4py loads {library}, but the launcher is of another kind: {launchers}; each rank would be alone "
         f"in a world of size 1. Pass {library}'s own mpirun with --mpirun PATH"

@@ -54,7 +54,7 @@ class Relay:
             self._read()
         elif monotonic() >= self._release_at:
             self._queue(self._held, b"")
-        return [each for each in others if each in readable]
+        return [descriptor for descriptor in others if descriptor in readable]
 
     def finish(self) -> None:
         """Copy the rest of the output."""

@@ -34,7 +34,7 @@ def describe(comm: MPI.Intracomm, topology: Sequence[int], accelerator: Accelera
 
     `topology` gives the node index of each rank. Environment variables are omitted because they may contain secrets.
     """
-    found = {"devices": devices(comm, accelerator)} if accelerator else {}
+    gpus = {"devices": devices(comm, accelerator)} if accelerator else {}
     per_node = np.bincount(topology).tolist()
     usable: dict[str, set[int]] = {}  # union over a host's ranks, which may be bound to different cores
     for host, affinity in comm.allgather((MPI.Get_processor_name(), os.sched_getaffinity(0))):
@@ -54,7 +54,7 @@ def describe(comm: MPI.Intracomm, topology: Sequence[int], accelerator: Accelera
             "mpi4py": version("mpi4py"),
             "hpcdist": __version__,
         },
-        **found,
+        **gpus,
     }
 
 
@@ -72,8 +72,8 @@ def devices(comm: MPI.Intracomm, accelerator: Accelerator) -> dict[str, Any]:
 
 def device_versions() -> dict[str, str]:
     """Return the versions of the NVIDIA kernel driver and of CuPy, omitting any that is not loaded."""
-    found = re.search(r"\d+\.\d+(\.\d+)?", driver_version())
-    versions = {"driver": found.group()} if found else {}
+    match = re.search(r"\d+\.\d+(\.\d+)?", driver_version())
+    versions = {"driver": match.group()} if match else {}
     cupy = sys.modules.get("cupy")  # already imported if the program uses CuPy arrays
     return {**versions, "cupy": cupy.__version__} if cupy else versions
 
@@ -106,5 +106,5 @@ def check_gpu_sharing(comm: MPI.Intracomm, device: Device) -> list[str]:
     nodes = topology_of(comm)
     if problem := double_booked(nodes, bookings):
         raise AgreedError(problem)
-    found = shared_gpu_warning(nodes, bookings)
-    return [found] if found else []
+    warning = shared_gpu_warning(nodes, bookings)
+    return [warning] if warning else []

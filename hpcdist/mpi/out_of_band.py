@@ -159,7 +159,7 @@ class OutOfBand:
     def _kill_if_stopped(self, process: object) -> bool:
         """Kill a process only if it is a stopped rank of this host, and the job can continue without it."""
         peer = next(
-            (each for each in [*self.known.values()] if (each.space, each.process) == (_space(), process)), None
+            (peer for peer in [*self.known.values()] if (peer.space, peer.process) == (_space(), process)), None
         )
         if not (self.tolerates_failures and peer and _process(peer.process) == STOPPED):
             return False
@@ -186,17 +186,17 @@ class OutOfBand:
 
     def state(self, peer: Peer) -> State:
         """Return the status of `peer`. If the peer does not reply, ask ranks on its host to inspect its process."""
-        if peer.space == _space() and (found := _process(peer.process)):
-            return State(found)
+        if peer.space == _space() and (status := _process(peer.process)):
+            return State(status)
         how, answer = self.ask(peer, "state")
         if answer:
             return State(*answer)
         if peer.space == _space():
             return State(FINISHED if how == DEAD and not _process(peer.process) else how)
         for other in self._same_host(peer)[:DELEGATES] if how != CUT else ():
-            replied, found = self.ask(other, "process", process=peer.process)
+            replied, status = self.ask(other, "process", process=peer.process)
             if replied == WAITS:
-                return State(found or (FINISHED if how == DEAD else how))
+                return State(status or (FINISHED if how == DEAD else how))
         return State(how)
 
     def _states(self, peers: Sequence[Peer], seconds: float) -> dict[Peer, State]:
@@ -209,7 +209,7 @@ class OutOfBand:
             return self._states(peers, 4 * LIMIT)
 
         def delegate(peer: Peer) -> tuple[str, Any]:
-            return self.ask(peer, "states", 3 * LIMIT, ranks=[each.rank for each in peers])
+            return self.ask(peer, "states", 3 * LIMIT, ranks=[peer.rank for peer in peers])
 
         replies = map_within(delegate, peers[:1], LIMIT, 1)
         if replies.get(peers[0], (CUT, None))[0] != WAITS:
@@ -217,12 +217,16 @@ class OutOfBand:
         if all(how == CUT for how, _ in replies.values()):  # a live host accepts or refuses a connection at once
             return dict.fromkeys(peers, State(CUT))
         answer = next((reply for _, reply in replies.values() if isinstance(reply, dict)), {})
-        found = {peer: State(*answer[str(peer.rank)]) for peer in peers if str(peer.rank) in answer}
-        return found | self._states([peer for peer in peers if peer not in found], 2.5 * LIMIT)
+        states = {peer: State(*answer[str(peer.rank)]) for peer in peers if str(peer.rank) in answer}
+        return states | self._states([peer for peer in peers if peer not in states], 2.5 * LIMIT)
 
     def _same_host(self, peer: Peer) -> list[Peer]:
         """Return the other ranks in the PID namespace of `peer`, which can inspect its process."""
-        return [each for each in [*self.known.values()] if each.space == peer.space and each.rank != peer.rank]
+        return [
+            neighbor
+            for neighbor in [*self.known.values()]
+            if neighbor.space == peer.space and neighbor.rank != peer.rank
+        ]
 
     def blame(self, evict: bool) -> str:
         """Return a message that identifies the ranks causing a hang.
@@ -251,7 +255,7 @@ class OutOfBand:
         peers = [peer for _, peer in sorted(self.known.items())]
         lower = list(takewhile(lambda peer: peer.secret != self._secret, peers))
         hosts = _by_host(lower)
-        firsts = [each[0] for each in hosts.values()][:MAX_COORDINATORS]
+        firsts = [host_peers[0] for host_peers in hosts.values()][:MAX_COORDINATORS]
         others = sorted({*firsts, *lower[:MAX_COORDINATORS]})
 
         def poll(peer: Peer) -> Any:
@@ -273,8 +277,8 @@ class OutOfBand:
         """
         states = {peer: State(UNKNOWN) for _, peer in sorted(self.known.items())}
         hosts = [tuple(peers) for peers in _by_host(states).values()]
-        for found in map_within(self._states_of_host, hosts, 6.5 * LIMIT, MAX_CONCURRENT_REQUESTS).values():
-            states |= found
+        for host_states in map_within(self._states_of_host, hosts, 6.5 * LIMIT, MAX_CONCURRENT_REQUESTS).values():
+            states |= host_states
         text = verdict(states, self._reached(states))
         if evict:
             text += self._evict(peer for peer, state in states.items() if state.kind == STOPPED)

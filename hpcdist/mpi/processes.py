@@ -24,16 +24,16 @@ def ranks_of(job: int) -> dict[int, psutil.Process]:
     """
     import psutil  # imported late, to keep the start of `hpcdist run` short
 
-    found: dict[int, psutil.Process] = {}
+    processes: dict[int, psutil.Process] = {}
     supervisors: dict[int, psutil.Process] = {}
     for process in psutil.Process(job).children(recursive=True):
         with suppress(psutil.Error):  # the process has exited
             environment = process.environ()
             number = next((environment[name] for name in RANK_VARIABLES if name in environment), "")
             if number.isdecimal():
-                kind = supervisors if supervisor.__file__ in process.cmdline() else found
+                kind = supervisors if supervisor.__file__ in process.cmdline() else processes
                 kind.setdefault(int(number), process)  # keep the rank itself, not its child processes
-    return supervisors | found
+    return supervisors | processes
 
 
 def family(process: psutil.Process) -> list[psutil.Process]:

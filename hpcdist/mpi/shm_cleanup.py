@@ -23,9 +23,9 @@ GRACE_PERIOD = 60.0  # grace period in seconds: a starting job may not have mapp
 
 def find(folder: Path = SHM) -> list[Path]:
     """Return this user's stale Open MPI shared-memory files in `folder`: mapped by no process and over 60 s old."""
-    found = [path for path in folder.glob(f"sm_segment.*.{os.geteuid()}.*") if _old(path)]
-    used = _mapped() if found else set()
-    return [path for path in found if str(path) not in used]
+    segments = [path for path in folder.glob(f"sm_segment.*.{os.geteuid()}.*") if _old(path)]
+    used = _mapped() if segments else set()
+    return [path for path in segments if str(path) not in used]
 
 
 def killed(folder: Path = SHM) -> int:
@@ -38,14 +38,14 @@ def killed(folder: Path = SHM) -> int:
 
 def remove(folder: Path = SHM) -> int:
     """Delete stale Open MPI shared-memory files and the directories of finished jobs. Return the number of files."""
-    found = find(folder)
-    for path in found:
+    segments = find(folder)
+    for path in segments:
         path.unlink(missing_ok=True)
     for path in folder.glob(f"{OWN}*"):
         if _old(path) and (lock := _lock(path)) is not None:
             shutil.rmtree(path, ignore_errors=True)
             os.close(lock)
-    return len(found)
+    return len(segments)
 
 
 def own_folder(folder: Path = SHM) -> Path:
@@ -82,9 +82,9 @@ def _old(path: Path) -> bool:
 
 def _mapped() -> set[str]:
     """Return the paths of all Open MPI shared-memory files mapped by processes that this user can inspect."""
-    found = set()
+    mapped = set()
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # the process has exited or belongs to another user
             lines = (process / "maps").read_text().splitlines()
-            found |= {line.split(maxsplit=5)[5] for line in lines if "sm_segment" in line}
-    return found
+            mapped |= {line.split(maxsplit=5)[5] for line in lines if "sm_segment" in line}
+    return mapped

@@ -93,13 +93,13 @@ def check_launcher(size: int, environment: dict[str, str]) -> None:
     """
     from hpcdist.mpi.launcher import started
 
-    found = started(environment)
-    if size == 1 and environment.get(ALLOW) != "1" and found and found.processes > 1:
+    launch = started(environment)
+    if size == 1 and environment.get(ALLOW) != "1" and launch and launch.processes > 1:
         library = MPI.Get_library_version().split(",")[0].split("\n")[0].strip()
         raise LaunchError(
-            f"{found.launcher} started {found.processes} processes ({found.variable}), but each is a world of size 1 "
-            f"of its own: the launcher does not match the MPI library in use, {library}. Every process would repeat "
-            f"all the work and write the same files. To fix this, {found.advice}. To run independent processes on "
+            f"{launch.launcher} started {launch.processes} processes ({launch.variable}), but each is a world of size "
+            f"1 of its own: the launcher does not match the MPI library in use, {library}. Every process would repeat "
+            f"all the work and write the same files. To fix this, {launch.advice}. To run independent processes on "
             f"purpose, set {ALLOW}=1."
         )
 

@@ -124,8 +124,8 @@ def on_groups(schedule: Schedule, groups: Sequence[Sequence[int]], size: int) ->
         def make(rank: int | None) -> Rows:
             if rank is None:
                 rows, ranks = step.make(None), names
-            elif found := part_of(rank):
-                group, part = found
+            elif rank_part := part_of(rank):
+                group, part = rank_part
                 rows, ranks = step.make(part), names[group : group + 1]
             else:
                 return NO_ROWS
@@ -211,12 +211,17 @@ def pipelined(schedule: Schedule, pieces: int) -> Schedule:
         raise ValueError(f"the number of pipeline pieces must be from 1 to {MAX_PIECES}, got {pieces}.")
     if pieces == 1 or not schedule.steps:
         return schedule
-    each, idle = schedule.chunks, Step(lambda rank: NO_ROWS, pattern="idle")
+    chunks_per_part, idle = schedule.chunks, Step(lambda rank: NO_ROWS, pattern="idle")
     parts = [
-        (idle,) * piece + tuple(place(schedule, range(piece * each, (piece + 1) * each + 1), pieces * each).steps)
+        (idle,) * piece
+        + tuple(
+            place(
+                schedule, range(piece * chunks_per_part, (piece + 1) * chunks_per_part + 1), pieces * chunks_per_part
+            ).steps
+        )
         for piece in range(pieces)
     ]
-    return replace(schedule, chunks=pieces * each, steps=merge_steps(parts), alike=False)
+    return replace(schedule, chunks=pieces * chunks_per_part, steps=merge_steps(parts), alike=False)
 
 
 def owned_in_order(schedule: Schedule) -> Schedule:

@@ -60,8 +60,8 @@ def message_barrier(
             instructions.append(Instruction(action, step, units, peer=ranks[peer], number=number))
         instructions += [Instruction(Action.WAIT, step, number=first + number) for number in range(len(messages))]
         for row in received:
-            theirs = Place(Region.RECEIVED, 0)
-            operands = ((theirs, NOWHERE) if row.src < me else (NOWHERE, theirs)) if row.reduce else (theirs,)
+            incoming = Place(Region.RECEIVED, 0)
+            operands = ((incoming, NOWHERE) if row.src < me else (NOWHERE, incoming)) if row.reduce else (incoming,)
             instructions.append(Instruction(Action.COMPARE, step))
             instructions += [Instruction(Action.COMBINE, step, units, NOWHERE, operands, (NOWHERE,))] * bool(units)
     return instructions

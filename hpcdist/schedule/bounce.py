@@ -129,12 +129,12 @@ class _Lowering:
         )
         moves = {number: _Moves.of(rows, self.merged) for number, rows in transfers.steps.items()}
         is_moved = np.zeros((transfers.chunks + transfers.input_chunks) // self.merged, bool)
-        for each in moves.values():
-            is_moved[each.src_chunk] = is_moved[each.dst_chunk] = True
+        for move in moves.values():
+            is_moved[move.src_chunk] = is_moved[move.dst_chunk] = True
         self.chunks, column = np.flatnonzero(is_moved), is_moved.cumsum() - 1
         self._moves = {
-            number: each._replace(src_chunk=column[each.src_chunk], dst_chunk=column[each.dst_chunk])
-            for number, each in moves.items()
+            number: move._replace(src_chunk=column[move.src_chunk], dst_chunk=column[move.dst_chunk])
+            for number, move in moves.items()
         }
         self.written, self.used = ~self._any(~contents.written, inputs=True), np.zeros(size, np.int64)
         self._is_partly_written, self._shape = self._any(contents.written), (size, len(self.chunks))

@@ -23,7 +23,7 @@ def _children(parents: Sequence[int], labels: Sequence[int]) -> list[list[int]]:
     firsts: list[dict[int, int]] = [{} for _ in range(max(parents) + 1)]
     for neighbor, (parent, label) in enumerate(zip(parents, labels, strict=True)):
         firsts[parent].setdefault(label, neighbor)
-    return [[*each.values()] for each in firsts]
+    return [[*leaders.values()] for leaders in firsts]
 
 
 @lru_cache(maxsize=64)

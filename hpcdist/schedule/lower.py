@@ -291,7 +291,10 @@ class _Lowering:
         for group in sums.values():
             m = group[0]
             operands = sorted(
-                [(self.rank, self._own_operand(step, m)), *((each.row.src, self._source(step, each)) for each in group)]
+                [
+                    (self.rank, self._own_operand(step, m)),
+                    *((message.row.src, self._source(step, message)) for message in group),
+                ]
             )
             places = [place for _, place in operands]
             divisor = len(places) if self.at_once else 1

@@ -141,8 +141,8 @@ class Operation:
         if self.counter:
             yield Access(HERE, self.counter.start, self.counter.start + 1, False)
         if self.task:
-            yield from (Access(HERE, each.start, each.stop, False) for each in self.task.reads)
-            yield from (Access(HERE, each.start, each.stop, True) for each in self.task.fills)
+            yield from (Access(HERE, span.start, span.stop, False) for span in self.task.reads)
+            yield from (Access(HERE, span.start, span.stop, True) for span in self.task.fills)
         elif self.count:
             yield Access(self.owner, self.start, self.stop, self.kind is not OpKind.SEND)
 
@@ -201,7 +201,7 @@ class Memory:
     """A rank's linear address space, made of consecutive arrays that may have different dtypes."""
 
     def __init__(self, *arrays: NDArray | None) -> None:
-        self._parts = [each.reshape(-1) for each in arrays if each is not None]
+        self._parts = [array.reshape(-1) for array in arrays if array is not None]
 
     def view(self, start: int, count: int) -> NDArray:
         """Return a view of `count` elements at offset `start`. The range must lie within one array."""

@@ -124,10 +124,10 @@ class _Analysis:
 
         Returns two arrays: the transfer index and the flat (rank, chunk) index of each accessed chunk.
         """
-        each, offset = each_chunk(count)
-        here = index[each] != NO_RANK
-        cells = index[each] * self.schedule.chunks + first[each] + offset
-        return each[here], cells[here]
+        row_index, offset = each_chunk(count)
+        here = index[row_index] != NO_RANK
+        cells = index[row_index] * self.schedule.chunks + first[row_index] + offset
+        return row_index[here], cells[here]
 
     def _are_whole(self, sums: Ints, src: Ints) -> bool:
         """Return whether each reduction target in `sums` receives data from all other ranks in this one step.

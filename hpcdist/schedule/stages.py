@@ -164,7 +164,10 @@ def lower_zero_copy(
     def instructions(earlier: int, step: int, message: int) -> list[Instruction]:
         if isinstance(barrier, Node):
             return flag_barrier(barrier, 1 + earlier * barrier_phases(barrier), step)
-        return [each._replace(step=step) for each in message_barrier(barrier, reach.ranks, rank, first=message)]
+        return [
+            instruction._replace(step=step)
+            for instruction in message_barrier(barrier, reach.ranks, rank, first=message)
+        ]
 
     units, everything = Units.of(schedule, sizes.length, sizes.segments), np.ones(schedule.chunks, bool)
     chunks = units.chunk_map, units.segments
@@ -219,7 +222,7 @@ def riding_with_check(
         stages.append(_payload_stage([rows.mirrored() for rows in reversed(up)], node, units, sizes, Action.VERDICT))
     divisor = payload.size / prescale if average else 1.0
     unload = copies(len(pattern.between.steps), payload.delivered_to(rank), Region.CHECK, Region.TARGET)
-    stages.append(Stage(tuple(each._replace(divisor=divisor) for each in unload), units))
+    stages.append(Stage(tuple(instruction._replace(divisor=divisor) for instruction in unload), units))
     return UnboundProgram(pattern.between, tuple(stages))
 
 

@@ -214,9 +214,9 @@ def _after(schedule: Schedule, tokens: _Tokens) -> tuple[Any, Any]:
 
 def _apply_step(held: NDArray, rows: Rows) -> None:
     """Simulate one step's transfers on `held`, the data of all ranks. All of them read before any of them writes."""
-    each, offset = each_chunk(rows.count)
-    data = held[rows.src[each], rows.src_chunk[each] + offset]
-    dst, chunk, reduce = rows.dst[each], rows.dst_chunk[each] + offset, rows.reduce[each]
+    row_index, offset = each_chunk(rows.count)
+    data = held[rows.src[row_index], rows.src_chunk[row_index] + offset]
+    dst, chunk, reduce = rows.dst[row_index], rows.dst_chunk[row_index] + offset, rows.reduce[row_index]
     held[dst[~reduce], chunk[~reduce]] = data[~reduce]
     if reduce.any():
         np.add.at(held, (dst[reduce], chunk[reduce]), data[reduce])
@@ -287,13 +287,13 @@ def _trail(schedule: Schedule, history: list[NDArray], rank: int, chunk: int, so
     The search follows the chain of senders backwards from the last step.
     """
     step = len(schedule.steps)
-    found = max(0, step - 1)
+    first_step = max(0, step - 1)
     while (write := _last_write(schedule, rank, chunk, step)) is not None:
         step, rank = write
-        found = step
+        first_step = step
         if history[step][rank, source]:
             break
-    return found
+    return first_step
 
 
 def _last_write(schedule: Schedule, rank: int, chunk: int, before: int) -> tuple[int, int] | None:

@@ -55,12 +55,12 @@ class _Steps:
         to, messages = map(np.concatenate, zip(*self.going, strict=True))
         now = chosen[to]
         busy = chosen & ((self.owed > 0) | (np.bincount(to, minlength=self.size) > 0))
-        each = np.flatnonzero(busy)
-        if len(each):
+        active = np.flatnonzero(busy)
+        if len(active):
             number = np.full(self.size, NONE)
-            number[each] = self.work.compute(what, self.ranks[each], self.owed[each], after=[self.ready[each]])
+            number[active] = self.work.compute(what, self.ranks[active], self.owed[active], after=[self.ready[active]])
             self.work.order(messages[now], number[to[now]])
-            self.ready[each], self.owed[each] = number[each], 0.0
+            self.ready[active], self.owed[active] = number[active], 0.0
         self.going = [(to[~now], messages[~now])]
 
 
@@ -109,28 +109,28 @@ def together(groups: Sequence[tuple[Schedule, Ints]], nbytes: float, network: Ne
     Each entry of `groups` is a schedule and the ranks of the network that run it.
     """
     cut = [_StepRuns(schedule) for schedule, _ in groups]
-    ranks = [each for _, each in groups]
+    ranks = [members for _, members in groups]
 
     def simulate_together(schedules: Sequence[Schedule]) -> Outcome:
         work = Workload(network)
-        for schedule, each in zip(schedules, ranks, strict=True):
-            add(work, schedule, nbytes, each)
+        for schedule, members in zip(schedules, ranks, strict=True):
+            add(work, schedule, nbytes, members)
         return work.simulate()
 
-    if 2 * sum(each.messages() for each in cut) <= MAX_TASKS:
+    if 2 * sum(runs.messages() for runs in cut) <= MAX_TASKS:
         outcome = simulate_together([schedule for schedule, _ in groups])
         return Simulated(outcome.seconds, outcome)
-    if 2 * sum(each.messages(WARMUP_STEPS) for each in cut) > MAX_TASKS:
-        schedule, messages = groups[0][0], sum(each.messages() for each in cut)
+    if 2 * sum(runs.messages(WARMUP_STEPS) for runs in cut) > MAX_TASKS:
+        schedule, messages = groups[0][0], sum(runs.messages() for runs in cut)
         raise ValueError(
             f"{schedule.name} on {schedule.size} ranks has {messages:.1e} messages: too many to simulate; use fewer "
             "ranks"
         )
-    outcome = simulate_together([each.shortened(WARMUP_STEPS) for each in cut])
+    outcome = simulate_together([runs.shortened(WARMUP_STEPS) for runs in cut])
     seconds = outcome.seconds
-    for number in range(max(len(each.long) for each in cut)):  # the groups' long runs are concurrent
-        longer = simulate_together([each.shortened(WARMUP_STEPS, number) for each in cut]).seconds
-        left = max(len(each.long[number]) for each in cut if number < len(each.long)) - WARMUP_STEPS
+    for number in range(max(len(runs.long) for runs in cut)):  # the groups' long runs are concurrent
+        longer = simulate_together([runs.shortened(WARMUP_STEPS, number) for runs in cut]).seconds
+        left = max(len(runs.long[number]) for runs in cut if number < len(runs.long)) - WARMUP_STEPS
         seconds += (longer - outcome.seconds) / MORE * left
     return Simulated(seconds, outcome)
 

@@ -366,6 +366,7 @@ class _StepCost:
         ready = clock.copy()
         np.maximum.at(ready, self.rows.dst, clock[self.rows.src])
         busy = (
-            each.seconds(ready, links) for each, links in zip((self.out, self.into), links_by_direction, strict=True)
+            direction.seconds(ready, links)
+            for direction, links in zip((self.out, self.into), links_by_direction, strict=True)
         )
         return ready + np.maximum(*busy) + self.reducing

@@ -82,16 +82,16 @@ def _connected(changed: list, turn: int, tasks: Tasks, now: _Now) -> tuple[list,
 
     These are the active tasks on the changed resources, the other resources of those tasks, and so on.
     """
-    found, working = [0], [0]
-    found.pop()
+    component, working = [0], [0]
+    component.pop()
     working.pop()
     for resource in changed:
         if now.mark[resource] != turn:
             now.mark[resource] = turn
-            found.append(resource)
+            component.append(resource)
     at = 0
-    while at < len(found):
-        use = now.head[found[at]]
+    while at < len(component):
+        use = now.head[component[at]]
         while use >= 0:
             task = now.owner[use]
             if now.seen[task] != turn:
@@ -101,19 +101,19 @@ def _connected(changed: list, turn: int, tasks: Tasks, now: _Now) -> tuple[list,
                     resource = tasks.uses[other]
                     if now.mark[resource] != turn:
                         now.mark[resource] = turn
-                        found.append(resource)
+                        component.append(resource)
             use = now.behind[use]
         at += 1
-    return found, working
+    return component, working
 
 
 @inner
-def _open(found: list, time: float, tasks: Tasks, resources: Resources, now: _Now) -> None:
-    """Prepare the resources (links and processors) in `found` for a new division of their capacity among tasks.
+def _open(component: list, time: float, tasks: Tasks, resources: Resources, now: _Now) -> None:
+    """Prepare the resources (links and processors) in `component` for a new division of their capacity among tasks.
 
     Bring their token buckets up to date at `time`, and mark their whole capacity as unallocated.
     """
-    for resource in found:
+    for resource in component:
         if resources.saved[resource] > 0:
             more = (resources.rate[resource] - now.drawn[resource]) * (time - now.dated[resource])
             spare = min(resources.saved[resource], now.spare[resource] + more)
@@ -134,13 +134,13 @@ def _open(found: list, time: float, tasks: Tasks, resources: Resources, now: _No
 
 
 @inner
-def _share(found: list, turn: int, tasks: Tasks, now: _Now, speeds: NDArray, limit: NDArray) -> None:
-    """Divide the capacity of the resources in `found` max-min fairly among the tasks that use them.
+def _share(component: list, turn: int, tasks: Tasks, now: _Now, speeds: NDArray, limit: NDArray) -> None:
+    """Divide the capacity of the resources in `component` max-min fairly among the tasks that use them.
 
     All task rates rise together, and each stops rising when one of the task's resources is saturated. Each task's rate
     is written to `speeds`, and its bottleneck resource to `limit`.
     """
-    filling = found.copy()
+    filling = component.copy()
     while len(filling):
         least = np.inf
         kept = 0
@@ -306,12 +306,12 @@ def _run(tasks: Tasks, resources: Resources, now: _Now, results: TaskResults) ->
         if not len(changed):
             continue
         turn += 1
-        found, working = _connected(changed, turn, tasks, now)
-        _open(found, time, tasks, resources, now)
-        _share(found, turn, tasks, now, speeds, results.limit)
+        component, working = _connected(changed, turn, tasks, now)
+        _open(component, time, tasks, resources, now)
+        _share(component, turn, tasks, now, speeds, results.limit)
         for task in working:
             _set_rate(task, speeds[task], time, agenda, now)
-        for resource in found:
+        for resource in component:
             more = now.drawn[resource] - resources.rate[resource]
             if now.fast[resource] and more > 0:
                 heapq.heappush(agenda, (time + now.spare[resource] / more, ~resource))

@@ -46,7 +46,7 @@ def is_name(text: str) -> bool:
 
 def _expand_pattern(pattern: str, listed: int) -> list[str]:
     pieces = _BRACKETS.split(pattern)
-    texts, brackets = pieces[::2], [_ranges(each, pattern) for each in pieces[1::2]]
+    texts, brackets = pieces[::2], [_ranges(piece, pattern) for piece in pieces[1::2]]
     first = "0".join(texts)
     if not is_name(first):
         raise ValueError(
@@ -65,11 +65,11 @@ def _expand_pattern(pattern: str, listed: int) -> list[str]:
 def _ranges(text: str, pattern: str) -> list[tuple[range, int]]:
     """Parse the bracketed part of a Slurm host list, such as "01-04,07", into (numbers, zero-padded width) pairs."""
     ranges = []
-    for each in text.split(","):
-        match = _RANGE.fullmatch(each)
+    for item in text.split(","):
+        match = _RANGE.fullmatch(item)
         if not match or int(match[1]) > int(match[2] or match[1]):
             raise ValueError(
-                f"{shortened(pattern)} has the invalid range {shortened(each)}; write ascending numbers, as in "
+                f"{shortened(pattern)} has the invalid range {shortened(item)}; write ascending numbers, as in "
                 "n[01-04,07]"
             )
         ranges.append((range(int(match[1]), int(match[2] or match[1]) + 1), len(match[1])))

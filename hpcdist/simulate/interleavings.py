@@ -152,7 +152,7 @@ class _RankState:
     def _do(self, op: Operation, states: Sequence[_RankState]) -> None:
         """Perform a local operation, which completes immediately."""
         if op.task:
-            op.task.function(*(self.memory.array(each) for each in (*op.task.reads, *op.task.fills)))
+            op.task.function(*(self.memory.array(span) for span in (*op.task.reads, *op.task.fills)))
             return
         target = self._memory_of(op.owner, states).view(op.start, op.count)
         if op.kind is OpKind.DIVIDE:
@@ -174,8 +174,8 @@ class _RankState:
 
     def _check_flight(self, op: Operation, mine: Sequence[Access]) -> None:
         """Raise ScheduleError if `op` writes to an unfinished send's buffer, or accesses an unfinished receive's."""
-        for number, theirs in self.in_flight.items():
-            if any(meet(a, b) for b in theirs for a in mine):
+        for number, other in self.in_flight.items():
+            if any(meet(a, b) for b in other for a in mine):
                 raise self._error(
                     op, f"accesses memory that operation {number} ({self.operations[number]}) has in flight"
                 )
@@ -329,7 +329,7 @@ def run_interleaved(
     Raises:
         ScheduleError: On a data race or a deadlock.
     """
-    states = [_RankState(*each, driver) for each in zip(programs, memories, strict=True)]
+    states = [_RankState(*pair, driver) for pair in zip(programs, memories, strict=True)]
     flights: Flights = {}
     while moves := list(_moves(states, flights)):
         rank, act, number = random.choice(moves)
@@ -354,7 +354,7 @@ def _moves(states: list[_RankState], flights: Flights) -> Iterator[tuple[int, Ex
         for act, number in state.possible():
             yield rank, act, number
         reachable = state.program.reachable
-        if reachable and reachable[0] == rank and all(_at_barrier(states[each]) is not None for each in reachable):
+        if reachable and reachable[0] == rank and all(_at_barrier(states[peer]) is not None for peer in reachable):
             yield rank, None, -1
     for (src, dst), (sends, receives) in flights.items():
         if sends and receives:

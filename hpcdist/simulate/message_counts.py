@@ -24,7 +24,7 @@ def fewest_messages(name: str, ranks: int, hosts: int, phases: int = 2, longest_
         longest_run: Count at most this many steps of each sequence of identical steps. Default: all steps.
     """
     family, _, parameters = name.partition(":")
-    counts = [int(each) for each in parameters.split("+") if each.isdecimal()]
+    counts = [int(part) for part in parameters.split("+") if part.isdecimal()]
     channels = counts[0] if counts else min(multi_channel.DEFAULT_CHANNELS, ranks // hosts) if hosts > 1 else 1
     if family == "multi_ring":
         return channels * phases * _phase("ring", "", ranks, longest_run)

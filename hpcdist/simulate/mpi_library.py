@@ -55,7 +55,9 @@ class MpiLibrary:
             return [self._message(collective, nbytes)]
         layered = algorithms.layered(self.hosts)
         names = self.names or [name for name in CANDIDATES[collective] if name != "hierarchical" or layered]
-        return sorted((self._predict(collective, name, nbytes) for name in names), key=lambda each: each.seconds)
+        return sorted(
+            (self._predict(collective, name, nbytes) for name in names), key=lambda prediction: prediction.seconds
+        )
 
     def _predict(self, collective: str, name: str, nbytes: float) -> Prediction:
         if (collective, name) not in self._costs:

@@ -55,7 +55,7 @@ class Protocol(NamedTuple):
 LL = Protocol("LL", 6.6 * US, (0.6 * US, 2.7 * US), (0.6 * US, 5 * US), 0.4, 4 * KIB, 32 * KIB, 32 * KIB, 1.5)
 LL128 = Protocol("LL128", 14 * US, (1.9 * US, 4 * US), (1.25 * US, 8.5 * US), 0.94, 5 * KIB, 562 * KIB, 128 * KIB, 1.5)
 SIMPLE = Protocol("Simple", 8.4 * US, (3.4 * US, 14 * US), (4 * US, 14 * US), 1.0, 32 * KIB, 2048 * KIB, 512 * KIB, 2.0)
-PROTOCOLS = {each.name.lower(): each for each in (LL, LL128, SIMPLE)}
+PROTOCOLS = {protocol.name.lower(): protocol for protocol in (LL, LL128, SIMPLE)}
 ALGORITHMS = RING, TREE, NVLS = "ring", "tree", "nvls"
 COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "alltoall", "bcast", "reduce", "sendrecv")
 EXCHANGE, PEER_CHANNELS = "send and receive", "channels per peer"
@@ -130,12 +130,12 @@ class Nccl:
             ValueError: If NCCL cannot run the collective here with the forced settings.
             ScheduleError: If a link has failed.
         """
-        if not (found := sorted(self._candidates(collective, nbytes), key=lambda each: each.seconds)):
+        if not (ranked := sorted(self._candidates(collective, nbytes), key=lambda prediction: prediction.seconds)):
             raise ValueError(
                 f"NCCL cannot run {collective} with this --algorithm and --protocol here: tree and nvls are "
                 "all-reduces, and nvls needs the protocol simple and a topology with NVLink SHARP"
             )
-        return found
+        return ranked
 
     def _candidates(self, collective: str, nbytes: float) -> Iterator[Prediction]:
         algorithms, protocols = self.forced.algorithms or ALGORITHMS, self._protocols()
@@ -225,8 +225,8 @@ class Nccl:
         # While the pipeline fills, a link carries only some of the channels.
         first = self._steps(costs, hop, gap, wire * np.maximum(costs.per_byte, per_channel))
         links = wire * costs.total_per_byte / efficiency
-        each = max(links, wire * costs.total_sent * per_channel, gap * self.gap_unit * costs.total_remote)
-        steps = first + (pieces - 1) * each
+        interval = max(links, wire * costs.total_sent * per_channel, gap * self.gap_unit * costs.total_remote)
+        steps = first + (pieces - 1) * interval
         return _prediction(_name(name, protocol, channels), protocol.call, steps, costs, wire * pieces, channels)
 
     def _nvls(self, nbytes: float) -> Prediction:

@@ -191,8 +191,8 @@ class Network:
             one, other = switch[ends[0]], switch[ends[1]]
             crosses = ~near & ((one != other) | far)
             lane = _flow_hash(src, dst, self.seed) % lanes
-            for kind, each in zip(kinds, (one, other), strict=True):
-                columns.append(np.where(crosses, kind.first + each * lanes + lane, -1))
+            for kind, endpoint in zip(kinds, (one, other), strict=True):
+                columns.append(np.where(crosses, kind.first + endpoint * lanes + lane, -1))
             latency += np.where(crosses, 2 * topology.switch, 0.0)
         if self.memory:
             columns += [self.memory.first + end // topology.ranks for end in (src, dst)]
@@ -247,8 +247,8 @@ class Network:
     def exchange(self, src: ArrayLike, dst: ArrayLike, nbytes: ArrayLike) -> Exchange:
         """Combine messages that start and end together, as in an all-to-all, into one simulator task."""
         uses, latency = self.route(src, dst)
-        each = np.broadcast_to(np.asarray(nbytes, float)[:, np.newaxis], uses.shape)
-        load = np.bincount(uses[uses >= 0], each[uses >= 0], len(self.rates))
+        amounts = np.broadcast_to(np.asarray(nbytes, float)[:, np.newaxis], uses.shape)
+        load = np.bincount(uses[uses >= 0], amounts[uses >= 0], len(self.rates))
         return self.combined(load, float(latency.max(initial=0.0)))
 
     def combined(self, load: NDArray, latency: float) -> Exchange:

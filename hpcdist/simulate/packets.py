@@ -63,8 +63,8 @@ def send(work: Workload, src: Ints, dst: Ints, nbytes: NDArray, started: Ints, e
 
     large, first = np.flatnonzero(is_large), work.count
     src, dst, there, back = src[large], dst[large], there[large], back[large]
-    asked = _noticed(work, dst, _control(work, src, dst, there, [started[large]]))
-    work.order(_noticed(work, src, _control(work, dst, src, back, [asked, expected[large]])), ready[large])
+    requested = _noticed(work, dst, _control(work, src, dst, there, [started[large]]))
+    work.order(_noticed(work, src, _control(work, dst, src, back, [requested, expected[large]])), ready[large])
     work.order(_control(work, src, dst, there, [data.buffered[large]]), arrived[large])
     return Sent(data.buffered, arrived, np.concatenate([of_marks, data.message, np.resize(large, work.count - first)]))
 

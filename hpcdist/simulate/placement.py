@@ -93,9 +93,9 @@ def place(traffic: Matrix, distances: Matrix, start: Places | None = None) -> Pl
     starts = [np.arange(free), *(random.permutation(free) for _ in range(others))]
     if start is not None and (start != starts[0]).any():
         starts.append(start)
-    found = [_improved(both, distances, each) for each in starts]
-    costs = [cost(both, distances, places) for places in found]
-    return found[next(number for number, each in enumerate(costs) if each <= min(costs) * (1 + 1e-9))][:count]
+    placements = [_improved(both, distances, start) for start in starts]
+    costs = [cost(both, distances, places) for places in placements]
+    return placements[next(number for number, cost in enumerate(costs) if cost <= min(costs) * (1 + 1e-9))][:count]
 
 
 def _improved(both: Matrix, distances: Matrix, places: Places) -> Places:

@@ -58,18 +58,18 @@ def chrome_trace(events: Iterable[Event]) -> list[dict[str, Any]]:
 
     Each rank appears as a process, and each category of event (such as sends) as a thread.
     """
-    found: list[dict[str, Any]] = []
+    trace: list[dict[str, Any]] = []
     lanes = set()
     for event in events:
         lanes.add((event.rank, LANES.index(event.lane)))
         times = {"ts": event.start * 1e6, "dur": (event.end - event.start) * 1e6}
         place = {"pid": event.rank, "tid": LANES.index(event.lane)}
-        found.append({"name": event.name, "cat": event.lane, "ph": "X", **times, **place, "args": event.key._asdict()})
+        trace.append({"name": event.name, "cat": event.lane, "ph": "X", **times, **place, "args": event.key._asdict()})
     for rank in sorted({rank for rank, _ in lanes}):
-        found.append({"name": "process_name", "ph": "M", "pid": rank, "args": {"name": f"rank {rank}"}})
+        trace.append({"name": "process_name", "ph": "M", "pid": rank, "args": {"name": f"rank {rank}"}})
     for rank, lane in sorted(lanes):
-        found.append({"name": "thread_name", "ph": "M", "pid": rank, "tid": lane, "args": {"name": LANES[lane]}})
-    return found
+        trace.append({"name": "thread_name", "ph": "M", "pid": rank, "tid": lane, "args": {"name": LANES[lane]}})
+    return trace
 
 
 def write_chrome_trace(events: Iterable[Event], path: Path) -> None:

@@ -143,16 +143,16 @@ class Topology:
         """
         hosts = (np.arange(self.size) if slots is None else slots) // self.ranks
         own = self.nics * self.nic  # bandwidth of one host
-        found = np.ones((len(hosts), len(hosts)))
+        matrix = np.ones((len(hosts), len(hosts)))
         for tier in self.tiers:
             groups = np.asarray(tier.groups)[hosts]
             shared = (np.bincount(tier.groups) * own / tier.rate)[groups]  # oversubscription of the uplink
             apart = np.not_equal.outer(groups, groups)
-            for each in (shared, shared[:, np.newaxis]):
-                np.maximum(found, each, out=found, where=apart)
+            for index in (shared, shared[:, np.newaxis]):
+                np.maximum(matrix, index, out=matrix, where=apart)
         domains = hosts // self.domain
-        found[np.equal.outer(domains, domains)] = 0
-        return found
+        matrix[np.equal.outer(domains, domains)] = 0
+        return matrix
 
     def of(self, size: int) -> Topology:
         """Return a copy of this topology that keeps only as many hosts, from the first, as `size` ranks need.
@@ -196,15 +196,15 @@ def uniform_topology(hosts: int, switches: Sequence[Switches] = (), **others: An
         raise ValueError(f"a topology must have 1 to {MAX_HOSTS:,} hosts, got {hosts:,}")
     plain = Topology(tuple(f"n{number}" for number in range(hosts)), **others)
     tiers, below = [], 1
-    for each in switches:
-        if each.hosts < 1 or each.hosts % below or each.oversubscription <= 0 or each.links < 1:
+    for level in switches:
+        if level.hosts < 1 or level.hosts % below or level.oversubscription <= 0 or level.links < 1:
             raise ValueError(
-                f"invalid switch tier for {each.hosts} hosts: hosts must be a positive multiple of {below} (the tier "
+                f"invalid switch tier for {level.hosts} hosts: hosts must be a positive multiple of {below} (the tier "
                 "below), and oversubscription and links must be positive"
             )
-        rate = each.hosts * plain.nics * plain.nic / each.oversubscription
-        tiers.append(Tier(tuple(number // each.hosts for number in range(hosts)), rate, each.links))
-        below = each.hosts
+        rate = level.hosts * plain.nics * plain.nic / level.oversubscription
+        tiers.append(Tier(tuple(number // level.hosts for number in range(hosts)), rate, level.links))
+        below = level.hosts
     return replace(plain, tiers=tuple(tiers))
 
 
@@ -300,6 +300,8 @@ def named(name: str, size: int) -> Topology:
     hosts = -(-size // values["ranks"])
     domain = values.get("domain", 1)
     leaf, spine = (
-        (msgspec.structs.replace(each, hosts=each.hosts // 16 * domain) for each in _LEAVES) if domain > 1 else _LEAVES
+        (msgspec.structs.replace(level, hosts=level.hosts // 16 * domain) for level in _LEAVES)
+        if domain > 1
+        else _LEAVES
     )
-    return uniform_topology(hosts, [each for each in (leaf, spine) if each.hosts < hosts], **values)
+    return uniform_topology(hosts, [level for level in (leaf, spine) if level.hosts < hosts], **values)

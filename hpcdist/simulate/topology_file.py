@@ -107,7 +107,9 @@ def read(text: str, where: str = "topology") -> Topology:
     if file.format == 1 and text.startswith(_FITTED):
         # The NIC's rate was fitted to a model with at most one NIC per GPU, and all shared NICs behind the CPU.
         file.through_cpu, file.nics = file.nics < file.ranks, min(file.nics, file.ranks)
-    tiers = [convert(each, Switches, f"{where}, [[switches]] {number}") for number, each in enumerate(file.switches, 1)]
+    tiers = [
+        convert(entry, Switches, f"{where}, [[switches]] {number}") for number, entry in enumerate(file.switches, 1)
+    ]
     try:
         if "oversubscription" in table and not file.racks:
             raise ValueError("oversubscription at the top applies only to racks; move it into a [[switches]] table")

@@ -110,7 +110,7 @@ class _Scripts:
             self._match(pair, sends, receives)
 
     def _add(self, task: _Task, after: Sequence[int | Number]) -> int:
-        self.edges += [(each, len(self.tasks)) for each in after]
+        self.edges += [(dependency, len(self.tasks)) for dependency in after]
         self.tasks.append(task)
         return len(self.tasks) - 1
 
@@ -187,7 +187,7 @@ class _Scripts:
 
         Return, for each task added to the graph, the index in `self.tasks` that it came from.
         """
-        ranks, amounts, peers, late = (each[sends] for each in columns)
+        ranks, amounts, peers, late = (column[sends] for column in columns)
         uses, latency = self.network.route(ranks, peers)
         numbers[sends] = work.add("programs", ranks, amounts, uses, latency * late)
         return sends
@@ -213,7 +213,7 @@ class _Scripts:
 
     def _events(self, results: TaskResults, numbers: Ints) -> Iterator[Event]:
         """Yield the timeline events. A message that waited for an earlier one starts when that one arrives."""
-        starts, ends, causes = (each[numbers].tolist() for each in (results.start, results.end, results.cause))
+        starts, ends, causes = (column[numbers].tolist() for column in (results.start, results.end, results.cause))
         for at, task in enumerate(self.tasks):
             start, is_message = starts[at], task.peer >= 0
             if task.late or not (is_message or ends[at] > start):
@@ -260,7 +260,7 @@ class _PacketScripts(_Scripts):
     def _send(self, work: Workload, columns: _Columns, sends: Ints, numbers: Ints) -> Ints:
         numbers[sends] = work.mark("programs", columns.rank[sends])
         started, expected, buffered, arrived = np.transpose(self.moments)
-        src, nbytes, dst, _ = (each[arrived] for each in columns)
+        src, nbytes, dst, _ = (column[arrived] for column in columns)
         sent = packets.send(work, src, dst, nbytes, numbers[started], numbers[expected])
         work.order(sent.buffered, numbers[buffered])
         work.order(sent.arrived, numbers[arrived])

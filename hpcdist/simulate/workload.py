@@ -88,11 +88,11 @@ class Workload:
         count = len(uses)
         numbers = np.arange(self.count, self.count + count)
         self.rows.append(TaskBatch(what, self.count, _spread(ranks, numbers.shape, np.int64), sort))
-        late, work = (_spread(each, numbers.shape, np.float64) for each in (latency, amount))
+        late, work = (_spread(values, numbers.shape, np.float64) for values in (latency, amount))
         self._columns.append((late, work, uses, _spread(weights, uses.shape, np.float64)))
         self.count += count
-        for each in after:
-            self.order(each, numbers)
+        for dependency in after:
+            self.order(dependency, numbers)
         return numbers
 
     def order(self, before: ArrayLike, after: ArrayLike) -> None:
@@ -165,7 +165,7 @@ class Workload:
         before, after = before[before >= 0], after[before >= 0]
         after = after[np.argsort(before, kind="stable")]
         behind = np.bincount(before, minlength=self.count)
-        first, first_after = (np.concatenate([[0], np.cumsum(each)]) for each in (counts, behind))
+        first, first_after = (np.concatenate([[0], np.cumsum(lengths)]) for lengths in (counts, behind))
         missing = np.bincount(after, minlength=self.count)
         sort = np.repeat([row.sort for row in self.rows], [len(row.ranks) for row in self.rows]) * (counts > 0)
         lock = np.zeros(self.count, np.int64)
@@ -241,17 +241,17 @@ class Outcome:
 
     def parts(self) -> list[CriticalPathShare]:
         """Return the time that the critical path spends on each activity and kind of bottleneck, longest first."""
-        found: dict[tuple[str, str], dict[int, float]] = defaultdict(lambda: defaultdict(float))
+        seconds_by_part: dict[tuple[str, str], dict[int, float]] = defaultdict(lambda: defaultdict(float))
         network = self.workload.network
         for task in self.path():
             what, latency = self.row(task).what, float(self.tasks.latency[task])
             works = float(self.played.end[task] - self.played.start[task]) - latency
             limit = int(self.played.limit[task])
             if limit >= 0:
-                found[what, network.kind_of(limit).name][limit] += works
-            found[what, LATENCY][NONE] += latency
+                seconds_by_part[what, network.kind_of(limit).name][limit] += works
+            seconds_by_part[what, LATENCY][NONE] += latency
         parts = []
-        for (what, name), seconds in found.items():
+        for (what, name), seconds in seconds_by_part.items():
             most = max(seconds, key=seconds.__getitem__)
             parts.append(
                 CriticalPathShare(what, name, sum(seconds.values()), network.name_of(most) if most >= 0 else "")

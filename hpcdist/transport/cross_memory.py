@@ -34,7 +34,7 @@ def can_read(probe: Probe) -> bool:
     if read is None:
         return False
     read.restype, read.argtypes = ctypes.c_ssize_t, [ctypes.c_size_t] * 6
-    found, vector = ctypes.c_uint64(), ctypes.c_size_t * 2
-    local, remote = vector(ctypes.addressof(found), 8), vector(probe.address, 8)
+    value, vector = ctypes.c_uint64(), ctypes.c_size_t * 2
+    local, remote = vector(ctypes.addressof(value), 8), vector(probe.address, 8)
     nbytes = read(probe.process, ctypes.addressof(local), 1, ctypes.addressof(remote), 1, 0)
-    return nbytes == 8 and found.value == probe.token
+    return nbytes == 8 and value.value == probe.token

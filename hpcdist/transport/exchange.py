@@ -64,16 +64,16 @@ def exchange_sparsely(comm: MPI.Intracomm, messages: Mapping[int, NDArray], tag:
         The received bytes by source rank, in ascending rank order.
     """
     sends = []
-    for peer, each in messages.items():
-        with as_bytes(each) as content:
+    for peer, array in messages.items():
+        with as_bytes(array) as content:
             sends.append(comm.Issend(content, peer, tag))
-    found: dict[int, NDArray[np.uint8]] = {}
+    received: dict[int, NDArray[np.uint8]] = {}
     barriers: list[MPI.Request] = []
 
     def complete() -> bool:
         status = MPI.Status()
         while message := comm.Improbe(tag=tag, status=status):
-            memory = found[status.source] = np.empty(status.Get_elements(MPI.BYTE), np.uint8)
+            memory = received[status.source] = np.empty(status.Get_elements(MPI.BYTE), np.uint8)
             with as_bytes(memory) as content:
                 message.Recv(content)
         if not barriers and MPI.Request.Testall(sends):
@@ -82,4 +82,4 @@ def exchange_sparsely(comm: MPI.Intracomm, messages: Mapping[int, NDArray], tag:
 
     with watchdog.waiting(f"rank {comm.rank} of {comm.size} waits for all ranks to finish a sparse exchange"):
         wait_until(complete)
-    return dict(sorted(found.items()))
+    return dict(sorted(received.items()))

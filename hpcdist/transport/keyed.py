@@ -103,7 +103,7 @@ class KeyedReceive:
             return True
         if self._got[0] < self._expected[0]:
             return False
-        got, expected = (Key(*each.tolist()) for each in (self._got, self._expected))
+        got, expected = (Key(*fields.tolist()) for fields in (self._got, self._expected))
         raise TransferError(
             f"received message ({got}) but expected ({expected}): the ranks are running different programs."
         )

@@ -128,9 +128,9 @@ class MpiTransport(Members):
         """See `Members.ranks_of`."""
         if other is self or not isinstance(other, MpiTransport):
             return super().ranks_of(other)
-        theirs, own = other.comm.Get_group(), self.comm.Get_group()
-        ranks = theirs.Translate_ranks(None, own)
-        theirs.Free()
+        other_group, own = other.comm.Get_group(), self.comm.Get_group()
+        ranks = other_group.Translate_ranks(None, own)
+        other_group.Free()
         own.Free()
         return None if MPI.UNDEFINED in ranks else ranks
 

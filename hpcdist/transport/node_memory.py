@@ -141,8 +141,8 @@ def share(
             problem = _failure(what, error)
         token = int.from_bytes(os.urandom(8)) >> 2  # 62 random bits
         offers = [*map(_Offer.decode, allgather(_Offer(problem, address, token).encode()))]
-        if any(each.problem for each in offers):
-            return Shared(None, offers[0].token, [each.problem for each in offers])
+        if any(offer.problem for offer in offers):
+            return Shared(None, offers[0].token, [offer.problem for offer in offers])
         try:
             if index:
                 descriptor = _receive(channel, offers[members[0]], stack)
@@ -152,7 +152,7 @@ def share(
             block.populate(index)
         except OSError as error:
             problem = _failure(what, error)
-        problems = [each.decode() or None for each in allgather((problem or "").encode())]
+        problems = [message.decode() or None for message in allgather((problem or "").encode())]
     return Shared(None if any(problems) else block, offers[0].token, problems)
 
 
@@ -189,8 +189,8 @@ def _receive(channel: socket.socket, first: _Offer, stack: ExitStack) -> int:
     channel.connect(first.address)  # fails at once in another network namespace, and shuts out other senders
     while True:
         message, descriptors, _, _ = socket.recv_fds(channel, 32, 1, socket.MSG_CMSG_CLOEXEC)
-        for each in descriptors:
-            stack.callback(os.close, each)
+        for descriptor in descriptors:
+            stack.callback(os.close, descriptor)
         if message == b"%d" % first.token:
             if not descriptors:
                 raise OSError(errno.EMFILE, "the memory's file descriptor was not delivered; check ulimit -n")

@@ -113,7 +113,7 @@ class SharedMemoryPool:
         buffers of all communicators of a process would exceed `BOUNCE_BUDGET`.
         """
         if number not in self._bounce_buffers or self._bounce_buffers[number].nbytes < nbytes:
-            taken = sum(each.nbytes for pool in [*_POOLS] for each in [*pool._bounce_buffers.values()])
+            taken = sum(buffer.nbytes for pool in [*_POOLS] for buffer in [*pool._bounce_buffers.values()])
             is_over = is_optional and taken + nbytes > BOUNCE_BUDGET
             refusal = (
                 f"other plans and communicators have {format_bytes(taken)} of them; free some" if is_over else None
@@ -150,9 +150,11 @@ class SharedMemoryPool:
 
     def collect(self) -> int:
         """Drop the allocations that no rank references; return the bytes freed per rank. Collective over the node."""
-        used = self.transport.any_on_node(np.array([each.used for each in self.allocations], np.int8))
-        freed = sum(each.block.nbytes for each, by_any in zip(self.allocations, used, strict=True) if not by_any)
-        self.allocations = [each for each, by_any in zip(self.allocations, used, strict=True) if by_any]
+        used = self.transport.any_on_node(np.array([allocation.used for allocation in self.allocations], np.int8))
+        freed = sum(
+            allocation.block.nbytes for allocation, by_any in zip(self.allocations, used, strict=True) if not by_any
+        )
+        self.allocations = [allocation for allocation, by_any in zip(self.allocations, used, strict=True) if by_any]
         if freed:
             self.transport.any_on_node(used)  # the memory is available again only after every rank has unmapped it
         return freed
@@ -258,6 +260,6 @@ def why_not_shared(
     hosts: dict[int, set[int]] = {}
     for node, (host, _) in zip(topology, positions, strict=True):
         hosts.setdefault(node, set()).add(host)
-    if any(len(found) > 1 for found in hosts.values()):
+    if any(len(members) > 1 for members in hosts.values()):
         return "the topology assigns ranks that do not share memory to the same node"
     return None

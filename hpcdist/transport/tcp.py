@@ -112,9 +112,9 @@ class TcpTransport:
         if connection or not silent:
             self._arrive(rank, silent, connection)
 
-    def _arrive(self, *found: Any) -> None:
+    def _arrive(self, *message: Any) -> None:
         """Hand a new connection from the thread that opened or accepted it to the thread that polls this transport."""
-        self._arrived.append(found)
+        self._arrived.append(message)
         if self._ended:
             self._refuse()
 
@@ -202,8 +202,8 @@ class TcpTransport:
             return
         readable = select.poll()
         with suppress(ValueError):  # another thread has shut the transport down
-            for each in (self._reading.fileno(), *also):
-                readable.register(each, select.POLLIN)
+            for descriptor in (self._reading.fileno(), *also):
+                readable.register(descriptor, select.POLLIN)
             readable.poll(1e3 * seconds)
 
     def _on_readable(self, peer: Peer) -> None:

@@ -102,7 +102,7 @@ class _Send(_Message):
     def start(self) -> None:
         with self.world.changed:
             self.complete = self.memory.nbytes <= self.world.eager
-            payload = [each.copy() if self.complete else each for each in (self.key, self.memory)]
+            payload = [array.copy() if self.complete else array for array in (self.key, self.memory)]
             self.world.sent[self.pair].append((self, payload))
             self.world.match(self.pair)
 

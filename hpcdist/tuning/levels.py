@@ -124,9 +124,9 @@ def cost_of(schedule: Schedule, hierarchy: Hierarchy) -> Cost:
 def _slot_counts(collective: str, hierarchy: Hierarchy) -> list[int]:
     """Return the numbers of slots that occupy the same number of ranks in each group, up to some level."""
     size, levels = max(hierarchy.shapes)
-    counts = {1, *(min(size, each) for each in accumulate((max(map(len, g)) for g in groups_of(levels, size)), mul))}
+    counts = {1, *(min(size, width) for width in accumulate((max(map(len, g)) for g in groups_of(levels, size)), mul))}
     if collective in ("allgather", "reduce_scatter") and hierarchy.size > MOST_CELLS:  # equal slots need one cell each
-        counts = {max(each for each in range(1, most + 1) if hierarchy.size % each == 0) for most in counts}
+        counts = {max(divisor for divisor in range(1, most + 1) if hierarchy.size % divisor == 0) for most in counts}
     return sorted(counts)
 
 
@@ -180,8 +180,8 @@ def _costs(collective: str, hierarchy: Hierarchy, has_counts: bool, outer: str) 
     is_free = collective == "alltoall" and len(builds) == 1  # it has a transfer for each pair of ranks
     schedules = (build(0) for build in builds)
     return [
-        (build, each.name, Cost() if is_free else cost_of(each, hierarchy))
-        for build, each in zip(builds, schedules, strict=True)
+        (build, schedule.name, Cost() if is_free else cost_of(schedule, hierarchy))
+        for build, schedule in zip(builds, schedules, strict=True)
     ]
 
 
@@ -220,7 +220,10 @@ def choose(
     model = model or network_of(hierarchy)
     costs = _costs(collective, hierarchy, has_counts and collective == "alltoall", outer)
     build, _, cost = min(
-        costs, key=lambda each: each[2].seconds(nbytes, model) / (RING_MARGIN if each[1].endswith("ring") else 1)
+        costs,
+        key=lambda candidate: (
+            candidate[2].seconds(nbytes, model) / (RING_MARGIN if candidate[1].endswith("ring") else 1)
+        ),
     )
     return Prediction(build(root), cost.seconds(nbytes, model))
 

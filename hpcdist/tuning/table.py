@@ -232,7 +232,7 @@ class Selection:
             The choice from the first size range that covers `nbytes`, or None if no rule applies.
         """
         for rule in self._rules_for(collective, size, nodes, dtype, memory, path):
-            bracket = next((each for each in rule.choose if nbytes <= each.bound), None)
+            bracket = next((choice for choice in rule.choose if nbytes <= choice.bound), None)
             is_exact = (rule.size, rule.nodes) == (size, nodes)
             if bracket and (is_exact or _carries_over(collective, bracket.algorithm, size)):
                 nearest = "" if is_exact else f", the nearest usable rule to {size} ranks on {format_nodes(nodes)}"

@@ -111,11 +111,11 @@ def draw(axes: Axes, curves: Mapping[str, Curve], limit: str = "") -> None:
     """
     for number, (label, points) in enumerate(curves.items()):
         line_style = LIMIT if label == limit else style(number)
-        found = [(nbytes, spread) for nbytes, spread in points if spread]
-        if found:
-            sizes = [nbytes for nbytes, _ in found]
-            axes.plot(sizes, [spread.median for _, spread in found], label=label, **line_style)
-            low, high = [spread.low for _, spread in found], [spread.high for _, spread in found]
+        measured = [(nbytes, spread) for nbytes, spread in points if spread]
+        if measured:
+            sizes = [nbytes for nbytes, _ in measured]
+            axes.plot(sizes, [spread.median for _, spread in measured], label=label, **line_style)
+            low, high = [spread.low for _, spread in measured], [spread.high for _, spread in measured]
             axes.fill_between(sizes, low, high, color=line_style["color"], alpha=0.15, linewidth=0)
     over_sizes(axes, sorted({nbytes for points in curves.values() for nbytes, _ in points}))
 

@@ -46,13 +46,18 @@ def traffic() -> dict[str, tuple[int, int]]:
     """Return the bytes (sent, received) since boot for each interface and InfiniBand port, except loopback."""
     import psutil
 
-    found = {name: (each.bytes_sent, each.bytes_recv) for name, each in psutil.net_io_counters(pernic=True).items()}
-    found.pop("lo", None)
+    totals = {
+        name: (counters.bytes_sent, counters.bytes_recv)
+        for name, counters in psutil.net_io_counters(pernic=True).items()
+    }
+    totals.pop("lo", None)
     for port in sorted(PORTS.glob("*/ports/*")):  # RDMA bypasses the kernel's interface counters
         with suppress(OSError, ValueError):
-            sent, received = (int((port / "counters" / f"port_{way}_data").read_text()) for way in ("xmit", "rcv"))
-            found[f"{port.parents[1].name}/{port.name}"] = WORDS * sent, WORDS * received
-    return found
+            sent, received = (
+                int((port / "counters" / f"port_{direction}_data").read_text()) for direction in ("xmit", "rcv")
+            )
+            totals[f"{port.parents[1].name}/{port.name}"] = WORDS * sent, WORDS * received
+    return totals
 
 
 def since(before: dict[str, tuple[int, int]]) -> dict[str, dict[str, int]]:
@@ -60,12 +65,12 @@ def since(before: dict[str, tuple[int, int]]) -> dict[str, dict[str, int]]:
 
     Idle interfaces are omitted.
     """
-    found = {}
+    deltas = {}
     for name, now in traffic().items():
         sent, received = (new - old for new, old in zip(now, before.get(name, (0, 0)), strict=True))
         if sent or received:
-            found[name] = {"sent": sent, "received": received}
-    return found
+            deltas[name] = {"sent": sent, "received": received}
+    return deltas
 
 
 def names() -> list[str]:
@@ -79,7 +84,7 @@ def addresses() -> tuple[str, ...]:
     """Return the addresses of hpcdist's ports: that of HPCDIST_INTERFACE, or all IPv4 addresses except loopback."""
     if chosen := chosen_address():
         return (chosen,)
-    return tuple(each for each in _ipv4_addresses() if not each.startswith("127."))
+    return tuple(address for address in _ipv4_addresses() if not address.startswith("127."))
 
 
 def _ipv4_addresses() -> Iterator[str]:
@@ -138,8 +143,8 @@ def server_of(source: str) -> str:
 
     If the source lists several servers, the first is returned.
     """
-    found = _LUSTRE.match(source) or _OTHERS.match(source)
-    return next(filter(None, found.groups()), "") if found else ""
+    match = _LUSTRE.match(source) or _OTHERS.match(source)
+    return next(filter(None, match.groups()), "") if match else ""
 
 
 def interface_for_host(host: str) -> str:

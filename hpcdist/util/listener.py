@@ -186,8 +186,8 @@ def authenticate(connection: socket.socket, secret: bytes, listens: bool) -> Non
     """
     mine = secrets.token_bytes(NONCE)
     connection.sendall(mine)
-    theirs = _receive_exactly(connection, NONCE)
-    both = theirs + mine if listens else mine + theirs
+    peer_nonce = _receive_exactly(connection, NONCE)
+    both = peer_nonce + mine if listens else mine + peer_nonce
     connection.sendall(_proof(secret, listens, both))
     if not hmac.compare_digest(_receive_exactly(connection, NONCE), _proof(secret, not listens, both)):
         raise PermissionError("authentication failed: the peer does not know this run's shared secret.")
@@ -221,10 +221,10 @@ def read(connection: socket.socket) -> Any:
 
 def _receive_exactly(connection: socket.socket, count: int) -> bytes:
     """Receive exactly `count` bytes, without reading ahead: later bytes may belong to another protocol."""
-    found = b""
-    while len(found) < count:
-        more = connection.recv(count - len(found))
+    received = b""
+    while len(received) < count:
+        more = connection.recv(count - len(received))
         if not more:
             raise ConnectionResetError("the peer closed the connection.")
-        found += more
-    return found
+        received += more
+    return received

@@ -32,7 +32,7 @@ class Listed(Parsed):
     """Click parameter type for a comma-separated list: a tuple of items parsed by `read`, without duplicates."""
 
     def __init__(self, name: str, read: Callable[[str], Any]) -> None:
-        super().__init__(name, lambda text: tuple(dict.fromkeys(read(each.strip()) for each in text.split(","))))
+        super().__init__(name, lambda text: tuple(dict.fromkeys(read(item.strip()) for item in text.split(","))))
 
 
 class Chosen(Listed):

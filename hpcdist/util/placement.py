@@ -53,10 +53,10 @@ def placement(index: int, has_network: bool) -> Placement:
 def domains_of(cpus: Set[int], sysfs: Path = SYSFS) -> tuple[int, ...]:
     """Return the socket, the NUMA node and the L3 cache that contain all of `cpus`, each as its lowest CPU."""
     cpu = sysfs / f"devices/system/cpu/cpu{min(cpus)}"
-    caches = (each / "shared_cpu_list" for each in cpu.glob("cache/index*") if _read(each / "level") == "3")
+    caches = (cache / "shared_cpu_list" for cache in cpu.glob("cache/index*") if _read(cache / "level") == "3")
     lists = [cpu / "topology/core_siblings_list"], cpu.glob("node[0-9]*/cpulist"), caches
     members = (_cpus_in(paths) for paths in lists)
-    return tuple(min(each) if cpus <= each else UNKNOWN for each in members)
+    return tuple(min(group) if cpus <= group else UNKNOWN for group in members)
 
 
 def count_nics(sysfs: Path = SYSFS) -> int:

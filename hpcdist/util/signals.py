@@ -34,8 +34,8 @@ def interrupt_on_termination() -> Iterator[None]:
     """Raise `KeyboardInterrupt` on the first SIGINT, SIGTERM or SIGHUP, and ignore later ones during cleanup."""
 
     def end(number: int, frame: FrameType | None) -> None:
-        for each in ENDINGS:
-            signal.signal(each, signal.SIG_IGN)
+        for ending in ENDINGS:
+            signal.signal(ending, signal.SIG_IGN)
         raise KeyboardInterrupt
 
     with handled(ENDINGS, end):

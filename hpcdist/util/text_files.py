@@ -154,4 +154,7 @@ def suggestion(word: str, known: Iterable[str]) -> str:
 
 def printable(text: object) -> str:
     """Return text for one line of a terminal, with newlines, escape sequences and other control characters escaped."""
-    return "".join(each if each.isprintable() or each == "\xa0" else ascii(each)[1:-1] for each in str(text))
+    return "".join(
+        character if character.isprintable() or character == "\xa0" else ascii(character)[1:-1]
+        for character in str(text)
+    )

@@ -33,8 +33,8 @@ def _lines(document: Any, depth: int, end: str) -> str:
         return text(document, None)[:-1]
     inner = end + " "
     if isinstance(document, list):
-        return f"[{inner}{f',{inner}'.join(_lines(each, depth - 1, inner) for each in document)}{end}]"
-    named = (f"{text(name, None)[:-1]}: {_lines(each, depth - 1, inner)}" for name, each in document.items())
+        return f"[{inner}{f',{inner}'.join(_lines(item, depth - 1, inner) for item in document)}{end}]"
+    named = (f"{text(name, None)[:-1]}: {_lines(item, depth - 1, inner)}" for name, item in document.items())
     return f"{{{inner}{f',{inner}'.join(named)}{end}}}"
 
 
@@ -72,8 +72,8 @@ def convert(document: Any, kind: type[T], where: str) -> T:
     except msgspec.ValidationError as error:
         expected, _, place = str(error).partition(" - at `$")
         place = place.rstrip("`").lstrip(".")
-        found = _at(document, place)
-        raise ValueError(f"{where}: {f'{place}: ' if place else ''}{expected}; found {found!r:.60}") from None
+        value = _at(document, place)
+        raise ValueError(f"{where}: {f'{place}: ' if place else ''}{expected}; found {value!r:.60}") from None
 
 
 def convert_exactly(document: Any, kind: type[T], where: str) -> T:

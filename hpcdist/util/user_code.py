@@ -39,10 +39,10 @@ def load_function(name: str) -> Callable[..., Any]:
         changed = path.stat().st_mtime_ns
     except OSError as error:
         raise ValueError(f"{name}: {path} cannot be read: {error.strerror}") from None
-    found = getattr(_module(path.resolve(), changed), function, None)
-    if not callable(found):
+    loaded = getattr(_module(path.resolve(), changed), function, None)
+    if not callable(loaded):
         raise ValueError(f"{path} has no function {function!r}")
-    return found
+    return loaded
 
 
 @cache
@@ -86,7 +86,7 @@ def seed_generators(*key: int | bytes) -> None:
     """Seed the global generators of Python, NumPy and PyTorch as a function of `key`, without importing PyTorch."""
     import random
 
-    seed = xxhash.xxh32_intdigest(b" ".join(each if isinstance(each, bytes) else b"%d" % each for each in key))
+    seed = xxhash.xxh32_intdigest(b" ".join(part if isinstance(part, bytes) else b"%d" % part for part in key))
     random.seed(seed)
     np.random.seed(seed)  # noqa: NPY002, the user's code may draw from the global generator
     is_first = not _torch_seed

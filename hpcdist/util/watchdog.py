@@ -197,8 +197,8 @@ class Watchdog:
         _report("\n".join(warnings))
         evicts = self._action == "evict"
         diagnosis = map_within(self.blame, [evicts], DIAGNOSIS_SECONDS, 1)
-        if found := diagnosis.get(evicts, f"the cause was not found within {DIAGNOSIS_SECONDS:g} s"):
-            _report(f"hpcdist: {found}")
+        if cause := diagnosis.get(evicts, f"the cause was not found within {DIAGNOSIS_SECONDS:g} s"):
+            _report(f"hpcdist: {cause}")
         if self._action == "abort":
             _report("hpcdist: HPCDIST_TIMEOUT_ACTION=abort ends the job.", logging.ERROR)
             self.abort()
@@ -220,13 +220,13 @@ class Watchdog:
     def waits(self) -> list[str]:
         """Return a description of each operation that this process is currently waiting for."""
         with self._lock:
-            found = [
+            descriptions = [
                 str(_try_query(thing.describe))
                 for thing in list(self._watched)
                 if _try_query(thing.progress) is not None
             ]
             stands = self._main_seen.progress is not None and self._main_seen.progress == self._main.progress()
-            return found or [self._main.describe()] * stands
+            return descriptions or [self._main.describe()] * stands
 
 
 WATCHDOG = Watchdog()

@@ -28,7 +28,7 @@ T = TypeVar("T")
 L = TypeVar("L", bound=Link)
 
 
-class Job(Work):
+class QueuedCollective(Work):
     """A queued collective.
 
     Attributes:
@@ -80,11 +80,13 @@ class Engine(Generic[L]):
     def __init__(self, link: L, timeout: float = math.inf, algorithm: str = "auto", has_thread: bool = True) -> None:
         self.link, self.timeout, self.queued, self._has_thread = link, timeout, 0, has_thread
         self.collectives = TensorCollectives(link, algorithm)
-        self._queue: deque[Job] = deque()
+        self._queue: deque[QueuedCollective] = deque()
         self._run_lock = threading.RLock()  # held by the thread that runs a collective, or the callbacks of one
         self._wake: SimpleQueue[bool] = SimpleQueue()
         self._worker: threading.Thread | None = None
-        self._completing: tuple[int, Job] | None = None  # the thread that runs a job's callbacks, and that job
+        self._completing: tuple[int, QueuedCollective] | None = (
+            None  # the thread that runs a job's callbacks, and that job
+        )
         self._wait: Wait | None = None
         self.running_timeout = timeout
         self.failure: BaseException | None = None
@@ -117,7 +119,7 @@ class Engine(Generic[L]):
             return completed(tensors)
         self.check_usable()
         self.queued += 1
-        job = Job(self, action, tensors, timeout or self.timeout)
+        job = QueuedCollective(self, action, tensors, timeout or self.timeout)
         self._queue.append(job)
         if self._worker is None and self._has_thread:
             self._worker = threading.Thread(target=self._work, name="hpcdist collectives", daemon=True)
@@ -126,7 +128,7 @@ class Engine(Generic[L]):
             self._wake.put(True)
         return job
 
-    def help_with(self, job: Job) -> None:
+    def help_with(self, job: QueuedCollective) -> None:
         """Run the queue up to `job` in this thread, unless another thread is running it."""
         if self._run_lock.acquire(blocking=False):
             try:

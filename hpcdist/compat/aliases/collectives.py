@@ -52,6 +52,7 @@ ALIASES = {
     "controller.runs:OURS": "controller.call_sites:PACKAGE_FOLDER",
     "controller.runs:Registered": "controller.runs:RegisteredProgram",
     "controller.runs:stack": "controller.call_sites:stack",
+    "controller.scheduler:Job": "controller.scheduler:ScheduledRun",
     "controller.slot_queue:Orders": "controller.slot_queue:SlotQueue",
     "controller.slot_queue:SHORTEST": "controller.runs:SHORTEST",
     "controller.sums": "controller.collectives",

@@ -134,6 +134,7 @@ ALIASES = {
     "cluster.slurm_conf": "cluster.slurm",
     "doctor.aware:alone": "doctor.aware:singleton_environment",
     "doctor.aware:try_it": "doctor.aware:cached_probe",
+    "doctor.command:Report": "doctor.command:DoctorReport",
     "doctor.command:refuse": "doctor.command:exit_if_report_unwritable",
     "doctor.cores:Share": "doctor.cores:RankCpuInfo",
     "doctor.gpu:facts_of": "doctor.gpu:path_support",

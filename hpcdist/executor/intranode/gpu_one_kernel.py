@@ -76,7 +76,7 @@ class OneKernel:
         control.fill(0)
         transport.exported.setdefault(tag, []).append(own)
         shares = transport.exchange(share, "share their workspaces")
-        mapped = on_all(transport.comm, lambda: [device.opened(each, np.uint8) for each in shares])
+        mapped = on_all(transport.comm, lambda: [device.opened(share, np.uint8) for share in shares])
         self._used, self._control = _InUse(control, device.current(), [*mapped, own]), control.data
         self._addresses = [*map(address_of, mapped)]
         self.close = weakref.finalize(self, self._used.drain)  # also at exit, before MPI_Finalize lets peers leave

@@ -71,7 +71,7 @@ class PeerMemoryProgram(BoundCalls):
         self._calls = list(_Work(accelerator, op, Memory(out, source, scratch), peers, copied).calls(program))
         self._runner = PythonRunner(self._calls)
         self.requests = peers.requests
-        self.payload = self.dtype.itemsize * sum(each.count for each in program.operations if each.kind is OpKind.SEND)
+        self.payload = self.dtype.itemsize * sum(op.count for op in program.operations if op.kind is OpKind.SEND)
         super().__init__()
 
     def describe(self) -> str:
@@ -125,7 +125,7 @@ class _Work:
                 if needs:
                     latest = max(needs)
                     yield Call(ExecutorAction.WAIT, operation, pending[latest])
-                    pending = {each: work for each, work in pending.items() if each > latest}
+                    pending = {position: work for position, work in pending.items() if position > latest}
                 requests[number] = self._request(operation)
             if act is not ExecutorAction.DO:
                 yield Call(act, operation, requests[number])
@@ -158,7 +158,7 @@ class _Work:
         """Enqueue the operations in `group` as one GPU kernel or copy, and return the event of its end."""
         if number not in self._bound:  # the peers' arrays are known only once the first run has started
             first = group[0]
-            targets = tuple(self._view(Location(each.owner, each.start), each.count) for each in group)
+            targets = tuple(self._view(Location(operand.owner, operand.start), operand.count) for operand in group)
             sources = tuple(self._view(place, first.count) for place in first.operands) or targets
             op = self._op if first.kind is OpKind.REDUCE else ""
             call = Call(ExecutorAction.DO, op=op, sources=sources, targets=targets, divisor=first.divisor)

@@ -81,10 +81,10 @@ class TypedProgram(NamedTuple):
         elements = 0
         for stage in self.code.stages:
             offsets = starts or (near_equal(count, stage.chunks),) * 2
-            for each in stage.instructions:
-                if each.action is Action.SEND:
-                    unit, own = each.extent.unit, offsets[bool(each.extent.region)]
-                    elements += stage.offset(unit + each.units, own) - stage.offset(unit, own)
+            for instruction in stage.instructions:
+                if instruction.action is Action.SEND:
+                    unit, own = instruction.extent.unit, offsets[bool(instruction.extent.region)]
+                    elements += stage.offset(unit + instruction.units, own) - stage.offset(unit, own)
         return elements * self.elements.itemsize
 
 
@@ -173,4 +173,8 @@ class Position(NamedTuple):
         if current.action is not Action.WAIT:
             return current
         starts = Action.SEND, Action.RECEIVE, Action.SEND_CHECK, Action.RECEIVE_CHECK
-        return next(each for each in reversed(earlier) if each.action in starts and each.number == current.number)
+        return next(
+            instruction
+            for instruction in reversed(earlier)
+            if instruction.action in starts and instruction.number == current.number
+        )

@@ -74,7 +74,10 @@ class HostRun(Bound):
             executor.engine.patience_ns = patience_ns
             executor.engine.bind(self.program, self._arguments)
         late = (
-            (i, j) for i, stage in enumerate(stages) for j, each in enumerate(stage.instructions) if each.step >= step
+            (i, j)
+            for i, stage in enumerate(stages)
+            for j, instruction in enumerate(stage.instructions)
+            if instruction.step >= step
         )
         if place := next(late, None):
             executor.engine.hooks[place] = function

@@ -44,7 +44,7 @@ def load_engine(transport: Members) -> Loaded:
 
 def _sends(program: TypedProgram) -> bool:
     messages = Action.SEND, Action.RECEIVE, Action.SEND_CHECK, Action.RECEIVE_CHECK
-    return any(each.action in messages for stage in program.code.stages for each in stage.instructions)
+    return any(instruction.action in messages for stage in program.code.stages for instruction in stage.instructions)
 
 
 class Executor:

@@ -83,7 +83,7 @@ class _Message:
     def Test(self, status: _Rank) -> bool:
         if self.partner is self:
             return False
-        memory, (send, receive) = self._memory, sorted((self, self.partner), key=lambda each: each.writes)
+        memory, (send, receive) = self._memory, sorted((self, self.partner), key=lambda transfer: transfer.writes)
         data = memory.words[send.span]
         if self.partner in memory.in_flight:
             if data.size > memory.words[receive.span].size:
@@ -183,7 +183,7 @@ def run_interleaved(
     size, count = inputs.shape[1:]
     typed = [TypedProgram(program, Elements(WORD, inputs.dtype, "sum"), "", 1) for program in programs]
     check, banks = (CHECK_HEADER + payload_nbytes) // WORD, BANKS * nodes[0].bank_nbytes // WORD
-    parts = [(count, count, banks, check, check, 2, each.scratch_nbytes // WORD) for each in typed]
+    parts = [(count, count, banks, check, check, 2, program.scratch_nbytes // WORD) for program in typed]
     memory = _Memory(size, sum(map(sum, parts)))
     arrays = [[*map(memory.allocate, counts)] for counts in parts]
     network: dict[tuple[int, int], deque[_Message]] = defaultdict(deque)
@@ -269,7 +269,7 @@ def check_program(
     nodes = nodes_of(topology, BANK_HEADER + WORD * max(32 * schedule.all_chunks, count // 16))
     sizes = Sizes(count, WORD, [max(2, count // 20)] * schedule.size)
     inputs = np.random.default_rng(seed).integers(1, 1 << 30, (CALLS, schedule.size, count)).astype(float)
-    expected = [expected_results(schedule, each) / (schedule.size if average else 1) for each in inputs]
+    expected = [expected_results(schedule, values) / (schedule.size if average else 1) for values in inputs]
     lengths = np.diff(near_equal(count, schedule.chunks))
 
     def verify(call: int, rank: int, output: NDArray) -> None:

@@ -123,20 +123,20 @@ class Agent:
 
     def kill(self, last: float) -> int:
         """Kill the processes of the attempts up to `last`, launchers' daemons included, and return their number."""
-        found = []
+        victims = []
         for process in psutil.process_iter():
             with suppress(psutil.Error):
                 variables = process.environ()
                 if variables.get(AGENT) == self._name and int(variables.get(ATTEMPT, "0")) <= last:
-                    found.append(process)
-        send(found, signal.SIGKILL)
-        return len(found)
+                    victims.append(process)
+        send(victims, signal.SIGKILL)
+        return len(victims)
 
     def _signal(self, number: int) -> None:
         """Signal each rank once. SIGUSR1 is held back until a rank can handle it."""
         for rank, process in self._ranks.items():
             if (rank, number) not in self._signalled:
-                handlers = [each for each in family(process) if handles(each, number)]
+                handlers = [member for member in family(process) if handles(member, number)]
                 if handlers or number != signal.SIGUSR1:
                     send(handlers or family(process), number, signal.SIGCONT)
                     self._signalled.add((rank, number))
@@ -146,7 +146,7 @@ def _is_stopped(process: psutil.Process) -> bool:
     """Return whether a rank, its parent process or a descendant is suspended. A debugger's stop does not count."""
     with suppress(psutil.Error):
         return any(
-            each.status() == psutil.STATUS_STOPPED for each in (process.parent(), *_descendants(process)) if each
+            member.status() == psutil.STATUS_STOPPED for member in (process.parent(), *_descendants(process)) if member
         )
     return False
 
@@ -158,7 +158,7 @@ def _descendants(process: psutil.Process) -> list[psutil.Process]:
             children = [psutil.Process(int(number)) for number in file.read().split()]
     except (OSError, psutil.Error):
         children = []
-    return [process, *(each for child in children for each in _descendants(child))]
+    return [process, *(descendant for child in children for descendant in _descendants(child))]
 
 
 def serve(name: str, timeout: float) -> bool:

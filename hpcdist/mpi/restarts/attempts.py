@@ -84,14 +84,14 @@ class Supervisor:
         attempts, hosts, timeout = self.record.attempts, self.hosts, self.settings.host_timeout
         first = len(attempts)
         hosts.wait(
-            lambda: self.request or all(each.is_up or each.failed_starts for each in hosts.all.values()), math.inf
+            lambda: self.request or all(host.is_up or host.failed_starts for host in hosts.all.values()), math.inf
         )
         while True:
             hosts.wait(lambda: self.request or self.choice(), RECOVERY * timeout)
             if self.request:
                 return self.code_of_request
             if not (chosen := self.choice()):
-                lost = "; ".join(f"{name}: {each.message}" for name, each in hosts.all.items() if not each.is_up)
+                lost = "; ".join(f"{name}: {host.message}" for name, host in hosts.all.items() if not host.is_up)
                 logger.error("hpcdist run: too few hosts answer for %d ranks (%s)", self.settings.min_ranks, lost)
                 return TOO_FEW_HOSTS
             attempt = Attempt(len(attempts), chosen, len(chosen) * self.settings.ranks_per_host, time.time())
@@ -145,7 +145,7 @@ class _Running:
 
     def _statuses(self) -> dict[str, Status]:
         statuses = {name: self._hosts.all[name].status for name in self._attempt.hosts}
-        return {name: each for name, each in statuses.items() if each.attempt == self._attempt.number}
+        return {name: status for name, status in statuses.items() if status.attempt == self._attempt.number}
 
     def _lost(self) -> list[str]:
         return [name for name, losses in self._losses.items() if self._hosts.all[name].losses > losses]
@@ -163,7 +163,7 @@ class _Running:
         attempt.seconds = round(time.time() - attempt.began, 2)
         for name, status in statuses.items():
             self._exits |= {rank: (name, code) for rank, code in status.exits}
-        if steps := [each.steps for each in statuses.values() if each.steps]:
+        if steps := [status.steps for status in statuses.values() if status.steps]:
             attempt.start_up = attempt.start_up or attempt.seconds
             attempt.first_step, last = min(steps)[0], max(last for _, last in steps)
             if attempt.last_step is None or last > attempt.last_step:
@@ -183,8 +183,8 @@ class _Running:
             self._launcher.terminate()
         hosts.wait(lambda: self._launcher.poll() is not None, FLUSH)
         number, up = hosts.ask(is_over=True), [hosts.all[name] for name in hosts.up]
-        hosts.wait(lambda: all(each.status.request >= number or not each.is_up for each in up), math.inf)
-        hosts.wait(lambda: not any(each.status.remaining and each.is_up for each in up), self._timeout)
+        hosts.wait(lambda: all(host.status.request >= number or not host.is_up for host in up), math.inf)
+        hosts.wait(lambda: not any(host.status.remaining and host.is_up for host in up), self._timeout)
         self._update()
         if (lost := self._lost()) and verdict[0] not in (record.COMPLETED, record.STOPPED):  # it explains the rest
             verdict = self._host_lost(lost)
@@ -225,7 +225,7 @@ class _Running:
         if self._has_lasted("exited", (code := self._launcher.poll()) is not None and not failures, SETTLE + FLUSH):
             detail = f"the launcher exited with {code} before the ranks had finished"
             return record.ERROR, (), detail, code if code and code > 0 else 1
-        is_starting = sum(each.started for each in statuses.values()) < attempt.ranks
+        is_starting = sum(status.started for status in statuses.values()) < attempt.ranks
         if self._has_lasted("cancelled", is_starting and self._supervisor.request, SETTLE + FLUSH):
             return record.STOPPED, (), "before all ranks had started", self._supervisor.code_of_request
         if self._has_lasted("starting", is_starting, LAUNCH * self._timeout):
@@ -261,7 +261,9 @@ def choose_hosts(settings: Settings, up: Sequence[str], attempts: Sequence[Attem
     The last attempt's healthy hosts come first, because they hold its partner copies, and then those with the fewest
     faults. A host that has failed repeatedly is taken only if the job could not run otherwise.
     """
-    faults = Counter(host for each in attempts if each.cause in record.HOST_FAULTS for host in each.failed_hosts)
+    faults = Counter(
+        host for attempt in attempts if attempt.cause in record.HOST_FAULTS for host in attempt.failed_hosts
+    )
     last = attempts[-1] if attempts else None
     kept = set(last.hosts).difference(last.failed_hosts if last.cause == record.HOST_LOST else ()) if last else set()
     ranked = sorted(up, key=lambda host: (faults[host] >= MAX_FAULTS, host not in kept, faults[host]))
@@ -277,7 +279,10 @@ def reason_to_give_up(settings: Settings, attempts: Sequence[Attempt]) -> str | 
     An error gets one more attempt, because it may come from the machine. It recurs if the exit code is the same, and
     the run has not got further.
     """
-    if sum(each.cause in (*record.HOST_FAULTS, record.HANG, record.ERROR) for each in attempts) > settings.restarts:
+    if (
+        sum(attempt.cause in (*record.HOST_FAULTS, record.HANG, record.ERROR) for attempt in attempts)
+        > settings.restarts
+    ):
         return f"--restarts {settings.restarts} allows no more"
     if len(attempts) > 1:
         before, last = attempts[-2:]

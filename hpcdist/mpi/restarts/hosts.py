@@ -19,7 +19,7 @@ RETRY = 3.0  # seconds between the end of a host's agent and the start of anothe
 START_TIMEOUTS = 3  # host timeouts that a new agent gets for its first answer
 
 
-class Host:
+class MonitoredHost:
     """One host and its current agent, if it has one.
 
     Attributes:
@@ -52,7 +52,7 @@ class Hosts:
     """
 
     def __init__(self, place: Place, name: str, timeout: float) -> None:
-        self.all = {host: Host() for host in place.hosts}
+        self.all = {host: MonitoredHost() for host in place.hosts}
         self.request, self.clock, self._due = Request(0, -1, True, 0), 0.0, 0.0
         self._place, self._timeout, self._selector = place, timeout, selectors.DefaultSelector()
         self._command = [sys.executable, "-m", "hpcdist.mpi.restarts.agent", name, str(timeout)]
@@ -101,7 +101,7 @@ class Hosts:
         for key, _ in events:
             self._read(key.data, os.read(key.fd, 1 << 16))
 
-    def _start(self, name: str, host: Host) -> None:
+    def _start(self, name: str, host: MonitoredHost) -> None:
         host.agent = agent = subprocess.Popen(
             self._place.agent_on(name, self._command),
             stdin=subprocess.PIPE,
@@ -115,7 +115,7 @@ class Hosts:
         self._selector.register(agent.stdout, selectors.EVENT_READ, host)
         host.silence, host.pending = 0.0, b""
 
-    def _read(self, host: Host, data: bytes) -> None:
+    def _read(self, host: MonitoredHost, data: bytes) -> None:
         if not data:
             self._end(host)
         *lines, host.pending = (host.pending + data).split(b"\n")
@@ -127,7 +127,7 @@ class Hosts:
             else:
                 host.status, host.is_up, host.silence, host.failed_starts, host.message = status, True, 0.0, 0, ""
 
-    def _end(self, host: Host) -> None:
+    def _end(self, host: MonitoredHost) -> None:
         """Let go of a host's agent. If that still runs, it kills the job's processes and exits by itself."""
         agent, host.agent = host.agent, None
         assert agent

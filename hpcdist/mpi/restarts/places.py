@@ -90,18 +90,22 @@ def launcher_on(
     launcher: Sequence[str], hosts: Sequence[str], per_host: int, is_open_mpi: bool
 ) -> tuple[list[str], dict[str, str]]:
     """Return the command line and the variables with which srun or an mpirun starts ranks on some hosts of a job."""
-    names, count, each = ",".join(hosts), len(hosts), per_host
+    names, count, slots = ",".join(hosts), len(hosts), per_host
     variables = {"MASTER_ADDR": hosts[0], "SLURM_PMIX_FENCE": "ring"}  # Open MPI over TCP crashes with other fences
     if Path(launcher[0]).name == "srun":
-        return [*launcher, *_step(hosts, each), "--kill-on-bad-exit", "--input=none"], variables
+        return [*launcher, *_step(hosts, slots), "--kill-on-bad-exit", "--input=none"], variables
     variables["SLURM_OVERLAP"] = "1"  # an mpirun starts its daemons through srun
     if is_open_mpi:  # if Slurm's variables listed just these hosts, it would let srun choose any as many
-        placement = ["--host", ",".join(f"{host}:{each}" for host in hosts), "--map-by", f"ppr:{each}:node"]
+        placement = ["--host", ",".join(f"{host}:{slots}" for host in hosts), "--map-by", f"ppr:{slots}:node"]
     else:
-        placement = ["-hosts", names, "-ppn", str(each)]
-        variables |= {"SLURM_NODELIST": names, "SLURM_JOB_NODELIST": names, "SLURM_TASKS_PER_NODE": f"{each}(x{count})"}
+        placement = ["-hosts", names, "-ppn", str(slots)]
+        variables |= {
+            "SLURM_NODELIST": names,
+            "SLURM_JOB_NODELIST": names,
+            "SLURM_TASKS_PER_NODE": f"{slots}(x{count})",
+        }
         variables |= {"SLURM_NNODES": str(count), "SLURM_JOB_NUM_NODES": str(count)}
-    return [*launcher, *placement, "-n", str(count * each)], variables
+    return [*launcher, *placement, "-n", str(count * slots)], variables
 
 
 def _step(hosts: Sequence[str], per_host: int) -> list[str]:

@@ -88,19 +88,19 @@ class Record:
         The goodput is the share of the time since the first launch that went into steps which were not repeated.
         """
         attempts = self.attempts
-        stepped = [each for each in attempts if each.first_step is not None]
+        stepped = [attempt for attempt in attempts if attempt.first_step is not None]
         for earlier, later in pairwise(stepped):
             earlier.steps_lost = max(0, (earlier.last_step or 0) - (later.first_step or 0))
         useful, resumed_from = 0.0, float("inf")
-        for each in reversed(stepped):
-            first, last = each.first_step or 0, each.last_step or 0
-            useful += each.stepping * max(0, min(last, resumed_from) - first) / max(1, last - first)
+        for current in reversed(stepped):
+            first, last = current.first_step or 0, current.last_step or 0
+            useful += current.stepping * max(0, min(last, resumed_from) - first) / max(1, last - first)
             resumed_from = min(resumed_from, first)
         seconds = attempts[-1].began + attempts[-1].seconds - attempts[0].began if attempts else 0.0
         return {
             "attempts": len(attempts),
             "seconds": round(seconds, 1),
-            "steps_lost": sum(each.steps_lost or 0 for each in stepped) if stepped else None,
+            "steps_lost": sum(attempt.steps_lost or 0 for attempt in stepped) if stepped else None,
             "goodput": round(useful / seconds, 3) if stepped and seconds else None,
         }
 
@@ -114,6 +114,6 @@ class Record:
 def _earlier(path: Path, job: str) -> list[Attempt]:
     try:
         stored = json.loads(path.read_text(encoding="utf-8"))
-        return [Attempt(**each) for each in stored["attempts"]] if job and stored["job"] == job else []
+        return [Attempt(**fields) for fields in stored["attempts"]] if job and stored["job"] == job else []
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         return []
