@@ -143,7 +143,8 @@ def refuse_differences(comm: MPI.Intracomm, arrays: Mapping[str, Any]) -> None:
     first: dict[str, tuple[int, int]] = {}
     problems = (
         f"{name} differs between rank {first[name][0]} and rank {rank}, but is saved as one array; if each rank has "
-        "its own, wrap it in hpcdist.checkpoint.PerRank or Sharded"
+        "its own, wrap it in hpcdist.checkpoint.PerRank or Sharded. If one rank's values will do, as for BatchNorm's "
+        "statistics, broadcast them first"
         for rank, checksums in enumerate(reports)
         for name, checksum in checksums.items()
         if first.setdefault(name, (rank, checksum))[1] != checksum

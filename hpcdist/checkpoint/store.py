@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import os
 import shutil
 import time
 import zlib
@@ -35,6 +37,8 @@ from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.mpi.world import sleeping_barrier, topology_of
+
+logger = logging.getLogger(__name__)
 
 STORABLE = "biufc"  # NumPy dtype kinds that every HDF5 library supports
 
@@ -81,6 +85,7 @@ class Store:
 
     Raises:
         AgreedError: On all ranks, if an argument is invalid or differs between ranks, or the directory is unusable.
+        TypeError: If `comm` is not an mpi4py communicator.
 
     Attributes:
         last: The `Timing` of the last save that was waited for, or None.
@@ -101,6 +106,7 @@ class Store:
         fence: Fence | None = None,
         compare: bool = True,
     ) -> None:
+        _check_communicator(comm)
         on_all(comm, lambda: check_arguments(keep, layout, writers, comm.size, compression))
         settings = (str(directory), keep, layout, writers, background, compression, compare)
         _agree_on(comm, "the Store's directory, keep, layout, writers, background, compression and compare", settings)
@@ -360,6 +366,25 @@ def _storable(state: Mapping[Any, Any], rank: int) -> tuple[dict[str, NDArray], 
                 "bfloat16 as a view of uint16"
             )
     return replicated, shards
+
+
+def _check_communicator(comm: MPI.Intracomm) -> None:
+    """Refuse a PyTorch process group, and warn if the processes of a PyTorch job each have their own MPI world."""
+    advice = "start the script with `hpcdist run`, mpirun or srun, or use Store(MPI.COMM_SELF, ...) on one rank only"
+    if not hasattr(comm, "Dup"):
+        raise TypeError(
+            f"Store needs an mpi4py communicator such as MPI.COMM_WORLD, got {type(comm).__name__}. "
+            f"With torch.distributed, {advice}."
+        )
+    workers = os.environ.get("WORLD_SIZE", "")
+    # Only a warning, because a program may create the store on one worker, or give each worker its own directory.
+    if comm == MPI.COMM_WORLD and comm.size == 1 and workers.isdecimal() and int(workers) > 1:
+        logger.warning(
+            "WORLD_SIZE is %s, but MPI.COMM_WORLD has one rank, as under torchrun. Each worker's Store is then a "
+            "separate run, and only one of them can save to a directory: %s.",
+            workers,
+            advice,
+        )
 
 
 def _agree_on(comm: MPI.Intracomm, what: str, value: Any) -> None:
