@@ -45,7 +45,7 @@ PROCESS_STATES = {b"T": STOPPED, b"t": STOPPED, b"Z": DEAD}  # in /proc: stopped
 MAX_NAMED = 8  # ranks or hosts that a diagnosis names for each kind of fault
 DESCRIPTIONS = {
     DEAD: "is gone: it was killed, or has ended",
-    FINISHED: "has finished its script and waits in MPI_Finalize: it made fewer calls than the others",
+    FINISHED: "has finished its script and is exiting: it has failed, or made fewer calls than the others",
     STOPPED: "is stopped; resume it with kill -CONT {process}",
     MUTE: "exists but does not answer: it is stopped, or a call is holding the GIL",
 }

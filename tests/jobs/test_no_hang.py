@@ -304,7 +304,7 @@ for _ in range(1000):
 def test_rank_whose_script_has_ended_is_reported_as_finished(tmp_path):
     program = "average = hpcdist.plan(comm, buffer)\nfor batch in range(3 - comm.rank):\n    average()"
     with Job(tmp_path, 2, program, HPCDIST_TIMEOUT="1") as job:
-        assert "rank 1 (process" in job.read_until("has finished its script and waits in MPI_Finalize")
+        assert "rank 1 (process" in job.read_until("has finished its script and is exiting")
 
 
 def test_interface_that_one_rank_lacks_is_an_error_on_all_ranks(tmp_path):
