@@ -35,7 +35,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--report",
         action="store_true",
-        help="At exit, print the calls, bytes and time of rank 0's collectives by path.",
+        help="At exit, print the calls, bytes and time of rank 0's mpi4py collectives by path.",
     )
     parser.add_argument(
         "--reproducible",

@@ -13,7 +13,8 @@ from mpi4py import MPI
 from hpcdist.collectives.blocking import BlockingCalls
 from hpcdist.dropin import requests
 from hpcdist.dropin.methods import SIZED, Method
-from hpcdist.dropin.sizes import BETWEEN_NODES, NONE, ON_ONE_NODE, SIZE_CLASSES, Sizes
+from hpcdist.dropin.report import TABLE_RULES
+from hpcdist.dropin.sizes import BETWEEN_NODES, NONE, ON_ONE_NODE, SIZE_CLASSES, WIDTHS, Sizes
 from hpcdist.dropin.specifications import INVALID
 from hpcdist.executor.unbound.executor import Executor
 from hpcdist.transport.mpi import MpiTransport
@@ -85,6 +86,8 @@ class Engine:
                 choices[bracket] = table.choose(*case, nbytes, collective=collective)
             choice = choices[bracket]
             mask |= (choice.algorithm != LIBRARY) << bit if choice else default & 1 << bit
+        if any(choices.values()):
+            TABLE_RULES.setdefault(method.name, set()).add(WIDTHS[DTYPES.index(dtype)])
         return mask
 
     @property

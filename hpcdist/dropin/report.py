@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from functools import wraps
@@ -15,6 +16,8 @@ from hpcdist.util.sizes import format_bytes
 # The paths of a call. All but the first are reasons for handing it to the MPI library.
 SERVED, FASTER, BUFFERS, NOT_COVERED = range(4)
 PATHS = ("hpcdist", "MPI: faster", "MPI: buffers", "MPI: not covered")
+
+TABLE_RULES: dict[str, set[int]] = {}  # method -> the element widths in bytes for which the selection table has a rule
 
 
 class Report:
@@ -70,6 +73,8 @@ class Report:
             f"Collectives took {100 * total / run:.1f} % of the {run / 1e9:.3f} s since MPI was imported, "
             f"and those on hpcdist {100 * served / run:.1f} %."
         )
+        if table := os.environ.get("HPCDIST_SELECTION"):
+            lines.append(f"Rules of {table} in effect: {_describe_rules()}.")
         return "\n".join(lines)
 
     def print_on_rank_0(self) -> None:
@@ -77,6 +82,13 @@ class Report:
         self._note_rank()
         if self._rank == 0:
             print(self.text(), file=sys.stderr, flush=True)
+
+
+def _describe_rules() -> str:
+    rules = [
+        f"{method} of {'/'.join(map(str, sorted(widths)))}-byte elements" for method, widths in TABLE_RULES.items()
+    ]
+    return ", ".join(rules) or "none, because no rule fits these ranks or no call has read the table"
 
 
 def nbytes_of(*arguments: Any) -> int:

@@ -88,6 +88,8 @@ def _replace_methods() -> None:
 def _print_report() -> None:
     if (communicator := sys.modules.get("hpcdist.dropin.communicator")) and communicator.Policy.report:
         communicator.Policy.report.print_on_rank_0()
+    elif _OPTIONS.report and "report" not in os.environ.get(ENVIRONMENT, ""):  # the variable also reaches launchers
+        print("hpcdist.dropin: --report counts only calls of mpi4py, which this process did not use.", file=sys.stderr)
 
 
 def _redirect() -> None:

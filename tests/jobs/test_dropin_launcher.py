@@ -1,5 +1,6 @@
 """`python -m hpcdist.dropin` runs unmodified mpi4py scripts."""
 
+import json
 import re
 import subprocess
 import sys
@@ -71,6 +72,21 @@ def test_script_runs_unmodified_and_the_report_counts_its_calls(tmp_path, launch
         ("Ibcast", "MPI: not covered", "1", "32"),
     ], done.stderr
     assert re.search(r"Collectives took [\d.]+ % of the [\d.]+ s", done.stderr)
+
+
+@pytest.mark.compiled
+@pytest.mark.parametrize(("size", "rules"), [(2, "Allreduce of 4-byte elements."), (64, "none, because")])
+def test_report_lists_the_rules_of_the_selection_table_that_fit_the_ranks(tmp_path, size, rules):
+    rule = {"size": size, "nodes": 1, "dtype": "float32", "choose": [{"max_bytes": None, "algorithm": "ring"}]}
+    (tmp_path / "table.json").write_text(json.dumps({"hpcdist_selection": 2, "rules": [rule]}))
+    program = "import numpy; from mpi4py import MPI; MPI.COMM_WORLD.Allreduce(MPI.IN_PLACE, numpy.ones(4))"
+    command = [*COMMAND, "run", "-n", "2", "--", *DROPIN, "--report", "-c", program]
+    assert f"Rules of table.json in effect: {rules}" in run(command, tmp_path, HPCDIST_SELECTION="table.json").stderr
+
+
+def test_report_option_explains_why_a_program_without_mpi4py_gets_no_report(tmp_path):
+    assert "counts only calls of mpi4py" in run([*DROPIN, "--report", "-c", "pass"], tmp_path).stderr
+    assert run([sys.executable, "-c", "pass"], tmp_path, HPCDIST_DROPIN="report").stderr == ""
 
 
 def test_program_that_is_never_served_loads_neither_numpy_nor_the_collectives(tmp_path):
