@@ -18,6 +18,8 @@ from matrix import pytest_collection_modifyitems
 
 __all__ = ["pytest_collection_modifyitems"]
 
+pytest.register_assert_rewrite("checkpoint_tool", "checkpoint_writers", "commands", "partner_support")
+
 LIMIT = float(os.environ.get("HPCDIST_TEST_TIMEOUT", "300"))
 NEEDS = {
     "digits": ("sklearn", "needs scikit-learn for the digits dataset"),

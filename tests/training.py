@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -79,3 +81,16 @@ def die_after(steps: int, out: Path, **settings: Any) -> None:
         with pytest.raises(AgreedError, match="as good as killed"):
             train(out, **settings)
     MPI.COMM_WORLD.Barrier()
+
+
+def summary(out: Path | str = "run") -> dict[str, Any]:
+    """Return the summary of the run in `out`."""
+    return json.loads(Path(out, "summary.json").read_text())
+
+
+def own_code(folder: Path, code: str) -> Callable[..., dict[str, str]]:
+    """Write a user's module, and return a function that turns its function names into settings. Collective."""
+    if MPI.COMM_WORLD.rank == 0:
+        (folder / "own.py").write_text(code)
+    MPI.COMM_WORLD.Barrier()
+    return lambda **names: {setting: f"{folder}/own.py:{name}" for setting, name in {"data": "data", **names}.items()}

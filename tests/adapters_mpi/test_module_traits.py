@@ -8,7 +8,7 @@ import torch
 from mpi4py import MPI
 from rich.console import Console
 from train_folders import *  # noqa: F403
-from training import alone, close, rows, train
+from training import alone, close, own_code, rows, train
 
 from hpcdist import checkpoint
 from hpcdist.errors import AgreedError
@@ -123,13 +123,8 @@ def summed(output, y):
 
 @pytest.fixture
 def own(shared):
-    if COMM.rank == 0:
-        (shared / "own.py").write_text(CODE)
-    COMM.Barrier()
-    return lambda model, **others: (
-        SHORT
-        | {setting: f"{shared}/own.py:{name}" for setting, name in {"model": model, "data": "data", **others}.items()}
-    )
+    settings = own_code(shared, CODE)
+    return lambda model, **others: SHORT | settings(model=model, **others)
 
 
 def said(out, **settings):

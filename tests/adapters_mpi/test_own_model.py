@@ -9,7 +9,7 @@ from mpi4py import MPI
 from safetensors.torch import load_file
 from torch.nn import functional
 from train_folders import *  # noqa: F403
-from training import alone, close, losses, train
+from training import alone, close, losses, own_code, train
 
 from hpcdist.cli.main import main
 from hpcdist.errors import AgreedError
@@ -65,12 +65,8 @@ def lazy():
 
 @pytest.fixture
 def own(shared):
-    if COMM.rank == 0:
-        (shared / "own.py").write_text(CODE)
-    COMM.Barrier()
-    return lambda model, **others: {
-        setting: f"{shared}/own.py:{name}" for setting, name in {"model": model, "data": "data", **others}.items()
-    }
+    settings = own_code(shared, CODE)
+    return lambda model, **others: settings(model=model, **others)
 
 
 def test_full_batch_steps_match_plain_pytorch(shared, own):

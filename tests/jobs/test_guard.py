@@ -1,12 +1,11 @@
 """Tests of the multi-rank pytest plugin: a failure on one rank fails the test on all ranks, and no test hangs."""
 
-import os
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from commands import run_in
 
 TESTS = Path(__file__).parents[1]
 COMMAND = [sys.executable, "-m", "hpcdist", "run", "-n", "2", "--"]
@@ -25,18 +24,7 @@ def run(tmp_path):
         shutil.copy(TESTS / "ranks.py", tmp_path / "mpi" / "conftest.py")
         (tmp_path / "mpi" / "test_it.py").write_text(BEGIN + program)
         (tmp_path / "pytest.ini").write_text("[pytest]\n")
-        done = subprocess.run(
-            [*COMMAND, *PYTEST],
-            cwd=tmp_path,
-            env=os.environ | {"HPCDIST_TEST_TIMEOUT": limit},
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            errors="replace",
-            timeout=100,
-            check=False,
-        )
-        return done.returncode, done.stdout
+        return run_in(tmp_path, *COMMAND, *PYTEST, HPCDIST_TEST_TIMEOUT=limit)
 
     return run_tests
 

@@ -11,6 +11,7 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 import pytest
+from checkpoint_files import same
 from mpi4py import MPI
 
 from hpcdist.checkpoint import DamagedCheckpoint, Store, committed, inspect, newest, part, read, saving
@@ -30,12 +31,6 @@ def arrays(step: int) -> dict[str, np.ndarray]:
         "few": np.arange(2, dtype=np.int64) + step,
         "scalar": np.array(step / 3),
         "empty": np.empty((0, 3), np.float16),
-    }
-
-
-def equal(a: dict[str, np.ndarray], b: dict[str, np.ndarray]) -> bool:
-    return {name: (v.shape, v.dtype, v.tobytes()) for name, v in a.items()} == {
-        name: (v.shape, v.dtype, v.tobytes()) for name, v in b.items()
     }
 
 
@@ -60,8 +55,8 @@ def test_saved_state_is_restored(shared: Path, options: dict[str, Any], backgrou
         for path in committed(shared):
             step = inspect(path).step
             assert inspect(path).metadata == {"step": step}
-            assert equal(restored(store, path), arrays(step))
-            assert equal(read(inspect(path)), arrays(step))
+            assert same(restored(store, path), arrays(step))
+            assert same(read(inspect(path)), arrays(step))
         checkpoint, damaged = store.newest()
         assert checkpoint
         assert (checkpoint.step, damaged) == (3, [])
@@ -72,7 +67,7 @@ def test_foreground_save_takes_no_snapshot_and_accepts_any_memory_layout(shared:
     with Store(COMM, shared, writers=COMM.size, background=False) as store:
         store.save(1, state, {})
         assert store._snapshot.memory == {}
-        assert equal(read(inspect(committed(shared)[0])), state)
+        assert same(read(inspect(committed(shared)[0])), state)
 
 
 @pytest.mark.parametrize("step", [1, 2])
@@ -110,7 +105,7 @@ def test_interrupted_save_is_not_committed_and_the_next_save_succeeds(
         store.save(step, state, {})
         store.wait()
         assert [path.name for path in shared.glob("step-*")] == [f"step-{step:08d}"]
-        assert equal(restored(store, committed(shared)[0]), arrays(2))
+        assert same(restored(store, committed(shared)[0]), arrays(2))
 
 
 def test_every_writer_has_its_own_file(shared: Path) -> None:
@@ -142,7 +137,7 @@ def test_checkpoint_is_restored_on_a_different_world_size(
         some = COMM.Split(int(COMM.rank < size))
         for comm in (COMM, some):
             with Store(comm, shared / comm.bcast(f"reader-{COMM.rank}-{size}-{comm.size}")) as store:
-                assert equal(restored(store, path), arrays(size))
+                assert same(restored(store, path), arrays(size))
         some.Free()
 
 
@@ -163,7 +158,7 @@ def test_arrays_can_be_modified_as_soon_as_save_returns(shared: Path, monkeypatc
             values.fill(99)
         changed.set()
         store.wait()
-        assert equal(read(inspect(committed(shared)[0])), arrays(1))
+        assert same(read(inspect(committed(shared)[0])), arrays(1))
 
 
 def test_save_waits_for_the_previous_save(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -208,7 +203,7 @@ def test_writer_failure_raises_on_all_ranks_and_preserves_the_last_checkpoint(
         COMM.Barrier()
         store.save(2, arrays(2), {})
         store.wait()
-        assert equal(restored(store, committed(shared)[-1]), arrays(2))
+        assert same(restored(store, committed(shared)[-1]), arrays(2))
 
 
 def test_save_that_fails_to_start_on_one_rank_is_not_awaited(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -349,7 +344,7 @@ def test_ranks_must_restore_the_same_arrays(shared: Path) -> None:
                 store.restore(inspect(path), backwards)
         full = arrays(2)
         store.restore(inspect(path), dict(reversed(full.items())) if COMM.rank % 2 else full)
-        assert equal(full, arrays(1))
+        assert same(full, arrays(1))
         full["few"].flags.writeable = False
         with pytest.raises(AgreedError, match="few cannot be read into"):
             store.restore(inspect(path), full)
@@ -416,4 +411,4 @@ def test_commit_does_not_wait_for_markers_that_the_file_system_hides(shared, mon
     monkeypatch.setattr(saving, "write_text", lambda *_, **__: None)
     with Store(COMM, shared, writers=COMM.size) as store:
         store.save(1, arrays(1), {})
-        assert equal(restored(store, store.wait()), arrays(1))
+        assert same(restored(store, store.wait()), arrays(1))

@@ -1,13 +1,13 @@
 """`hpcdist train` keeps its final and its best state, and reports validation scores, metrics and curves."""
 
-import json
 import struct
 
 import numpy as np
 import pytest
+from checkpoint_files import steps_in
 from mpi4py import MPI
 from train_folders import *  # noqa: F403
-from training import SHORT, alone, close, die_after, draw_nothing, train
+from training import SHORT, alone, close, die_after, draw_nothing, own_code, summary, train
 
 from hpcdist import checkpoint
 from hpcdist.errors import AgreedError
@@ -50,18 +50,7 @@ def failing(outputs, targets):
 @pytest.fixture
 def own(shared, monkeypatch):
     draw_nothing(monkeypatch)
-    if COMM.rank == 0:
-        (shared / "own.py").write_text(CODE)
-    COMM.Barrier()
-    return lambda **names: {setting: f"{shared}/own.py:{name}" for setting, name in {"data": "data", **names}.items()}
-
-
-def summary(out):
-    return json.loads((out / "summary.json").read_text())
-
-
-def steps_in(folder):
-    return [checkpoint.inspect(path).step for path in checkpoint.committed(folder)]
+    return own_code(shared, CODE)
 
 
 def train_asynchronously(out, **settings):

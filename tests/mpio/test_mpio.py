@@ -7,7 +7,6 @@ import json
 import os
 import re
 import shutil
-import subprocess
 import sys
 from functools import cache
 from pathlib import Path
@@ -15,6 +14,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
+from commands import run_in
 from state import state
 
 from hpcdist.checkpoint import collective, committed, inspect, newest, read
@@ -31,18 +31,7 @@ pytestmark = pytest.mark.skipif(
 
 def run(*command, **variables):
     """Run a command in this directory and return (exit code, output)."""
-    done = subprocess.run(
-        command,
-        cwd=HERE,
-        env=os.environ | {"PYTHONDONTWRITEBYTECODE": "1"} | variables,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        errors="replace",
-        timeout=100,
-        check=False,
-    )
-    return done.returncode, done.stdout
+    return run_in(HERE, *command, **{"PYTHONDONTWRITEBYTECODE": "1", **variables})
 
 
 def job(ranks, *command, **variables):
@@ -151,7 +140,7 @@ def test_each_array_is_sharded_separately_so_that_ranks_write_concurrently():
 READ = """
 import sys
 from pathlib import Path
-sys.path.insert(0, ".")
+sys.path[:0] = [".", ".."]
 from test_mpio import assert_same, h5py, in_file, inspect, read
 assert not h5py.get_config().mpi
 path = Path(sys.argv[1])

@@ -1,9 +1,7 @@
 """MPI must be loaded before HDF5; otherwise a parallel HDF5 loads the MPI it was built with as a second library."""
 
-import subprocess
-import sys
-
 import pytest
+from commands import python_output
 
 SHOW = "import sys; print([name for name in sys.modules if name in ('mpi4py.MPI', 'h5py')])"
 
@@ -11,9 +9,7 @@ SHOW = "import sys; print([name for name in sys.modules if name in ('mpi4py.MPI'
 def loaded(*modules):
     """Import the modules in a new process and return the order in which mpi4py.MPI and h5py were loaded."""
     program = "\n".join([f"import {module}" for module in modules] + [SHOW])
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=100, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.strip()
+    return python_output(program).strip()
 
 
 @pytest.mark.sampled

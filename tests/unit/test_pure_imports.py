@@ -1,13 +1,12 @@
 """Modules that do not need MPI must not import it: verification, the cost model and plots work without it."""
 
 import pkgutil
-import subprocess
-import sys
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from commands import python_output
 
 import hpcdist
 from hpcdist.cli.main import main
@@ -101,6 +100,7 @@ NEED_MPI = (
     "sweep",
     "train",
     "transport.barrier",
+    "transport.channel",
     "transport.cuda_ipc",
     "transport.mailbox",
     "transport.messenger",
@@ -124,12 +124,6 @@ def needs(name, rooms):
     return any(room == other or room.startswith(f"{other}.") for other in rooms)
 
 
-def run(program):
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=100, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
-
-
 def test_modules_that_do_not_need_mpi_import_without_mpi4py():
     pure = [name for name in modules(Path(hpcdist.__file__).parent, "hpcdist.") if not needs(name, NEED_MPI)]
     if not find_spec("numba"):
@@ -145,16 +139,18 @@ for name in {pure}:
         failed.append(name + ": " + traceback.format_exc())
 print(*failed)
 """
-    assert run(WITHOUT_MPI + each.format(pure=pure)).strip() == ""
+    assert python_output(WITHOUT_MPI + each.format(pure=pure)).strip() == ""
 
 
 def test_import_blocker_hides_mpi4py():
-    assert run(WITHOUT_MPI + "try: import mpi4py\nexcept ModuleNotFoundError: print('none')").strip() == "none"
+    assert (
+        python_output(WITHOUT_MPI + "try: import mpi4py\nexcept ModuleNotFoundError: print('none')").strip() == "none"
+    )
 
 
 def test_mpi_features_report_that_mpi4py_is_missing():
     program = "import hpcdist\ntry: hpcdist.allreduce\nexcept ModuleNotFoundError as error: print(error)"
-    assert "mpi4py" in run(WITHOUT_MPI + program)
+    assert "mpi4py" in python_output(WITHOUT_MPI + program)
 
 
 @pytest.mark.long
@@ -168,7 +164,7 @@ for verb in (["show", "ring", "-n", "4"], ["predict", "-n", "4"], ["verify", "-n
     done = CliRunner().invoke(main, verb)
     assert done.exit_code == 0, (verb, done.output)
 """
-    run(WITHOUT_MPI + program)
+    python_output(WITHOUT_MPI + program)
 
 
 def test_bench_help_works_without_mpi4py():
@@ -181,7 +177,7 @@ for verb in SUBCOMMANDS:
     assert done.exit_code == 0 and "--out" in done.output, (verb, done.output, done.exception)
 print(len(SUBCOMMANDS))
 """
-    assert int(run(WITHOUT_MPI + program)) > 15
+    assert int(python_output(WITHOUT_MPI + program)) > 15
 
 
 @pytest.mark.parametrize(
@@ -199,8 +195,11 @@ def test_misspelled_subcommand_is_rejected_with_a_suggestion(words, said):
 
 
 def test_importing_hpcdist_does_not_import_mpi():
-    assert run("import sys, hpcdist, hpcdist.cli.main; print('mpi4py' in sys.modules)").strip() == "False"
+    assert python_output("import sys, hpcdist, hpcdist.cli.main; print('mpi4py' in sys.modules)").strip() == "False"
 
 
 def test_importing_hpcdist_does_not_import_numba():
-    assert run("import sys, hpcdist.cli.main, hpcdist.executor.bind; print('numba' in sys.modules)").strip() == "False"
+    assert (
+        python_output("import sys, hpcdist.cli.main, hpcdist.executor.bind; print('numba' in sys.modules)").strip()
+        == "False"
+    )

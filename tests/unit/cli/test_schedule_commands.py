@@ -4,16 +4,12 @@ import json
 
 import pytest
 from click.testing import CliRunner
+from default_selection import *  # noqa: F403
 
 from hpcdist.cli.main import main
 from hpcdist.simulate import cost
 from hpcdist.tuning.auto import ENVIRONMENT
 from hpcdist.tuning.table import Bracket, Rule, Selection
-
-
-@pytest.fixture(autouse=True)
-def no_environment(monkeypatch):
-    monkeypatch.delenv(ENVIRONMENT, raising=False)
 
 
 def invoke(*arguments):

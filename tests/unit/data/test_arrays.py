@@ -3,11 +3,12 @@
 import gzip
 import io
 import zipfile
+from functools import partial
 
 import h5py
 import numpy as np
 import pytest
-from click.testing import CliRunner
+from commands import cli_output
 
 from hpcdist.data import importing, scaling, source
 from hpcdist.data.command import data
@@ -17,10 +18,7 @@ X = np.arange(12 * 6, dtype=np.uint8).reshape(12, 2, 3)
 Y = np.arange(12) % 3
 
 
-def call(*arguments, code=0):
-    done = CliRunner().invoke(data, [*map(str, arguments)])
-    assert done.exit_code == code, (done.output, done.exception)
-    return done.output
+call = partial(cli_output, data)
 
 
 def check_parts(path):

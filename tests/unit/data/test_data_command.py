@@ -1,9 +1,11 @@
 """`hpcdist data`: an import keeps every sample, and invalid input is reported with its location."""
 
+from functools import partial
+
 import h5py
 import numpy as np
 import pytest
-from click.testing import CliRunner
+from commands import cli_output
 
 from hpcdist.data import importing
 from hpcdist.data.command import data
@@ -18,10 +20,7 @@ def samples():
     return chance.normal(size=(N, FEATURES)).astype(np.float32), chance.integers(4, size=N)
 
 
-def call(*arguments, code=0):
-    done = CliRunner().invoke(data, [*map(str, arguments)])
-    assert done.exit_code == code, done.output
-    return done.output
+call = partial(cli_output, data)
 
 
 def parts(path):

@@ -15,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet
 import pytest
-from click.testing import CliRunner
+from commands import cli_output
 
 from hpcdist.data import dialects, importing, source, table_columns, table_files
 from hpcdist.data.command import data
@@ -56,9 +56,7 @@ def features_of(cells, **options):
 
 
 def call(line, code=0):
-    done = CliRunner().invoke(data, line.split())
-    assert done.exit_code == code, (done.output, done.exception)
-    return done.output
+    return cli_output(data, *line.split(), code=code)
 
 
 # --- text ---

@@ -8,28 +8,23 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from click.testing import CliRunner
-from training import draw_nothing, rows
+from train_commands import *  # noqa: F403
+from train_commands import hpcdist
+from training import rows
 
 from hpcdist.checkpoint import committed, inspect
-from hpcdist.cli.main import main
 from hpcdist.train import resume
 
 FIRST = "--data tiny.npz --model softmax --optimizer adam --batch 16 --epochs 1"
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    draw_nothing(monkeypatch)
+def tiny_dataset(folder):
     np.savez("tiny.npz", x=np.random.default_rng(0).normal(size=(60, 3)), y=np.arange(60) % 2)
 
 
 def train(line, code=0):
-    result = CliRunner().invoke(main, ["train", *line.split()])
-    assert result.exit_code == code, (result.output, result.exception)
-    return result.output
+    return hpcdist(f"train {line}", code=code)
 
 
 def files(folder="run"):

@@ -9,30 +9,16 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from click.testing import CliRunner
 from mpi4py import MPI
-from training import draw_nothing
+from train_commands import *  # noqa: F403
+from train_commands import hpcdist
 
 from hpcdist import checkpoint
-from hpcdist.cli.main import main
 from hpcdist.data.dataset import store
 from hpcdist.train.config import Config
 from hpcdist.train.inputs import data_metadata, open_data, open_for_evaluation
 
 COMM = MPI.COMM_SELF
-
-
-@pytest.fixture(autouse=True)
-def folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    draw_nothing(monkeypatch)
-
-
-def hpcdist(line, code=0):
-    result = CliRunner().invoke(main, line.split())
-    assert result.exit_code == code, (result.output, result.exception)
-    return result.output
 
 
 def write(name, columns):

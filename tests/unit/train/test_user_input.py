@@ -7,36 +7,19 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from click.testing import CliRunner
 from pages import ROOT
-from training import draw_nothing
+from train_commands import *  # noqa: F403
+from train_commands import hpcdist
+from training import summary
 
 from hpcdist import checkpoint
 from hpcdist.checkpoint.layout import canonical, digest
-from hpcdist.cli.main import main
 from hpcdist.train import config_file
 from hpcdist.train.config import ConfigError
 
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 RELEASED = ROOT / "tests" / "compat" / "releases" / "89905e5"
 TRAP = "from pathlib import Path\nimport hpcdist\nPath('executed').touch()\nmine = hpcdist.algorithms.ring\n"
-
-
-@pytest.fixture(autouse=True)
-def folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    draw_nothing(monkeypatch)
-
-
-def hpcdist(line, *more, code=0):
-    result = CliRunner().invoke(main, [*line.split(), *more])
-    assert result.exit_code == code, (result.output, result.exception)
-    return result.output
-
-
-def summary(run="run"):
-    return json.loads(Path(run, "summary.json").read_text())
 
 
 def save_pixels(name="pixels.npz", brightness=0):

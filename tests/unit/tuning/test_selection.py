@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from default_selection import *  # noqa: F403
 
 from hpcdist.algorithms import ALLREDUCE, allreduce
 from hpcdist.simulate import cost
@@ -12,11 +13,6 @@ from hpcdist.tuning.table import Bracket, Rule, Selection
 MODEL = cost.Model(1e-6, 1e-10, 1e-11)
 RULE = Rule(4, 2, "float32", (Bracket(1024, "tree", 0), Bracket(4096, "direct", 512), Bracket(None, "ring", 65536)))
 TABLE = Selection((RULE,), MODEL, {"date": "2026-01-02"}, "a.json")
-
-
-@pytest.fixture(autouse=True)
-def no_environment(monkeypatch):
-    monkeypatch.delenv(ENVIRONMENT, raising=False)
 
 
 @pytest.fixture

@@ -1,0 +1,12 @@
+"""A fixture for star import that hides the selection table of the environment."""
+
+import pytest
+
+from hpcdist.tuning.auto import ENVIRONMENT
+
+__all__ = ["no_environment"]
+
+
+@pytest.fixture(autouse=True)
+def no_environment(monkeypatch):
+    monkeypatch.delenv(ENVIRONMENT, raising=False)
