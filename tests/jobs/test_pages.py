@@ -5,7 +5,7 @@ from pages import PAGES, ROOT, check, commands, prepare, programs, run
 
 pytestmark = [pytest.mark.long, pytest.mark.limit(600)]
 
-TESTED_ELSEWHERE = ("checkpoint-format.md",)  # its examples need a checkpoint: see test_checkpoint_command.py
+TESTED_ELSEWHERE = ("checkpoint-format.md",)  # its examples need a checkpoint: see test_checkpoint_format_page.py
 
 
 def _with(found):
