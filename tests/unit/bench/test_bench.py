@@ -1,4 +1,4 @@
-"""All-reduce benchmarks against other libraries: ratios, rounds, files, tables, figures and missing results."""
+"""Running the all-reduce benchmarks: rounds, measurement, launching, buffer contents and the command line."""
 
 import json
 import sys
@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from allreduce_rows import lines_with, of, report, row
 from click.testing import CliRunner
 from mpi4py import MPI
-from sweep_records import record as swept
 
 from hpcdist.bench import all_reports
 from hpcdist.bench.allreduce import (
@@ -18,206 +18,32 @@ from hpcdist.bench.allreduce import (
     algorithms,
     cases,
     commits,
-    figure,
     half_precision,
     network,
     node,
     patterns,
     table,
-    tuning,
 )
 from hpcdist.bench.allreduce.cases import SizeCases
 from hpcdist.bench.allreduce.compare import groups, slower
-from hpcdist.bench.allreduce.peer_report import KIND
-from hpcdist.bench.allreduce.ratios import Side, best, link_bytes, name_of, paired, ratio, share
-from hpcdist.bench.allreduce.record import AGAIN, WRONG, AllreducePart, Report, Row, TuningAccuracy, part_of
+from hpcdist.bench.allreduce.record import AGAIN, AllreducePart
 from hpcdist.bench.allreduce.rounds import Rounds, RoundSettings, case_seconds
 from hpcdist.bench.allreduce.task import (
     ADDRESSED,
     AUTO,
-    CALL,
     COPY,
-    FROM_C,
-    KINDS,
     LIBRARY,
-    LOOP,
-    RAW,
-    REGISTERED,
     Link,
     Task,
-    addressed,
 )
-from hpcdist.bench.allreduce.task import NAMES as ALGORITHMS
 from hpcdist.bench.harness import launch, peers, processes
-from hpcdist.bench.harness.draft import Draft
 from hpcdist.bench.harness.launch import HERE
-from hpcdist.bench.harness.peers import GLOO, INTEL, MPICH, MPIS, NAMES, NEW, OLD, OPEN_MPI, Peer
+from hpcdist.bench.harness.peers import GLOO, INTEL, MPICH, NAMES, NEW, OLD, OPEN_MPI, Peer
 from hpcdist.bench.harness.saved import read
 from hpcdist.bench.standalone import harness
 from hpcdist.cli.main import main
 from hpcdist.cluster import plan
-from hpcdist.tuning.table import Bracket, Rule, Selection
-from hpcdist.util.sampling import Spread, order
-
-SIZES = (8, 65536, 1 << 24)
-
-
-def row(peer=OPEN_MPI, nbytes=SIZES[0], round=0, part="node", place=HERE, ranks=2, **fields):
-    us = {LIBRARY: 10.0, AUTO: 9.0, REGISTERED: 5.0, COPY: 2.0}
-    made = {"samples": 3, "us": us, "ratios": {}, "wrong": dict.fromkeys(us, 0), "chosen": "ring/4MiB"}
-    return Row(part, place, ranks, round, peer, nbytes, **{**made, **fields})
-
-
-def timed(peer, round, **us):
-    """Return a row with the given time in microseconds for each case."""
-    return row(peer, round=round, us={name.replace("_", " "): value for name, value in us.items()})
-
-
-def of(rows):
-    """Return a report that contains `rows`."""
-    found = Report({})
-    for each in rows:
-        found.parts.setdefault(part_of(each.part, each.place, each.ranks), AllreducePart()).rows.append(each)
-    return found
-
-
-# --- the tables of calls ---
-
-
-def calls_page(nbytes, times):
-    """Return the report of one round of `bench calls`, given each library's microseconds per case."""
-    rows = [row(peer, nbytes, part="calls", us=us, wrong={}) for peer, us in times.items()]
-    return table.text(of(rows))
-
-
-@pytest.mark.parametrize(("nbytes", "target"), [(64, 1.0), (4 << 10, 0.8), (1 << 20, 0.8), (16 << 20, 0.85)])
-@pytest.mark.parametrize("excess", [-0.01, 0.01])
-def test_allreduce_is_judged_against_the_fastest_library_called_from_c(nbytes, target, excess):
-    own = target + excess
-    text = calls_page(nbytes, {OPEN_MPI: {LOOP: 0.1, FROM_C: 2.0}, INTEL: {LOOP: own, FROM_C: 1.0}})
-    cell = f"{own:.2f} ({own:.2f}-{own:.2f}, n=1)"
-    assert f"| fastest library | {f'**{cell}**' if excess > 0 else cell}, Intel MPI |" in text
-
-
-@pytest.mark.parametrize(("name", "nbytes", "missed"), [("bcast", 64, 0), ("bcast", 4096, 1), ("gather", 64, 1)])
-def test_only_small_bcast_and_reduce_have_a_looser_target(name, nbytes, missed):
-    text = calls_page(nbytes, {OPEN_MPI: {addressed(CALL, name): 1.2, addressed(LIBRARY, name): 1.0}})
-    assert f"| {name} | {'**' * missed}1.20 " in text
-    assert "| allreduce / C |" not in text
-    assert "| plan / blocking call" not in text
-
-
-# --- ratios ---
-
-
-def test_ratios_within_a_job_are_paired_by_sample_before_the_median():
-    times = {AUTO: [1.0, 2.0, 9.0], LIBRARY: [2.0, 9.0, 1.0]}
-    assert paired(times, [(AUTO, LIBRARY)]) == {"auto / library": 0.5}  # the ratio of the medians is 1
-
-
-def test_incomplete_pairs_are_skipped():
-    assert paired({LIBRARY: [1.0]}, node.PAIRS) == {}
-
-
-def test_ratios_across_libraries_are_paired_by_round_before_the_median_is_taken():
-    ours, theirs = [1.0, 20.0, 300.0], [2.0, 10.0, 100.0]
-    rows = [timed(OPEN_MPI, i, auto=us) for i, us in enumerate(ours)]
-    rows += [timed(MPICH, i, library=us) for i, us in enumerate(theirs)]
-    found = ratio(rows, Side(OPEN_MPI, AUTO), Side(MPICH, LIBRARY))
-    assert found == Spread.of([0.5, 2.0, 3.0])
-    assert found.median == 2.0
-
-
-def test_ratio_within_one_library_uses_the_per_job_ratios():
-    rows = [row(round=i, ratios={name_of(AUTO, LIBRARY): value}) for i, value in enumerate((0.5, 0.7, 0.6))]
-    assert ratio(rows, Side(OPEN_MPI, AUTO), Side(OPEN_MPI, LIBRARY)).median == 0.6
-
-
-def test_unpaired_rounds_are_skipped():
-    rows = [timed(OPEN_MPI, 0, auto=8.0), timed(OPEN_MPI, 1, auto=3.0), timed(MPICH, 1, library=2.0)]
-    assert ratio(rows, Side(OPEN_MPI, AUTO), Side(MPICH, LIBRARY)).median == 1.5
-    assert ratio(rows[:1], Side(OPEN_MPI, AUTO), Side(MPICH, LIBRARY)) is None
-
-
-def test_a_link_carries_2_p_minus_1_over_p_of_the_buffer():
-    assert link_bytes(2, 1000) == 1000
-    assert link_bytes(8, 1000) == 1750
-    assert share(8, 1000, 1750 * 8 / 1e6, 1e6) == pytest.approx(1)
-    assert share(8, 1000, 2 * 1750 * 8 / 1e6, 1e6) == pytest.approx(0.5)
-
-
-def test_token_bucket_size_matches_the_tc_burst():
-    command = plan.shape("eth0", 10**9)
-    assert int(command[command.index("burst") + 1]) == Link(10**9).bucket
-
-
-def test_best_library_is_chosen_over_all_rounds():
-    rows = [timed(OPEN_MPI, i, library=us) for i, us in enumerate((1.0, 9.0, 9.0))]
-    rows += [timed(MPICH, i, library=us) for i, us in enumerate((5.0, 5.0, 5.0))]
-    assert best(rows, LIBRARY) == Side(MPICH, LIBRARY)
-    assert best(rows, AUTO) is None
-
-
-def test_best_library_must_have_run_in_half_of_the_rounds():
-    rows = [timed(OPEN_MPI, i, auto=5.0, library=10.0) for i in range(11)]
-    rows += [timed(MPICH, i, auto=4.0, library=1.0) for i in range(5)]
-    (point,) = next(groups(rows, "node")).points
-    assert (point.fastest_side(AUTO), point.rival) == (Side(OPEN_MPI, AUTO), Side(OPEN_MPI, LIBRARY))
-    assert point.over_best(AUTO) == Spread(0.5, 0.5, 0.5, 11)
-    assert best([*rows, timed(MPICH, 5, library=1.0)], LIBRARY) == Side(MPICH, LIBRARY)  # in half of the rounds
-
-
-def test_incorrect_results_are_excluded_from_ratios():
-    bad = {LIBRARY: 7}
-    rows = [row(MPICH, round=i, us={LIBRARY: us}, wrong=bad if i else {}) for i, us in enumerate((8.0, 1.0, 1.0))]
-    rows += [timed(OPEN_MPI, i, auto=6.0, library=9.0) for i in range(3)]
-    assert best(rows, LIBRARY) == Side(OPEN_MPI, LIBRARY)
-    assert ratio(rows, Side(OPEN_MPI, AUTO), Side(MPICH, LIBRARY)) == Spread.of([0.75])
-    (point,) = next(groups(rows, "node")).points
-    assert point.us(Side(MPICH, LIBRARY)) is WRONG
-    assert point.over_best(AUTO).median == pytest.approx(6 / 9)
-
-
-def test_hpcdist_on_its_fastest_mpi_is_compared_with_the_best_library():
-    rows = [timed(OPEN_MPI, 0, auto=6.0, library=4.0), timed(MPICH, 0, auto=3.0, library=5.0)]
-    (point,) = next(groups(rows, "node")).points
-    assert (point.fastest_side(AUTO), point.rival) == (Side(MPICH, AUTO), Side(OPEN_MPI, LIBRARY))
-    assert point.over_best(AUTO).median == 0.75
-
-
-@pytest.mark.parametrize(("count", "rank"), [(4, 0), (5, 1), (7, 1), (8, 2), (11, 3), (30, 11)])
-def test_median_bounds_are_one_sided_95_percent_order_statistics(count, rank):
-    found = Spread.bounded([float(value) for value in range(count, 0, -1)])
-    assert (found.low, found.high) == ((rank, count + 1 - rank) if rank else (0, np.inf))
-    assert (found.median, found.count) == ((count + 1) / 2, count)
-
-
-def at(peer, round, nbytes=4096, **us):
-    """Return an `addresses` row with the microseconds of hpcdist and the library, in place at offsets 0 and 16."""
-    named = zip((addressed(case, name) for case in (AUTO, LIBRARY) for name in ("0", "16")), us.values(), strict=True)
-    return row(peer, nbytes, round, "addresses", us=dict(named), wrong={})
-
-
-def test_hpcdist_is_compared_with_the_best_library_at_the_same_alignment():
-    rows = [at(OPEN_MPI, i, auto=8.0, auto_16=9.0, library=10.0, library_16=6.0) for i in range(5)]
-    rows += [at(MPICH, i, auto=9.0, auto_16=9.0, library=8.0, library_16=9.0) for i in range(5)]
-    (point,) = next(groups(rows, "addresses")).points
-    assert point.at_address("0") == Spread(1.125, 1.125, 1.125, 5)  # on MPICH, although hpcdist is faster on Open MPI
-    assert point.at_address("16") == Spread(1.5, 1.5, 1.5, 5)
-    assert point.worst_over_best([addressed(AUTO, "0"), addressed(AUTO, "16")]).median == pytest.approx(1.125)
-    assert point.at_address("64") is None
-    rows[0].wrong[addressed(AUTO, "16")] = 1
-    assert point.at_address("16") is WRONG
-
-
-@pytest.mark.parametrize(("nbytes", "missed"), [(1024, False), (4096, True)])
-def test_alignment_target_is_judged_by_the_upper_bound(nbytes, missed):
-    rows = [at(MPICH, i, nbytes, a=10.0, b=12.0, c=10.0 if i else 9.0, d=12.0) for i in range(5)]
-    line, *_ = lines_with(f"| {nbytes // 1024} KiB |", table.text(of(rows)))
-    told = "1.00 (1.00-1.11, n=5)"
-    assert line.split(" | ")[1:3] == [f"**{told}**" if missed else told, "1.00 (1.00-1.00, n=5)"]
-    assert line.endswith("| **1.20 (1.20-1.20, n=5)** | 5 |")
-
+from hpcdist.util.sampling import order
 
 # --- two commits ---
 
@@ -526,239 +352,6 @@ def test_misplaced_chunk_is_detected():
     harness.fill(buffer, tile)
     half = buffer.size // 2
     assert harness.wrong(np.concatenate([buffer[half:], buffer[:half]]), tile) > 0.9 * buffer.size
-
-
-# --- files ---
-
-
-CLUSTER = "200mbit"
-
-
-def report(parts=("node", "algorithms", "halves", "network")):
-    machine = {"cores_per_host": 2, "cpu": "a processor"}
-    rows = []
-    for number in range(3):
-        for nbytes in SIZES:
-            for peer in NAMES:
-                pairs = {name_of(*pair): 0.9 for pair in node.PAIRS}
-                us = {case: float(nbytes + number) for case in node.cases(Peer(peer, Path(), ""))}
-                rows.append(row(peer, nbytes, number, us=us, ratios=pairs))
-                us = {LIBRARY: 4.0 * nbytes, AUTO: 2.0 * nbytes, RAW: 1.0 * nbytes}
-                rows.append(row(peer, nbytes, number, "network", CLUSTER, 5, us=us, cores={RAW: 0.5}, tuned=True))
-            for peer in MPIS:
-                pairs = {name_of(*pair): 1.5 for pair in half_precision.PAIRS}
-                rows.append(row(peer, nbytes, number, "halves", us=dict.fromkeys(KINDS, 1.0), ratios=pairs))
-                pairs = {name_of(name, LIBRARY): 2.5 for name in ALGORITHMS}
-                rows.append(row(peer, nbytes, number, "algorithms", ratios=pairs))
-    found = of([each for name in parts for each in rows if each.part == name])
-    for name, part in found.parts.items():
-        part.command, part.start_time, part.seconds = ["hpcdist", "bench", name], "2026-01-01", 60.0
-        part.machine, part.peers = machine, {OPEN_MPI: "Open MPI v5"}
-    if "network" in parts:
-        judgement = TuningAccuracy(CLUSTER, 5, {"alpha": 1e-6}, 0.2, 10, {"4096": 1.2})
-        found.parts[part_of("network", CLUSTER, 5)].judgement = judgement
-    return found
-
-
-def test_report_round_trips_through_json(tmp_path):
-    made = report()
-    made.write(tmp_path / "bench.json")
-    assert read(tmp_path / "bench.json", AllreducePart) == made
-    assert json.loads((tmp_path / "bench.json").read_text())["version"] == 2
-
-
-def test_empty_report_round_trips_through_json(tmp_path):
-    Report({}).write(tmp_path / "bench.json")
-    assert read(tmp_path / "bench.json", AllreducePart) == Report({})
-
-
-@pytest.mark.parametrize("text", ["", "[]", '{"version": 1}', '{"version": 2, "parts": {"node": {"rows": [{}]}}}'])
-def test_invalid_report_file_is_rejected(tmp_path, text):
-    (tmp_path / "bench.json").write_text(text)
-    with pytest.raises(ValueError, match=r"bench\.json: "):
-        read(tmp_path / "bench.json", AllreducePart)
-
-
-def test_rerunning_a_part_replaces_its_previous_results(tmp_path):
-    made = report()
-    made.write(tmp_path / "bench.json")
-    draft = Draft(KIND, tmp_path)
-    draft.start("node")
-    assert {each.part for each in draft.report.rows} == {"algorithms", "halves", "network"}
-    draft.start(part_of("network", CLUSTER, 6))
-    draft.start(part_of("network", CLUSTER, 5))
-    assert {each.part for each in draft.report.rows} == {"algorithms", "halves"}
-    names = ["node", "algorithms", "halves", *(f"network, {CLUSTER}, {ranks} ranks" for ranks in (5, 6))]
-    assert list(draft.report.parts) == names
-    assert not any(part.judgement for part in draft.report.parts.values())
-
-
-def test_task_round_trips_through_json(tmp_path):
-    for link in (None, Link(10**9, 1 << 18)):
-        task = Task((8, 64), (AUTO, LIBRARY), "out", 0.5, 1, 5, 1, 0, 3, link)
-        task.write(tmp_path / "task.json")
-        assert Task.read(tmp_path / "task.json") == task
-
-
-# --- tables and figures ---
-
-
-def lines_with(words, text):
-    return [line for line in text.splitlines() if words in line]
-
-
-def test_text_has_all_parts_and_marks_missed_targets_in_bold():
-    text = table.text(report(), {"node-2": "node-2.png"})
-    assert "![2 ranks, one machine](node-2.png)" in text
-    assert "- hpcdist / best: at most 1.05 at 3 of 3 sizes (faster at 3, a tie at 0), from 0.90 to 0.90." in text
-    assert "| 0.90 (0.90-0.90, n=3) |" in text
-    for peer in MPIS:
-        assert f"## Time of each algorithm relative to {peer}" in text
-    (judged,) = lines_with("| 200mbit, 5 ranks |", text)
-    assert judged == "| 200mbit, 5 ranks | **20.0%** | 90% | 4 KiB: 1.20 |"
-    assert lines_with("| all 10 sizes |", text) == ["| all 10 sizes |  | **90%** |  |"]
-    assert "1.50 (1.50-1.50, n=3)" in text
-    assert "## Missing" not in text
-    assert "were correct in every element." in text
-
-
-def test_a_ratio_above_a_tie_is_bold():
-    rows = [timed(OPEN_MPI, 0, library=10.0, auto=10.6, registered=10.4)]
-    text = table.text(of(rows))
-    assert "**1.06 (1.06-1.06, n=1)**" in text
-    assert "| 1.04 (1.04-1.04, n=1)" in text
-    assert "hpcdist / best: at most 1.05 at 0 of 1 sizes (faster at 0, a tie at 0)" in text
-    assert "registered / best: at most 1.05 at 1 of 1 sizes (faster at 0, a tie at 1)" in text
-
-
-@pytest.mark.parametrize(("us", "told"), [(9.4, "faster at 1, a tie at 0"), (9.6, "faster at 0, a tie at 1")])
-def test_speedup_within_5_percent_is_a_tie(us, told):
-    assert f"- hpcdist / best: at most 1.05 at 1 of 1 sizes ({told})" in table.text(
-        of([timed(OPEN_MPI, 0, library=10.0, auto=us)])
-    )
-
-
-def test_size_without_a_ratio_counts_toward_the_total():
-    rows = [timed(OPEN_MPI, 0, library=10.0, auto=5.0), row(OPEN_MPI, 64, us={AUTO: 5.0})]
-    text = table.text(of(rows))
-    assert "at most 1.05 at 1 of 2 sizes (faster at 1, a tie at 0, no ratio at 1), from 0.50 to 0.50." in text
-    assert lines_with("| 64 B | - |", text)
-
-
-def test_incorrect_hpcdist_result_is_shown_instead_of_its_ratio():
-    rows = [timed(peer, i, library=10.0, auto=5.0) for peer in (OPEN_MPI, MPICH) for i in range(3)]
-    rows[1] = row(OPEN_MPI, round=1, us=rows[1].us, wrong={AUTO: 1})
-    text = table.text(of(rows))
-    assert "- hpcdist / best: at most 1.05 at 0 of 1 sizes (faster at 0, a tie at 0, WRONG at 1)." in text
-    assert lines_with("| 8 B | **WRONG** |", text)
-    assert "| 8 B | **WRONG** | ring/4MiB | 0.50 (0.50-0.50, n=3) | ring/4MiB | 10 | 10 |" in text
-
-
-@pytest.mark.parametrize(
-    ("tuned", "said"),
-    [
-        ({OPEN_MPI, MPICH}, "; `auto` used pre-tuned selection tables."),
-        ({OPEN_MPI}, "; `auto` used pre-tuned selection tables, but the default cost model on 2 ranks of MPICH."),
-        ((), "; `auto` used the default cost model."),
-    ],
-)
-def test_text_states_whether_auto_used_selection_tables(tuned, said):
-    rows = [row(peer, round=i, tuned=peer in tuned) for peer in (OPEN_MPI, MPICH) for i in range(2)]
-    made = Report({"node": AllreducePart(["hpcdist"], "then", rows=[*rows, timed(GLOO, 0, library=1.0)])})
-    assert f"node: then{said}" in table.text(made)
-
-
-def test_untuned_parts_do_not_mention_selection_tables():
-    made = report()
-    assert table.TABLES_OF_THE_NETWORK in table.text(made)
-    text = table.text(report(["algorithms", "halves"]))
-    assert lines_with("- algorithms: 2026-01-01, 1 min, 2 cores of a processor", text)
-    assert lines_with("- halves: 2026-01-01, 1 min, 2 cores of a processor; `auto` used the default cost model.", text)
-    assert table.TABLES_OF_THE_NETWORK not in table.text(of([row(part="network", place=CLUSTER)]))
-
-
-def test_efficiency_is_relative_to_the_link_limit():
-    nbytes = 1 << 24
-    seconds = 2 * 4 / 5 * nbytes * 8 / 200e6
-    us = {LIBRARY: 2e6 * seconds, AUTO: 1e6 * seconds}
-    text = table.text(of([row(OPEN_MPI, nbytes, 0, "network", "200mbit", 5, us=us)]))
-    (line,) = lines_with("| 16 MiB |", text)
-    assert "| 100% (100%-100%, n=1) | - | 50% (50%-50%, n=1) |" in line
-
-
-def test_refill_is_shown_as_a_fraction_of_link_traffic():
-    refill = {AUTO: 4096.0, LIBRARY: 65536.0}
-    rows = [row(OPEN_MPI, nbytes, 0, "network", "1gbit", 2, refill=refill) for nbytes in (8, 1 << 18)]
-    small, large = (lines_with(f"| {size} |", table.text(of(rows)))[0] for size in ("8 B", "256 KiB"))
-    assert small.endswith("| >100% | >100% | 1 |")
-    assert large.endswith("| 2% | 25% | 1 |")
-
-
-def test_text_lists_missing_and_incorrect_results():
-    made = report(["node"])
-    made.parts["node"].missing.append("Gloo: there is none")
-    made.parts["node"].rows.append(row(wrong={AUTO: 3}))
-    text = table.text(made)
-    assert "- node: Gloo: there is none" in text
-    assert "- node: here, 2 ranks, Open MPI, auto, 8 B, round 1: 3 incorrect elements" in text
-    assert "**WRONG**" in text
-    assert "were correct in every element." not in text
-
-
-def test_missing_ratios_are_shown_as_dashes():
-    text = table.text(of([timed(GLOO, 0, library=3.0)]))
-    assert "| 8 B | - | - | Gloo |" in text
-
-
-def test_figures_are_drawn_for_all_groups_even_with_sparse_data(tmp_path):
-    files = figure.write(tmp_path, report())
-    assert {file.name for file in files} == {"node-2.png", "network-200mbit-5.png"}
-    assert all(file.stat().st_size > 10_000 for file in files)
-    assert figure.write(tmp_path, of([timed(GLOO, 0, library=3.0)]))
-    assert figure.write(tmp_path, of([row(wrong={AUTO: 1, LIBRARY: 1})]))
-
-
-# --- selection tables for auto ---
-
-
-def chosen_from(tmp_path, algorithm):
-    Selection((Rule(7, 1, "float32", (Bracket(None, algorithm, 65536),)),)).write(tmp_path / "table.json")
-    return tmp_path / "table.json"
-
-
-def sweep(times):
-    """Return sweep records from {size: (ring microseconds, tree microseconds)}."""
-    return [
-        swept(algorithm=name, nbytes=nbytes, segment_nbytes=65536, ranks=7, nodes=1, us=us, predicted_us=100.0)
-        for nbytes, each in times.items()
-        for name, us in zip(("ring", "tree"), each, strict=True)
-    ]
-
-
-def test_table_choice_is_accurate_within_5_percent_of_the_best(tmp_path):
-    records = sweep({8: (100, 200), 64: (104, 100), 512: (110, 100), 4096: (120, 100)})
-    met = []
-
-    def meet(duel):
-        met.append(duel)
-        return sweep({duel.nbytes: {512: (103, 100), 4096: (108, 100)}[duel.nbytes]})
-
-    judgement = tuning.judge("200mbit", 7, chosen_from(tmp_path, "ring"), records)
-    assert judgement.near is None
-    judgement = tuning.validate_table(judgement, tmp_path / "table.json", records, meet)
-    cases = (("ring", 65536), ("tree", 65536))
-    assert met == [tuning.Duel(512, cases), tuning.Duel(4096, cases)]  # only where the choice appears slower
-    assert judgement.near == 0.75
-    assert judgement.worse == {"4096": pytest.approx(1.08)}
-
-
-def test_duel_flags_list_each_algorithm_and_segment_size_once():
-    flags = tuning.Duel(512, (("ring", 65536), ("ring", None))).flags()
-    assert flags[flags.index("--algorithms") + 1 :] == ["ring", "--segment-bytes", "65536,0"]
-
-
-def test_cost_model_error_is_relative_to_the_measured_time():
-    assert tuning.error(sweep({8: (200, 50), 64: (100, 400)})) == pytest.approx((0.5 + 0.75) / 2)
 
 
 # --- command line ---
