@@ -2,13 +2,15 @@
 
 import csv
 import json
-from pathlib import Path
 
 import gpus
 import numpy as np
 import pytest
 import sweep_cases
+from default_path import *  # noqa: F403
 from mpi4py import MPI
+from sweep_ranks import *  # noqa: F403
+from sweep_ranks import after
 
 import hpcdist
 from hpcdist.algorithms import ALLREDUCE, SHARED
@@ -38,19 +40,6 @@ OF_LIBRARY = (STAGED, AWARE) if gpus.IS_AWARE else (STAGED,)
 FLOAT32 = np.dtype(np.float32)
 
 
-@pytest.fixture(autouse=True)
-def environment(monkeypatch):
-    """Declare whether MPI is CUDA-aware, and clear any path that another test has set."""
-    monkeypatch.delenv("HPCDIST_PATH", raising=False)
-    monkeypatch.setenv("HPCDIST_CUDA_AWARE", str(int(gpus.IS_AWARE)))
-
-
-@pytest.fixture
-def folder(tmp_path):
-    """Return a directory that all ranks share."""
-    return Path(WORLD.bcast(str(tmp_path)))
-
-
 def options(**changes):
     """Return the options for a sweep that takes a few milliseconds."""
     usual = {"algorithms": ("ring", SHARED), "format": "wide", "device": "cuda", "path": ALL_PATHS}
@@ -69,18 +58,6 @@ def only(names, path, placement, count=10):
     made = bench(names, count)
     made.cases = [case for case in made.cases if (case.path, case.placement) == (path, placement)]
     return made, made.cases[0]
-
-
-def after(case, last_rank_does):
-    """Make the last rank call `last_rank_does` after each call of the case."""
-    real = case.call
-
-    def call():
-        real()
-        if WORLD.rank == WORLD.size - 1:
-            last_rank_does()
-
-    case.call = call
 
 
 # --- result validation ---

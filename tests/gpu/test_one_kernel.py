@@ -8,12 +8,13 @@ import numpy as np
 import pytest
 from collective_cases import assert_same_error
 from cuda_emulation import counting
+from default_path import *  # noqa: F403
 from gpus import cupy
 from mpi4py import MPI
 from test_blocking_calls import assert_same, numbers
 
 import hpcdist
-from hpcdist.device import cuda_aware, paths
+from hpcdist.device import paths
 from hpcdist.kernels import allreduce, device
 from hpcdist.kernels.combine import combined
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
@@ -24,12 +25,6 @@ pytestmark = pytest.mark.mpi
 sample = pytest.mark.gpu_sample
 RANK, SIZE = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
 ONE = "one_kernel"
-
-
-@pytest.fixture(autouse=True)
-def automatic_path(monkeypatch):
-    monkeypatch.delenv(paths.ENVIRONMENT, raising=False)
-    monkeypatch.setenv(cuda_aware.ENVIRONMENT, str(int(gpus.IS_AWARE)))
 
 
 @pytest.fixture(params=["one-shot", "two-shot"])

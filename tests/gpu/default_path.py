@@ -1,0 +1,14 @@
+"""A fixture for star import that leaves the choice of the data path to hpcdist."""
+
+import gpus
+import pytest
+
+from hpcdist.device import cuda_aware, paths
+
+__all__ = ["automatic_path"]
+
+
+@pytest.fixture(autouse=True)
+def automatic_path(monkeypatch):
+    monkeypatch.delenv(paths.ENVIRONMENT, raising=False)
+    monkeypatch.setenv(cuda_aware.ENVIRONMENT, str(int(gpus.IS_AWARE)))

@@ -1,0 +1,29 @@
+"""x"""
+
+from pathlib import Path
+
+import pytest
+from mpi4py import MPI
+
+__all__ = ["folder"]  # the fixtures, for star import
+
+
+WORLD = MPI.COMM_WORLD
+
+
+@pytest.fixture
+def folder(tmp_path):
+    """Return a temporary directory shared by all ranks."""
+    return Path(WORLD.bcast(str(tmp_path)))
+
+
+def after(case, last_rank_does):
+    """Make the last rank call `last_rank_does` after each call of the case."""
+    real = case.call
+
+    def call():
+        real()
+        if WORLD.rank == WORLD.size - 1:
+            last_rank_does()
+
+    case.call = call
