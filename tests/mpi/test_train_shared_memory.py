@@ -1,0 +1,114 @@
+"""Training with gradients in node-shared memory, and the fallback to messages."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from rich.console import Console
+from train_folders import *  # noqa: F403
+from train_support import *  # noqa: F403
+from train_support import COMM, execution, make_trainer
+from training import SHORT, rows, train
+
+import hpcdist
+from hpcdist.algorithms import ALLREDUCE, SHARED
+from hpcdist.data.dataset import Dataset
+from hpcdist.errors import AgreedError
+from hpcdist.train import loop
+from hpcdist.train.trainer import SCORES
+from hpcdist.transport import node_memory, shared_memory
+from hpcdist.transport.mpi import transport_of
+from hpcdist.tuning.auto import ENVIRONMENT
+from hpcdist.tuning.table import Bracket, Rule, Selection
+
+pytestmark = [pytest.mark.mpi, pytest.mark.digits]
+
+
+def test_ranks_of_a_node_reduce_gradients_in_shared_memory(shared: Path) -> None:
+    by_itself = train(shared / "auto", epochs=1)
+    assert (execution(shared / "auto")["algorithm"] == SHARED) == (COMM.size > 1)
+    asked = train(shared / "asked", epochs=1, algorithm=SHARED)
+    assert execution(shared / "asked")["algorithm"] == SHARED
+    assert asked == by_itself
+
+
+def test_selection_table_takes_precedence_over_shared_memory(shared: Path) -> None:
+    table = shared / "table.json"
+    if COMM.rank == 0:
+        Selection((Rule(COMM.size, 1, "float32", (Bracket(None, "tree"),)),)).write(table)
+    COMM.Barrier()
+    train(shared / "out", epochs=1, selection=str(table))
+    assert execution(shared / "out")["algorithm"] == "tree"
+
+
+@pytest.mark.parametrize("asked", ["", "tree"], ids=["without a table", "with a table"])
+@pytest.mark.long
+def test_adding_or_removing_a_selection_table_does_not_affect_a_resumed_run(
+    shared: Path, monkeypatch: pytest.MonkeyPatch, asked: str
+) -> None:
+    table = shared / "table.json"
+    if COMM.rank == 0:
+        Selection((Rule(COMM.size, 1, "float32", (Bracket(None, "tree"),)),)).write(table)
+    COMM.Barrier()
+    with monkeypatch.context() as patch:
+        patch.setenv(ENVIRONMENT, str(table) if asked else "")
+        whole = train(shared / "whole", checkpoint_every=10)
+    if asked:
+        assert execution(shared / "whole")["algorithm"] == asked
+    monkeypatch.setenv(ENVIRONMENT, "" if asked else str(table))
+    after = train(shared / "next", resume=str(shared / "whole" / "checkpoints" / "step-00000010"))
+    assert after == whole[10:]
+    assert execution(shared / "next") == execution(shared / "whole")
+
+
+@pytest.mark.skipif(COMM.size == 1, reason="one rank shares memory with nobody")
+@pytest.mark.parametrize("last", [8 * SCORES, shared_memory.SLOTS * shared_memory.LINE], ids=["an array", "flags"])
+def test_partial_allocations_are_released_when_shared_memory_runs_out(
+    data: Dataset, monkeypatch: pytest.MonkeyPatch, last: int
+) -> None:
+    allocate, ended = shared_memory.SharedMemoryPool.allocate, []
+
+    def until(home: shared_memory.SharedMemoryPool, nbytes: int, what: str, refusal: str | None = None) -> Any:
+        if nbytes == last or ended:
+            ended.append(what)
+            raise shared_memory.SharedMemoryError("no room")
+        return allocate(home, nbytes, what, refusal)
+
+    monkeypatch.setattr(shared_memory.SharedMemoryPool, "allocate", until)
+    comm = COMM.Dup()
+    trainer = make_trainer(data, comm)
+    assert trainer.plan.algorithm in ALLREDUCE
+    assert trainer.notes == ["gradients are not reduced in shared memory: no room"]
+    assert transport_of(comm).shared_pool.allocations == []
+    trainer.close()
+    with pytest.raises(AgreedError, match="no room"):
+        make_trainer(data, comm, algorithm=SHARED)
+    comm.Free()
+
+
+@pytest.mark.skipif(COMM.size == 1, reason="one rank shares memory with nobody")
+@pytest.mark.long
+def test_insufficient_shared_memory_falls_back_to_messages_with_a_note(
+    shared: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    whole = train(shared / "whole", checkpoint_every=10)
+    monkeypatch.setattr(node_memory, "available_memory", lambda: 0)
+    resumed = {**SHORT, "out": str(shared / "next"), "resume": str(shared / "whole" / "checkpoints" / "step-00000010")}
+    loop.train(COMM, resumed, Console())
+    assert execution(shared / "next")["algorithm"] in ALLREDUCE
+    assert [row.loss for row in rows(shared / "next")] == pytest.approx([row.loss for row in whole[10:]], rel=2e-5)
+    if COMM.rank == 0:
+        said = capsys.readouterr().out
+        assert "note: gradients are not reduced in shared memory: " in said
+        assert "of shared memory, but" in said
+        assert f"the gradient reduction order changed (algorithm {SHARED} -> " in said
+    with pytest.raises(AgreedError, match="of shared memory, but"):
+        train(shared / "asked", algorithm=SHARED)
+
+
+def test_closing_the_trainer_releases_its_shared_memory(data: Dataset) -> None:
+    hpcdist.release(COMM)  # free allocations left by earlier tests
+    make_trainer(data, algorithm=SHARED).close()
+    assert hpcdist.release(COMM) == 0
