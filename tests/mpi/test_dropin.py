@@ -3,12 +3,10 @@
 import copy
 import ctypes
 import gc
-import json
 import os
 import pickle
 import signal
 import struct
-import sys
 import threading
 import time
 from contextlib import nullcontext
@@ -17,128 +15,28 @@ import numpy as np
 import psutil
 import pytest
 from blocking_cases import OnlyDlpack
+from dropin_support import *  # noqa: F403
+from dropin_support import (
+    CALLS,
+    COMM,
+    IN_PLACE,
+    LAST,
+    RANK,
+    ROOT,
+    SIZE,
+    N,
+    assert_same_as_library,
+    data,
+    discard_idle_engines,
+)
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.dropin import engine, specifications, survey
+from hpcdist.dropin import engine, specifications
 from hpcdist.dropin.communicator import Policy, WrappedComm
-from hpcdist.dropin.report import BUFFERS, FASTER, NOT_COVERED, SERVED, Report
+from hpcdist.dropin.report import BUFFERS, FASTER, NOT_COVERED, SERVED
 
 pytestmark = pytest.mark.mpi(min_size=2)
-
-COMM = MPI.COMM_WORLD
-RANK, SIZE = COMM.rank, COMM.size
-LAST = SIZE - 1
-IN_PLACE = MPI.IN_PLACE
-
-
-class Paths(list):
-    """Stands in for the report, and lists the path of each call."""
-
-    timed = Report.timed
-
-    def __bool__(self):
-        return True
-
-    def record(self, method, path, nbytes, nanoseconds):
-        self.append(path)
-
-
-def discard_idle_engines():
-    idle = survey.IDLE
-    while idle._engines:
-        idle._engines.pop().free()
-    idle.discarded = 0
-
-
-@pytest.fixture
-def paths(monkeypatch):
-    """Record the paths. Each test starts without engines, because an engine keeps the settings of its set-up."""
-    discard_idle_engines()
-    monkeypatch.setattr(Policy, "report", Paths())
-    return Policy.report
-
-
-@pytest.fixture
-def always(comm, paths):
-    return Policy(always=True).wrap(comm)
-
-
-@pytest.fixture
-def by_speed(comm, paths):
-    return Policy(always=False).wrap(comm)
-
-
-def functions_entered(call):
-    events = []
-    sys.setprofile(lambda frame, event, _: events.append(event))
-    call()
-    sys.setprofile(None)
-    return events.count("call") - 1
-
-
-def data(count, dtype="i4"):
-    return (np.random.default_rng([RANK, count]).integers(0, 5, count) + RANK).astype(dtype)
-
-
-N = 6
-COUNTS = [(3 * rank + 2) % 4 for rank in range(SIZE)]
-GAPS = [5 * rank for rank in reversed(range(SIZE))]
-TO, FROM = (
-    [(a + 2 * b) % 4 for a, b in pairs]
-    for pairs in ([(RANK, r) for r in range(SIZE)], [(r, RANK) for r in range(SIZE)])
-)
-SYMMETRIC = [(RANK + rank) % 3 for rank in range(SIZE)]
-ROOT = RANK == LAST
-
-# Each call gets a communicator and two arrays of N * SIZE elements.
-CALLS = {
-    "Barrier": lambda c, x, y: c.Barrier(),
-    "Allreduce": lambda c, x, y: c.Allreduce(x, y),
-    "Allreduce in place": lambda c, x, y: c.Allreduce(IN_PLACE, x, op=MPI.MAX),
-    "Allreduce with None for in place": lambda c, x, y: c.Allreduce(None, [x, MPI.INT]),
-    "Allreduce with keywords": lambda c, x, y: c.Allreduce(op=MPI.BOR, recvbuf=y, sendbuf=x),
-    "Allreduce with datatypes": lambda c, x, y: c.Allreduce([x, MPI.INT], [y, MPI.INT], MPI.BXOR),
-    "Allreduce as another datatype": lambda c, x, y: c.Allreduce([x, MPI.BYTE], [y, MPI.BYTE], MPI.BOR),
-    "Allreduce with counts": lambda c, x, y: c.Allreduce((x, (4, 1), "i"), [y, 4, 2, MPI.INT], MPI.PROD),
-    "Allreduce of truth values": lambda c, x, y: c.Allreduce(x, y, MPI.LXOR),
-    "Allreduce of other shapes": lambda c, x, y: c.Allreduce(x.reshape(2, -1), y.reshape(-1, 3).T),
-    "Allreduce of foreign arrays": lambda c, x, y: c.Allreduce(OnlyDlpack(x) if RANK else x.data, y.data),
-    "Allreduce of nothing": lambda c, x, y: c.Allreduce([None, 0, MPI.INT], [None, 0, MPI.INT]),
-    "Reduce": lambda c, x, y: c.Reduce(x, y if ROOT else None, root=LAST),
-    "Reduce in place": lambda c, x, y: c.Reduce(IN_PLACE if ROOT else x, y, MPI.MIN, LAST),
-    "Reduce_scatter_block": lambda c, x, y: c.Reduce_scatter_block(x, y[:N]),
-    "Reduce_scatter_block in place": lambda c, x, y: (c.Reduce_scatter_block(IN_PLACE, x), x[N:].fill(0)),
-    "Reduce_scatter": lambda c, x, y: c.Reduce_scatter(x[: sum(COUNTS)], y[: COUNTS[RANK]], COUNTS),
-    "Reduce_scatter in place": lambda c, x, y: (
-        c.Reduce_scatter(IN_PLACE, x[: sum(COUNTS)], COUNTS),
-        x[COUNTS[RANK] :].fill(0),
-    ),
-    "Bcast": lambda c, x, y: c.Bcast(x.tobytes() if ROOT else [x, MPI.BYTE], root=LAST),
-    "Gather": lambda c, x, y: c.Gather(x[:N], y, LAST),
-    "Gather in place": lambda c, x, y: c.Gather(IN_PLACE if ROOT else [x, 2], [y, 2] if ROOT else None, LAST),
-    "Scatter": lambda c, x, y: c.Scatter(x if ROOT else None, y[:N], LAST),
-    "Scatter in place": lambda c, x, y: c.Scatter(x, IN_PLACE if ROOT else y[:N], LAST),
-    "Allgather": lambda c, x, y: c.Allgather(x[:N], y),
-    "Allgather in place": lambda c, x, y: c.Allgather(IN_PLACE, x),
-    "Alltoall": lambda c, x, y: c.Alltoall([x, 2, MPI.INT], [y, 1, MPI.TWOINT] if ROOT else [y, 2]),
-    "Alltoall in place": lambda c, x, y: c.Alltoall(IN_PLACE, x),
-    "Allgatherv": lambda c, x, y: c.Allgatherv([x, COUNTS[RANK]], [y, COUNTS]),
-    "Allgatherv in place with gaps": lambda c, x, y: c.Allgatherv(IN_PLACE, [x, (COUNTS, GAPS if ROOT else None)]),
-    "Gatherv": lambda c, x, y: c.Gatherv(x[: COUNTS[RANK]], [y, COUNTS, GAPS, MPI.INT] if ROOT else None, LAST),
-    "Gatherv in place": lambda c, x, y: c.Gatherv(IN_PLACE if ROOT else x[:2], [y, (2, 3)], LAST),
-    "Scatterv": lambda c, x, y: c.Scatterv([x, (COUNTS, GAPS)] if ROOT else None, y[: COUNTS[RANK]], LAST),
-    "Scatterv in place": lambda c, x, y: c.Scatterv(x[:-1], IN_PLACE if ROOT else y[:N], LAST),
-    "Alltoallv": lambda c, x, y: c.Alltoallv([x, (TO, GAPS)], [y, FROM]),
-    "Alltoallv in place": lambda c, x, y: c.Alltoallv(IN_PLACE, [x, SYMMETRIC]),
-}
-
-
-def assert_same_as_library(comm, call, count=N * SIZE, dtype="i4"):
-    wanted, found = ([data(count, dtype), data(count + 1, dtype)[1:].copy()] for _ in range(2))
-    call(comm.unwrapped, *wanted)
-    call(comm, *found)
-    np.testing.assert_array_equal(found, wanted)
 
 
 @pytest.mark.every_size
@@ -247,141 +145,6 @@ def test_invalid_call_raises_the_error_of_mpi4py(always, call):
     with pytest.raises(wanted.type) as found:
         call(always)
     assert str(found.value) == str(wanted.value)
-
-
-# --- routing ---
-
-
-@pytest.mark.compiled
-def test_default_routing_depends_on_the_size_but_not_on_how_a_rank_specifies_it(by_speed, paths):
-    def reduce(count):
-        return lambda c, x, y: c.Reduce(x[:count] if RANK else [x, count], y[:count])
-
-    for count, path in ((1 << 14, FASTER), (1 + (1 << 14), SERVED)) * 2:
-        assert_same_as_library(by_speed, reduce(count), 1 << 15)
-        assert paths.pop() == path
-    assert_same_as_library(by_speed, CALLS["Allreduce"])
-    assert_same_as_library(by_speed, CALLS["Gatherv"])
-    assert paths == [SERVED, FASTER]
-
-
-def test_default_routing_leaves_everything_to_the_library_if_one_rank_has_no_compiled_code(comm, paths, monkeypatch):
-    if ROOT:
-        monkeypatch.setenv("HPCDIST_COMPILED", "0")
-    by_speed = Policy(always=False).wrap(comm)
-    assert_same_as_library(by_speed, CALLS["Allreduce"], 1 << 18)
-    assert paths == [FASTER]
-
-
-def test_small_bcast_does_not_synchronize_by_default(by_speed):
-    """The root sends a message only after its Bcast, and the receiver enters the Bcast only after that message."""
-    by_speed.Allreduce(IN_PLACE, np.zeros(1))
-    value = np.full(1, RANK + 7)
-    if RANK == LAST:
-        by_speed.recv(source=0)
-    by_speed.Bcast(value)
-    if RANK == 0:
-        by_speed.send(None, LAST)
-    assert value[0] == 7
-
-
-@pytest.mark.compiled
-def test_maximum_of_floats_treats_nan_as_the_library_does(by_speed, paths):
-    def largest(c, x, y):
-        x[RANK::SIZE] = np.nan
-        c.Allreduce(x, y, MPI.MAX)
-
-    assert_same_as_library(by_speed, largest, dtype="f8")
-    assert paths == [NOT_COVERED]
-
-
-@pytest.mark.compiled
-def test_common_spellings_run_no_python_code(comm):
-    class Mesh(np.ndarray):
-        pass
-
-    wrapped, double = hpcdist.wrap(comm), MPI.DOUBLE
-    x, y, whole, flag, wide = np.zeros(4), np.zeros(4), np.zeros(4 * SIZE), np.zeros(1, bool), np.zeros(1, "g")
-    pair, meshes, views = double.Create_contiguous(2).Commit(), (x.view(Mesh), y.view(Mesh)), (x.data, y.data)
-    calls = [
-        lambda: wrapped.Allreduce([x, double], y),
-        lambda: wrapped.Allreduce((x, 3, 1, "d"), [MPI.buffer(y), (3, 0), double], op=MPI.PROD),
-        lambda: wrapped.Allreduce(*meshes),
-        lambda: wrapped.Allreduce(*views),
-        lambda: wrapped.Allreduce(IN_PLACE, flag, MPI.LOR),
-        lambda: wrapped.Allreduce(IN_PLACE, wide),
-        lambda: wrapped.Allgather(IN_PLACE, whole),
-        lambda: wrapped.Allgather([x, pair] if ROOT else x, whole),
-        lambda: wrapped.Alltoall(IN_PLACE, whole),
-        lambda: wrapped.Reduce_scatter_block(IN_PLACE, whole),
-        lambda: wrapped.Reduce(x, y),
-        lambda: wrapped.Bcast([x, 2, pair], root=LAST),
-        lambda: wrapped.Barrier(),
-        lambda: wrapped.allreduce(1.5),
-    ]
-    counts = [[functions_entered(call) for _ in range(3)][-1] for call in calls]
-    pair.Free()
-    assert counts == [0] * len(calls)
-
-
-@pytest.mark.compiled
-def test_communicators_of_the_same_ranks_share_one_engine_in_turn_and_give_the_same_bits(by_speed, paths):
-    values, before = np.random.default_rng(RANK).normal(size=5000).astype("f4"), len(engine.ENGINES)
-    sums = np.empty((3, 12, values.size), values.dtype)
-    for rows in sums:
-        duplicate = by_speed.Dup()
-        for row in rows:
-            duplicate.Allreduce(values, row)
-        duplicate.Free()
-    assert (sums == sums[0, 0]).all()
-    assert (set(paths), len(engine.ENGINES)) == ({SERVED}, before + 1)
-
-
-@pytest.mark.compiled
-def test_engine_is_not_reused_while_one_rank_still_holds_its_communicator(by_speed, paths):
-    first, second = by_speed.Dup(), by_speed.Dup()
-    assert_same_as_library(first, CALLS["Allreduce"])
-    if not ROOT:
-        first.Free()
-    assert_same_as_library(second, CALLS["Allreduce"])
-    first.free()
-    second.Free()
-    assert_same_as_library(by_speed, CALLS["Allreduce"])
-    assert paths == [SERVED] * 3
-
-
-@pytest.mark.compiled
-def test_process_that_has_discarded_many_engines_sets_up_only_for_large_calls(by_speed, paths, monkeypatch):
-    monkeypatch.setattr(survey.IDLE, "discarded", survey.MAX_DISCARDED * ROOT)
-    for count in (N, 1 << 19, N):
-        assert_same_as_library(by_speed, CALLS["Allreduce"], count)
-    assert paths == [FASTER, SERVED, FASTER]
-
-
-@pytest.mark.compiled
-def test_selection_table_of_rank_0_routes_the_calls(by_speed, paths, monkeypatch, tmp_path):
-    def rule(collective, *brackets):
-        choose = [{"max_bytes": limit, "algorithm": algorithm} for limit, algorithm in brackets]
-        return {"collective": collective, "size": SIZE, "nodes": 1, "dtype": "float32", "choose": choose}
-
-    rules = [rule("allreduce", (64, "ring"), (4096, "mpi"), (None, "ring"))]
-    rules += [rule(collective, (None, "direct")) for collective in ("bcast", "reduce")]
-    (tmp_path / "table.json").write_text(json.dumps({"hpcdist_selection": 2, "rules": rules}))
-    if RANK == 0:
-        monkeypatch.setenv("HPCDIST_SELECTION", str(tmp_path / "table.json"))
-    assert_same_as_library(by_speed, CALLS["Reduce"], dtype="f4")
-    for count in (16, 17, 1024, 1025) * 2:
-        assert_same_as_library(by_speed, CALLS["Allreduce"], count, "f4")
-    assert_same_as_library(by_speed, CALLS["Bcast"])
-    assert_same_as_library(by_speed, CALLS["Reduce"], dtype="f4")  # it keeps the bits of the first call
-    assert paths == [FASTER, *[SERVED, FASTER, FASTER, SERVED] * 2, SERVED, FASTER]
-
-
-def test_rank_that_serves_too_many_communicators_sends_all_to_the_library(always, paths, monkeypatch):
-    monkeypatch.setattr(engine, "MAX_ENGINES", 0 if ROOT else 1000)
-    for _ in range(2):
-        assert_same_as_library(always, CALLS["Allreduce"])
-    assert paths == [NOT_COVERED] * 2
 
 
 # --- Python objects ---
