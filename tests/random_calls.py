@@ -35,7 +35,7 @@ def draw(luck: random.Random, size: int) -> dict:
     dtype, op = luck.choice([*DTYPES]), luck.choice(OPS)
     return {
         "dtype": dtype,
-        "op": "max" if (dtype, op) == ("bfloat16", "prod") else op,  # these products overflow bfloat16
+        "op": op,
         "count": luck.randrange(count) if count > 7 else count,
         "algorithm": algorithm,
         "line": luck.choice([True, False]),
@@ -72,6 +72,8 @@ def run(comm, call: dict) -> str:
 
     # 16-bit types have few finite values, so the inputs repeat with a prime period.
     few = distinct(comm.size, min(call["count"], PRIME), call["dtype"], call["op"], call["seed"])
+    if call["op"] == "prod" and few.itemsize == 2:  # without their exponents, so that no partial product overflows
+        few = np.frexp(few.astype(np.float64))[0].astype(few.dtype)
     values = np.take(few, np.arange(call["count"]) % PRIME, axis=1)
 
     def array(content):
