@@ -11,7 +11,7 @@ from typing import Any, ClassVar, TypeVar
 from mpi4py import MPI
 
 from hpcdist.dropin.dispatch import LIBRARY, methods_for
-from hpcdist.dropin.report import Report
+from hpcdist.dropin.report import CallReport
 from hpcdist.dropin.router import Routers
 
 Comm = TypeVar("Comm", bound=MPI.Intracomm)
@@ -27,7 +27,7 @@ BASES = (MPI.Cartcomm, MPI.Graphcomm, MPI.Distgraphcomm, MPI.Intracomm)
 class Policy:
     """The routers and the classes of all communicators that are wrapped with the same options."""
 
-    report: ClassVar[Report | None] = None  # of the whole process
+    report: ClassVar[CallReport | None] = None  # of the whole process
 
     def __init__(self, always: bool, reproducible: bool = False) -> None:
         self._options, self.routers = (always, reproducible), Routers(always, reproducible)

@@ -12,7 +12,7 @@ from mpi4py import MPI
 from hpcdist.dropin.datatypes import OPERATORS
 from hpcdist.dropin.methods import SIZED, SLOTS, UNSIZED, Method
 from hpcdist.dropin.objects import allreduce_method
-from hpcdist.dropin.report import FASTER, NOT_COVERED, Report, nbytes_of
+from hpcdist.dropin.report import FASTER, NOT_COVERED, CallReport, nbytes_of
 from hpcdist.dropin.router import THREAD, Routers
 from hpcdist.kernels.extension import ENGINE, load
 
@@ -29,7 +29,7 @@ LIBRARY = {
 }
 
 
-def methods_for(routers: Routers, report: Report | None) -> dict[str, Any]:
+def methods_for(routers: Routers, report: CallReport | None) -> dict[str, Any]:
     """Return the methods that replace mpi4py's, by name. Those that would only call the library are left out."""
     methods = {method.name: _routed(method, routers, report) for method in SIZED}
     if routers.always or report:
@@ -86,7 +86,7 @@ def _call(method: Method, routers: Routers, comm: MPI.Intracomm, /, *arguments: 
     return path
 
 
-def _in_python(method: Method, routers: Routers, report: Report | None) -> Callable[..., None]:
+def _in_python(method: Method, routers: Routers, report: CallReport | None) -> Callable[..., None]:
     def function(comm: MPI.Intracomm, /, *arguments: Any, **keywords: Any) -> None:
         began = perf_counter_ns()
         path = _call(method, routers, comm, *arguments, **keywords)
@@ -96,7 +96,7 @@ def _in_python(method: Method, routers: Routers, report: Report | None) -> Calla
     return update_wrapper(function, LIBRARY[method.name])
 
 
-def _routed(method: Method, routers: Routers, report: Report | None) -> Callable[..., None]:
+def _routed(method: Method, routers: Routers, report: CallReport | None) -> Callable[..., None]:
     """Return a method that takes the common forms of its arguments to the library or the engine in compiled code."""
     function, library = _in_python(method, routers, report), LIBRARY[method.name]
     if (extension := load(ENGINE).module) is None:

@@ -15,7 +15,7 @@ from typing import Any
 
 from mpi4py import MPI
 
-from hpcdist.dropin.report import BUFFERS, FASTER, NOT_COVERED, Report, nbytes_of
+from hpcdist.dropin.report import BUFFERS, FASTER, NOT_COVERED, CallReport, nbytes_of
 from hpcdist.dropin.router import THREAD, Routers
 from hpcdist.kernels.extension import ENGINE, load
 from hpcdist.util.signals import DeferredSignals
@@ -46,7 +46,7 @@ def _is_suitable(array: Any) -> bool:
     return flags.c_contiguous and flags.aligned and dtype.isnative and dtype.metadata is None and dtype.char in CODES
 
 
-def allreduce_method(routers: Routers, report: Report | None, buffer_method: Callable[..., Any]) -> Any:
+def allreduce_method(routers: Routers, report: CallReport | None, buffer_method: Callable[..., Any]) -> Any:
     """Return the method `allreduce`. `buffer_method` runs `Allreduce`, and with a report returns its path."""
     library, extension = MPI.Comm.allreduce, load(ENGINE).module
     add = partial(extension.add_or_match if extension else add_or_match, NO_OFFER)

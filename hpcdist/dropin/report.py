@@ -20,7 +20,7 @@ PATHS = ("hpcdist", "MPI: faster", "MPI: buffers", "MPI: not covered")
 TABLE_RULES: dict[str, set[int]] = {}  # method -> the element widths in bytes for which the selection table has a rule
 
 
-class Report:
+class CallReport:
     """The collective calls of this rank."""
 
     def __init__(self) -> None:

@@ -79,9 +79,9 @@ def _refuse() -> None:
 
 def _replace_methods() -> None:
     from hpcdist.dropin.communicator import Policy, replace_methods
-    from hpcdist.dropin.report import Report
+    from hpcdist.dropin.report import CallReport
 
-    Policy.report = Report() if _OPTIONS.report else None
+    Policy.report = CallReport() if _OPTIONS.report else None
     replace_methods(_OPTIONS.always, _OPTIONS.reproducible)
 
 

@@ -8,7 +8,7 @@ from mpi4py import MPI
 import hpcdist
 from hpcdist.dropin import survey
 from hpcdist.dropin.communicator import Policy
-from hpcdist.dropin.report import Report
+from hpcdist.dropin.report import CallReport
 
 __all__ = ["always", "by_speed", "paths"]  # the fixtures, for star import
 
@@ -22,7 +22,7 @@ IN_PLACE = MPI.IN_PLACE
 class Paths(list):
     """Stands in for the report, and lists the path of each call."""
 
-    timed = Report.timed
+    timed = CallReport.timed
 
     def __bool__(self):
         return True
