@@ -125,6 +125,7 @@ class Links:
         """Send a control message to a global rank without blocking."""
         if rank in self.job:
             self._channel.send(content, rank - self.job.start, kind)
+            self._channel.release_newest_and_oldest()
         else:
             assert self.others
             self.others.send(rank, kind, content)

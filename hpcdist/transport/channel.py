@@ -34,11 +34,16 @@ class Channel:
     def send(self, memory: Bytes | bytes, rank: int, tag: int = 0, *, synchronous: bool = False) -> None:
         """Start sending `memory`, which must not change afterwards. A message to a dead rank is dropped."""
         with self._sending, as_bytes(memory) as content:
-            request = unless_lost(self.comm.Issend if synchronous else self.comm.Isend, content, rank, tag)
-            while self._sent and has_ended(self._sent[0][0]):  # only the oldest, so that a backlog does not slow a send
-                self._sent.popleft()
-            if request and not has_ended(request):
+            if request := unless_lost(self.comm.Issend if synchronous else self.comm.Isend, content, rank, tag):
                 self._sent.append((request, memory))
+
+    def release_newest_and_oldest(self) -> None:
+        """Like `release_sent`, but test only the ends of the queue, so that a backlog does not slow the caller."""
+        with self._sending:
+            if self._sent and has_ended(self._sent[-1][0]):
+                self._sent.pop()
+            while self._sent and has_ended(self._sent[0][0]):
+                self._sent.popleft()
 
     def release_sent(self) -> bool:
         """Release the memory of all completed sends, and return whether no send is pending."""

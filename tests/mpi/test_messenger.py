@@ -44,6 +44,15 @@ def test_mailbox_frees_the_buffers_of_completed_sends(comm):
     assert most < 8 * array.nbytes
 
 
+def test_send_tests_only_the_earlier_requests_once():
+    """On an oversubscribed node, each test of a pending request yields the core."""
+    pending = Mock(Test=Mock(return_value=False))
+    mailbox = Mailbox(Mock(rank=0, Isend=lambda *_: pending))
+    for number in range(2):
+        mailbox.send(np.zeros(1), 1, number)
+        assert pending.Test.call_count == number
+
+
 class Torn:
     """A receive whose sender dies: like an MPI request, it raises once and then reports completion."""
 
