@@ -302,7 +302,8 @@ class Trainer(TrainingState):
     def _finite(self) -> bool:
         """Return whether all parameters are finite. The result is the same on all ranks."""
         is_finite = all(bool(np.isfinite(self.parameters[start:stop]).all()) for start, stop in self.reducer.own_ranges)
-        return bool(self.comm.allreduce(is_finite, MPI.LAND)) if self.is_sharded else is_finite
+        # Not `allreduce`: mpi4py runs it on a private communicator, which a revocation after a failure does not reach.
+        return all(self.comm.allgather(is_finite)) if self.is_sharded else is_finite
 
     @property
     def left_out(self) -> int:
