@@ -50,7 +50,7 @@ def restore(comm: MPI.Intracomm, checkpoint: Checkpoint, into: Mapping[Any, Any]
             `into` are then undefined.
     """
     entries, outline = checkpoint.manifest.arrays, None
-    if not comm.allreduce(not is_flat(into), MPI.LOR):
+    if not any(comm.allgather(not is_flat(into))):
         _restore_arrays(comm, checkpoint, into)
         return
     if OUTLINE in entries:

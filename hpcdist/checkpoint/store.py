@@ -223,7 +223,7 @@ class Store:
         if self.compare:
             refuse_differences(self.comm, arrays)
         sharded = ShardedWrites({}, {}, {})
-        if self.comm.allreduce(bool(shards), MPI.LOR):
+        if any(self.comm.allgather(bool(shards))):
             sharded = plan_writes(self.comm, shards, self.compare)
             if both := sorted(sharded.shapes.keys() & arrays.keys()):
                 raise ArgumentError(f"{both[0]} is sharded on some ranks and replicated on others")

@@ -279,7 +279,7 @@ def validate_dataset(comm: MPI.Intracomm, data: Dataset, before: Dataset | None 
     """
     agree_on(comm, {"the data set": data.form, "the number of samples": data.sizes})
     known = before.found if before and before.identity == data.identity else ()
-    everywhere = comm.allreduce(bool(known), MPI.LAND)
+    everywhere = all(comm.allgather(bool(known)))
     data.apply_summaries(known if everywhere else _validate_blocks(comm, data))
     agree_on(comm, {"the digest of the data set": data.digest})
     agree_on(comm, {"the digest of the validation set": xxh64_hexdigest(repr(data.found).encode())})

@@ -138,7 +138,7 @@ def train_with_recovery(
         busy = max(1, min(comm.size - spares, world.comm.size))
         if memory.lost:
             own = memory.trainer.config.pp * memory.trainer.config.ep if memory.trainer else multiple
-            busy = busy - busy % world.comm.allreduce(own, MPI.MAX) or busy
+            busy = busy - busy % max(world.comm.allgather(own)) or busy
         trains = world.comm.rank < busy
         team = revoke_with_parent(MPI.Intracomm(world.comm.Split(trains, world.comm.rank)), world.comm)
         if trains:

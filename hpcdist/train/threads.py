@@ -23,4 +23,4 @@ def threads_per_rank(comm: MPI.Intracomm) -> int:
     node.Free()
     cores = sum(1 / users[core] for core in mine)
     unlimited = max((pool["num_threads"] for pool in threadpool_info()), default=1)
-    return comm.allreduce(max(1, min(int(cores + 1e-9), unlimited)), MPI.MIN)
+    return min(comm.allgather(max(1, min(int(cores + 1e-9), unlimited))))
