@@ -83,7 +83,7 @@ class Shortcut:
         returns: int,
         /,
     ) -> Shortcut:
-        """`lookup` has the engines by handle, the type of communicators, and the offset and size of their handles."""
+        """`lookup` has a `CommCache` of engines, the communicators' type, and their handles' offset and size."""
 
     def __call__(self, *arguments: Any, **keywords: Any) -> Any: ...
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
@@ -40,6 +40,7 @@ from hpcdist.executor.unbound.arguments import MISMATCH, REFUSED, RunArguments
 from hpcdist.executor.unbound.banks import BANK_NBYTES, Banks, buffer_nbytes
 from hpcdist.executor.unbound.executor import Executor
 from hpcdist.mpi.collective_errors import raise_together
+from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.schedule.hierarchy import hierarchy_of
 from hpcdist.transport.cross_memory import Probe, can_read, own_probe
 from hpcdist.transport.members import Members
@@ -60,8 +61,8 @@ ZERO_COPY_FROM = 1 << 17  # bytes; above this, a bound plan on `hpcdist.empty` a
 BOUNCE_BUFFER = -1  # its ID, which is no plan's tag
 READ_TABLE = identity_of("read the selection table")
 
-_BY_HANDLE: dict[int, BlockingCalls] = {}
-ENGINES: dict[int, Any] = {}  # the compiled ones, by the communicator's handle
+_CALLS: CommCache[BlockingCalls] = CommCache()
+ENGINES: CommCache[Any] = CommCache()  # the compiled ones
 
 
 def _refuse(*_: object) -> int:
@@ -80,19 +81,17 @@ def calls_of(comm: MPI.Intracomm) -> BlockingCalls:
     restore_imports()
     from hpcdist.transport.mpi import transport_of  # importing this module must not start MPI
 
-    transport, handle = transport_of(comm), comm.handle
-    if handle not in _BY_HANDLE:
-        calls = _BY_HANDLE[handle] = BlockingCalls(transport)
-        transport.on_free.append(partial(_BY_HANDLE.pop, handle))
+    transport = transport_of(comm)
+    if (calls := _CALLS.lookup(comm)) is None:
+        calls = _CALLS.store(comm, BlockingCalls(transport))
         if calls.executor.compiled:
-            ENGINES[handle] = calls.executor.engine
-            transport.on_free.append(partial(ENGINES.pop, handle))
-    return _BY_HANDLE[handle]
+            ENGINES.store(comm, calls.executor.engine)
+    return calls
 
 
 def existing_calls_of(comm: MPI.Intracomm) -> BlockingCalls | None:
     """Return the state of a communicator's blocking calls, or None if it has made none."""
-    return _BY_HANDLE.get(comm.handle)
+    return _CALLS.lookup(comm)
 
 
 class _UnequalCounts(NamedTuple):

@@ -24,6 +24,7 @@ from hpcdist.dropin.sizes import Sizes, common, with_method
 from hpcdist.dropin.specifications import INVALID, is_in_place, measure
 from hpcdist.dropin.survey import IDLE, largest_of, survey
 from hpcdist.mpi import failures  # its own import of MPI may be what loads this module
+from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.util.signals import DeferredSignals
 
 if TYPE_CHECKING:
@@ -69,7 +70,7 @@ class Routers:
         always: Whether hpcdist runs every call that it covers.
         fixed: The sizes that are served whatever their speed, or None to go by speed.
         algorithm: That of the reductions.
-        states: Each router's state, by the communicator's handle.
+        states: Each router's state.
         datatypes: The datatypes and their operators.
     """
 
@@ -77,29 +78,22 @@ class Routers:
         self.always, self.datatypes = always, Datatypes()
         self.fixed = sizes.EVERY if always else sizes.REDUCTIONS if reproducible else None
         self.algorithm = "reproducible" if reproducible else "auto"
-        self.states: dict[int, RouterState] = {}
-        self._routers: dict[int, Router] = {}
-        self._keyvals: list[int] = []
+        self.states: CommCache[RouterState] = CommCache()
+        self._routers = CommCache(Router.free)
+        self._has_datatypes = False
 
     def of(self, comm: MPI.Intracomm) -> Router | None:
         """Return the router of a communicator, or None if its calls must go to the library. This is local."""
         if THREAD.is_in_hpcdist:
             return None
-        handle = comm.handle
-        if handle not in self._routers:
-            if not comm or not MPI.Is_initialized() or MPI.Is_finalized():
-                return None
-            if not self._keyvals:
-                self.datatypes.fill(orders_floats=self.always)
-                self._keyvals.append(MPI.Comm.Create_keyval(delete_fn=self._forget))
-            comm.Set_attr(self._keyvals[0], handle)
-            self._routers[handle] = Router(MPI.Intracomm(comm), self)
-        return self._routers[handle]
-
-    def _forget(self, _comm: MPI.Comm, _keyval: int, handle: int) -> None:
-        self.states.pop(handle, None)
-        if router := self._routers.pop(handle, None):
-            router.free()
+        if router := self._routers.lookup(comm):
+            return router
+        if not comm or not MPI.Is_initialized() or MPI.Is_finalized():
+            return None
+        if not self._has_datatypes:
+            self.datatypes.fill(orders_floats=self.always)
+            self._has_datatypes = True
+        return self._routers.store(comm, Router(MPI.Intracomm(comm), self))
 
 
 class Router:
@@ -127,7 +121,7 @@ class Router:
         if self.is_usable and not self._is_surveyed and self._allowed is sizes.EVERY:
             routed = with_method(routed, "Reduce", sizes.EVERY)  # `call` must see the first one
         otherwise, hooks = FASTER if self.is_usable else NOT_COVERED, self._engine.hooks if self._engine else None
-        self._routers.states[self._comm.handle] = RouterState(self._rank, self._size, routed.packed, otherwise, hooks)
+        self._routers.states.store(self._comm, RouterState(self._rank, self._size, routed.packed, otherwise, hooks))
 
     def disable(self) -> None:
         """Send all further calls to the library."""

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from hpcdist.device.buffers import address_of
 from hpcdist.errors import HUNG
 from hpcdist.mpi.collective_errors import raise_together
+from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.large_messages import LARGEST_COUNT, as_bytes
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
@@ -293,29 +294,23 @@ def _flat(memory: NDArray) -> NDArray[np.uint8]:
     return memory.reshape(-1).view(np.uint8)
 
 
-def _free_transport(comm: MPI.Comm, keyval: int, transport: MpiTransport) -> None:
-    """Release the transport. MPI calls this attribute destructor when the user frees the communicator."""
-    _BY_HANDLE.pop(_handleof(comm), None)
+def _free_transport(transport: MpiTransport) -> None:
     if not MPI.Is_finalized():
         transport.free()
 
 
-_handleof: Callable[[Any], int] = MPI._handleof
-_BY_HANDLE: dict[int, MpiTransport] = {}  # three times as fast as an MPI attribute lookup
-_KEYVAL = MPI.Comm.Create_keyval(delete_fn=_free_transport)
+_TRANSPORTS = CommCache(_free_transport)
 
 
 def transport_of(comm: MPI.Intracomm) -> MpiTransport:
     """Return the cached transport of a communicator. The first call is collective over `comm`."""
     restore_imports()
-    try:
-        return _BY_HANDLE[_handleof(comm)]
-    except (KeyError, TypeError):
-        return _create_transport(comm)
+    transport = _TRANSPORTS.lookup(comm) if isinstance(comm, MPI.Comm) else None
+    return transport or _TRANSPORTS.store(comm, _create_transport(comm))
 
 
 def _create_transport(comm: Any) -> MpiTransport:
-    """Create and cache the transport of a communicator. Collective over `comm`."""
+    """Create the transport of a communicator. Collective over `comm`."""
     if isinstance(comm, MPI.Comm) and comm == MPI.COMM_NULL:
         raise ValueError("comm is MPI.COMM_NULL: this rank is not in the group and must not make the call.")
     if not isinstance(comm, MPI.Intracomm):
@@ -324,7 +319,4 @@ def _create_transport(comm: Any) -> MpiTransport:
     with watchdog.waiting(
         f"rank {comm.rank} of {comm.size} waits for all ranks to use a communicator for the first time"
     ):
-        transport = MpiTransport(comm)
-    comm.Set_attr(_KEYVAL, transport)  # frees the transport together with the communicator
-    _BY_HANDLE[_handleof(comm)] = transport
-    return transport
+        return MpiTransport(comm)

@@ -55,6 +55,18 @@ static inline PyObject *by_handle(const Handles *handles, PyObject *dict, PyObje
     return value;
 }
 
+/* Return a borrowed reference to a communicator's value in a `CommCache`, or NULL, possibly with an exception. */
+static inline PyObject *by_communicator(const Handles *handles, PyObject *cache, PyObject *comm) {
+    if (!Py_IsInitialized()) { /* at shutdown the value may be that of a freed communicator, which `lookup` drops */
+        PyObject *value = PyObject_CallMethod(cache, "lookup", "O", comm);
+        if (!value) {
+            return NULL;
+        }
+        Py_DECREF(value);
+    }
+    return by_handle(handles, cache, comm);
+}
+
 /* Return the position of a keyword in a tuple of parameter names, or -1. The compiler interns both. */
 static inline Py_ssize_t index_in(PyObject *names, PyObject *keyword) {
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(names); i++) {

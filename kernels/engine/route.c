@@ -25,7 +25,7 @@ typedef struct {
     PyObject *function;   /* the same method in Python */
     PyObject *library;    /* mpi4py's method */
     PyObject *record;     /* None, or a function of (path, bytes, nanoseconds) */
-    PyObject *states;     /* by the communicator's handle */
+    PyObject *states;     /* a `CommCache` */
     Constants operators;  /* (name, bit) by handle */
     PyTypeObject *comm_class;
     PyObject *sum; /* MPI.SUM */
@@ -276,7 +276,7 @@ typedef struct {
 /* Return the path that a call takes or has taken. */
 static int route(RouteObject *self, PyObject *const *given, Py_ssize_t count, PyObject *keywords, Summary *summary) {
     bool has_comm = count > 0 && PyObject_TypeCheck(given[0], self->comm_class);
-    PyObject *state = has_comm ? by_handle(&self->vocabulary.handles, self->states, given[0]) : NULL;
+    PyObject *state = has_comm ? by_communicator(&self->vocabulary.handles, self->states, given[0]) : NULL;
     if (state && self->record == Py_None && !served_sizes(self, state, 1, 1 << WIDTHS)) {
         return FASTER; /* whatever the arguments are */
     }

@@ -40,7 +40,7 @@ static inline bool assign(const ShortcutObject *self, PyObject *const *given, Py
 
 /* Return a borrowed reference to the engine of an mpi4py communicator, or NULL. */
 static inline PyObject *engine_of(const ShortcutObject *self, PyObject *comm) {
-    PyObject *engine = by_handle(&self->handles, self->engines, comm);
+    PyObject *engine = by_communicator(&self->handles, self->engines, comm);
     return engine && Py_IS_TYPE(engine, &EngineType) ? engine : NULL;
 }
 

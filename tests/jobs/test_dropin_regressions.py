@@ -43,6 +43,35 @@ late = Late()
     check(program, *(() if is_own else ALWAYS))
 
 
+@pytest.mark.parametrize("is_own", [True, False], ids=["hpcdist", "drop-in"])
+def test_handle_that_is_reused_at_shutdown_inherits_no_state(is_own):
+    """The communicators alternate between both ranks and one, so inherited state gives a wrong sum or a hang."""
+    program = f"""
+from hpcdist import allreduce
+def used(comm):
+    for _ in range(2):
+        x = np.ones(3)
+        {"allreduce(comm, x)" if is_own else "comm.Allreduce(MPI.IN_PLACE, x)"}
+        assert x[0] == comm.size
+    return comm
+class Late:
+    def __del__(self):
+        assert sys.is_finalizing()
+        reused = 0
+        for color in (world.rank, 0) * 2:
+            handles = [comm.handle for comm in self.comms]
+            for comm in self.comms:
+                comm.Free()
+            self.comms = [world.Split(color) for _ in handles]
+            reused += sum(used(comm).handle in handles for comm in self.comms)
+        assert world.allreduce(reused)
+        os.write(1, b"right")
+late = Late()
+late.comms = [used(world.Dup()) for _ in range(8)]
+"""
+    check(program, *(() if is_own else ALWAYS))
+
+
 def test_logical_reduce_takes_read_only_input_on_other_ranks_than_the_root():
     program = """
 import hpcdist

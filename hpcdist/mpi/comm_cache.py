@@ -1,0 +1,45 @@
+"""Per-communicator state that is found by handle, which is faster than an MPI attribute and possible from C."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING, TypeVar
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+T = TypeVar("T")
+
+
+class CommCache(dict[int, T]):
+    """Values by communicator handle. An attribute's destructor drops each value when its communicator is freed.
+
+    mpi4py runs no destructors while Python shuts down, and MPI reuses handles. A lookup then also checks that the
+    communicator has the attribute. The methods use no module globals, which may be gone by that time.
+    """
+
+    def __init__(self, on_free: Callable[[T], object] | None = None) -> None:
+        """`on_free` is called with each dropped value. MPI need not be initialized yet."""
+        self._on_free, self._is_finalizing = on_free, sys.is_finalizing
+        self._keyvals: list[int] = []  # threads may each create one, and all use the first
+
+    def lookup(self, comm: MPI.Comm) -> T | None:
+        """Return the value of a communicator, or None. `by_communicator` in `kernels/engine/module.h` repeats this."""
+        handle = comm.handle
+        if self._is_finalizing() and handle in self and comm.Get_attr(self._keyvals[0]) is None:
+            self._drop(comm, self._keyvals[0], handle)
+        return self.get(handle)
+
+    def store(self, comm: MPI.Comm, value: T) -> T:
+        """Set the value of a communicator, and return the value."""
+        if not self._keyvals:
+            self._keyvals.append(comm.Create_keyval(delete_fn=self._drop))
+        if self.lookup(comm) is None:
+            comm.Set_attr(self._keyvals[0], comm.handle)
+        self[comm.handle] = value
+        return value
+
+    def _drop(self, _comm: MPI.Comm, _keyval: int, handle: int) -> None:
+        if (value := self.pop(handle, None)) is not None and self._on_free:
+            self._on_free(value)
