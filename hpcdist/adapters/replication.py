@@ -60,7 +60,7 @@ class _Blank:
 def broadcast_optimizer(engine: Engine, optimizer: torch.optim.Optimizer) -> None:
     """Give all ranks the optimizer state and settings of rank 0, if any rank has a state. Collective."""
     comm, groups = engine.link.comm, optimizer.param_groups
-    if not comm.allreduce(any(optimizer.state.values()), MPI.LOR):
+    if not any(comm.allgather(any(optimizer.state.values()))):
         return
     agree_on(comm, {"the sizes of the optimizer's parameter groups": [len(group["params"]) for group in groups]})
     parameters = [each for group in groups for each in group["params"]]

@@ -216,7 +216,8 @@ class Trainer(TrainingState):
         with self._span(FORWARD) if self.strategy.holds_all else nullcontext():  # a pipeline times its own passes
             tally = self.strategy.train(buffers, self._micro_batches(batch), scale)
         if (held_back := self._held_back) is not None:
-            self._held_back, self._factor = None, 1 / ((sum(self.comm.allgather(tally.weight)) or 1) * scale)
+            weight = calls.allreduce(self.comm, np.array([float(tally.weight)])).item()
+            self._held_back, self._factor = None, 1 / ((weight or 1) * scale)
             for name in held_back:
                 self._ready(name)
         return tally
