@@ -7,15 +7,11 @@ from __future__ import annotations
 
 import argparse
 import os
-import re
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 
 from hpcdist.dropin import startup
 from hpcdist.dropin.program import run
-
-IMPORTS_TORCH = re.compile(rb"\b(?:import|from)\s+(?:[\w.]+\s*,\s*)*torch\b")
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -56,15 +52,8 @@ def main(arguments: Sequence[str]) -> None:
         parser.error(f"the script {program[0]} does not exist")
     startup.turn_on(options.always, options.report, options.reproducible)
     startup.redirect_torch()
-    if IMPORTS_TORCH.search(_source(program)):  # it may read the variables before that import
-        startup.set_torch_variables()
+    startup.set_torch_variables()  # a program may read them before it imports PyTorch
     run(program)
-
-
-def _source(program: Sequence[str]) -> bytes:
-    if program[0] == "-c":
-        return os.fsencode(program[1])
-    return Path(program[0]).read_bytes() if os.path.isfile(program[0]) else b""
 
 
 if __name__ == "__main__":
