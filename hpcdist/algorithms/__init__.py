@@ -7,6 +7,7 @@ with `from hpcdist.algorithms.ring import scatter_reduce`.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TypeVar
@@ -82,6 +83,8 @@ SHARED = "shared"  # all-reduce through shared memory
 ONE_KERNEL = "one_kernel"  # the all-reduce "shared" on the GPUs of a node, in a kernel that synchronizes them itself
 REPRODUCIBLE = _reproducible.REPRODUCIBLE  # reductions whose bits depend only on the ranks' values
 MULTI_NIC = MULTI_RING, MULTI_TREE, PIPELINED = "multi_ring", "multi_tree", "pipelined"  # for nodes with several NICs
+# Built-in names that a release left free, so that existing programs may register their own algorithms under them.
+REPLACEABLE = (*MULTI_NIC, ONE_KERNEL, REPRODUCIBLE, "mpi")
 
 is_reproducible = _reproducible.is_reproducible
 settled = _custom.settled
@@ -216,7 +219,8 @@ def register(name: str, function: _custom.ScheduleFactory) -> None:
     Every rank must register the same algorithm. Its schedules are verified before they run.
 
     Args:
-        name: A Python identifier that is not the name of a built-in algorithm.
+        name: A Python identifier that is not the name of a built-in algorithm. A name in `REPLACEABLE` is accepted
+            with a warning, and then means `function` in every all-reduce of this process.
         function: Returns a `Schedule`. It is called as `function(size)`, or as `function(size, topology)` if it has two
             parameters, where `topology` is the node of each rank.
 
@@ -224,9 +228,15 @@ def register(name: str, function: _custom.ScheduleFactory) -> None:
         ValueError: If `name` is not an identifier or is the name of a built-in algorithm.
         TypeError: If `function` is not callable.
     """
-    if name in (*ALLREDUCE, *_OTHERS, TWO_SHOT, SPARING, SHADOWED, SHARED, ONE_KERNEL, REPRODUCIBLE, "auto", "mpi"):
+    if name in (*ALLREDUCE, *_OTHERS, TWO_SHOT, SPARING, SHADOWED, SHARED, "auto"):
         raise ValueError(f"{name} is a built-in algorithm; register yours under another name")
     _custom.add(name, function)
+    if name in REPLACEABLE:
+        warnings.warn(
+            f"your algorithm replaces the built-in all-reduce {name!r} in this process; register it under another "
+            "name to use both",
+            stacklevel=2,
+        )
 
 
 def reduce_scatter(name: str, size: int) -> Schedule:

@@ -144,15 +144,14 @@ def simulate(
     model, given = others["model"], GivenOptions()
     if (kind is None) == (model is None):
         raise ValueError("give either --collective, or --model for a training step")
-    if traces and (model is not None or IN_NETWORK in names or groups > 1 or calls > 1):
-        raise ValueError(
-            "--chakra needs a --collective and an algorithm other than in_network, without --groups and --calls"
-        )
+    if traces and (model is not None or IN_NETWORK in names):
+        raise ValueError("--chakra needs a --collective and an algorithm other than in_network")
     if (protocol or channels) and library != NCCL:
         raise ValueError("--protocol and --channels need --library nccl")
-    searches = others["search"]
+    searches = others["search"] and model is not None
     if model is not None:
-        given.refuse(["library", "names", "nbytes", "calls", "groups", "trees"], "applies only to a --collective")
+        given.refuse(["library"], "applies only to a --collective")
+        unused = dict.fromkeys(["names", "nbytes", "calls", "groups", "trees"], "without --collective")
         if searches:
             place = with_default_topology(place)
             figures = search_layouts(StepOptions(**others), ranks, place, given)
@@ -162,9 +161,11 @@ def simulate(
     elif ranks is None:
         raise ValueError("--collective needs the number of ranks, -n")
     else:
-        given.refuse(others, "applies only to a training step, with --model")
+        unused = dict.fromkeys(others, "without --model")
         if IN_NETWORK not in names:
-            given.refuse(["trees"], f"needs --algorithm {IN_NETWORK}")
+            unused["trees"] = f"without --algorithm {IN_NETWORK}"
+        if traces and (groups > 1 or calls > 1):
+            unused |= dict.fromkeys(["groups", "calls"], "on the --chakra traces, which hold one call of all ranks")
         asked = CollectiveRequest(str(kind), ranks, nbytes, calls, groups, trees)
         title = f"{kind} of {format_bytes(nbytes)} on {ranks} ranks"
         if library:
@@ -173,8 +174,9 @@ def simulate(
             figures = [_of_library(library, asked, nccl.Forced(names, protocol or "", channels or 0), place)]
         else:
             figures = _report(_schedules(asked, names, place, timeline, traces), timeline, "schedule")
-        if warnings := given.without_effect(cluster_reasons(place, place.of(ranks)) | collective_reasons(asked.kind)):
-            figures = [each | {"warnings": warnings} for each in figures]
+        unused |= cluster_reasons(place, place.of(ranks)) | collective_reasons(asked.kind)
+    if warnings := given.without_effect(unused):
+        figures = [result | {"warnings": [*result.get("warnings", ()), *warnings]} for result in figures]
     for warning in figures[0].get("warnings", ()):
         click.echo(f"Warning: {warning}", err=True)
     text = json.dumps(figures if searches or len(figures) > 1 else figures[0], indent=1)

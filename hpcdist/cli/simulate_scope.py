@@ -1,6 +1,6 @@
 """Decide which options of `hpcdist simulate` apply to a request, so that none is silently ignored.
 
-An option of another kind of simulation is an error. One that only has nothing to act on gives a warning.
+An option that contradicts the request is an error. One that has nothing to act on gives a warning.
 """
 
 from __future__ import annotations

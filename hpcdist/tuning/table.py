@@ -303,6 +303,7 @@ def parse_model(fields: Any, where: str) -> cost.Model:
 
 def _upgraded(rules: tuple[Rule, ...], path: str) -> tuple[Rule, ...]:
     """Return the rules of a format 1 table, which are all-reduce rules, and in which "mpi" is not the MPI library."""
+    rules = tuple(msgspec.structs.replace(rule, choose=tuple(map(_as_registered, rule.choose))) for rule in rules)
     for number, rule in enumerate(rules):
         if rule.collective != ALLREDUCE or any(bracket.algorithm == LIBRARY for bracket in rule.choose):
             raise ValueError(
@@ -310,6 +311,13 @@ def _upgraded(rules: tuple[Rule, ...], path: str) -> tuple[Rule, ...]:
                 f"hpcdist_selection {FORMAT}; found 1"
             )
     return rules
+
+
+def _as_registered(bracket: Bracket) -> Bracket:
+    """Mark an algorithm as the user's, by an empty digest, if it is registered under a name that is now built in."""
+    if bracket.algorithm in algorithms.REPLACEABLE and custom.is_defined(bracket.algorithm):
+        return msgspec.structs.replace(bracket, algorithm=f"{bracket.algorithm}@")
+    return bracket
 
 
 def _located(rule: Rule, directory: Path) -> Rule:

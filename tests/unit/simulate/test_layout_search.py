@@ -118,13 +118,6 @@ def test_a_layout_within_the_margin_gets_a_warning():
         (f"{STEP} -n 8 --global-batch 16", "needs --micro-batches 2, got 1"),
         (f"{STEP} --tp 128", "the number of heads (64) must be divisible by --tp"),
         (f"{STEP} --dp 8 --straggler 3=0.5", "there is no rank 3"),
-        *(
-            (f"{STEP} {each} 2", f"{each} applies only to a --collective")
-            for each in ("--nbytes", "--calls", "--trees")
-        ),
-        (f"{STEP} --algorithm ring", "--algorithm applies only to a --collective"),
-        (f"{RING} --trees 2", "--trees needs --algorithm in_network"),
-        (f"{RING} --groups 2 --chakra out", "without --groups"),
     ],
 )
 def test_a_request_that_cannot_be_honoured_is_refused(arguments, error):
@@ -133,13 +126,13 @@ def test_a_request_that_cannot_be_honoured_is_refused(arguments, error):
     assert error in " ".join(done.output.split())
 
 
-def test_a_collective_refuses_every_option_of_a_training_step():
+def test_a_collective_warns_about_every_option_of_a_training_step():
     for option in simulate.params:
         if option.name in StepOptions.__dataclass_fields__ and option.name != "model":
             value = {"recompute": "full", "margin": "0.5"}.get(option.name, "" if option.is_flag else "1")
-            assert (
-                f"{option.opts[0]} applies only to a training step" in invoke(f"{RING} {option.opts[0]} {value}").output
-            )
+            done = invoke(f"{RING} {option.opts[0]} {value}")
+            assert done.exit_code == 0
+            assert f"{option.opts[0]} has no effect without --model" in done.stderr
 
 
 @pytest.mark.parametrize(
@@ -149,6 +142,8 @@ def test_a_collective_refuses_every_option_of_a_training_step():
         *((STEP, each) for each in ("--seed 1", "--routing ecmp", "--background 0.5", "--slow-link 0=0.5")),
         (f"{STEP} --fsdp 2", "--shard-optimizer"),
         (f"{STEP} --fsdp 2", "--no-overlap"),
+        *((STEP, option) for option in ("--nbytes 2", "--calls 2", "--groups 2", "--trees 2", "--algorithm ring")),
+        (RING, "--trees 2"),
         (SEARCH, "--skew 1"),
         (RING, "--background 0.5"),
         ("--collective alltoall -n 4", "--gamma 1"),
