@@ -17,6 +17,7 @@ from types import FrameType
 import click
 
 from hpcdist import errors
+from hpcdist.compat.formats import NewerFormatError
 from hpcdist.mpi.restarts import record
 from hpcdist.mpi.restarts.agent import Status
 from hpcdist.mpi.restarts.hosts import Hosts
@@ -63,6 +64,8 @@ class Supervisor:
             self.record = Record(settings.record, settings.job)
         except OSError as error:
             raise click.ClickException(f"--record: cannot write {settings.record}: {error.strerror}") from None
+        except NewerFormatError as error:
+            raise click.ClickException(f"--record: {error}, or name another file") from None
         self.hosts = Hosts(place, self._environment[AGENT], settings.host_timeout)
 
     def receive(self, number: int, frame: FrameType | None) -> None:

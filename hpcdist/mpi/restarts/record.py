@@ -10,6 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from hpcdist.compat.formats import NewerFormatError, refuse_newer
 from hpcdist.util import atomic_files
 
 logger = logging.getLogger(__name__)
@@ -62,6 +63,7 @@ class Record:
 
     Raises:
         OSError: If the file cannot be written.
+        NewerFormatError: If a later release wrote the file.
     """
 
     def __init__(self, path: Path, job: str) -> None:
@@ -114,6 +116,9 @@ class Record:
 def _earlier(path: Path, job: str) -> list[Attempt]:
     try:
         stored = json.loads(path.read_text(encoding="utf-8"))
+        refuse_newer(stored["format"], FORMAT, str(path))
         return [Attempt(**fields) for fields in stored["attempts"]] if job and stored["job"] == job else []
+    except NewerFormatError:
+        raise
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         return []

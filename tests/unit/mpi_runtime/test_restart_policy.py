@@ -83,3 +83,11 @@ def test_goodput_counts_only_the_steps_that_were_kept_and_a_requeued_job_continu
     assert [each.steps_lost for each in again.attempts] == [10, None, 45, None]
     assert again.attempts[-1].cause == REQUEUED
     assert Record(record.path, "8").attempts == []
+
+
+def test_record_of_a_newer_format_is_not_overwritten(tmp_path):
+    path = tmp_path / "attempts.json"
+    path.write_text('{"format": 99}')
+    with pytest.raises(ValueError, match="from a newer hpcdist"):
+        Record(path, "7")
+    assert path.read_text() == '{"format": 99}'
