@@ -11,6 +11,7 @@ import json
 import math
 from base64 import b64decode, b64encode
 from collections import OrderedDict
+from collections.abc import Mapping
 from importlib import import_module
 from typing import Any
 
@@ -59,6 +60,22 @@ def encode(value: Any) -> Any:
     if (kind.__module__, kind.__name__) == ("torch", "Size"):
         return {"Size": [*value]}
     raise _unsupported(f"a value of type {kind.__name__}")
+
+
+def encode_supported(state: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Return the encoded form of the values in `state` that `encode` supports, and a warning for each other one."""
+    encoded = {}
+    warnings = []
+    for key, value in state.items():
+        try:
+            encoded[key] = encode(value)
+        except (ValueError, RecursionError) as error:
+            reason = error if isinstance(error, ValueError) else _unsupported("a container that holds itself")
+            warnings.append(
+                f"warning: {key} is neither saved nor copied between ranks, so a resumed run starts with its initial "
+                f"value: {reason}"
+            )
+    return encoded, warnings
 
 
 def decode(encoded: Any) -> Any:

@@ -9,7 +9,7 @@ import numpy as np
 from mpi4py import MPI
 from xxhash import xxh3_64_intdigest
 
-from hpcdist.checkpoint.extra_state import decode, encode
+from hpcdist.checkpoint.extra_state import decode, encode_supported
 from hpcdist.checkpoint.host import in_host
 from hpcdist.collectives import calls
 from hpcdist.errors import AgreedError
@@ -43,6 +43,7 @@ class Replicas:
         self._has_warned = self.may_differ = False
         self._is_first = True
         self.warnings: list[str] = []
+        self._reported: set[str] = set()
 
     def _held(self) -> Arrays:
         model, untrained = self._model, self._strategy.untrained
@@ -85,11 +86,19 @@ class Replicas:
             joined = calls.bcast(strategy.replicas, np.concatenate(parts), source)
             for each, values in zip(buffers, np.split(joined, np.cumsum([*map(len, parts)])[:-1]), strict=True):
                 each[...] = values.view(each.dtype).reshape(each.shape)
-        if self._has_extra_state and strategy.comm.size > 1:
-            own = {key: encode(each) for key, each in self._model.extra_state().items()}
+        if self._has_extra_state:
+            own = self._encoded_extra_state()
             sent = {key: each for key, each in own.items() if key in held and strategy.replicas.rank == source}
             found = {key: each for part in strategy.comm.allgather(sent) for key, each in part.items()}
-            self._model.load_extra_state({key: decode(each) for key, each in found.items() if each != own[key]})
+            changed = {key: value for key, value in found.items() if key in own and value != own[key]}
+            self._model.load_extra_state({key: decode(value) for key, value in changed.items()})
+
+    def _encoded_extra_state(self) -> dict[str, Any]:
+        """Return the extra state that can be saved, and warn once about each value that cannot."""
+        encoded, warnings = encode_supported(self._model.extra_state())
+        self.warnings += [warning for warning in warnings if warning not in self._reported]
+        self._reported.update(warnings)
+        return encoded
 
     def _merge_parameters(self) -> None:
         held, changes = self._held(), dict[str, Any]()

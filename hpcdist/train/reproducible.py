@@ -8,7 +8,6 @@ subtree of that order, and the all-reduce adds the subtrees. An idle rank contri
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Iterable
 from functools import reduce
 from typing import Any
@@ -16,6 +15,7 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
+from hpcdist.checkpoint.extra_state import decode, encode_supported
 from hpcdist.data.dataset import Dataset
 from hpcdist.models.model import Model, Tally, ignore_name, views
 from hpcdist.train.batches import MicroBatches, share
@@ -119,7 +119,7 @@ class ReproducibleDataParallel(DataParallel):
         model, last, sums, tallies = self.model, len(self._numbers) - 1, self._sums, list[Tally]()
         sums += [np.empty_like(gradient) for _ in range(last.bit_length() - len(sums))]
         arrays = {name: each.copy() for name, each in model.buffers.items()} if last else {}
-        extra = copy.deepcopy(model.extra_state()) if last else {}
+        extra = encode_supported(model.extra_state())[0] if last else {}
         own, *earlier = (views(each, model.shapes) for each in (gradient, *sums[: last.bit_count()]))
 
         def finish(name: str) -> None:
@@ -131,7 +131,7 @@ class ReproducibleDataParallel(DataParallel):
             if number:
                 for name, each in model.buffers.items():
                     each[...] = arrays[name]
-                model.load_extra_state(copy.deepcopy(extra))
+                model.load_extra_state({key: decode(value) for key, value in extra.items()})
             out, done = (gradient, finish) if number == last else (sums[len(tallies)], ignore_name)
             found = model.loss_and_gradient(parameters, aligned(x), aligned(y), out, need=need, ready=done, scale=scale)
             tallies.append(Tally(*map(float, Tally.of(found, len(x)))))

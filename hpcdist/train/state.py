@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from hpcdist.checkpoint.extra_state import EXTRA_STATE, decode, encode
+from hpcdist.checkpoint.extra_state import EXTRA_STATE, decode, encode_supported
 from hpcdist.checkpoint.layout import STATE_DICT
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.gradients import codec_state
@@ -51,15 +51,11 @@ def untrained_arrays(model: Model) -> dict[str, np.ndarray]:
 
 
 def model_metadata(model: Model) -> dict[str, Any]:
-    """Return the checkpoint metadata from which `hpcdist checkpoint export` rebuilds a PyTorch state dict.
-
-    Raises:
-        ValueError: The model's extra state has a type that cannot be stored.
-    """
+    """Return the checkpoint metadata from which `hpcdist checkpoint export` rebuilds a PyTorch state dict."""
     names = {
         key: f"{PARAMETERS if name in model.shapes else BUFFERS}{name}" for key, name in model.state_dict_names.items()
     }
-    extra = {key: encode(each) for key, each in model.extra_state().items()}
+    extra, _ = encode_supported(model.extra_state())
     return {key: each for key, each in {STATE_DICT: names, EXTRA_STATE: extra}.items() if each}
 
 

@@ -9,7 +9,7 @@ from mpi4py import MPI
 from safetensors.torch import load_file
 from torch.nn import functional
 from train_folders import *  # noqa: F403
-from training import alone, close, losses, own_code, train
+from training import alone, close, losses, own_code, summary, train
 
 from hpcdist.cli.main import main
 from hpcdist.errors import AgreedError
@@ -20,9 +20,20 @@ pytestmark = pytest.mark.mpi
 
 COMM = MPI.COMM_WORLD
 CODE = """
+import threading
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
+
+class Locked(nn.Sequential):
+    def get_extra_state(self):
+        return {"lock": threading.Lock()}  # it can be neither pickled nor copied
+
+    def set_extra_state(self, state):
+        raise AssertionError("nothing was stored")
+
+def locked():
+    return Locked(nn.Flatten(), nn.Linear(36, 3))
 
 def data():
     x = torch.randn(700, 1, 6, 6, generator=torch.Generator().manual_seed(0))
@@ -134,3 +145,11 @@ def test_reproducible_training_refuses_a_model_that_writes_to_a_parameter(shared
 def test_lazy_module_is_refused(shared, own):
     with pytest.raises(AgreedError, match="weight is not initialized"):
         train(shared, **own("lazy"))
+
+
+@pytest.mark.parametrize("reproducible", [False, True])
+def test_extra_state_that_cannot_be_saved_gives_one_warning(shared, own, reproducible):
+    for epochs in (1, 2):
+        train(shared, epochs=epochs, resume="auto", reproducible=reproducible, **own("locked"))
+    assert summary(shared)["resumed_from"] == 6
+    assert sum("_extra_state is neither saved" in note for note in summary(shared)["notes"]) == 1

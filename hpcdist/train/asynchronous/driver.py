@@ -19,6 +19,7 @@ from hpcdist.asynchrony.server import Server
 from hpcdist.asynchrony.worker_pool import WorkerPool
 from hpcdist.checkpoint import Fence
 from hpcdist.checkpoint import read as read_checkpoint
+from hpcdist.checkpoint.extra_state import encode_supported
 from hpcdist.checkpoint.writer import claim
 from hpcdist.data.dataset import Dataset, as_note
 from hpcdist.errors import AgreedError, ArgumentError
@@ -277,6 +278,7 @@ def _describe(factory: RoleFactory, start: Start, console: Console, threads: int
     notes = [*start.notes, *factory.data.notes, *factory.model.notes, *setting_warnings(config, steps, count)]
     if factory.model.extra_state():
         notes.append("warning: the workers' extra state is not merged, so checkpoints hold the module's initial one")
+        notes += encode_supported(factory.model.extra_state())[1]
     notes.append(
         f"{servers} {'serves' if cast.servers == 1 else 'serve'} the parameters, and a server failure ends the run; "
         + ("worker failures are tolerated" if survives() else "use hpcdist run --survive to tolerate worker failures")
