@@ -167,6 +167,7 @@ class Dataset:
         self.scaling: Scaling | None = None
         self._class_of: np.ndarray | None = None
         self._column_order: list[int] | None = None
+        self._conversion: tuple[np.ndarray, np.ndarray] | None = None
         self._file = open_file(path)
         try:
             self._open()
@@ -385,11 +386,21 @@ class Dataset:
         x, y = (np.empty((len(rows), *array.shape[1:]), array.dtype) for array in self._arrays[split])
         if len(rows):
             x[order], y[order] = (array[rows] for array in self._arrays[split])
-        if self._column_order is not None:
-            x = x[:, self._column_order]
+        x = self.in_column_order(x)
+        if self._conversion is not None:
+            factor, shift = self._conversion
+            x = (x * factor + shift).astype(np.float32)
         if self.is_regression:
             y = self.target_scaling.apply(y) if self.target_scaling else y.astype(np.float32)
         return self.scaling.apply(x) if self.scaling else x, y if self._class_of is None else self._class_of[y]
+
+    def in_column_order(self, values: np.ndarray) -> np.ndarray:
+        """Return `values` [..., features of the file] in the order that `use_columns` has set."""
+        return values if self._column_order is None else values[..., self._column_order]
+
+    def convert_features(self, factor: np.ndarray, shift: np.ndarray) -> None:
+        """Make `read` replace the features by `x * factor + shift`, computed in float64, before it scales them."""
+        self._conversion = factor, shift
 
     def use_columns(self, names: Sequence[str]) -> bool:
         """Make `read` return the features in the order of the column `names`, ignoring case.
@@ -405,14 +416,15 @@ class Dataset:
         self._column_order = [place[name] for name in wanted]
         return True
 
-    def use_classes(self, names: Sequence[str]) -> None:
+    def use_classes(self, names: Sequence[str], splits: Sequence[str] = ("test",)) -> None:
         """Number the labels that `read` returns as in another data set, whose classes have these `names`.
 
         Raises:
-            DataError: The test set has a label that is not among `names`.
+            DataError: One of `splits` has a label that is not among `names`.
         """
         number, own = {name: place for place, name in enumerate(names)}, self.names or [*map(str, range(self.classes))]
-        if unknown := [own[each] for each in np.unique(self.labels("test")) if own[each] not in number]:
+        present = np.unique(np.concatenate([np.unique(self.labels(split)) for split in splits]))
+        if unknown := [own[label] for label in present if own[label] not in number]:
             raise DataError(
                 f"the label {unknown[0]!r} is not one of the model's classes; {suggestion(unknown[0], names)}"
             )

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import h5py
+import msgspec
 import numpy as np
 import xxhash
 
@@ -27,6 +28,7 @@ from hpcdist.data.dataset import (
     check_size,
 )
 from hpcdist.data.encoding import Encoding
+from hpcdist.data.labels import Task
 from hpcdist.data.source import ALL, SEED, TEST, Source, Stream, blocks_of, split, unsplit
 from hpcdist.data.table_options import TableOptions
 from hpcdist.util import text_files
@@ -34,7 +36,7 @@ from hpcdist.util.atomic_files import replacing
 from hpcdist.util.caches import cached_file, user_cache
 from hpcdist.util.sizes import format_bytes
 
-VERSION = 3  # in the names of cached files; increase it whenever the same source would be imported differently
+VERSION = 4  # in the names of cached files; increase it whenever the same source would be imported differently
 BLOCK = 16 << 20  # bytes that are hashed at a time
 HDF5_SUFFIXES = (".h5", ".hdf5", ".hdf")
 # Formats that users are likely to try, by their first bytes.
@@ -173,7 +175,9 @@ def needs_import(path: Path) -> bool:
     return path.exists() and text_files.suffix_of(path) not in HDF5_SUFFIXES and not h5py.is_hdf5(path)
 
 
-def cached(path: Path, literal: bool = False, label: str | None = None, plain: bool = False) -> Path:
+def cached(
+    path: Path, literal: bool = False, label: str | None = None, plain: bool = False, task: Task | None = None
+) -> Path:
     """Import a data file or folder into the user's cache directory, and return the path of the HDF5 data set.
 
     An earlier import of the same content with the same options is reused.
@@ -183,18 +187,32 @@ def cached(path: Path, literal: bool = False, label: str | None = None, plain: b
         literal: Whether to use all columns of a table, with the last as the label, instead of detecting their roles.
         label: Name or number of a table's label column.
         plain: Whether to read a table for a checkpoint that has no stored encoding; see `TableOptions`.
+        task: Whether the labels are classes or real-valued targets. By default that is detected.
 
     Raises:
         OSError: The source cannot be read, or the cache cannot be written.
         ValueError: The source holds no usable samples and labels.
     """
     options = TableOptions(label=label, literal=literal, plain=plain) if is_table(path) else DETECTED
-    made = _cache_file(path, (options.label, options.literal, options.plain))
+    options = replace(options, task=task)
+    made = _cache_file(path, (options.label, options.literal, options.plain, task))
 
     def convert(target: Path) -> None:
         store(target, split(read(path, options=options, scratch=nearest_folder(target)), path, TEST, SEED))
 
     return cached_file(made, convert)
+
+
+def cached_for_training(path: Path, encoding: Encoding) -> Path:
+    """Import a table into the cache with the `encoding` and the test fraction of a model's first training table."""
+
+    def convert(target: Path) -> None:
+        source = read(path, options=TableOptions(trained=encoding), scratch=nearest_folder(target))
+        drawn = msgspec.structs.replace(encoding.split, rows=source.parts[ALL][0].shape[0])
+        source = replace(source, encoding=msgspec.structs.replace(encoding, split=drawn))
+        store(target, split(source, path, drawn.test, drawn.seed))
+
+    return cached_file(_cache_file(path, encoding), convert)
 
 
 def cached_for_evaluation(path: Path, encoding: Encoding, digest: str) -> Path:

@@ -16,7 +16,9 @@ CLASSIFICATION: Final = "classification"
 REGRESSION: Final = "regression"
 FEW = 20  # this many different numbers or texts may always be classes or categories
 LARGEST = 2**63  # integer labels must be smaller in magnitude
+LEAST_ROWS = 5  # per label, on average, for many different integers to be classes
 SHOWN = 5  # labels that a note quotes
+EVENLY_FILLED = "holds classes, because its many different integers are about equally frequent (--task)"
 
 
 def is_class_number(values: NDArray) -> NDArray[np.bool_]:
@@ -54,7 +56,7 @@ def warnings(what: str, classes: NDArray, names: list[str], fix: str) -> Iterato
     count, samples = int(classes.max()) + 1, len(classes)
     numbers = [name for name in names if name.lstrip("-").isdecimal()]
     with_gaps = bool(names) and len(numbers) == count and int(names[-1]) - int(names[0]) >= count
-    if is_quantity(count, samples, with_gaps):
+    if is_quantity(count, samples, with_gaps) and not are_evenly_filled(rows_per_class(classes)):
         yield (
             f"warning: {what} has {count} different values in {samples} samples, so it looks like a quantity or an "
             f"identifier, but each value is a class; {fix}"
@@ -68,7 +70,23 @@ def warnings(what: str, classes: NDArray, names: list[str], fix: str) -> Iterato
 
 def is_quantity(count: int, samples: int, with_gaps: bool) -> bool:
     """Return whether `count` different labels are too many to be the classes of `samples` samples."""
-    return count > max(3, samples / 2) or (count > FEW and samples < 5 * count) or (count > 50 and with_gaps)
+    return count > max(3, samples / 2) or (count > FEW and samples < LEAST_ROWS * count) or (count > 50 and with_gaps)
+
+
+def rows_per_class(classes: NDArray) -> NDArray[np.int64]:
+    """Count the samples of each class, without the copy of all labels as int64 that `np.bincount` makes."""
+    rows = np.zeros(int(classes.max()) + 1, np.int64)
+    np.add.at(rows, classes, 1)
+    return rows
+
+
+def are_evenly_filled(rows: NDArray) -> bool:
+    """Return whether labels with these numbers of `rows` are about equally frequent, unlike the values of a quantity.
+
+    Drawing the rows at random gives a variance equal to the mean. The classes' shares may also vary by a quarter.
+    """
+    mean = rows.mean()
+    return bool(mean >= LEAST_ROWS and rows.var() <= 1.5 * mean + (mean / 4) ** 2)
 
 
 def look_alikes(names: Sequence[str]) -> list[str]:

@@ -25,6 +25,7 @@ MAX_LABELS = 1_000_000  # different classes in a table
 MANY_INTEGERS = 200  # different labels in the first rows from which a column is read as numbers, not as texts
 EXACT = 2**53  # float64 holds all integers below this
 CLASS_NAME = re.compile(r".*(class|label|category|id)e?s?", re.IGNORECASE)
+LIKE_A_QUANTITY = "because its many different integers look like a quantity"
 
 Labelled = tuple[NDArray | Stream, list[str], list[str]]  # the labels, the names of the classes, and notes
 
@@ -108,11 +109,8 @@ class LabelReader:
             raise DataError(f"{self._layout.path}: {self._what} has labels of over 15 digits; give --task")
         names = labels.classes_of(distinct.astype(np.int64))[1]
         kind = np.min_scalar_type(len(distinct))
-        return (
-            np.concatenate([np.searchsorted(distinct, each).astype(kind) for each in self._spool.blocks()]),
-            names,
-            [],
-        )
+        y = np.concatenate([np.searchsorted(distinct, block).astype(kind) for block in self._spool.blocks()])
+        return self._classes_unless_quantity(y, names, distinct, None)
 
     def _from_texts(self) -> Labelled:
         texts = list(self._codes)
@@ -134,24 +132,40 @@ class LabelReader:
             values = np.array(texts if self._options.literal else [_normalised(text) for text in texts], object)
         classes, names = labels.classes_of(values)
         classes = classes.astype(np.min_scalar_type(len(classes)))
-        return np.concatenate([classes[each.astype(np.intp)] for each in self._spool.blocks()]), names, []
+        y = np.concatenate([classes[block.astype(np.intp)] for block in self._spool.blocks()])
+        return self._classes_unless_quantity(y, names, np.unique(numbers), numbers) if are_numbers else (y, names, [])
 
     def _why_regression(self, distinct: NDArray) -> str:
-        """Return why labels with these sorted values are a real-valued target, or "" if they are classes."""
+        """Return why labels with these sorted values are a real-valued target, or "" if they may be classes."""
         if self._options.task:
             return "as requested" if self._options.task == REGRESSION else ""
         if (distinct % 1).any():
             return "because it has fractions"
-        count, name = len(distinct), self._layout.header[self._layout.label] if self._layout.header else ""
-        has_gaps = distinct[-1] - distinct[0] >= count
-        may_be = (
-            count > labels.FEW
-            and has_gaps
-            and not (self._options.plain or self._options.literal or CLASS_NAME.fullmatch(name))
-        )
-        if count > MAX_LABELS or (may_be and labels.is_quantity(count, self._spool.rows, has_gaps)):
-            return "because its many different integers look like a quantity"
+        is_huge = np.abs(distinct).max() >= EXACT
+        is_sparse = self._spool.rows < labels.LEAST_ROWS * len(distinct)
+        if len(distinct) > MAX_LABELS or ((is_huge or is_sparse) and self._may_be_quantity(distinct)):
+            return LIKE_A_QUANTITY
         return ""
+
+    def _may_be_quantity(self, distinct: NDArray) -> bool:
+        options = self._options
+        if options.task or options.plain or options.literal:
+            return False
+        if CLASS_NAME.fullmatch(self._layout.name(self._layout.label)):
+            return False
+        count = len(distinct)
+        has_gaps = distinct[-1] - distinct[0] >= count
+        return count > labels.FEW and has_gaps and labels.is_quantity(count, self._spool.rows, has_gaps)
+
+    def _classes_unless_quantity(
+        self, y: NDArray, names: list[str], distinct: NDArray, value_of_code: NDArray | None
+    ) -> Labelled:
+        """Return the classes `y` of integer labels, or their values if their frequencies are those of a quantity."""
+        if not self._may_be_quantity(distinct):
+            return y, names, []
+        if labels.are_evenly_filled(labels.rows_per_class(y)):
+            return y, names, [f"{self._what} {labels.EVENLY_FILLED}"]
+        return self._targets(value_of_code, LIKE_A_QUANTITY)
 
     def _targets(self, value_of_code: NDArray | None, reason: str) -> Labelled:
         spool = self._spool

@@ -18,7 +18,7 @@ from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError, LaunchError
 from hpcdist.schedule.ir import FAULT_MARK
 from hpcdist.train import config_file
-from hpcdist.train.config import CODE_SETTINGS, FREQUENCIES, Config, ConfigError, flag, launch_config
+from hpcdist.train.config import AUTO, CODE_SETTINGS, FREQUENCIES, Config, ConfigError, flag, launch_config
 from hpcdist.train.options import GroupedCommand, options, without_old_flags
 from hpcdist.train.signals import STOPPED, StopRequest
 from hpcdist.util.text_files import printable
@@ -66,6 +66,7 @@ def _train(
     from hpcdist.train.asynchronous import driver  # imported late: these initialize MPI, which --help must not do
     from hpcdist.train.asynchronous.startup import preset_of
     from hpcdist.train.dry_run import report_dry_run
+    from hpcdist.train.inputs import task_of_stored_config
     from hpcdist.train.setup import settings_of_all
 
     in_file = on_root(comm, lambda: _read_config(file))
@@ -77,6 +78,11 @@ def _train(
     settings = in_file | given
     agree_on(comm, settings_of_all(comm, settings))
     on_root(comm, lambda: _check_files(settings))
+    is_same_data = all(settings.get(name) == in_file.get(name) for name in ("data", "label", "task"))
+    if is_same_data and (task := on_root(comm, lambda: task_of_stored_config(in_file))) != AUTO:
+        settings["task"] = in_file["task"] = task
+        if comm.rank == 0:
+            click.echo(f"note: using --task {task}, as the release that wrote {file} did")
     if launch_config(settings).resume == "never":  # a resumed run is validated after merging the checkpoint's settings
         Config(**settings)
     preset = on_root(comm, lambda: preset_of(settings))

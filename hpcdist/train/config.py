@@ -17,6 +17,7 @@ from msgspec import Meta
 from hpcdist.algorithms import ALLREDUCE, check, names_code
 from hpcdist.asynchrony.presets import PRESETS, Rules, rules_of
 from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS
+from hpcdist.data.labels import CLASSIFICATION, REGRESSION
 from hpcdist.device import paths
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import KINDS
@@ -56,6 +57,7 @@ LAUNCH_SETTINGS = (
     "checkpoint_dir",
     "partner_dir",
     "resume",
+    "allow_changed_data",
     "device",
     "path",
     "profile",
@@ -103,6 +105,11 @@ class Config:
         "(train, test) or (train, validation, test), for example PyTorch data sets.",
     )
     label: str = setting("", "Column of the table in --data that holds the target. If not set, it is detected.")
+    task: Annotated[str, one_of((AUTO, CLASSIFICATION, REGRESSION))] = setting(
+        AUTO,
+        f"Whether the labels of the table or arrays in --data are classes ({CLASSIFICATION}) or real-valued targets "
+        f"({REGRESSION}). {AUTO} detects it.",
+    )
     collate: str = setting(
         "",
         f"Builds a batch from a list of the samples of --data FILE.py:FUNCTION: {PAD}, which pads sequences to the "
@@ -313,6 +320,11 @@ class Config:
     resume: str = setting(
         "never",
         "Checkpoint to resume from: auto (the newest intact one, if there is any), never, or the path of a checkpoint.",
+    )
+    allow_changed_data: bool = setting(
+        False,
+        "Resume although the data set's digest differs from the checkpoint's, for example because a data function "
+        "rounds differently on this processor.",
     )
 
     def __post_init__(self) -> None:

@@ -8,7 +8,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from hpcdist.checkpoint import Fence, newest
+from hpcdist.checkpoint import Checkpoint, Fence, newest
 from hpcdist.train import config_file, tensorboard
 from hpcdist.train.config import (
     AUTO,
@@ -85,17 +85,22 @@ class EarlierRun:
 
     def differences(self, settings: dict[str, Any]) -> dict[str, str]:
         """Describe each of `settings` that would make this run another one, such as "--epochs 1, not 2"."""
-        return {
-            name: f"{flag(name)} {before!r}, not {settings[name]!r}"
-            for name, before in self.lasting.items()
-            if settings.get(name, before) != before and not _is_incidental(name)
-        }
+        return differences(self.lasting, settings)
+
+    def moved_checkpoint(self) -> Checkpoint | None:
+        """Return the run's final checkpoint if another run that shares the checkpoint directory has moved it aside."""
+        folders = sorted(self.checkpoints.glob(f"{PREVIOUS}*"), key=lambda path: (len(path.name), path.name))
+        for folder in reversed(folders):
+            last = newest(folder)[0]
+            if last and not self.differences(last.metadata.get("configuration", {})):
+                return last
+        return None
 
     def move_aside(self, fence: Fence | None) -> str:
         """Move the run into a new numbered folder, unless `fence` is None, and return a note that says so."""
-        folder = next(path for number in count(1) if not (path := self.out / f"{PREVIOUS}{number}").exists())
+        folder = _next_folder(self.out)
         if fence is None:
-            return f"the finished run in {self.out} would be moved to {folder}"
+            return f"the earlier run in {self.out} would be moved to {folder}"
         with fence.held():
             (folder / CHECKPOINTS).mkdir(parents=True)
             shutil.copy2(self.out / SETTINGS, folder)
@@ -108,7 +113,50 @@ class EarlierRun:
                     (self.out / name).rename(folder / name)
             for changed in (folder / CHECKPOINTS, folder, self.out):
                 fsync(changed)
-        return f"the finished run in {self.out} was moved to {folder}"
+        return f"the earlier run in {self.out} was moved to {folder}"
+
+
+def differences(before: dict[str, Any], settings: dict[str, Any]) -> dict[str, str]:
+    """Describe each of `settings` that makes a run differ from one with the settings `before`."""
+    return {
+        name: f"{flag(name)} {value!r}, not {settings[name]!r}"
+        for name, value in before.items()
+        if settings.get(name, value) != value
+        and not _is_incidental(name)
+        and not (name == "task" and AUTO in (value, settings[name]))
+    }
+
+
+def is_final(metadata: dict[str, Any]) -> bool:
+    """Return whether a checkpoint with this metadata holds the end of a training run."""
+    return "configuration" in metadata and metadata["position"]["epoch"] >= metadata["configuration"]["epochs"]
+
+
+def is_unrequested(checkpoint: Checkpoint) -> bool:
+    """Return whether `checkpoint` exists only because every run saves its end. It must not block another run."""
+    metadata = checkpoint.metadata
+    return is_final(metadata) and not any(metadata["configuration"].get(name) for name in FREQUENCIES)
+
+
+def make_room(earlier: EarlierRun | None, directory: Path, fence: Fence | None) -> list[str]:
+    """Move `earlier` aside, and any other run's checkpoints in `directory`. Without a `fence`, only describe that."""
+    holds_others = newest(directory)[0] and not (earlier and earlier.gives_up(directory))
+    notes = [earlier.move_aside(fence)] if earlier else []
+    if holds_others:
+        folder = _next_folder(directory)
+        notes.append(f"the checkpoints of a finished run {'were' if fence else 'would be'} moved to {folder}")
+        if fence:
+            with fence.held():
+                folder.mkdir()
+                for path in sorted(directory.glob("step-*")):
+                    path.rename(folder / path.name)
+                fsync(folder)
+                fsync(directory)
+    return notes
+
+
+def _next_folder(parent: Path) -> Path:
+    return next(path for number in count(1) if not (path := parent / f"{PREVIOUS}{number}").exists())
 
 
 def _is_incidental(name: str) -> bool:

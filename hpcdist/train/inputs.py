@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from mpi4py import MPI
 from xxhash import xxh64_hexdigest
@@ -15,20 +15,22 @@ from xxhash import xxh64_hexdigest
 from hpcdist.checkpoint.layout import INPUT_SCALING, TARGET_SCALING
 from hpcdist.data import digits, importing, scaling, teacher, text
 from hpcdist.data.dataset import COLUMNS, STANDARDISED, BlockSummary, DataError, Dataset, as_note
-from hpcdist.data.encoding import Encoding
 from hpcdist.data.from_code import CodeDataset
+from hpcdist.data.labels import CLASSIFICATION, EVENLY_FILLED, REGRESSION, Task
+from hpcdist.data.matching import ENCODING, encoding_of, match_features, match_labels
 from hpcdist.data.scaling import Scaling
 from hpcdist.doctor.mounts import mount_of
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import agree_on, on_all, on_root
-from hpcdist.train.config import AUTO, MOE, Config, flag
+from hpcdist.train.config import AUTO, MOE, Config, ConfigError, flag
 from hpcdist.util import interfaces
 from hpcdist.util.text_files import printable
 from hpcdist.util.user_code import names_code
 
 BUILTIN_DATASETS = {"digits": digits, "teacher": teacher, "text": text}
-ENCODING = "encoding"  # the key of a table's encoding in a checkpoint's description of its data
 MAX_STORED_NAMES = 50_000  # class names that a checkpoint records, so that `evaluate` can match other files to them
+# A config.toml with all of these settings was written by a run, and not by hand.
+WRITTEN_BY_ALL_RELEASES = {"data", "segment", "selection", "path", "partner_dir", "checkpoint_writers", "keep"}
 TOKEN_MODELS = ("characters", "transformer", MOE)  # these read a flat sample as token ids, which must not be scaled
 
 
@@ -47,8 +49,14 @@ def open_data(
     if config.label and stored is None:
         on_root(comm, lambda: _require_table(config.data))
     if names_code(config.data):
-        return _open_code(comm, config, stored)
-    return _open_file(comm, config, on_root(comm, lambda: _file_of(config, stored)), before, stored)
+        data = _open_code(comm, config, stored)
+    else:
+        data = _open_file(comm, config, on_root(comm, lambda: _file_of(config, stored)), before, stored)
+    with _closed_on_error(data):
+        on_all(comm, lambda: _check_task(config, data))
+        if stored and not names_code(config.data):
+            data.notes += on_all(comm, lambda: _match(data, stored, config.data, [*data.sizes]))
+    return data
 
 
 def open_for_evaluation(
@@ -69,17 +77,30 @@ def open_for_evaluation(
     if names_code(config.data):
         return _open_code(comm, config, metadata), []
     trained, source = metadata["data"], Path(config.data)
-    is_reencoded = ENCODING in trained and on_root(comm, lambda: _is_table(config.data))
-    if is_reencoded:
-        path = on_root(comm, lambda: importing.cached_for_evaluation(source, _encoding_of(trained), trained["digest"]))
+    encoding = on_root(comm, lambda: encoding_of(trained) if _is_table(config.data) else None)
+    if encoding:
+        path = on_root(comm, lambda: importing.cached_for_evaluation(source, encoding, trained["digest"]))
     else:
         path = on_root(comm, lambda: _file_of(config, metadata))
-    data = _open_file(comm, config, path, None, metadata, test_only=is_reencoded)
+    data = _open_file(comm, config, path, None, metadata, test_only=bool(encoding))
     with _closed_on_error(data):
-        on_all(comm, lambda: _match_labels(data, trained, config.data))
-        if is_reencoded:
-            return data, [printable(as_note(note)) for note in data.import_notes]
-        return data, on_all(comm, lambda: _match_features(data, trained, config.data))
+        notes = on_all(comm, lambda: _match(data, metadata, config.data, ["test"]))
+    return data, [printable(as_note(note)) for note in (data.import_notes if encoding else notes)]
+
+
+def task_of_stored_config(settings: Mapping[str, Any]) -> str:
+    """Return the `--task` that keeps the meaning of a config.toml which a release without that setting has written.
+
+    Releases without `--label` took all integers for classes. The next one took evenly filled codes for a quantity.
+    For any other file, and wherever today's detection agrees, the result is "auto".
+    """
+    if "task" in settings or not settings.keys() >= WRITTEN_BY_ALL_RELEASES or not _is_table(settings["data"]):
+        return AUTO
+    reading = {name: settings[name] for name in ("data", "label", "preprocess") if name in settings}
+    with Dataset(_file_of(Config(**reading), None)) as data:
+        if "label" in settings:
+            return REGRESSION if any(note.endswith(EVENLY_FILLED) for note in data.import_notes) else AUTO
+        return CLASSIFICATION if data.is_regression and not (data.labels("train") % 1).any() else AUTO
 
 
 def data_metadata(data: Dataset) -> dict[str, Any]:
@@ -122,8 +143,6 @@ def _open_file(
         on_all(comm, lambda: check_back_end_unused(config.back_end, {"data": path, "out": Path(config.out)}))
     data = on_all(comm, lambda: Dataset(path, test_only))
     with _closed_on_error(data):
-        if stored:
-            on_all(comm, lambda: _check_same_encoding(data, stored["data"], config.data))
         validate_dataset(comm, data, before)
         if config.validation > 0:
             on_all(comm, lambda: data.hold_out(config.validation))
@@ -149,47 +168,17 @@ def _closed_on_error(data: Dataset) -> Iterator[None]:
         raise
 
 
-def _match_labels(data: Dataset, trained: Mapping[str, Any], name: str) -> None:
-    """Number the classes of `data`, which the user called `name`, as in the checkpoint's description `trained`."""
-    classes = trained.get("classes")
-    if data.is_regression != (classes == 1):
-        kinds = "real-valued targets", "classes"
-        raise DataError(
-            f"the model predicts {kinds[data.is_regression]}, but {name} has {kinds[not data.is_regression]}"
-        )
-    if classes and not data.is_regression:
-        data.use_classes([*map(str, range(classes))] if isinstance(classes, int) else classes)
+def _match(data: Dataset, stored: Mapping[str, Any], name: str, splits: Sequence[str]) -> list[str]:
+    match_labels(data, stored["data"], name, splits)
+    return match_features(data, stored["data"], name, was_scaled=INPUT_SCALING in stored)
 
 
-def _match_features(data: Dataset, trained: Mapping[str, Any], name: str) -> list[str]:
-    """Order the columns of `data` as those of the training data, and return any warnings."""
-    warnings = []
-    columns = trained.get(COLUMNS, [])
-    if len(columns) == len(data.columns) and not data.use_columns(columns):
-        expected, found = next(pair for pair in zip(columns, data.columns, strict=True) if pair[0] != pair[1])
-        warnings.append(
-            f"warning: {name} has the column {found!r} where the training data had {expected!r}; "
-            "the columns are used in the file's order"
-        )
-    if (trained.get(STANDARDISED) or data.standardised) and trained["digest"] != data.digest:
-        warnings.append(
-            f"warning: {name} and the training data are scaled differently, because `data import --standardise` uses "
-            "each file's own statistics; import both without it, and let `train` scale the features"
-        )
-    return warnings
-
-
-def _encoding_of(trained: Mapping[str, Any]) -> Encoding:
-    return Encoding.from_json(trained[ENCODING], "the checkpoint's table encoding")
-
-
-def _check_same_encoding(data: Dataset, trained: Mapping[str, Any], name: str) -> None:
-    """Refuse a data set whose features mean something else than those of the checkpoint's training table."""
-    before, now = _encoding_of(trained) if ENCODING in trained else None, data.encoding
-    if before and now and not (before.is_plain and now.is_plain) and before.columns != now.columns:
-        raise DataError(
-            f"the checkpoint was trained on other data: {name} has other columns, categories or fill values. To "
-            "evaluate on another table, give the table itself to --data, not its import"
+def _check_task(config: Config, data: Dataset) -> None:
+    """Raise `ConfigError` if `--task` contradicts a data set whose labels already have a type."""
+    if config.task not in (AUTO, REGRESSION if data.is_regression else CLASSIFICATION):
+        raise ConfigError(
+            f"--task {config.task} does not fit the labels of {config.data}; it decides only how a table or a file of "
+            "arrays is imported, so pass that source to --data"
         )
 
 
@@ -210,11 +199,19 @@ def _file_of(config: Config, stored: Mapping[str, Any] | None) -> Path:
     path = Path(config.data)
     if not importing.needs_import(path):
         return path
-    plain = stored is not None and ENCODING not in stored["data"]
+    if stored and _is_table(config.data) and (encoding := encoding_of(stored["data"])):
+        with suppress(ValueError), Dataset(_file_of(config, None)) as detected:  # usually in the cache already
+            if detected.encoding == encoding:
+                return detected.path
+            detected.validate_all()
+            if encoding.is_plain and detected.digest == stored["data"]["digest"]:  # as after renaming a column
+                return detected.path
+        return importing.cached_for_training(path, encoding)
+    task = None if config.task == AUTO else cast(Task, config.task)
     try:
-        return importing.cached(path, config.preprocess != AUTO, config.label or None, plain)
+        return importing.cached(path, config.preprocess != AUTO, config.label or None, stored is not None, task)
     except ValueError as error:
-        if set(re.findall(r" (--[a-z-]+)", str(error))) <= {"--label", "--data"}:
+        if set(re.findall(r" (--[a-z-]+)", str(error))) <= {"--label", "--task", "--data"}:
             raise
         raise ValueError(
             f"{error} (for these flags, run hpcdist data import first, and pass its output to --data)"

@@ -13,7 +13,7 @@ from hpcdist.train.config import RENAMED_FLAGS, SIZE, Config, flag
 from hpcdist.util.sizes import BYTES
 
 TOPICS = {
-    "Data and model": "data label preprocess collate model loss cast experts top_k",
+    "Data and model": "data label task preprocess collate model loss cast experts top_k",
     "Validation": "validation metric minimize",
     "Length of the run": "epochs batch drop_last seed",
     "Optimizer and learning rate": (
@@ -27,8 +27,8 @@ TOPICS = {
     "Hardware": "device path threads back_end",
     "Output": "out profile tensorboard",
     "Checkpoints": (
-        "resume checkpoint_every checkpoint_budget checkpoint_mtbf checkpoint_dir keep checkpoint_layout "
-        "checkpoint_writers checkpoint_mode checkpoint_compression checkpoint_rate"
+        "resume allow_changed_data checkpoint_every checkpoint_budget checkpoint_mtbf checkpoint_dir keep "
+        "checkpoint_layout checkpoint_writers checkpoint_mode checkpoint_compression checkpoint_rate"
     ),
     "Fault tolerance": "spares shadow partner_every partner_dir",
 }

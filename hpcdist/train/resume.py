@@ -12,10 +12,11 @@ from hpcdist.checkpoint.layout import Shapes, shapes_of
 from hpcdist.checkpoint.partner import Recovery
 from hpcdist.checkpoint.writer import set_aside
 from hpcdist.data.dataset import Dataset
+from hpcdist.data.labels import CLASSIFICATION, REGRESSION
 from hpcdist.data.sampler import Sampler
 from hpcdist.train import migration, residuals
 from hpcdist.train.config import AUTO, BEFORE_INTRODUCTION, Config, ConfigError, flag, launch_config
-from hpcdist.train.earlier_run import EarlierRun
+from hpcdist.train.earlier_run import EarlierRun, differences, is_final, is_unrequested, make_room
 from hpcdist.train.recovery import SurvivorState
 from hpcdist.train.trainer import Trainer
 from hpcdist.train.training_state import Execution
@@ -25,8 +26,10 @@ Saved = Checkpoint | Recovery | SurvivorState  # a state on disk, in partner cop
 # Settings that define a run and must not change on resume.
 IMMUTABLE_SETTINGS = (
     *("model", "experts", "top_k", "batch", "drop_last", "seed", "preset"),
-    *("preprocess", "label", "validation"),
+    *("preprocess", "label", "task", "validation"),
 )
+# Settings that a launch needs to load and evaluate a finished run, and that say nothing about how it was trained.
+EVALUATION_SETTINGS = ("data", "metric", "minimize", "pp", "ep", "rebalance_every", "servers")
 
 
 class ResumeError(ValueError):
@@ -72,6 +75,8 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
     if config.resume != AUTO:
         start = continue_from(settings, asked, []) if asked else Start(Config(**settings), None, [])
         finished = finished_run(earlier, asked)
+        if _holds_unrequested(config, asked):
+            return replace(start, notes=[*make_room(finished, config.checkpoints, fence), *start.notes])
         if not (finished and finished.gives_up(config.checkpoints)):
             check_no_newer_checkpoints(config, asked)
         return replace(start, notes=[finished.move_aside(fence), *start.notes]) if finished else start
@@ -81,11 +86,72 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
             set_aside(fence, error.path)
     notes = [f"{error}; set aside" for error in damaged]
     check_not_all_damaged(config, checkpoint, damaged)
+    if earlier and earlier.is_complete and _is_displaced(earlier, checkpoint, config):
+        own = earlier.moved_checkpoint()
+        if own is None or _asks_for_another_run(own, settings):
+            return start_anew(settings, earlier.lasting, earlier, fence)
+        start = continue_from(settings, own, notes)
+        return replace(start, notes=[*make_room(None, config.checkpoints, fence), *start.notes])
     if checkpoint is None:
         return restart(settings, earlier, fence) if earlier else Start(Config(**settings), None, notes)
     if earlier:
         check_same_run(earlier, checkpoint)
+    if is_unrequested(checkpoint) and _asks_for_another_run(checkpoint, settings):
+        return start_anew(settings, stored_settings(checkpoint), earlier, fence)
     return continue_from(settings, checkpoint, notes)
+
+
+def _holds_unrequested(config: Config, asked: Checkpoint | None) -> bool:
+    """Return whether `--checkpoint-dir` holds the end of a run that wanted no checkpoints, and is not resumed."""
+    last = newest(config.checkpoints)[0] if config.checkpoint_dir else None
+    if last is None or not is_unrequested(last):
+        return False
+    return asked is None or (last.step >= asked.step and not asked.path.parent.samefile(config.checkpoints))
+
+
+def _is_displaced(earlier: EarlierRun, checkpoint: Checkpoint | None, config: Config) -> bool:
+    """Return whether another run has used the checkpoint directory of `earlier`, and now gives way."""
+    if not earlier.saves_to(config.checkpoints):
+        return False
+    if checkpoint and not (is_unrequested(checkpoint) and earlier.differences(stored_settings(checkpoint))):
+        return False
+    return earlier.moved_checkpoint() is not None or bool(checkpoint and config.checkpoint_dir)
+
+
+def _changed_settings(checkpoint: Saved, settings: dict[str, Any]) -> dict[str, str]:
+    task = REGRESSION if checkpoint.metadata["data"].get("classes") == 1 else CLASSIFICATION
+    before = stored_settings(checkpoint)
+    return differences(before if names_code(before["data"]) else before | {"task": task}, settings)
+
+
+def _fixed_changes(checkpoint: Saved, settings: dict[str, Any]) -> set[str]:
+    """Return the names of those `settings` with which the run of `checkpoint` cannot continue."""
+    fixed = _changed_settings(checkpoint, settings).keys() & IMMUTABLE_SETTINGS
+    if "model" in fixed and names_code(settings["model"]) and names_code(stored_settings(checkpoint)["model"]):
+        fixed.remove("model")  # its file may have another path; its arrays are compared later
+    return fixed
+
+
+def _asks_for_another_run(final: Checkpoint, settings: dict[str, Any]) -> bool:
+    """Return whether `settings` describe neither the finished run of the checkpoint `final` nor its continuation."""
+    if settings.get("epochs", 0) > stored_settings(final)["epochs"]:
+        return bool(_fixed_changes(final, settings))
+    return bool(_changed_settings(final, settings))
+
+
+def start_anew(
+    settings: dict[str, Any], before: dict[str, Any], earlier: EarlierRun | None, fence: Fence | None
+) -> Start:
+    """Return the starting point of a new run that takes the place of one with the settings `before`.
+
+    A command that does not even name that run's data set relies on its settings. Any other command stands alone.
+    """
+    inherits = "data" not in settings and before["data"] != Config.data
+    config = Config.after(before, settings) if inherits else Config(**settings)
+    note = "starting a new run from the beginning"
+    if changed := differences(before, config.lasting()):
+        note += f", because the earlier one had {'; '.join(changed.values())}"
+    return Start(config, None, [note, *make_room(earlier, config.checkpoints, fence)])
 
 
 def finished_run(earlier: EarlierRun | None, asked: Checkpoint | None = None) -> EarlierRun | None:
@@ -102,11 +168,16 @@ def finished_run(earlier: EarlierRun | None, asked: Checkpoint | None = None) ->
 def restart(settings: dict[str, Any], earlier: EarlierRun, fence: Fence | None) -> Start:
     """Return the starting point for `--resume auto` of a run without a checkpoint: its own settings, from step 0.
 
+    If `settings` describe another run, that one starts instead.
+
     Raises:
-        ResumeError: `settings` describe another run, or the run has checkpoints elsewhere.
+        ResumeError: The run has checkpoints elsewhere, or may have in-memory ones that `settings` do not fit.
         ConfigError: Only the run's config.toml names a Python file.
     """
     launch, out = launch_config(settings), earlier.out
+    different = earlier.differences(settings)
+    if finished_run(earlier) and different.keys() - {"epochs"}:
+        return start_anew(settings, earlier.lasting, earlier, fence)
     if committed(earlier.checkpoints):
         raise ResumeError(
             f"the checkpoints of the run in {out} are in {earlier.checkpoints}, not in {launch.checkpoints}; continue "
@@ -114,9 +185,10 @@ def restart(settings: dict[str, Any], earlier: EarlierRun, fence: Fence | None) 
         )
     if (source := earlier.settings["resume"]) not in (AUTO, "never"):
         raise ResumeError(f"the run in {out} has no checkpoint yet; start it again with --resume {source}")
-    different = earlier.differences(settings)
     if earlier.settings["partner_every"] and not earlier.is_complete:  # it may continue from its in-memory checkpoint
         different = {name: text for name, text in different.items() if name in IMMUTABLE_SETTINGS}
+    elif different:
+        return start_anew(settings, earlier.lasting, earlier, fence)
     if different:
         raise ResumeError(
             f"{out} holds a run without a checkpoint that has other settings ({'; '.join(different.values())}); use "
@@ -163,9 +235,36 @@ def continue_from(settings: dict[str, Any], checkpoint: Saved, notes: list[str])
     """
     if migration.is_flat(checkpoint):
         checkpoint, notes = migration.with_current_metadata(checkpoint), [*notes, migration.NOTE]
+    if ignored := _without_effect(checkpoint, settings):
+        settings = {name: value for name, value in settings.items() if name not in ignored}
+        notes = [
+            *notes,
+            f"warning: the run is complete and keeps its settings ({'; '.join(ignored.values())}); to train with the "
+            "new ones, raise --epochs, or start a new run in another --out",
+        ]
     effective = Config.after(checkpoint.metadata["configuration"], settings)
     check_same_device(settings, checkpoint, effective)
     return Start(effective, checkpoint, notes + changes(checkpoint, effective))
+
+
+def _without_effect(checkpoint: Saved, settings: dict[str, Any]) -> dict[str, str]:
+    """Describe the changed `settings` that no step is left to use. The results must not be reported under them.
+
+    Raises:
+        ResumeError: The run can keep such a setting only by running code that the user has not named.
+    """
+    before = stored_settings(checkpoint)
+    changed = _changed_settings(checkpoint, settings)
+    if not is_final(checkpoint.metadata) or "epochs" in changed:
+        return {}
+    for name in sorted(changed.keys() & {"model", "loss", "collate"}):
+        if names_code(before[name]) and before[name].rpartition(":")[2] != settings[name].rpartition(":")[2]:
+            raise ResumeError(f"{checkpoint.path} ends a run with {changed[name]}; start a new run in another --out")
+    return {
+        name: text
+        for name, text in changed.items()
+        if name not in (*IMMUTABLE_SETTINGS, *EVALUATION_SETTINGS) and not names_code(str(before[name]))
+    }
 
 
 def check_same_device(settings: dict[str, Any], checkpoint: Saved, config: Config) -> None:
@@ -236,12 +335,9 @@ def changes(checkpoint: Saved, config: Config) -> list[str]:
         ResumeError: A setting that must stay fixed, such as the model or the seed, has changed.
     """
     before, now = stored_settings(checkpoint), config.lasting()
-
-    def is_moved(name: str) -> bool:  # a model's file may have another path; its arrays are compared later
-        return name == "model" and names_code(before[name]) and names_code(now[name])
-
     changed = {name: f"{name} {before[name]!r} -> {now[name]!r}" for name in now if before[name] != now[name]}
-    wrong = [text for name, text in changed.items() if name in IMMUTABLE_SETTINGS and not is_moved(name)]
+    fixed = _fixed_changes(checkpoint, now)
+    wrong = [text for name, text in changed.items() if name in fixed]
     if wrong:
         raise ResumeError(
             f"{checkpoint.path} cannot be resumed with these changes: {', '.join(wrong)}; keep the checkpoint's "
@@ -300,6 +396,23 @@ def keep_sample_order(data: Dataset, checkpoint: Saved) -> None:
         data.notes[:] = [f"{data.path}: samples are shuffled over the whole file, as before the checkpoint"]
 
 
+def check_same_data(checkpoint: Checkpoint, data: Dataset, config: Config) -> list[str]:
+    """Raise `ResumeError` if `checkpoint` was trained on other data, or return a warning if the user allows that."""
+    if migration.was_trained_on(checkpoint, data):
+        return []
+    before = checkpoint.metadata["data"]
+    problem = (
+        f"{checkpoint.path} was trained on other data: {before['path']} had the digest {before['digest']}, "
+        f"{data.path} has {data.digest}"
+    )
+    if not config.allow_changed_data:
+        raise ResumeError(
+            f"{problem}. If the change is intended, or is only the rounding of another processor, add "
+            "--allow-changed-data"
+        )
+    return [f"warning: {problem}; if its samples were split anew, the test set may hold earlier training samples"]
+
+
 def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes | None = None) -> None:
     """Verify that `checkpoint` matches the trainer's data set, state arrays, run length and sample order.
 
@@ -309,11 +422,8 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes | 
         ResumeError: The checkpoint does not match. The message names the mismatch.
     """
     metadata = checkpoint.metadata
-    if not migration.was_trained_on(checkpoint, trainer.data):
-        raise ResumeError(
-            f"{checkpoint.path} was trained on other data: {metadata['data']['path']} had the digest "
-            f"{metadata['data']['digest']}, {trainer.data.path} has {trainer.data.digest}"
-        )
+    changed_data = check_same_data(checkpoint, trainer.data, trainer.config)
+    trainer.notes += changed_data
     shapes = {name: tuple(kind) for name, kind in (needed or shapes_of(trainer.state_dict())).items()}
     stored = {name: tuple(kind) for name, kind in migration.current_shapes(checkpoint, trainer.model.shapes).items()}
     stored.pop(residuals.BY_RANK, None)
@@ -333,7 +443,7 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes | 
             f"{trainer.samples}; increase --epochs"
         )
     drawn = trainer.sampler.random_state(seen)
-    if drawn != metadata["random"]:
+    if drawn != metadata["random"] and not changed_data:
         raise ResumeError(
             f"{checkpoint.path}: the sample order cannot be reproduced (random state {drawn}, expected "
             f"{metadata['random']}); check that the NumPy version is the same"

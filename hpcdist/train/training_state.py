@@ -322,7 +322,7 @@ class TrainingState:
     def seen_at(self, metadata: Mapping[str, Any]) -> int:
         """Return the number of samples processed before the checkpoint that has this `metadata`."""
         position = metadata["position"]
-        return int(position["epoch"] * self.sampler.count + position["samples_in_epoch"])
+        return int(position["epoch"] * self.sampler.count + min(position["samples_in_epoch"], self.sampler.count))
 
     @renamed_arguments(facts="metadata")
     def load_state_dict(self, step: int, metadata: Mapping[str, Any], arrays: Mapping[str, Any]) -> None:

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from train_commands import *  # noqa: F403
 from train_commands import hpcdist
-from training import rows
+from training import rows, summary
 
 from hpcdist.checkpoint import committed, inspect
 from hpcdist.train import resume
@@ -49,12 +49,59 @@ def test_killed_run_starts_again_with_its_own_settings(flags):
 
 
 @pytest.mark.parametrize("is_complete", [False, True])
-def test_other_settings_are_refused_without_a_checkpoint(is_complete):
+def test_other_settings_start_a_new_run_without_a_checkpoint(is_complete):
     without_checkpoint(is_complete)
     before = files()
-    assert "(--epochs 1, not 2)" in train("--epochs 2 --resume auto", code=1)
-    assert "--preset '', not 'diloco'" in train(f"{FIRST} --preset diloco --resume auto", code=1)
-    assert files() == before
+    assert "the earlier one had --epochs 1, not 2\n" in train("--epochs 2 --resume auto")
+    assert files("run/previous-1") == before
+    assert summary()["steps"] == 6
+
+
+@pytest.mark.parametrize(
+    "change", ["--learning-rate 0.5", "--optimizer sgd", "--seed 1 --epochs 3", "--epochs 1", "--task regression"]
+)
+def test_rerun_with_other_settings_trains_as_in_an_empty_directory(change):
+    train(f"{FIRST} --epochs 2 --resume auto")
+    first = rows(Path("run"))
+    for out in ("run", "empty"):
+        train(f"{FIRST} --epochs 2 --resume auto {change} --out {out}")
+    assert summary()["resumed_from"] == 0
+    assert summary()["test_loss"] == summary("empty")["test_loss"]
+    assert rows(Path("run/previous-1")) == first
+    assert committed(Path("run/previous-1/checkpoints"))
+
+
+@pytest.mark.parametrize("change", ["", "--task classification", "--epochs 2 --learning-rate 0.5"])
+def test_same_or_longer_run_resumes_from_the_final_checkpoint(change):
+    train(FIRST)
+    train(f"{FIRST} --resume auto {change}")
+    assert summary()["resumed_from"] == 3
+
+
+@pytest.mark.parametrize("source", ["auto", "run/checkpoints/step-00000003"])
+def test_finished_run_with_a_frequency_keeps_its_settings(source):
+    train(f"{FIRST} --checkpoint-every 2 --learning-rate 0.01")
+    assert "keeps its settings (--learning-rate 0.01, not 0.5)" in train(f"--resume {source} --learning-rate 0.5")
+    assert summary()["configuration"]["learning_rate"] == 0.01
+    assert tomllib.loads(Path("run/config.toml").read_text())["learning_rate"] == 0.01
+
+
+@pytest.mark.parametrize("mode", ["never", "auto"])
+def test_runs_share_a_checkpoint_directory_and_continue_from_their_own_ends(mode):
+    rates = "0.1", "0.2", "0.3"
+    common = f"{FIRST} --lr-schedule constant"
+    for rate in rates:
+        train(f"{common} --checkpoint-dir saved --resume {mode} --learning-rate {rate} --out {rate}")
+    for rate in rates:
+        train(f"--checkpoint-dir saved --resume auto --epochs 2 --out {rate}")
+        train(f"{common} --epochs 2 --learning-rate {rate} --out whole")
+        assert summary(rate)["resumed_from"] == 3
+        assert rows(Path(rate)) == rows(Path("whole"))
+
+
+def test_requested_checkpoints_in_a_shared_directory_stay_in_place():
+    train(f"{FIRST} --checkpoint-dir saved --checkpoint-every 2")
+    assert "went further" in train(f"{FIRST} --checkpoint-dir saved --out other", code=1)
 
 
 def test_complete_run_without_a_checkpoint_keeps_its_log():

@@ -122,14 +122,14 @@ def test_evaluate_matches_the_columns_of_another_file_by_name():
     assert "column 'w' where the training data had 'v'" in hpcdist("evaluate run --data renamed.csv")
 
 
-def test_evaluate_warns_if_the_import_has_scaled_the_files_differently():
+def test_evaluate_applies_the_statistics_of_the_training_import():
     write_two_columns("raw.csv", "u,v,label")
     hpcdist("data import raw.csv -o scaled.h5 --standardise")
     hpcdist("train --data scaled.h5 --epochs 2 --warmup 2 --checkpoint-every 999")
     assert "warning" not in hpcdist("evaluate run --data scaled.h5")
     assert hpcdist("evaluate run --data raw.csv") == hpcdist("evaluate run").replace("scaled.h5", "raw.csv")
     hpcdist("data import raw.csv -o raw.h5")
-    assert "are scaled differently" in hpcdist("evaluate run --data raw.h5")
+    assert hpcdist("evaluate run --data raw.h5").endswith(hpcdist("evaluate run").replace("scaled.h5", "raw.h5"))
 
 
 @pytest.mark.parametrize("path", ["run", "run/checkpoints"])

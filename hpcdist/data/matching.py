@@ -1,0 +1,152 @@
+"""Present a data set to a trained model in the form of its training data: the same classes, columns and encoding.
+
+Each import of a table chooses its own offsets and statistics, so equal cells can become different features.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from hpcdist.data import scaling
+from hpcdist.data.dataset import COLUMNS, STANDARDISED, DataError, Dataset
+from hpcdist.data.encoding import Column, Encoding
+
+ENCODING = "encoding"  # the key of a table's encoding in a checkpoint's description of its data
+
+
+def encoding_of(trained: Mapping[str, Any]) -> Encoding | None:
+    """Return the table encoding in a checkpoint's description of its data, if it has one."""
+    return Encoding.from_json(trained[ENCODING], "the checkpoint's table encoding") if ENCODING in trained else None
+
+
+def match_labels(data: Dataset, trained: Mapping[str, Any], name: str, splits: Sequence[str]) -> None:
+    """Number the classes of `data`, which the user called `name`, as in the checkpoint's description `trained`.
+
+    Raises:
+        DataError: The task differs, or one of `splits` has a class that the model lacks.
+    """
+    classes = trained.get("classes")
+    if data.is_regression != (classes == 1):
+        kinds = "real-valued targets", "classes"
+        raise DataError(
+            f"the model predicts {kinds[data.is_regression]}, but {name} has {kinds[not data.is_regression]}; "
+            "see --task of hpcdist data import"
+        )
+    if not classes or classes == (data.names or data.classes):
+        return
+    names = [] if isinstance(classes, int) else classes
+    is_renamed = trained["digest"] == data.digest and data.classes == (len(names) or classes)
+    if not is_renamed:
+        data.use_classes(names or [*map(str, range(classes))], splits)
+        data.names = names
+
+
+def match_features(data: Dataset, trained: Mapping[str, Any], name: str, was_scaled: bool) -> list[str]:
+    """Make `data` return and describe its features as the training data did, and return messages for the user.
+
+    Args:
+        data: The validated data set.
+        trained: The checkpoint's description of the training data.
+        name: The data set as the user named it.
+        was_scaled: Whether the features of the training data were so far from unit size that the run scaled them.
+
+    Raises:
+        DataError: The features cannot be converted.
+    """
+    encoding = encoding_of(trained)
+    columns = trained.get(COLUMNS, [])
+    if data.encoding and not _is_convertible(data.encoding, encoding):
+        raise DataError(
+            f"the checkpoint was trained on other data: {name} has other columns, categories or fill values. To use "
+            "another table, give the table itself to --data, not its import"
+        )
+    notes = []
+    if len(columns) == len(data.columns) and not data.use_columns(columns):
+        expected, actual = next(pair for pair in zip(columns, data.columns, strict=True) if pair[0] != pair[1])
+        notes.append(
+            f"warning: {name} has the column {actual!r} where the training data had {expected!r}; "
+            "the columns are used in the file's order"
+        )
+    was_standardised = bool(trained.get(STANDARDISED))
+    if (was_standardised and not encoding) or (data.standardised and not data.encoding):
+        if trained["digest"] != data.digest:
+            notes.append(_unknown_statistics(data, name, was_standardised, was_scaled))
+    elif _convert(data, encoding):
+        notes.append(f"the features of {name} are converted to the offsets and scales of the training data")
+    if encoding and data.encoding:
+        encoding = msgspec.structs.replace(encoding, split=data.encoding.split)
+    data.encoding = encoding
+    data.columns = columns or data.columns
+    data.standardised = was_standardised
+    return notes
+
+
+def _is_convertible(given: Encoding, wanted: Encoding | None) -> bool:
+    """Return whether the features of two encodings differ at most in their order, offsets and scales."""
+    columns = given.columns + (wanted.columns if wanted else ())
+    if all(column.kind == "number" and not column.flag for column in columns):
+        return True
+    return wanted is not None and [*map(_meaning, given.columns)] == [*map(_meaning, wanted.columns)]
+
+
+def _meaning(column: Column) -> Column:
+    return msgspec.structs.replace(column, position=0, offset=0.0, fill=column.fill if column.flag else 0.0)
+
+
+def _unknown_statistics(data: Dataset, name: str, was_standardised: bool, was_scaled: bool) -> str:
+    """Return the warning for an import that has not recorded the statistics of its `--standardise`.
+
+    Raises:
+        DataError: The features of the other data set are not even near unit size.
+    """
+    problem = (
+        f"{name} and the training data are scaled differently, because `data import --standardise` uses each file's "
+        "own statistics; import both without it, and let `train` scale the features"
+    )
+    if (was_scaled and not was_standardised) or (not data.standardised and scaling.fit(data.representative())):
+        raise DataError(problem)
+    return f"warning: {problem}"
+
+
+def _convert(data: Dataset, wanted: Encoding | None) -> bool:
+    """Give the features of `data` the offsets and scales of `wanted`, and return whether that changes them."""
+    either = wanted or data.encoding
+    if either is None or data.sample_shape != (len(either.features()),):  # the model reports a wrong shape
+        return False
+    (width,) = data.sample_shape
+    origin, scale = _origins_and_scales(wanted, width)
+    own_origin, own_scale = map(data.in_column_order, _origins_and_scales(data.encoding, width))
+    if np.array_equal(origin, own_origin) and np.array_equal(scale, own_scale):
+        return False
+    if not data.encoding and not data.columns and _looks_encoded(data, origin, scale):
+        return False
+    factor = np.divide(scale, own_scale, out=np.zeros(width), where=own_scale != 0)
+    data.convert_features(factor, (own_origin - origin) * scale)
+    return True
+
+
+def _origins_and_scales(encoding: Encoding | None, width: int) -> tuple[NDArray, NDArray]:
+    """Return two arrays such that each feature is `(value - origin) * scale`."""
+    if encoding is None:
+        return np.zeros(width), np.ones(width)
+    offsets = [
+        0.0 if place else column.offset for column in encoding.columns for place, _ in enumerate(column.features())
+    ]
+    return np.add(offsets, encoding.mean or 0.0), np.array(encoding.scale or np.ones(width))
+
+
+def _looks_encoded(data: Dataset, origin: NDArray, scale: NDArray) -> bool:
+    """Return whether the user has already encoded the features of a file that no import of a table wrote.
+
+    Encoded features are near 0, and standardised ones have variance 1. Encoding them again would spoil that.
+    """
+    x = data.in_column_order(data.representative()).astype(np.float64)
+    if (scale == 1).all():
+        return bool(np.abs(x).mean() <= np.abs(x - origin).mean())
+    as_given, as_encoded = (np.abs(values.mean(0)) + np.abs(values.std(0) - 1) for values in (x, (x - origin) * scale))
+    return bool(as_given.sum() <= as_encoded.sum())
