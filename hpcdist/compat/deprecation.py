@@ -64,8 +64,10 @@ def renamed_arguments(**new_names: str) -> Callable[[F], F]:
             return function(*arguments, **keywords)
 
         signature = inspect.signature(function)
-        old_keywords = inspect.Parameter("deprecated", inspect.Parameter.VAR_KEYWORD)
-        vars(wrapper)["__signature__"] = signature.replace(parameters=[*signature.parameters.values(), old_keywords])
+        parameters = list(signature.parameters.values())
+        if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters):
+            parameters.append(inspect.Parameter("deprecated", inspect.Parameter.VAR_KEYWORD))
+        vars(wrapper)["__signature__"] = signature.replace(parameters=parameters)
         return cast(F, wrapper)
 
     return decorate
