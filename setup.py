@@ -1,6 +1,7 @@
 """Build the C extensions, and install the start-up file of the drop-in. setup.cfg describes the rest."""
 
 import os
+import platform
 from glob import glob
 from pathlib import Path
 
@@ -10,10 +11,17 @@ from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 
 KERNELS = "hpcdist/kernels"  # a symbolic link in a checkout, and a directory in an sdist
-# Fused multiply-adds would change the bits of results. GCC vectorizes floor() and selections between floats only
-# without trapping math, which changes no result. Vector instructions are selected at run time.
-MATH_FLAGS = ["-ffp-contract=off", "-fno-trapping-math", "-fopenmp-simd"]
+# These follow CC and CFLAGS, and so override them. Fast math (the default of Intel's icx), fused multiply-adds and x87
+# registers would change the bits of results. GCC vectorizes floor() and selections between floats only without trapping
+# math, which changes no result. Vector instructions are selected at run time.
+MATH_FLAGS = ["-fno-fast-math", "-ffp-contract=off", "-fno-trapping-math", "-fopenmp-simd"]
+if platform.machine() == "x86_64":
+    MATH_FLAGS.append("-mfpmath=sse")
 FLAGS = ["-std=c11", "-O3", *MATH_FLAGS, "-fvisibility=hidden", "-Wall", "-Wextra"]
+# Linking with -Ofast or fast math adds crtfastmath.o, which makes the importing process flush subnormals to zero.
+LINK_FLAGS = ["-O3", "-fno-fast-math", "-fno-unsafe-math-optimizations"]
+# These also change results or the mode of the process, but have no negation that every compiler accepts.
+DROPPED_FLAGS = {"-mdaz-ftz", "-mpc32", "-mpc64", "-fsingle-precision-constant"}
 
 
 def extension(name: str, folder: str, *flags: str) -> Extension:
@@ -25,6 +33,7 @@ def extension(name: str, folder: str, *flags: str) -> Extension:
         include_dirs=[np.get_include()],
         libraries=["m"],
         extra_compile_args=[*FLAGS, *flags],
+        extra_link_args=LINK_FLAGS,
         optional=os.environ.get("HPCDIST_COMPILED") != "1",
     )
 
@@ -41,6 +50,12 @@ class BuildChanged(build_ext):
                 Path(self.get_ext_fullpath(ext.name)).unlink(missing_ok=True)
         super().run()
         self.extensions = declared
+
+    def build_extensions(self) -> None:
+        """Compile the extensions without `DROPPED_FLAGS`."""
+        for command in (self.compiler.compiler_so, self.compiler.linker_so):
+            command[:] = [word for word in command if word not in DROPPED_FLAGS]
+        super().build_extensions()
 
     def build_extension(self, ext: Extension) -> None:
         """Compile one extension, and never reuse the result of an earlier build in build/."""
