@@ -12,6 +12,7 @@ import math
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.kernels.float_mode import in_default_mode
 from hpcdist.kernels.host_loops import loops_for
 
 LIMBS = 68  # EXACT_LIMBS in array_loops/loops.h; enough for 2^64 times the largest double
@@ -22,6 +23,7 @@ BLOCK = 1 << 17  # elements that are converted at a time
 Accumulator = NDArray[np.int64]
 
 
+@in_default_mode
 def accumulate(values: NDArray) -> Accumulator:
     """Return the accumulator of an array of floats with at most 64 bits. Up to 2^31 accumulators can be added."""
     total, flat = np.zeros(WIDTH, np.int64), values.ravel("K")
@@ -52,6 +54,7 @@ def add_exactly(limbs: Accumulator, values: NDArray[np.float64]) -> None:
         np.add.at(limbs, limb + offset, sign * digit)
 
 
+@in_default_mode
 def rounded(accumulator: Accumulator) -> float:
     """Return the double nearest to an accumulator's sum, with ties to even. An overflow gives an infinity."""
     *limbs, upward, downward = accumulator.tolist()

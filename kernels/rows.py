@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.kernels.float_mode import in_default_mode
 from hpcdist.kernels.host_loops import loops_for
 
 PIECE = 1 << 18  # bytes of rows summed at a time, few enough to stay in cache
@@ -50,6 +51,7 @@ def spread_rows(source: NDArray, *parts: RowSumPart) -> None:
         matrix[sums.where] = source.repeat(sums.terms, axis=0)
 
 
+@in_default_mode
 def sum_rows(out: NDArray, *parts: RowSumPart) -> None:
     """Fill each row of `out` with a weighted sum of matrix rows, as in mixture-of-experts combine.
 

@@ -13,6 +13,7 @@ from hpcdist.codecs.levels import Levels
 from hpcdist.codecs.signs import OneBit
 from hpcdist.codecs.sparse import TopK
 from hpcdist.codecs.votes import Votes
+from hpcdist.kernels.float_mode import in_default_mode
 
 CODECS: dict[str, tuple[Callable[[float], Codec], float, str]] = {
     "blockwise8": (lambda block: Levels(256, int(block)), 256, "the block size"),
@@ -26,6 +27,7 @@ CODECS: dict[str, tuple[Callable[[float], Codec], float, str]] = {
 }
 
 
+@in_default_mode
 def codec_of(name: str) -> Codec:
     """Create a codec from its name.
 

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from hpcdist.codecs.codec import Codec, Floats, Message
 from hpcdist.codecs.words import WORD, codes_for, compiled, digits_in, pack, rows_of, unpack
 from hpcdist.kernels.digits import Digits
+from hpcdist.kernels.float_mode import in_default_mode
 
 
 class Levels(Codec):
@@ -63,6 +64,7 @@ class Levels(Codec):
         cut = blocks * self._words * WORD
         return message[:cut].view(np.uint64), message[cut : cut + blocks * self.scale.itemsize].view(self.scale)
 
+    @in_default_mode
     def encode(self, values: Floats, message: Message) -> None:
         """Quantize `values` into `message`.
 
@@ -82,6 +84,7 @@ class Levels(Codec):
                 codes[:count] = self._codes(values, steps, drawn)
         pack(codes, self.base, words)
 
+    @in_default_mode
     def decode(self, message: Message, values: Floats) -> None:
         """Decode `message` into `values` by multiplying each level by its block's scale."""
         words, scales = self._parts(message)

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from hpcdist.codecs.codec import Codec, Floats, Message
 from hpcdist.codecs.words import WORD, codes_for, compiled, digits_in, pack, rows_of, unpack
 from hpcdist.kernels.digits import Digits
+from hpcdist.kernels.float_mode import in_default_mode
 
 WORDS = 3  # 64-bit words per block
 BLOCK = WORDS * digits_in(3)  # values per block
@@ -30,6 +31,7 @@ class OneBit(Codec):
         cut = blocks * WORDS * WORD
         return message[:cut].view(np.uint64), message[cut:].view(np.float32).reshape(blocks, 2)
 
+    @in_default_mode
     def encode(self, values: Floats, message: Message) -> None:
         """Encode the signs and block means of `values`. A NaN in a block makes a mean NaN.
 
@@ -50,6 +52,7 @@ class OneBit(Codec):
                     means[:, place] = sums / np.maximum(1, chosen.sum(axis=1))
         pack(codes, 3, words)
 
+    @in_default_mode
     def decode(self, message: Message, values: Floats) -> None:
         """Decode each value as zero, the block's positive mean or its negative mean."""
         words, means = self._parts(message)

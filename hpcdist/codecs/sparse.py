@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.codecs.codec import Codec, Floats, Message
+from hpcdist.kernels.float_mode import in_default_mode
 from hpcdist.kernels.sparse import scatter_add, select
 
 ENTRY = 8  # bytes per entry: an int32 index and a float32 value
@@ -31,6 +32,7 @@ class TopK(Codec):
             raise ValueError(f"the topk fraction must be above 0 and at most 1, got {part}")
         self.part = part
 
+    @in_default_mode
     def _kept(self, count: int) -> int:
         return min(count, max(MIN_ENTRIES, math.ceil(self.part * count)))
 
@@ -38,6 +40,7 @@ class TopK(Codec):
         """Return the encoded size of `count` values in bytes: an index and a value for each kept entry."""
         return ENTRY * self._kept(count)
 
+    @in_default_mode
     def encode(self, values: Floats, message: Message) -> None:
         """Write the values of largest magnitude, and their indices, into `message`. Ties are broken arbitrarily.
 

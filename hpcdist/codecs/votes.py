@@ -7,6 +7,7 @@ import numpy as np
 from hpcdist.codecs.codec import Codec, Floats, Message
 from hpcdist.codecs.words import WORD, codes_for, digits_in, pack, unpack
 from hpcdist.kernels.digits import Digits
+from hpcdist.kernels.float_mode import in_default_mode
 
 
 class Votes(Codec):
@@ -26,6 +27,7 @@ class Votes(Codec):
         """Return the encoded size of `count` values in bytes, padded to whole 64-bit words."""
         return -(-count // self.digits) * WORD
 
+    @in_default_mode
     def encode(self, values: Floats, message: Message) -> None:
         """Round `values`, clamp them to [-most, most] and pack them into `message`."""
         words = message.view(np.uint64)
@@ -39,6 +41,7 @@ class Votes(Codec):
         whole[~np.isfinite(values)] = self.base - 1
         pack(codes, self.base, words)
 
+    @in_default_mode
     def decode(self, message: Message, values: Floats) -> None:
         """Unpack the integers in `message` into `values`."""
         if not isinstance(values, np.ndarray):

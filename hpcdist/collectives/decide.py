@@ -25,6 +25,7 @@ from hpcdist.collectives.signature import REDUNDANT, Signature
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.errors import ArgumentError
+from hpcdist.kernels.float_mode import in_default_mode
 from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.schedule.lower import SEGMENT, segment_between_hosts
@@ -114,6 +115,7 @@ class Sharing:
     remark: str | None = None
 
 
+@in_default_mode  # all ranks must break ties between predicted times alike
 def decide(info: CallInfo, table: Selection | None) -> Decision:
     """Choose the algorithm, data path and segment sizes for a call.
 

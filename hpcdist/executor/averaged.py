@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from hpcdist.device.accelerator import Accelerator, DeviceArray
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.kernels.average import WIDENED_DTYPES, joined, split_up
+from hpcdist.kernels.float_mode import in_default_mode
 from hpcdist.kernels.host_loops import loops_for
 from hpcdist.kernels.reduce import HALF_FLOATS, LOGICAL, combine_in_order
 from hpcdist.schedule.lower import prescale_for
@@ -76,6 +77,7 @@ def host_conversions(accumulator: NDArray, buffer: NDArray, out: NDArray, size: 
     return partial(loops.widen, kind, accumulator, buffer), partial(loops.narrow, kind, accumulator, out, size)
 
 
+@in_default_mode
 def reduce_canonically(rows: NDArray, op: str) -> NDArray:
     """Reduce the rows of a matrix in this process, with the bits that `algorithm="reproducible"` gives one per rank."""
     size, wide, result = len(rows), accumulator_format(rows.dtype, op, at_once=False), np.empty_like(rows[0])
@@ -97,9 +99,11 @@ def _numpy_conversions(accumulator: NDArray, buffer: NDArray, out: NDArray, size
         buffer, out = buffer.view(accumulator.dtype), out.view(accumulator.dtype)
     split = accumulator.size > buffer.size
 
+    @in_default_mode
     def enter() -> None:
         accumulator[:] = split_up(buffer) if split else buffer
 
+    @in_default_mode
     def leave() -> None:
         with np.errstate(all="ignore"):
             if split:

@@ -17,6 +17,7 @@ import numpy as np
 from hpcdist.executor.calls import Call, Runner
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.kernels import reduce as kernels
+from hpcdist.kernels.float_mode import in_default_mode
 from hpcdist.schedule.order import ExecutorAction
 from hpcdist.schedule.program import Operation
 
@@ -40,11 +41,13 @@ class PythonRunner:
         """Index of the next entry to complete in the list of sends, receives and reductions."""
         return max(0, len(self._functions) - length_hint(self._rest) - self._taken)
 
+    @in_default_mode
     def run(self) -> None:
         """Execute the rank's remaining sends, receives and reductions, blocking until all have completed."""
         self._taken = 1
         self._quietly(self._run_rest)
 
+    @in_default_mode
     def attempt(self) -> bool:
         """Execute the rank's remaining operations until one would block. Return whether all have completed."""
         self._taken = 0

@@ -55,7 +55,7 @@ INLINE double rounder(uint64_t exponent) {
 }
 
 /* Split each value of a block into two digits, and add them. Return false, with nothing added, unless the digits give
- * back the bits of every value. That test also covers other rounding modes and flushed subnormals. */
+ * back the bits of every value. */
 INLINE bool add_in_fixed_point(int64_t *limbs, const double *values) {
     uint32_t top = 0;
     for (int i = 0; i < BLOCK; i++) {

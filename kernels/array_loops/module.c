@@ -3,6 +3,7 @@
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
+#include "../engine/float_mode.h"
 #include "loops.h"
 
 /* A buffer that is released when its variable goes out of scope. It must be initialized to zero. */
@@ -11,7 +12,7 @@
 #define WITHOUT_GIL(call)                                                                                              \
     do {                                                                                                               \
         PyThreadState *thread = PyEval_SaveThread();                                                                   \
-        call;                                                                                                          \
+        IN_DEFAULT_FLOAT_MODE(call);                                                                                   \
         PyEval_RestoreThread(thread);                                                                                  \
     } while (0)
 
@@ -38,12 +39,24 @@ static bool holds(const Py_buffer *array, const char *name, size_t count, size_t
 
 /* --- Codecs --- */
 
+/* This avoids log2(), whose symbol would make a wheel need glibc 2.29. */
+static bool fit_in_word(int digits, int base) {
+    __uint128_t power = 1;
+    for (int digit = 0; digit < digits; digit++) {
+        power *= (unsigned)base;
+        if (power - 1 > UINT64_MAX) {
+            return false;
+        }
+    }
+    return true;
+}
+
 static PyObject *run_packing(void (*loop)(Packing), const char *format, PyObject *args) {
     BUFFER codes = {0}, words = {0};
     int digits = 0, base = 0;
     if (!PyArg_ParseTuple(args, format, &codes, &words, &digits, &base) ||
         !require(base >= 2 && base <= MAX_BASE, "base must be from 2 to 2**24") ||
-        !require(digits >= 2 && digits <= 64 / log2(base), "digits must be at least 2, and fit in 64 bits")) {
+        !require(digits >= 2 && fit_in_word(digits, base), "digits must be at least 2, and fit in 64 bits")) {
         return NULL;
     }
     Packing job = {codes.buf, words.buf, length(&words, sizeof(uint64_t)), (size_t)digits, (uint32_t)base};

@@ -1,4 +1,5 @@
-/* Conversions between float32 and the 16-bit floats, which are held as bits. Rounding is to nearest, ties to even. */
+/* Conversions between float32 and the 16-bit floats, which are held as bits. Rounding is to nearest, ties to even.
+ * They need the default floating-point mode; see float_mode.h. */
 #ifndef HPCDIST_HALVES_H
 #define HPCDIST_HALVES_H
 

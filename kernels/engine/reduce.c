@@ -1,5 +1,6 @@
 #include "reduce.h"
 
+#include "float_mode.h"
 #include "halves.h"
 
 enum { TILE = 2048 }; /* bytes of intermediate results, few enough to stay in the L1 cache */
@@ -67,7 +68,8 @@ typedef struct {
         }                                                                                                              \
     }
 
-/* The textbook product, without fused multiply-adds, so that its bits do not depend on the CPU. */
+/* The textbook product, without fused multiply-adds, so that its bits do not depend on the CPU. The terms are
+ * volatile because GCC 12 fuses this pattern with -march=native, in spite of -ffp-contract=off. */
 #define DEFINE_COMPLEX_PRODUCT(name, Type)                                                                             \
     static void name(Pass pass) {                                                                                      \
         for (size_t at = 0; at < pass.count * 2 * sizeof(Type); at += 2 * sizeof(Type)) {                              \
@@ -75,7 +77,8 @@ typedef struct {
             Type b[2];                                                                                                 \
             memcpy(a, pass.left.address + at, sizeof a);                                                               \
             memcpy(b, pass.right.address + at, sizeof b);                                                              \
-            Type product[2] = {a[0] * b[0] - a[1] * b[1], a[0] * b[1] + a[1] * b[0]};                                  \
+            volatile Type terms[4] = {a[0] * b[0], a[1] * b[1], a[0] * b[1], a[1] * b[0]};                             \
+            Type product[2] = {terms[0] - terms[1], terms[2] + terms[3]};                                              \
             memcpy(pass.out + at, product, sizeof product);                                                            \
             memcpy(pass.also + at, product, sizeof product);                                                           \
         }                                                                                                              \
@@ -239,4 +242,6 @@ static void reduce_baseline(const Reduction *reduction) { reduce_inline(reductio
 
 WIDE static void reduce_wide(const Reduction *reduction) { reduce_inline(reduction); }
 
-void reduce(const Reduction *reduction) { (cpu_is_wide() ? reduce_wide : reduce_baseline)(reduction); }
+void reduce(const Reduction *reduction) {
+    IN_DEFAULT_FLOAT_MODE((cpu_is_wide() ? reduce_wide : reduce_baseline)(reduction));
+}

@@ -10,6 +10,7 @@
 #include <string.h>
 
 #include "fake_system.h"
+#include "float_mode.h"
 
 /* The part of a whole array that a rank holds. */
 typedef struct {
@@ -281,6 +282,13 @@ static void *run_rank(void *argument) {
         .checks = {allocate(job->check_nbytes, 1), allocate(job->check_nbytes, 1)},
         .check_nbytes = job->check_nbytes,
     };
+    if (rank->rank % 2) { /* flush subnormals and round upward, which must change no result */
+#ifdef __x86_64__
+        set_float_mode(DEFAULT_FLOAT_MODE | 0xC040);
+#elif defined(__aarch64__)
+        set_float_mode(0x1400000);
+#endif
+    }
     for (int call = 0; call < job->call_count; call++) {
         make_call(&engine, rank, call);
     }

@@ -27,6 +27,7 @@ from hpcdist.executor.unbound.arguments import (
     RunArguments,
     TypedProgram,
 )
+from hpcdist.kernels.float_mode import in_default_mode
 from hpcdist.kernels.reduce import HALF_FLOATS, combination, combine_in_order, copy
 from hpcdist.schedule.layout import near_equal
 from hpcdist.schedule.program import HERE
@@ -94,6 +95,7 @@ class ReferenceEngine:
         code = self.resume(True) if self.begin() == PENDING else REFUSED
         return None if code == DONE else finish(code)
 
+    @in_default_mode
     def resume(self, block: bool) -> int:
         """Continue the run until it ends, or has waited for `patience_ns` (if `block`) or at all."""
         deadline = monotonic_ns() + self.patience_ns * block
