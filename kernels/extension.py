@@ -10,7 +10,10 @@ from typing import Any, NamedTuple
 
 SWITCH = "HPCDIST_COMPILED"
 COST = "small collectives take several times as long in plain Python, and ordinary arrays cannot use shared memory"
-REBUILD = "install a C compiler and Python's headers, then reinstall hpcdist with pip install --force-reinstall"
+# pip's cache may hold a wheel without the extensions. The switch makes a failed build show the compiler's errors.
+REINSTALL = f"{SWITCH}=1 pip install --force-reinstall --no-cache-dir --no-deps ."
+REBUILD = f"install a C compiler and Python's headers, then run `{REINSTALL}` in hpcdist's source directory"
+RELINK = f"load the module of the compiler that built it, or run `{REINSTALL}` in hpcdist's source directory"
 ENGINE, LOOPS = "_engine", "_loops"  # the collectives; the loops of codecs, experts and averages
 
 
@@ -35,21 +38,40 @@ def load(name: str) -> Loaded:
         return Loaded(None)
     try:
         return Loaded(import_module(f"{__package__}.{name}"))
-    except ImportError as error:
+    except ImportError:
         if wanted == "1":
-            return Loaded(None, f"{SWITCH}=1, but there is no compiled code: {error}; {REBUILD}")
-    _warn_once()
+            return Loaded(None, f"{SWITCH}=1, but there is no compiled code: {cause(name)}; {remedy(name)}")
+    _warn_once(cause(name), remedy(name))
     return Loaded(None)
 
 
-def remedy() -> str:
-    """Return advice for enabling compiled code."""
-    return f"unset {SWITCH}" if os.environ.get(SWITCH) == "0" else REBUILD
+def cause(name: str = ENGINE) -> str:
+    """Return why `load` did not return the extension `name`."""
+    if os.environ.get(SWITCH) == "0":
+        return f"{SWITCH}=0"
+    error = _loader_error(name)
+    return f"the C extension cannot be loaded ({error})" if error else "the C extension was not built"
+
+
+def remedy(name: str = ENGINE) -> str:
+    """Return advice for enabling the extension `name`."""
+    if os.environ.get(SWITCH) == "0":
+        return f"unset {SWITCH}"
+    return RELINK if _loader_error(name) else REBUILD
+
+
+def _loader_error(name: str) -> str | None:
+    """Return the error of an extension that exists but does not load, for example for lack of a runtime library."""
+    try:
+        import_module(f"{__package__}.{name}")
+    except ImportError as error:
+        return None if isinstance(error, ModuleNotFoundError) else str(error)
+    return None
 
 
 @cache
-def _warn_once() -> None:
+def _warn_once(reason: str, advice: str) -> None:
     if all(os.environ.get(name, "0") == "0" for name in ("PMIX_RANK", "PMI_RANK")):
         logging.getLogger(__name__).warning(
-            "hpcdist: the C extension was not built, so %s; %s, or set %s=0 to accept this", COST, REBUILD, SWITCH
+            "hpcdist: %s, so %s; %s, or set %s=0 to accept this", reason, COST, advice, SWITCH
         )

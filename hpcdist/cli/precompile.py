@@ -32,4 +32,5 @@ def precompile() -> None:
     click.echo(f"simulator: {_compile_simulator()}")
     for name, loaded in extensions.items():
         if loaded.module is None:
-            raise click.ClickException(loaded.error or f"the C extension {name} is not loaded; {extension.remedy()}")
+            problem = f"{name} is not loaded, because {extension.cause(name)}; {extension.remedy(name)}"
+            raise click.ClickException(loaded.error or problem)

@@ -37,3 +37,13 @@ def test_a_missing_extension_is_reported_once_unless_it_is_disabled(monkeypatch,
 def test_a_missing_extension_is_an_error_if_it_is_required(monkeypatch, missing):
     monkeypatch.setenv(SWITCH, "1")
     assert load(ENGINE).error.startswith(f"{SWITCH}=1, but there is no compiled code")
+
+
+def test_an_extension_that_does_not_load_is_reported_with_the_loaders_error(monkeypatch, caplog, tmp_path):
+    (tmp_path / "_damaged.so").touch()
+    monkeypatch.setattr("hpcdist.kernels.__path__", [str(tmp_path)])
+    monkeypatch.delenv(SWITCH, raising=False)
+    assert load("_damaged") == (None, None)
+    assert f"cannot be loaded ({tmp_path}/_damaged.so: " in caplog.text
+    assert extension.RELINK in caplog.text
+    assert "not built" not in caplog.text
