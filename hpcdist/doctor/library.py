@@ -1,4 +1,4 @@
-"""MPI library checks: version, thread level, transports and ULFM fault tolerance, and whether the C engine loads.
+"""MPI library checks: version, thread level, transports and ULFM fault tolerance, and whether the C code works.
 
 Successful ULFM calls do not show that a job survives a rank failure, because they also succeed without fault tolerance
 as long as no rank dies. Without `--with-ft ulfm`, Open MPI 5 still revokes and shrinks communicators, but mpirun aborts
@@ -13,9 +13,10 @@ from collections.abc import Mapping, Sequence
 import psutil
 from mpi4py import MPI
 
+from hpcdist.doctor.arithmetic import judge_sums, wrong_results
 from hpcdist.doctor.finding import FAIL, OK, WARN, Finding
 from hpcdist.doctor.job import Job
-from hpcdist.kernels.extension import COST, ENGINE, SWITCH, Loaded, load, remedy
+from hpcdist.kernels.extension import COST, ENGINE, SWITCH, Loaded, cause, load, remedy
 from hpcdist.mpi.cvars import text_of, value_of
 from hpcdist.mpi.failures import can_revoke
 from hpcdist.mpi.launcher import maker
@@ -36,7 +37,7 @@ VARIABLES = ("FI_PROVIDER", "UCX_TLS", "UCX_NET_DEVICES", "I_MPI_FABRICS", "MPIC
 def check(job: Job) -> list[Finding]:
     """Check the MPI library's version, thread level, transports and fault tolerance. Collective over `job.comm`.
 
-    Only rank 0 is queried, on the assumption that all ranks use the same library.
+    Only rank 0 is queried about the library, on the assumption that all ranks use the same one.
     """
     thread, chosen = job.ask_rank_0("query the MPI library", lambda: (MPI.Query_thread(), transports()))
     revoke, enabled, launcher = job.ask_rank_0(
@@ -46,6 +47,7 @@ def check(job: Job) -> list[Finding]:
         Finding(OK, "MPI", f"{library_name()}, standard {'.'.join(map(str, MPI.Get_version()))}"),
         judge_threads(thread, os.environ),
         judge_executor(load(ENGINE)),
+        judge_sums(job.ask("check the sums of the C extensions", wrong_results)),
         judge_transports(chosen),
         judge_tolerance(maker(MPI.Get_library_version()), revoke, enabled, launcher),
     ]
@@ -57,8 +59,7 @@ def judge_executor(engine: Loaded) -> Finding:
         return Finding(OK, "executor", "compiled (C extension)")
     if engine.error:
         return Finding(FAIL, "executor", "unusable", engine.error, f"correct this, or unset {SWITCH}")
-    cause = f"{SWITCH}=0" if os.environ.get(SWITCH) == "0" else "the C extension was not built"
-    return Finding(WARN, "executor", "plain Python", f"{cause}, so {COST}", remedy())
+    return Finding(WARN, "executor", "plain Python", f"{cause()}, so {COST}", remedy())
 
 
 def judge_threads(level: int, environment: Mapping[str, str]) -> Finding:
