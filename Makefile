@@ -10,6 +10,7 @@ MPICH  ?= .venv-mpich
 CUPY   ?= .venv-cupy
 OUTSIDE ?= .venv-outside
 AWARE  ?= .venv-cuda-aware
+BUILDS ?= .venv-builds
 SEED   ?= 1
 
 BIN     := $(VENV)/bin
@@ -29,6 +30,7 @@ Getting started
 More tests, all run by .ci/run
   make test-long       killed training runs, the doctor, the manual's examples, CUDA kernels on the host
   make test-native     the C extensions under AddressSanitizer, UBSan and ThreadSanitizer
+  make test-builds     a wheel built with clang and fast math, on the newest Python; needs micromamba
   make test-cupy       GPU buffers with the real CuPy and NVRTC, on an emulation of CUDA
   make test-cuda-aware the same with a CUDA-aware Open MPI; needs micromamba
   make test-torch      the PyTorch backend and adapters, in an environment with PyTorch
@@ -42,6 +44,7 @@ Tests outside CI
   make test-gpu        kernels and device buffers on real GPUs; needs CuPy
   make native-soak     more of test-native, also on emulated Arm; installs a cross compiler and QEMU, as root
   make soak            test-soak, native-soak, torch-soak, cupy-soak, outside-suites, hours of random calls and kills
+  make builds-soak     wheels with the oldest dependencies, with Intel's icx, and on Fashion-MNIST; part of soak
   make generated-runs  hpcdist train against plain PyTorch on 500 seeded runs; part of soak
   make generated-programs  2,000 seeded mpi4py programs with and without hpcdist, on both libraries; part of soak
   make outside-suites  the tests of mpi4py, PyLops-MPI and Heat, with and without the drop-in; part of soak
@@ -122,11 +125,23 @@ $(CUPY)/.emulated: setup.cfg tests/cuda_emulation/build.py $(wildcard tests/cuda
 	$(CUPY)/bin/python tests/cuda_emulation/build.py
 	touch $@
 
+# $(call conda,PACKAGES): create the environment in which the target is the stamp file.
+define conda
+@command -v micromamba >/dev/null || { echo "micromamba is needed to install $(1)" >&2; exit 1; }
+micromamba create --quiet --yes --prefix $(abspath $(@D)) --channel conda-forge $(1)
+touch $@
+endef
+
 # conda-forge builds Open MPI with CUDA, unlike the wheel.
 $(AWARE)/.installed:
-	@command -v micromamba >/dev/null || { echo "micromamba is needed to install a CUDA-aware Open MPI" >&2; exit 1; }
-	micromamba create --quiet --yes --prefix $(abspath $(AWARE)) --channel conda-forge openmpi=5.0.11
-	touch $@
+	$(call conda,openmpi=5.0.11)
+
+# The tools of tests/builds. Each test has its own environment, which uv fills in seconds.
+TOOLS_newest := python=3.14 uv
+TOOLS_oldest := python=3.11
+TOOLS_icx    := dpcpp_impl_linux-64=2025.3.2
+$(BUILDS)/%/.installed:
+	$(call conda,$(TOOLS_$*))
 
 # Third-party users of mpi4py, for the drop-in. Heat needs an older PyTorch, and PyLops-MPI's FFTs are built against FFTW.
 OUTSIDE_PINS := mpi4py==4.1.2 heat==1.8.0 pylops-mpi==0.8.0 pylops==2.9.0 pyproximal==0.13.0 mpi4py-fft==2.0.6 pySDC==5.9
@@ -170,7 +185,7 @@ extensions: $(STAMP)
 
 clean:
 	rm -f kernels/*.so
-	rm -rf $(VENV) $(MPIO) $(MPICH) $(TORCH) $(CUPY) $(AWARE) $(OUTSIDE) $(BENCH) $(DEMO) site build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache
+	rm -rf $(VENV) $(MPIO) $(MPICH) $(TORCH) $(CUPY) $(AWARE) $(OUTSIDE) $(BUILDS) $(BENCH) $(DEMO) site build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache
 
 # --- Demo and documentation ---
 
@@ -390,10 +405,23 @@ torch-soak: $(TORCH)/.installed $(FASHION)
 	$(MAKE) --no-print-directory test-torch TORCH_SIZES="1 3 4" TORCH_NODES="1 2 3" MARKS= \
 	    WITHOUT_MPI="$(wildcard tests/adapters_mpi/test_backend_*.py) tests/adapters_mpi/test_compression_hook.py"
 
+.PHONY: clang test-builds builds-soak
+clang:
+	$(call debian,clang objdump,clang binutils)
+
+test-builds builds-soak: export HPCDIST_BUILD_TOOLS := $(abspath $(BUILDS))
+test-builds: $(STAMP)
+	$(MAKE) --no-print-directory --jobs=2 clang $(BUILDS)/newest/.installed
+	$(BIN)/python -m pytest -q -m "not soak" tests/builds
+
+SOAK_TOOLS := newest oldest $(if $(filter x86_64,$(shell uname -m)),icx)
+builds-soak: $(STAMP) $(FASHION) $(SOAK_TOOLS:%=$(BUILDS)/%/.installed)
+	$(BIN)/python -m pytest -q --durations=10 $(or $(TESTS),-m soak tests/builds)
+
 # --- Long seeded runs; each writes to results/ ---
 
 .PHONY: soak generated-runs large-jobs mutants outside-suites random-calls crash-report replica-trials fault-report worker-trials island-kills
-soak: test-soak native-soak torch-soak generated-runs cupy-soak outside-suites random-calls crash-report replica-trials fault-report \
+soak: test-soak builds-soak native-soak torch-soak generated-runs cupy-soak outside-suites random-calls crash-report replica-trials fault-report \
     worker-trials island-kills large-jobs generated-programs host-trials slow-host-trials
 
 RUNS ?= 500

@@ -1,0 +1,147 @@
+"""Wheels work outside the checkout, with other Pythons, compilers, compiler options and versions of dependencies.
+
+`make test-builds` and `make builds-soak` install the tools, in the folder HPCDIST_BUILD_TOOLS.
+"""
+
+import json
+import os
+import platform
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from hpcdist.kernels.extension import REINSTALL
+
+ROOT = Path(__file__).parents[2]
+TOOLS = Path(os.environ.get("HPCDIST_BUILD_TOOLS", ""))
+UV = TOOLS / "newest/bin/uv"
+FASHION = "/usr/share/datasets/fashion-mnist"
+FAST_MATH = {"CFLAGS": "-Ofast -ffast-math -march=native", "LDFLAGS": "-Ofast -funsafe-math-optimizations"}
+TWO_RANKS = ("hpcdist", "run", "-n", "2", "--")
+PYTEST = ("python", "-m", "pytest", "-q", "-p", "no:cacheprovider")
+IMPORT_COMMANDS = "from hpcdist.cli.main import main\nfor name in main.subcommands: main.get_command(None, name)"
+KERNEL_TESTS = [ROOT / f"tests/unit/kernels/test_{name}.py" for name in ("engine", "host_loops", "exact_sum")]
+
+pytestmark = [pytest.mark.skipif(not UV.exists(), reason="run by make test-builds"), pytest.mark.limit(1200)]
+on_x86 = pytest.mark.skipif(platform.machine() != "x86_64", reason="needs x86-64")
+
+
+class Installation:
+    """A virtual environment with a wheel of hpcdist, built from a copy of the sources with the given variables."""
+
+    def __init__(self, folder: Path, python: str, *options: str, **variables: str) -> None:
+        self.folder = folder
+        self.source = folder / "source"
+        self.venv = folder / "venv"
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST", "PYTHON"))}
+        self.environment = inherited | {"PATH": f"{self.venv}/bin:{os.environ['PATH']}", "VIRTUAL_ENV": str(self.venv)}
+        for name in ("hpcdist", "jobscripts"):
+            shutil.copytree(ROOT / name, self.source / name, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
+        for name in ("setup.py", "setup.cfg", "pyproject.toml", "README.md", "LICENSE"):
+            shutil.copy(ROOT / name, self.source)
+        self.run(UV, "venv", "--python", TOOLS / python / "bin/python", self.venv)
+        self.run(UV, "build", self.source, **{"HPCDIST_COMPILED": "1"} | variables)  # through an sdist
+        (wheel,) = self.source.glob("dist/*.whl")
+        self.run(UV, "pip", "install", f"{wheel}[openmpi]", "pytest", "pytest-mpi", *options)
+
+    def run(self, *command: str | Path, status: int = 0, **variables: str) -> str:
+        """Run a command in the environment, check its exit status, and return its output."""
+        environment = self.environment | variables
+        process = subprocess.run(command, cwd=self.folder, env=environment, capture_output=True, text=True)
+        assert process.returncode == status, process.stdout + process.stderr
+        return process.stdout + process.stderr
+
+    def doctor(self, status: int = 0) -> dict[str, dict[str, str]]:
+        """Return the doctor's findings by name."""
+        self.run("hpcdist", "doctor", "--no-network", "--json", "doctor.json", status=status)
+        report = json.loads((self.folder / "doctor.json").read_text())
+        return {finding["name"]: finding for finding in report["findings"]}
+
+    def check_sums(self) -> None:
+        assert self.doctor()["compiled sums"]["level"] == "ok"
+        self.run(*PYTEST, *KERNEL_TESTS, "-k", "not 70-")  # 70 ranks are slow to lower
+        self.run(*TWO_RANKS, *PYTEST, "--with-mpi", ROOT / "tests/mpi/test_float_modes.py")
+
+    def check_glibc(self) -> None:
+        """Check that the extensions load with the glibc 2.28 of RHEL 8."""
+        symbols = self.run("objdump", "-T", *self.venv.glob("lib/*/site-packages/hpcdist/kernels/*.so"))
+        assert max(map(int, re.findall(r"GLIBC_2\.(\d+)", symbols))) <= 28, symbols
+
+    def check_training(self) -> None:
+        """Train on Fashion-MNIST, and resume for further epochs."""
+        train = (*TWO_RANKS, "hpcdist", "train", "--data", FASHION, "--out", "run")
+        steps = None
+        for options in (("--epochs", "3"), ("--epochs", "5", "--resume", "auto")):
+            self.run(*train, *options)
+            summary = json.loads((self.folder / "run/summary.json").read_text())
+            assert summary["test_accuracy"] >= 0.87
+            assert summary["resumed_from"] == steps
+            steps = summary["steps"]
+
+
+def test_clang_with_fast_math_on_the_newest_python(tmp_path):
+    installation = Installation(tmp_path, "newest", CC="clang", **FAST_MATH)
+    installation.check_sums()
+    installation.check_glibc()
+    installation.run("python", "-c", IMPORT_COMMANDS)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("python", ["oldest", "newest"])
+def test_the_wheel_trains_and_resumes(tmp_path, python):
+    installation = Installation(tmp_path, python)
+    installation.check_glibc()
+    installation.check_training()
+
+
+@pytest.mark.soak
+def test_the_oldest_dependencies(tmp_path):
+    bounds = re.findall(r"^ +([\w-]+)>=([\d.]+)", (ROOT / "setup.cfg").read_text(), re.MULTILINE)
+    (tmp_path / "oldest.txt").write_text("".join(f"{name}=={version}\n" for name, version in bounds))
+    extras = ("scikit-learn", "tensorboardX", "protobuf")
+    installation = Installation(tmp_path, "oldest", "--constraints", "oldest.txt", *extras)
+    installation.check_sums()
+    installation.check_training()
+    installation.run(
+        *PYTEST,
+        "-m",
+        "not long and not soak",
+        *(ROOT / "tests/unit" / name for name in ("checkpoint", "cli", "data", "sweep", "util")),
+    )
+
+
+@on_x86
+@pytest.mark.soak
+def test_gcc_with_options_that_change_results(tmp_path):
+    compiler = "gcc -fassociative-math -ffinite-math-only -mfpmath=387 -mpc32 -fsingle-precision-constant"
+    Installation(tmp_path, "newest", CC=compiler, **FAST_MATH).check_sums()
+
+
+@on_x86
+@pytest.mark.soak
+def test_intels_compiler(tmp_path):
+    Installation(tmp_path, "newest", CC=str(TOOLS / "icx/bin/icx")).check_sums()
+
+
+@pytest.mark.soak
+def test_the_doctor_detects_fast_math_that_the_build_cannot(tmp_path):
+    wrapper = tmp_path / "wrapper"
+    wrapper.write_text(
+        '#!/bin/sh\nexec gcc "$@" -ffast-math -U__FAST_MATH__ -U__ASSOCIATIVE_MATH__ -U__FINITE_MATH_ONLY__\n'
+    )
+    wrapper.chmod(0o755)
+    finding = Installation(tmp_path, "newest", CC=str(wrapper)).doctor(status=1)["compiled sums"]
+    assert finding["level"] == "fail"
+    assert "global_sum" in finding["found"]
+    assert "float64 max" in finding["found"]
+
+
+@pytest.mark.soak
+def test_the_advice_for_a_missing_extension_works(tmp_path):
+    installation = Installation(tmp_path, "newest", "pip", CC="false", HPCDIST_COMPILED="")
+    assert REINSTALL in installation.doctor()["executor"]["todo"]
+    installation.run("sh", "-c", f"cd source && {REINSTALL}")
+    assert installation.doctor()["compiled sums"]["level"] == "ok"
