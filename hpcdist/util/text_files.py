@@ -10,6 +10,7 @@ import codecs
 import io
 import json
 import re
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -132,9 +133,20 @@ def parse_toml(text: str, where: object) -> dict[str, Any]:
     return _parsed(tomllib.loads, text, where, "TOML")
 
 
+def _within_depth(document: Any) -> Any:
+    """Return `document`, or raise RecursionError. From Python 3.12, the JSON parser ignores the recursion limit."""
+    level: list[Any] = [[document]]
+    for _ in range(sys.getrecursionlimit()):
+        contents = (parent.values() if isinstance(parent, dict) else parent for parent in level)
+        level = [child for children in contents for child in children if type(child) in (dict, list)]
+        if not level:
+            return document
+    raise RecursionError
+
+
 def _parsed(parse: Callable[[str], Any], text: str, where: object, language: str) -> Any:
     try:
-        return parse(text)
+        return _within_depth(parse(text))
     except RecursionError:
         raise TextFileError(f"{where}: the {language} is nested too deeply") from None
     except ValueError as error:

@@ -156,7 +156,8 @@ def test_calls_take_keywords_and_refuse_what_their_signature_refuses(comm):
         with pytest.raises(TypeError, match=r"allreduce\(\)"):
             hpcdist.allreduce(comm, *arguments, **keywords)
     assert pickle.loads(pickle.dumps(hpcdist.allreduce)) is weakref.ref(hpcdist.allreduce)() is hpcdist.allreduce
-    assert "allreduce(comm: 'MPI.Intracomm', buffer" in pydoc.render_doc(hpcdist.allreduce, renderer=pydoc.plaintext)
+    page = pydoc.render_doc(hpcdist.allreduce, renderer=pydoc.plaintext)
+    assert re.search(r"allreduce\(\s*comm: 'MPI\.Intracomm',\s+buffer", page)  # newer Pythons wrap long signatures
 
 
 @pytest.mark.parametrize("collective", ["allgather", "reduce_scatter"])
