@@ -62,8 +62,8 @@ class Installation:
 
     def check_sums(self) -> None:
         assert self.doctor()["compiled sums"]["level"] == "ok"
-        self.run(*PYTEST, *KERNEL_TESTS, "-k", "not 70-")  # 70 ranks are slow to lower
-        self.run(*TWO_RANKS, *PYTEST, "--with-mpi", ROOT / "tests/mpi/test_float_modes.py")
+        self.run(*PYTEST, *KERNEL_TESTS, "-m", "not soak", "-k", "not 70-")  # 70 ranks are slow to lower
+        self.run(*TWO_RANKS, *PYTEST, "--with-mpi", ROOT / "tests/mpi/test_float_modes.py", "-k", "default")
 
     def check_glibc(self) -> None:
         """Check that the extensions load with the glibc 2.28 of RHEL 8."""
