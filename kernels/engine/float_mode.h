@@ -46,7 +46,7 @@ INLINE void set_float_mode(FloatMode mode) { fesetround(mode); }
         if (differs) {                                                                                                 \
             set_float_mode(DEFAULT_FLOAT_MODE);                                                                        \
         }                                                                                                              \
-        call;                                                                                                          \
+        (call);                                                                                                        \
         if (differs) {                                                                                                 \
             set_float_mode(callers_mode);                                                                              \
         }                                                                                                              \
