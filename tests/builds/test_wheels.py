@@ -46,7 +46,7 @@ class Installation:
         self.run(UV, "venv", "--python", TOOLS / python / "bin/python", self.venv)
         self.run(UV, "build", self.source, **{"HPCDIST_COMPILED": "1"} | variables)  # through an sdist
         (wheel,) = self.source.glob("dist/*.whl")
-        self.run(UV, "pip", "install", f"{wheel}[openmpi]", "pytest", "pytest-mpi", *options)
+        self.run(UV, "pip", "install", f"{wheel}[openmpi]", "pytest>=8", "pytest-mpi>=0.6", *options)
 
     def run(self, *command: str | Path, status: int = 0, **variables: str) -> str:
         """Run a command in the environment, check its exit status, and return its output."""
@@ -102,8 +102,8 @@ def test_the_wheel_trains_and_resumes(tmp_path, python):
 def test_the_oldest_dependencies(tmp_path):
     config = ConfigParser()
     config.read(ROOT / "setup.cfg")
-    extras = config["options.extras_require"]
-    (tmp_path / "bounds.txt").write_text(config["options"]["install_requires"] + extras["openmpi"] + extras["test"])
+    extras = "".join(config["options.extras_require"][name] for name in ("openmpi", "digits", "tensorboard", "chakra"))
+    (tmp_path / "bounds.txt").write_text(config["options"]["install_requires"] + extras)
     installation = Installation(tmp_path, "oldest", "--resolution", "lowest-direct", "--requirements", "bounds.txt")
     installation.check_sums()
     installation.check_training()
@@ -111,6 +111,7 @@ def test_the_oldest_dependencies(tmp_path):
         *PYTEST,
         "-m",
         "not long and not soak",
+        "-Wignore::pyparsing.warnings.PyparsingDeprecationWarning",  # from inside the old Matplotlib
         *(ROOT / "tests/unit" / name for name in ("checkpoint", "cli", "data", "sweep", "util")),
     )
 
