@@ -74,7 +74,7 @@ class Installation:
     def check_training(self) -> None:
         """Train on Fashion-MNIST, and resume for further epochs."""
         train = (*TWO_RANKS, "hpcdist", "train", "--data", FASHION, "--out", "run")
-        steps = None
+        steps = 0
         for options in (("--epochs", "3"), ("--epochs", "5", "--resume", "auto")):
             self.run(*train, *options)
             summary = json.loads((self.folder / "run/summary.json").read_text())
@@ -126,7 +126,9 @@ def test_gcc_with_options_that_change_results(tmp_path):
 @on_x86
 @pytest.mark.soak
 def test_intels_compiler(tmp_path):
-    Installation(tmp_path, "newest", CC=str(TOOLS / "icx/bin/icx")).check_sums()
+    installation = Installation(tmp_path, "newest", CC=str(TOOLS / "icx/bin/icx"))
+    installation.environment["LD_LIBRARY_PATH"] = str(TOOLS / "icx/lib")  # as the compiler's module would
+    installation.check_sums()
 
 
 @pytest.mark.soak
