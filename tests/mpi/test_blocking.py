@@ -157,7 +157,7 @@ def test_calls_take_keywords_and_refuse_what_their_signature_refuses(comm):
             hpcdist.allreduce(comm, *arguments, **keywords)
     assert pickle.loads(pickle.dumps(hpcdist.allreduce)) is weakref.ref(hpcdist.allreduce)() is hpcdist.allreduce
     page = pydoc.render_doc(hpcdist.allreduce, renderer=pydoc.plaintext)
-    assert re.search(r"allreduce\(\s*comm: 'MPI\.Intracomm',\s+buffer", page)  # newer Pythons wrap long signatures
+    assert re.search(r"allreduce\(\s*comm: '?MPI\.Intracomm'?,\s+buffer", page)  # 3.14 wraps it and omits quotes
 
 
 @pytest.mark.parametrize("collective", ["allgather", "reduce_scatter"])
