@@ -1,0 +1,95 @@
+"""Find where today's results differ from a release's. New keys and new files are not differences."""
+
+import math
+import re
+from dataclasses import dataclass
+from decimal import Decimal
+
+import numpy as np
+
+# Keys that must still exist, but whose values are not compared.
+VARYING = {
+    *("seconds", "train_seconds", "samples_per_second", "elapsed", "left", "began", "start_up", "stepping", "goodput"),
+    *("hosts", "job", "network", "path", "versions", "token", "notes"),
+    "decisions",  # the state of an asynchronous run's coordinator, which depends on arrival times
+    *("digest", "files"),  # checksums and sizes change with the last bit; the arrays themselves are compared
+}
+CHECKPOINT = re.compile(r"\bstep-\d+")
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The rules for comparing the results of one command."""
+
+    tolerance: float = 1e-4  # relative; for an array, relative to its largest value
+    same_bits: bool = False  # for the arrays of checkpoints
+    only_keys: bool = False  # for commands whose results depend on timing
+
+    def differences(self, old, new, where=""):
+        """Yield a line for each part of `old` that `new` lacks or has with another value."""
+        if isinstance(old, dict) and isinstance(new, dict):
+            yield from self._of_dicts(old, new, where)
+        elif isinstance(old, list) and isinstance(new, list):
+            yield from self._of_lists(old, new, where)
+        elif self.only_keys and not isinstance(old, dict):
+            return
+        elif isinstance(old, np.ndarray) and isinstance(new, np.ndarray):
+            yield from self._of_arrays(old, new, where)
+        elif not self._same_value(old, new):
+            yield f"{where}: {old!s:.80} -> {new!s:.80}"
+
+    def _of_dicts(self, old, new, where):
+        for key, value in old.items():
+            place = f"{where} {key}".strip()
+            if self.only_keys and CHECKPOINT.search(place):
+                continue
+            if key not in new:
+                yield f"{place}: is gone"
+            elif key not in VARYING or (isinstance(value, np.ndarray) and value.dtype.kind == "f"):
+                yield from self.differences(value, new[key], place)
+
+    def _of_lists(self, old, new, where):
+        if self.only_keys:
+            old = old[:1]
+            new = new[:1]
+        elif len(old) != len(new):
+            yield f"{where}: {len(old)} entries -> {len(new)}"
+            return
+        for index, pair in enumerate(zip(old, new, strict=False)):
+            yield from self.differences(*pair, f"{where}[{index}]")
+
+    def _of_arrays(self, old, new, where):
+        if (old.dtype, old.shape) != (new.dtype, new.shape):
+            yield f"{where}: {old.dtype}{old.shape} -> {new.dtype}{new.shape}"
+        elif old.dtype.kind != "f":
+            if not np.array_equal(old, new):
+                yield f"{where}: other values"
+        else:
+            # The columns of a data set have their own scales: a Unix time must not hide a change in the others.
+            axis = 0 if where.endswith(" x") and old.ndim == 2 else None
+            scale = np.abs(old).max(axis, initial=0, where=np.isfinite(old))
+            if not np.allclose(new, old, rtol=0, atol=self.tolerance * scale + 1e-7, equal_nan=True):
+                yield f"{where}: values differ by up to {np.abs(new - old).max():.3g}"
+            elif self.same_bits and CHECKPOINT.search(where) and old.tobytes() != new.tobytes():
+                yield f"{where}: other bits"
+
+    def _same_value(self, old, new):
+        if isinstance(old, Decimal):  # a printed fraction may be rounded the other way
+            exponent = old.as_tuple().exponent
+            return (
+                math.isclose(old, new, rel_tol=self.tolerance, abs_tol=1.5 * 10**exponent) if exponent else old == new
+            )
+        if isinstance(old, float) and isinstance(new, int | float):
+            return np.isclose(new, old, rtol=self.tolerance, atol=1e-12, equal_nan=True)
+        return np.array_equal(old, new)
+
+
+def is_corrected(corrections, scenario, command, difference):
+    """Return whether an entry of corrected.toml gives a reason for this difference."""
+    return any(
+        entry["reason"]
+        and re.search(entry.get("scenario", ""), scenario)
+        and re.search(entry["command"], command)
+        and re.search(entry["difference"], difference)
+        for entry in corrections
+    )
