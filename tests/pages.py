@@ -85,6 +85,16 @@ def commands(page: Path, where: str | None = None) -> Iterator[Command]:
             line += len(prints) + 1 + command.count("\0")
 
 
+def standalone_commands(page: Path, where: str | None = None) -> Iterator[str]:
+    """Yield the commands of a page, each preceded by the page's earlier exports, so that it can run in a new shell."""
+    exports = ""
+    for command in commands(page, where):
+        if re.fullmatch(r"export \w+=\S+", command.text):
+            exports += f"{command.text}; "
+        else:
+            yield exports + command.text
+
+
 def programs(page: Path) -> tuple[dict[str, str], str]:
     """Return the Python blocks of a page as ({file name: text}, the unnamed blocks joined into one program)."""
     texts = [text for _, text in blocks(page, "python")]

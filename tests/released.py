@@ -15,11 +15,13 @@ import numpy as np
 import pages
 import pytest
 from click.testing import CliRunner
+from release_behaviour.comparison import Comparison
+from release_behaviour.results import read_files
 
 from hpcdist.cli.main import main
 
 RELEASES = Path(__file__).parent / "compat" / "releases"
-FIRST, SECOND, THIRD = ALL = ("ccea8a9", "89905e5", "1e1522c")
+FIRST, SECOND, THIRD, FOURTH = ALL = ("ccea8a9", "89905e5", "1e1522c", "f32bfe4")
 REMOVED = set((RELEASES / "removed.txt").read_text().split())
 OPTIONAL = ("torch", "numba", "simgrid", "harness", "google")  # what some modules need and may not find
 
@@ -125,29 +127,26 @@ def run_script(*argv):
         runpy.run_path(argv[0], run_name="__main__")
 
 
-def run_page(tree, page, folder, where=None):
-    """Run the commands of a page of a checked-out release. Their output is not compared: its wording may change."""
-    folder.mkdir()
-    pages.prepare(page, folder)
-    (folder / "jobscripts").unlink()
-    (folder / "jobscripts").symlink_to(tree / "jobscripts")
-    exports = ""
-    for command in pages.commands(page, where):
-        if re.fullmatch(r"export \w+=\S+", command.text):
-            exports += f"{command.text}\n"
-        else:
-            pages.run(exports + command.text, folder)
-    return folder
+def check_prediction(name, arguments):
+    """Allow 10 %: a better model may move a prediction a little, but a misread key moves it a lot."""
+    hpcdist("simulate", *arguments.split(), "--json", "time.json")
+    check_recorded(f"simulator/{name}", 0.1, time_s=json.loads(Path("time.json").read_text())["time_s"])
 
 
-def run_example_programs(scripts, folder):
-    """Run the commands in the docstrings of a checked-out release's jobscripts/*.py."""
-    (folder / "jobscripts").symlink_to(scripts[0].parent)
-    for script in scripts:
-        commands = re.findall(r"^(?:hpcdist|python) .*", script.read_text(), re.MULTILINE)
-        assert commands, script
-        for command in commands:
-            pages.run(command, folder)
+def check_same_files(old, new, tolerance):
+    """Check that each file in the folder `new` has all that its namesake in `old` has, up to rounding."""
+    stored = read_files(Path(old))
+    written = read_files(Path(new))
+    assert written
+    assert list(Comparison(tolerance).differences({name: stored[name] for name in written}, written)) == []
+
+
+def check_export(checkpoints, file):
+    Path("new").mkdir()
+    hpcdist("checkpoint", "export", checkpoints, f"new/{file}")
+    assert Path(f"new/{file}").exists()
+    assert Path(f"new/{file}.json").exists()
+    check_same_files("exports", "new", 1e-12)
 
 
 # --- training runs ---
@@ -203,6 +202,10 @@ def evaluate(run, *words):
     """Return the test loss, and the accuracy in percent if there is one, that `hpcdist evaluate` prints."""
     output = hpcdist("evaluate", f"{run}/checkpoints", *flags(run), *words)
     return [float(number) for number in re.findall(r"test (?:loss|accuracy) ([\d.]+\d)", output)]
+
+
+def printed_score(output, label):
+    return float(re.search(rf"{label} ([\d.e+-]*\d)", output)[1])
 
 
 def check_evaluation(run):

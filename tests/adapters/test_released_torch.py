@@ -6,35 +6,43 @@ from pathlib import Path
 
 import h5py
 import numpy as np
-import pages
 import pytest
 from released import (
     ALL,
+    FOURTH,
     THIRD,
     check_api,
     check_evaluation,
-    check_out,
+    check_export,
     check_rerun,
     check_resume,
     copy_files,
+    flags,
     hpcdist,
     lines,
     old_names_allowed,
-    run_example_programs,
-    run_page,
+    printed_score,
     run_script,
     summary,
 )
 
+from hpcdist.checkpoint.extra_state import decode
+
 torch = pytest.importorskip("torch")
 
 RUNS = ["runs/torch", "runs/torch-tied-pp"]
+BEST = "runs/torch-best"  # of the fourth release; it has extra state, a metric and a best checkpoint
 soak = pytest.mark.soak
 
 
 @pytest.fixture
 def release_files(tmp_path, monkeypatch):
     copy_files(THIRD, tmp_path, monkeypatch)
+
+
+@pytest.fixture
+def fourth_release(tmp_path, monkeypatch):
+    copy_files(FOURTH, tmp_path, monkeypatch)
 
 
 @old_names_allowed
@@ -70,6 +78,13 @@ def test_state_dicts_are_restored_and_continued(release_files):
     assert "step-00000003" in hpcdist("checkpoint", "verify", "--all", "store/torch")
 
 
+def plain_loss(model, file, scaling):
+    with h5py.File(file, locking=False) as data:
+        x = (data["test/x"][()] - np.array(scaling["offset"])) * scaling["factor"]
+        y = data["test/y"][()]
+    return torch.nn.functional.cross_entropy(model(torch.tensor(x).float()), torch.tensor(y).long()).item()
+
+
 def test_an_export_gives_the_test_loss_of_the_run_in_plain_pytorch(release_files):
     from safetensors.torch import load_file
 
@@ -77,24 +92,41 @@ def test_an_export_gives_the_test_loss_of_the_run_in_plain_pytorch(release_files
     model = runpy.run_path("torch_model.py")["cnn"]((8, 8), 4).eval()
     model.load_state_dict(load_file("model.safetensors"))
     manifest = json.loads(Path("runs/torch/checkpoints/step-00000008/manifest.json").read_text())["manifest"]
-    scaling = manifest["facts"]["input_scaling"]
-    with h5py.File("data/pixels.h5", locking=False) as data:
-        x, y = (data["test/x"][()] - np.array(scaling["offset"])) * scaling["factor"], data["test/y"][()]
-    loss = torch.nn.functional.cross_entropy(model(torch.tensor(x).float()), torch.tensor(y).long())
-    assert loss.item() == pytest.approx(summary("runs/torch")["test_loss"], rel=1e-4)
+    loss = plain_loss(model, "data/pixels.h5", manifest["facts"]["input_scaling"])
+    assert loss == pytest.approx(summary("runs/torch")["test_loss"], rel=1e-4)
+
+
+def test_the_last_and_the_best_checkpoint_give_their_scores(fourth_release):
+    check_evaluation(BEST)
+    output = hpcdist("evaluate", f"{BEST}/best", *flags(BEST))
+    for key in ("validation_loss", "validation_metric", "test_loss", "test_metric"):
+        assert printed_score(output, key.replace("_", " ")) == pytest.approx(summary(BEST)["best"][key], rel=1e-3)
+
+
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=soak)])
+def test_a_resumed_run_keeps_its_extra_state_and_its_best_checkpoint(fourth_release, ranks):
+    old = summary(BEST)["best"]
+    check_resume(BEST, ranks)
+    new = summary(BEST)["best"]
+    assert (new["step"], new["value"]) == (old["step"], old["value"])
+    assert f"step-{old['step']:08}" in hpcdist("checkpoint", "verify", f"{BEST}/best")
 
 
 @soak
-@pytest.mark.limit(900)
-def test_every_pytorch_example_in_the_manual_runs(tmp_path):
-    tree = check_out(THIRD, tmp_path / "release")
-    found = [page for page in (tree / "README.md", *tree.glob("docs/*.md")) if any(pages.commands(page, "torch"))]
-    assert found
-    for number, page in enumerate(found):
-        run_page(tree, page, tmp_path / str(number), "torch")
+def test_a_config_file_with_a_metric_trains_the_same_model(fourth_release):
+    check_rerun(BEST)
 
 
-@soak
-@pytest.mark.limit(900)
-def test_the_example_programs_run_with_their_documented_commands(tmp_path):
-    run_example_programs(list(check_out(THIRD, tmp_path / "release").glob("jobscripts/torch_*.py")), tmp_path)
+def test_a_new_export_has_the_stored_arrays_and_extra_state(fourth_release):
+    check_export(f"{BEST}/best", "torch-best.safetensors")
+
+
+def test_a_stored_export_with_extra_state_gives_its_test_loss_in_plain_pytorch(fourth_release):
+    from safetensors.torch import load_file
+
+    needs = json.loads(Path("exports/torch-best.safetensors.json").read_text())
+    model = runpy.run_path("torch_model.py")["model"]([len(needs["columns"])], len(needs["classes"])).eval()
+    extra_state = {key: decode(encoded) for key, encoded in needs["extra_state"].items()}
+    model.load_state_dict(load_file("exports/torch-best.safetensors") | extra_state)
+    loss = plain_loss(model, "data/grades.h5", needs["input_scaling"])
+    assert loss == pytest.approx(summary(BEST)["best"]["test_loss"], rel=1e-4)

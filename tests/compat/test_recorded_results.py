@@ -1,6 +1,5 @@
 """The files of release 1e1522c give the results that the release itself recorded in its folder expected/."""
 
-import json
 from hashlib import sha256
 from pathlib import Path
 from pydoc_data.topics import topics
@@ -12,6 +11,7 @@ import pytest
 from released import (
     THIRD,
     check_evaluation,
+    check_prediction,
     check_recorded,
     check_rerun,
     check_resume,
@@ -104,12 +104,6 @@ def test_store_checkpoints_are_restored_and_continued(kind, ranks):
     else:
         shell(f"hpcdist run -n {ranks} -- python -m mpi4py store.py go-on store/{kind}")
     assert "step-00000003" in hpcdist("checkpoint", "verify", "--all", f"store/{kind}")
-
-
-def check_prediction(name, arguments):
-    """Allow 10 %: a better model may move a prediction a little, but a misread key moves it a lot."""
-    hpcdist("simulate", *arguments.split(), "--json", "time.json")
-    check_recorded(f"simulator/{name}", 0.1, time_s=json.loads(Path("time.json").read_text())["time_s"])
 
 
 @pytest.mark.parametrize("nbytes", ["1KiB", "1GiB"])

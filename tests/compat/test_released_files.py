@@ -213,7 +213,8 @@ def test_selection_tables_make_their_stored_choices(stored, monkeypatch, release
     for rule in json.loads(Path(file).read_text())["rules"]:
         where = rule.get("memory", "host"), rule.get("path", "host").replace("direct", "peer")
         for bracket in rule["choose"]:
-            choice = table.choose(rule["size"], rule["nodes"], rule["dtype"], bracket["max_bytes"] or 1 << 40, *where)
+            call = rule["size"], rule["nodes"], rule["dtype"], bracket["max_bytes"] or 1 << 40
+            choice = table.choose(*call, *where, collective=rule.get("collective", "allreduce"))
             assert choice.algorithm == bracket["algorithm"]
 
 

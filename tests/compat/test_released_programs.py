@@ -9,7 +9,7 @@ import pages
 import pytest
 from click.testing import CliRunner
 from mpi4py import MPI
-from released import ALL, FIRST, RELEASES, SECOND, THIRD, check_out, run_example_programs, run_page
+from released import FIRST, RELEASES, SECOND, THIRD, check_out
 from training import draw_nothing
 
 from hpcdist import models
@@ -26,7 +26,7 @@ RUN = f"{sys.executable} -m hpcdist run -n 1"
 
 @pytest.mark.long
 @pytest.mark.limit(600)
-@pytest.mark.parametrize("release", ALL)
+@pytest.mark.parametrize("release", [FIRST, SECOND, THIRD])
 def test_documented_examples_run(stored, release):
     page, folder = RELEASES / release / "examples.md", stored(release)
     pages.prepare(page, folder)
@@ -35,27 +35,22 @@ def test_documented_examples_run(stored, release):
 
 @pytest.mark.soak
 @pytest.mark.limit(1800)
-@pytest.mark.parametrize(("release", "manual"), [(SECOND, "hpcdist/**/README.md"), (THIRD, "docs/*.md")])
-def test_every_example_in_the_manual_runs(tmp_path, release, manual):
-    tree = check_out(release, tmp_path / "release")
-    (tree / "docs" / "checkpoint-format.md").unlink(missing_ok=True)  # its examples need Lustre and a checkpoint
-    found = [
-        page
-        for page in (tree / "README.md", *sorted(tree.glob(manual)))
-        if any(pages.commands(page)) or (release == THIRD and pages.programs(page)[1])
-    ]
-    assert len(found) > 15
-    for number, page in enumerate(found):
-        folder = run_page(tree, page, tmp_path / str(number))
+def test_every_example_in_the_readme_pages_of_the_second_release_runs(tmp_path):
+    """`make release-behaviour` runs the manuals of later releases."""
+    tree = check_out(SECOND, tmp_path / "release")
+    readmes = [tree / "README.md", *sorted(tree.glob("hpcdist/**/README.md"))]
+    with_examples = [page for page in readmes if any(pages.commands(page))]
+    assert len(with_examples) > 15
+    for number, page in enumerate(with_examples):
+        folder = tmp_path / str(number)
+        folder.mkdir()
+        pages.prepare(page, folder)
+        (folder / "jobscripts").unlink()
+        (folder / "jobscripts").symlink_to(tree / "jobscripts")
+        for command in pages.standalone_commands(page):
+            pages.run(command, folder)
         if (folder / "snippets.py").exists():
             pages.run("hpcdist run -n 2 -- python snippets.py", folder)
-
-
-@pytest.mark.soak
-@pytest.mark.limit(900)
-def test_the_example_programs_run_with_their_documented_commands(tmp_path):
-    tree = check_out(THIRD, tmp_path / "release")
-    run_example_programs([path for path in tree.glob("jobscripts/*.py") if "torch" not in path.name], tmp_path)
 
 
 def test_the_trainer_has_its_old_methods():
