@@ -1,0 +1,52 @@
+"""The scenarios that a release's source tree documents: the examples of its manual, and its job scripts."""
+
+import re
+
+import pages
+
+from release_behaviour.scenario import Scenario
+
+SWEEP = "--min-bytes 64 --max-bytes 4KiB --step-factor 8 --time-limit 0.02"
+TRAIN = "--model softmax --batch 64 --algorithm ring --epochs 2"
+# The scripts for GPUs need the CUDA emulation; tests/slurm/test_released_jobscripts.py runs them.
+# The exit code of slow-hosts.sbatch is a verdict on measured times, so it gets a benchmark that always fails.
+BATCH_ARGUMENTS = {
+    "node_report": "--sizes 64,4KiB --rounds 1 --seconds 0",
+    "program": "python jobscripts/own_model.py && cat job.out",
+    "restarts": TRAIN,
+    "resume": TRAIN,
+    "slow-hosts": "-- false; test $? = 2",
+    "sweep": SWEEP,
+    "torch": "jobscripts/torch_ddp.py && cat job.out",
+    "train": TRAIN,
+    "tune": SWEEP,
+}
+
+
+def manual(tree):
+    for page in (tree / "README.md", *sorted(tree.glob("docs/*.md"))):
+        if page.name == "checkpoint-format.md":  # its examples need Lustre and a checkpoint
+            continue
+        files, snippets = pages.programs(page)
+        commands = [*pages.standalone_commands(page), *pages.standalone_commands(page, "torch")]
+        if "ddp_store.py" in files:  # this example draws its weights and samples without a seed
+            files["ddp_store.py"] = "import torch\ntorch.manual_seed(0)\n" + files["ddp_store.py"]
+        if snippets:
+            files["snippets.py"] = snippets
+            commands.append("hpcdist run -n 2 -- python snippets.py")
+        if commands:
+            yield Scenario(f"manual/{page.stem}", files, commands)
+
+
+def programs(tree):
+    for script in sorted(tree.glob("jobscripts/*.py")):
+        commands = re.findall(r"^(?:hpcdist|python) .*", script.read_text(), re.MULTILINE)
+        assert commands, f"{script} documents no command"
+        yield Scenario(f"programs/{script.stem}", {}, commands)
+
+
+def batch_scripts(tree):
+    for script in sorted(tree.glob("jobscripts/*.sbatch")):
+        if "gpu" not in script.name:
+            command = f"OUT=out sbatch --wait --output=job.out jobscripts/{script.name} {BATCH_ARGUMENTS[script.stem]}"
+            yield Scenario(f"slurm/{script.stem}", {}, [command])
