@@ -11,7 +11,7 @@ import numpy as np
 VARYING = {
     *("seconds", "train_seconds", "samples_per_second", "elapsed", "left", "began", "start_up", "stepping", "goodput"),
     *("hosts", "job", "network", "path", "versions", "token", "notes"),
-    "decisions",  # the state of an asynchronous run's coordinator, which depends on arrival times
+    "decisions",  # the decision log in the checkpoints of --preset differs between equal runs
     *("digest", "files"),  # checksums and sizes change with the last bit; the arrays themselves are compared
 }
 CHECKPOINT = re.compile(r"\bstep-\d+")
