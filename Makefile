@@ -11,6 +11,8 @@ CUPY   ?= .venv-cupy
 OUTSIDE ?= .venv-outside
 AWARE  ?= .venv-cuda-aware
 BUILDS ?= .venv-builds
+RELEASES ?= .venv-releases
+RELEASE ?= f32bfe4
 SEED   ?= 1
 
 BIN     := $(VENV)/bin
@@ -47,6 +49,7 @@ Tests outside CI
   make builds-soak     wheels with the oldest dependencies, with Intel's icx, and on Fashion-MNIST; part of soak
   make generated-runs  hpcdist train against plain PyTorch on 500 seeded runs; part of soak
   make generated-programs  2,000 seeded mpi4py programs with and without hpcdist, on both libraries; part of soak
+  make release-behaviour  examples, job scripts and seeded runs with RELEASE and with today's code; part of soak, as root
   make outside-suites  the tests of mpi4py, PyLops-MPI and Heat, with and without the drop-in; part of soak
   make host-trials     training under Slurm through 30 seeded faults of hosts and ranks; part of soak, as root
   make slow-host-trials  slow-hosts.sbatch on 30 seeded plants of slow hosts and uplinks; part of soak, as root
@@ -109,6 +112,17 @@ $(TORCH)/.installed: $(PROJECT)
 	$(PYTHON) -m venv $(TORCH)
 	$(TORCH)/bin/python $(PIP) --no-compile $(TORCH_OPTIONS) torch==2.13.0
 	$(TORCH)/bin/python $(PIP) --no-compile --editable '.[openmpi,test]' expecttest
+	touch $@
+
+# A release from git history. It gets the library versions of $(TORCH), so that only hpcdist differs.
+$(RELEASES)/%/.installed: $(TORCH)/.installed
+	@git cat-file -e '$*^{commit}' 2>/dev/null || \
+	    { echo "The release $* is not in the git history here. Use a full clone, or git fetch --unshallow." >&2; exit 1; }
+	$(PYTHON) -m venv $(@D)
+	git archive --prefix=source/ $* | tar -x -C $(@D)
+	$(TORCH)/bin/python -m pip freeze --exclude hpcdist > $(@D)/libraries.txt
+	$(@D)/bin/python $(PIP) --no-compile --constraint $(@D)/libraries.txt $(TORCH_OPTIONS) torch
+	$(@D)/bin/python $(PIP) --no-compile --constraint $(@D)/libraries.txt '$(abspath $(@D))/source[openmpi,test]'
 	touch $@
 
 # The real CuPy and NVRTC on an emulation of CUDA. The emulation supports what these versions call and generate.
@@ -185,7 +199,7 @@ extensions: $(STAMP)
 
 clean:
 	rm -f kernels/*.so
-	rm -rf $(VENV) $(MPIO) $(MPICH) $(TORCH) $(CUPY) $(AWARE) $(OUTSIDE) $(BUILDS) $(BENCH) $(DEMO) site build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache
+	rm -rf $(VENV) $(MPIO) $(MPICH) $(TORCH) $(CUPY) $(AWARE) $(OUTSIDE) $(BUILDS) $(RELEASES) $(BENCH) $(DEMO) site build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache
 
 # --- Demo and documentation ---
 
@@ -422,7 +436,8 @@ builds-soak: $(STAMP) $(FASHION) $(SOAK_TOOLS:%=$(BUILDS)/%/.installed)
 
 .PHONY: soak generated-runs large-jobs mutants outside-suites random-calls crash-report replica-trials fault-report worker-trials island-kills
 soak: test-soak builds-soak native-soak torch-soak generated-runs cupy-soak outside-suites random-calls crash-report replica-trials fault-report \
-    worker-trials island-kills large-jobs generated-programs host-trials slow-host-trials
+    worker-trials island-kills large-jobs generated-programs host-trials slow-host-trials release-behaviour
+	$(MAKE) --no-print-directory release-behaviour RELEASE=1e1522c
 
 RUNS ?= 500
 generated-runs: $(TORCH)/.installed
@@ -434,6 +449,13 @@ PROGRAMS ?= 1000
 generated-programs: $(STAMP) $(MPICH)/.installed
 	cd tests && $(abspath $(BIN))/python -m generated_programs $$(((2 * $(SEED) - 2) * $(PROGRAMS))) $(PROGRAMS)
 	cd tests && $(abspath $(MPICH))/bin/python -m generated_programs $$(((2 * $(SEED) - 1) * $(PROGRAMS))) $(PROGRAMS)
+
+# OPTIONS=--help lists the options that select parts and seeds.
+OPTIONS ?=
+.PHONY: release-behaviour
+release-behaviour: $(RELEASES)/$(RELEASE)/.installed
+	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
+	PYTHONPATH=tests:tests/slurm $(TORCH)/bin/python -m release_behaviour $(RELEASES)/$(RELEASE) $(OPTIONS)
 
 large-jobs: compiled-code
 	$(BIN)/python tests/large_jobs.py --out results/large-jobs
