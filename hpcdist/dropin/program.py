@@ -20,7 +20,9 @@ def run(program: Sequence[str]) -> None:
     """Run `program`, which has the interpreter's arguments: a script, `-`, `-c CODE` or `-m MODULE`, and its own."""
     first, *arguments = program
     main = ModuleType("__main__")
-    vars(main).update(__builtins__=builtins, __loader__=BuiltinImporter, __annotations__={})
+    vars(main).update(__builtins__=builtins, __loader__=BuiltinImporter)
+    if sys.version_info < (3, 14):
+        main.__annotations__ = {}
     _LAUNCHERS.append(sys.modules["__main__"])
     sys.modules["__main__"] = main
     sys.argv[:] = [first, *arguments[first in ("-c", "-m") :]]
