@@ -48,7 +48,7 @@ def table(rng, kind, rows):
             "words": ("low", "fair", "high")[group % 3],
             "reals": round(100 + 30 * record["a"] - 7 * record["b"], 2),
         }
-        records.append(record | {"label": labels.get(kind, group)})
+        records.append(record | {"target": labels.get(kind, group)})  # a column named "label" always holds classes
     lines = [records[0].keys(), *(record.values() for record in records)]
     return "".join(",".join(map(str, line)) + "\n" for line in lines)
 
