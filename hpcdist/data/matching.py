@@ -27,6 +27,8 @@ def encoding_of(trained: Mapping[str, Any]) -> Encoding | None:
 def match_labels(data: Dataset, trained: Mapping[str, Any], name: str, splits: Sequence[str]) -> None:
     """Number the classes of `data`, which the user called `name`, as in the checkpoint's description `trained`.
 
+    A run may resume on its own samples under other class names. An evaluation always matches classes by name.
+
     Raises:
         DataError: The task differs, or one of `splits` has a class that the model lacks.
     """
@@ -41,7 +43,7 @@ def match_labels(data: Dataset, trained: Mapping[str, Any], name: str, splits: S
         return
     names = [] if isinstance(classes, int) else classes
     is_renamed = trained["digest"] == data.digest and data.classes == (len(names) or classes)
-    if not is_renamed:
+    if not (is_renamed and "train" in splits):
         data.use_classes(names or [*map(str, range(classes))], splits)
         data.names = names
 
