@@ -93,16 +93,22 @@ def _require_data(data: str) -> None:
 
 
 def _checkpoints_at(path: Path) -> Path:
-    """Return the checkpoint directory inside `path` if that is a run's output directory, and otherwise `path`."""
+    """Return where the checkpoints are if `path` is a run's output directory, and otherwise `path`."""
     from hpcdist.checkpoint.reader import committed
+    from hpcdist.train.earlier_run import EarlierRun
     from hpcdist.train.results import SETTINGS
 
     run = path.parent if path.name == CHECKPOINTS else path
     if committed(path) or not (run / SETTINGS).is_file():
         return path
-    if not committed(run / CHECKPOINTS):
-        raise ValueError(f"{run} has no checkpoint; give the run's --checkpoint-dir if it had one")
-    return run / CHECKPOINTS
+    if committed(run / CHECKPOINTS):
+        return run / CHECKPOINTS
+    if earlier := EarlierRun.find(Config(out=str(run))):
+        if earlier.gives_up(earlier.checkpoints):
+            return earlier.checkpoints
+        if moved := earlier.moved_checkpoint():
+            return moved.path
+    raise ValueError(f"{run} has no checkpoint; give the run's --checkpoint-dir if it had one, as PATH")
 
 
 def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray], dict[str, np.ndarray]]:

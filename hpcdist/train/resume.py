@@ -401,16 +401,20 @@ def check_same_data(checkpoint: Checkpoint, data: Dataset, config: Config) -> li
     if migration.was_trained_on(checkpoint, data):
         return []
     before = checkpoint.metadata["data"]
+    source = checkpoint.metadata["configuration"]["data"]
     problem = (
-        f"{checkpoint.path} was trained on other data: {before['path']} had the digest {before['digest']}, "
-        f"{data.path} has {data.digest}"
+        f"{checkpoint.path} was trained on other data: {source} had the digest {before['digest']}, "
+        f"{config.data} has {data.digest}"
     )
     if not config.allow_changed_data:
         raise ResumeError(
             f"{problem}. If the change is intended, or is only the rounding of another processor, add "
             "--allow-changed-data"
         )
-    return [f"warning: {problem}; if its samples were split anew, the test set may hold earlier training samples"]
+    return [
+        f"warning: {problem}; the new test set, and any evaluation on the earlier data, may include samples that the "
+        "model has trained on"
+    ]
 
 
 def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes | None = None) -> None:

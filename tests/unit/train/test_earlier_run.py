@@ -93,6 +93,7 @@ def test_runs_share_a_checkpoint_directory_and_continue_from_their_own_ends(mode
     for rate in rates:
         train(f"{common} --checkpoint-dir saved --resume {mode} --learning-rate {rate} --out {rate}")
     for rate in rates:
+        assert f"test loss {summary(rate)['test_loss']:.4f}" in hpcdist(f"evaluate {rate}")
         train(f"--checkpoint-dir saved --resume auto --epochs 2 --out {rate}")
         train(f"{common} --epochs 2 --learning-rate {rate} --out whole")
         assert summary(rate)["resumed_from"] == 3
