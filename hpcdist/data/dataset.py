@@ -165,7 +165,7 @@ class Dataset:
         self.found: tuple[BlockSummary, ...] = ()
         self.block = self.window = 1
         self.scaling: Scaling | None = None
-        self._class_of: np.ndarray | None = None
+        self._label_of: np.ndarray | None = None
         self._column_order: list[int] | None = None
         self._conversion: tuple[np.ndarray, np.ndarray] | None = None
         self._file = open_file(path)
@@ -390,9 +390,11 @@ class Dataset:
         if self._conversion is not None:
             factor, shift = self._conversion
             x = (x * factor + shift).astype(np.float32)
+        if self._label_of is not None:
+            y = self._label_of[y]
         if self.is_regression:
             y = self.target_scaling.apply(y) if self.target_scaling else y.astype(np.float32)
-        return self.scaling.apply(x) if self.scaling else x, y if self._class_of is None else self._class_of[y]
+        return self.scaling.apply(x) if self.scaling else x, y
 
     def in_column_order(self, values: np.ndarray) -> np.ndarray:
         """Return `values` [..., features of the file] in the order that `use_columns` has set."""
@@ -428,7 +430,21 @@ class Dataset:
             raise DataError(
                 f"the label {unknown[0]!r} is not one of the model's classes; {suggestion(unknown[0], names)}"
             )
-        self._class_of, self.classes = np.array([number.get(name, 0) for name in own]), len(names)
+        self._label_of = np.array([number.get(name, 0) for name in own])
+        self.classes = len(names)
+
+    def use_names_as_targets(self) -> bool:
+        """Make `read` return the name of each sample's class as a real-valued target.
+
+        Return False, and change nothing, unless the import has stored class names that are all whole numbers.
+        """
+        if not self.names or not all(name.removeprefix("-").isdecimal() for name in self.names):
+            return False
+        self._label_of = np.array(self.names, np.float64)
+        self.is_regression = True
+        self.classes = 1
+        self.names = []
+        return True
 
     def representative(self) -> np.ndarray:
         """Return a fixed, evenly spread subset of the unscaled training samples, for estimating the features' scale."""

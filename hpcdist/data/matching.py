@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from hpcdist.data import scaling
 from hpcdist.data.dataset import COLUMNS, STANDARDISED, DataError, Dataset
 from hpcdist.data.encoding import Column, Encoding
+from hpcdist.data.scaling import Scaling
 
 ENCODING = "encoding"  # the key of a table's encoding in a checkpoint's description of its data
 
@@ -24,15 +25,20 @@ def encoding_of(trained: Mapping[str, Any]) -> Encoding | None:
     return Encoding.from_json(trained[ENCODING], "the checkpoint's table encoding") if ENCODING in trained else None
 
 
-def match_labels(data: Dataset, trained: Mapping[str, Any], name: str, splits: Sequence[str]) -> None:
+def match_labels(
+    data: Dataset, trained: Mapping[str, Any], name: str, splits: Sequence[str], target_scaling: Scaling | None
+) -> None:
     """Number the classes of `data`, which the user called `name`, as in the checkpoint's description `trained`.
 
     A run may resume on its own samples under other class names. An evaluation always matches classes by name.
+    `target_scaling` is that of the training data's real-valued targets.
 
     Raises:
         DataError: The task differs, or one of `splits` has a class that the model lacks.
     """
     classes = trained.get("classes")
+    if classes == 1 and data.use_names_as_targets():  # whole numbers, which the import took for codes of classes
+        data.target_scaling = target_scaling
     if data.is_regression != (classes == 1):
         kinds = "real-valued targets", "classes"
         raise DataError(

@@ -169,7 +169,7 @@ def _closed_on_error(data: Dataset) -> Iterator[None]:
 
 
 def _match(data: Dataset, stored: Mapping[str, Any], name: str, splits: Sequence[str]) -> list[str]:
-    match_labels(data, stored["data"], name, splits)
+    match_labels(data, stored["data"], name, splits, Scaling.from_json(stored.get(TARGET_SCALING)))
     return match_features(data, stored["data"], name, was_scaled=INPUT_SCALING in stored)
 
 

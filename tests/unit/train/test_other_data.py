@@ -137,6 +137,18 @@ def test_run_that_took_codes_for_a_quantity_keeps_that_task(monkeypatch):
     assert "test RMSE" in hpcdist("train --resume auto --epochs 2")
 
 
+def test_a_regression_model_reads_imported_codes_as_targets():
+    write_targets(np.tile(CODES, 6))
+    hpcdist(f"{TRAIN} --data t.csv --task regression")
+    hpcdist("data import t.csv -o targets.h5 --task regression")
+    hpcdist("data import t.csv -o codes.h5")
+    with h5py.File("codes.h5", "r") as codes, h5py.File("targets.h5", "r+") as targets:  # the splits differ
+        del targets["test"]
+        targets["test/x"] = codes["test/x"][()]
+        targets["test/y"] = CODES[codes["test/y"][()]].astype(targets["train/y"].dtype)
+    assert loss("run --data codes.h5") == pytest.approx(loss("run --data targets.h5"))
+
+
 def test_config_from_before_regression_keeps_its_classes():
     write_targets(np.arange(100) ** 2)
     hpcdist(f"{TRAIN} --data t.csv --task classification")
