@@ -187,13 +187,17 @@ def test_a_last_batch_of_one_sample_is_refused_and_can_be_dropped(shared, own, m
     assert [row.batch for row in train(shared / "three", **own(model) | {"batch": 30})] == [30, 3, 30, 3]
 
 
-@pytest.mark.parametrize(
-    ("model", "message"), [("Pair", "returns a tuple of 2 tensors; give --loss FILE"), ("Opaque", "object")]
-)
-def test_unusable_modules_are_refused_before_the_first_step(shared, own, model, message):
-    with pytest.raises(AgreedError, match=message):
-        train(shared / "out", drop_last=True, **own(model))
+def test_an_unusable_module_is_refused_before_the_first_step(shared, own):
+    with pytest.raises(AgreedError, match="returns a tuple of 2 tensors; give --loss FILE"):
+        train(shared / "out", drop_last=True, **own("Pair"))
     assert not (shared / "out").exists()
+
+
+def test_extra_state_that_cannot_be_saved_gets_one_warning(shared, own):
+    output = " ".join(said(shared, drop_last=True, **own("Opaque")).split())
+    assert output.count("cannot be saved as extra state") == 1
+    COMM.Barrier()
+    assert checkpoint.newest(shared / "checkpoints")[0].step > 0
 
 
 @pytest.mark.skipif(COMM.size == 1, reason="needs replicas")

@@ -68,7 +68,11 @@ def draw_task(rng, mode, flags):
     kinds = ("classes", "regression", "huber")
     if "--collate" in flags and mode != "pp":
         kinds = tasks.VECTOR_KINDS + tasks.TOKEN_KINDS
-    task = tasks.Task(rng.choice(kinds), tuple(trait for trait in tasks.TRAITS if rng.random() < 0.2), (120, 33))
+    kind = rng.choice(kinds)
+    traits = [trait for trait in tasks.TRAITS if rng.random() < 0.2]
+    if mode == "reproducible":  # it needs samples that are independent, and parameters that only the optimizer writes
+        traits = [trait for trait in traits if trait not in ("batch_norm", "renormed", "max_norm", "extra_state")]
+    task = tasks.Task(kind, tuple(traits), (120, 33))
     functions = "".join(f"{name} = task.{name}\n" for name in ("model", "data", "loss", "collate"))
     files = {"mine.py": f"{Path(tasks.__file__).read_text()}\ntask = {task!r}\n{functions}"}
     return files, " ".join(f"--{name} {value}" for name, value in task.settings("mine.py").items())
