@@ -1,0 +1,41 @@
+"""Tests of `hpcdist.explicit` against the engine. The importing module provides the fixture `device`."""
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+
+import hpcdist
+from hpcdist import explicit
+from hpcdist.kernels.reduce import HOST_DTYPES
+
+COMM = MPI.COMM_WORLD
+DTYPES = ("float32", "float64", "float16", "bfloat16", "int32", "complex64")
+
+
+def assert_same_bits_as_the_engine(comm, device, algorithm, seed, dtypes=DTYPES):
+    """Compare both phases with `hpcdist.allreduce` on the host, for counts around the number of ranks and beyond."""
+    scatter_reduce, all_gather = explicit.ALGORITHMS[algorithm]
+    shared = np.random.default_rng([seed, comm.size])
+    counts = [0, 1, comm.size - 1, comm.size, comm.size + 1, *shared.integers(2, 20_000, 3)]
+    for count in counts:
+        own = np.random.default_rng([seed, count, comm.rank])
+        values = (own.normal(size=count) * 10 ** own.uniform(-2, 2, count)).astype(HOST_DTYPES[shared.choice(dtypes)])
+        expected = hpcdist.allreduce(comm, values.copy(), algorithm=algorithm)
+        buffer = device.put(values.copy())
+        part = scatter_reduce(comm, buffer)
+        assert device.get(buffer)[part].tobytes() == expected[part].tobytes()
+        parts = comm.allgather(range(count)[part])
+        assert sorted(index for indices in parts for index in indices) == [*range(count)]
+        all_gather(comm, buffer)
+        assert device.get(buffer).tobytes() == expected.tobytes()
+
+
+@pytest.mark.parametrize("algorithm", explicit.ALGORITHMS)
+def test_a_parameter_update_between_the_phases_reaches_all_ranks(device, algorithm):
+    scatter_reduce, all_gather = explicit.ALGORITHMS[algorithm]
+    gradient = device.put(np.full((5, 7), COMM.rank + 1.0, np.float32))
+    weights = device.put(np.arange(35, dtype=np.float32))
+    part = scatter_reduce(COMM, gradient)
+    weights[part] -= gradient.reshape(-1)[part]
+    all_gather(COMM, weights)
+    assert (device.get(weights) == np.arange(35) - COMM.size * (COMM.size + 1) / 2).all()
