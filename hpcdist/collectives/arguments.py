@@ -192,11 +192,11 @@ def validated(given: Arguments, transport: Members) -> ValidCall:
     view = partial(as_operand, op=given.op) if given.collective in REDUCING else as_array
     buffer, out = (view(array) if holds else None for array, holds in zip(given[1:3], form[:2], strict=True))
     if form.buffer:
-        _check_array("buffer", buffer, given.collective, form.in_place)
+        check_array("buffer", buffer, given.collective, form.in_place)
     if form.out and out is None:
         raise InvalidCallError(f"{given.collective} needs out, an array for the result")
     if form.out:
-        _check_array("out", out, given.collective, True)
+        check_array("out", out, given.collective, True)
     if form.buffer and form.out:
         _refuse(problem_of_memories(buffer, out))
     typed = next((array for array in (buffer, out) if array is not None), np.empty(0, np.uint8))
@@ -243,7 +243,8 @@ def _refuse(problem: str | None) -> None:
         raise InvalidCallError(problem)
 
 
-def _check_array(name: str, array: Any, collective: str, written: bool) -> None:
+def check_array(name: str, array: Any, collective: str, written: bool) -> None:
+    """Raise `InvalidCallError` if `collective` cannot take `array`, which the message calls `name`."""
     if type(array) is not np.ndarray:
         if device := accelerator_of(array):
             _refuse(device.problem_with(name, array if array.flags.c_contiguous else array[:0].ravel(), written))

@@ -15,6 +15,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from functools import cached_property
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
@@ -39,7 +40,7 @@ from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.executor.unbound.arguments import MISMATCH, REFUSED, RunArguments
 from hpcdist.executor.unbound.banks import BANK_NBYTES, Banks, buffer_nbytes
 from hpcdist.executor.unbound.executor import Executor
-from hpcdist.mpi.collective_errors import raise_together
+from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.schedule.hierarchy import hierarchy_of
 from hpcdist.transport.cross_memory import Probe, can_read, own_probe
@@ -101,6 +102,9 @@ class _UnequalCounts(NamedTuple):
     key: int
 
 
+NOT_ALL_FUSED = "the buffer is a list or dict of arrays, but not on all ranks"
+
+
 class _Answer(NamedTuple):
     """A rank's report after a failed same-call check."""
 
@@ -109,6 +113,7 @@ class _Answer(NamedTuple):
     failure: str | None = None
     plan_key: object = None  # where the arrays are, if the rank wants to run a bound plan
     counts: tuple[list[int], list[int]] | None = None  # of an all-to-all
+    layout: list[tuple[Any, ...]] | None = None  # of a list or dict of arrays
 
 
 class BlockingCalls:
@@ -404,6 +409,25 @@ class BlockingCalls:
         elif not self._attempt_program(call, given):
             self._agree(given)
             raise AgreedError(f"the ranks made the same {given.collective} call, but built different programs for it")
+
+    def agree_on_layout(self, layout: list[tuple[Any, ...]], problem: str | None) -> None:
+        """Raise `ArgumentError` on all ranks unless all pass valid, equal lists or dicts of arrays. Collective.
+
+        Args:
+            layout: The key, dtype and shape of each array.
+            problem: Why this rank's arrays are invalid, if they are.
+        """
+        if self.same_call(MISMATCH if problem else identity_of(layout)):
+            return
+        mine = _Answer(None, problem or NOT_ALL_FUSED, layout=layout)
+        answers = self.transport.exchange(mine, "agree on allreduce")
+        problems = [answer.problem for answer in answers]
+        if any(answer.layout is None for answer in answers):  # the other ranks raise this in `_agree`
+            raise_together(problems, ArgumentError)
+        raise_together([None if text == NOT_ALL_FUSED else text for text in problems], ArgumentError)
+        entries = next(row for row in zip_longest(*(answer.layout or () for answer in answers)) if len(set(row)) > 1)
+        texts = [f"{entry[0]!r} is {np.dtype(entry[1])}{list(entry[2])}" if entry else "no more" for entry in entries]
+        raise ArgumentError(f"the arrays must match on all ranks, but {format_rank_messages(texts)}")
 
     def _has_program_for(self, call: ValidCall) -> bool:
         return not is_shared(call.algorithm) or not self.not_bounced

@@ -20,8 +20,9 @@ from numpy.typing import DTypeLike, NDArray
 from hpcdist.collectives.arguments import NOTHING, PART, WHOLE, Arguments
 from hpcdist.collectives.blocking import calls_of, existing_calls_of
 from hpcdist.collectives.call_info import Table
+from hpcdist.collectives.fusion import COLLECTIONS, allreduce_fused
 from hpcdist.collectives.shortcut import with_shortcut
-from hpcdist.collectives.signature import Signature, agree_on
+from hpcdist.collectives.signature import Signature, agree_on, operator_name
 from hpcdist.device.foreign import as_array
 from hpcdist.device.paths import AUTO
 from hpcdist.kernels.reduce import HOST_DTYPES
@@ -44,7 +45,7 @@ def plan(
     out: Any = None,
     *,
     algorithm: str | Schedule = "auto",
-    op: str = "sum",
+    op: str | MPI.Op = "sum",
     segment_nbytes: int | None = None,
     topology: Sequence[int] | None = None,
     selection: Table = None,
@@ -74,7 +75,8 @@ def plan(
             of one node, and only enqueues its kernel on the current stream.
         op: "sum", "max", "min", "prod" or "avg". "avg" is correct even if the sum would overflow the dtype. Integer
             averages are rounded toward zero; float16 and bfloat16 averages are summed in float32 and rounded once.
-            Integers and bools also have "band", "bor", "bxor", "land", "lor" and "lxor".
+            Integers and bools also have "band", "bor", "bxor", "land", "lor" and "lxor". mpi4py's operators of these
+            names work too.
         segment_nbytes: Pipelining segment size in bytes, applied to inter-node messages if there are several nodes.
             0 sends whole messages. None uses the selection table or the default, which between nodes is Open MPI's
             TCP eager limit for buffers of up to 16 MiB.
@@ -94,7 +96,7 @@ def plan(
         out_counts: For an all-to-all with `counts`, the number of elements that this rank receives from each rank.
 
     Returns:
-        The plan. Call it to run the collective, and call `Plan.close` on all ranks to free it.
+        The plan. Call it to run the collective, and free it on all ranks with `Plan.close` or a `with` statement.
 
     Raises:
         ArgumentError: On all ranks, if any rank's arguments are invalid or the ranks' arguments differ.
@@ -103,7 +105,7 @@ def plan(
     """
     from hpcdist.collectives.planning import PlanOptions, make_plan  # blocking calls start faster without it
 
-    given = Arguments(collective, buffer, out, op, algorithm, root, counts, out_counts)
+    given = Arguments(collective, buffer, out, operator_name(op), algorithm, root, counts, out_counts)
     return make_plan(transport_of(comm), given, PlanOptions(segment_nbytes, topology, selection, path, codec))
 
 
@@ -187,7 +189,7 @@ def _shape_and_dtype(shape: Any, dtype: Any) -> tuple[tuple[int, ...], np.dtype,
 
 @with_shortcut(WHOLE)
 def allreduce(
-    comm: MPI.Intracomm, buffer: Any, op: str = "sum", algorithm: str | Schedule = "auto", *, out: Any = None
+    comm: MPI.Intracomm, buffer: Any, op: str | MPI.Op = "sum", algorithm: str | Schedule = "auto", *, out: Any = None
 ) -> Any:
     """Reduce `buffer` across all ranks and give every rank the bitwise-identical result.
 
@@ -199,10 +201,13 @@ def allreduce(
         comm: An mpi4py intracommunicator.
         buffer: Input array, with the same count and dtype on all ranks: a NumPy or CuPy array of any memory
             layout, a torch tensor, or any object with the buffer protocol, DLPack or the CUDA array interface. See
-            `plan` for the dtypes. Elements are matched in C order.
+            `plan` for the dtypes. Elements are matched in C order. A list, tuple or dict of such arrays is fused: those
+            below 1 MiB are packed by dtype and reduced together.
         op: "sum", "max", "min", "prod", "avg", or for integers and bools "band", "bor", "bxor", "land", "lor", "lxor".
+            mpi4py's operators of these names, such as `MPI.SUM`, work too.
         algorithm: "auto", "reproducible", an algorithm name or a `Schedule`; see `plan`.
-        out: Array for the result, with the shape and dtype of `buffer`. If None, `buffer` is overwritten.
+        out: Array for the result, with the shape and dtype of `buffer`, or a list or dict of them. If None, `buffer` is
+            overwritten.
 
     Returns:
         `out` if given, otherwise `buffer`.
@@ -211,7 +216,11 @@ def allreduce(
         ArgumentError: On all ranks, if any rank's arguments are invalid or the ranks' arguments differ.
         AgreedError: On all ranks, if any rank cannot set the call up, for example because it is out of memory.
     """
-    calls_of(comm).run(Arguments("allreduce", buffer, out, op, algorithm))
+    given = Arguments("allreduce", buffer, out, operator_name(op), algorithm)
+    if isinstance(buffer, COLLECTIONS):
+        allreduce_fused(calls_of(comm), given)
+    else:
+        calls_of(comm).run(given)
     return buffer if out is None else out
 
 
@@ -234,7 +243,7 @@ def own_part(buffer: NDArray, rank: int, size: int) -> NDArray:
 def reduce_scatter(
     comm: MPI.Intracomm,
     buffer: Any,
-    op: str = "sum",
+    op: str | MPI.Op = "sum",
     algorithm: str = "auto",
     *,
     out: Any = None,
@@ -256,7 +265,7 @@ def reduce_scatter(
     Returns:
         `out` if given, otherwise this rank's part of `buffer` as a flat array.
     """
-    calls_of(comm).run(Arguments("reduce_scatter", buffer, out, op, algorithm, counts=counts))
+    calls_of(comm).run(Arguments("reduce_scatter", buffer, out, operator_name(op), algorithm, counts=counts))
     if counts is None:
         return own_part(as_array(buffer), comm.rank, comm.size) if out is None else out
     return as_array(buffer).reshape(-1)[sum(counts[: comm.rank]) :][: counts[comm.rank]] if out is None else out
@@ -306,7 +315,13 @@ def bcast(comm: MPI.Intracomm, buffer: Any, root: int = 0, *, out: Any = None, a
 
 @with_shortcut(WHOLE)
 def reduce(
-    comm: MPI.Intracomm, buffer: Any, op: str = "sum", root: int = 0, *, out: Any = None, algorithm: str = "auto"
+    comm: MPI.Intracomm,
+    buffer: Any,
+    op: str | MPI.Op = "sum",
+    root: int = 0,
+    *,
+    out: Any = None,
+    algorithm: str = "auto",
 ) -> Any:
     """Reduce `buffer` across all ranks, and give the result to `root`.
 
@@ -324,7 +339,7 @@ def reduce(
     Returns:
         `out` if given, otherwise `buffer`.
     """
-    calls_of(comm).run(Arguments("reduce", buffer, out, op, algorithm, root))
+    calls_of(comm).run(Arguments("reduce", buffer, out, operator_name(op), algorithm, root))
     return buffer if out is None else out
 
 

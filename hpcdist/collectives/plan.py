@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 import numpy as np
 from mpi4py import MPI
@@ -56,7 +56,7 @@ class Plan:
     """A persistent collective bound to its buffers, created by `hpcdist.plan`.
 
     Call the plan to run it blocking. For a non-blocking run, call `start`, then `test` or `wait`, and do not access
-    the buffers until the run completes.
+    the buffers until the run completes. A `with` statement closes the plan, unless its block raises.
 
     Attributes:
         algorithm: Name of the chosen algorithm; never "auto".
@@ -103,6 +103,13 @@ class Plan:
 
     if not TYPE_CHECKING and (_extension := load(ENGINE).module):  # `plan()` then needs no Python frame
         __call__ = _extension.Forward(__call__, "_shortcut")
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *details: object) -> None:
+        if kind is None:  # closing is collective, and only this rank may have raised
+            self.close()
 
     def checked(self) -> bool:
         """Run the plan and return True. Deprecated: call the plan itself."""

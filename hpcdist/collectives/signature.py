@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, fields
 from itertools import chain
@@ -33,6 +34,8 @@ CALLS = (
     "scatter",
     "alltoall",
 )  # those that have plans
+MPI_OPERATORS = tuple(op for op in HOST_OPS if op != "avg")
+ARRAY_AS_OPERATOR, OTHER_MPI_OPERATOR = "<array>", "<MPI.Op>"  # names for what `problem_of_options` refuses
 REDUCING = ("allreduce", "reduce_scatter", "reduce")
 
 
@@ -66,6 +69,16 @@ class Signature:
             return self.count * (self.itemsize or HOST_DTYPES[self.dtype].itemsize)
         wide = accumulator_format(HOST_DTYPES[self.dtype], self.op, at_once=True)
         return self.count * wide.each * wide.dtype.itemsize
+
+
+def operator_name(op: Any) -> Any:
+    """Return the name of one of mpi4py's operators, such as "sum" for `MPI.SUM`, and any other name unchanged."""
+    if type(op) is str:
+        return op
+    mpi = sys.modules.get("mpi4py.MPI")
+    if mpi and isinstance(op, mpi.Op):
+        return next((name for name in MPI_OPERATORS if op == getattr(mpi, name.upper())), OTHER_MPI_OPERATOR)
+    return ARRAY_AS_OPERATOR if getattr(op, "shape", ()) or isinstance(op, list | dict) else op
 
 
 def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -> Signature:
@@ -103,6 +116,10 @@ def problem_of_root(root: Any, size: int) -> str | None:
 def problem_of_options(signature: Signature, transport: Members) -> str | None:
     """Return an error message if the operator or the algorithm is invalid for this call, otherwise None."""
     op = signature.op
+    if op == ARRAY_AS_OPERATOR:
+        return "op must be an operator such as 'sum', got an array; pass the array for the result as out=..."
+    if op == OTHER_MPI_OPERATOR:
+        return f"this MPI.Op is not supported; choose from {', '.join(f'MPI.{name.upper()}' for name in MPI_OPERATORS)}"
     if op not in HOST_OPS:
         return f"there is no operation {op!r}; choose from {', '.join(HOST_OPS)}"
     if signature.call in REDUCING and op not in (defined := ops_for(HOST_DTYPES[signature.dtype])):

@@ -1,0 +1,88 @@
+"""`allreduce` on lists and dicts of arrays, mpi4py's operators, and plans in `with` statements."""
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+
+import hpcdist
+from hpcdist.collectives import fusion
+from hpcdist.collectives.blocking import BlockingCalls
+
+pytestmark = pytest.mark.mpi
+
+COMM = MPI.COMM_WORLD
+IS_LAST = COMM.rank == COMM.size - 1
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_generated_collections_match_the_library(seed, monkeypatch):
+    monkeypatch.setattr(fusion, "UNPACKED_FROM", 400)
+    monkeypatch.setattr(fusion, "PACK_BYTES", 600)
+    shared, own = np.random.default_rng(seed), np.random.default_rng([seed, COMM.rank])
+    op = [MPI.SUM, MPI.MAX, MPI.MIN][seed % 3]
+    arrays = {}
+    for number in range(30):
+        values = own.integers(-99, 99, shared.integers(0, 9, shared.integers(0, 4)))
+        values = np.array(values, shared.choice(["float32", "float64", "int32"]))
+        arrays[f"a{number}"] = values.T if shared.random() < 0.3 else values
+    expected = {name: np.array(values, order="C") for name, values in arrays.items()}
+    for values in expected.values():
+        COMM.Allreduce(MPI.IN_PLACE, values, op)
+    out = [np.empty_like(values) for values in arrays.values()]
+    assert hpcdist.allreduce(COMM, tuple(arrays.values()), op, out=out) is out
+    reordered = dict(reversed(arrays.items())) if IS_LAST else arrays
+    assert hpcdist.allreduce(COMM, reordered, op) is reordered
+    for name, result in zip(arrays, out, strict=True):
+        np.testing.assert_array_equal(result, expected[name], strict=True)
+        np.testing.assert_array_equal(arrays[name], expected[name], strict=True)
+
+
+def test_small_arrays_share_one_call_and_a_repeated_one_is_reduced_once(monkeypatch):
+    calls, run = [], BlockingCalls.run
+    monkeypatch.setattr(BlockingCalls, "run", lambda self, given: (calls.append(given.buffer.size), run(self, given)))
+    large, small = np.ones(1 << 17), [np.ones(10) for _ in range(50)]
+    hpcdist.allreduce(COMM, [large, *small, large, small[0]])
+    assert calls == [1 << 17, 500]
+    assert large[0] == small[0][0] == COMM.size
+    assert hpcdist.allreduce(COMM, []) == []
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(
+    ("wrong", "message"),
+    [
+        ({"a": np.ones(2), "b": np.ones(4)}, r"'b' is float64\[3\]; rank \d: 'b' is float64\[4\]"),
+        ({"a": np.ones(2), "c": np.ones(3)}, "'c' is float64"),
+        ({"a": np.ones(2)}, "no more"),
+        ({"a": np.ones(2), "b": 1.0}, r"buffer\['b'\]"),
+        (np.ones(5), "a list or dict of arrays, but not on all ranks"),
+    ],
+)
+def test_a_mismatch_raises_on_all_ranks_and_changes_nothing(wrong, message):
+    arrays = {"a": np.ones(2), "b": np.ones(3)}
+    with pytest.raises(hpcdist.ArgumentError, match=message):
+        hpcdist.allreduce(COMM, wrong if IS_LAST else arrays)
+    with pytest.raises(hpcdist.ArgumentError, match="not supported for float64"):
+        hpcdist.allreduce(COMM, [integers := np.full(2, COMM.rank), np.ones(2)], "bor")
+    assert (arrays["a"][0], integers[0]) == (1, COMM.rank)
+
+
+@pytest.mark.parametrize("name", ["SUM", "PROD", "MAX", "MIN", "BAND", "BOR", "BXOR", "LAND", "LOR", "LXOR"])
+def test_every_reduction_takes_mpi4pys_operators(name):
+    op, values = getattr(MPI, name), np.arange(2 * COMM.size) + COMM.rank
+    expected = hpcdist.allreduce(COMM, values.copy(), name.lower())
+    assert (hpcdist.allreduce(COMM, values.copy(), op) == expected).all()
+    assert (hpcdist.reduce_scatter(COMM, values.copy(), op) == expected[2 * COMM.rank :][:2]).all()
+    assert (hpcdist.reduce(COMM, values.copy(), op) == (values if COMM.rank else expected)).all()
+    with hpcdist.plan(COMM, values, op=op) as plan:
+        plan()
+    assert (values == expected).all()
+    with pytest.raises(RuntimeError, match="closed"):
+        plan()
+
+
+@pytest.mark.parametrize(("op", "message"), [(MPI.MAXLOC, "choose from MPI.SUM"), (np.zeros(2), "as out=")])
+def test_what_is_no_operator_gets_one_clear_message(op, message):
+    with pytest.raises(hpcdist.ArgumentError, match=message) as raised:
+        hpcdist.allreduce(COMM, np.ones(2), op)
+    assert str(raised.value).count(message) == 1
