@@ -23,6 +23,7 @@ from typing import Any
 
 import h5py
 import numpy as np
+from h5py._objects import phil
 from numpy.typing import NDArray
 
 from hpcdist.util.atomic_files import opened
@@ -136,7 +137,9 @@ def _compress(file: h5py.File, name: str, values: NDArray) -> None:
         if len(chunk) < shape[0]:  # HDF5 requires the last chunk to be full size
             chunk = np.concatenate([chunk, np.zeros((shape[0] - len(chunk), *shape[1:]), values.dtype)])
         shuffled = np.ascontiguousarray(chunk).reshape(-1, 1).view(np.uint8).T.tobytes()
-        data.id.write_direct_chunk((start, *[0] * (values.ndim - 1)), zlib.compress(shuffled, 1))
+        compressed = zlib.compress(shuffled, 1)
+        with phil:  # h5py's lock around the HDF5 library, which h5py 3.12 does not take for this call
+            data.id.write_direct_chunk((start, *[0] * (values.ndim - 1)), compressed)
 
 
 Block = tuple[int, memoryview]  # offset in the file, bytes
