@@ -55,6 +55,8 @@ if TYPE_CHECKING:
     from hpcdist.schedule.ir import Rows, Schedule, Step
     from hpcdist.schedule.layout import Layout
     from hpcdist.schedule.verify import verify
+    from hpcdist.sgd.optimizer import DistributedOptimizer
+    from hpcdist.sgd.sampler import DistributedSampler
     from hpcdist.simulate import cost
 
 # Names are imported on first use, so that a script under `python -m hpcdist.dropin` can still configure NumPy and MPI.
@@ -79,12 +81,16 @@ _WITH_MPI = {
     "dropin.communicator": ("wrap",),
     "faults.replication.replicated": ("Replicated",),
     "faults.resilient": ("Resilient",),
+    "sgd.optimizer": ("DistributedOptimizer",),
+    "sgd.sampler": ("DistributedSampler",),
 }
 _MODULE_OF = {name: module for module, names in (_WITHOUT_MPI | _WITH_MPI).items() for name in names}
 
 __all__ = [
     "AgreedError",
     "ArgumentError",
+    "DistributedOptimizer",
+    "DistributedSampler",
     "Form",
     "Graph",
     "GraphError",
@@ -137,6 +143,8 @@ def __getattr__(name: str) -> Any:
         globals()[name] = getattr(importlib.import_module(f"hpcdist.{_MODULE_OF[name]}"), name)
     elif name == "cost":
         globals()[name] = importlib.import_module("hpcdist.simulate.cost")
+    elif name == "explicit":
+        return importlib.import_module("hpcdist.explicit")
     elif modules := [module for module in _WITHOUT_MPI if module.partition(".")[0] == name]:
         for module in modules:  # these subpackages are usable after a plain `import hpcdist`
             importlib.import_module(f"hpcdist.{module}")

@@ -168,11 +168,11 @@ def train(**settings):
     from mpi4py import MPI  # imported late: it initializes MPI, which the Slurm tests must not do
     from training import draw_nothing
 
-    from hpcdist.train import loop
+    from hpcdist.train import run as life_cycle
 
     with pytest.MonkeyPatch.context() as patch:
         draw_nothing(patch)
-        assert loop.train(MPI.COMM_SELF, settings).completed
+        assert life_cycle.train(MPI.COMM_SELF, settings).completed
 
 
 def flags(run):

@@ -26,9 +26,10 @@ from hpcdist.data.dataset import write
 from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError
 from hpcdist.models import MODELS
-from hpcdist.train import setup
 from hpcdist.train.config import Config
-from hpcdist.train.trainer import Execution, Trainer
+from hpcdist.train.execution import Execution
+from hpcdist.train.inputs import open_data
+from hpcdist.train.trainer import Trainer
 
 COMM = MPI.COMM_WORLD
 BRIEF: dict[str, Any] = {"epochs": 1, "checkpoint_every": 5, "keep": 99}  # 15 steps
@@ -49,7 +50,7 @@ def test_device_losses_match_cpu_losses_up_to_rounding(shared: Path, kind: str, 
 
 def test_parameters_are_bitwise_identical_on_all_ranks(kind: str, path: str) -> None:
     config = Config(**{**SHORT, "batch": 7, "device": kind, "path": path})
-    with setup.open_data(COMM, config) as data:
+    with open_data(COMM, config) as data:
         model = MODELS["mlp"](data.sample_shape, data.classes)
         trainer = Trainer(
             COMM, config, model, data, Execution(COMM.size, "auto", (("auto", None),), None, 1), by_name(kind)
@@ -57,7 +58,7 @@ def test_parameters_are_bitwise_identical_on_all_ranks(kind: str, path: str) -> 
         for _ in range(5):
             trainer.step()
         assert trainer.plan.path == path
-        assert len(set(COMM.allgather(trainer.device.get(trainer.parameters).tobytes()))) == 1
+        assert len(set(COMM.allgather(trainer.device.get(trainer.weights.master).tobytes()))) == 1
         trainer.close()
 
 

@@ -15,7 +15,7 @@ from mpi4py import MPI
 from rich.console import Console
 
 from hpcdist.errors import AgreedError
-from hpcdist.train import loop
+from hpcdist.train import run as life_cycle
 from hpcdist.train.log import TIMES, Row, read
 from hpcdist.train.trainer import Trainer
 
@@ -55,7 +55,7 @@ def train(
     with pytest.MonkeyPatch.context() as patch:
         if not figure:
             draw_nothing(patch)
-        outcome = loop.train(comm, {**SHORT, "out": str(out), **settings}, console)
+        outcome = life_cycle.train(comm, {**SHORT, "out": str(out), **settings}, console)
     assert outcome.completed
     return rows(out)
 
@@ -72,7 +72,7 @@ def die_after(steps: int, out: Path, **settings: Any) -> None:
     step = Trainer.step
 
     def fail(trainer: Trainer, stop: bool) -> tuple[Row, bool]:
-        if trainer.done == steps:
+        if trainer.completed_steps == steps:
             raise AgreedError("as good as killed")
         return step(trainer, stop)
 

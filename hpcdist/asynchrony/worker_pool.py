@@ -8,6 +8,7 @@ from typing import Any
 from hpcdist.asynchrony.messages import Answer, Complete, Join, Leave
 from hpcdist.asynchrony.server import Send, server_lost_message
 from hpcdist.asynchrony.worker import Worker
+from hpcdist.data.dataset import DataError
 
 
 class WorkerPool:
@@ -23,6 +24,8 @@ class WorkerPool:
     Attributes:
         ended: Whether this rank has finished.
         error: Error message if the run cannot continue, otherwise "".
+        data_error: Why a sample cannot be read, or "". The workers then take no more steps, and the caller must ask the
+            servers to stop.
     """
 
     def __init__(
@@ -35,6 +38,7 @@ class WorkerPool:
     ) -> None:
         self.workers = {number: make(number) for number in numbers}
         self.ended, self.error = False, ""
+        self.data_error = ""
         self._make, self._send, self._repeats = make, send, repeats
         self._owners = dict(enumerate(owners))  # unfinished partition -> server rank
         self._servers = sorted({*self._owners.values()})
@@ -65,4 +69,10 @@ class WorkerPool:
             for server in self._servers:
                 self._send(server, Leave())
             return False
-        return sum(worker.act() for worker in self.workers.values()) > 0  # any() would skip later workers
+        if self.data_error:
+            return False
+        try:
+            return sum(worker.act() for worker in self.workers.values()) > 0  # any() would skip later workers
+        except DataError as error:
+            self.data_error = str(error)
+            return False

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from hpcdist.checkpoint.state_dicts import is_tensor, values_of
 
 EXTRA_STATE = "extra_state"  # key in a checkpoint's metadata: {state dict key: encoded value}
+UNSAVED = "unsaved_extra_state"  # key in a checkpoint's metadata: the state dict keys whose values it lacks
 EXACT_INTEGERS = 1 << 53  # some JSON readers round integers of this size
 COLLECTIONS: dict[str, type] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
 MAPPINGS: dict[str, type] = {kind.__name__: kind for kind in (dict, OrderedDict)}
@@ -76,6 +77,11 @@ def encode_supported(state: Mapping[str, Any]) -> tuple[dict[str, Any], list[str
                 f"value: {reason}"
             )
     return encoded, warnings
+
+
+def unsaved_warnings(metadata: Mapping[str, Any]) -> list[str]:
+    """Return a warning for each value of the extra state that a checkpoint with this `metadata` could not store."""
+    return [f"warning: the checkpoint lacks {key}, which could not be saved" for key in metadata.get(UNSAVED, ())]
 
 
 def decode(encoded: Any) -> Any:

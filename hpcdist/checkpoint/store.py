@@ -184,16 +184,39 @@ class Store:
             AgreedError: On all ranks, if rank 0 finds the checkpoint intact. The fault is then on another rank's node,
                 and the checkpoint is not renamed.
         """
+        put_aside(self.comm, self.fence, damaged)
 
-        def confirm() -> None:
+    def restore_newest(self, into: Mapping[Any, Any]) -> Checkpoint | None:
+        """Load the newest intact checkpoint, if there is one. Collective.
+
+        Damaged checkpoints are set aside with a warning, and the one before them is tried.
+
+        Args:
+            into: The destination, as for `restore`.
+
+        Returns:
+            The checkpoint, or None if the directory has none. `into` is then unchanged.
+
+        Raises:
+            ArgumentError: On all ranks, if an array in `into` does not match the checkpoint.
+            AgreedError: On all ranks, if the directory has only damaged checkpoints.
+        """
+        while True:
+            checkpoint, damaged = self.newest()
+            for error in damaged if self.comm.rank == 0 else ():
+                logger.warning("%s; set aside", error)
+            if checkpoint is None:
+                break
             try:
-                check(inspect(damaged.path))
-            except DamagedCheckpoint:
-                set_aside(self.fence, damaged.path)
-            else:
-                raise OSError(f"{damaged}; but the checkpoint is intact on rank 0, so check that node's file systems")
-
-        on_root(self.comm, confirm)
+                self.restore(checkpoint, into)
+                return checkpoint
+            except DamagedCheckpoint as error:
+                self.put_aside(error)
+                if self.comm.rank == 0:
+                    logger.warning("%s; set aside", error)
+        if on_root(self.comm, lambda: any(Path(self.directory).glob("step-*.damaged-*"))):
+            raise AgreedError(f"{self.directory} has only damaged checkpoints; to start from scratch, remove them")
+        return None
 
     # --- writing ---
 
@@ -328,6 +351,20 @@ class Store:
         """Wait for the save in progress, then free the duplicated communicator. Collective."""
         self.wait()
         self.comm.Free()
+
+
+def put_aside(comm: MPI.Intracomm, fence: Fence, damaged: DamagedCheckpoint) -> None:
+    """Do the work of `Store.put_aside` for the ranks `comm`, which own the directory through `fence`."""
+
+    def confirm() -> None:
+        try:
+            check(inspect(damaged.path))
+        except DamagedCheckpoint:
+            set_aside(fence, damaged.path)
+        else:
+            raise OSError(f"{damaged}; but the checkpoint is intact on rank 0, so check that node's file systems")
+
+    on_root(comm, confirm)
 
 
 def check_arguments(keep: int, layout: str, writers: int, size: int, compression: str) -> None:

@@ -32,6 +32,11 @@ EVALUATION = -1  # takes the place of the step in the seed of a pass
 Pass = Callable[[Sequence[Samples], bool], Iterable[tuple[Tally, Any]]]
 
 
+def never() -> bool:
+    """Return False. This is the default for the function that says whether to interrupt an evaluation."""
+    return False
+
+
 def whole_model_pass(model: Model, parameters: np.ndarray) -> Pass:
     """Return the `Pass` of a rank that holds all parameters."""
     return lambda batches, keep: [model.evaluate_batch(parameters, x, y, keep) for x, y in batches]
@@ -84,7 +89,8 @@ class Evaluator:
             found = np.split(everything, starts)[part(len(starts) + 1, *self._place)]
             return found + [NO_INDICES] * (-len(found) % self._width)
         # Ranks that share experts must run the same number of passes.
-        count = self._width * math.ceil(len(everything) / (self._place[1] * self._width * SAMPLES))
+        most = SAMPLES if self._data.nbytes else self._config.batch  # a function's samples may be slow to compute
+        count = self._width * math.ceil(len(everything) / (self._place[1] * self._width * most))
         mine = everything[part(len(everything), *self._place)]
         return [mine[part(len(mine), number, count)] for number in range(count)]
 
@@ -115,15 +121,35 @@ class Evaluator:
                 raise DataError(self._error)
             self._model.check(x)
 
-    def __call__(self, split: str, run: Pass) -> Scores:
-        """Return the scores on `split`. Collective.
+    def all_splits(self, run: Pass, should_stop: Callable[[], bool] = never) -> dict[str, Scores]:
+        """Return the scores on each split, or {} if `should_stop` became true on any rank between two passes.
+
+        Collective.
 
         Raises:
             UserCodeError: On all ranks, if the samples cannot be read, or the model or metric fails.
         """
+        scores = {}
+        for split in self.splits:
+            if (result := self._evaluate(split, run, should_stop)) is None:
+                return {}
+            scores[split] = result
+        return scores
+
+    def _on_any_rank(self, condition: bool) -> bool:
+        flag = np.array(condition)
+        self._comm.Allreduce(MPI.IN_PLACE, flag, MPI.LOR)
+        return bool(flag)
+
+    def _evaluate(self, split: str, run: Pass, should_stop: Callable[[], bool]) -> Scores | None:
         batches, tallies, kept = self._batches(split), [Tally()], []
+        passes = max(self._comm.allgather(len(self._indices(split)) // self._width))
         with np.errstate(all="ignore"):  # the caller reports a loss that is not finite
-            while group := list(islice(batches, self._width)):
+            for number in range(passes):
+                if number and self._on_any_rank(should_stop()):
+                    return None
+                if not (group := list(islice(batches, self._width))):
+                    continue
                 self._model.begin(self._config.seed, EVALUATION, group[0][0])
                 for tally, arguments in self._attempt(run, [batch for _, batch in group]):
                     tallies.append(tally)
@@ -176,7 +202,7 @@ def evaluate_test_set(comm: MPI.Intracomm, model: Model, parameters: np.ndarray,
     Raises:
         AgreedError: On all ranks, if the loss is not finite.
     """
-    loss, accuracy, _ = Evaluator(comm, Config(), model, data)("test", whole_model_pass(model, parameters))
+    loss, accuracy, _ = Evaluator(comm, Config(), model, data).all_splits(whole_model_pass(model, parameters))["test"]
     if not math.isfinite(loss):
         raise AgreedError(f"the test loss is {loss}")
     return loss, accuracy

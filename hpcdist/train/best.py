@@ -29,18 +29,19 @@ class BestCheckpoint:
         is_resumed: Whether the checkpoint that `best/` holds belongs to this run.
 
     Attributes:
+        is_wanted: Whether the run keeps such a checkpoint.
         record: The step, criterion and scores of the best checkpoint, or None.
     """
 
     def __init__(self, comm: MPI.Intracomm, config: Config, has_validation: bool, is_resumed: bool) -> None:
         self._comm, self._config, self._directory = comm, config, Path(config.out) / BEST
-        self._is_wanted = has_validation or config.metric != AUTO
+        self.is_wanted = has_validation or config.metric != AUTO
         self._split = "validation" if has_validation else "test"
         self._field = "metric" if names_code(config.metric) else "loss" if config.metric == AUTO else config.metric
         self._sign = -1 if self._field == "loss" or config.minimize else 1
         function = f" {config.metric.rpartition(':')[2]}" if self._field == "metric" else ""
         self._criterion = f"{'highest' if self._sign > 0 else 'lowest'} {self._split} {self._field}{function}"
-        self.record: dict[str, Any] | None = on_root(comm, self._stored) if self._is_wanted and is_resumed else None
+        self.record: dict[str, Any] | None = on_root(comm, self._stored) if self.is_wanted and is_resumed else None
 
     def _stored(self) -> dict[str, Any] | None:
         found = newest(self._directory)[0]
@@ -52,9 +53,8 @@ class BestCheckpoint:
     ) -> None:
         """Save the arrays and metadata that `state` returns if the `scores` after `step` are the best yet."""
         value = getattr(scores[self._split], self._field)
-        if not self._is_wanted or not math.isfinite(value):
+        if not self.is_wanted or not math.isfinite(value):
             return
-        arrays, metadata = state()  # this redistributes a codec's state, which must not depend on the record so far
         if self.record and self._sign * value <= self._sign * self.record["value"]:
             return
         results = {
@@ -64,6 +64,7 @@ class BestCheckpoint:
             if number is not None and math.isfinite(number)
         }
         record = {"step": step, "criterion": self._criterion, "value": value, **results}
+        arrays, metadata = state()
         compression = self._config.checkpoint_compression
         store = Store(self._comm, self._directory, 1, background=False, compression=compression, compare=False)
         try:

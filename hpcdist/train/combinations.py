@@ -11,7 +11,7 @@ from hpcdist.asynchrony.wire import has_error_feedback
 from hpcdist.gradients import methods
 from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY
 
-PHASED = ("ring", "direct", "halving_doubling")  # all-reduces with separable reduce-scatter and all-gather phases
+PHASED = ("ring", "direct", "halving_doubling", "mpi")  # these have separate reduce-scatter and all-gather phases
 REMOVE_ONE = "remove one of the two"
 
 

@@ -27,7 +27,7 @@ from hpcdist.util.user_code import names_code
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdist.train.loop import Outcome
+    from hpcdist.train.method import Outcome
 
 Ending = tuple[int, str]  # exit code and final message
 
@@ -62,9 +62,7 @@ def _train(
     file: Path | None, explain: bool, dry_run: bool, stop: StopRequest, flags: dict[str, Any], comm: MPI.Intracomm
 ) -> Ending:
     from hpcdist.mpi.collective_errors import agree_on, on_root
-    from hpcdist.train import loop
-    from hpcdist.train.asynchronous import driver  # imported late: these initialize MPI, which --help must not do
-    from hpcdist.train.asynchronous.startup import preset_of
+    from hpcdist.train import run  # imported late: these initialize MPI, which --help must not do
     from hpcdist.train.dry_run import report_dry_run
     from hpcdist.train.inputs import task_of_stored_config
     from hpcdist.train.setup import settings_of_all
@@ -85,20 +83,12 @@ def _train(
             click.echo(f"note: using --task {task}, as the release that wrote {file} did")
     if launch_config(settings).resume == "never":  # a resumed run is validated after merging the checkpoint's settings
         Config(**settings)
-    preset = on_root(comm, lambda: preset_of(settings))
     if dry_run:
-        if preset:
-            driver.report_dry_run(comm, settings, Console())
-        else:
-            report_dry_run(comm, settings, dict.fromkeys(in_file, str(file)) | dict.fromkeys(given, "given"), Console())
+        report_dry_run(comm, settings, dict.fromkeys(in_file, str(file)) | dict.fromkeys(given, "given"), Console())
         return 0, "nothing was started"
     if comm.rank == 0:  # importing PyTorch or a table can take many seconds
         click.echo("loading the data and the model")
-    outcome = (
-        driver.train(comm, settings, Console(), stop)
-        if preset
-        else loop.train(comm, settings, Console(), explain, stop)
-    )
+    outcome = run.train(comm, settings, Console(), explain, stop)
     return (0 if outcome.completed else STOPPED), final_message(outcome)
 
 

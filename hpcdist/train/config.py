@@ -30,6 +30,7 @@ from hpcdist.optim.policy import POLICIES, Policy
 from hpcdist.optim.precision import TYPES
 from hpcdist.parallel.pipeline.schedules import NAMES as SCHEDULES
 from hpcdist.train.combinations import EXCLUSIONS, Feature
+from hpcdist.tuning.choice import LIBRARY
 from hpcdist.util.ranges import Natural, Positive, Proportion, finite, one_of, violations
 from hpcdist.util.sizes import parse_bytes
 
@@ -238,7 +239,9 @@ class Config:
         "file that it wrote.",
     )
     algorithm: str = setting(
-        AUTO, f"All-reduce algorithm for gradients: {AUTO}, {', '.join(ALLREDUCE)}, or a custom FILE.py:FUNCTION."
+        AUTO,
+        f"All-reduce algorithm for gradients: {AUTO}, {', '.join(ALLREDUCE)}, {LIBRARY} (the MPI library's own, as a "
+        "baseline), or a custom FILE.py:FUNCTION.",
     )
     segment: str = setting(
         AUTO,
@@ -319,7 +322,8 @@ class Config:
     )
     resume: str = setting(
         "never",
-        "Checkpoint to resume from: auto (the newest intact one, if there is any), never, or the path of a checkpoint.",
+        "Checkpoint to resume from: auto (the newest intact one, if there is any), never, or the path of a checkpoint. "
+        "Once a run that began at a path has checkpoints of its own, the same command continues from those.",
     )
     allow_changed_data: bool = setting(
         False,
@@ -441,8 +445,10 @@ def _invalid_values(config: Config) -> list[tuple[str, str]]:
         invalid["codec"] = f"a valid compression method ({error})"
     if config.preset in PRESETS and (error := _parse_error(partial(rules_of, config.preset), config.rules)):
         invalid["rules"] = f"valid overrides such as steps=50 ({error})"
-    if config.algorithm != AUTO and (error := _parse_error(check, config.algorithm)):
-        invalid["algorithm"] = f"one of {AUTO}, {', '.join(ALLREDUCE)}, or a custom FILE.py:FUNCTION ({error})"
+    if config.algorithm not in (AUTO, LIBRARY) and (error := _parse_error(check, config.algorithm)):
+        invalid["algorithm"] = (
+            f"one of {AUTO}, {', '.join(ALLREDUCE)}, {LIBRARY}, or a custom FILE.py:FUNCTION ({error})"
+        )
     if config.segment != AUTO and _parse_error(parse_bytes, config.segment):
         invalid["segment"] = f"{AUTO} or a size such as 64KiB"
     values, required = asdict(config), {"out": "a path", "partner_dir": "a path", "resume": "auto, never or a path"}

@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Any
 
 from mpi4py import MPI
 from rich.console import Console
 
-from hpcdist.train import resume, setup
+from hpcdist.asynchrony.local_steps import Delays
+from hpcdist.mpi.collective_errors import on_root
+from hpcdist.train import resume
+from hpcdist.train.asynchronous.driver import Asynchronous
 from hpcdist.train.config import Config
+from hpcdist.train.method import RunState
 from hpcdist.train.progress import print_line
-from hpcdist.train.trainer import Trainer
+from hpcdist.train.recovery import RecoveryState, retrying
+from hpcdist.train.run import MakeMethod, preflight
+from hpcdist.train.signals import StopRequest
+from hpcdist.train.synchronous import Synchronous
 from hpcdist.util.user_code import names_code
 
 
@@ -27,25 +35,27 @@ def report_dry_run(comm: MPI.Intracomm, settings: dict[str, Any], given: Mapping
     Raises:
         AgreedError: On all ranks, if the run could not start.
     """
-    console = console if comm.rank == 0 else Console(quiet=True)
+    make_method: MakeMethod = partial(Synchronous, memory=RecoveryState())
+    if on_root(comm, lambda: resume.begin(settings).config.preset):
+        make_method = partial(Asynchronous, retry=retrying(comm), delays=Delays(), stop=StopRequest())
+    run = preflight(comm, settings, make_method)
+    with run.method.state.data:
+        run.describe(console, [], explain=True)
+        if comm.rank == 0:
+            for line in (*_data_and_layer_lines(run.method.state), *_settings(run.start, given)):
+                print_line(console, line)
+        run.close()
 
-    def show(trainer: Trainer, start: resume.Start) -> None:
-        setup.describe(trainer, start, console, [], explain=True)
-        for line in (*_data_and_layer_lines(trainer), *_settings(start, given)):
-            print_line(console, line)
 
-    setup.preflight(comm, settings, show)
-
-
-def _data_and_layer_lines(trainer: Trainer) -> Iterator[str]:
+def _data_and_layer_lines(state: RunState) -> Iterator[str]:
     """Yield one line that describes the data set and one that lists the model's layers."""
-    data, sizes = trainer.data, trainer.data.sizes
+    data, sizes = state.data, state.data.sizes
     yield (
         f"data: {data.path}, {sizes['train']} samples for training and {sizes['test']} for testing, "
         f"of shape {list(data.sample_shape)}"
-        + ("" if names_code(trainer.config.data) else f", in {data.classes} classes")
+        + ("" if names_code(state.config.data) else f", in {data.classes} classes")
     )
-    yield "layers: " + ", ".join(f"{name} {list(shape)}" for name, shape in trainer.model.shapes.items())
+    yield "layers: " + ", ".join(f"{name} {list(shape)}" for name, shape in state.model.shapes.items())
 
 
 def _settings(start: resume.Start, given: Mapping[str, str]) -> Iterator[str]:

@@ -21,12 +21,12 @@ from hpcdist.train.config import (
     ConfigError,
     flag,
 )
-from hpcdist.train.results import FIGURE, LOG, SETTINGS, SUMMARY
+from hpcdist.train.results import DECISIONS, FIGURE, LOG, SETTINGS, SUMMARY
 from hpcdist.util.atomic_files import fsync
 
 PREVIOUS = "previous-"  # prefix of the numbered folders that receive finished runs
 # The summary is last, so that a launch that is killed while it moves these leaves the rest for the next launch.
-OUTPUTS = (BEST, tensorboard.FOLDER, "decisions.jsonl", "profile.json", "profile.png", FIGURE, LOG, SUMMARY)
+OUTPUTS = (BEST, tensorboard.FOLDER, DECISIONS, "profile.json", "profile.png", FIGURE, LOG, SUMMARY)
 
 
 @dataclass(frozen=True)

@@ -46,6 +46,7 @@ def evaluate(path: Path, data: str | None, **code: str | None) -> None:
 def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, **code: str | None) -> Ending:
     from threadpoolctl import threadpool_limits
 
+    from hpcdist.checkpoint.extra_state import unsaved_warnings
     from hpcdist.mpi.collective_errors import on_all, on_root
     from hpcdist.train.accuracy import Evaluator, rmse_of, whole_model_pass
     from hpcdist.train.inputs import open_for_evaluation
@@ -74,8 +75,8 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, **code: str | N
         model.use_threads(threads_per_rank(comm))
         parameters = [weights[name] for name in ([PARAMETERS] if [*weights] == [PARAMETERS] else model.shapes)]
         run = whole_model_pass(model, np.concatenate([each.reshape(-1) for each in parameters]))
-        evaluator = Evaluator(comm, config, model, opened)
-        scores = {split: evaluator(split, run) for split in evaluator.splits}
+        scores = Evaluator(comm, config, model, opened).all_splits(run)
+    notes += unsaved_warnings(found.metadata)
     test = scores.pop("test")
     if not math.isfinite(test.loss):
         raise AgreedError(f"the test loss is {test.loss}")

@@ -103,6 +103,16 @@ def task_of_stored_config(settings: Mapping[str, Any]) -> str:
         return CLASSIFICATION if data.is_regression and not (data.labels("train") % 1).any() else AUTO
 
 
+def explicit_task(config: Config, data: Dataset) -> str:
+    """Return the `--task` with which a new run would read its table as the resumed run with `data` does."""
+    if config.task != AUTO or not _is_table(config.data):
+        return config.task
+    with suppress(ValueError), Dataset(_file_of(config, None)) as detected:
+        if detected.is_regression != data.is_regression:
+            return REGRESSION if data.is_regression else CLASSIFICATION
+    return AUTO
+
+
 def data_metadata(data: Dataset) -> dict[str, Any]:
     """Return the checkpoint metadata that describes the data set: its path, digest, classes, columns and scaling."""
     described: dict[str, Any] = {"path": str(data.path), "digest": data.digest}

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from itertools import takewhile
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from hpcdist.util.atomic_files import replacing
 
@@ -77,6 +77,21 @@ class Row:
         """Return this row with the results of an evaluation, which are given by split."""
         named = {f"{split}_{name}": value for split, each in scores.items() for name, value in each._asdict().items()}
         return replace(self, **named)
+
+    def to_metadata(self) -> dict[str, Any]:
+        """Return the row as JSON values for a checkpoint, without the time, so that equal runs store equal values."""
+        values = asdict(replace(self, **{**dict.fromkeys(TIMES), "seconds": 0.0}))  # type: ignore[arg-type]
+        return {name: value if value is None or math.isfinite(value) else repr(value) for name, value in values.items()}
+
+    @classmethod
+    def from_metadata(cls, metadata: Mapping[str, Any]) -> Row | None:
+        """Return the row of a checkpoint's step, if its `metadata` has it."""
+        if LAST not in metadata:
+            return None
+        values: Any = {
+            name: float(value) if isinstance(value, str) else value for name, value in metadata[LAST].items()
+        }
+        return cls(**values)
 
     @property
     def scores(self) -> dict[str, Scores]:

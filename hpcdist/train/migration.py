@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 import numpy as np
@@ -19,11 +19,9 @@ from hpcdist.checkpoint import Checkpoint
 from hpcdist.checkpoint.layout import ArraySpec, Shapes
 from hpcdist.checkpoint.partner import Recovery
 from hpcdist.data.dataset import Dataset
+from hpcdist.device.transfers import like
 from hpcdist.models.layers import Shape
 from hpcdist.models.model import views
-
-if TYPE_CHECKING:
-    from hpcdist.train.trainer import Trainer
 
 T = TypeVar("T")
 
@@ -87,7 +85,7 @@ def current_shapes(checkpoint: Checkpoint, layers: Mapping[str, Shape]) -> Shape
 
 
 def read_state(
-    checkpoint: Checkpoint, trainer: Trainer, state: Mapping[str, Any], read: Callable[[Any, Any], None]
+    checkpoint: Checkpoint, shapes: dict[str, Shape], state: Mapping[str, Any], read: Callable[[Any, Any], None]
 ) -> None:
     """Read a checkpoint into the trainer's per-layer `state` arrays. Collective.
 
@@ -95,7 +93,7 @@ def read_state(
 
     Args:
         checkpoint: The checkpoint, whose shapes have been checked.
-        trainer: Supplies the layers and the device.
+        shapes: The shape of each layer.
         state: The arrays of `trainer.state_dict()`.
         read: Reads a checkpoint into arrays of the stored shapes, such as `Store.restore`.
     """
@@ -105,6 +103,7 @@ def read_state(
     flat = {name: np.empty(entry.shape, entry.dtype) for name, entry in checkpoint.manifest.arrays.items()}
     read(checkpoint, flat)
     for name, values in flat.items():
-        for layer, part in views(values, trainer.model.shapes).items():
-            state[f"{name}/{layer}"][...] = trainer.device.put(part)
+        for layer, part in views(values, shapes).items():
+            target = state[f"{name}/{layer}"]
+            target[...] = like(target, part)
     state[STEPS][...] = checkpoint.step

@@ -26,13 +26,15 @@ from hpcdist.optim.layers import Layer
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import KIND_LABELS, Cell, Order
 from hpcdist.parallel.pipeline.run import Pipeline
+from hpcdist.parallel.pipeline.schedules import make
 from hpcdist.parallel.pipeline.stage import parts_of, stages_of
+from hpcdist.sgd.partition import Group
 from hpcdist.simulate.timeline import COMPUTES
 from hpcdist.train.accuracy import Pass
 from hpcdist.train.config import Config, ConfigError, blaming
 from hpcdist.train.models import model_of
 from hpcdist.train.profile import Profile
-from hpcdist.train.strategy import DataParallel, Group, StepBuffers
+from hpcdist.train.strategy import DataParallel, StepBuffers
 
 Batches = Sequence[tuple[np.ndarray, np.ndarray]]
 
@@ -103,7 +105,7 @@ class ModelParallel(DataParallel):
         """Allocate private buffers, whose pages cost nothing in host memory until they are written."""
         return [device.put(np.zeros(*each)) for each in wanted], ""
 
-    def groups(self, layers: Sequence[Layer], itemsize: float) -> list[Group]:
+    def groups(self, layers: Sequence[Layer], itemsize: float, nbytes: int) -> list[Group]:
         """Return this rank's gradient buckets for the current placement of the experts. Collective."""
         held, sharers = self._held(), self.model.expert_holders()
         self._free_expert_comms()
@@ -125,7 +127,7 @@ class ModelParallel(DataParallel):
                 self._repeats.get(run[0].name, 1),
             )
             for _, run in reversed(runs)
-            for bucket in buckets_of(run, itemsize, self.config.bucket_bytes)
+            for bucket in buckets_of(run, itemsize, nbytes)
         ]
 
     def connect(self, parameters: np.ndarray, profile: Profile | None) -> None:
@@ -211,6 +213,22 @@ class ModelParallel(DataParallel):
         self._free_expert_comms()
         for comm in (self._line, self._sharers, self.replicas):
             comm.Free()
+
+
+def order_of(config: Config) -> Order:
+    """Return the pipeline schedule for the configured numbers of stages and micro-batches.
+
+    Raises:
+        ValueError: The schedule does not support these numbers, or needs each pipeline stage to be stored on two ranks.
+    """
+    with blaming(f"--schedule {config.schedule}"):
+        order = make(config.schedule, config.pp, config.parts)
+    if len(order.rank_of) > order.depth:
+        raise ValueError(
+            f"--schedule {order.name} needs two replicas of each stage, which hpcdist train does not support; "
+            "use another schedule, such as dualpipev"
+        )
+    return order
 
 
 def _own_parts(config: Config, model: Model, order: Order, rank: int) -> dict[int, slice]:

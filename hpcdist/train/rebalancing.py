@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -15,7 +14,7 @@ from hpcdist.collectives.graphs import reshard
 from hpcdist.parallel.experts.model import MixtureOfExperts
 from hpcdist.parallel.experts.placement import balance
 from hpcdist.schedule.layout import Layout, Piece
-from hpcdist.train.state import Holder, held_ranges, in_whole_model
+from hpcdist.sgd.update import Updater
 
 SPARE_SLOTS = 1  # places for redundant experts per rank and block
 
@@ -65,24 +64,36 @@ class Rebalancer:
         return placement
 
 
-@contextmanager
-def migrating(comm: MPI.Intracomm, trainer: Holder) -> Iterator[None]:
-    """Move parameters and optimizer state to the ranks that hold them after the `with` block. Collective.
+class Migration:
+    """Moves parameters and optimizer state from the ranks that hold them now to those that hold them in `finish`.
 
-    The block gives the trainer a new reducer and a new optimizer, and may give it new buffers.
+    The constructor and `finish` are collective.
     """
 
-    def layout(ranges: Sequence[tuple[int, int]]) -> Layout:
-        everywhere = enumerate(comm.allgather(in_whole_model(trainer, ranges)))
-        return Layout(trainer.model.size, tuple(Piece(rank, *ends) for rank, each in everywhere for ends in each))
+    def __init__(self, updater: Updater) -> None:
+        partition = updater.gradients.partition
+        self._optimizer = updater.optimizer
+        self._held, self._owned = _layouts(updater)
+        self._values = np.concatenate([updater.weights.master[start:stop] for start, stop in partition.held_ranges])
 
-    before, held, owned = trainer.optimizer, layout(held_ranges(trainer)), layout(trainer.reducer.own_ranges)
-    values = np.concatenate([trainer.parameters[start:stop] for start, stop in held_ranges(trainer)])
-    yield
-    ranges, now_owned = held_ranges(trainer), layout(trainer.reducer.own_ranges)
-    moved = Shard(reshard(comm, values, held, layout(ranges)), (trainer.parameters.size,), tuple(ranges))
-    for start, stop, arrived in moved.parts():
-        trainer.parameters[start:stop] = arrived
-    trainer.optimizer.steps[...] = before.steps
-    for name, kept in trainer.optimizer.kept.items():
-        reshard(comm, before.kept[name], owned, now_owned, out=kept)
+    def finish(self, updater: Updater) -> None:
+        """Fill the buffers of the new `updater`."""
+        partition, master = updater.gradients.partition, updater.weights.master
+        held, owned = _layouts(updater)
+        moved = reshard(partition.comm, self._values, self._held, held)
+        for start, stop, values in Shard(moved, (master.size,), tuple(partition.held_ranges)).parts():
+            master[start:stop] = values
+        updater.optimizer.steps[...] = self._optimizer.steps
+        for name, values in updater.optimizer.kept.items():
+            reshard(partition.comm, self._optimizer.kept[name], self._owned, owned, out=values)
+
+
+def _layouts(updater: Updater) -> tuple[Layout, Layout]:
+    """Return which ranks compute with each parameter, and which keep its optimizer state. Collective."""
+    partition = updater.gradients.partition
+
+    def layout(ranges: Sequence[tuple[int, int]]) -> Layout:
+        by_rank = enumerate(partition.comm.allgather(partition.in_whole_model(ranges)))
+        return Layout(partition.model_size, tuple(Piece(rank, *ends) for rank, own in by_rank for ends in own))
+
+    return layout(partition.held_ranges), layout(updater.gradients.reducer.own_ranges)

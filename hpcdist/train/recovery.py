@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 from mpi4py import MPI
@@ -22,10 +22,29 @@ from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.large_messages import as_bytes
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.train.config import AUTO, Config
-from hpcdist.train.log import Row
 from hpcdist.train.trainer import Trainer
 
 T = TypeVar("T")
+
+
+class Retry(Protocol):
+    """Returns the result of a collective function, which it calls again on the survivors if a rank fails."""
+
+    def __call__(self, work: Callable[[MPI.Intracomm], T]) -> T: ...  # noqa: D102
+
+
+def retrying(comm: MPI.Intracomm) -> Retry:
+    """Return the `Retry` of `comm`. Without `hpcdist run --survive`, it calls a function once. Collective."""
+    world = Resilient(comm) if survives() else None
+
+    def retry(work: Callable[[MPI.Intracomm], T]) -> T:
+        if world is None:
+            return work(comm)
+        results: list[T] = []
+        world.run_with_retry(lambda: results.append(work(world.comm)))
+        return results[-1]
+
+    return retry
 
 
 @dataclass
@@ -47,6 +66,13 @@ class RecoveryState:
         """The message that reports the failed ranks to the user, or an empty list if none failed."""
         return [f"{format_ranks(self.lost)} failed; continuing with the surviving ranks"] if self.lost else []
 
+    def settings(self, given: dict[str, Any]) -> dict[str, Any]:
+        """Return the settings of this attempt, given the user's. After a failure it resumes, with fewer replicas."""
+        if not self.lost:
+            return given
+        source = given.get("resume", "never")
+        return given | {"dp": 0, "resume": AUTO if source == "never" else source}
+
 
 @dataclass(frozen=True)
 class SurvivorState:
@@ -58,7 +84,6 @@ class SurvivorState:
         step: Number of completed steps.
         metadata: The metadata that a checkpoint of this state would contain.
         config: The run's settings.
-        last: The log row of the last completed step.
     """
 
     holder: int
@@ -66,7 +91,6 @@ class SurvivorState:
     step: int
     metadata: dict[str, Any]
     config: Config
-    last: Row | None
 
     @property
     def path(self) -> str:
@@ -92,14 +116,14 @@ def newest(comm: MPI.Intracomm, memory: RecoveryState) -> SurvivorState | None:
     """
     trainer = memory.trainer
     whole = trainer and not (trainer.config.split or trainer.config.codec or trainer.config.meshed)
-    done = comm.allgather(trainer.done if trainer and whole else -1)
+    done = comm.allgather(trainer.completed_steps if trainer and whole else -1)
     holder = int(np.argmax(done))
     if done[holder] < 1:
         return None
     living = None
     if trainer and comm.rank == holder:
         config = replace(trainer.config, resume=AUTO)
-        living = SurvivorState(holder, memory.rank, trainer.done, trainer.metadata(), config, trainer.last)
+        living = SurvivorState(holder, memory.rank, trainer.completed_steps, trainer.metadata(), config)
     return comm.bcast(living, holder)
 
 

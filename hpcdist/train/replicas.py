@@ -45,6 +45,11 @@ class Replicas:
         self.warnings: list[str] = []
         self._reported: set[str] = set()
 
+    @property
+    def has_seen_writes(self) -> bool:
+        """Whether a pass has written to a parameter, as far as this rank knows."""
+        return bool(self._written or self._model.rewritten)
+
     def _held(self) -> Arrays:
         model, untrained = self._model, self._strategy.untrained
         trained = {

@@ -8,43 +8,47 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcdist.checkpoint import Checkpoint, Store
+from hpcdist.checkpoint import Checkpoint
 from hpcdist.checkpoint.host import in_host
+from hpcdist.checkpoint.restoring import restore as restore_arrays
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.device.transfers import like
-from hpcdist.train.trainer import Trainer
+from hpcdist.sgd.gradients import CompressedGradients, Gradients
+from hpcdist.train.config import Config
 
 BY_RANK = "codec/by rank"  # the checkpoint array with the state of all ranks, one after the other
 MOST_BYTES = 1 << 30  # it grows with the number of ranks, so a large job stores only the sum
 
 
-def _arrays(trainer: Trainer) -> list[np.ndarray]:
-    return [values for each in trainer.reducer.sums for values in each.apart.values()]
+def _arrays(gradients: Gradients) -> list[np.ndarray]:
+    return [values for bucket in gradients.reducer.sums for values in bucket.apart.values()]
 
 
-def snapshot(trainer: Trainer) -> dict[str, Shard]:
+def snapshot(gradients: Gradients) -> dict[str, Shard]:
     """Return a copy of this rank's state under its name in a checkpoint, or nothing if none is stored. Collective."""
-    if not trainer.config.codec or trainer.comm.size == 1:
+    comm = gradients.partition.comm
+    if not isinstance(gradients, CompressedGradients) or comm.size == 1:
         return {}
-    arrays = _arrays(trainer)
-    ends = np.cumsum([0, *trainer.comm.allgather(sum(each.size for each in arrays))]).tolist()
+    arrays = _arrays(gradients)
+    ends = np.cumsum([0, *comm.allgather(sum(each.size for each in arrays))]).tolist()
     if not 0 < ends[-1] * np.dtype(np.float32).itemsize <= MOST_BYTES:
         return {}
     values = np.concatenate([np.empty(0, np.float32), *map(in_host, arrays)])
-    start, stop = ends[trainer.comm.rank : trainer.comm.rank + 2]
+    start, stop = ends[comm.rank : comm.rank + 2]
     return {BY_RANK: Shard(values, (ends[-1],), ((start, stop),) if values.size else ())}
 
 
-def restore(trainer: Trainer, store: Store, checkpoint: Checkpoint) -> None:
+def restore(gradients: Gradients, config: Config, checkpoint: Checkpoint) -> None:
     """Load this rank's own state, if `checkpoint` has it and the ranks divide the work as they did. Collective."""
+    comm = gradients.partition.comm
     entry, before = checkpoint.manifest.arrays.get(BY_RANK), checkpoint.metadata["configuration"]
-    if entry is None or checkpoint.metadata["execution"]["ranks"] != trainer.comm.size:
+    if entry is None or checkpoint.metadata["execution"]["ranks"] != comm.size:
         return
-    if any(before[name] != getattr(trainer.config, name) for name in ("codec", "pp", "schedule", "bucket_bytes")):
+    if any(before[name] != getattr(config, name) for name in ("codec", "pp", "schedule", "bucket_bytes")):
         return
-    found = snapshot(trainer)
-    if found and found[BY_RANK].shape == tuple(entry.shape):
-        store.restore(checkpoint, found)
-        values = found[BY_RANK].values
-        for each in _arrays(trainer):
+    entries = snapshot(gradients)
+    if entries and entries[BY_RANK].shape == tuple(entry.shape):
+        restore_arrays(comm, checkpoint, entries)
+        values = entries[BY_RANK].values
+        for each in _arrays(gradients):
             each[...], values = like(each, values[: each.size]), values[each.size :]

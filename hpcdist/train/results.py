@@ -27,6 +27,7 @@ from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import drafts_of, write_text
 
 LOG, SETTINGS, FIGURE, SUMMARY, STOPPED = "log.csv", "config.toml", "training.png", "summary.json", "stopped.json"
+DECISIONS = "decisions.jsonl"  # of an asynchronous run
 
 
 class Results:
@@ -45,6 +46,7 @@ class Results:
 
     Attributes:
         log: The CSV log, with one row per step.
+        resumed_from: The step of the restored state, for the summary.
     """
 
     def __init__(
@@ -59,7 +61,7 @@ class Results:
     ) -> None:
         self.directory = Path(config.out)
         self._fence = fence
-        self._done = done
+        self.resumed_from = done
         with fence.held():
             for end in (SUMMARY, STOPPED):  # remove the end markers of an earlier launch
                 (self.directory / end).unlink(missing_ok=True)
@@ -112,7 +114,7 @@ class Results:
         title = f"{settings['model']} on {settings['data']}: {how['ranks']} ranks, {how['algorithm']}"
         summary = {
             **outcome,
-            "resumed_from": self._done,
+            "resumed_from": self.resumed_from,
             "train_seconds": sum(row.seconds for row in rows),
             "configuration": settings,
             "execution": {**how, "segment_nbytes": how["plans"][0][1]} if how.get("plans") else how,

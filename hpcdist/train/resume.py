@@ -7,19 +7,21 @@ from pathlib import Path
 from typing import Any
 
 from hpcdist.algorithms import REPRODUCIBLE, SHADOWED, names_code
+from hpcdist.asynchrony.log import DecisionLog
 from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, Fence, committed, inspect, newest
-from hpcdist.checkpoint.layout import Shapes, shapes_of
+from hpcdist.checkpoint.layout import INPUT_SCALING, TARGET_SCALING, Shapes
 from hpcdist.checkpoint.partner import Recovery
 from hpcdist.checkpoint.writer import set_aside
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION
 from hpcdist.data.sampler import Sampler
-from hpcdist.train import migration, residuals
+from hpcdist.train import migration, replay, residuals
 from hpcdist.train.config import AUTO, BEFORE_INTRODUCTION, Config, ConfigError, flag, launch_config
 from hpcdist.train.earlier_run import EarlierRun, differences, is_final, is_unrequested, make_room
+from hpcdist.train.execution import Execution
 from hpcdist.train.recovery import SurvivorState
+from hpcdist.train.state import samples_before
 from hpcdist.train.trainer import Trainer
-from hpcdist.train.training_state import Execution
 
 Saved = Checkpoint | Recovery | SurvivorState  # a state on disk, in partner copies, or in a surviving rank's memory
 
@@ -38,22 +40,30 @@ class ResumeError(ValueError):
 
 @dataclass(frozen=True)
 class Start:
-    """The starting point of a synchronous training run.
+    """The starting point of a training run.
 
     Attributes:
         config: The effective settings.
         checkpoint: The state to resume from, or None to start from scratch.
         notes: Messages for the user.
+        record: For `--replay`, the log of which updates an earlier run merged, and in which order.
     """
 
     config: Config
     checkpoint: Saved | None
     notes: list[str]
+    record: DecisionLog | None = None
 
     @property
     def stored(self) -> dict[str, Any] | None:
         """The metadata of the checkpoint to resume from, or None if training starts from scratch."""
         return self.checkpoint.metadata if self.checkpoint else None
+
+    def builds_the_same_run_as(self, other: Start) -> bool:
+        """Return whether the data set, the model and the plans that were built for this start also suit `other`."""
+        keys = "configuration", "execution", "data", INPUT_SCALING, TARGET_SCALING
+        own, others = ([(start.stored or {}).get(key) for key in keys] for start in (self, other))
+        return self.config == other.config and own == others
 
 
 def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
@@ -70,8 +80,15 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
         ConfigError: A setting is invalid.
     """
     config = launch_config(settings)
-    asked = None if config.resume in ("auto", "never") else open_requested_checkpoint(Path(config.resume))
     earlier = EarlierRun.find(config)
+    if config.replay:
+        effective, record = replay.open_record(config, settings)
+        finished = finished_run(earlier)
+        notes = [f"replaying the decisions in {config.replay}", *([finished.move_aside(fence)] if finished else [])]
+        return Start(effective, None, notes, record)
+    if earlier and _is_requeued(config, earlier, settings):
+        return begin(settings | {"resume": AUTO}, fence)
+    asked = None if config.resume in ("auto", "never") else open_requested_checkpoint(Path(config.resume))
     if config.resume != AUTO:
         start = continue_from(settings, asked, []) if asked else Start(Config(**settings), None, [])
         finished = finished_run(earlier, asked)
@@ -99,6 +116,16 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
     if is_unrequested(checkpoint) and _asks_for_another_run(checkpoint, settings):
         return start_anew(settings, stored_settings(checkpoint), earlier, fence)
     return continue_from(settings, checkpoint, notes)
+
+
+def _is_requeued(config: Config, earlier: EarlierRun, settings: dict[str, Any]) -> bool:
+    """Return whether the same `--resume PATH` has started the run `earlier`, which now has checkpoints of its own."""
+    if config.resume in (AUTO, "never") or Path(config.resume).resolve() != Path(earlier.settings["resume"]).resolve():
+        return False
+    if finished_run(earlier) or earlier.differences(settings) or not earlier.saves_to(config.checkpoints):
+        return False
+    own = committed(config.checkpoints)
+    return bool(own) and own[-1].resolve() != Path(config.resume).resolve() and earlier.gives_up(config.checkpoints)
 
 
 def _holds_unrequested(config: Config, asked: Checkpoint | None) -> bool:
@@ -396,39 +423,44 @@ def keep_sample_order(data: Dataset, checkpoint: Saved) -> None:
         data.notes[:] = [f"{data.path}: samples are shuffled over the whole file, as before the checkpoint"]
 
 
-def check_same_data(checkpoint: Checkpoint, data: Dataset, config: Config) -> list[str]:
-    """Raise `ResumeError` if `checkpoint` was trained on other data, or return a warning if the user allows that."""
-    if migration.was_trained_on(checkpoint, data):
-        return []
-    before = checkpoint.metadata["data"]
-    source = checkpoint.metadata["configuration"]["data"]
-    problem = (
-        f"{checkpoint.path} was trained on other data: {source} had the digest {before['digest']}, "
-        f"{config.data} has {data.digest}"
-    )
+def check_same_data(start: Start, data: Dataset, epoch_samples: int) -> tuple[str, ...]:
+    """Raise `ResumeError` if the resumed or replayed run had other data, or return a warning if that is allowed."""
+    checkpoint, config = start.checkpoint, start.config
+    if start.record:
+        head = next((head for head in start.record.heads if head["data"] != data.digest), None)
+        if head is None:
+            return ()
+        run, source, digest = config.replay, head["settings"]["data"], head["data"]
+    elif isinstance(checkpoint, Checkpoint) and not migration.was_trained_on(checkpoint, data):
+        metadata = checkpoint.metadata
+        run, source, digest = str(checkpoint.path), metadata["configuration"]["data"], metadata["data"]["digest"]
+    else:
+        return ()
+    problem = f"{run} was trained on other data: {source} had the digest {digest}, {config.data} has {data.digest}"
     if not config.allow_changed_data:
         raise ResumeError(
             f"{problem}. If the change is intended, or is only the rounding of another processor, add "
             "--allow-changed-data"
         )
-    return [
+    if checkpoint and samples_before(checkpoint.metadata, epoch_samples) == config.epochs * epoch_samples:
+        raise ResumeError(
+            f"{problem}, and no step is left to train on the new data; raise --epochs, or test the model on it with "
+            "hpcdist evaluate --data"
+        )
+    return (
         f"warning: {problem}; the new test set, and any evaluation on the earlier data, may include samples that the "
-        "model has trained on"
-    ]
+        "model has trained on",
+    )
 
 
-def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes | None = None) -> None:
-    """Verify that `checkpoint` matches the trainer's data set, state arrays, run length and sample order.
-
-    `needed` describes the arrays of all ranks. Without it they are gathered, which is collective.
+def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes) -> None:
+    """Verify that `checkpoint` matches the arrays `needed` by all ranks, and the run's length and sample order.
 
     Raises:
         ResumeError: The checkpoint does not match. The message names the mismatch.
     """
     metadata = checkpoint.metadata
-    changed_data = check_same_data(checkpoint, trainer.data, trainer.config)
-    trainer.notes += changed_data
-    shapes = {name: tuple(kind) for name, kind in (needed or shapes_of(trainer.state_dict())).items()}
+    shapes = {name: tuple(kind) for name, kind in needed.items()}
     stored = {name: tuple(kind) for name, kind in migration.current_shapes(checkpoint, trainer.model.shapes).items()}
     stored.pop(residuals.BY_RANK, None)
     if shapes != stored:
@@ -440,14 +472,14 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes | 
                     "original value, or start a new run in another --checkpoint-dir"
                 )
         raise ResumeError(f"{checkpoint.path} holds {stored}, but these settings need the arrays {shapes}")
-    seen = trainer.seen_at(metadata)
-    if seen > trainer.samples:
+    seen = samples_before(metadata, trainer.epoch_samples)
+    if seen > trainer.total_samples:
         raise ResumeError(
             f"{checkpoint.path} has already processed {seen} samples, but --epochs {trainer.config.epochs} ends after "
-            f"{trainer.samples}; increase --epochs"
+            f"{trainer.total_samples}; increase --epochs"
         )
     drawn = trainer.sampler.random_state(seen)
-    if drawn != metadata["random"] and not changed_data:
+    if drawn != metadata["random"] and migration.was_trained_on(checkpoint, trainer.data):
         raise ResumeError(
             f"{checkpoint.path}: the sample order cannot be reproduced (random state {drawn}, expected "
             f"{metadata['random']}); check that the NumPy version is the same"

@@ -1,54 +1,72 @@
-"""The synchronous training loop: step, log and checkpoint until the run completes or is asked to stop."""
+"""The life cycle of a training run: check, claim the checkpoint directory, restore, train and report.
+
+It is the same for synchronous and asynchronous training, which differ only in their `Method`.
+"""
 
 from __future__ import annotations
 
-import math
-from dataclasses import asdict, dataclass
-from pathlib import Path
-from typing import Any
+import gc
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Protocol
 
 from mpi4py import MPI
 from rich.console import Console
 from threadpoolctl import threadpool_limits
 
+from hpcdist.asynchrony.local_steps import Delays
+from hpcdist.checkpoint import DamagedCheckpoint, Fence
+from hpcdist.checkpoint.history import note_start
+from hpcdist.checkpoint.partner import PartnerCopies, Recovery
+from hpcdist.checkpoint.store import put_aside
 from hpcdist.checkpoint.writer import claim
-from hpcdist.mpi.collective_errors import on_all, on_root
-from hpcdist.mpi.restarts.reports import report_step
-from hpcdist.train.accuracy import rmse_of
-from hpcdist.train.batches import UserCodeError
-from hpcdist.train.best import BestCheckpoint
-from hpcdist.train.config import launch_config
-from hpcdist.train.config_warnings import outcome_warnings
-from hpcdist.train.log import Row, Scores
-from hpcdist.train.recovery import RecoveryState, train_with_recovery
-from hpcdist.train.results import Results
-from hpcdist.train.saver import Saver
-from hpcdist.train.setup import Run, open_results, preflight, started
+from hpcdist.data.dataset import Dataset, as_note
+from hpcdist.data.from_code import CodeDataset
+from hpcdist.errors import AgreedError
+from hpcdist.mpi.collective_errors import agree, agree_on, on_all, on_root
+from hpcdist.optim.policy import NOISE_SCALE_POLICY
+from hpcdist.train import recovery, resume, setup
+from hpcdist.train.asynchronous.driver import Asynchronous
+from hpcdist.train.config import AUTO, launch_config
+from hpcdist.train.config_warnings import learning_rate_jump_warnings
+from hpcdist.train.inputs import explicit_task, open_data
+from hpcdist.train.method import Outcome, RunState
+from hpcdist.train.progress import print_line
+from hpcdist.train.recovery import RecoveryState
+from hpcdist.train.reporter import Reporter
 from hpcdist.train.signals import StopRequest
-from hpcdist.util import interfaces
+from hpcdist.train.synchronous import Synchronous
 
 
-@dataclass(frozen=True)
-class Outcome:
-    """The result of a training run. `completed` is False if the run saved a checkpoint and stopped on request."""
+class Method(Protocol):
+    """A way of training. Its methods are collective over all training ranks, and are called in this order."""
 
-    completed: bool
-    steps: int
-    test_loss: float | None = None
-    test_accuracy: float | None = None
-    test_metric: float | None = None
-    test_rmse: float | None = None
+    @property
+    def state(self) -> RunState:
+        """The model in training."""
 
-    def describe(self) -> str:
-        """Return the line that reports a completed run."""
-        if self.test_rmse is not None:
-            result = f"test RMSE {self.test_rmse:.6g}"
-        elif self.test_accuracy is None or math.isnan(self.test_accuracy):
-            result = f"test loss {self.test_loss:.4f}"
-        else:
-            result = f"test accuracy {100 * self.test_accuracy:.2f} %"
-        metric = "" if self.test_metric is None else f", test metric {self.test_metric:.6g}"
-        return f"complete after {self.steps} steps: {result}{metric}"
+    def check(self, start: resume.Start) -> None:
+        """Raise `AgreedError` if the checkpoint of `start` does not fit. Read none of its arrays."""
+
+    def restore(self, saved: resume.Saved, copies: PartnerCopies | None) -> None:
+        """Load a saved state, or raise `DamagedCheckpoint` or `DamagedCopies` on all ranks."""
+
+    def describe(self, start: resume.Start, explain: bool) -> tuple[list[str], list[str]]:
+        """Return the lines that say how the ranks share the work, and notes for the user."""
+
+    def connect(self, open_reporter: Callable[[], Reporter]) -> None:
+        """Get ready to train. Call `open_reporter` on the ranks of `state.comm`."""
+
+    def run(self) -> Outcome:
+        """Train until the last epoch ends or any rank is asked to stop."""
+
+    def close(self) -> None:
+        """Free the MPI resources."""
+
+
+MakeMethod = Callable[[MPI.Intracomm, resume.Start, Dataset], Method]
 
 
 def train(
@@ -57,145 +75,200 @@ def train(
     console: Console | None = None,
     explain: bool = False,
     stop: StopRequest | None = None,
+    delays: Delays | None = None,
 ) -> Outcome:
-    """Train a model synchronously on all ranks. Collective over `comm`.
+    """Train a model on all ranks. Collective over `comm`.
 
     Args:
-        comm: All ranks of the run.
+        comm: All ranks of the run, including spares.
         settings: The `Config` fields to override. They must be the same on all ranks.
         console: The console that rank 0 reports progress to. By default nothing is printed.
         explain: Whether to print why the all-reduce algorithm was chosen.
         stop: When this is set on any rank, the run saves a checkpoint and stops.
+        delays: Artificial delays for this rank's asynchronous workers, used by benchmarks and tests.
 
     Returns:
         The number of steps taken and, if the run completed, its test loss and accuracy.
 
     Raises:
-        AgreedError: On all ranks, if the run fails on any rank.
+        AgreedError: On all surviving ranks, if the run fails on any rank.
     """
-    stop = stop or StopRequest()
+    agree_on(comm, setup.settings_of_all(comm, settings))
+    config = on_root(comm, lambda: resume.begin(settings).config)
+    launch = Launch(settings, console or Console(quiet=True), explain, stop or StopRequest())
+    if config.preset:  # the servers replace a failed worker themselves, so only the start is repeated after a failure
+        retry = recovery.retrying(comm)
+        asynchronous = partial(Asynchronous, retry=retry, delays=delays or Delays(), stop=launch.stop)
+        return retry(lambda team: launch.start(team, asynchronous, RecoveryState())).train()
 
     def attempt(team: MPI.Intracomm, memory: RecoveryState) -> Outcome:
-        shown = console if console and team.rank == 0 else Console(quiet=True)
-        return _train(team, settings | ({"dp": 0} if memory.lost else {}), shown, explain, stop, memory)
+        return launch.start(team, partial(Synchronous, memory=memory), memory).train()
 
-    return train_with_recovery(
-        comm, launch_config(settings).spares, attempt, settings.get("pp", 1) * settings.get("ep", 1)
-    )
+    return recovery.train_with_recovery(comm, config.spares, attempt, config.pp * config.ep)
 
 
-def _train(
-    comm: MPI.Intracomm,
-    settings: dict[str, Any],
-    console: Console,
-    explain: bool,
-    stop: StopRequest,
-    memory: RecoveryState,
-) -> Outcome:
-    """Set up and run training on `comm`: from scratch, from a checkpoint, or from a surviving rank's state.
+@dataclass
+class Run:
+    """A training run with its data and model. The methods are collective over `comm`.
 
-    Collective. In a fault-tolerant job, this is called again after each rank failure.
+    Attributes:
+        comm: The training ranks.
+        start: Its settings, and the state that it resumes from.
+        method: Trains it.
+        copies: The store of in-memory checkpoints, if there is one.
+        data_notes: The warning about changed data, if there is one.
     """
-    examined = None if memory.lost else preflight(comm, settings)
-    fence = on_root(comm, lambda: claim(launch_config(settings).checkpoints))
-    with started(comm, settings, fence, console, explain, examined, memory) as run:
-        results = on_all(comm, lambda: open_results(run, console))
-        try:
-            with threadpool_limits(run.trainer.execution.threads, "blas"):
-                return steps(run, results, stop)
-        finally:
-            if results:
-                results.close()
 
+    comm: MPI.Intracomm
+    start: resume.Start
+    method: Method
+    copies: PartnerCopies | None = None
+    data_notes: tuple[str, ...] = ()
 
-def steps(run: Run, results: Results | None, stop: StopRequest) -> Outcome:
-    """Run training steps until the last epoch ends or any rank is asked to stop. Collective.
+    @classmethod
+    def build(cls, comm: MPI.Intracomm, start: resume.Start, make_method: MakeMethod, data: Dataset) -> Run:
+        """Build the model for the open data set, and check them against the checkpoint. This writes nothing."""
+        with _closed_on_error(data):
+            run = cls(comm, start, make_method(comm, start, data))
+            run.check(start)
+        return run
 
-    Checkpoints are written at their frequency, after the last step, before an early stop, and if the user's data set
-    or metric fails.
-    """
-    trainer, saver, before = run.trainer, Saver(run, results), interfaces.traffic()
-    best = BestCheckpoint(trainer.comm, trainer.config, "validation" in trainer.data.sizes, trainer.done > 0)
-    try:
-        scores = _run_steps(run, results, stop, saver, best)
-    except UserCodeError as error:
-        saver.finish()
-        if not trainer.done:
-            raise
-        raise UserCodeError(f"{error}; step {trainer.done} is saved for --resume auto") from None
-    saver.finish()
-    if trainer.seen < trainer.samples:
-        stopped = Outcome(False, trainer.done)
-        on_all(trainer.comm, lambda: results.stop(asdict(stopped)) if results else None)
-        return stopped
-    trainer.check_progress()
-    test = (scores or trainer.evaluate_splits())["test"]
-    outcome = Outcome(True, trainer.done, *test, rmse_of(trainer.data, trainer.model, test.loss))
-    if results and best.record:
-        results.note(best.describe())
-    if results and trainer.left_out:
-        results.note(f"{trainer.left_out} of {trainer.done} steps were skipped because their gradients overflowed")
-    if results:
-        for warning in outcome_warnings(trainer.config, trainer.data, test.loss, test.accuracy):
-            results.note(warning)
-    if results and trainer.rebalancer and trainer.done >= trainer.config.rebalance_every:
-        results.note(f"in the last interval, the busiest rank had {trainer.rebalancer.imbalance:.2f} x the mean load")
-    if trainer.profile:
-        breakdown = trainer.profile.write(Path(trainer.config.out))
-        if results:
-            results.note(breakdown)
-    if results and trainer.noise and math.isfinite(trainer.noise.samples):
-        results.note(
-            f"the gradient noise scale was {trainer.noise.samples:.3g} samples in the last steps: much larger batches "
-            "give diminishing returns"
+    def check(self, start: resume.Start) -> None:
+        """Make `start` the starting point, after checking that the data and the model fit it."""
+        state = self.method.state
+        self.data_notes = on_all(self.comm, lambda: resume.check_same_data(start, state.data, state.epoch_samples))
+        self.method.check(start)
+        self.start = start
+
+    def describe(self, console: Console, notes: list[str], explain: bool) -> None:
+        """Print a summary of the run, followed by `notes` and its own notes and warnings."""
+        state, checkpoint = self.method.state, self.start.checkpoint
+        config, steps = state.config, state.total_steps
+        lines, own_notes = self.method.describe(self.start, explain)
+        notes = [*notes, *self.start.notes, *state.data.notes, *state.model.notes, *self.data_notes]
+        if checkpoint:
+            progress = state.completed_steps, state.samples_seen, state.epoch_samples
+            notes += learning_rate_jump_warnings(config, checkpoint.metadata["configuration"], *progress)
+            notes.append(f"resumed from {checkpoint.path} after {checkpoint.step} of {steps} steps")
+        count = f"up to {steps}" if config.policy == NOISE_SCALE_POLICY else steps
+        lines[0] = (
+            f"{config.model} of {state.model.size} parameters on {config.data}: {count} steps of {config.batch} "
+            f"samples by {config.optimizer}, {lines[0]}"
         )
-    payload = sum(each.payload for each in trainer.reducer.sums)
-    numbers = {**asdict(outcome), "best": best.record, "payload_bytes": payload, "network": interfaces.since(before)}
-    on_all(
-        trainer.comm, lambda: results.finish(numbers, trainer.metadata(), trainer.sampler.count) if results else None
-    )
-    if run.copies:  # deleted last, because they may be the only saved state until the summary is written
-        run.copies.forget()
-    return outcome
+        if self.comm.rank == 0:
+            for line in (*lines, *map(as_note, notes + own_notes)):
+                print_line(console, line)
+
+    def train(self) -> Outcome:
+        """Train, and then free everything."""
+        state = self.method.state
+        with state.data, threadpool_limits(state.execution.threads, "blas"):
+            outcome = self.method.run()
+            self.close()  # not in a finally: closing is collective, and only this rank may have raised
+        return outcome
+
+    def close(self) -> None:
+        """Free the MPI resources. The data set stays open."""
+        self.method.close()
+        if self.copies:
+            self.copies.close()
 
 
-def _run_steps(
-    run: Run, results: Results | None, stop: StopRequest, saver: Saver, best: BestCheckpoint
-) -> dict[str, Scores]:
-    """Step, evaluate, log and save. Return the scores of the last evaluation, if there was one."""
-    trainer, scores = run.trainer, dict[str, Scores]()
+def preflight(comm: MPI.Intracomm, settings: dict[str, Any], make_method: MakeMethod) -> Run:
+    """Build and check a run without writing to the output or checkpoint directory. Collective.
 
-    def log(row: Row) -> None:
-        trainer.last = row
-        while results and trainer.replicas.warnings:
-            results.note(trainer.replicas.warnings.pop())
-        try:
-            if trainer.seen % trainer.sampler.count == 0:
-                scores.update(trainer.evaluate_splits())
-                trainer.last = row.with_scores(scores)
-                if (slow := trainer.waits.remark()) and results:
-                    results.note(slow)
-        except UserCodeError:
-            if results:  # the checkpoint that follows must not be ahead of the log
-                results.add(row)
-            raise
-        if results:
-            results.add(trainer.last)
-        if trainer.last is not row:
-            best.consider(trainer.done, scores, lambda: (trainer.shards(), trainer.metadata()))
+    Claiming the checkpoint directory ends any other job that uses it. This comes first, so that a mistyped command
+    cannot end a healthy job.
+    """
+    start = on_root(comm, lambda: resume.begin(settings))
+    on_root(comm, lambda: setup.check_folders(start.config))
+    on_all(comm, lambda: setup.check_places(start.config, comm.size))
+    return Run.build(comm, start, make_method, open_data(comm, start.config, stored=start.stored))
 
-    report_step(trainer.done)
-    if run.unlogged:
-        log(run.unlogged)
-    while trainer.seen < trainer.samples:
-        # A rank whose log or checkpoint write failed requests a stop; the save then raises the error on all ranks.
-        row, stopping = trainer.step(stop.requested or saver.failed)
-        report_step(trainer.done)
-        log(row)
 
-        finished = trainer.seen == trainer.samples
-        stopping = stopping and not finished
-        saver.after_step(stopping, finished)
-        if stopping:
-            break
-    return scores
+@dataclass(frozen=True)
+class Launch:
+    """The arguments of `train` that every attempt to start the run needs."""
+
+    settings: dict[str, Any]
+    console: Console
+    explain: bool
+    stop: StopRequest
+
+    def start(self, comm: MPI.Intracomm, make_method: MakeMethod, memory: RecoveryState) -> Run:
+        """Return the run, restored to its newest saved state and ready to train. Collective over `comm`."""
+        settings = memory.settings(self.settings)
+        runs = [] if memory.lost else [preflight(comm, settings, make_method)]
+        fence = on_root(comm, lambda: claim(launch_config(settings).checkpoints))
+        notes = memory.notes
+        while True:  # some damage shows only while a state is read, and the one before it is then tried
+            start, copies = setup.newest_start(comm, settings, fence, memory)  # the earlier job may have saved since
+            run = _reused_or_rebuilt(comm, runs, start, make_method)
+            run.copies = copies
+            with _closed_on_error(run.method.state.data):
+                damage = _restore(run, fence)
+                if not damage:
+                    self._connect(run, fence, notes)
+                    return run
+            notes.append(damage)
+            run.close()
+            run.method.state.data.close()
+
+    def _connect(self, run: Run, fence: Fence, notes: list[str]) -> None:
+        state = run.method.state
+        # Record this launch, so that partner copies of an abandoned history are not used later.
+        on_root(run.comm, partial(note_start, fence, state.completed_steps))
+        if run.copies and isinstance(run.start.checkpoint, Recovery):  # some of its shards may have one copy left
+            try:
+                run.copies.save(state.completed_steps, state.state_dict(), state.metadata())
+            except AgreedError as error:  # the restored state is still valid
+                notes.append(f"partner copies: {error}")
+        run.describe(self.console, notes, self.explain)
+        # config.toml gets the user's own --resume, by which a requeued job is recognized, and no leave to change data.
+        settings = replace(state.config, resume=launch_config(self.settings).resume, allow_changed_data=False)
+        if run.start.checkpoint:
+            settings = replace(settings, task=on_root(run.comm, lambda: explicit_task(state.config, state.data)))
+        run.method.connect(lambda: Reporter(state, settings, fence, run.copies, self.console, self.stop))
+
+
+def _reused_or_rebuilt(comm: MPI.Intracomm, runs: list[Run], start: resume.Start, make_method: MakeMethod) -> Run:
+    """Take the run out of `runs` if it was built for the same settings, and otherwise free it and build a new one."""
+    if not runs:
+        return Run.build(comm, start, make_method, open_data(comm, start.config, stored=start.stored))
+    run = runs.pop()
+    data = run.method.state.data
+    if run.start.builds_the_same_run_as(start):
+        with _closed_on_error(data):
+            run.check(start)
+        return run
+    is_same_data = isinstance(data, CodeDataset) and run.start.config == start.config
+    run.close()
+    del run
+    gc.collect()  # two models may not fit into memory
+    if not is_same_data:
+        data.close()
+        data = open_data(comm, start.config, data, start.stored)
+    return Run.build(comm, start, make_method, data)
+
+
+def _restore(run: Run, fence: Fence) -> str:
+    """Load the state that the run starts from, if any. Return a message if it is damaged, and otherwise ""."""
+    if run.start.checkpoint is None:
+        return ""
+    try:
+        run.method.restore(run.start.checkpoint, run.copies)
+    except setup.DamagedCopies as error:
+        return str(error)
+    except DamagedCheckpoint as error:
+        agree(run.comm, run.start.config.resume == AUTO, str(error))  # one that was requested by path has no fallback
+        put_aside(run.comm, fence, error)
+        return f"{error}; set aside"
+    return ""
+
+
+@contextmanager
+def _closed_on_error(data: Dataset) -> Iterator[None]:
+    with ExitStack() as stack:
+        stack.enter_context(data)
+        yield
+        stack.pop_all()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -10,38 +9,20 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import DTypeLike
 
-from hpcdist.collectives import calls
 from hpcdist.collectives.decide import is_shared
 from hpcdist.data.dataset import Dataset
-from hpcdist.device.host import CPU
 from hpcdist.device.kinds import Device
-from hpcdist.errors import AgreedError
-from hpcdist.gradients.buckets import Bucket, buckets_of
+from hpcdist.gradients.buckets import buckets_of
+from hpcdist.gradients.methods import compression_ratio
 from hpcdist.models.layers import NameCallback
 from hpcdist.models.model import Model, Tally, ignore_name, views
-from hpcdist.mpi.failures import survives
-from hpcdist.optim.layers import Layer
+from hpcdist.optim.layers import Layer, layers_of
+from hpcdist.sgd.buffers import allocate_buffers, uses_shared_memory
+from hpcdist.sgd.partition import Group, Partition, bucket_bytes_for
 from hpcdist.train.accuracy import Pass, whole_model_pass
 from hpcdist.train.batches import MicroBatches
-from hpcdist.train.config import AUTO, Config
+from hpcdist.train.config import Config
 from hpcdist.train.profile import Profile
-from hpcdist.transport.mpi import transport_of
-from hpcdist.transport.shared_memory import pool_of
-from hpcdist.tuning.auto import ENVIRONMENT
-
-
-class Group(NamedTuple):
-    """A bucket of gradients that this rank holds.
-
-    Attributes:
-        comm: The ranks over which it is all-reduced.
-        bucket: Its layers.
-        repeats: Number of such communicators. A tied weight is all-reduced by each pipeline stage that uses it.
-    """
-
-    comm: MPI.Intracomm
-    bucket: Bucket
-    repeats: int = 1
 
 
 class StepBuffers(NamedTuple):
@@ -108,12 +89,21 @@ class DataParallel:
     def allocate(
         self, device: Device, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]
     ) -> tuple[list[Any], str]:
-        """Allocate the all-reduce buffers, and return them with any reason against shared memory. Collective."""
-        return allocate_buffers(self.comm, device, self.config, algorithm, wanted)
+        """Allocate the all-reduce buffers, and return them with any note about shared memory. Collective."""
+        config = self.config
+        shared = not config.codec and uses_shared_memory(self.comm, device, algorithm, config.selection)
+        return allocate_buffers(self.comm, device, wanted, shared, required=is_shared(config.algorithm))
 
-    def groups(self, layers: Sequence[Layer], itemsize: float) -> list[Group]:
-        """Return this rank's gradient buckets, last layers first, given the bytes sent per element. Collective."""
-        return [Group(self.comm, bucket) for bucket in buckets_of(layers, itemsize, self.config.bucket_bytes)]
+    def partition(self, layers: Sequence[Layer], itemsize: int) -> Partition:
+        """Return this rank's share of the model, given the layout of its buffers and their item size. Collective."""
+        config = self.config
+        nbytes = bucket_bytes_for(config.algorithm, config.bucket_bytes, self.model.size * itemsize)
+        groups = self.groups(layers, itemsize * compression_ratio(config.codec, self.replicas.size), nbytes)
+        return Partition(self.comm, layers, groups, None if self.holds_all else layers_of(self.model.shapes))
+
+    def groups(self, layers: Sequence[Layer], itemsize: float, nbytes: int) -> list[Group]:
+        """Return this rank's buckets of `nbytes`, last layers first, given the bytes sent per element. Collective."""
+        return [Group(self.comm, bucket) for bucket in buckets_of(layers, itemsize, nbytes)]
 
     def connect(self, parameters: np.ndarray, profile: Profile | None) -> None:
         """Prepare the passes, given the buffer that every `StepBuffers.parameters` will be. Collective."""
@@ -147,48 +137,3 @@ class DataParallel:
 
     def close(self) -> None:
         """Free the strategy's MPI resources. Collective."""
-
-
-def allocate_buffers(
-    comm: MPI.Intracomm, device: Device, config: Config, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]
-) -> tuple[list[Any], str]:
-    """Allocate flat all-reduce buffers, in shared memory if the algorithm can use it. Collective over `comm`.
-
-    Args:
-        comm: The training ranks.
-        device: This rank's compute device.
-        config: The run's settings.
-        algorithm: The all-reduce algorithm, from the settings or from the checkpoint.
-        wanted: The (element count, dtype) of each buffer.
-
-    Returns:
-        The buffers, and the reason for falling back to private memory ("" unless a shared allocation failed).
-
-    Raises:
-        AgreedError: On all ranks, if `config.algorithm` requires shared memory and not enough is available.
-    """
-    why = ""
-    if comm.bcast(_may_share(comm, device, config, algorithm)):  # rank 0 decides, as it does for the selection table
-        try:
-            return _shared(comm, wanted), ""
-        except AgreedError as error:
-            if is_shared(config.algorithm):
-                raise
-            why = str(error)
-        calls.release(comm)  # free the partial allocation; inside `except`, the traceback still references it
-    return [device.empty(*each) for each in wanted], why
-
-
-def _shared(comm: MPI.Intracomm, wanted: Sequence[tuple[int, DTypeLike]]) -> list[Any]:
-    """Allocate node-shared arrays and the flags that ranks synchronize on. Collective."""
-    arrays = [calls.empty(*each, comm) for each in wanted]
-    pool_of(transport_of(comm)).flag(0)  # allocates the page that will hold the plans' flags
-    return arrays
-
-
-def _may_share(comm: MPI.Intracomm, device: Device, config: Config, algorithm: str) -> bool:
-    """Return whether the all-reduce may use shared host memory: it was requested, or `auto` has no selection table."""
-    if device.kind != CPU or config.codec or survives():
-        return False
-    table = config.selection or os.environ.get(ENVIRONMENT)
-    return is_shared(algorithm) or (algorithm == AUTO and comm.size > 1 and not table)

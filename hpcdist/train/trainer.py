@@ -1,4 +1,4 @@
-"""The synchronous data-parallel training step, its checks for divergence, and evaluation.
+"""The synchronous training step: forward, backward, reduce, update.
 
 Each rank computes gradients for its shard of the global batch. They are all-reduced in buckets during the backward
 pass. Every rank then applies the same update, so the parameters stay bitwise identical without being sent. With
@@ -9,48 +9,60 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any, cast
 
 import numpy as np
 from mpi4py import MPI
 
+from hpcdist.algorithms import REPRODUCIBLE
+from hpcdist.checkpoint.sharded_saving import gathered
+from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives import calls
+from hpcdist.collectives.plan import Plan
+from hpcdist.compat.deprecation import Renamed, renamed_arguments
 from hpcdist.data.dataset import Dataset
+from hpcdist.device.host import Host
 from hpcdist.device.kinds import Device
-from hpcdist.errors import AgreedError
-from hpcdist.gradients import codec_state
+from hpcdist.errors import AgreedError, ArgumentError
+from hpcdist.gradients.methods import method_of
 from hpcdist.models.model import Model, Tally
-from hpcdist.mpi.collective_errors import agree
-from hpcdist.optim.optimizer import clip, norm_of
-from hpcdist.optim.policy import StepParams
-from hpcdist.optim.precision import unscale_into
-from hpcdist.optim.sgd import LARS, Momentum
+from hpcdist.mpi.collective_errors import agree, on_all
+from hpcdist.optim.choice import OPTIMIZERS
+from hpcdist.optim.layers import layers_of
+from hpcdist.optim.policy import GROWTHS
+from hpcdist.parallel.experts.model import MixtureOfExperts
+from hpcdist.sgd.entries import Entries, load_entries
+from hpcdist.sgd.gradients import CompressedGradients, Gradients
+from hpcdist.sgd.schedule import LearningSchedule
+from hpcdist.sgd.update import Updater
+from hpcdist.sgd.weights import Weights
 from hpcdist.simulate.timeline import COMPUTES, WAITS
-from hpcdist.train.accuracy import Evaluator
-from hpcdist.train.batches import UserCodeError
+from hpcdist.train import residuals, state
+from hpcdist.train.accuracy import Evaluator, never
+from hpcdist.train.batches import UserCodeError, check_batch_size, sampler_for
 from hpcdist.train.config import Config
+from hpcdist.train.control import SCALARS, Control, Totals
+from hpcdist.train.execution import Execution
 from hpcdist.train.log import Row, Scores
-from hpcdist.train.profile import FORWARD
+from hpcdist.train.profile import FORWARD, Profile
+from hpcdist.train.rebalancing import Migration, Rebalancer
+from hpcdist.train.replicas import Replicas
+from hpcdist.train.reproducible import ReproducibleDataParallel
 from hpcdist.train.stragglers import StragglerDetector
 from hpcdist.train.strategy import DataParallel, StepBuffers
-from hpcdist.train.training_state import (
-    CORRECT,
-    FAILED,
-    LABELLED,
-    LOSS,
-    SCORES,
-    SQUARES,
-    STOP,
-    WEIGHT,
-    Execution,
-    TrainingState,
-)
+from hpcdist.tuning.choice import LIBRARY
+
+EXPERTS = "experts"  # the checkpoint metadata with the placement of rebalanced experts
+MISSED = "missed_steps"  # the checkpoint metadata with the number of steps in which a layer had no gradient
 
 
-class Trainer(TrainingState):
-    """Trains a model with synchronous data parallelism, one `step()` at a time. Construction is collective.
+class Trainer:
+    """Trains a model synchronously, one `step()` at a time. It is a `RunState`, and its constructor is collective.
 
     Args:
         comm: All training ranks.
@@ -62,7 +74,12 @@ class Trainer(TrainingState):
         strategy: How the ranks divide the model and the samples. The default is data parallelism.
 
     Attributes:
-        last: The log row of the most recent step. See `TrainingState` for the other attributes.
+        weights: The parameters.
+        gradients: Their gradients, and the reduction of these.
+        updater: The optimizer.
+        schedule: The learning rate, batch size and momentum.
+        control: The all-reduce of each step's loss and flags.
+        notes: Start-up messages for the user, such as a fallback from shared memory.
     """
 
     def __init__(
@@ -75,22 +92,45 @@ class Trainer(TrainingState):
         device: Device | None = None,
         strategy: DataParallel | None = None,
     ) -> None:
-        super().__init__(comm, config, model, data, execution, device, strategy)
+        self.comm = comm
+        self.config = config
+        self.model = model
+        self.data = data
+        self.device = device or Host()
+        default = ReproducibleDataParallel if config.reproducible else DataParallel
+        self.strategy = strategy = strategy or default(comm, config, model)
+        self.notes = [*strategy.notes]
+        self.completed_steps = 0
+        self.samples_seen = 0
         self.last: Row | None = None
-        self.waits = StragglerDetector(comm)
-        place, width = self.strategy.test_place or self.place, self.strategy.pass_width
-        self.evaluator = Evaluator(comm, config, model, data, place, width, self.device)
-        self._squares: Any = 0.0  # squared norm of this rank's local gradient
-        self._fresh: set[str] = set()  # layers whose copy in `low` is up to date
-        self._factor = 1.0  # converts the summed, loss-scaled gradient to the batch mean
-        self._held_back: list[str] | None = None  # layers whose gradient cannot be compressed before that is known
+        model.use_threads(execution.threads)
 
-    def _step_params(self, done: int, seen: int) -> StepParams:
-        """Return the learning rate, batch size and momentum after `done` steps and `seen` samples."""
-        return self.policy.at(done, seen, self.noise.samples if self.noise else math.nan)
+        on_all(comm, lambda: check_batch_size(config, data.sizes["train"], model.least_batch))
+        self.sampler = sampler_for(config, data)
+        self.epoch_samples = self.sampler.count
+        self.batches = strategy.batches(data)
+        place = strategy.test_place or strategy.place
+        self.evaluator = Evaluator(comm, config, model, data, place, strategy.pass_width, self.device)
+        self.profile = Profile(comm) if config.profile else None
+        self.stragglers = StragglerDetector(comm)
+
+        measures_noise = config.profile and strategy.holds_all and not config.reproducible
+        self.schedule = LearningSchedule(config.policy_for(self.epoch_samples), measures_noise)
+        parameters = self.device.put(strategy.initial_parameters())
+        self.weights = Weights(parameters, layers_of(model.stored_shapes), config.precision, config.loss_scale)
+        # A codec may send what is left of a layer's earlier gradients, so the optimizer must not skip that layer.
+        tracked = [*self.weights.layers] if model.used is not None and not config.codec else []
+        local, scalars = self._allocate(execution, len(tracked))
+        self._partition(execution, local)
+        self.control = Control(comm, scalars, tracked, config.shadow and comm.size > 1, **self._control_options())
+        self.execution = execution.decided(self.gradients.plans, self.control.plan, self.device.kind)
+        self._connect()
+        self.rebalancer = Rebalancer(comm, cast(MixtureOfExperts, model), config.ep) if config.rebalance_every else None
+
+    # --- the step ---
 
     def step(self, stop: bool = False) -> tuple[Row, bool]:
-        """Run one training step: forward pass, backward pass, gradient all-reduce and update. Collective.
+        """Run one training step. Collective.
 
         Args:
             stop: Whether this rank was asked to stop.
@@ -105,254 +145,342 @@ class Trainer(TrainingState):
         began = time.perf_counter()
         if self.profile:
             self.profile.begin()
-        pace = self._step_params(self.done, self.seen)
-        batch = self.sampler.indices(self.seen, pace.batch)
-        with np.errstate(all="ignore"):  # non-finite results are detected below
-            scale = self.loss_scale.scale / len(batch) if self.loss_scale else 1.0  # a mean is less likely to overflow
-            self._factor, momentum = 1 / (len(batch) * scale), self._prepare(pace.momentum)
-            has_idle_rank = self.batches.leaves_a_rank_idle(batch) or self.config.shadow
-            if has_idle_rank and self.replicas.may_differ:  # merging all parameters could hide that
-                self.check_replicas()
-            self.replicas.watch(self.reducer.need, everything=has_idle_rank)
-            self._start_scores(self._backward(batch, scale), stop)
-            with self._span("waiting for gradients", WAITS):
-                computed = time.perf_counter()
-                self.reducer.wait()  # from here on, the buffer holds the sums over all ranks
-                self.score_plan.wait()
-                waited = time.perf_counter() - computed
-                scores = self.device.get(self.scores).tolist()  # here the host waits for the device
-            tally = Tally(*scores[:STOP])
-            self._update_untrained()
-            if scores[FAILED]:
-                agree(self.comm, not self.strategy.error, self.strategy.error)
-                agree(self.comm, not self.batches.error, self.batches.error, UserCodeError)
-            if not (math.isfinite(tally.loss) or self.loss_scale):
-                raise self._diverged(f"the loss became {tally.loss} in step {self.done + 1}")
-            self._factor = 1 / ((tally.weight or 1) * scale)
-            norm = self._average()
-            counts = self.loss_scale is None or self._counts(norm)
-            if not counts:
-                self.reducer.forget()
-            if counts and self.noise and tally.weight:
-                squares = scores[SQUARES] * (self._factor * len(batch)) ** 2
-                self.noise.add(squares, (norm * len(batch)) ** 2, self.batches.sizes(batch, self.comm.size))
-            if counts:
-                unused = [layer.name for layer, used in zip(self.layers, scores[SCORES:], strict=False) if not used]
-                self._update(pace.rate, momentum, unused)
-        epoch, _ = self.sampler.position(self.seen)
-        self.done, self.seen = self.done + 1, self.seen + len(batch)
-        if self.rebalancer:
-            self.rebalancer.count()
-            if self.done % self.config.rebalance_every == 0:
-                self._place_experts(self.rebalancer.next_placement())
+        settings = self.schedule.at(self.completed_steps, self.samples_seen)
+        batch = self.sampler.indices(self.samples_seen, settings.batch)
+        loss_scale = self.weights.loss_scale
+        scale = loss_scale.scale / len(batch) if loss_scale else 1.0  # a mean is less likely to overflow than a sum
+
+        with np.errstate(all="ignore"):  # results that are not finite are detected below
+            self.updater.begin(self.completed_steps, settings, measures_norms=self.schedule.noise is not None)
+            tally = self._forward_and_backward(batch, scale)
+            computed = time.perf_counter()
+            totals = self._reduce(tally, stop)
+            waited = time.perf_counter() - computed
+            applied = self._update(totals, batch, scale)
+
+        epoch = self.samples_seen // self.epoch_samples + 1
+        self.completed_steps += 1
+        self.samples_seen += len(batch)
+        self._rebalance()
         seconds = time.perf_counter() - began
-        self.waits.add(waited, seconds)
-        return Row(self.done, epoch + 1, *tally.means(), pace.rate * counts, len(batch), seconds), scores[STOP] > 0
+        self.stragglers.add(waited, seconds)
+        learning_rate = settings.rate if applied else 0.0
+        self.last = Row(self.completed_steps, epoch, *totals.tally.means(), learning_rate, len(batch), seconds)
+        return self.last, totals.stop
 
-    def _start_scores(self, tally: Tally, stop: bool) -> None:
-        """Start the all-reduce of this rank's scalars of the step."""
-        self.scores[LOSS], self.scores[CORRECT], self.scores[SQUARES] = tally.loss, tally.correct, self._squares
-        self.scores[WEIGHT], self.scores[LABELLED] = tally.weight, tally.labelled
-        self.scores[STOP], self.scores[FAILED] = stop, bool(self.batches.error or self.strategy.error)
-        if self._tracks_use and (used := self.model.used) is not None:
-            self.scores[SCORES:] = [layer.name in used for layer in self.layers]
-            used.clear()
-        self.score_plan.start()
-
-    def _update(self, rate: float, momentum: float | None, unused: list[str]) -> None:
-        """Apply the mean gradient to all layers but those that no rank has used, as PyTorch's optimizers do."""
-        if isinstance(self.optimizer, LARS):
-            self.optimizer.slopes = self._norms_before_compression()
-        with self._span("optimizer"), self.optimizer.leaving_out(unused):
-            self.optimizer.step(self.mean, rate, momentum)
-        if self.config.split:
-            self.reducer.share()
-
-    def _prepare(self, momentum: float | None) -> float | None:
-        """Prepare gradient compression for the next step, and return the momentum that the optimizer should use.
-
-        None means the optimizer's own value. The result is 0 if the compression method applies the momentum itself, as
-        Deep Gradient Compression does.
-        """
-        own = self.optimizer.momentum if isinstance(self.optimizer, Momentum) else None
-        taken = own if momentum is None else momentum
-        for each in self.reducer.sums:
-            each.prepare(self.done, taken if own is not None and taken else 0.0)
-        if self.config.codec:
-            codec_state.reseed(self.reducer, self.done)
-        return 0.0 if own is not None and self.reducer.sums[0].corrects else momentum
-
-    def _update_untrained(self) -> None:
-        """Update what the optimizer does not: the state that the forward pass changes, and routing biases."""
-        self.replicas.unify()
-        for (comm, bucket, _), (start, stop) in zip(self.groups, self.reducer.own_ranges, strict=True):
-            for layer in bucket.layers if self.config.split else ():
-                if layer.name in self.model.statistics:  # the reduce-scatter gave this rank only its shard of them
-                    values = self.gradient[layer.start : layer.stop]
-                    values[: max(0, start - layer.start)] = values[max(0, stop - layer.start) :] = 0
-                    calls.allreduce(comm, values)
-        self.model.adjust(self.parameters, self.gradient)
-
-    def _norms_before_compression(self) -> np.ndarray | None:
-        """Return the gradient norm of each layer, if the codec's result does not show it."""
-        if self.reducer.sums[0].norms is None:
-            return None
-        norms = np.zeros_like(self.parameters, shape=len(self.layers))
-        for bucket, each in zip(self.reducer.buckets, self.reducer.sums, strict=True):
-            norms[bucket.layers[0].number : bucket.layers[-1].number + 1] = each.norms
-        return norms
-
-    def _span(self, name: str, lane: str = COMPUTES) -> AbstractContextManager[None]:
-        """Return a context manager that times its block if profiling is enabled."""
-        return self.profile.span(name, lane) if self.profile else nullcontext()
-
-    def _backward(self, batch: np.ndarray, scale: float) -> Tally:
-        """Compute the gradient of this rank's part of the global `batch`, in micro-batches, and return its tally."""
-        self._fresh.clear()
-        self._squares = 0.0
-        if self.config.codec and self.model.weighs_targets:
-            self._held_back = []
-        buffers = StepBuffers(self.low, self.gradient, self._need, self._ready)
+    def _forward_and_backward(self, batch: np.ndarray, scale: float) -> Tally:
+        """Compute the gradient of this rank's part of `batch`. Each bucket's reduction starts when it is full."""
+        has_idle_rank = self.batches.leaves_a_rank_idle(batch) or self.config.shadow
+        if has_idle_rank and self.replicas.may_differ:  # merging all parameters could hide that
+            self._check_replicas()
+        self.replicas.watch(self.updater.wait_for_master, everything=has_idle_rank)
+        must_count_targets = self.config.codec and self.model.weighs_targets  # a codec needs the mean's denominator
+        if not must_count_targets:
+            self.gradients.set_factor(1 / (len(batch) * scale))
+        buffers = StepBuffers(self.weights.compute, self.gradients.local, self.updater.wait_for, self.gradients.ready)
         with self._span(FORWARD) if self.strategy.holds_all else nullcontext():  # a pipeline times its own passes
             tally = self.strategy.train(buffers, self._micro_batches(batch), scale)
-        if (held_back := self._held_back) is not None:
+        if must_count_targets:
             weight = calls.allreduce(self.comm, np.array([float(tally.weight)])).item()
-            self._held_back, self._factor = None, 1 / ((weight or 1) * scale)
-            for name in held_back:
-                self._ready(name)
+            self.gradients.set_factor(1 / ((weight or 1) * scale))
         return tally
+
+    def _reduce(self, tally: Tally, stop: bool) -> Totals:
+        """Complete the reduction of the gradients, and of the loss and the flags."""
+        failed = bool(self.batches.error or self.strategy.error)
+        self.control.start(tally, self.gradients.local_squares, stop, failed, self.model.used or ())
+        if self.model.used:
+            self.model.used.clear()
+        with self._span("waiting for gradients", WAITS):
+            self.gradients.wait()
+            return self.control.wait()
+
+    def _update(self, totals: Totals, batch: np.ndarray, scale: float) -> bool:
+        """Update the model. Return False if the optimizer's step was skipped, because the gradient overflowed."""
+        self.replicas.unify()
+        if self.model.statistics:
+            self.gradients.complete_sums(self.model.statistics)
+        self.model.adjust(self.weights.master, self.gradients.local)
+        if totals.failed:
+            agree(self.comm, not self.strategy.error, self.strategy.error)
+            agree(self.comm, not self.batches.error, self.batches.error, UserCodeError)
+        if not (math.isfinite(totals.tally.loss) or self.weights.loss_scale):
+            raise self._diverged(f"the loss became {totals.tally.loss} in step {self.completed_steps + 1}")
+        factor = 1 / ((totals.tally.weight or 1) * scale)
+        self.gradients.set_factor(factor)
+        try:
+            with self._span("optimizer"):
+                update = self.updater.apply(totals.unused)
+        except OverflowError as error:
+            raise self._diverged(str(error)) from error
+        if update.applied and self.schedule.noise and totals.tally.weight:
+            self.schedule.observe(totals.local_squares, factor, update.norm, self.batches.sizes(batch, self.comm.size))
+        return update.applied
 
     def _micro_batches(self, batch: np.ndarray) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         for number in range(self.batches.parts):
-            x, y = self.batches.read(batch, number, self.sampler.position(self.seen)[0])
+            x, y = self.batches.read(batch, number, self.samples_seen // self.epoch_samples)
             if self.batches.ahead.listens:
-                self._announce(batch, number + 1)
-            self.model.begin(self.config.seed, self.done, *self.batches.key(number))
+                self._prefetch(batch, number + 1)
+            self.model.begin(self.config.seed, self.completed_steps, *self.batches.key(number))
             yield self.device.put(x), self.device.put(y)
 
-    def _announce(self, batch: np.ndarray, number: int) -> None:
-        """Start prefetching micro-batch `number` of the current step, or else the first one of the next step."""
+    def _prefetch(self, batch: np.ndarray, number: int) -> None:
+        """Start reading micro-batch `number` of the current step, or else the first one of the next step."""
         if number == self.batches.parts:
-            number, seen = 0, self.seen + len(batch)
-            batch = self.sampler.indices(seen, self._step_params(self.done + 1, seen).batch)
+            seen = self.samples_seen + len(batch)
+            batch = self.sampler.indices(seen, self.schedule.at(self.completed_steps + 1, seen).batch)
+            number = 0
         self.batches.ahead.announce(self.batches.indices(batch, number))
 
-    def _need(self, name: str) -> None:
-        """Wait for a layer's updated parameters and, in mixed precision, refresh its half-precision copy."""
-        self.reducer.need(name)
-        if self.loss_scale and name not in self._fresh:
-            self._fresh.add(name)
-            layer = self._layer[name]
-            self.low[layer.start : layer.stop] = self.parameters[layer.start : layer.stop]
-
-    def _ready(self, name: str) -> None:
-        """Mark a layer's gradient ready for the all-reduce."""
-        if self._held_back is not None:
-            self._held_back.append(name)
-            return
-        layer = self._layer[name]
-        gradient = self.gradient[layer.start : layer.stop]
-        if self.noise:
-            self._squares += np.square(gradient.astype(np.float32, copy=False), dtype=np.float64).sum()
-        if self.config.codec:  # codecs get means, so that their state is independent of batch size and loss scale
-            np.multiply(gradient, np.float32(self._factor), out=self.mean[layer.start : layer.stop])
-        self.reducer.ready(name)
-
-    def _average(self) -> float:
-        """Convert the all-reduced gradient sum to a float32 mean, and clip it if `--clip` is set.
-
-        Return the norm before clipping. It is NaN unless clipping, loss scaling or the gradient noise estimate needs
-        it.
-        """
-        for start, stop in [] if self.config.codec else self.reducer.own_ranges:
-            if self.loss_scale:
-                unscale_into(self.mean[start:stop], self.gradient[start:stop], self._factor)
-            else:
-                self.mean[start:stop] *= self._factor
-        if not (self.loss_scale or self.config.clip or self.noise):
-            return math.nan
-        norm = norm_of(self.optimizer.norms(self.mean))
-        if self.config.clip and math.isfinite(norm) and not self.reducer.sums[0].corrects:
-            for start, stop in self.reducer.own_ranges:
-                clip(self.mean[start:stop], norm, self.config.clip)
-        return norm
-
-    def _counts(self, norm: float) -> bool:
-        """Update the loss scale, and return whether to apply the step: False if the gradient norm `norm` overflowed.
-
-        The norm is the same on all ranks, so they all decide alike.
-        """
-        assert self.loss_scale
-        try:
-            return self.loss_scale.take(math.isfinite(norm))
-        except OverflowError as error:
-            raise self._diverged(str(error)) from error
-
-    # --- checks and evaluation ---
-
-    def check_parameters(self) -> None:
-        """Check that all parameters are finite. Collective.
-
-        Raises:
-            AgreedError: On all ranks, if a parameter is NaN or infinite.
-        """
-        self.reducer.settle()
-        if not self._finite():
-            raise self._diverged(f"parameters are not finite after step {self.done}")
-
-    def _finite(self) -> bool:
-        """Return whether all parameters are finite. The result is the same on all ranks."""
-        is_finite = all(bool(np.isfinite(self.parameters[start:stop]).all()) for start, stop in self.reducer.own_ranges)
-        # Not `allreduce`: mpi4py runs it on a private communicator, which a revocation after a failure does not reach.
-        return all(self.comm.allgather(is_finite)) if self.is_sharded else is_finite
-
-    @property
-    def left_out(self) -> int:
-        """The number of steps that were skipped because their half-precision gradients overflowed."""
-        return self.done - int(self.optimizer.steps[0])
-
-    def check_progress(self) -> None:
-        """Check that at least one step updated the parameters. Collective.
-
-        Raises:
-            AgreedError: On all ranks, if every step was skipped because of overflow.
-        """
-        if self.done and self.left_out == self.done:
-            raise self._diverged(f"all {self.done} steps were skipped because their gradients overflowed")
+    def _span(self, name: str, lane: str = COMPUTES) -> AbstractContextManager[None]:
+        return self.profile.span(name, lane) if self.profile else nullcontext()
 
     def _diverged(self, what: str) -> AgreedError:
-        """Return an error that reports that training has diverged.
-
-        All ranks check the same values, so they raise it together without communicating.
-        """
+        """Return the error for divergence. All ranks see the same values, so they raise it without communicating."""
         return AgreedError(
-            f"{what}: training diverged; lower --learning-rate ({self.policy.rate:g}), raise "
+            f"{what}: training diverged; lower --learning-rate ({self.schedule.policy.rate:g}), raise "
             f"--warmup ({self.config.warmup} steps), or normalize the data"
         )
 
-    def check_replicas(self) -> None:
-        """Raise `AgreedError` on all ranks if their parameters have drifted apart. Collective."""
-        self.reducer.settle()
-        self.replicas.check(self.done)
+    # --- building the parts ---
 
-    def evaluate_splits(self) -> dict[str, Scores]:
-        """Return the scores on the test set and any validation set, which are sharded across ranks. Collective.
+    def _allocate(self, execution: Execution, flags: int) -> list[Any]:
+        """Return the buffers for the gradient and for the scalars of `Control`. Collective."""
+        wanted = [(self.weights.master.size, self.weights.compute.dtype), (SCALARS + flags, np.dtype(np.float64))]
+        buffers, note = self.strategy.allocate(self.device, execution.algorithm, wanted)
+        if note:
+            self.notes.append(note)
+        return buffers
 
-        Raises:
-            AgreedError: On all ranks, if a loss is not finite or the replicas differ.
-            UserCodeError: On all ranks, if the samples cannot be read or the metric fails.
-        """
-        self.check_replicas()
-        self._fresh.clear()
-        self.replicas.watch(self.reducer.need, everything=True)
-        run = self.strategy.evaluation_pass(self.parameters, self._need)
-        found = {split: self.evaluator(split, run) for split in self.evaluator.splits}
+    def _partition(self, execution: Execution, local: np.ndarray) -> None:
+        """Create `gradients` and `updater` for the layers that the strategy gives this rank. Collective."""
+        config = self.config
+        partition = self.strategy.partition([*self.weights.layers.values()], local.itemsize)
+        watch = self.profile.watch if self.profile else None
+
+        def gradients_for(execution: Execution) -> Gradients:
+            plans = execution.plan_options(config, partition)
+            if config.codec:
+                method = method_of(config.codec, config.warmup, config.clip)
+                return CompressedGradients(partition, local, plans, method, watch)
+            return Gradients(partition, local, plans, self.weights.master if config.split else None, watch)
+
+        try:
+            self.gradients = gradients_for(execution)
+        except ArgumentError:  # the checkpoint's shared-memory algorithm may not run on these ranks
+            if execution.undecided(config) == execution or not execution.uses_shared_memory:
+                raise
+            self.gradients = gradients_for(execution.undecided(config))
+        if config.algorithm == LIBRARY:
+            self.gradients.require_library()
+        hyperparameters = {"weight_decay": config.weight_decay, **config.momentum_of_optimizer()}
+        make_optimizer = partial(OPTIMIZERS[config.optimizer].make, **hyperparameters)
+        self.updater = Updater(self.weights, self.gradients, make_optimizer, config.clip, exact=config.reproducible)
+
+    def _control_options(self) -> dict[str, Any]:
+        """Return the plan options that add the losses in the order of the gradients, which checkpoints record."""
+        if not self.strategy.holds_all:
+            return {}
+        if self.config.reproducible:
+            return {"algorithm": REPRODUCIBLE}
+        topology = self.plan.collective.decision.hierarchy
+        return {"algorithm": self.plan.algorithm, "topology": topology, "path": self.config.path}
+
+    def _connect(self) -> None:
+        """Point the passes at the present buffers of `weights`. Collective."""
+        self.strategy.connect(self.weights.compute, self.profile)
+        self.replicas = Replicas(self.strategy, self.weights.master)
+
+    def _rebalance(self) -> None:
+        if self.rebalancer:
+            self.rebalancer.count()
+            if self.completed_steps % self.config.rebalance_every == 0:
+                self._place_experts(self.rebalancer.next_placement())
+
+    def _place_experts(self, placement: list[list[int]]) -> None:
+        """Move the experts' parameters and optimizer state to `placement`; see `MixtureOfExperts.place`. Collective."""
+        self.gradients.close()
+        migration = Migration(self.updater)
+        cast(MixtureOfExperts, self.model).place(placement)
+        self.strategy.note_placement()
+        local = self.gradients.local
+        if self.model.is_compact:
+            layers = layers_of(self.model.stored_shapes)
+            self.weights.move_to(self.device.empty(layers[-1].stop, self.weights.master.dtype), layers)
+            local, _ = self._allocate(self.execution, 0)
+            self._connect()
+        self._partition(self.execution, local)
+        migration.finish(self.updater)
+
+    def close(self) -> None:
+        """Stop prefetching, and free the all-reduce plans, the model's resources and shared memory. Collective."""
+        self.batches.ahead.close()
+        is_in_shared_memory = self.plan.in_shared_memory
+        self.control.close()
+        self.gradients.close()
+        if is_in_shared_memory:
+            del self.gradients, self.updater, self.control
+            calls.release(self.comm)
+        self.model.close()
+        self.strategy.close()
+
+    # --- progress ---
+
+    @property
+    def plan(self) -> Plan:
+        """The all-reduce plan of the first gradient bucket."""
+        return self.gradients.plans[0]
+
+    @property
+    def total_samples(self) -> int:
+        """The number of samples that the whole run processes, over all epochs."""
+        return self.config.epochs * self.epoch_samples
+
+    @cached_property
+    def total_steps(self) -> int:
+        """The number of steps in the whole run. With `--lr-schedule noise-scale`, this is an upper bound."""
+        steps, seen = self.completed_steps, self.samples_seen
+        if self.config.policy not in GROWTHS and seen < self.total_samples:
+            epoch, place = divmod(seen, self.epoch_samples)
+            per_epoch = math.ceil(self.epoch_samples / self.config.batch)
+            in_this_epoch = math.ceil((self.epoch_samples - place) / self.config.batch)
+            return steps + in_this_epoch + (self.config.epochs - epoch - 1) * per_epoch
+        while seen < self.total_samples:
+            seen += min(self.epoch_samples - seen % self.epoch_samples, self.schedule.policy.at(steps, seen).batch)
+            steps += 1
+        return steps
+
+    @property
+    def ends_epoch(self) -> bool:
+        """See `RunState`."""
+        return self.samples_seen % self.epoch_samples == 0
+
+    def summarize(self) -> tuple[list[str], dict[str, Any]]:
+        """See `RunState`. Raise `AgreedError` if no step has updated the parameters."""
+        steps, notes = self.completed_steps, []
+        if skipped := steps - int(self.updater.optimizer.steps[0]):
+            if skipped == steps:
+                raise self._diverged(f"all {steps} steps were skipped because their gradients overflowed")
+            notes.append(f"{skipped} of {steps} steps were skipped because their gradients overflowed")
+        if self.rebalancer and steps >= self.config.rebalance_every:
+            notes.append(f"in the last interval, the busiest rank had {self.rebalancer.imbalance:.2f} x the mean load")
+        if self.profile:
+            notes.append(self.profile.write(Path(self.config.out)))
+        if self.schedule.noise and math.isfinite(noise := self.schedule.noise.samples):
+            notes.append(
+                f"the gradient noise scale was {noise:.3g} samples in the last steps: much larger batches give "
+                "diminishing returns"
+            )
+        return notes, {"payload_bytes": self.gradients.payload}
+
+    # --- evaluation ---
+
+    @property
+    def evaluation_writes(self) -> bool:
+        """See `RunState`. Collective."""
+        return self.model.runs_user_code and any(self.comm.allgather(self.replicas.has_seen_writes))
+
+    def evaluate_splits(self, should_stop: Callable[[], bool] = never) -> dict[str, Scores]:
+        """See `RunState`. Raise `AgreedError` if a loss is not finite or the replicas differ."""
+        self._check_replicas()
+        self.weights.invalidate()
+        self.replicas.watch(self.updater.wait_for_master, everything=True)
+        run = self.strategy.evaluation_pass(self.weights.master, self.updater.wait_for)
+        scores = self.evaluator.all_splits(run, should_stop)
         self.replicas.unify()
-        for split, scores in found.items():
-            if not math.isfinite(scores.loss):
-                raise self._diverged(f"the {split} loss became {scores.loss} after step {self.done}")
-        return found
+        for split, (loss, *_) in scores.items():
+            if not math.isfinite(loss):
+                raise self._diverged(f"the {split} loss became {loss} after step {self.completed_steps}")
+        return scores
 
     def evaluate(self) -> tuple[float, float]:
-        """Return the mean loss and the accuracy on the test set; see `evaluate_splits`."""
+        """Return the mean loss and the accuracy on the test set. Collective."""
         return self.evaluate_splits()["test"][:2]
+
+    # --- checkpoints ---
+
+    def check_state(self, alone: bool = False) -> None:
+        """Check that the parameters are finite and, unless this rank is `alone`, that the replicas are equal."""
+        self.updater.settle()
+        ranges = self.gradients.reducer.own_ranges
+        is_finite = all(bool(np.isfinite(self.weights.master[start:stop]).all()) for start, stop in ranges)
+        # Not `allreduce`: mpi4py runs it on a private communicator, which a revocation after a failure does not reach.
+        if not (all(self.comm.allgather(is_finite)) if self.updater.is_sharded else is_finite):
+            raise self._diverged(f"parameters are not finite after step {self.completed_steps}")
+        if not alone:
+            self._check_replicas()
+
+    def _check_replicas(self) -> None:
+        self.updater.settle()
+        self.replicas.check(self.completed_steps)
+
+    def _untrained(self) -> Entries:
+        """Return the buffers and frozen parameters that this rank holds."""
+        arrays = state.untrained_arrays(self.model)
+        if self.strategy.holds_all:
+            return arrays
+        held = {f"{state.BUFFERS}{name}" for name in self.strategy.untrained}
+        return {name: Shard.whole(values) for name, values in arrays.items() if name in held}
+
+    def model_entries(self) -> Entries:
+        """Return the part of `shards` that belongs to the model and not to its training."""
+        self.updater.settle()
+        return self.weights.state_dict(self.gradients.partition) | self._untrained()
+
+    def shards(self) -> Entries:
+        """Return this rank's checkpoint entries. All but a codec's are views of the live arrays. Collective."""
+        return {
+            **self.model_entries(),
+            **self.updater.state_dict(),
+            **self.schedule.state_dict(),
+            **self.gradients.state_dict(self.completed_steps),
+        }
+
+    def state_dict(self) -> dict[str, np.ndarray]:
+        """Return the arrays of `shards`, with a whole copy of each sharded one. Collective if any is sharded."""
+        return gathered(self.comm, self.shards()) if self.updater.is_sharded else self.shards()
+
+    def per_rank_state(self) -> Entries:
+        """See `RunState`."""
+        return residuals.snapshot(self.gradients)
+
+    def metadata(self) -> dict[str, Any]:
+        """See `RunState`."""
+        metadata = state.run_metadata(self) | {"random": self.sampler.random_state(self.samples_seen)}
+        if missed := self.updater.optimizer.missed:
+            metadata[MISSED] = dict(missed)
+        if self.rebalancer:
+            metadata[EXPERTS] = self.rebalancer.state()
+        return metadata
+
+    @renamed_arguments(facts="metadata")
+    def load_state_dict(self, step: int, metadata: Mapping[str, Any], arrays: Mapping[str, Any]) -> None:
+        """Resume from a checkpoint. Collective.
+
+        Args:
+            step: Number of completed steps.
+            metadata: The checkpoint's metadata.
+            arrays: The result of `shards` or `state_dict`, filled from the checkpoint.
+        """
+        self.completed_steps = step
+        self.samples_seen = state.samples_before(metadata, self.epoch_samples)
+        self.last = Row.from_metadata(metadata)
+        vars(self).pop("total_steps", None)
+        state.load_model_metadata(self.model, metadata)
+        load_entries(self._untrained(), arrays)
+        self.weights.load_state_dict(self.gradients.partition, arrays)
+        self.updater.load_state_dict(arrays)
+        self.updater.optimizer.missed = Counter(metadata.get(MISSED, {}))
+        self.schedule.load_state_dict(arrays)
+        self.gradients.load_state_dict(step, arrays)
+        if self.rebalancer and (placement := self.rebalancer.restore(metadata.get(EXPERTS))):
+            self._place_experts(placement)
+
+    arrays = Renamed("state_dict")
+    facts = Renamed("metadata")
+    go_on = Renamed("load_state_dict")
+    done = Renamed("completed_steps")
+    seen = Renamed("samples_seen")
+    samples = Renamed("total_samples")
+    total = Renamed("total_steps")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import operator
 from collections.abc import Collection, Iterator
+from dataclasses import MISSING
 from functools import cache
 from typing import Annotated, Any, get_origin, get_type_hints
 
@@ -37,7 +38,7 @@ def violations(settings: Any) -> Iterator[tuple[str, str]]:
     kind: Any = type(settings)
     for name, meta in _annotations(kind).items():
         value = getattr(settings, name)
-        if value != getattr(kind, name) and (rule := _violated_rule(value, meta)):
+        if value != getattr(kind, name, MISSING) and (rule := _violated_rule(value, meta)):
             yield name, meta.description or rule
 
 

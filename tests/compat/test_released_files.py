@@ -4,6 +4,7 @@ import json
 import shutil
 import tomllib
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 
 import h5py
@@ -19,8 +20,12 @@ from hpcdist.compat.formats import NewerFormatError
 from hpcdist.data import dataset
 from hpcdist.errors import AgreedError
 from hpcdist.sweep.record import read_json
-from hpcdist.train import config, config_file, setup
+from hpcdist.train import config, config_file
 from hpcdist.train.log import read
+from hpcdist.train.recovery import RecoveryState
+from hpcdist.train.run import Launch
+from hpcdist.train.signals import StopRequest
+from hpcdist.train.synchronous import Synchronous
 from hpcdist.tuning.table import Selection
 
 COMM = MPI.COMM_SELF
@@ -89,14 +94,19 @@ def test_a_flat_checkpoint_restores_parameters_velocity_and_position_exactly(sto
     path = checkpoint.committed(Path(run, "checkpoints"))[0]  # in the middle of an epoch
     saved = checkpoint.inspect(path)
     settings = {"out": "resumed", "resume": str(path), "split": split}
-    with setup.started(COMM, settings, checkpoint.Fence(Path("resumed")), Console(quiet=True), False) as started:
-        trainer, state = started.trainer, started.trainer.state_dict()
-        for name, flat in checkpoint.read(saved).items():
-            joined = np.concatenate([state[f"{name}/{layer}"].reshape(-1) for layer in trainer.model.shapes])
-            assert joined.tobytes() == flat.tobytes()
-        assert trainer.done == state["optimizer/steps"][0] == saved.step
-        position = saved.metadata["position"]
-        assert trainer.sampler.position(trainer.seen) == (position["epoch"], 32 * position["step_in_epoch"])
+    memory = RecoveryState()
+    launch = Launch(settings, Console(quiet=True), explain=False, stop=StopRequest())
+    started = launch.start(COMM, partial(Synchronous, memory=memory), memory)
+    trainer = started.method.state
+    state = trainer.state_dict()
+    for name, flat in checkpoint.read(saved).items():
+        joined = np.concatenate([state[f"{name}/{layer}"].reshape(-1) for layer in trainer.model.shapes])
+        assert joined.tobytes() == flat.tobytes()
+    assert trainer.completed_steps == state["optimizer/steps"][0] == saved.step
+    position = saved.metadata["position"]
+    assert trainer.sampler.position(trainer.samples_seen) == (position["epoch"], 32 * position["step_in_epoch"])
+    launch.stop.requested = True
+    assert not started.train().completed
 
 
 @pytest.mark.parametrize("run", FLAT)

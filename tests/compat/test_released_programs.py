@@ -17,7 +17,8 @@ from hpcdist.cli import old_programs
 from hpcdist.cli.main import main
 from hpcdist.compat.deprecation import HpcdistDeprecationWarning
 from hpcdist.device import paths
-from hpcdist.train import config, loop
+from hpcdist.train import config
+from hpcdist.train import run as life_cycle
 from hpcdist.train.log import read
 from hpcdist.train.trainer import Trainer
 
@@ -101,7 +102,7 @@ def test_an_old_model_subclass_with_old_overrides_is_trained(tmp_path, monkeypat
     draw_nothing(monkeypatch)
     data = str(RELEASES / FIRST / "data/own.h5")
     for name in ("old", "softmax"):
-        loop.train(MPI.COMM_SELF, {"model": name, "data": data, "epochs": 2, "out": str(tmp_path / name)})
+        life_cycle.train(MPI.COMM_SELF, {"model": name, "data": data, "epochs": 2, "out": str(tmp_path / name)})
     old, new = ([row.loss for row in read(tmp_path / name / "log.csv")] for name in ("old", "softmax"))
     assert old == new
 

@@ -29,8 +29,8 @@ from hpcdist.cli.main import main as cli
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_root
 from hpcdist.mpi.world import sleeping_barrier, world
-from hpcdist.train import evaluate, loop
-from hpcdist.train.asynchronous import driver
+from hpcdist.train import evaluate
+from hpcdist.train import run as life_cycle
 from hpcdist.train.config import CODE_SETTINGS, Config, ConfigError
 
 WORLD = world()
@@ -95,7 +95,7 @@ class StopAfter:
 
 
 def train(teams, ranks, out, settings, stop=None):
-    function = driver.train if settings.get("preset") else loop.train
+    function = life_cycle.train
     return teams.run(ranks, lambda comm: function(comm, settings | {"out": out, "partner_dir": "."}, stop=stop))
 
 

@@ -81,8 +81,8 @@ def test_a_gpu_holds_only_its_own_parameters(shared, monkeypatch, settings):
     sizes = []
 
     def first_step(trainer, *_):
-        own = sum(bucket.stop - bucket.start for bucket in trainer.reducer.buckets)
-        sizes.extend([own, trainer.parameters.size, trainer.gradient.size, trainer.model.size])
+        own = sum(bucket.stop - bucket.start for bucket in trainer.gradients.reducer.buckets)
+        sizes.extend([own, trainer.weights.master.size, trainer.gradients.local.size, trainer.model.size])
         raise StopIteration
 
     monkeypatch.setattr("hpcdist.train.trainer.Trainer.step", first_step)

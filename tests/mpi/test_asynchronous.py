@@ -18,8 +18,8 @@ from training import draw_nothing
 from hpcdist.asynchrony.presets import PRESETS
 from hpcdist.checkpoint import committed
 from hpcdist.errors import AgreedError
-from hpcdist.train.asynchronous import driver
-from hpcdist.train.loop import Outcome
+from hpcdist.train import run as life_cycle
+from hpcdist.train.method import Outcome
 from hpcdist.transport.messenger import MpiMessenger
 
 pytestmark = [
@@ -37,7 +37,7 @@ def _no_figure(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def train(out: Path, **settings: Any) -> Outcome:
-    return driver.train(COMM, {"out": str(out), **settings})
+    return life_cycle.train(COMM, {"out": str(out), **settings})
 
 
 def digest(out: Path) -> str:
@@ -55,7 +55,7 @@ def test_each_preset_learns_digits_and_replays_exactly(shared: Path, preset: str
     assert outcome.test_accuracy is not None
     # If workers never wait, accuracy depends on timing: 30 runs on 3 ranks gave 93.6 to 97.5 %.
     assert outcome.test_accuracy > (0.9 if preset == "decoupled-diloco" else 0.94)
-    again = driver.train(COMM, {"out": str(shared / "again"), "replay": str(shared / "run/decisions.jsonl")})
+    again = life_cycle.train(COMM, {"out": str(shared / "again"), "replay": str(shared / "run/decisions.jsonl")})
     assert digest(shared / "again") == digest(shared / "run")
     assert again == outcome
 
@@ -70,7 +70,7 @@ def test_stopped_run_resumes_and_replays_from_the_start(shared: Path, monkeypatc
 
     monkeypatch.setattr(MpiMessenger, "receive", receive_and_count)
     settings: dict[str, Any] = {"preset": "server", "epochs": 3, "out": str(shared / "run")}
-    stopped = driver.train(COMM, settings, stop=stop)
+    stopped = life_cycle.train(COMM, settings, stop=stop)
     assert not stopped.completed
     assert 0 < stopped.steps < 134
     assert len(committed(shared / "run/checkpoints")) == 1
@@ -110,6 +110,6 @@ def test_invalid_settings_and_divergence_raise_on_all_ranks(shared: Path) -> Non
 
 def test_first_server_reports_the_preset_and_its_fault_tolerance(shared: Path) -> None:
     text = io.StringIO()
-    driver.train(COMM, {"preset": "ssp", "epochs": 1, "out": str(shared)}, Console(file=text))
+    life_cycle.train(COMM, {"preset": "ssp", "epochs": 1, "out": str(shared)}, Console(file=text))
     assert ("ssp: quorum=0, " in text.getvalue()) == (COMM.rank == 0)
     assert ("rank 0 serves the parameters, and a server failure ends the run" in text.getvalue()) == (COMM.rank == 0)

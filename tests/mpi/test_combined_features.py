@@ -7,7 +7,7 @@ from train_folders import *  # noqa: F403
 from training import alone, close, draw_nothing, train
 
 from hpcdist.parallel.experts.model import MixtureOfExperts
-from hpcdist.train import loop
+from hpcdist.train import run as life_cycle
 from hpcdist.train.log import read
 from hpcdist.train.rebalancing import Rebalancer
 
@@ -88,7 +88,7 @@ def test_clipping_and_mixed_precision_under_a_preset(shared, monkeypatch, preset
     draw_nothing(monkeypatch)
 
     def final_loss(name, **settings):
-        loop.train(MPI.COMM_WORLD, {"preset": preset, "epochs": 3, "out": str(shared / name), **settings})
+        life_cycle.train(MPI.COMM_WORLD, {"preset": preset, "epochs": 3, "out": str(shared / name), **settings})
         return read(shared / name / "log.csv")[-1].test_loss
 
     assert final_loss("clipped", clip=1e-6) > 2  # hardly anything was learned

@@ -14,7 +14,7 @@ from training import die_after, rows, train
 import hpcdist
 from hpcdist.checkpoint import committed, inspect, read
 from hpcdist.errors import ArgumentError
-from hpcdist.train import loop
+from hpcdist.train import run as life_cycle
 from hpcdist.util.placement import OVERRIDE
 
 pytestmark = pytest.mark.mpi
@@ -145,5 +145,5 @@ def test_training_resumes_on_fewer_ranks_with_the_same_bits(shared):
     settings = {"reproducible": True, "epochs": 1, "checkpoint_every": 5, "split": True, "clip": 0.3}
     train(shared / "whole", **settings)
     die_after(7, shared / "resumed", checkpoint_mode="wait", **settings)
-    on_ranks(max(1, SIZE - 1), lambda comm: loop.train(comm, {"out": str(shared / "resumed"), "resume": "auto"}))
+    on_ranks(max(1, SIZE - 1), lambda comm: life_cycle.train(comm, {"out": str(shared / "resumed"), "resume": "auto"}))
     assert state(shared / "resumed") == state(shared / "whole")

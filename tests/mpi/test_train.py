@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import shutil
@@ -12,7 +13,6 @@ from typing import Any
 import numpy as np
 import pytest
 from mpi4py import MPI
-from rich.console import Console
 from train_folders import *  # noqa: F403
 from train_support import *  # noqa: F403
 from train_support import COMM, execution, make_trainer
@@ -21,12 +21,10 @@ from training import SHORT, alone, close, train
 from hpcdist.algorithms import ALLREDUCE, SHARED
 from hpcdist.checkpoint import committed, inspect, read
 from hpcdist.checkpoint.fence import OWNER
-from hpcdist.checkpoint.writer import claim
 from hpcdist.data.dataset import Dataset
 from hpcdist.errors import AgreedError
-from hpcdist.mpi.collective_errors import on_root
-from hpcdist.train import loop, setup
-from hpcdist.train.config import Config
+from hpcdist.sgd.gradients import Gradients
+from hpcdist.train import run as life_cycle
 from hpcdist.train.log import Row
 from hpcdist.train.signals import StopRequest
 from hpcdist.train.trainer import Trainer
@@ -63,7 +61,7 @@ def test_parameters_are_bitwise_identical_on_all_ranks(data: Dataset) -> None:
     trainer = make_trainer(data, batch=7)
     for _ in range(5):
         trainer.step()
-    assert len(set(COMM.allgather(trainer.parameters.tobytes()))) == 1
+    assert len(set(COMM.allgather(trainer.weights.master.tobytes()))) == 1
     trainer.close()
 
 
@@ -137,13 +135,7 @@ def test_stop_request_on_one_rank_stops_all_with_a_checkpoint(whole: list[Row], 
         requested = COMM.rank == COMM.size - 1
 
     out = shared / "stopped"
-    settings = {**SHORT, "out": str(out)}
-    fence = on_root(COMM, lambda: claim(Config(**settings).checkpoints))
-    with setup.started(COMM, settings, fence, Console(quiet=True), explain=False) as run:
-        results = setup.open_results(run, Console(quiet=True))
-        outcome = loop.steps(run, results, Asked())  # type: ignore[arg-type]
-    if results:
-        results.close()
+    outcome = life_cycle.train(COMM, {**SHORT, "out": str(out)}, stop=Asked())  # type: ignore[arg-type]
     assert (outcome.completed, outcome.steps) == (False, 1)  # an immediate stop request still completes one step
     COMM.Barrier()
     assert not (out / "summary.json").exists()
@@ -158,13 +150,13 @@ def test_signal_stops_training_with_a_checkpoint(
     step = Trainer.step
 
     def signalled(trainer: Trainer, stop: bool) -> tuple[Row, bool]:
-        if trainer.done == 11 and COMM.rank == COMM.size - 1:
+        if trainer.completed_steps == 11 and COMM.rank == COMM.size - 1:
             os.kill(os.getpid(), number)
         return step(trainer, stop)
 
     monkeypatch.setattr(Trainer, "step", signalled)
     with StopRequest() as stop:
-        outcome = loop.train(COMM, {**SHORT, "out": str(shared)}, stop=stop)
+        outcome = life_cycle.train(COMM, {**SHORT, "out": str(shared)}, stop=stop)
     assert not outcome.completed
     assert outcome.steps in (12, 13)  # the rank may have polled just before the signal
     assert json.loads((shared / "stopped.json").read_text())["steps"] == outcome.steps  # job scripts check this file
@@ -204,15 +196,16 @@ def test_rejected_start_leaves_the_checkpoint_directory_unchanged(shared: Path, 
 
 def test_checkpoints_written_just_before_a_takeover_are_used(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     whole = train(shared / "whole", checkpoint_every=10)
-    preflight = setup.preflight
+    preflight = life_cycle.preflight
 
-    def preflight_and_wait(*arguments: Any) -> None:
-        preflight(*arguments)
+    def preflight_and_wait(*arguments: Any) -> life_cycle.Run:
+        run = preflight(*arguments)
         if COMM.rank == 0:
             shutil.copytree(shared / "whole" / "checkpoints", shared / "late" / "checkpoints")
         COMM.Barrier()
+        return run
 
-    monkeypatch.setattr(loop, "preflight", preflight_and_wait)
+    monkeypatch.setattr(life_cycle, "preflight", preflight_and_wait)
     assert train(shared / "late", resume="auto") == []
     assert json.loads((shared / "late" / "summary.json").read_text())["resumed_from"] == len(whole)
 
@@ -275,16 +268,15 @@ def test_sharded_optimizer_resumes_on_fewer_ranks_and_unsharded(shared: Path) ->
 
 
 def test_overflow_on_one_rank_skips_the_step_on_all(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    backward = Trainer._backward
+    ready = Gradients.ready
+    calls = itertools.count()
 
-    def overflows(trainer: Trainer, mine: Any, scale: float) -> Any:
-        if trainer.done == 3 and COMM.rank == COMM.size - 1:
-            ready, trainer._ready = trainer._ready, lambda name: (trainer.gradient.fill(np.inf), ready(name))
-        found = backward(trainer, mine, scale)
-        trainer.__dict__.pop("_ready", None)
-        return found
+    def overflow_in_step_4(gradients: Gradients, name: str) -> None:
+        if next(calls) // len(gradients.partition.layers) == 3 and COMM.rank == COMM.size - 1:
+            gradients.local.fill(np.inf)
+        ready(gradients, name)
 
-    monkeypatch.setattr(Trainer, "_backward", overflows)
+    monkeypatch.setattr(Gradients, "ready", overflow_in_step_4)
     log = train(shared / "out", precision="float16", bucket_bytes=0)
     assert [row.step for row in log if row.learning_rate == 0] == [4]
     assert log[-1].test_loss < 1.0

@@ -17,7 +17,7 @@ from training import SHORT, die_after, rows, train
 from hpcdist.checkpoint import committed, inspect, read
 from hpcdist.checkpoint.partner import PartnerCopies
 from hpcdist.errors import AgreedError
-from hpcdist.train import loop
+from hpcdist.train import run as life_cycle
 from hpcdist.train.log import Row
 
 pytestmark = [pytest.mark.mpi, pytest.mark.digits]
@@ -29,7 +29,7 @@ def test_resume_skips_a_damaged_checkpoint(shared: Path, capsys: pytest.CaptureF
     if COMM.rank == 0:
         flip_a_parameter(directory / "step-00000030")
     COMM.Barrier()
-    outcome = loop.train(COMM, {**SHORT, "out": str(shared), "resume": "auto"}, Console())
+    outcome = life_cycle.train(COMM, {**SHORT, "out": str(shared), "resume": "auto"}, Console())
     assert outcome.completed
     assert rows(shared) == whole
     assert len(list(directory.glob("step-00000030.damaged-*"))) == 1

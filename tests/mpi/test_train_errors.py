@@ -61,7 +61,7 @@ def test_takeover_by_another_run_raises_on_all_ranks(shared: Path, monkeypatch: 
     step = Trainer.step
 
     def replaced(trainer: Trainer, stop: bool) -> tuple[Row, bool]:
-        if trainer.done == 12 and COMM.rank == 0:
+        if trainer.completed_steps == 12 and COMM.rank == 0:
             Fence(shared / "checkpoints")
         return step(trainer, stop)
 
@@ -90,7 +90,7 @@ def test_log_write_failure_raises_on_all_ranks(shared: Path, monkeypatch: pytest
 
 def test_divergence_raises_on_all_ranks(data: Dataset) -> None:
     trainer = make_trainer(data)
-    trainer.parameters[0] = np.nan
+    trainer.weights.master[0] = np.nan
     with pytest.raises(AgreedError, match="the loss became nan in step 1"):
         trainer.step()
     trainer.close()

@@ -117,12 +117,12 @@ def test_dry_run_validates_settings_against_the_checkpoint(shared: Path) -> None
 @pytest.mark.parametrize("policy", ["cosine", "grow-batch"])
 def test_total_step_count_is_known_in_advance(data: Dataset, policy: str) -> None:
     trainer = make_trainer(data, batch=90, epochs=3, policy=policy)
-    left = [trainer.total]
-    while trainer.seen < trainer.samples:
+    left = [trainer.total_steps]
+    while trainer.samples_seen < trainer.total_samples:
         trainer.step()
-        trainer.__dict__.pop("total", None)
-        left.append(trainer.total)
-    assert set(left) == {trainer.done}
+        trainer.__dict__.pop("total_steps", None)
+        left.append(trainer.total_steps)
+    assert set(left) == {trainer.completed_steps}
     trainer.close()
 
 

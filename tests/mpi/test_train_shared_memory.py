@@ -16,8 +16,8 @@ import hpcdist
 from hpcdist.algorithms import ALLREDUCE, SHARED
 from hpcdist.data.dataset import Dataset
 from hpcdist.errors import AgreedError
-from hpcdist.train import loop
-from hpcdist.train.trainer import SCORES
+from hpcdist.train import run as life_cycle
+from hpcdist.train.control import SCALARS
 from hpcdist.transport import node_memory, shared_memory
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.auto import ENVIRONMENT
@@ -64,7 +64,7 @@ def test_adding_or_removing_a_selection_table_does_not_affect_a_resumed_run(
 
 
 @pytest.mark.skipif(COMM.size == 1, reason="one rank shares memory with nobody")
-@pytest.mark.parametrize("last", [8 * SCORES, shared_memory.SLOTS * shared_memory.LINE], ids=["an array", "flags"])
+@pytest.mark.parametrize("last", [8 * SCALARS, shared_memory.SLOTS * shared_memory.LINE], ids=["an array", "flags"])
 def test_partial_allocations_are_released_when_shared_memory_runs_out(
     data: Dataset, monkeypatch: pytest.MonkeyPatch, last: int
 ) -> None:
@@ -96,7 +96,7 @@ def test_insufficient_shared_memory_falls_back_to_messages_with_a_note(
     whole = train(shared / "whole", checkpoint_every=10)
     monkeypatch.setattr(node_memory, "available_memory", lambda: 0)
     resumed = {**SHORT, "out": str(shared / "next"), "resume": str(shared / "whole" / "checkpoints" / "step-00000010")}
-    loop.train(COMM, resumed, Console())
+    life_cycle.train(COMM, resumed, Console())
     assert execution(shared / "next")["algorithm"] in ALLREDUCE
     assert [row.loss for row in rows(shared / "next")] == pytest.approx([row.loss for row in whole[10:]], rel=2e-5)
     if COMM.rank == 0:

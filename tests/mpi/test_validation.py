@@ -12,7 +12,7 @@ from training import SHORT, alone, close, die_after, draw_nothing, own_code, sum
 from hpcdist import checkpoint
 from hpcdist.errors import AgreedError
 from hpcdist.train import evaluate
-from hpcdist.train.asynchronous import driver
+from hpcdist.train import run as life_cycle
 
 pytestmark = pytest.mark.mpi
 
@@ -54,7 +54,7 @@ def own(shared, monkeypatch):
 
 
 def train_asynchronously(out, **settings):
-    assert driver.train(COMM, {**SHORT, "out": str(out), "preset": "synchronous", **settings}).completed
+    assert life_cycle.train(COMM, {**SHORT, "out": str(out), "preset": "synchronous", **settings}).completed
 
 
 @pytest.mark.parametrize("settings", [{}, {"shadow": True}, {"partner_every": 2}], ids=str)

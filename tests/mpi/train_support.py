@@ -14,10 +14,11 @@ from training import SHORT, summary, train
 
 from hpcdist.data.dataset import Dataset
 from hpcdist.models import MODELS
-from hpcdist.train import setup
 from hpcdist.train.config import Config
+from hpcdist.train.execution import Execution
+from hpcdist.train.inputs import open_data
 from hpcdist.train.log import Row
-from hpcdist.train.trainer import Execution, Trainer
+from hpcdist.train.trainer import Trainer
 
 __all__ = ["data", "whole"]  # the fixtures, for star import
 
@@ -47,7 +48,7 @@ def whole(cache: None) -> list[Row]:
 
 @pytest.fixture
 def data() -> Iterator[Dataset]:
-    with setup.open_data(COMM, Config()) as opened:
+    with open_data(COMM, Config()) as opened:
         yield opened
 
 

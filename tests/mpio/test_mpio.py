@@ -270,7 +270,7 @@ LOADED = "; from hpcdist.mpi.library import libraries; print(len(libraries()))"
 BARE = {"LD_LIBRARY_PATH": ""}  # as under srun, which unlike mpirun does not set the library path
 
 
-@pytest.mark.parametrize("module", ["train.command, hpcdist.train.loop", "checkpoint.store", "checkpoint.collective"])
+@pytest.mark.parametrize("module", ["train.command, hpcdist.train.run", "checkpoint.store", "checkpoint.collective"])
 def test_modules_that_need_both_load_mpi_before_hdf5(module):
     code, output = run(sys.executable, "-c", f"import hpcdist.{module}; import h5py{LOADED}", **BARE)
     assert (code, output.strip()) == (0, "1")

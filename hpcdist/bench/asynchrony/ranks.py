@@ -13,7 +13,7 @@ from hpcdist.asynchrony.local_steps import Delays
 from hpcdist.bench.harness.timed_kernels import Device
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.world import world
-from hpcdist.train.asynchronous import driver
+from hpcdist.train import run
 
 
 class FixedStepDelays(Delays):
@@ -41,7 +41,7 @@ def main(task: Path) -> None:
     asked, comm = json.loads(task.read_text()), world()
     each = asked["step_s"] * asked["slow"].get(str(comm.rank), 1.0)
     try:
-        driver.train(comm, asked["settings"], delays=FixedStepDelays(each, asked["late_s"]))
+        run.train(comm, asked["settings"], delays=FixedStepDelays(each, asked["late_s"]))
     except AgreedError as error:
         print(error, file=sys.stderr)
         sys.exit(1)

@@ -33,9 +33,8 @@ from hpcdist.simulate.placement import place
 from hpcdist.train import resume
 from hpcdist.train.config import MOE, Config
 from hpcdist.train.inputs import open_data
-from hpcdist.train.mesh_trainer import MeshTrainer
+from hpcdist.train.model_parallel import ModelParallel, order_of
 from hpcdist.train.models import model_for
-from hpcdist.train.setup import order_of
 from hpcdist.train.trainer import Trainer
 from hpcdist.util.sampling import Spread
 
@@ -126,8 +125,11 @@ def _measure(
     def watch(cell: Cell, began: float) -> None:
         spans.append((comm.rank, format_cell(cell), began - zero, time.perf_counter() - zero))
 
-    trainer = MeshTrainer(comm, config, data, resume.execution(config, comm.size, 1, None), mesh, order)
-    pipeline, share, device = trainer.pipeline, config.pp / order.depth, Device()
+    strategy = ModelParallel(comm, config, data, mesh, order)
+    trainer = Trainer(
+        comm, config, strategy.model, data, resume.execution(config, comm.size, 1, None), strategy=strategy
+    )
+    pipeline, share, device = strategy.pipeline, config.pp / order.depth, Device()
     pipeline.stages = {number: PaddedStage(stage, device, seconds * share) for number, stage in pipeline.stages.items()}
     pipeline.watch = watch
     for _ in range(steps):

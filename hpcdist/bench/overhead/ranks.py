@@ -29,7 +29,6 @@ from hpcdist.mpi.collective_errors import on_root
 from hpcdist.train.config import Config
 from hpcdist.train.resume import execution
 from hpcdist.train.saver import Saver
-from hpcdist.train.setup import Run
 from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Trainer
 from hpcdist.util.sampling import order
@@ -60,7 +59,7 @@ class Bench:
 
     def __init__(self, trainer: Trainer, stores: dict[str, Store]) -> None:
         self.trainer, self.stores = trainer, stores
-        self.savers = {kind: Saver(Run(trainer, store, None), None) for kind, store in stores.items()}
+        self.savers = {kind: Saver(trainer, store) for kind, store in stores.items()}
 
     def seconds_per_step(self) -> float:
         """Return the seconds per training step after a warm-up, as measured by rank 0."""

@@ -45,10 +45,10 @@ def train(comm: MPI.Intracomm, config: Config, data: Dataset, case: str) -> Trai
     trainer = Trainer(comm, config, model, data, execution(config, comm.size, threads_per_rank(comm), None))
     began = time.perf_counter()
     try:
-        while trainer.seen < trainer.samples:
+        while trainer.samples_seen < trainer.total_samples:
             trainer.step()
         seconds = comm.bcast(time.perf_counter() - began)
-        return Trained(case, config.seed, trainer.done, trainer.evaluate()[1], seconds)
+        return Trained(case, config.seed, trainer.completed_steps, trainer.evaluate()[1], seconds)
     finally:
         trainer.close()
 

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.checkpoint import hdf5
-from hpcdist.checkpoint.extra_state import EXTRA_STATE, decode, tensor_in
+from hpcdist.checkpoint.extra_state import EXTRA_STATE, decode, tensor_in, unsaved_warnings
 from hpcdist.checkpoint.layout import STATE_DICT, rows
 from hpcdist.checkpoint.reader import Checkpoint, PieceReader
 from hpcdist.checkpoint.state_dicts import OUTLINE, torch_dtypes
@@ -131,7 +131,7 @@ def export(
             error.filename = error.filename or str(file)  # Python omits the file name when the disk is full
             raise
         companion.write(file, checkpoint.step, needed)
-    notes = [*companion.notes(file, needed)]
+    notes = [*companion.notes(file, needed), *unsaved_warnings(checkpoint.metadata)]
     if not is_module and (missing := companion.left_out(checkpoint, names)):
         listed = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if missing[3:] else "")
         other = f", or export to .pt or {SAFETENSORS} without --only" if STATE_DICT in checkpoint.metadata else ""

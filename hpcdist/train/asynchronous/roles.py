@@ -72,6 +72,20 @@ class RoleAssignment:
             )
         return cls(size, config.servers, config.spares, workers, first)
 
+    def check(self, config: Config, model: Model, data: Dataset) -> None:
+        """Raise `ConfigError` if the workers' batches would be too small, or clients cannot be formed."""
+        least, samples = model.least_batch, data.sizes["train"]
+        if config.waits.clients and data.read("train", np.zeros(1, int))[1].ndim != 1:
+            raise ConfigError(
+                f"--preset {config.preset} assigns samples to clients by their label, but those of {config.data} do "
+                "not have a single one; choose a preset without clients, such as local-sgd"
+            )
+        if least > 1 and min(config.batch // self.workers, samples // (config.waits.clients or 1)) < least:
+            raise ConfigError(
+                f"{config.model} cannot train on fewer than {least} samples, for example because of BatchNorm; raise "
+                f"--batch ({config.batch}), or use fewer workers ({self.workers}) or clients"
+            )
+
     @property
     def others(self) -> range:
         """The ranks that are not servers: worker ranks and spares."""
@@ -93,19 +107,21 @@ class RoleFactory:
     """Creates the parameter server or the workers of a rank.
 
     Attributes:
-        cast: The role of each rank.
+        roles: The role of each rank.
         config: The run's settings.
         model: The model to train.
         data: The open data set.
+        initial: The model's initial flat parameters.
         send: Sends a message to a rank.
         record: For `--replay`, the log of which updates an earlier run merged, and in which order. Otherwise None.
         delays: Artificial worker delays, used by benchmarks and tests.
     """
 
-    cast: RoleAssignment
+    roles: RoleAssignment
     config: Config
     model: Model
     data: Dataset
+    initial: NDArray[np.float32]
     send: Send
     record: DecisionLog | None = None
     delays: Delays = field(default_factory=Delays)
@@ -113,7 +129,7 @@ class RoleFactory:
     @property
     def parts(self) -> list[slice]:
         """The slices (partitions) into which the flat parameter vector is divided. Servers own them round-robin."""
-        count = self.config.waits.fragments * self.cast.servers
+        count = self.config.waits.fragments * self.roles.servers
         ends = [part(self.model.size, number, count).stop for number in range(count)]
         for layer in layers_of(self.model.shapes):  # one server must see all the statistics that adjust a layer
             if layer.name in self.model.statistics:
@@ -127,20 +143,6 @@ class RoleFactory:
         every = self.config.checkpoint_every * self.config.batch
         return sorted({*range(epoch, end + 1, epoch), *(range(every, end, every) if every else ())})
 
-    def check(self) -> None:
-        """Raise `ConfigError` if the workers' batches would be too small, or clients cannot be formed."""
-        config, least, samples = self.config, self.model.least_batch, self.data.sizes["train"]
-        if config.waits.clients and self.data.read("train", np.zeros(1, int))[1].ndim != 1:
-            raise ConfigError(
-                f"--preset {config.preset} assigns samples to clients by their label, but those of {config.data} do "
-                "not have a single one; choose a preset without clients, such as local-sgd"
-            )
-        if least > 1 and min(config.batch // self.cast.workers, samples // (config.waits.clients or 1)) < least:
-            raise ConfigError(
-                f"{config.model} cannot train on fewer than {least} samples, for example because of BatchNorm; raise "
-                f"--batch ({config.batch}), or use fewer workers ({self.cast.workers}) or clients"
-            )
-
     def server(
         self, rank: int, recorder: Recorder, arrays: Mapping[str, NDArray[Any]], merges: list[list[int]]
     ) -> Server:
@@ -153,24 +155,24 @@ class RoleFactory:
             merges: The checkpointed (version, merged samples) of each partition (slice) of the parameters. Empty for a
                 new run.
         """
-        values, shards = self.model.initialize(self.config.seed), []
-        for number in range(rank, len(self.parts), self.cast.servers):
+        values, shards = self.initial, []
+        for number in range(rank, len(self.parts), self.roles.servers):
             ends = self.parts[number]
             adjust = self.model.adjust if self.config.waits.sends == GRADIENTS else None  # else the workers do that
             shard = Shard(number, ends, self._server_optimizer(values, ends), self.config.codec, adjust)
             if arrays:
                 self._restore(shard, arrays, merges)
             decided = self.record.decisions.get(number, []) if self.record else None
-            workers = [*self.cast.ranks]
+            workers = [*self.roles.ranks]
             shards.append(
                 (
                     shard,
                     MergePolicy(self.config.waits, workers, time.monotonic()) if decided is None else Replay(decided),
                 )
             )
-        known = {} if self.record else self.cast.ranks
-        spares = () if rank or self.record else self.cast.others[len(self.cast.busy) :]
-        return Server(shards, known, self.cast.others, spares, self.send, recorder, self._pace, self.marks)
+        known = {} if self.record else self.roles.ranks
+        spares = () if rank or self.record else self.roles.others[len(self.roles.busy) :]
+        return Server(shards, known, self.roles.others, spares, self.send, recorder, self._pace, self.marks)
 
     def _server_optimizer(self, values: NDArray[np.float32], ends: slice) -> Optimizer:
         """Create a server's optimizer, which applies merged worker updates to the slice `ends` of the parameters."""
@@ -208,13 +210,13 @@ class RoleFactory:
         )
         shard.restore_version(version, seen)
 
-    def crew(self, rank: int) -> WorkerPool:
+    def workers(self, rank: int) -> WorkerPool:
         """Create the pool of workers that `rank` hosts."""
-        owners = [(ends, number % self.cast.servers) for number, ends in enumerate(self.parts)]
+        owners = [(ends, number % self.roles.servers) for number, ends in enumerate(self.parts)]
         samples, data, config = self._samples(), SampleCache(self.data), self.config
 
         def make(number: int) -> Worker:
-            own = self.model.initialize(config.seed)
+            own = self.initial.copy()
             decay = {"weight_decay": config.weight_decay, **config.momentum_of_optimizer()}
             optimizer = self._optimizer(config.optimizer, own, **decay)
             policy = config.policy_for(self.data.sizes["train"])
@@ -228,26 +230,26 @@ class RoleFactory:
                 self.delays.join()
             return make(number)
 
-        numbers = self.record.ranks if self.record else self.cast.ranks
+        numbers = self.record.ranks if self.record else self.roles.ranks
         mine = [number for number, its in numbers.items() if self._local_rank(its) == rank]
         return WorkerPool(join, mine, [server for _, server in owners], self.send, bool(self.record))
 
     def _local_rank(self, rank: int) -> int:
         """Map a worker's rank in a recorded run to a rank of the job that replays it, which may have another size."""
-        others = self.cast.others
-        return others[(rank - self.cast.servers) % len(others)]
+        others = self.roles.others
+        return others[(rank - self.roles.servers) % len(others)]
 
     def _samples(self) -> Samples:
         """Return the workers' sample source: shards of the global batch, or per-client federated data."""
         config, rules, sizes = self.config, self.config.waits, self.data.sizes
         if not rules.clients:
             sampler = Sampler(sizes["train"], config.seed, self.data.block, self.data.window)
-            return GlobalBatchSamples(sampler, config.batch, self.cast.workers)
+            return GlobalBatchSamples(sampler, config.batch, self.roles.workers)
         labels = self.data.labels("train")
         if self.data.is_regression:  # clients then differ in the deciles of their targets
             labels = np.searchsorted(np.quantile(labels, np.arange(1, 10) / 10), labels)
         owned = dirichlet_partition(labels, rules.clients, rules.skew, config.seed)
-        return FederatedSamples(owned, config.batch, self.cast.workers, rules.steps, config.seed)
+        return FederatedSamples(owned, config.batch, self.roles.workers, rules.steps, config.seed)
 
 
 def whole(arrays: Mapping[str, NDArray[Any]], name: str, layers: list[str]) -> NDArray[Any]:

@@ -1,5 +1,6 @@
 """Checkpoint timing: how the durations of saves and steps are measured, using a fake clock."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -36,24 +37,30 @@ def run_whose_saves_take(seconds, clock):
     config = SimpleNamespace(checkpoint_every=0, checkpoint_budget=0.5, checkpoint_mtbf=0.0, shadow=False)
     trainer = SimpleNamespace(
         config=config,
-        done=0,
+        completed_steps=0,
+        samples_seen=0,
         comm=MPI.COMM_SELF,
         shards=dict,
         metadata=dict,
-        check_parameters=tuple,
-        check_replicas=tuple,
+        check_state=tuple,
     )
-    store = SimpleNamespace(save=save, last=None, wait=lambda: waits.append(trainer.done), waits=waits)
-    return SimpleNamespace(trainer=trainer, store=store, copies=None)
+    store = SimpleNamespace(
+        directory=Path("no checkpoints"),
+        save=save,
+        last=None,
+        wait=lambda: waits.append(trainer.completed_steps),
+        waits=waits,
+    )
+    return SimpleNamespace(trainer=trainer, store=store)
 
 
 def test_save_time_is_not_counted_as_step_time(clock, monkeypatch):
     told = []
     monkeypatch.setattr(Frequency, "adapt", lambda self, *measured: told.append(measured))
     run = run_whose_saves_take(100.0, clock)
-    saves = saver.Saver(run, None)
+    saves = saver.Saver(run.trainer, run.store)
     for steps in (FIRST, 20, 5):
-        run.trainer.done += steps
+        run.trainer.completed_steps += steps
         clock.now += 2.0 * steps
         saves.save()
     assert told == [(100.0, 2.0, 0.0)] * 3
@@ -61,9 +68,9 @@ def test_save_time_is_not_counted_as_step_time(clock, monkeypatch):
 
 def test_next_save_is_due_when_the_budget_allows(clock):
     run = run_whose_saves_take(100.0, clock)
-    saves, saved = saver.Saver(run, None), []
+    saves, saved = saver.Saver(run.trainer, run.store), []
     for step in range(1, 200):
-        run.trainer.done = step
+        run.trainer.completed_steps = step
         clock.now += 2.0
         if saves.due():
             saves.save()
@@ -73,8 +80,8 @@ def test_next_save_is_due_when_the_budget_allows(clock):
 
 def test_only_the_last_save_waits_for_the_previous_one(clock):
     run = run_whose_saves_take(1.0, clock)
-    saves = saver.Saver(run, None)
-    for run.trainer.done, options in ((1, {}), (2, {}), (3, {"last": True})):
+    saves = saver.Saver(run.trainer, run.store)
+    for run.trainer.completed_steps, options in ((1, {}), (2, {}), (3, {"last": True})):
         clock.now += 2.0
         saves.save(**options)
     assert run.store.waits == [3]

@@ -1,0 +1,145 @@
+"""Validate the arguments of a `DistributedOptimizer` on all ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Mapping
+from dataclasses import dataclass
+from numbers import Integral, Real
+from typing import Annotated, Any
+
+import numpy as np
+from mpi4py import MPI
+
+from hpcdist.device import accelerator_of
+from hpcdist.errors import ArgumentError
+from hpcdist.gradients import methods
+from hpcdist.mpi.collective_errors import agree, agree_on
+from hpcdist.optim.choice import OPTIMIZERS
+from hpcdist.optim.optimizer import Array
+from hpcdist.optim.policy import POLICIES
+from hpcdist.optim.precision import TYPES
+from hpcdist.sgd.sampler import DistributedSampler
+from hpcdist.util.ranges import Natural, finite, one_of, violations
+
+Finite = Annotated[float, finite()]
+KINDS = {
+    **dict.fromkeys(("optimizer", "schedule", "precision", "codec"), str),
+    **dict.fromkeys(("learning_rate", "weight_decay", "clip", "loss_scale"), Real),
+    **dict.fromkeys(("warmup", "bucket_bytes"), Integral),
+}
+WORDS = {str: "a string", Real: "a number", Integral: "an integer"}
+_ADAM = ("betas", "epsilon")
+HYPERPARAMETERS = {
+    "sgd": ("momentum",),
+    "momentum": ("momentum",),
+    "nesterov": ("momentum",),
+    "lars": ("momentum", "trust"),
+    "lamb": _ADAM,
+    "adam": _ADAM,
+    "adamw": _ADAM,
+    "rmsprop": ("momentum", "smoothing", "epsilon"),
+}
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The arguments of a `DistributedOptimizer` that must be equal on all ranks."""
+
+    optimizer: Annotated[str, one_of(OPTIMIZERS)]
+    learning_rate: Finite
+    schedule: Annotated[str, one_of(POLICIES)]
+    warmup: Natural
+    weight_decay: Finite
+    clip: Finite
+    precision: Annotated[str, one_of(TYPES)]
+    loss_scale: Finite
+    codec: str
+    shard: bool
+    algorithm: Any
+    bucket_bytes: Natural
+    hyperparameters: dict[str, Any]
+
+
+def check_arguments(comm: MPI.Intracomm, parameters: Any, settings: Settings, sampler: Any) -> None:
+    """Raise `ArgumentError` on all ranks unless the arguments are valid, and equal on all of them. Collective."""
+    problem = next(_problems_with_parameters(parameters), None) or next(_problems(parameters, settings, sampler), None)
+    agree(comm, problem is None, problem or "", ArgumentError)
+    layout = [f"{name} {array.dtype}{list(array.shape)}" for name, array in parameters.items()]
+    agree_on(comm, {"the number of parameters": len(layout)}, ArgumentError)
+    entries = {f"parameter {number}": text for number, text in enumerate(layout)}
+    agree_on(comm, {**entries, **vars(settings), "whether there is a sampler": bool(sampler)}, ArgumentError)
+
+
+def _problems_with_parameters(parameters: Any) -> Iterator[str]:
+    if not (isinstance(parameters, Mapping) and parameters):
+        yield f"parameters must be a dict with at least one array, got {parameters!r:.60}"
+        return
+    first = next(iter(parameters))
+    names: dict[int, str] = {}
+    for name, array in parameters.items():
+        if not isinstance(name, str):
+            yield f"the names of parameters must be strings, got {name!r}"
+        elif not (type(array) is np.ndarray or accelerator_of(array)):
+            yield f"{name!r} must be a NumPy or CuPy array, got {type(array).__name__}; for PyTorch, use DDP"
+        elif array.dtype not in (np.float32, np.float64):
+            yield f"{name!r} must be float32 or float64, got {array.dtype}; `precision` selects half precision"
+        elif array.dtype != parameters[first].dtype:
+            yield f"all parameters must have one dtype, but {first!r} is {parameters[first].dtype} and {name!r} is not"
+        elif accelerator_of(array) is not accelerator_of(parameters[first]):
+            yield f"all parameters must be on one device, but {first!r} and {name!r} are not"
+        elif not getattr(array.flags, "writeable", True):
+            yield f"{name!r} is read-only; pass a copy"
+        elif names.setdefault(id(array), name) != name:
+            yield f"{names[id(array)]!r} and {name!r} are the same array; pass it once, with the sum of its gradients"
+
+
+def _problems(parameters: Mapping[str, Array], settings: Settings, sampler: Any) -> Iterator[str]:
+    for name, kind in KINDS.items():
+        if not isinstance(value := getattr(settings, name), kind):
+            yield f"{name} must be {WORDS[kind]}, got {value!r:.60}"
+    for name, rule in violations(settings):
+        yield f"{name} must be {rule}, got {getattr(settings, name)!r:.60}"
+    known = HYPERPARAMETERS[settings.optimizer]
+    for name, value in settings.hyperparameters.items():
+        if name not in known:
+            yield f"there is no argument {name!r}; the hyperparameters of {settings.optimizer} are {', '.join(known)}"
+        elif not _is_hyperparameter(name, value):
+            yield f"{name} must be {'two numbers' if name == 'betas' else 'a number'} in [0, 1), got {value!r:.60}"
+    if not isinstance(sampler, DistributedSampler | None):
+        yield f"sampler must be a DistributedSampler, got {type(sampler).__name__}"
+    if sampler is None and settings.schedule != "constant":
+        yield f"the schedule {settings.schedule!r} needs a sampler; or pass a function of the step as learning_rate"
+    if settings.codec:
+        try:
+            methods.check(settings.codec)
+        except ValueError as error:
+            yield str(error)
+        if settings.shard:
+            yield "codec cannot be combined with shard; remove one of the two"
+    if next(iter(parameters.values())).dtype == np.float64 and (settings.codec or settings.precision != "float32"):
+        yield "a codec and half precision need float32 parameters, got float64"
+    if settings.loss_scale and settings.precision == "float32":
+        yield "loss_scale requires the precision float16 or bfloat16"
+
+
+def _is_hyperparameter(name: str, value: Any) -> bool:
+    numbers = np.asarray(value)
+    is_numeric = numbers.dtype.kind in "iuf" and numbers.shape == ((2,) if name == "betas" else ())
+    return is_numeric and bool(((numbers >= 0) & ((numbers < 1) | (name in ("epsilon", "trust")))).all())
+
+
+def problem_with_gradient(name: Any, gradient: Any, buffers: Mapping[str, Array], missing: Container[str]) -> str:
+    """Return why `gradient` cannot be copied to `buffers[name]`, or "". `missing` lists those that are expected."""
+    if name not in buffers:
+        return f"there is no parameter {name!r}"
+    if name not in missing:
+        return f"the gradient of {name!r} was passed twice in one step"
+    buffer = buffers[name]
+    if not (isinstance(gradient, type(buffer)) or (isinstance(gradient, np.floating) and type(buffer) is np.ndarray)):
+        kinds = [f"{type(array).__module__}.{type(array).__name__}" for array in (buffer, gradient)]
+        return f"the gradient of {name!r} must be a {kinds[0]}, got {kinds[1]}"
+    if gradient.shape != buffer.shape:
+        return f"the gradient of {name!r} must have the shape {buffer.shape}, got {gradient.shape}"
+    if gradient.dtype.kind not in "fiu" and gradient.dtype != TYPES["bfloat16"]:
+        return f"the gradient of {name!r} must be real, got {gradient.dtype}"
+    return ""

@@ -1,0 +1,23 @@
+"""Load checkpoint entries into the live arrays of a part."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from hpcdist.checkpoint.shards import Shard
+from hpcdist.device.transfers import like
+
+Entries = dict[str, Any]  # arrays and `Shard` objects, by their names in a checkpoint
+
+
+def load_entries(live: Entries, stored: Mapping[str, Any]) -> None:
+    """Copy `stored` into `live`. A stored entry is a whole array or this rank's shard, and may be the live one."""
+    for name, target in live.items():
+        source = stored[name]
+        if isinstance(source, Shard):
+            target.values[...] = like(target.values, source.values)
+        elif isinstance(target, Shard):
+            target.fill(0, source)
+        else:
+            target[...] = like(target, source)

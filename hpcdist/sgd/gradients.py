@@ -1,0 +1,264 @@
+"""The gradient buffers of a rank, and their reduction in buckets: plain, sharded or compressed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from hpcdist.checkpoint.shards import Shard
+from hpcdist.collectives import calls
+from hpcdist.collectives.plan import Plan
+from hpcdist.errors import ArgumentError
+from hpcdist.gradients import codec_state
+from hpcdist.gradients.bucket_reducers import BucketReducer, BucketTask, uncompressed_reducer
+from hpcdist.gradients.reducer import Reducer, Watch
+from hpcdist.mpi.collective_errors import agree
+from hpcdist.optim.optimizer import Array
+from hpcdist.optim.precision import unscale_into
+from hpcdist.sgd.entries import Entries
+from hpcdist.sgd.partition import Partition
+from hpcdist.tuning.choice import LIBRARY
+
+PlanOptions = Sequence[Mapping[str, Any]]  # the arguments of `hpcdist.plan` for each bucket, or one set for all
+CODEC = "codec/"  # prefix of the checkpoint entries of a codec
+
+
+class Gradients:
+    """Sums the gradients of all ranks, bucket by bucket. The constructor is collective.
+
+    In each step, call `begin`, then `ready` for each layer that the backward pass has written to `local`, then `wait`
+    and `average`.
+
+    Args:
+        partition: This rank's layers and buckets.
+        local: The flat buffer for this rank's gradient, in the dtype of the passes.
+        plans: How the buckets are reduced.
+        sharded: The flat parameters if the optimizer is sharded. Each rank then gets the sum of only its shard.
+        watch: Is told when the reduction of a bucket starts and ends.
+
+    Attributes:
+        mean: The flat mean gradient after `average`. In full precision this is `local` itself.
+        applies_momentum: Whether `mean` already includes momentum and clipping.
+        local_squares: The squared norm of this rank's gradient, if `begin` has asked for it.
+    """
+
+    applies_momentum = False
+
+    def __init__(
+        self, partition: Partition, local: Array, plans: PlanOptions, sharded: Array = None, watch: Watch | None = None
+    ) -> None:
+        self.partition = partition
+        self.local = local
+        self.mean = np.empty_like(local, dtype=np.float32) if local.itemsize < 4 else local
+        self.local_squares: Any = 0.0
+        self._layers = {layer.name: layer for layer in partition.layers}
+        self._measures_norm = False
+        reduced, method = self._reduction()
+        comms = [group.comm for group in partition.groups]
+        self.reducer = Reducer(partition.comm, reduced, partition.buckets, plans, sharded, watch, comms, method)
+        self.reducer.shifts = partition.shifts
+        self.reducer.model_size = partition.model_size
+
+    def _reduction(self) -> tuple[Array, Callable[[BucketTask], BucketReducer]]:
+        """Return the buffer that is reduced, and the factory of the bucket reducers."""
+        return self.local, uncompressed_reducer
+
+    @property
+    def plans(self) -> list[Plan]:
+        """The plan that carries each bucket."""
+        return [bucket.plan for bucket in self.reducer.sums]
+
+    @property
+    def payload(self) -> int:
+        """The bytes that this rank sends per step."""
+        return sum(bucket.payload for bucket in self.reducer.sums)
+
+    def require_library(self) -> None:
+        """Raise `ArgumentError` on all ranks if a plan has replaced the MPI library's collective by another one."""
+        why = next((plan.why for plan in self.plans if plan.algorithm != LIBRARY), "")
+        agree(
+            self.partition.comm, not why, f"the algorithm {LIBRARY} cannot be the baseline here: {why}", ArgumentError
+        )
+
+    def begin(self, step: int, momentum: float, measures_norm: bool) -> None:
+        """Prepare the step that follows `step` completed ones. Collective. `momentum` is the optimizer's."""
+        self._measures_norm = measures_norm
+        self.local_squares = 0.0
+
+    def set_factor(self, factor: float) -> None:
+        """Set what turns the sum of all ranks' gradients into the mean. It is needed before `wait`."""
+        self._factor = factor
+
+    def ready(self, name: str) -> None:
+        """Note that a layer of `local` is complete, and start the reduction of every bucket that is now full."""
+        self._measure(name)
+        self.reducer.ready(name)
+
+    def _measure(self, name: str) -> None:
+        if self._measures_norm:
+            layer = self._layers[name]
+            values = self.local[layer.start : layer.stop].astype(np.float32, copy=False)
+            self.local_squares += np.square(values, dtype=np.float64).sum()
+
+    def wait(self) -> None:
+        """Block until all buckets are reduced."""
+        self.reducer.wait()
+
+    def complete_sums(self, names: Container[str]) -> None:
+        """Give this rank the whole sums of some layers, even if it owns only a shard of them. Collective."""
+        if not self.reducer.split:
+            return
+        for (comm, bucket, _), (start, stop) in zip(self.partition.groups, self.reducer.own_ranges, strict=True):
+            for layer in bucket.layers:
+                if layer.name in names:
+                    values = self.local[layer.start : layer.stop]
+                    values[: max(0, start - layer.start)] = 0
+                    values[max(0, stop - layer.start) :] = 0
+                    calls.allreduce(comm, values)
+
+    def average(self) -> None:
+        """Compute this rank's ranges of `mean` from the sums."""
+        for start, stop in self.reducer.own_ranges:
+            if self.mean is self.local:
+                self.mean[start:stop] *= self._factor
+            else:
+                unscale_into(self.mean[start:stop], self.local[start:stop], self._factor)
+
+    def norms_before_compression(self) -> Array:
+        """Return the gradient norm of each layer if `mean` does not show it, and otherwise None."""
+        return None
+
+    def roll_back(self) -> None:
+        """Undo what the last reduction did to the state, because its step is skipped."""
+
+    def state_dict(self, step: int) -> Entries:
+        """Return the state that outlasts a step, after `step` completed ones. Collective."""
+        return {}
+
+    def load_state_dict(self, step: int, stored: Mapping[str, Any]) -> None:
+        """Continue from the entries of `state_dict`."""
+
+    def close(self) -> None:
+        """Free the plans. Collective."""
+        self.reducer.close()
+
+
+class CompressedGradients(Gradients):
+    """Gradients that are reduced with a codec.
+
+    A codec gets this rank's share of the mean, so that its state does not depend on the batch size or the loss scale.
+    Layers that are ready before `set_factor` therefore wait for it.
+
+    Args:
+        partition: This rank's layers and buckets.
+        local: The flat buffer for this rank's gradient.
+        plans: How the buckets are reduced.
+        method: The result of `gradients.methods.method_of`.
+        watch: Is told when the reduction of a bucket starts and ends.
+    """
+
+    def __init__(
+        self,
+        partition: Partition,
+        local: Array,
+        plans: PlanOptions,
+        method: Callable[[BucketTask], BucketReducer],
+        watch: Watch | None = None,
+    ) -> None:
+        self._method = method
+        self._held_back: list[str] | None = None
+        super().__init__(partition, local, plans, None, watch)
+        self.applies_momentum = self.reducer.sums[0].corrects
+        if self.mean is not local:  # a step in half precision may overflow
+            self.reducer.remember()
+
+    def _reduction(self) -> tuple[Array, Callable[[BucketTask], BucketReducer]]:
+        return self.mean, self._method
+
+    def begin(self, step: int, momentum: float, measures_norm: bool) -> None:
+        """See `Gradients.begin`."""
+        super().begin(step, momentum, measures_norm)
+        self._held_back = []
+        for bucket in self.reducer.sums:
+            bucket.prepare(step, momentum)
+        codec_state.reseed(self.reducer, step)
+
+    def set_factor(self, factor: float) -> None:
+        """See `Gradients.set_factor`."""
+        super().set_factor(factor)
+        held_back = self._held_back or []
+        self._held_back = None
+        for name in held_back:
+            self.ready(name)
+
+    def ready(self, name: str) -> None:
+        """See `Gradients.ready`."""
+        if self._held_back is not None:
+            self._held_back.append(name)
+            return
+        self._measure(name)
+        layer = self._layers[name]
+        span = slice(layer.start, layer.stop)
+        np.multiply(self.local[span], np.float32(self._factor), out=self.mean[span])
+        self.reducer.ready(name)
+
+    def average(self) -> None:
+        """Do nothing, because the codec has reduced shares of the mean."""
+
+    def norms_before_compression(self) -> Array:
+        """See `Gradients.norms_before_compression`."""
+        if self.reducer.sums[0].norms is None:
+            return None
+        norms = np.zeros_like(self.mean, shape=len(self._layers))
+        for bucket, reducer in zip(self.partition.buckets, self.reducer.sums, strict=True):
+            norms[bucket.layers[0].number : bucket.layers[-1].number + 1] = reducer.norms
+        return norms
+
+    def roll_back(self) -> None:
+        """See `Gradients.roll_back`."""
+        self.reducer.forget()
+
+    @property
+    def _per_element(self) -> set[str]:
+        """The names of the state that has an element for each parameter."""
+        return {name for bucket in self.reducer.sums for name in bucket.apart}
+
+    def state_dict(self, step: int) -> Entries:
+        """Return the codec's state, summed over the replicas, and leave each of them a shard of it. Collective."""
+        state = codec_state.gather(self.reducer, step)
+        return {f"{CODEC}{name}": self._entry(name, values) for name, values in state.items()}
+
+    def _entry(self, name: str, values: Array) -> Any:
+        partition = self.partition
+        if partition.holds_all:
+            return values
+        if name not in self._per_element:
+            return Shard.whole(values)
+        held = np.concatenate([values[start:stop] for start, stop in partition.held_ranges])
+        return Shard(held, (partition.model_size,), partition.in_whole_model(partition.held_ranges))
+
+    def load_state_dict(self, step: int, stored: Mapping[str, Any]) -> None:
+        """See `Gradients.load_state_dict`."""
+        state = {}
+        for key, entry in stored.items():
+            if key.startswith(CODEC):
+                name = key.removeprefix(CODEC)
+                if name in self._per_element and not self.partition.holds_all:
+                    state[name] = self._in_own_layout(entry)
+                else:
+                    state[name] = entry.values if isinstance(entry, Shard) else entry
+        codec_state.restore(self.reducer, step, state)
+
+    def _in_own_layout(self, entry: Any) -> Array:
+        """Return the elements of this rank's layers, from a shard or a whole array, laid out like its buffers."""
+        ranges = self.partition.held_ranges
+        if isinstance(entry, Shard):
+            parts = [values for _, _, values in entry.parts()]
+        else:
+            parts = [entry[start:stop] for start, stop in self.partition.in_whole_model(ranges)]
+        flat = np.zeros_like(parts[0], shape=self.local.size)
+        for (start, stop), values in zip(ranges, parts, strict=True):
+            flat[start:stop] = values
+        return flat

@@ -1,0 +1,82 @@
+"""Which layers a rank holds, where they are in its flat buffers, and over which ranks they are reduced."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from mpi4py import MPI
+
+from hpcdist.collectives.library import LIBRARY, MAX_COMMUNICATORS
+from hpcdist.gradients.buckets import Bucket
+from hpcdist.optim.layers import Layer
+
+Range = tuple[int, int]
+LIBRARY_BUCKETS = MAX_COMMUNICATORS // 2 - 2  # a sharded bucket has two plans, and a step has some others
+
+
+class Group(NamedTuple):
+    """A bucket of gradients that this rank holds.
+
+    Attributes:
+        comm: The ranks over which it is all-reduced.
+        bucket: Its layers.
+        repeats: Number of such communicators. A tied weight is all-reduced by each pipeline stage that uses it.
+    """
+
+    comm: MPI.Intracomm
+    bucket: Bucket
+    repeats: int = 1
+
+
+@dataclass(frozen=True)
+class Partition:
+    """This rank's share of a model.
+
+    Attributes:
+        comm: All training ranks.
+        layers: The layout of this rank's flat buffers.
+        groups: This rank's buckets, in the order of the backward pass.
+        whole: The layout of the whole model if the ranks hold different layers, and otherwise None.
+    """
+
+    comm: MPI.Intracomm
+    layers: Sequence[Layer]
+    groups: Sequence[Group]
+    whole: Sequence[Layer] | None = None
+
+    @property
+    def holds_all(self) -> bool:
+        """Whether every rank holds all layers."""
+        return self.whole is None
+
+    @property
+    def buckets(self) -> list[Bucket]:
+        """The bucket of each group."""
+        return [group.bucket for group in self.groups]
+
+    @property
+    def model_size(self) -> int:
+        """The number of parameters of the whole model."""
+        return (self.whole or self.layers)[-1].stop
+
+    @property
+    def held_ranges(self) -> list[Range]:
+        """The range of each bucket in this rank's flat buffers."""
+        return [(bucket.start, bucket.stop) for bucket in self.buckets]
+
+    @property
+    def shifts(self) -> list[int]:
+        """For each bucket, its offset in the whole model minus its offset in this rank's buffers."""
+        whole = self.whole or self.layers
+        return [whole[bucket.layers[0].number].start - bucket.start for bucket in self.buckets]
+
+    def in_whole_model(self, ranges: Sequence[Range]) -> tuple[Range, ...]:
+        """Return the place in the whole model of one range of each bucket."""
+        return tuple((start + shift, stop + shift) for (start, stop), shift in zip(ranges, self.shifts, strict=True))
+
+
+def bucket_bytes_for(algorithm: str, wanted: int, model_bytes: float) -> int:
+    """Return the bucket size `wanted`, or a larger one if the MPI library could not have a plan for each bucket."""
+    return max(wanted, int(model_bytes / LIBRARY_BUCKETS) + 1) if wanted and algorithm == LIBRARY else wanted

@@ -1,0 +1,109 @@
+"""`DistributedSampler`: the samples of each rank in each step of a user's own training loop."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from numbers import Integral
+from typing import Any
+
+import numpy as np
+from mpi4py import MPI
+from numpy.typing import NDArray
+
+from hpcdist.data.sampler import Sampler, part
+from hpcdist.errors import ArgumentError
+from hpcdist.mpi.collective_errors import agree, agree_on
+
+ENTRY = "sampler"  # its name in a checkpoint
+
+
+class DistributedSampler:
+    """Yields this rank's sample indices for each step of all epochs. The constructor is collective over `comm`.
+
+    Each epoch has its own shuffled order, which is cut into global batches. These do not depend on the number of
+    ranks, so a run resumes on any number. No sample is repeated to fill a batch: the ranks' parts may differ by one
+    sample, and a part may be empty.
+
+    Args:
+        comm: The training ranks.
+        samples: The size of the training set.
+        batch: The global batch size, over all ranks.
+        epochs: The number of passes over the training set.
+        seed: The seed of the order.
+        drop_last: Whether an epoch leaves out a last batch that is smaller than `batch`.
+
+    Attributes:
+        batch: The size of the next global batch. A schedule that grows the batch changes it.
+        seen: The number of samples that have been handed out, over all ranks.
+        sizes: The number of samples that each rank got in the latest step.
+
+    Raises:
+        ArgumentError: On all ranks, if an argument is invalid or differs between them.
+    """
+
+    def __init__(
+        self, comm: MPI.Intracomm, samples: int, batch: int, *, epochs: int = 1, seed: int = 0, drop_last: bool = False
+    ) -> None:
+        numbers: dict[str, tuple[Any, int]] = {
+            "samples": (samples, 1),
+            "batch": (batch, 1),
+            "epochs": (epochs, 1),
+            "seed": (seed, 0),
+        }
+        problems = [
+            f"{name} must be an integer of at least {least}, got {value!r:.60}"
+            for name, (value, least) in numbers.items()
+            if not isinstance(value, Integral) or value < least
+        ]
+        if drop_last and not problems and batch > samples:
+            problems.append(f"drop_last leaves no batch, because batch {batch} exceeds the {samples} samples")
+        agree(comm, not problems, "; ".join(problems), ArgumentError)
+        settings = {name: int(value) for name, (value, _) in numbers.items()}
+        agree_on(comm, {**settings, "drop_last": bool(drop_last)}, ArgumentError)
+        self._rank, self._size = comm.rank, comm.size
+        dropped = samples % batch if drop_last else 0
+        self._order = Sampler(int(samples - dropped), int(seed), dropped=int(dropped))
+        self._epochs = int(epochs)
+        self.batch = int(batch)
+        self.seen = 0
+        self.sizes: list[int] = []
+
+    @property
+    def total(self) -> int:
+        """The number of samples in all epochs."""
+        return self._epochs * self._order.count
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the latest step, counted from 1."""
+        return -(-self.seen // self._order.count)
+
+    @property
+    def ends_epoch(self) -> bool:
+        """Whether the latest step is the last of its epoch."""
+        return self.seen > 0 and self.seen % self._order.count == 0
+
+    def __iter__(self) -> Iterator[NDArray[np.int64]]:
+        """Yield the indices for each remaining step. A state that is saved in the loop resumes with the next one."""
+        while self.seen < self.total:
+            indices = self._order.indices(self.seen, self.batch)
+            self.seen += len(indices)
+            self.sizes = np.diff(np.arange(self._size + 1) * len(indices) // self._size).tolist()
+            yield indices[part(len(indices), self._rank, self._size)]
+
+    def state_dict(self) -> dict[str, NDArray[np.int64]]:
+        """Return the position in the data, and what defines the order, for `Store.save` and `Store.restore`."""
+        return {ENTRY: np.array([self.seen, self._order.size, self._order.count, self._order.seed], np.int64)}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from a result of `state_dict`. The batch size, the epochs and the number of ranks may differ.
+
+        Raises:
+            ArgumentError: The stored order is that of another training set, seed or `drop_last`.
+        """
+        seen, *stored = state[ENTRY].tolist()
+        own = self.state_dict()[ENTRY][1:].tolist()
+        if stored != own:
+            before, now = ("{} samples, {} per epoch, and seed {}".format(*numbers) for numbers in (stored, own))
+            raise ArgumentError(f"the stored sampler had {before}, but this one has {now}")
+        self.seen = seen

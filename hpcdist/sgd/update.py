@@ -1,0 +1,148 @@
+"""The update of the parameters from the reduced gradient: averaging, clipping, loss scaling and the optimizer."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcdist.checkpoint.shards import Shard
+from hpcdist.collectives import calls
+from hpcdist.optim.optimizer import Optimizer, clip, norm_of
+from hpcdist.optim.policy import StepParams
+from hpcdist.optim.sgd import LARS, Momentum
+from hpcdist.sgd.entries import Entries, load_entries
+from hpcdist.sgd.gradients import Gradients
+from hpcdist.sgd.weights import Weights
+
+
+class Update(NamedTuple):
+    """What a step has done.
+
+    Attributes:
+        applied: False if the step was skipped, because its half-precision gradient overflowed.
+        norm: The norm of the mean gradient before clipping, or NaN if nothing needed it.
+    """
+
+    applied: bool
+    norm: float
+
+
+class Updater:
+    """Applies the mean gradient to the weights. All ranks get the same bits, so the weights stay equal.
+
+    With a sharded optimizer, each rank updates its own shard, and the shards are then all-gathered.
+
+    Args:
+        weights: The parameters.
+        gradients: Their gradients.
+        make_optimizer: An `Optimizer` class with its hyperparameters bound.
+        max_norm: The norm to which the gradient is clipped, or 0.
+        exact: Whether norms must not depend on the shards.
+
+    Attributes:
+        optimizer: Holds the state of the ranges that this rank updates.
+        is_sharded: Whether those are only some of the model's parameters.
+    """
+
+    def __init__(
+        self,
+        weights: Weights,
+        gradients: Gradients,
+        make_optimizer: Callable[..., Optimizer],
+        max_norm: float = 0.0,
+        exact: bool = False,
+    ) -> None:
+        self.weights = weights
+        self.gradients = gradients
+        self._max_norm = max_norm
+        self.is_sharded = gradients.reducer.split or not gradients.partition.holds_all
+        options: dict[str, Any] = {"exact": exact}
+        if self.is_sharded:
+            options |= {"ranges": gradients.reducer.own_ranges, "total": _sum_over_shards(gradients, exact)}
+        self.optimizer = make_optimizer(weights.master, gradients.partition.layers, **options)
+
+    def begin(self, step: int, settings: StepParams, measures_norms: bool = False) -> None:
+        """Prepare the step that follows `step` completed ones. Collective.
+
+        Args:
+            step: The number of completed steps.
+            settings: The step's learning rate and momentum.
+            measures_norms: Whether the caller needs `Update.norm` and `Gradients.local_squares`.
+        """
+        self._learning_rate = settings.rate
+        self._momentum = settings.momentum
+        self._measures_norm = measures_norms
+        momentum = 0.0
+        if isinstance(self.optimizer, Momentum):
+            momentum = self.optimizer.momentum if settings.momentum is None else settings.momentum
+            if self.gradients.applies_momentum:
+                self._momentum = 0.0
+        self.gradients.begin(step, momentum, measures_norms)
+        self.weights.invalidate()
+
+    def wait_for_master(self, name: str) -> None:
+        """Block until a layer of `weights.master` has the result of the last update."""
+        self.gradients.reducer.need(name)
+
+    def wait_for(self, name: str) -> None:
+        """Block until a layer of `weights.compute` has the result of the last update."""
+        self.wait_for_master(name)
+        self.weights.refresh(name)
+
+    def settle(self) -> None:
+        """Block until all of `weights.master` has the result of the last update."""
+        self.gradients.reducer.settle()
+
+    def apply(self, unused: Collection[str] = ()) -> Update:
+        """Update the weights from the reduced gradients, except for the `unused` layers. Collective.
+
+        Raises:
+            OverflowError: On all ranks, if many steps in a row overflowed and the loss scale cannot be lowered.
+        """
+        gradients, loss_scale = self.gradients, self.weights.loss_scale
+        gradients.average()
+        norm = math.nan
+        if loss_scale or self._max_norm or self._measures_norm:
+            norm = norm_of(self.optimizer.norms(gradients.mean))
+        if loss_scale and not loss_scale.take(math.isfinite(norm)):
+            gradients.roll_back()
+            return Update(False, norm)
+        if self._max_norm and math.isfinite(norm) and not gradients.applies_momentum:
+            for start, stop in gradients.reducer.own_ranges:
+                clip(gradients.mean[start:stop], norm, self._max_norm)
+        if isinstance(self.optimizer, LARS):
+            self.optimizer.slopes = gradients.norms_before_compression()
+        with self.optimizer.leaving_out(unused):
+            self.optimizer.step(gradients.mean, self._learning_rate, self._momentum)
+        if gradients.reducer.split:
+            gradients.reducer.share()
+        return Update(True, norm)
+
+    def state_dict(self) -> Entries:
+        """Return views of this rank's optimizer state, with one array or shard for each layer."""
+        optimizer = self.optimizer
+        entries: Entries = {}
+        for name, flat in optimizer.kept.items():
+            for layer in optimizer.layers:
+                values = flat[layer.at : layer.at + layer.stop - layer.start]
+                first = layer.start - self.weights.layers[layer.name].start
+                shard = Shard(values, layer.shape, ((first, first + values.size),))
+                entries[f"optimizer/{name}/{layer.name}"] = shard if self.is_sharded else values.reshape(layer.shape)
+        return entries | {"optimizer/steps": optimizer.steps}
+
+    def load_state_dict(self, stored: Mapping[str, Any]) -> None:
+        """Continue from the entries of `state_dict`."""
+        load_entries(self.state_dict(), stored)
+
+
+def _sum_over_shards(gradients: Gradients, exact: bool) -> Callable[[np.ndarray], np.ndarray]:
+    """Return the collective function that adds up a number per layer, counting each shard once."""
+    partition = gradients.partition
+    holders = np.ones(len(partition.layers))
+    for comm, bucket, repeats in partition.groups:
+        copies = repeats if gradients.reducer.split else repeats * comm.size
+        holders[[layer.number for layer in bucket.layers]] = copies
+    return lambda numbers: calls.allreduce(partition.comm, numbers if exact else numbers / holders)

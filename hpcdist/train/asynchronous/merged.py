@@ -1,0 +1,147 @@
+"""The model of an asynchronous run as rank 0 knows it, from the latest snapshots of the parameter servers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import xxhash
+from mpi4py import MPI
+from numpy.typing import NDArray
+
+from hpcdist.asynchrony.messages import Snapshot
+from hpcdist.asynchrony.shard import PARAMETERS
+from hpcdist.data.dataset import DataError, Dataset, Samples
+from hpcdist.errors import AgreedError
+from hpcdist.models import Model
+from hpcdist.models.model import views
+from hpcdist.train.accuracy import Evaluator, whole_model_pass
+from hpcdist.train.asynchronous.roles import stored_name, whole
+from hpcdist.train.config import Config
+from hpcdist.train.execution import Execution
+from hpcdist.train.log import Row, Scores
+from hpcdist.train.state import load_model_metadata, run_metadata, untrained_arrays
+
+CALIBRATION_BATCHES = 32
+LINES, MERGES = "decisions", "merges"  # checkpoint keys: decision log; (version, samples) of each partition
+
+
+class MergedModel:
+    """The `RunState` of an asynchronous run. Every rank has one, but only rank 0's follows the training.
+
+    Attributes:
+        arrays: The servers' state, by its names in a checkpoint.
+        merges: The version and the sample count of each partition (slice) of the parameters.
+        decisions: The text of the decision log, in pieces.
+        last: The row of the latest step if that ends an epoch, and otherwise None.
+        sent_bytes: What all ranks have sent, once training is over.
+    """
+
+    comm = MPI.COMM_SELF
+    evaluation_writes = False  # an evaluation works on a copy of the servers' parameters
+
+    def __init__(self, config: Config, model: Model, data: Dataset, execution: Execution) -> None:
+        self.config = config
+        self.model = model
+        self.data = data
+        self.execution = execution
+        self.evaluator = Evaluator(self.comm, config, model, data)
+        self.epoch_samples = data.sizes["train"]
+        self.total_steps = math.ceil(config.epochs * self.epoch_samples / config.batch)
+        self.completed_steps = 0
+        self.samples_seen = 0
+        self.last: Row | None = None
+        self.arrays: dict[str, NDArray[Any]] = {}
+        self.merges: list[list[int]] = []
+        self.decisions: list[str] = []
+        self.sent_bytes = 0
+        self._is_calibrated = False
+
+    def load_state_dict(self, metadata: Mapping[str, Any], arrays: Mapping[str, NDArray[Any]]) -> None:
+        """Resume from a checkpoint. Ranks that are no servers pass no arrays."""
+        load_model_metadata(self.model, metadata)
+        self.last = Row.from_metadata(metadata)
+        self.decisions = [arrays[LINES].tobytes().decode()] if arrays else []
+        self._set({name: values for name, values in arrays.items() if name != LINES}, metadata[MERGES])
+
+    def update(self, parts: Sequence[Snapshot]) -> None:
+        """Take the state from a snapshot of each partition."""
+        arrays: dict[str, NDArray[Any]] = {}
+        for name in parts[0].arrays:
+            values = np.concatenate([part.arrays[name] for part in parts])
+            if values.size == self.model.size:
+                layers = views(values, self.model.shapes)
+                arrays |= {f"{stored_name(name)}/{layer}": view for layer, view in layers.items()}
+            else:
+                arrays[stored_name(name)] = values
+        self._set(arrays, [[part.version, part.seen] for part in parts])
+
+    def _set(self, arrays: dict[str, NDArray[Any]], merges: list[list[int]]) -> None:
+        self.arrays = arrays
+        self.merges = merges
+        self.samples_seen = min(seen for _, seen in merges)
+        self.completed_steps = self.samples_seen // self.config.batch
+        self._is_calibrated = False
+
+    def _parameters(self) -> NDArray[Any]:
+        return whole(self.arrays, PARAMETERS, [*self.model.shapes])
+
+    @property
+    def digest(self) -> str:
+        """The xxHash64 digest of the parameters, for comparing runs bit for bit."""
+        return xxhash.xxh64_hexdigest(self._parameters().data)
+
+    @property
+    def ends_epoch(self) -> bool:
+        """See `RunState`."""
+        return self.last is not None
+
+    def _calibrate(self) -> None:
+        """Compute the model's buffers for the servers' parameters. The workers' own buffers are not sent."""
+        if self.model.buffers and not self._is_calibrated:
+            batch = self.config.batch
+            chosen = np.random.default_rng(0).permutation(self.epoch_samples)[: CALIBRATION_BATCHES * batch]
+            parts = np.array_split(chosen, max(1, len(chosen) // batch))
+            self.model.calibrate(self._parameters(), self._readable(parts))
+        self._is_calibrated = True
+
+    def _readable(self, batches: Sequence[NDArray[np.int64]]) -> Iterator[Samples]:
+        for indices in batches:
+            with suppress(DataError):  # a worker reports the sample, and the state must still be saved then
+                yield self.data.read("train", indices)
+
+    def evaluate_splits(self, should_stop: Callable[[], bool]) -> dict[str, Scores]:
+        """See `RunState`."""
+        self._calibrate()
+        scores = self.evaluator.all_splits(whole_model_pass(self.model, self._parameters()), should_stop)
+        if scores and not math.isfinite(scores["test"].loss):
+            raise AgreedError(f"the test loss is {scores['test'].loss}")
+        return scores
+
+    def check_state(self, alone: bool = False) -> None:
+        """See `RunState`."""
+        if not np.isfinite(self._parameters()).all():
+            raise AgreedError(f"parameters are not finite after step {self.completed_steps}: training diverged")
+
+    def state_dict(self) -> dict[str, NDArray[Any]]:
+        """Return the text of the decision log, the servers' state with an array per layer, and the model's buffers."""
+        self._calibrate()
+        text = np.frombuffer("".join(self.decisions).encode(), np.uint8)
+        return {LINES: text, **self.arrays, **untrained_arrays(self.model)}
+
+    shards = state_dict
+
+    def per_rank_state(self) -> dict[str, Any]:
+        """Return nothing, because checkpoints do not store the workers' state."""
+        return {}
+
+    def metadata(self) -> dict[str, Any]:
+        """See `RunState`."""
+        return run_metadata(self) | {MERGES: self.merges}
+
+    def summarize(self) -> tuple[list[str], dict[str, Any]]:
+        """See `RunState`."""
+        return [], {"sent_bytes": self.sent_bytes, "digest": self.digest}

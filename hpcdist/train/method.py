@@ -1,0 +1,94 @@
+"""The two interfaces through which the life cycle in `run` drives synchronous and asynchronous training."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from mpi4py import MPI
+
+from hpcdist.data.dataset import Dataset
+from hpcdist.models.model import Model
+from hpcdist.train.config import Config
+from hpcdist.train.execution import Execution
+from hpcdist.train.log import Row, Scores
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result of a training run. `completed` is False if the run saved a checkpoint and stopped on request."""
+
+    completed: bool
+    steps: int
+    test_loss: float | None = None
+    test_accuracy: float | None = None
+    test_metric: float | None = None
+    test_rmse: float | None = None
+
+    def describe(self) -> str:
+        """Return the line that reports a completed run."""
+        if self.test_rmse is not None:
+            result = f"test RMSE {self.test_rmse:.6g}"
+        elif self.test_accuracy is None or math.isnan(self.test_accuracy):
+            result = f"test loss {self.test_loss:.4f}"
+        else:
+            result = f"test accuracy {100 * self.test_accuracy:.2f} %"
+        metric = "" if self.test_metric is None else f", test metric {self.test_metric:.6g}"
+        return f"complete after {self.steps} steps: {result}{metric}"
+
+
+class RunState(Protocol):
+    """The model in training, as it is evaluated and saved. The methods are collective over `comm`.
+
+    Attributes:
+        comm: The ranks that hold it: all of a synchronous run, and rank 0 of an asynchronous one.
+        completed_steps: The steps so far.
+        samples_seen: The samples so far, over all ranks.
+        epoch_samples: The samples of one epoch.
+        last: The log row of the latest step, with its scores once it has been evaluated.
+    """
+
+    comm: MPI.Intracomm
+    config: Config
+    model: Model
+    data: Dataset
+    execution: Execution
+    completed_steps: int
+    samples_seen: int
+    epoch_samples: int
+    last: Row | None
+
+    @property
+    def total_steps(self) -> int:
+        """The steps of the whole run, or an upper bound."""
+
+    @property
+    def ends_epoch(self) -> bool:
+        """Whether the latest step ends an epoch, so that an evaluation follows it."""
+
+    @property
+    def evaluation_writes(self) -> bool:
+        """Whether an evaluation is known to change the parameters."""
+
+    def evaluate_splits(self, should_stop: Callable[[], bool]) -> dict[str, Scores]:
+        """Return the scores on the test set and any validation set; see `Evaluator`."""
+
+    def check_state(self, alone: bool = False) -> None:
+        """Raise `AgreedError` if the state is useless for resuming. With `alone`, do not communicate."""
+
+    def shards(self) -> dict[str, Any]:
+        """Return this rank's part of the checkpoint's arrays."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return all of the checkpoint's arrays."""
+
+    def per_rank_state(self) -> dict[str, Any]:
+        """Return the further arrays of a checkpoint that an uninterrupted run would not have saved."""
+
+    def metadata(self) -> dict[str, Any]:
+        """Return the checkpoint's metadata."""
+
+    def summarize(self) -> tuple[list[str], dict[str, Any]]:
+        """Return the notes and the summary entries of a completed run."""

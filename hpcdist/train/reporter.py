@@ -1,0 +1,203 @@
+"""What follows the steps of any training run: the log, checkpoints, evaluations and the summary."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+
+from mpi4py import MPI
+from rich.console import Console
+
+from hpcdist.checkpoint import Fence
+from hpcdist.checkpoint.partner import PartnerCopies
+from hpcdist.mpi.collective_errors import on_all, on_root
+from hpcdist.mpi.restarts.reports import report_step
+from hpcdist.train import log
+from hpcdist.train.accuracy import rmse_of
+from hpcdist.train.batches import UserCodeError
+from hpcdist.train.best import BestCheckpoint
+from hpcdist.train.config import Config
+from hpcdist.train.config_warnings import outcome_warnings
+from hpcdist.train.log import Row, Scores
+from hpcdist.train.method import Outcome, RunState
+from hpcdist.train.results import LOG, Results
+from hpcdist.train.saver import Saver, ShadowSaver
+from hpcdist.train.setup import open_store
+from hpcdist.train.signals import StopRequest
+from hpcdist.util import interfaces
+
+
+class Reporter:
+    """Logs, saves and evaluates a run. The constructor and the methods are collective over `state.comm`.
+
+    A checkpoint is saved before the evaluation that follows its step. It holds that step's log row, so that a resumed
+    run can make up for an evaluation that a stop or a crash has cut short.
+
+    Args:
+        state: The model in training, restored if the run resumes.
+        settings: What config.toml is to hold.
+        fence: This job's ownership of the checkpoint directory.
+        copies: The store of in-memory checkpoints, if there is one.
+        console: Shows the progress.
+        stop: This rank's stop request.
+    """
+
+    def __init__(
+        self,
+        state: RunState,
+        settings: Config,
+        fence: Fence,
+        copies: PartnerCopies | None,
+        console: Console,
+        stop: StopRequest,
+    ) -> None:
+        comm, config = state.comm, state.config
+        self._state = state
+        self._copies = copies
+        self._stop = stop
+        self._traffic = interfaces.traffic()
+        self._step = state.completed_steps  # of the newest row
+        self._scores: dict[str, Scores] = {}  # of the latest evaluation
+        self._is_interrupted = False
+        self._unlogged = on_root(comm, self._unlogged_row)
+        self._results = on_all(comm, lambda: None if comm.rank else self._open_results(settings, fence, console))
+        has_shadow = config.shadow and comm.size > 1
+        self._store = open_store(MPI.COMM_SELF if has_shadow else comm, config, fence)
+        self._saver = (ShadowSaver if has_shadow else Saver)(state, self._store, copies, self._results)
+        self._best = BestCheckpoint(comm, config, "validation" in state.data.sizes, state.samples_seen > 0)
+
+    def _unlogged_row(self) -> Row | None:
+        """Return the row of the restored step if the log lacks it, or lacks its evaluation."""
+        last = self._state.last
+        if last is None:
+            return None
+        rows = log.read(Path(self._state.config.out) / LOG, last.step)
+        if rows and rows[-1].step == last.step:
+            return rows[-1] if self._awaits_evaluation and not rows[-1].scores else None
+        return last if rows or last.step == 1 else None  # a new log begins after the restored step
+
+    def _open_results(self, settings: Config, fence: Fence, console: Console) -> Results:
+        state = self._state
+        logged_steps = state.completed_steps
+        samples_left = state.config.epochs * state.epoch_samples - state.samples_seen
+        if self._unlogged:
+            logged_steps = min(logged_steps, self._unlogged.step - 1)
+            samples_left += self._unlogged.batch
+        results = Results(settings, fence, console, logged_steps, state.total_steps, samples_left, state.epoch_samples)
+        results.resumed_from = state.completed_steps
+        return results
+
+    @property
+    def _awaits_evaluation(self) -> bool:
+        last = self._state.last
+        return last is not None and self._state.ends_epoch and not last.scores
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the last epoch has ended."""
+        return self._state.samples_seen >= self._state.config.epochs * self._state.epoch_samples
+
+    @property
+    def wants_stop(self) -> bool:
+        """Whether this rank was asked to stop, or has failed to write the log or a checkpoint. Not collective."""
+        return self._stop.requested or self._saver.failed
+
+    def note(self, text: str) -> None:
+        """Show a message if this is rank 0. Not collective."""
+        if self._results:
+            self._results.note(text)
+
+    def log(self, row: Row) -> None:
+        """Log a step after which nothing is saved or evaluated. Not collective."""
+        self._step = row.step
+        report_step(row.step)
+        if self._results:
+            self._results.add(row)
+
+    def begin(self) -> bool:
+        """Complete the restored step, and return whether a stop request has interrupted that."""
+        report_step(self._state.completed_steps)
+        if self._unlogged and self._awaits_evaluation:
+            self._evaluate_and_log(self._unlogged)
+        elif self._unlogged:
+            self.log(self._unlogged)
+        elif self._awaits_evaluation and self._state.model.runs_user_code:
+            self._evaluate()  # it may have changed the model's buffers after the checkpoint
+        return self._is_interrupted
+
+    def after_step(self, row: Row | None, stopping: bool) -> bool:
+        """Log a step, and save and evaluate the state after it if that is due. Return whether the run must stop.
+
+        Args:
+            row: The step's row, or None if it has been logged.
+            stopping: Whether any rank has asked to stop.
+        """
+        finished = self.is_finished
+        stopping = stopping and not finished
+        if row and self._state.ends_epoch:
+            report_step(row.step)
+            if not self._state.evaluation_writes:
+                if self._best.is_wanted:  # saving redistributes a codec's state, which must not depend on the scores
+                    self._state.shards()
+                self._saver.after_step(stopping, finished)
+            self._evaluate_and_log(row)
+            stopping |= self._is_interrupted
+        elif row:
+            self.log(row)
+        self._saver.after_step(stopping, finished)
+        return stopping
+
+    def _evaluate(self) -> None:
+        self._scores = self._state.evaluate_splits(lambda: self._stop.requested)
+        self._is_interrupted = not self._scores
+
+    def _evaluate_and_log(self, row: Row) -> None:
+        state = self._state
+        try:
+            self._evaluate()
+        except UserCodeError:
+            self.log(row)
+            raise
+        if self._scores:
+            row = state.last = row.with_scores(self._scores)
+            self._best.consider(state.completed_steps, self._scores, lambda: (state.shards(), state.metadata()))
+        self.log(row)
+
+    def finish(self) -> Outcome:
+        """Wait for the last checkpoint, and write `summary.json` or, if the run stopped early, `stopped.json`."""
+        state, results = self._state, self._results
+        self._saver.finish()
+        if self.is_finished and not (self._scores or self._is_interrupted):
+            self._evaluate()
+        if self._is_interrupted or not self.is_finished:
+            stopped = Outcome(False, self._step)
+            on_all(state.comm, lambda: results.stop(asdict(stopped)) if results else None)
+            return stopped
+        test = self._scores["test"]
+        outcome = Outcome(True, self._step, *test, rmse_of(state.data, state.model, test.loss))
+        notes, entries = state.summarize()
+        if results:
+            best = [self._best.describe()] if self._best.record else []
+            for note in (*best, *outcome_warnings(state.config, state.data, test.loss, test.accuracy), *notes):
+                results.note(note)
+        numbers = {**asdict(outcome), "best": self._best.record, **entries, "network": interfaces.since(self._traffic)}
+        on_all(state.comm, lambda: results.finish(numbers, state.metadata(), state.epoch_samples) if results else None)
+        if self._copies:  # deleted last, because they may be the only saved state until the summary is written
+            self._copies.forget()
+        return outcome
+
+    def after_failure(self, error: UserCodeError) -> UserCodeError:
+        """Save the state, which an error of the user's code leaves intact, and return the error to raise."""
+        self._saver.finish()
+        if not self._state.samples_seen:
+            return error
+        return UserCodeError(f"{error}; step {self._state.completed_steps} is saved for --resume auto")
+
+    def close_files(self) -> None:
+        """Close the log. Not collective."""
+        if self._results:
+            self._results.close()
+
+    def close(self) -> None:
+        """Free the checkpoint store."""
+        self._store.close()

@@ -1,0 +1,156 @@
+"""Synchronous training, in which all ranks take each step together: build the `Trainer`, restore it and run it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import chain
+from typing import cast
+
+from mpi4py import MPI
+
+from hpcdist.checkpoint import Checkpoint
+from hpcdist.checkpoint.layout import shapes_of
+from hpcdist.checkpoint.partner import PartnerCopies, Recovery
+from hpcdist.checkpoint.restoring import restore as restore_arrays
+from hpcdist.data.dataset import Dataset
+from hpcdist.device.host import CPU
+from hpcdist.device.kinds import by_name
+from hpcdist.errors import AgreedError, ArgumentError
+from hpcdist.mpi import machine
+from hpcdist.mpi.collective_errors import on_all
+from hpcdist.mpi.world import topology_of
+from hpcdist.parallel.mesh import Mesh
+from hpcdist.train import migration, residuals, resume
+from hpcdist.train.batches import UserCodeError
+from hpcdist.train.config import Config, ConfigError
+from hpcdist.train.config_warnings import setting_warnings
+from hpcdist.train.method import Outcome
+from hpcdist.train.model_parallel import ModelParallel, order_of
+from hpcdist.train.models import model_of
+from hpcdist.train.recovery import RecoveryState, SurvivorState
+from hpcdist.train.reporter import Reporter
+from hpcdist.train.setup import DamagedCopies, check_model_fits, check_own_model
+from hpcdist.train.threads import threads_per_rank
+from hpcdist.train.trainer import Trainer
+
+
+class Synchronous:
+    """The `Method` of all runs without `--preset`. The constructor is collective, and writes nothing.
+
+    Args:
+        comm: All training ranks.
+        start: The settings, and the checkpoint whose all-reduce configuration is reused.
+        data: The data set, open on every rank.
+        memory: What this rank keeps if another one fails.
+    """
+
+    def __init__(self, comm: MPI.Intracomm, start: resume.Start, data: Dataset, memory: RecoveryState) -> None:
+        config = start.config
+        on_all(comm, lambda: check_replica_count(config, comm.size))
+        execution = resume.execution(config, comm.size, threads_per_rank(comm), start.checkpoint)
+        device = on_all(comm, lambda: by_name(config.device))
+        self._notes = [*machine.check_gpu_sharing(comm, device)]
+        if start.checkpoint:
+            resume.keep_sample_order(data, start.checkpoint)
+        strategy = None
+        if config.meshed:
+            mesh = on_all(comm, lambda: Mesh.of(comm.size, comm.rank, config.pp, config.ep, config.dp))
+            strategy = ModelParallel(comm, config, data, mesh, on_all(comm, lambda: order_of(config)))
+            model = strategy.model
+        else:
+            model = on_all(comm, lambda: model_of(config, data))
+            on_all(comm, lambda: check_model_fits(model, data))
+        self.state = trainer = Trainer(comm, config, model, data, execution, device, strategy)
+        self._memory = memory
+        on_all(comm, trainer.evaluator.check)
+        check_own_model(
+            comm, trainer, trainer.weights.master, trainer.model_entries(), trainer.strategy.replicas, device
+        )
+
+    def check(self, start: resume.Start) -> None:
+        """See `Method`."""
+        trainer, checkpoint = self.state, start.checkpoint
+        if isinstance(checkpoint, Checkpoint | Recovery):  # a survivor's state needs no check
+            shapes = dict(chain.from_iterable(trainer.comm.allgather([*shapes_of(trainer.shards()).items()])))
+            on_all(trainer.comm, lambda: resume.check(trainer, checkpoint, shapes))
+
+    def describe(self, start: resume.Start, explain: bool) -> tuple[list[str], list[str]]:
+        """See `Method`."""
+        trainer = self.state
+        config, execution, plan = trainer.config, trainer.execution, trainer.plan
+        layout = f"{execution.ranks} ranks of {execution.threads} threads"
+        reasons = [f"{execution.algorithm}: {plan.why}"]
+        if execution.device != CPU:
+            layout += f" on {trainer.device.name}, gradients {plan.path}"
+            reasons.append(f"{plan.path}: {plan.why_path}")
+        if not trainer.strategy.holds_all:
+            layout += f", {trainer.strategy}"
+        uses_shared_memory = plan.executor == "bounce_buffers" or plan.in_shared_memory
+        sends_messages = len(set(execution.topology or ())) > 1 or (execution.ranks > 1 and not uses_shared_memory)
+        notes = [*trainer.notes, *self._notes]
+        notes += setting_warnings(config, trainer.total_steps, trainer.epoch_samples, sends_messages, execution.ranks)
+        if start.checkpoint and not (config.reproducible and resume.stored_settings(start.checkpoint)["reproducible"]):
+            topology = topology_of(trainer.comm)
+            notes += resume.placement_notes(start.checkpoint, execution, topology, trainer.model.depends_on_split)
+        return [f"{layout}, all-reduce by {execution.algorithm}", *(reasons if explain else ())], notes
+
+    def restore(self, saved: resume.Saved, copies: PartnerCopies | None) -> None:
+        """See `Method`."""
+        trainer = self.state
+        is_on_disk = isinstance(saved, Checkpoint) and not isinstance(saved, Recovery)
+        arrays = trainer.shards() if is_on_disk and not migration.is_flat(saved) else trainer.state_dict()
+        if isinstance(saved, SurvivorState):
+            saved.give(trainer.comm, self._memory, arrays)
+        elif isinstance(saved, Recovery):
+            assert copies
+            try:
+                migration.read_state(saved, trainer.model.shapes, arrays, copies.restore)
+            except ArgumentError:
+                raise
+            except AgreedError as error:
+                raise DamagedCopies(f"partner copies: {error}") from error
+        else:
+            migration.read_state(saved, trainer.model.shapes, arrays, partial(restore_arrays, trainer.comm))
+        trainer.load_state_dict(saved.step, saved.metadata, arrays)
+        if is_on_disk:
+            residuals.restore(trainer.gradients, trainer.config, cast(Checkpoint, saved))
+
+    def connect(self, open_reporter: Callable[[], Reporter]) -> None:
+        """See `Method`."""
+        self._memory.trainer = self.state
+        self._reporter = open_reporter()
+
+    def run(self) -> Outcome:
+        """See `Method`."""
+        trainer, reporter = self.state, self._reporter
+        try:
+            stopping = reporter.begin()
+            while not (stopping or reporter.is_finished):
+                row, stopping = trainer.step(reporter.wants_stop)
+                if trainer.ends_epoch and (remark := trainer.stragglers.remark()):
+                    reporter.note(remark)
+                stopping = reporter.after_step(row, stopping)
+                while trainer.replicas.warnings:
+                    reporter.note(trainer.replicas.warnings.pop())
+            outcome = reporter.finish()
+        except UserCodeError as error:
+            raise reporter.after_failure(error) from None
+        finally:
+            reporter.close_files()
+        reporter.close()
+        return outcome
+
+    def close(self) -> None:
+        """See `Method`."""
+        self.state.close()
+
+
+def check_replica_count(config: Config, ranks: int) -> None:
+    """Raise `ConfigError` if the all-reduce cannot shard the optimizer over the replicas that `ranks` ranks form."""
+    replicas = max(1, ranks // config.pp)
+    if config.split and config.algorithm == "halving_doubling" and replicas.bit_count() > 1:
+        raise ConfigError(
+            f"--shard-optimizer with --algorithm halving_doubling needs a power of two of replicas, got {replicas}; "
+            "use --algorithm ring"
+        )
