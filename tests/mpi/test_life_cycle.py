@@ -16,7 +16,7 @@ from hpcdist.errors import AgreedError
 from hpcdist.train import reporter, run
 from hpcdist.train.signals import StopRequest
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 
 COMM = MPI.COMM_WORLD
 MODES = {
@@ -26,7 +26,7 @@ MODES = {
     "pp": {"pp": COMM.size, "model": "transformer"},
     "preset": {"preset": "synchronous"},
 }
-STEPS = 30  # in 3 epochs
+STEPS_PER_EPOCH = 10
 CODE = """
 import numpy as np
 import life_cycle_hooks as hooks
@@ -68,12 +68,12 @@ class Job:
         if self.on_read and self._is_training:
             self.on_read(split, index)
 
-    def train(self, out="run", **settings):
+    def train(self, out="run", stop=None, **settings):
         self.stop.requested = self._is_training = False
         self.output = io.StringIO()
         try:
             settings = self.settings | {"out": str(self.folder / out)} | settings
-            return run.train(COMM, settings, Console(file=self.output), stop=self.stop)
+            return run.train(COMM, settings, Console(file=self.output), stop=stop or self.stop)
         finally:
             self.on_read = None
             COMM.Barrier()
@@ -86,7 +86,7 @@ class Job:
         assert self.train(**{"resume": "auto"} | settings).completed
         assert summary(self.folder / "run")["resumed_from"] == resumed_from
         log = rows(self.folder / "run")
-        assert log[-1].step == STEPS
+        assert log[-1].step == STEPS_PER_EPOCH * self.settings["epochs"]
         assert log[-1].scores
         if "preset" in self.settings:  # its workers begin their samples anew
             return
@@ -96,15 +96,24 @@ class Job:
         assert all(np.array_equal(values, own[name]) for name, values in whole.items())
 
 
-def stop_on_one_rank(job):
-    def ask(split, index):
-        job.stop.requested = COMM.rank == COMM.size - 1
+class StopOnTheLastRank:
+    """A stop request that only the last rank gets, once some steps are logged."""
 
-    job.on_read = ask  # in every mode, the last rank reads samples, if only none
-    outcome = job.train()
+    def __init__(self, log):
+        self.log = log
+
+    @property
+    def requested(self):
+        return COMM.rank == COMM.size - 1 and self.log.read_text().count("\n") > 3
+
+
+def stop_on_one_rank(job):
+    job.settings |= {"policy": "constant", "epochs": 1000}
+    outcome = job.train(stop=StopOnTheLastRank(job.folder / "run/log.csv"))
     assert not outcome.completed
-    assert job.saved()[-1].step == outcome.steps < STEPS
+    assert job.saved()[-1].step == outcome.steps
     assert (job.folder / "run/stopped.json").exists()
+    job.settings["epochs"] = outcome.steps // STEPS_PER_EPOCH + 2
     job.assert_ends_like_an_uninterrupted_run()
 
 
