@@ -20,6 +20,7 @@ HPCDIST := $(BIN)/hpcdist
 STAMP   := $(VENV)/.installed-$(MPI)
 PIP     := -m pip install --quiet --disable-pip-version-check
 DEMO    := demo
+FASHION := /usr/share/datasets/fashion-mnist
 
 define HELP
 Getting started
@@ -323,9 +324,10 @@ test-long: $(STAMP)
 
 test-soak: export HPCDIST_MPICH_VENV := $(abspath $(MPICH))
 test-soak: export HPCDIST_TORCH_VENV := $(abspath $(TORCH))
-test-soak: $(STAMP) $(MPICH)/.installed $(TORCH)/.installed
+test-soak: $(STAMP) $(MPICH)/.installed $(TORCH)/.installed $(FASHION)
 	$(BIN)/python $(PIP) --no-compile --editable '.[test-jupyter]'
 	$(MAKE) --no-print-directory test-local test-mpi MARKS='-m soak' SIZES=3
+	$(MAKE) --no-print-directory test-mpi SIZES=9 TESTS=tests/mpi/test_explicit.py
 	$(MAKE) --no-print-directory test-cluster TESTS='-m soak tests/cluster --ignore tests/cluster/test_64_ranks.py'
 	$(MAKE) --no-print-directory test-slurm TESTS='-m soak tests/slurm'
 
@@ -368,7 +370,7 @@ cupy-soak: $(CUPY)/.emulated
 	$(CUPY)/bin/$(GPU_TESTS) -m "not mpi" tests/gpu
 	set -e; for n in 1 2 3 4; do $(call emulated,$$n,mpi,0 1); done
 	$(MAKE) --no-print-directory test-cuda-aware AWARE_SIZES='1 2 3 4' AWARE_MARKS=mpi \
-	    TESTS='tests/gpu/test_aware_library.py tests/gpu/test_blocking_calls.py tests/gpu/test_gpu_train.py tests/gpu/test_model_parallel.py'
+	    TESTS='tests/gpu/test_aware_library.py tests/gpu/test_blocking_calls.py tests/gpu/test_gpu_own_loop.py tests/gpu/test_gpu_train.py tests/gpu/test_model_parallel.py'
 	$(MAKE) --no-print-directory test-cuda-aware AWARE_PML=ucx
 	$(call debian,tc,iproute2)
 	HPCDIST_AWARE_MPI='$(AWARE_MPI)' $(CUPY)/bin/$(GPU_TESTS) tests/cluster/test_gpu_hosts.py
@@ -409,7 +411,6 @@ test-torch: $(TORCH)/.installed
 	$(TORCH)/bin/python -m pytest -q --durations=5 --numprocesses 2 $(MARKS) tests/adapters
 	$(TORCH)/bin/python -m pytest -q tests/jobs/test_pages.py -k torch_programs
 
-FASHION := /usr/share/datasets/fashion-mnist
 $(FASHION):
 	apt-get update && apt-get install -y --no-install-recommends dataset-fashion-mnist
 

@@ -8,6 +8,7 @@ import sys
 
 import cuda_emulation
 import pytest
+from pages import ROOT
 
 from hpcdist.device import cuda_aware
 from hpcdist.doctor import aware
@@ -108,3 +109,17 @@ def test_gpu_benchmark_writes_one_report_for_all_rank_counts(tmp_path):
     parts = json.loads((tmp_path / "gpu.json").read_text())["parts"]
     assert [parts[name]["machine"]["devices"]["ranks_per_device"] for name in ("1 rank", "2 ranks")] == [[1], [2]]
     assert "## 2 ranks: efficiency" in (tmp_path / "gpu.md").read_text()
+
+
+@pytest.mark.parametrize("name", ["sgd_explicit.py", "sgd_optimizer.py"])
+def test_the_examples_with_their_own_loops_learn_and_resume(tmp_path, name):
+    data = tmp_path / "rings.h5"
+    assert run(sys.executable, ROOT / "jobscripts/make_data.py", data).returncode == 0
+    example = [ROOT / "jobscripts" / name, data, "--gpu", "--epochs", "3", "--checkpoints", tmp_path / "checkpoints"]
+    is_aware = str(int(name == "sgd_explicit.py"))
+    first, second = (
+        run(*HPCDIST, "run", "-n", "3", "--", sys.executable, *example, EMULATED_CUDA_AWARE_MPI=is_aware).stdout.split()
+        for _ in range(2)
+    )
+    assert float(first[2]) == float(second[2]) > 90
+    assert int(first[-1]) == 0 < int(second[-1])

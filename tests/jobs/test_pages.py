@@ -1,7 +1,7 @@
 """Run every command and program in the documentation as a reader would."""
 
 import pytest
-from pages import PAGES, ROOT, check, commands, prepare, programs, run
+from pages import PAGES, ROOT, blocks, check, commands, prepare, programs, run
 
 pytestmark = [pytest.mark.long, pytest.mark.limit(600)]
 
@@ -48,3 +48,10 @@ def test_example_programs_run_with_their_documented_commands(name, tmp_path):
     for line in lines:
         if line not in checked_on_a_page:
             run(line, tmp_path)
+
+
+def test_the_readme_quotes_the_example_programs():
+    programs = "".join(path.read_text() for path in (ROOT / "jobscripts").glob("sgd_*.py"))
+    quoted = [line.strip() for _, text in blocks(ROOT / "README.md", "py") for line in text.splitlines()]
+    assert quoted
+    assert [line for line in quoted if line != "..." and f"{line}\n" not in programs] == []
