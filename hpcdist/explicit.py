@@ -9,7 +9,7 @@ arrays or, under a CUDA-aware MPI, on CuPy arrays. All ranks must pass the same 
 R. Thakur, R. Rabenseifner and W. Gropp, "Optimization of Collective Communication Operations in MPICH", IJHPCA 2005.
 R. Rabenseifner, "Optimization of Collective Reduction Operations", ICCS 2004.
 
-Example:
+Example, with flat arrays:
     part = explicit.ring_scatter_reduce(comm, gradient)
     weights[part] -= learning_rate * gradient[part]
     explicit.ring_all_gather(comm, weights)
@@ -63,22 +63,22 @@ def ring_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice:
     """
     flat = _flat(buffer)
     rank, size = comm.rank, comm.size
-    chunks = [_elements(flat, range(number, number + 1), size) for number in range(size)]
+    parts = [_elements(flat, range(number, number + 1), size) for number in range(size)]
     for step in range(size - 1):
-        outgoing = chunks[(rank - step) % size]
-        incoming = chunks[(rank - step - 1) % size]
+        outgoing = parts[(rank - step) % size]
+        incoming = parts[(rank - step - 1) % size]
         _send_and_add(comm, flat[outgoing], (rank + 1) % size, flat[incoming], (rank - 1) % size)
-    return chunks[(rank + 1) % size]
+    return parts[(rank + 1) % size]
 
 
 def ring_all_gather(comm: MPI.Intracomm, buffer: Array) -> None:
     """Pass the part that `ring_scatter_reduce` gave each rank around the ring. Collective over `comm`."""
     flat = _flat(buffer)
     rank, size = comm.rank, comm.size
-    chunks = [_elements(flat, range(number, number + 1), size) for number in range(size)]
+    parts = [_elements(flat, range(number, number + 1), size) for number in range(size)]
     for step in range(size - 1):
-        outgoing = chunks[(rank + 1 - step) % size]
-        incoming = chunks[(rank - step) % size]
+        outgoing = parts[(rank + 1 - step) % size]
+        incoming = parts[(rank - step) % size]
         _send_and_receive(comm, flat[outgoing], (rank + 1) % size, flat[incoming], (rank - 1) % size)
 
 
@@ -158,7 +158,8 @@ def binary_blocks_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice:
     Only the ranks of the largest block get a part. The arguments and the result are those of `ring_scatter_reduce`.
     """
     flat = _flat(buffer)
-    smaller, block, larger, chunks = _blocks(comm)
+    smaller, block, larger = _blocks(comm)
+    chunks = 1 << (comm.size.bit_length() - 1)  # one for each rank of the largest block
     index = block.index(comm.rank)
     part = _halve(comm, flat, block, chunks)
     if smaller:
@@ -172,7 +173,8 @@ def binary_blocks_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice:
 def binary_blocks_all_gather(comm: MPI.Intracomm, buffer: Array) -> None:
     """Hand the parts of `binary_blocks_scatter_reduce` down to smaller blocks, then double. Collective over `comm`."""
     flat = _flat(buffer)
-    smaller, block, larger, chunks = _blocks(comm)
+    smaller, block, larger = _blocks(comm)
+    chunks = 1 << (comm.size.bit_length() - 1)  # one for each rank of the largest block
     index = block.index(comm.rank)
     for partner in range(index, len(larger), len(block)):
         incoming = _kept(flat, partner, len(larger).bit_length() - 1, chunks)
@@ -183,8 +185,8 @@ def binary_blocks_all_gather(comm: MPI.Intracomm, buffer: Array) -> None:
     _double(comm, flat, block, chunks)
 
 
-def _blocks(comm: MPI.Intracomm) -> tuple[list[int], list[int], list[int], int]:
-    """Return the ranks of the next smaller block, this rank's block and the next larger one, and the largest size."""
+def _blocks(comm: MPI.Intracomm) -> tuple[list[int], list[int], list[int]]:
+    """Return the ranks of the next smaller block, of this rank's block and of the next larger one, if there are any."""
     blocks: list[list[int]] = [[]]
     remaining = list(range(comm.size))
     while remaining:
@@ -193,7 +195,7 @@ def _blocks(comm: MPI.Intracomm) -> tuple[list[int], list[int], list[int], int]:
         remaining = remaining[length:]
     blocks.append([])
     own = next(number for number, block in enumerate(blocks) if comm.rank in block)
-    return blocks[own + 1], blocks[own], blocks[own - 1], len(blocks[1])
+    return blocks[own + 1], blocks[own], blocks[own - 1]
 
 
 # --- both phases ---
@@ -218,8 +220,8 @@ def allreduce(comm: MPI.Intracomm, buffer: Array, algorithm: str = "ring") -> Ar
             compare their arguments.
     """
     problem = _problem(buffer)
-    if algorithm not in ALGORITHMS:
-        problem = f"the algorithm must be one of {', '.join(ALGORITHMS)}, got {algorithm!r}"
+    if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
+        problem = f"the algorithm must be one of {', '.join(ALGORITHMS)}, got {algorithm!r:.40}"
     calls = {problem or f"{algorithm} on {buffer.size} elements of {buffer.dtype}"}
     for step in range((comm.size - 1).bit_length()):  # each rank hears of twice as many calls in each step
         following, preceding = (comm.rank + (1 << step)) % comm.size, (comm.rank - (1 << step)) % comm.size

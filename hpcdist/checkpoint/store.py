@@ -94,7 +94,7 @@ class Store:
     def __init__(
         self,
         comm: MPI.Intracomm,
-        directory: Path,
+        directory: Path | str,
         keep: int = 3,
         *,
         layout: str = "shards",
@@ -107,6 +107,7 @@ class Store:
         compare: bool = True,
     ) -> None:
         _check_communicator(comm)
+        directory = Path(directory)
         on_all(comm, lambda: check_arguments(keep, layout, writers, comm.size, compression))
         settings = (str(directory), keep, layout, writers, background, compression, compare)
         _agree_on(comm, "the Store's directory, keep, layout, writers, background, compression and compare", settings)
@@ -214,7 +215,7 @@ class Store:
                 self.put_aside(error)
                 if self.comm.rank == 0:
                     logger.warning("%s; set aside", error)
-        if on_root(self.comm, lambda: any(Path(self.directory).glob("step-*.damaged-*"))):
+        if on_root(self.comm, lambda: any(self.directory.glob("step-*.damaged-*"))):
             raise AgreedError(f"{self.directory} has only damaged checkpoints; to start from scratch, remove them")
         return None
 

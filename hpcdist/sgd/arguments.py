@@ -67,7 +67,7 @@ def check_arguments(comm: MPI.Intracomm, parameters: Any, settings: Settings, sa
     layout = [f"{name} {array.dtype}{list(array.shape)}" for name, array in parameters.items()]
     agree_on(comm, {"the number of parameters": len(layout)}, ArgumentError)
     entries = {f"parameter {number}": text for number, text in enumerate(layout)}
-    agree_on(comm, {**entries, **vars(settings), "whether there is a sampler": bool(sampler)}, ArgumentError)
+    agree_on(comm, {**entries, **vars(settings), "whether there is a sampler": sampler is not None}, ArgumentError)
 
 
 def _problems_with_parameters(parameters: Any) -> Iterator[str]:

@@ -21,3 +21,16 @@ def load_entries(live: Entries, stored: Mapping[str, Any]) -> None:
             target.fill(0, source)
         else:
             target[...] = like(target, source)
+
+
+def problem_with_entries(live: Entries, stored: Mapping[str, Any]) -> str:
+    """Return why `load_entries` cannot copy `stored` into `live`, or ""."""
+    for name, target in live.items():
+        if name not in stored:
+            return f"the state has no entry {name!r}"
+        source = stored[name]
+        if getattr(source, "shape", None) != target.shape:
+            return f"{name!r} must have the shape {target.shape}, got {getattr(source, 'shape', source)!r:.60}"
+        if isinstance(source, Shard) and source.ranges != getattr(target, "ranges", None):
+            return f"{name!r} is another rank's shard"
+    return ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import weakref
 from collections.abc import Callable, Mapping, MutableMapping
 from functools import partial
@@ -15,16 +16,18 @@ from hpcdist.collectives import calls
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.device import accelerator_of
 from hpcdist.device.host import Host
+from hpcdist.device.transfers import like
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.gradients import buckets, methods
 from hpcdist.models.model import views
-from hpcdist.mpi.collective_errors import agree
+from hpcdist.mpi.collective_errors import agree, agree_on
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.optimizer import Array
 from hpcdist.optim.policy import Policy
 from hpcdist.sgd.arguments import Settings, check_arguments, problem_with_gradient
 from hpcdist.sgd.buffers import allocate_buffers, uses_shared_memory
+from hpcdist.sgd.entries import problem_with_entries
 from hpcdist.sgd.gradients import CompressedGradients, Gradients
 from hpcdist.sgd.partition import Group, Partition, bucket_bytes_for
 from hpcdist.sgd.sampler import DistributedSampler
@@ -36,7 +39,8 @@ from hpcdist.tuning.choice import LIBRARY
 logger = logging.getLogger(__name__)
 
 STEPS = "steps"  # the checkpoint entry with the number of steps, including skipped ones
-FAILED, SQUARES = range(2)  # the scalars that each step all-reduces
+RATE_FACTOR = "learning rate factor"  # the checkpoint entry with the effect of assignments to `learning_rate`
+FAILED, SQUARES, RATE_HASH, RATE_HASH_SQUARED = range(4)  # the scalars that each step all-reduces
 
 
 class DistributedOptimizer:
@@ -58,8 +62,9 @@ class DistributedOptimizer:
             the program still refers to gets a copy of each update; writing to it has no effect.
         optimizer: "sgd", "momentum", "nesterov", "lars", "lamb", "adam", "adamw" or "rmsprop".
         learning_rate: The peak learning rate, or a function that returns the rate after a number of steps.
-        sampler: The source of the batches. Each rank's gradient is then weighted by its share of the batch, so the
-            result is that of one process, up to rounding. Without it, all ranks have the same weight.
+        sampler: The source of the batches, one for each step. Each rank's gradient is then weighted by its share
+            of the batch, so the result is that of one process, up to rounding. Without it, all ranks have
+            the same weight.
         schedule: One of the values of `hpcdist train --lr-schedule`. All but "constant" need `sampler`.
         warmup: The number of steps over which the learning rate rises to its peak. A codec starts after twice as many.
         weight_decay: The weight decay of arrays with two or more axes.
@@ -76,7 +81,6 @@ class DistributedOptimizer:
     Attributes:
         weights: The arrays for the forward pass by name: the parameters, or their copies in half precision.
         steps: The number of calls of `step`.
-        learning_rate: The learning rate of the next step.
 
     Raises:
         ArgumentError: On all ranks, if an argument is invalid or differs between them.
@@ -130,17 +134,19 @@ class DistributedOptimizer:
             self._gradients.require_library()
         make_optimizer = partial(OPTIMIZERS[optimizer].make, weight_decay=weight_decay, **hyperparameters)
         self._updater = Updater(self._weights, self._gradients, make_optimizer, clip)
-        batch, samples = (sampler.batch, sampler.total) if sampler else (1, 1)
+        batch, samples = (sampler.batch, sampler.total) if sampler is not None else (1, 1)
         self._schedule = LearningSchedule(Policy(schedule, settings.learning_rate, batch, samples, warmup, 16 * batch))
-        self._scalars = np.zeros(2)
+        self._scalars = np.zeros(4)
         self._scalar_plan = calls.plan(comm, self._scalars)
 
         self._parameters = views(master, shapes)
         self._local = views(self._gradients.local, shapes)
         self.weights = views(self._weights.compute, shapes)
         self._originals = {name: _reference_to(array) for name, array in parameters.items()}
-        if isinstance(parameters, MutableMapping):
-            parameters.update(self._parameters)
+        self._callers_dict = parameters if isinstance(parameters, MutableMapping) else {}
+        self._callers_dict.update(self._parameters)
+        self._rate_factor = np.ones(1)
+        self._handed_out = np.zeros(1, np.int64), 0  # the entry `STEPS` of the latest `state_dict`, and its value then
         self._is_closed = False
         self.steps = 0
         self._begin()
@@ -170,16 +176,26 @@ class DistributedOptimizer:
         """The factor by which the caller must multiply the loss of the next step. It is 1 in full precision."""
         return self._weights.loss_scale.scale if self._weights.loss_scale else 1.0
 
+    @property
+    def learning_rate(self) -> float:
+        """The learning rate of the next step. Assigning to it on all ranks scales the rest of the schedule alike."""
+        return self._scheduled_rate() * float(self._rate_factor[0])
+
+    @learning_rate.setter
+    def learning_rate(self, rate: float) -> None:
+        self._rate_factor[0] = rate / self._scheduled_rate()
+
+    def _scheduled_rate(self) -> float:
+        return self._settings.rate * (float(self._rate_at(self.steps)) if self._rate_at else 1.0)
+
     def _begin(self) -> None:
         """Bring the arrays that the caller reads up to date, and prepare the next step."""
         self._updater.settle()
-        settings = self._schedule.at(self.steps, self._sampler.seen if self._sampler else 0)
-        if self._rate_at:
-            settings = settings._replace(rate=settings.rate * float(self._rate_at(self.steps)))
-        if self._sampler:
-            self._sampler.batch = settings.batch
-        self.learning_rate = settings.rate
-        self._updater.begin(self.steps, settings, measures_norms=self._schedule.noise is not None)
+        self._seen = 0 if self._sampler is None else self._sampler.seen
+        self._settings = self._schedule.at(self.steps, self._seen)
+        if self._sampler is not None:
+            self._sampler.batch = self._settings.batch
+        self._updater.begin(self.steps, self._settings.momentum, measures_norms=self._schedule.noise is not None)
         self._gradients.set_factor(1 / self.loss_scale)
         self._missing = dict.fromkeys(self._parameters)
         self._problem = ""
@@ -211,7 +227,7 @@ class DistributedOptimizer:
 
     def _share(self) -> float:
         """Return the weight of this rank's gradient in the mean."""
-        sizes = self._sampler.sizes if self._sampler else ()
+        sizes = () if self._sampler is None else self._sampler.sizes
         return sizes[self._comm.rank] / sum(sizes) if sizes else 1 / self._comm.size
 
     def step(self, gradients: Mapping[str, Array] | None = None) -> bool:
@@ -230,14 +246,16 @@ class DistributedOptimizer:
         self._require_open()
         if gradients is not None:
             self._hand_over(gradients)
-        self._reduce()
+        self._problem = self._misuse() or self._adopt_replaced_arrays() or self._problem
+        learning_rate = self.learning_rate
+        self._reduce(learning_rate)
         factor = 1 / self.loss_scale
         try:
             with np.errstate(all="ignore"):
-                update = self._updater.apply()
+                update = self._updater.apply(learning_rate)
         except OverflowError as error:
             raise AgreedError(f"training diverged: {error}") from error
-        if update.applied and self._sampler and self._schedule.noise:
+        if update.applied and self._sampler is not None and self._schedule.noise:
             self._schedule.observe(self._scalars[SQUARES], factor, update.norm, self._sampler.sizes)
         self.steps += 1
         self._begin()
@@ -252,8 +270,32 @@ class DistributedOptimizer:
         for name in sorted(gradients, key=lambda name: -layers[name].number if name in layers else 0):
             self.ready(name, gradients[name])
 
-    def _reduce(self) -> None:
+    def _misuse(self) -> str:
+        """Return what is wrong with the caller's loop, or ""."""
+        entry, value = self._handed_out
+        if entry[0] != value:
+            return "a checkpoint was restored into the result of state_dict(); pass that to load_state_dict() too"
+        if self._sampler is not None and not 0 < self._sampler.seen - self._seen == sum(self._sampler.sizes):
+            return (
+                "each step needs exactly one batch from the sampler, drawn after the previous step; to accumulate "
+                "gradients, split the indices of one batch"
+            )
+        return ""
+
+    def _adopt_replaced_arrays(self) -> str:
+        """Copy any array that the caller has assigned to the dict into its view. Return a problem, or ""."""
+        for name, view in self._parameters.items():
+            if (array := self._callers_dict.get(name, view)) is not view:
+                if getattr(array, "shape", None) != view.shape:
+                    return f"parameters[{name!r}] must keep its shape {view.shape}"
+                view[...] = like(view, array)
+                self._callers_dict[name] = view
+        return ""
+
+    def _reduce(self, learning_rate: float) -> None:
         """Complete the reduction of all buckets, also if a gradient is invalid, so that no rank is left waiting."""
+        if not 0 <= learning_rate < math.inf:
+            self._problem = f"the learning rate must be finite and at least 0, got {learning_rate}"
         if self._missing and self._share() and not self._problem:
             self._problem = f"there is no gradient for {next(iter(self._missing))!r}; pass zeros if it was not used"
         for name in reversed(self._missing):
@@ -261,14 +303,19 @@ class DistributedOptimizer:
             self._gradients.ready(name)
         self._scalars[FAILED] = bool(self._problem)
         self._scalars[SQUARES] = float(self._gradients.local_squares)
+        rate_hash = hash(learning_rate) % 4093  # so small that the sums below are exact
+        self._scalars[RATE_HASH] = rate_hash
+        self._scalars[RATE_HASH_SQUARED] = rate_hash**2
         self._scalar_plan.start()
         with np.errstate(all="ignore"):
             self._gradients.wait()
         self._scalar_plan.wait()
-        if self._scalars[FAILED]:
+        rates_differ = self._scalars[RATE_HASH] ** 2 != self._comm.size * self._scalars[RATE_HASH_SQUARED]
+        if self._scalars[FAILED] or rates_differ:
             problem = self._problem
             self._begin()
             agree(self._comm, not problem, problem, ArgumentError)
+            agree_on(self._comm, {"the learning rate": learning_rate}, ArgumentError)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the parameters and the state of the optimizer, schedule, codec and sampler, for a `Store`.
@@ -277,24 +324,33 @@ class DistributedOptimizer:
         ranks, as a resume does.
         """
         self._require_open()
+        self._adopt_replaced_arrays()
+        self._handed_out = np.array([self.steps], np.int64), self.steps
         return {
             **self._weights.state_dict(self._gradients.partition),
             **self._updater.state_dict(),
             **self._schedule.state_dict(),
             **self._gradients.state_dict(self.steps),
-            **(self._sampler.state_dict() if self._sampler else {}),
-            STEPS: np.array([self.steps], np.int64),
+            **({} if self._sampler is None else self._sampler.state_dict()),
+            RATE_FACTOR: self._rate_factor,
+            STEPS: self._handed_out[0],
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a result of `state_dict` that a `Store` has filled. Any number of ranks may have saved it.
 
         Raises:
-            ArgumentError: The stored sampler had another order.
+            ArgumentError: On all ranks, if the state does not fit, or the stored sampler had another order.
         """
         self._require_open()
-        if self._sampler:
+        own = self._weights.state_dict(self._gradients.partition) | self._updater.state_dict()
+        problem = problem_with_entries(own | {STEPS: np.zeros(1), RATE_FACTOR: self._rate_factor}, state)
+        advice = "each rank must load its own result of state_dict(), which a Store fills"
+        agree(self._comm, not problem, f"{problem}; {advice}", ArgumentError)
+        if self._sampler is not None:
             self._sampler.load_state_dict(state)
+        self._handed_out = np.zeros(1, np.int64), 0
+        self._rate_factor[...] = state[RATE_FACTOR]
         self.steps = int(state[STEPS][0])
         self._weights.load_state_dict(self._gradients.partition, state)
         self._updater.load_state_dict(state)

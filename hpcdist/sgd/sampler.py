@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from numbers import Integral
 from typing import Any
@@ -67,6 +68,7 @@ class DistributedSampler:
         self.batch = int(batch)
         self.seen = 0
         self.sizes: list[int] = []
+        self._is_exhausted = False
 
     @property
     def total(self) -> int:
@@ -85,11 +87,22 @@ class DistributedSampler:
 
     def __iter__(self) -> Iterator[NDArray[np.int64]]:
         """Yield the indices for each remaining step. A state that is saved in the loop resumes with the next one."""
+        if self._is_exhausted:
+            raise RuntimeError(
+                "the sampler has already yielded all its epochs: pass epochs=N and iterate over it once; `epoch` and "
+                "`ends_epoch` show the position"
+            )
         while self.seen < self.total:
             indices = self._order.indices(self.seen, self.batch)
             self.seen += len(indices)
             self.sizes = np.diff(np.arange(self._size + 1) * len(indices) // self._size).tolist()
             yield indices[part(len(indices), self._rank, self._size)]
+        self._is_exhausted = True
+
+    def __len__(self) -> int:
+        """Return the number of remaining steps at the present batch size."""
+        epochs, rest = divmod(max(0, self.total - self.seen), self._order.count)
+        return epochs * math.ceil(self._order.count / self.batch) + math.ceil(rest / self.batch)
 
     def state_dict(self) -> dict[str, NDArray[np.int64]]:
         """Return the position in the data, and what defines the order, for `Store.save` and `Store.restore`."""
@@ -107,3 +120,4 @@ class DistributedSampler:
             before, now = ("{} samples, {} per epoch, and seed {}".format(*numbers) for numbers in (stored, own))
             raise ArgumentError(f"the stored sampler had {before}, but this one has {now}")
         self.seen = seen
+        self._is_exhausted = False

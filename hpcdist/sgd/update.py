@@ -11,7 +11,6 @@ import numpy as np
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives import calls
 from hpcdist.optim.optimizer import Optimizer, clip, norm_of
-from hpcdist.optim.policy import StepParams
 from hpcdist.optim.sgd import LARS, Momentum
 from hpcdist.sgd.entries import Entries, load_entries
 from hpcdist.sgd.gradients import Gradients
@@ -64,23 +63,22 @@ class Updater:
             options |= {"ranges": gradients.reducer.own_ranges, "total": _sum_over_shards(gradients, exact)}
         self.optimizer = make_optimizer(weights.master, gradients.partition.layers, **options)
 
-    def begin(self, step: int, settings: StepParams, measures_norms: bool = False) -> None:
+    def begin(self, step: int, momentum: float | None, measures_norms: bool = False) -> None:
         """Prepare the step that follows `step` completed ones. Collective.
 
         Args:
             step: The number of completed steps.
-            settings: The step's learning rate and momentum.
+            momentum: The step's momentum, or None for the optimizer's own.
             measures_norms: Whether the caller needs `Update.norm` and `Gradients.local_squares`.
         """
-        self._learning_rate = settings.rate
-        self._momentum = settings.momentum
+        self._momentum = momentum
         self._measures_norm = measures_norms
-        momentum = 0.0
+        for_codec = 0.0
         if isinstance(self.optimizer, Momentum):
-            momentum = self.optimizer.momentum if settings.momentum is None else settings.momentum
+            for_codec = self.optimizer.momentum if momentum is None else momentum
             if self.gradients.applies_momentum:
                 self._momentum = 0.0
-        self.gradients.begin(step, momentum, measures_norms)
+        self.gradients.begin(step, for_codec, measures_norms)
         self.weights.invalidate()
 
     def wait_for_master(self, name: str) -> None:
@@ -96,7 +94,7 @@ class Updater:
         """Block until all of `weights.master` has the result of the last update."""
         self.gradients.reducer.settle()
 
-    def apply(self, unused: Collection[str] = ()) -> Update:
+    def apply(self, learning_rate: float, unused: Collection[str] = ()) -> Update:
         """Update the weights from the reduced gradients, except for the `unused` layers. Collective.
 
         Raises:
@@ -116,7 +114,7 @@ class Updater:
         if isinstance(self.optimizer, LARS):
             self.optimizer.slopes = gradients.norms_before_compression()
         with self.optimizer.leaving_out(unused):
-            self.optimizer.step(gradients.mean, self._learning_rate, self._momentum)
+            self.optimizer.step(gradients.mean, learning_rate, self._momentum)
         if gradients.reducer.split:
             gradients.reducer.share()
         return Update(True, norm)

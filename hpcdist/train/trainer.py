@@ -151,12 +151,12 @@ class Trainer:
         scale = loss_scale.scale / len(batch) if loss_scale else 1.0  # a mean is less likely to overflow than a sum
 
         with np.errstate(all="ignore"):  # results that are not finite are detected below
-            self.updater.begin(self.completed_steps, settings, measures_norms=self.schedule.noise is not None)
+            self.updater.begin(self.completed_steps, settings.momentum, measures_norms=self.schedule.noise is not None)
             tally = self._forward_and_backward(batch, scale)
             computed = time.perf_counter()
             totals = self._reduce(tally, stop)
             waited = time.perf_counter() - computed
-            applied = self._update(totals, batch, scale)
+            applied = self._update(totals, settings.rate, batch, scale)
 
         epoch = self.samples_seen // self.epoch_samples + 1
         self.completed_steps += 1
@@ -195,7 +195,7 @@ class Trainer:
             self.gradients.wait()
             return self.control.wait()
 
-    def _update(self, totals: Totals, batch: np.ndarray, scale: float) -> bool:
+    def _update(self, totals: Totals, learning_rate: float, batch: np.ndarray, scale: float) -> bool:
         """Update the model. Return False if the optimizer's step was skipped, because the gradient overflowed."""
         self.replicas.unify()
         if self.model.statistics:
@@ -210,7 +210,7 @@ class Trainer:
         self.gradients.set_factor(factor)
         try:
             with self._span("optimizer"):
-                update = self.updater.apply(totals.unused)
+                update = self.updater.apply(learning_rate, totals.unused)
         except OverflowError as error:
             raise self._diverged(str(error)) from error
         if update.applied and self.schedule.noise and totals.tally.weight:

@@ -180,3 +180,47 @@ def test_restore_newest_falls_back_and_never_starts_anew_after_damage(shared):
         damage(1)
         with pytest.raises(AgreedError, match="only damaged checkpoints"):
             store.restore_newest(state)
+
+
+def test_the_learning_rate_and_the_weights_can_change_between_steps():
+    parameters, rate, ones = {"w": np.zeros(2)}, [1.0], {"w": np.ones(2)}
+    with DistributedOptimizer(COMM, parameters, "sgd", lambda step: rate[0]) as optimizer:
+        rate[0] = 2.0
+        optimizer.step(ones)
+        optimizer.learning_rate *= 0.25
+        parameters["w"] = 10 * parameters["w"]
+        optimizer.step(ones)
+        state = optimizer.state_dict()
+    np.testing.assert_allclose(parameters["w"], -20.5)
+    with DistributedOptimizer(COMM, parameters, "sgd", 2.0) as optimizer:
+        optimizer.load_state_dict(state)
+        assert optimizer.learning_rate == 0.5
+
+
+@pytest.mark.mpi(min_size=2)
+def test_mistakes_in_the_loop_raise_on_all_ranks(shared):
+    sampler, ones = DistributedSampler(COMM, 40, 8), {"w": np.ones(6)}
+    with DistributedOptimizer(COMM, {"w": np.zeros(6)}, "momentum", 1.0, sampler=sampler, shard=True) as optimizer:
+        assert len(sampler) == 5
+        batches = iter(sampler)
+        next(batches), next(batches)
+        for _ in ("two batches", "none"):
+            with pytest.raises(ArgumentError, match="exactly one batch"):
+                optimizer.step(ones)
+        with pytest.raises(ArgumentError, match="another rank's shard"):
+            optimizer.load_state_dict(COMM.bcast(optimizer.state_dict()))
+        optimizer.learning_rate = 1 + COMM.rank
+        next(batches)
+        with pytest.raises(ArgumentError, match="learning rate must be the same"):
+            optimizer.step(ones)
+        optimizer.learning_rate = 1
+        with Store(COMM, str(shared), background=False) as store:
+            store.save(1, optimizer.state_dict(), {})
+            next(batches)
+            optimizer.step(ones)
+            store.restore_newest(optimizer.state_dict())
+        with pytest.raises(ArgumentError, match="pass that to load_state_dict"):
+            optimizer.step(ones)
+    assert len([*batches]) == 1
+    with pytest.raises(RuntimeError, match="pass epochs=N"):
+        list(sampler)
