@@ -78,7 +78,8 @@ def operator_name(op: Any) -> Any:
     mpi = sys.modules.get("mpi4py.MPI")
     if mpi and isinstance(op, mpi.Op):
         return next((name for name in MPI_OPERATORS if op == getattr(mpi, name.upper())), OTHER_MPI_OPERATOR)
-    return ARRAY_AS_OPERATOR if getattr(op, "shape", ()) or isinstance(op, list | dict) else op
+    members = op.values() if isinstance(op, dict) else op if isinstance(op, list) else [op]
+    return ARRAY_AS_OPERATOR if any(getattr(member, "shape", ()) for member in members) else op
 
 
 def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -> Signature:

@@ -129,13 +129,14 @@ def test_mismatched_settings_are_rejected_with_ranks_and_values(
     assert not (shared / "run").exists()
 
 
-def test_non_finite_test_loss_fails_the_run_without_a_checkpoint(shared: Path) -> None:
+def test_non_finite_test_loss_fails_the_run_and_its_resume(shared: Path) -> None:
     path = for_all(lambda: data_set(shared / "data.h5"))
     wild = {"warmup": 0, "policy": "constant", "learning_rate": 1e30, "batch": 400, "epochs": 1}
-    with pytest.raises(AgreedError, match=r"the test loss became (nan|inf) after step 1: training diverged"):
-        train(shared / "run", data=path, checkpoint_every=1, **wild)
-    assert not committed(shared / "run" / "checkpoints")
-    assert not (shared / "run" / "summary.json").exists()
+    for _ in range(2):  # the checkpoint is saved before the evaluation, so the second start resumes from it
+        with pytest.raises(AgreedError, match=r"the test loss became (nan|inf) after step 1: training diverged"):
+            train(shared / "run", data=path, checkpoint_every=1, resume="auto", **wild)
+        assert len(committed(shared / "run" / "checkpoints")) == 1
+        assert not (shared / "run" / "summary.json").exists()
 
 
 def test_summary_notes_when_the_model_did_not_learn(shared: Path) -> None:
