@@ -80,6 +80,9 @@ class BuildWithStartupFile(build_py):
 
 
 setup(
-    ext_modules=[extension("_engine", "engine"), extension("_loops", "array_loops", "-funroll-loops")],
+    ext_modules=[
+        extension("_engine", "engine"),
+        extension("_loops", "array_loops", "-funroll-loops", "-fno-math-errno"),
+    ],
     cmdclass={"build_ext": BuildChanged, "build_py": BuildWithStartupFile},
 )

@@ -22,7 +22,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 FOLDER = Path(__file__).resolve().parent
-SOURCES = ("average", "bucket", "combine", "digits", "lars", "sgd", "sparse", "unscale")  # those for one GPU
+SOURCES = ("average", "bucket", "combine", "digits", "lars", "sgd", "sparse", "unscale", "update")  # for one GPU
 ONE_AT_A_TIME = ("allreduce", "average", "combine")  # sources with so many kernels that each is compiled separately
 
 THREADS = 256  # threads per block; must match numbers.cuh

@@ -1,4 +1,4 @@
-"""Access to the C loops of codecs, mixture-of-experts layers, averages and exact sums. Each has a NumPy fallback."""
+"""Access to the C loops of codecs, experts, averages, exact sums and optimizers. Each has a NumPy fallback."""
 
 from __future__ import annotations
 

@@ -3,10 +3,10 @@
 
 // Thread j of a block sums elements j, j + THREADS, ..., so the order is independent of alignment and GPU model. This
 // requires scalar loads, but they are still coalesced.
-DEVICE double sum_of_squares(const float* __restrict__ x, Index n) {
+DEVICE double sum_of_squares(const float* __restrict__ x, Index n, float mean, float clip) {
     double sum = 0;
     for (Index i = threadIdx.x; i < n; i += THREADS) {
-        const double element = to<double>(x[i]);
+        const double element = to<double>(multiply(multiply(x[i], mean), clip));
         sum = rounded_sum(sum, rounded_product(element, element));
     }
     return block_sum(sum);
@@ -21,11 +21,11 @@ DEVICE double strided_sum(const double* __restrict__ x, Index n) {
 // Writes the sums of squares of tile t: squares[0][t] for the parameters and squares[1][t] for the gradient.
 extern "C" __global__ void lars_squares(double* __restrict__ squares, const float* __restrict__ parameters,
                                         const float* __restrict__ gradient, const Tile* __restrict__ tiles,
-                                        Index count) {
+                                        Index count, float mean, float clip) {
     for (Index t = blockIdx.x; t < count; t += gridDim.x) {
         const Tile tile = tiles[t];
-        const double of_parameters = sum_of_squares(parameters + tile.begin, tile.end - tile.begin);
-        const double of_gradient = sum_of_squares(gradient + tile.begin, tile.end - tile.begin);
+        const double of_parameters = sum_of_squares(parameters + tile.begin, tile.end - tile.begin, 1.0f, 1.0f);
+        const double of_gradient = sum_of_squares(gradient + tile.begin, tile.end - tile.begin, mean, clip);
         if (threadIdx.x == 0) {
             squares[t] = of_parameters;
             squares[count + t] = of_gradient;
@@ -55,7 +55,7 @@ extern "C" __global__ void lars_rates(float* __restrict__ rates, const double* _
 extern "C" __global__ void lars_update(float* __restrict__ parameters, float* __restrict__ velocity,
                                        const float* __restrict__ gradient, const Tile* __restrict__ tiles, Index count,
                                        const float* __restrict__ rates, float momentum, float weight_decay,
-                                       const bool* __restrict__ plain) {
+                                       const bool* __restrict__ plain, float mean, float clip) {
     constexpr int LANES = VECTOR / sizeof(float);
     for (Index t = blockIdx.x; t < count; t += gridDim.x) {
         const Tile tile = tiles[t];
@@ -69,7 +69,8 @@ extern "C" __global__ void lars_update(float* __restrict__ parameters, float* __
 #pragma unroll
             for (int lane = 0; lane < N; lane++) {
                 float &w = weight.lane[lane], &s = speed.lane[lane];
-                s = add(multiply(s, momentum), multiply(add(slope.lane[lane], multiply(w, decay)), rate));
+                const float scaled = multiply(multiply(slope.lane[lane], mean), clip);
+                s = add(multiply(s, momentum), multiply(add(scaled, multiply(w, decay)), rate));
                 w = subtract(w, s);
             }
             store(v + i, speed);

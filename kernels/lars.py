@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 
 from hpcdist.kernels.device import CUDA, THREADS, Device, addresses
 from hpcdist.kernels.segments import Segments, tiles_of
+from hpcdist.kernels.update import UNSCALED, Scales
 
 KERNELS = ("lars_squares", "lars_rates", "lars_update")
 
@@ -95,6 +96,7 @@ def update(
     plain: Any = None,
     norms: Any = None,
     ratios: Any = None,
+    scales: Scales = UNSCALED,
     on: Device = CUDA,
 ) -> None:
     """Launch the kernels for one LARS step, updating `parameters` and `velocity` in place.
@@ -113,6 +115,7 @@ def update(
         plain: bool [layers], true for layers such as biases that get neither a trust ratio nor weight decay.
         norms: float32 [layers], gradient norms to use instead of those of `gradient`.
         ratios: float32 [layers], which receives each layer's trust ratio.
+        scales: The factors of the gradient.
         on: Device that runs the kernels.
 
     Raises:
@@ -133,7 +136,8 @@ def update(
     squares, rates = on.empty(2 * segments.tiles, np.float64), on.empty(segment_count, np.float32)
     sums, scaled = (np.uint64(on.address("workspace", array)) for array in (squares, rates))
     tiles = segments.table, segments.tiles
-    on.launch("lars", "lars_squares", segments.blocks, (sums, at["parameters"], at["gradient"], *tiles))
+    mean, clip = map(np.float32, scales)
+    on.launch("lars", "lars_squares", segments.blocks, (sums, at["parameters"], at["gradient"], *tiles, mean, clip))
     is_plain, *optional = (np.uint64(0 if a is None else on.address("a table", a)) for a in (plain, norms, ratios))
     scalars = float(rate), float(trust), float(decay), is_plain, *optional
     on.launch(
@@ -141,4 +145,4 @@ def update(
     )
     buffers = at["parameters"], at["velocity"], at["gradient"]
     factors = np.float32(momentum), np.float32(decay)
-    on.launch("lars", "lars_update", segments.blocks, (*buffers, *tiles, scaled, *factors, is_plain))
+    on.launch("lars", "lars_update", segments.blocks, (*buffers, *tiles, scaled, *factors, is_plain, mean, clip))

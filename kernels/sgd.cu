@@ -4,7 +4,8 @@
 // Each block processes whole tiles, which never span two layers. Every operation is rounded separately, as in NumPy.
 extern "C" __global__ void sgd(float* __restrict__ parameters, float* __restrict__ velocity,
                                const float* __restrict__ gradient, const Tile* __restrict__ tiles, Index count,
-                               const float* __restrict__ rates, const float* __restrict__ decays, float momentum) {
+                               const float* __restrict__ rates, const float* __restrict__ decays, float momentum,
+                               float mean, float clip) {
     constexpr int LANES = VECTOR / sizeof(float);
     for (Index t = blockIdx.x; t < count; t += gridDim.x) {
         const Tile tile = tiles[t];
@@ -18,7 +19,7 @@ extern "C" __global__ void sgd(float* __restrict__ parameters, float* __restrict
 #pragma unroll
             for (int lane = 0; lane < N; lane++) {
                 float &w = weight.lane[lane], &s = speed.lane[lane];
-                s = add(multiply(s, momentum), slope.lane[lane]);
+                s = add(multiply(s, momentum), multiply(multiply(slope.lane[lane], mean), clip));
                 if (decay != 0.0f) s = add(s, multiply(w, decay));
                 w = subtract(w, multiply(s, rate));
             }

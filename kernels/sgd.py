@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from hpcdist.kernels.device import CUDA, Device, addresses
 from hpcdist.kernels.segments import Segments, tiles_of
+from hpcdist.kernels.update import UNSCALED, Scales
 
 KERNELS = ("sgd",)
 
@@ -52,6 +53,7 @@ def update(
     decays: Any,
     momentum: float,
     *,
+    scales: Scales = UNSCALED,
     on: Device = CUDA,
 ) -> None:
     """Launch the kernel for one momentum SGD step, updating `parameters` and `velocity` in place.
@@ -66,6 +68,7 @@ def update(
         rates: Learning rate of each layer, float32 [layers].
         decays: Weight decay of each layer, float32 [layers].
         momentum: Momentum factor.
+        scales: The factors of the gradient.
         on: Device that holds the arrays and runs the kernel.
 
     Raises:
@@ -84,4 +87,4 @@ def update(
     if whole:
         buffers = at["parameters"], at["velocity"], at["gradient"]
         tables = segments.table, segments.tiles, at["rates"], at["decays"]
-        on.launch("sgd", "sgd", segments.blocks, (*buffers, *tables, np.float32(momentum)))
+        on.launch("sgd", "sgd", segments.blocks, (*buffers, *tables, *map(np.float32, (momentum, *scales))))

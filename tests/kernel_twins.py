@@ -9,11 +9,13 @@ from buffers import bits, bits_of_numbers, distinct, special
 
 from hpcdist.codecs import codec_of
 from hpcdist.codecs.signs import BLOCK
-from hpcdist.kernels import average, bucket, combine, digits, lars, sgd, sparse, unscale
+from hpcdist.kernels import average, bucket, combine, digits, lars, sgd, sparse, unscale, update
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.kernels.segments import TILE, Segments
+from hpcdist.optim.choice import OPTIMIZERS
+from hpcdist.optim.layers import layers_of
 
-SUBJECTS = (average, bucket, combine, digits, lars, sgd, sparse, unscale)
+SUBJECTS = (average, bucket, combine, digits, lars, sgd, sparse, unscale, update)
 KERNELS = {subject.__name__.rpartition(".")[2]: subject.KERNELS for subject in SUBJECTS}
 BORDER = 64  # elements on both sides of every array
 MOST_HALVES = 30_000  # number of different float16 values near 1 that `distinct` can produce
@@ -202,8 +204,10 @@ def sgd_update(on, seed):
     memory = Memory(on, rng)
     there = [memory.put(array) for array in arrays]
     segments = Segments(sizes, on=on)
-    sgd.update(*there, segments, memory.put(rates), memory.put(decays), momentum, on=on)
-    for got, wanted in zip(there, [*sgd.updated(*arrays, sizes, rates, decays, momentum), arrays[2]], strict=True):
+    scales = update.Scales(*rng.random(2).tolist())
+    sgd.update(*there, segments, memory.put(rates), memory.put(decays), momentum, scales=scales, on=on)
+    scaled = [*arrays[:2], arrays[2] * scales.mean * scales.clip]
+    for got, wanted in zip(there, [*sgd.updated(*scaled, sizes, rates, decays, momentum), arrays[2]], strict=True):
         same(got, wanted)
     memory.check_borders()
 
@@ -216,10 +220,31 @@ def lars_update(on, seed):
     how = {"rate": 0.1, "trust": 0.001, "momentum": float(rng.random()), "decay": float(rng.choice([0, 5e-4]))}
     memory = Memory(on, rng)
     there = [memory.put(array) for array in arrays]
-    lars.update(*there, Segments(sizes, on=on), **how, on=on)
-    for got, wanted in zip(there, [*lars.updated(*arrays, sizes, **how), arrays[2]], strict=True):
+    scales = update.Scales(*rng.random(2).tolist())
+    lars.update(*there, Segments(sizes, on=on), **how, scales=scales, on=on)
+    scaled = [*arrays[:2], arrays[2] * scales.mean * scales.clip]
+    for got, wanted in zip(there, [*lars.updated(*scaled, sizes, **how), arrays[2]], strict=True):
         same(got, wanted)
     memory.check_borders()
+
+
+def fused_update(on, seed):
+    rng = np.random.default_rng(seed)
+    count = some_count(rng) + 1
+    for name in ("momentum", "nesterov", "lars", "adam", "adamw"):
+        weights, gradient = (rng.normal(size=count).astype(np.float32) for _ in range(2))
+        (layer,) = layers_of({"weight": (count, 1)})
+        optimizer = OPTIMIZERS[name].make(weights, [layer], weight_decay=float(rng.choice([0, 0.1])))
+        optimizer.step(gradient[::-1].copy(), 0.1)
+        memory = Memory(on, rng)
+        there = [memory.put(array) for array in (weights, *optimizer.kept.values())]
+        scales = update.Scales(*rng.random(2).tolist())
+        optimizer.step(gradient, 0.1, scales=scales)
+        step = optimizer._coefficients(layer, 0.1, None)
+        update.update(there[0], memory.put(gradient), there[1:], scales, step, on=on)
+        for got, wanted in zip(there, (weights, *optimizer.kept.values()), strict=True):
+            same(got, wanted)
+        memory.check_borders()
 
 
 def encode_and_decode(on, seed):
@@ -311,6 +336,7 @@ CASES = (
     unscale_and_check,
     sgd_update,
     lars_update,
+    fused_update,
     encode_and_decode,
     select_and_scatter,
     pack_and_unpack,

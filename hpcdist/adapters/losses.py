@@ -125,13 +125,14 @@ def _mean_squared_error(result: Any, call: Call) -> Result:
     return Result(functional.mse_loss(output, y.to(output.dtype).reshape(output.shape)), y.numel())
 
 
-def _automatic(result: Any, call: Call) -> Result:
+def _automatic(call: Call) -> str:
+    """Return the name of the built-in loss that suits the targets of a batch."""
     if call.target is not None:
-        return (_mean_squared_error if _target(call).is_floating_point() else _cross_entropy)(result, call)
+        return "mse" if _target(call).is_floating_point() else "cross_entropy"
     inputs = call.fields.get(TOKENS) if call.fields else call.args[0]
     if not isinstance(inputs, Tensor) or inputs.is_floating_point():
         raise ValueError("the samples have no targets; return (x, y) from the data set, or choose a --loss")
-    return _next_token(result, call)
+    return "next_token"
 
 
 def _correct(logits: Any, y: Any) -> tuple[float, float]:
@@ -152,14 +153,18 @@ def _returned_loss(result: Any, call: Call) -> Tensor | None:
     return scalars[0] if len(scalars) == 1 and call.gives_target else None
 
 
-BUILT_IN = {"auto": _automatic, "cross_entropy": _cross_entropy, "mse": _mean_squared_error, "next_token": _next_token}
+BUILT_IN = {"cross_entropy": _cross_entropy, "mse": _mean_squared_error, "next_token": _next_token}
 
 
 class Criterion:
-    """The loss with a name of `hpcdist.train.config.LOSSES`, or the user's FILE.py:FUNCTION of (output, target)."""
+    """The loss with a name of `hpcdist.train.config.LOSSES`, or the user's FILE.py:FUNCTION of (output, target).
+
+    Attributes:
+        chosen: What "auto" has meant for the latest batch.
+    """
 
     def __init__(self, name: str) -> None:
-        self.name = name
+        self.name = self.chosen = name
         self._function = load_seeded(name) if names_code(name) else None
 
     def run(self, module: Callable[..., Any], call: Call) -> tuple[Result, Any]:
@@ -172,6 +177,7 @@ class Criterion:
             result = module(*call.args, **call.kwargs)
         if (mean := _returned_loss(result, call)) is None:
             return self(result, call), result
+        self.chosen = "the one that the module returns"
         is_per_sample = isinstance(call.target, Tensor) and call.target.ndim == 1  # other labels may need a shift
         correct = _correct(predictions_in(result), call.target) if is_per_sample else ()
         return Result(mean, denominators.weight(call.samples), *correct), result
@@ -179,7 +185,8 @@ class Criterion:
     def __call__(self, result: Any, call: Call) -> Result:
         """Return the loss of the `result` that the module gave for a batch."""
         if not self._function:
-            return BUILT_IN[self.name](result, call)
+            self.chosen = _automatic(call) if self.name == "auto" else self.name
+            return BUILT_IN[self.chosen](result, call)
         target = torch.empty((call.samples, 0), dtype=torch.int64) if call.target is None else call.target
         with Denominators() as denominators:
             found = self._function(result, target)

@@ -1,7 +1,7 @@
 """A PyTorch module as a `Model`, so that hpcdist's trainers, optimizers, codecs and checkpoints work on it.
 
-The module's trained parameters become views of the caller's flat vector. If that vector has half precision, the module
-runs under autocast on float32 copies of it.
+The module's trained parameters become views of the caller's flat vector. If the gradient has half precision, the module
+runs under autocast. A pipeline passes half-precision parameters, of which the module gets float32 copies.
 """
 
 from __future__ import annotations
@@ -18,11 +18,26 @@ from hpcdist.adapters.arrays import to_numpy, to_tensor
 from hpcdist.adapters.losses import Criterion, Result, predictions_in
 from hpcdist.adapters.torch_inputs import Call, Feeder
 from hpcdist.adapters.torch_stage import gradients_of, has_reentrant_checkpoint, main_output
-from hpcdist.adapters.torch_trial import Findings, parts_of
+from hpcdist.adapters.torch_trial import Findings, parts_of, uncompiled
 from hpcdist.models.layers import Arrays, Intermediates, Layer, NameCallback, SavedActivations
 from hpcdist.models.model import AwaitedArrays, Model, Tally, ignore_name, views
 
 NO_SAMPLES = np.empty(0, np.float32)  # passes through a pipeline in place of an empty batch, which many modules refuse
+
+
+def _memory_format(parameter: Tensor) -> torch.memory_format | None:
+    """Return the memory format of a parameter that is not in C order, which the flat vector always has."""
+    layout = {4: torch.channels_last, 5: torch.channels_last_3d}.get(parameter.ndim)
+    return (
+        layout if layout and not parameter.is_contiguous() and parameter.is_contiguous(memory_format=layout) else None
+    )
+
+
+def _shared_array(tensor: Tensor) -> np.ndarray:
+    """Return an array with the memory of `tensor`. NumPy and HDF5 lack bfloat16, so that is viewed as uint16."""
+    tensor = tensor.detach()
+    array: np.ndarray = (tensor.view(torch.uint16) if tensor.dtype is torch.bfloat16 else tensor).numpy()
+    return array
 
 
 class TorchLayer(Layer):
@@ -40,6 +55,7 @@ class TorchLayer(Layer):
         super().__init__({name: tuple(each.shape) for name, each in self.trained.items()})
         parts = (*module.parameters(), *module.buffers(), *module.modules())
         self.untrained = [name for each in parts if (name := names.get(id(each))) and name not in self.trained]
+        self._formats = {name: layout for name, each in self.trained.items() if (layout := _memory_format(each))}
 
     def accept(self, x: np.ndarray, dtype: np.dtype) -> np.ndarray:
         """Return the only input of the module."""
@@ -49,22 +65,25 @@ class TorchLayer(Layer):
         return to_numpy(*call.args, *call.kwargs.values())
 
     @contextmanager
-    def bound(self, weights: Arrays) -> Iterator[None]:
-        """Point the parameters at `weights` for a forward pass, under autocast if those have half precision."""
-        dtype, before = torch.float32, {}
+    def bound(self, weights: Arrays, dtype: torch.dtype = torch.float32) -> Iterator[None]:
+        """Point the parameters at `weights` for a forward pass, under autocast if they or `dtype` are 16-bit."""
+        before = {}
         for name, parameter in self.trained.items():
             values = to_tensor(weights[name])
-            dtype, parameter.data = values.dtype, values if values.itemsize >= 4 else values.float()
-            before[name] = parameter.data, parameter._version
+            if values.itemsize < 4:
+                dtype = values.dtype
+                values = values.float()
+            layout = self._formats.get(name)
+            parameter.data = values.contiguous(memory_format=layout) if layout else values
+            before[name] = values, parameter.data_ptr(), parameter._version
         with torch.autocast("cpu", dtype) if dtype.itemsize < 4 else torch.autocast("cpu", enabled=False):
             yield
-        for name, (values, version) in before.items():
+        for name, (values, address, version) in before.items():
             parameter = self.trained[name]
-            is_assigned = parameter.data_ptr() != values.data_ptr()  # as in weight.data = renorm(weight.data)
-            if is_assigned:
-                values.copy_(parameter.data)
-            if is_assigned or parameter._version != version:
+            if parameter.data_ptr() != address or parameter._version != version:  # assigned, or changed in place
                 self._model.rewritten.add(name)
+                if parameter.data_ptr() != values.data_ptr():
+                    values.copy_(parameter.data)
 
     def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
         """Run the module, and return its output and its autograd graph."""
@@ -106,17 +125,21 @@ class TorchModel(Model):
         findings: The result of a trial of another result of `make`.
     """
 
-    weighs_targets = runs_user_code = True
+    weighs_targets = runs_user_code = has_autocast = can_accumulate = True
     rewritten: set[str]
     used: set[str]
 
     def __init__(
         self, make: Callable[[], nn.Module], module: nn.Module, criterion: Criterion, findings: Findings
     ) -> None:
+        self._call = module
+        module = uncompiled(module)
         self.module, self._make, self._criterion, self._has_initial_values = module, make, criterion, True
+        self.mixes_samples = findings.mixes_samples
         self.feeder = Feeder(module, criterion.name == "auto", findings.inputs, findings.targets)
         self.least_batch, self.depends_on_split = findings.least_batch, findings.depends_on_split
-        self.pipeline_obstacle, self.notes = findings.pipeline_obstacle, findings.notes
+        self.notes = findings.notes
+        self.pipeline_obstacle = findings.pipeline_obstacle if self._call is module else "it is compiled as a whole"
         self.rewritten, self.used, self._targets_per_sample = set(), set(), findings.targets_per_sample
         self._stateful = {
             f"{path}._extra_state".lstrip("."): each
@@ -130,9 +153,13 @@ class TorchModel(Model):
         super().__init__(*(TorchLayer(each, names, self) for each in parts_of(module)))
         untrained = {name: keys[name] for name in self._whole.untrained if name in keys}
         self._frozen = {name: (each, each.data) for name, each in untrained.items() if isinstance(each, nn.Parameter)}
-        self.frozen = {name: values.numpy() for name, (_, values) in self._frozen.items()}
+        self.frozen = {name: _shared_array(values) for name, (_, values) in self._frozen.items()}
         self._buffers = {name: each for name, each in untrained.items() if name not in self._frozen}
-        self._arrays = {name: each.detach().numpy() for name, each in self._buffers.items()}
+        self._arrays = {name: _shared_array(each) for name, each in self._buffers.items()}
+        self.viewed_dtypes = {name: "bfloat16" for name, each in untrained.items() if each.dtype is torch.bfloat16}
+        embeddings = (each for each in module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
+        renormed = (names.get(id(each.weight)) for each in embeddings if each.max_norm is not None)
+        self.rewritten.update(name for name in renormed if name in self._frozen)
         self._unset = [
             (f"{path}.{name}".lstrip("."), each._buffers, name)
             for path, each in module.named_modules()
@@ -153,7 +180,7 @@ class TorchModel(Model):
             if now is not known or now.data_ptr() != self._arrays[name].ctypes.data:  # the module assigned a tensor
                 if now.shape != self._arrays[name].shape:
                     raise ValueError(f"the buffer {name} has changed its shape; keep it in get_extra_state() instead")
-                known.data = torch.from_numpy(self._arrays[name]).copy_(now.detach())
+                known.data = torch.from_numpy(self._arrays[name]).view(known.dtype).copy_(now.detach())
                 owner, _, attribute = name.rpartition(".")
                 setattr(self.module.get_submodule(owner), attribute, known)
         return self._arrays
@@ -170,7 +197,7 @@ class TorchModel(Model):
 
     def initialize(self, seed: int, elsewhere: Container[str] = ()) -> np.ndarray:
         """Return the module's initial parameters as one vector, and free the module's own copy of them."""
-        initial = self._whole.trained if self._has_initial_values else self._make().state_dict()
+        initial = self._whole.trained if self._has_initial_values else uncompiled(self._make()).state_dict()
         dtype = next(iter(self._whole.trained.values())).dtype
         parameters = np.zeros(self.size, np.float64 if dtype is torch.float64 else np.float32)
         for name, place in views(parameters, self.shapes).items():
@@ -196,9 +223,9 @@ class TorchModel(Model):
             for module, mode in self._modes:
                 module.training = mode
 
-    def _run(self, weights: Arrays, call: Call) -> tuple[Result, Any]:
-        with self._whole.bound(weights):
-            result, output = self._criterion.run(self.module, call)
+    def _run(self, weights: Arrays, call: Call, dtype: torch.dtype = torch.float32) -> tuple[Result, Any]:
+        with self._whole.bound(weights, dtype):
+            result, output = self._criterion.run(self._call, call)
         for name, (parameter, values) in self._frozen.items():
             if parameter.data_ptr() != values.data_ptr():
                 parameter.data = values.copy_(parameter.data)
@@ -254,6 +281,7 @@ class TorchModel(Model):
         need: NameCallback = ignore_name,
         ready: NameCallback = ignore_name,
         scale: float = 1.0,
+        accumulate: bool = False,
     ) -> Tally:
         """Run the forward and backward passes; see `Model.loss_and_gradient`. Unused parameters get zeros."""
         places, pending = views(gradient, self.shapes), dict(self._whole.trained)
@@ -262,13 +290,13 @@ class TorchModel(Model):
             parameter = pending.pop(name)
             if parameter.grad is not None and result and not result.weight:  # it may be 0 / 0
                 parameter.grad.zero_()
-            self.write_gradient(name, places[name], parameter.grad)
+            self.write_gradient(name, places[name], parameter.grad, accumulate)
             parameter.grad = None
             ready(name)
 
         awaited = AwaitedArrays(views(parameters, self.shapes), need)
         weights = {name: awaited[name] for name in self.shapes}
-        result = self._run(weights, self.feeder(x, y))[0] if len(x) else None
+        result = self._run(weights, self.feeder(x, y), to_tensor(gradient[:1]).dtype)[0] if len(x) else None
         if result and (result.weight or result.mean.requires_grad):
             early = {} if has_reentrant_checkpoint(result.mean) else pending  # nested passes may add to one twice
             hooks = [
@@ -284,13 +312,14 @@ class TorchModel(Model):
             hand_over(name)
         return _tally(result) if result else Tally()
 
-    def write_gradient(self, name: str, place: np.ndarray, values: Tensor | None) -> None:
-        """Write the gradient of a parameter to `place`, or zeros if it got none."""
-        if values is None:
-            place[...] = 0
-        else:
-            to_tensor(place).copy_(values.detach().to_dense())
+    def write_gradient(self, name: str, place: np.ndarray, values: Tensor | None, accumulate: bool = False) -> None:
+        """Write the gradient of a parameter to `place`, or zeros if it got none. With `accumulate`, add it."""
+        if values is not None:
+            target = to_tensor(place)
+            (target.add_ if accumulate else target.copy_)(values.detach().to_dense())
             self.used.add(name)
+        elif not accumulate:
+            place[...] = 0
 
     def calibrate(self, parameters: np.ndarray, batches: Iterable[tuple[np.ndarray, np.ndarray]]) -> None:
         """Set the BatchNorm statistics to their mean over `batches`."""

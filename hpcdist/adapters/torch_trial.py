@@ -34,6 +34,7 @@ class Findings:
         targets_per_sample: The loss's denominator per sample, in the first samples.
         least_batch: 2 if the module cannot train on one sample alone, and otherwise 1.
         depends_on_split: Whether the losses depend on how a batch is split among ranks and micro-batches.
+        mixes_samples: Whether they do so in evaluation too.
         pipeline_obstacle: Why the module cannot be cut into pipeline stages, or "".
         notes: Messages for the user.
     """
@@ -43,8 +44,15 @@ class Findings:
     targets_per_sample: float = 1.0
     least_batch: int = 1
     depends_on_split: bool = False
+    mixes_samples: bool = False
     pipeline_obstacle: str = ""
     notes: list[str] = field(default_factory=list)
+
+
+def uncompiled(module: nn.Module) -> nn.Module:
+    """Return the module inside a result of `torch.compile`, which has the signature and the names, or else `module`."""
+    inner = module._modules.get("_orig_mod")
+    return module if inner is None else inner
 
 
 def parts_of(module: nn.Module) -> list[nn.Module]:
@@ -62,13 +70,13 @@ class Trial:
         module: The module, in training mode.
         criterion: Its loss.
         data: The data set.
-        batch: The global batch size.
+        samples: The number of samples to try it on.
     """
 
-    def __init__(self, module: nn.Module, criterion: Criterion, data: Dataset, batch: int) -> None:
+    def __init__(self, module: nn.Module, criterion: Criterion, data: Dataset, samples: int) -> None:
         self._module, self._criterion, self._data = module, criterion, data
         self._split = "train" if data.sizes["train"] else "test"
-        self._indices = np.arange(min(SAMPLES, batch, data.sizes[self._split]))
+        self._indices = np.arange(min(samples, data.sizes[self._split]))
         self._training = [each for each in module.modules() if each.training]
         self._feeder = Feeder(module, criterion.name == "auto")
         module.eval()
@@ -88,12 +96,47 @@ class Trial:
         is_split_dependent = any(
             isinstance(each, _BatchNorm) or (isinstance(each, _DropoutNd) and each.p > 0) for each in self._training
         )
-        if len(self._indices) >= 2 * least and (warning := self._compare_split(whole, least)):
-            found.notes.append(warning)
-            is_split_dependent = True
+        mixes_samples, warning = self._compare_split(whole, least) if len(self._indices) >= 2 * least else (False, "")
+        found.notes.extend(filter(None, [warning, *self._loss_notes(), *self._mode_warnings()]))
         return replace(
-            found, least_batch=least, depends_on_split=is_split_dependent, pipeline_obstacle=self._pipeline_obstacle()
+            found,
+            least_batch=least,
+            depends_on_split=is_split_dependent or bool(warning),
+            mixes_samples=mixes_samples,
+            pipeline_obstacle=self._pipeline_obstacle(),
         )
+
+    def _loss_notes(self) -> Iterator[str]:
+        """Yield the loss that `auto` has chosen, and a warning if that looks wrong."""
+        if self._criterion.name != "auto":
+            return
+        yield f"the loss is {self._criterion.chosen} (--loss)"
+        target = self._feeder(*self._data.read(self._split, self._indices)).target
+        is_table = self._criterion.chosen == "mse" and target.ndim > 1 and target.shape[-1] > 1
+        if is_table and target.min() >= 0 and (target.sum(-1) - 1).abs().max() < TOLERANCE:
+            yield "warning: the targets look like class probabilities, but the loss is mse; add --loss cross_entropy"
+
+    def _mode_warnings(self) -> Iterator[str]:
+        """Yield warnings about submodules that do not train as their user may expect."""
+        training = set(self._training)
+        names = {each: name for name, each in self._module.named_modules()}
+        resting = [
+            names[child]
+            for each in self._training
+            for child in each.children()
+            if child not in training and not isinstance(child, nn.Identity)
+        ]
+        if resting:
+            listed = ", ".join(resting[:3]) + (f" and {len(resting) - 3} more" if resting[3:] else "")
+            yield (
+                f"warning: {listed} will stay in eval mode, as from_pretrained() returns a model, without dropout, "
+                "BatchNorm updates or activation checkpointing; unless that is intended, return module.train()"
+            )
+        if any(isinstance(each, nn.SyncBatchNorm) for each in self._training):
+            yield (
+                "warning: SyncBatchNorm does not synchronize here, and normalizes over each rank's own samples; use a "
+                "larger batch per rank, or GroupNorm"
+            )
 
     def _conversions(self) -> Iterator[tuple[Conversion, Conversion]]:
         """Yield the conversions of inputs and targets to try. The dtypes in a file only say how it is stored."""
@@ -135,20 +178,32 @@ class Trial:
                 hook.remove()
         return 1 in values
 
-    def _compare_split(self, whole: Result, first: int) -> str:
-        """Return a warning if the loss of a batch is not the weighted mean of the losses of two parts of it."""
-        parts = [each for each in map(self._loss, np.split(self._indices, [first])) if each.weight]
+    def _compare_split(self, whole: Result, first: int) -> tuple[bool, str]:
+        """Return whether the loss of a batch is not the weighted mean of those of two parts of it, and a warning."""
+        try:
+            parts = [each for each in map(self._loss, np.split(self._indices, [first])) if each.weight]
+        except Exception:  # it needs a certain number of samples, which training may well give it
+            return self._takes_larger_batches(), ""
         if not parts:
-            return ""
+            return False, ""
         loss = whole.mean.item()
         joined = sum(each.mean.item() * each.weight for each in parts) / sum(each.weight for each in parts)
-        if math.isclose(loss, joined, rel_tol=TOLERANCE) or self._loss(self._indices, 1).mean.item() != loss:
-            return ""  # equal, or random
-        return (
+        if math.isclose(loss, joined, rel_tol=TOLERANCE):
+            return False, ""
+        if self._loss(self._indices, 1).mean.item() != loss:  # it is random
+            return False, ""
+        return True, (
             f"warning: {len(self._indices)} samples have the loss {loss:.5g} as one batch and {joined:.5g} as two, so "
             "training depends on the numbers of ranks and micro-batches; if the loss is a mean over something other "
             "than the samples, return (mean, count) from --loss FILE.py:FUNCTION"
         )
+
+    def _takes_larger_batches(self) -> bool:
+        try:
+            self._loss(np.tile(self._indices, 2))
+        except Exception:  # its batch size is fixed, so it must be evaluated in micro-batches
+            return False
+        return True
 
     def _pipeline_obstacle(self) -> str:
         parts = parts_of(self._module)
@@ -159,10 +214,13 @@ class Trial:
         if len(values) != 1 or not isinstance(values := values[0], Tensor):
             return "the module's input is not one tensor"
         for part in parts:
-            with torch.no_grad():
-                values = part(values)
+            try:
+                with torch.no_grad():
+                    values = part(values)
+            except Exception as error:
+                return f"its {type(part).__name__} fails on its own: {error}"
             if not isinstance(values, Tensor):
-                is_last = part is parts[-1] and self._criterion.name in BUILT_IN
+                is_last = part is parts[-1] and self._criterion.name in ("auto", *BUILT_IN)
                 if not (is_last and sum(isinstance(each, Tensor) for each in tree_leaves(values)) == 1):
                     return f"its {type(part).__name__} returns a {type(values).__name__} and not one tensor"
         return ""

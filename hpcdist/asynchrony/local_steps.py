@@ -103,7 +103,8 @@ class LocalSteps:
             tally = Tally.of(self._model.loss_and_gradient(self.parameters, x, y, self.gradient), len(x))
             self.gradient /= tally.weight or 1
         else:
-            low, scaled = self.parameters.astype(options.dtype), np.empty_like(self.gradient, options.dtype)
+            low = self.parameters if self._model.has_autocast else self.parameters.astype(options.dtype)
+            scaled = np.empty_like(self.gradient, options.dtype)
             tally = Tally.of(self._model.loss_and_gradient(low, x, y, scaled, scale=scaler.scale / len(x)), len(x))
             self.gradient[...] = scaled
             self.gradient /= scaler.scale * ((tally.weight or 1) / len(x))

@@ -26,6 +26,7 @@ INPUT_SCALING, SCALED_FORMAT = "input_scaling", 3
 # So is a model whose targets were scaled, or whose features are the encoded columns of a table (facts.data.encoding).
 TARGET_SCALING, ENCODED_FORMAT = "target_scaling", 4
 STATE_DICT = "state_dict"  # the fact that maps the keys of a trained PyTorch module to the arrays
+TORCH_DTYPES = "torch_dtypes"  # key in the metadata: the true dtype of each array that is stored as unsigned integers
 STATE, MANIFEST = "state.h5", "manifest.json"
 LAYOUTS = ("shards", "single", "collective")  # how the files of a checkpoint are written
 COMPRESSIONS = ("none", "gzip")

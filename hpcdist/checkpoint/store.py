@@ -222,7 +222,7 @@ class Store:
     # --- writing ---
 
     @renamed_arguments(facts="metadata")
-    def save(self, step: int, arrays: Mapping[Any, Any], metadata: dict[str, Any]) -> None:
+    def save(self, step: int, arrays: Mapping[Any, Any], metadata: dict[str, Any], *, wait: bool = False) -> None:
         """Save a checkpoint, then remove all but the newest `keep` checkpoints. Collective.
 
         The arrays may be modified as soon as this returns. In background mode, a thread writes a copy of them and rank
@@ -235,6 +235,7 @@ class Store:
             arrays: Boolean or numeric arrays by name, in host memory or C-contiguous on a device. Values may also be
                 tensors, DTensors, numbers, strings, and dicts, lists or tuples of these, as in PyTorch's state dicts.
             metadata: JSON-serializable metadata, returned as `Checkpoint.metadata`. Only rank 0's value is saved.
+            wait: Whether to return only after the commit, also in background mode. Host arrays are then not copied.
 
         Raises:
             AgreedError: On all ranks, if this save or the previous one failed on any rank. Causes include a write
@@ -262,8 +263,11 @@ class Store:
         order = SaveSpec(
             self.fence, draft, step, metadata, shapes, writers, self.keep, self.compression, self.rate, began
         )
+        in_background = self.background and not wait
         try:
-            self._write_together(order, arrays) if together else self._start_writing(order, arrays, sharded.rows)
+            self._write_together(order, arrays) if together else self._start_writing(
+                order, arrays, sharded.rows, in_background
+            )
         except AgreedError:
             saving = self._saving
             self._give_up()
@@ -274,7 +278,7 @@ class Store:
             self._give_up()
             raise
         self._blocking = time.perf_counter() - began
-        if not self.background:
+        if not in_background:
             self.wait()
 
     def _give_up(self) -> None:
@@ -286,13 +290,15 @@ class Store:
             self._saving.cancel()
         self._saving = None
 
-    def _start_writing(self, order: SaveSpec, arrays: Mapping[str, NDArray], sharded: Mapping[str, Joined]) -> None:
+    def _start_writing(
+        self, order: SaveSpec, arrays: Mapping[str, NDArray], sharded: Mapping[str, Joined], in_background: bool
+    ) -> None:
         """Start the thread that writes this rank's checkpoint shard.
 
         The data is first copied to host buffers if the save runs in the background or the arrays are on a device.
         """
         own = own_rows(arrays, order.share(self.comm.rank))
-        copied = self.background or any(map(accelerator_of, own.values()))
+        copied = in_background or any(map(accelerator_of, own.values()))
         rows = on_all(self.comm, lambda: (self._snapshot.take if copied else _contiguous)({**own, **sharded}))
         comparable = self._previous if order.shapes == self._shapes else None
         saving = self._saving = BackgroundSave(order, self.comm.rank, comparable)

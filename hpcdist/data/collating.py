@@ -13,6 +13,7 @@ from hpcdist.device.host_arrays import as_numpy
 
 LABELS, TOKENS, MASK = "labels", "input_ids", "attention_mask"  # keys of a dict sample, as in Transformers
 IGNORED = -100  # a label that does not count, as in PyTorch and Transformers
+STACK = "stack"  # the value of --eval-collate for no collate function
 COLLATE = "give --collate FILE.py:FUNCTION, which builds a batch from a list of samples"
 
 Fields = dict[str, NDArray]

@@ -33,6 +33,8 @@ SPLITS = ("train", "test")  # every data set has these, and only these determine
 VALIDATION = "validation"
 BLOCK = 16 << 20  # bytes of samples that are validated at a time
 CACHE = 256 << 20  # most bytes of decompressed chunks that a rank caches
+CACHE_SLOTS = 100_003  # a prime well above the number of cached chunks, because two in one slot evict each other
+LONG_ROW = 1 << 10  # bytes from which samples are read one by one
 NOTES = "import_notes"  # attribute that holds what the import decided
 COLUMNS = "columns"  # attribute that holds the names of a table's feature columns
 ENCODING = "table_encoding"  # attribute that holds, as JSON, how the columns of a table became features
@@ -106,9 +108,22 @@ def open_file(path: Path, cache: int = 0) -> h5py.File:
         OSError: The file cannot be opened. Unlike HDF5's own error, the message always names it.
     """
     try:
-        return h5py.File(path, "r", locking=False, **({"rdcc_nbytes": cache, "rdcc_w0": 0} if cache else {}))
+        return h5py.File(
+            path,
+            "r",
+            locking=False,
+            **({"rdcc_nbytes": cache, "rdcc_w0": 0, "rdcc_nslots": CACHE_SLOTS} if cache else {}),
+        )
     except OSError as error:
         raise OSError(f"{path} cannot be read as an HDF5 file: {error}") from error
+
+
+def _rows_of(array: h5py.Dataset, rows: np.ndarray) -> np.ndarray:
+    """Read the increasing `rows`. For chunks or long rows, one selection takes HDF5 far longer than its runs."""
+    starts = np.flatnonzero(np.diff(rows) > 1) + 1
+    if len(starts) and not array.chunks and array.nbytes < LONG_ROW * len(array):
+        return array[rows]
+    return np.concatenate([array[run[0] : run[-1] + 1] for run in np.split(rows, starts)])
 
 
 @dataclass(frozen=True)
@@ -143,6 +158,7 @@ class Dataset:
         window: Number of HDF5 chunks whose samples are shuffled together, chosen to fit into the chunk cache.
         scaling: The feature scaling that is applied to samples when they are read, or None.
         target_scaling: The scaling that is applied to real-valued targets when they are read, or None.
+        skipped: Why `read` has left out a sample, by its split and index. A file has no such samples.
         encoding: How the columns of a table became the features, or None if the file does not record that.
 
     Args:
@@ -161,6 +177,7 @@ class Dataset:
 
     def __init__(self, path: Path, test_only: bool = False) -> None:
         self._test_only = test_only
+        self.skipped: dict[tuple[str, int], str] = {}
         self.path, self.digest, self.notes = path, "", list[str]()
         self.found: tuple[BlockSummary, ...] = ()
         self.block = self.window = 1
@@ -257,6 +274,7 @@ class Dataset:
 
         If the training set does not fit into the cache, restrict shuffling to a few chunks at a time.
         """
+        self._warn_about_tall_chunks()
         packed = [x for x, _ in self._arrays.values() if x.chunks and x.compression]
         if not packed:
             return
@@ -272,6 +290,20 @@ class Dataset:
         self._file.close()
         self._file = open_file(self.path, min(wanted, CACHE))
         self._find_arrays()
+
+    def _warn_about_tall_chunks(self) -> None:
+        """Warn if reading a batch means reading much of the training set, because a chunk spans many samples."""
+        x = self._arrays["train"][0]
+        if not x.chunks or x.nbytes <= CACHE:
+            return
+        touched = x.chunks[0] * x.dtype.itemsize * math.prod(self.sample_shape)
+        is_cut = x.chunks[1:] != self.sample_shape and math.prod(self.sample_shape) > 64 * math.prod(x.chunks[1:])
+        if (x.compression and touched > max(CACHE // 2, 1 << 20)) or (is_cut and not x.compression):
+            one_sample = "x".join(map(str, (1, *self.sample_shape)))
+            self.notes.append(
+                f"warning: {self.path}: train/x has chunks of shape {list(x.chunks)}, so each batch touches many "
+                f"chunks, which is slow; rewrite it with `h5repack -l train/x:CHUNK={one_sample} {self.path} NEW.h5`"
+            )
 
     def _wrong(self, what: str) -> DataError:
         return DataError(f"{self.path}: {what}")
@@ -385,7 +417,7 @@ class Dataset:
         rows = indices[order]
         x, y = (np.empty((len(rows), *array.shape[1:]), array.dtype) for array in self._arrays[split])
         if len(rows):
-            x[order], y[order] = (array[rows] for array in self._arrays[split])
+            x[order], y[order] = (_rows_of(array, rows) for array in self._arrays[split])
         x = self.in_column_order(x)
         if self._conversion is not None:
             factor, shift = self._conversion

@@ -2,46 +2,109 @@
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from itertools import islice
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcdist.data.dataset import Dataset, Samples
+from hpcdist.data.dataset import DataError, Dataset, Samples
+from hpcdist.data.workers import Worker
 
 SMALL = 64 << 20  # a training set of up to this many bytes stays in the page cache and needs no prefetching
 
 
-class Prefetcher:
-    """Reads training samples, one batch ahead in a background thread if the training set is large.
+class Request(NamedTuple):
+    """The arguments of `Dataset.read`."""
 
-    Attributes:
-        listens: Whether prefetching is on.
-    """
+    split: str
+    indices: np.ndarray
+    draw: int = 0
+
+    @property
+    def key(self) -> tuple[str, bytes, int]:
+        """A value that is equal for equal requests."""
+        return self.split, self.indices.tobytes(), self.draw
+
+
+class _Thread:
+    """Reads from a file in the background, like a `Worker`."""
 
     def __init__(self, data: Dataset) -> None:
         self._data = data
-        self._thread = ThreadPoolExecutor(1, "hpcdist reads ahead") if (data.nbytes or 0) > SMALL else None
-        self.listens = self._thread is not None
-        self._next: tuple[bytes, Future[Samples]] | None = None
+        self._pool = ThreadPoolExecutor(1, "hpcdist reads ahead")
 
-    def read(self, indices: np.ndarray, draw: int = 0) -> Samples:
-        """Return `Dataset.read` of these training samples, using the prefetched batch if it matches."""
-        waiting, self._next = self._next, None
-        if waiting:
-            found = waiting[1].result()  # wait even for the wrong batch: the file allows one reader at a time
-            if waiting[0] == indices.tobytes():
-                return found
-        return self._data.read("train", indices, draw)
+    def submit(self, *request: Any) -> None:
+        self._future: Future[Samples] = self._pool.submit(self._data.read, *request)
 
-    def announce(self, indices: np.ndarray) -> None:
-        """Start prefetching the samples `indices`."""
-        if self._thread:
-            self._next = indices.tobytes(), self._thread.submit(self._data.read, "train", indices)
+    def result(self, is_wanted: bool = True) -> Samples:
+        return self._future.result()
 
     def close(self) -> None:
-        """Stop the background thread."""
-        if self._thread:
-            self._thread.shutdown(cancel_futures=True)
+        self._pool.shutdown(cancel_futures=True)
+
+
+class Prefetcher:
+    """Reads batches ahead of their use: in worker processes, or for a large file in a thread. The results are the same.
+
+    Args:
+        data: The open data set.
+        workers: The number of worker processes.
+
+    Attributes:
+        depth: The number of batches that can be read ahead.
+    """
+
+    def __init__(self, data: Dataset, workers: int = 0) -> None:
+        self._data = data
+        self._readers: list[Worker | _Thread] = [Worker(data) for _ in range(workers)]
+        if not workers and (data.nbytes or 0) > SMALL:
+            self._readers.append(_Thread(data))
+        self.depth = len(self._readers)
+        self._idle = deque(self._readers)
+        self._pending: deque[tuple[tuple[str, bytes, int], Worker | _Thread]] = deque()
+
+    def fetch(self, request: Request, upcoming: Iterable[Request] = ()) -> Samples:
+        """Return `Dataset.read` of `request`, and start on the first of the `upcoming` ones, which may be guesses."""
+        if not (self.depth and len(request.indices)):
+            return self._data.read(*request)
+        while self._pending and self._pending[0][0] != request.key:
+            with suppress(DataError):
+                self._take(is_wanted=False)
+        following = [*islice(upcoming, self.depth)]
+        self._start([request, *following])
+        try:
+            return self._take(is_wanted=True)
+        finally:
+            self._start(following)
+
+    def _start(self, requests: Iterable[Request]) -> None:
+        for request in requests:
+            if self._idle and len(request.indices) and all(key != request.key for key, _ in self._pending):
+                reader = self._idle.popleft()
+                reader.submit(*request)
+                self._pending.append((request.key, reader))
+
+    def _take(self, is_wanted: bool) -> Samples:
+        _, reader = self._pending.popleft()
+        self._idle.append(reader)
+        return reader.result(is_wanted)
+
+    def read(self, indices: np.ndarray, draw: int = 0) -> Samples:
+        """Return `Dataset.read` of these training samples."""
+        return self.fetch(Request("train", indices, draw))
+
+    def announce(self, indices: np.ndarray) -> None:
+        """Start reading these training samples."""
+        self._start([Request("train", indices)])
+
+    def close(self) -> None:
+        """Stop the workers or the thread."""
+        for reader in self._readers:
+            reader.close()
 
 
 class SampleCache:

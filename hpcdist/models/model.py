@@ -140,6 +140,10 @@ class Model(Chain):
         least_batch: The fewest samples that a training pass can have, apart from none.
         weighs_targets: Whether the mean loss may have another denominator than the number of samples.
         depends_on_split: Whether results depend on how a batch is split among ranks, as with BatchNorm or dropout.
+        mixes_samples: Whether even an evaluation depends on which samples share a batch.
+        has_autocast: Whether the passes take float32 parameters, and compute in the dtype of the gradient.
+        can_accumulate: Whether `loss_and_gradient` takes `accumulate=True`, and then adds to `gradient`.
+        viewed_dtypes: The true dtype of each frozen array or buffer that is given as unsigned integers.
         runs_user_code: Whether the passes may draw from the global random generators or write to the parameters.
         rewritten: Names of the parameters that a forward pass is known to write to.
         used: If the model tracks it, the names of the parameters that got a gradient since the caller cleared this set.
@@ -155,6 +159,8 @@ class Model(Chain):
     test_batch = 0
     least_batch = 1
     weighs_targets = depends_on_split = runs_user_code = is_compact = False
+    mixes_samples = has_autocast = can_accumulate = False
+    viewed_dtypes: Mapping[str, str] = MappingProxyType({})
     rewritten: Set[str] = frozenset()
     used: set[str] | None = None
     pipeline_obstacle = ""

@@ -7,7 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from hpcdist.optim.optimizer import Array, Optimizer
+from hpcdist.kernels.update import UNSCALED, Coefficients, Rule, Scales
+from hpcdist.optim.layers import Layer
+from hpcdist.optim.optimizer import Array, Block, Optimizer
 
 BETAS = 0.9, 0.999
 
@@ -30,17 +32,38 @@ class Adam(Optimizer):
         super().__init__(*rest, **more)
         self.betas, self.epsilon = betas, epsilon
 
-    def _change(self, w: Array, g: Array, *kept: Array, rate: float, decay: float, momentum: float | None) -> None:
-        w -= self._direction(g + w * decay if decay else g, kept, momentum) * rate
+    def _coefficients(self, layer: Layer, rate: float, momentum: float | None) -> Coefficients:
+        beta1 = self.betas[0] if momentum is None else momentum
+        beta2 = self.betas[1]
+        steps = int(self.steps[0]) - self.missed[layer.name]
+        return Coefficients(
+            Rule.ADAM,
+            rate,
+            self._decay_of(layer),
+            mean_share=1 - beta1,
+            square_share=1 - beta2,
+            mean_correction=1 - beta1**steps,
+            square_correction=1 - beta2**steps,
+            epsilon=self.epsilon,
+        )
 
-    def _direction(self, g: Array, kept: Sequence[Array], momentum: float | None) -> Array:
-        """Update the moment estimates with gradient `g` and return the bias-corrected update direction."""
-        m, v = kept
-        one, two = self.betas[0] if momentum is None else momentum, self.betas[1]
-        step = self._layer_steps
-        m += (g - m) * (1 - one)
-        v += (g * g - v) * (1 - two)
-        return m / (1 - one**step) / (np.sqrt(v / (1 - two**step)) + self.epsilon)
+    def _change(self, w: Array, g: Array, *kept: Array, step: Coefficients) -> None:
+        if step.shrink != 1:
+            w *= step.shrink
+        _update_moments(g + w * step.decay if step.decay else g, kept, step)
+        w -= _direction(kept, step) * step.rate
+
+
+def _update_moments(g: Array, moments: Sequence[Array], step: Coefficients) -> None:
+    m, v = moments
+    m += (g - m) * step.mean_share
+    v += (g * g - v) * step.square_share
+
+
+def _direction(moments: Sequence[Array], step: Coefficients) -> Array:
+    """Return Adam's bias-corrected update direction."""
+    m, v = moments
+    return m / step.mean_correction / (np.sqrt(v / step.square_correction) + step.epsilon)
 
 
 class AdamW(Adam):
@@ -49,10 +72,9 @@ class AdamW(Adam):
     I. Loshchilov and F. Hutter, "Decoupled Weight Decay Regularization", ICLR 2019.
     """
 
-    def _change(self, w: Array, g: Array, *kept: Array, rate: float, decay: float, momentum: float | None) -> None:
-        if decay:
-            w *= 1 - rate * decay
-        w -= self._direction(g, kept, momentum) * rate
+    def _coefficients(self, layer: Layer, rate: float, momentum: float | None) -> Coefficients:
+        step = super()._coefficients(layer, rate, momentum)
+        return step._replace(decay=0.0, shrink=1 - rate * step.decay)
 
 
 class LAMB(Adam):
@@ -68,25 +90,33 @@ class LAMB(Adam):
     def __init__(self, *rest: Any, epsilon: float = 1e-6, **more: Any) -> None:
         super().__init__(*rest, epsilon=epsilon, **more)
         self.ratios = np.ones(0, np.float32)
-        self._steps = np.empty_like(self.kept["mean"])
 
-    def step(self, gradient: Array, rate: float, momentum: float | None = None) -> None:
-        """Apply one LAMB update with learning rate `rate`. If given, `momentum` replaces beta1 for this step."""
+    def step(self, gradient: Array, rate: float, momentum: float | None = None, scales: Scales = UNSCALED) -> None:
+        """See `Optimizer.step`. The update is computed twice, for its norm and for its use, and is never stored."""
         self.steps += 1
-        for layer in self._updated_layers():
-            decay = 0.0 if layer.plain else self.weight_decay
-            for block, own in self._blocks(layer):
-                kept = [each[own] for each in self.kept.values()]
-                self._steps[own] = self._direction(gradient[block], kept, momentum)
-                if decay:
-                    self._steps[own] += self.parameters[block] * decay
-        w, r = self.norms(self.parameters), self.norms(self._steps, kept=True)
+        steps = {layer.name: self._coefficients(layer, rate, momentum) for layer in self.layers}
+
+        def moments_of(block: Block) -> list[Array]:
+            return [values[block.state] for values in self.kept.values()]
+
+        def update_of(block: Block) -> Array:
+            step = steps[block.layer.name]
+            direction = _direction(moments_of(block), step)
+            return direction + self.parameters[block.parameters] * step.decay if step.decay else direction
+
+        def advance(block: Block) -> Array:
+            slope = self._scaled(gradient[block.parameters], scales)
+            _update_moments(slope, moments_of(block), steps[block.layer.name])
+            return update_of(block)
+
+        def apply(block: Block) -> None:
+            ratio = 1.0 if block.layer.plain else float(self.ratios[block.layer.number])
+            self.parameters[block.parameters] -= update_of(block) * (rate * ratio)
+
+        w, r = self.norms(self.parameters), self._norms_of(advance)
         with np.errstate(all="ignore"):
             self.ratios = np.where((w > 0) & (r > 0), w / r, 1.0)
-        for layer in self.layers:
-            scaled = rate if layer.plain else rate * float(self.ratios[layer.number])
-            for block, own in self._blocks(layer):
-                self.parameters[block] -= self._steps[own] * scaled
+        self._map(apply, self._blocks(compiled=False))
 
 
 class RMSProp(Optimizer):
@@ -103,6 +133,7 @@ class RMSProp(Optimizer):
     """
 
     memory = ("square", "velocity")
+    is_fusable = False
 
     def __init__(
         self, *rest: Any, smoothing: float = 0.99, epsilon: float = 1e-8, momentum: float = 0.0, **more: Any
@@ -110,10 +141,13 @@ class RMSProp(Optimizer):
         super().__init__(*rest, **more)
         self.smoothing, self.epsilon, self.momentum = smoothing, epsilon, momentum
 
-    def _change(self, w: Array, g: Array, *kept: Array, rate: float, decay: float, momentum: float | None) -> None:
+    def _coefficients(self, layer: Layer, rate: float, momentum: float | None) -> Coefficients:
+        return Coefficients(Rule.MOMENTUM, rate, self._decay_of(layer), self.momentum if momentum is None else momentum)
+
+    def _change(self, w: Array, g: Array, *kept: Array, step: Coefficients) -> None:
         s, v = kept
-        slope = g + w * decay if decay else g
+        slope = g + w * step.decay if step.decay else g
         s += (slope * slope - s) * (1 - self.smoothing)
-        v *= self.momentum if momentum is None else momentum
+        v *= step.momentum
         v += slope / (np.sqrt(s) + self.epsilon)
-        w -= v * rate
+        w -= v * step.rate

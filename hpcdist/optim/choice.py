@@ -10,6 +10,8 @@ from hpcdist.optim.adaptive import LAMB, Adam, AdamW, RMSProp
 from hpcdist.optim.optimizer import Optimizer
 from hpcdist.optim.sgd import LARS, Momentum, Nesterov
 
+TRUST = 0.02  # LARS's trust coefficient for small models; the paper's, for ImageNet, is 0.001
+
 
 class OptimizerEntry(NamedTuple):
     """An optimizer that can be chosen by name: its constructor and its default learning rate."""
@@ -22,7 +24,7 @@ OPTIMIZERS = {
     "sgd": OptimizerEntry(partial(Momentum, momentum=0.0), 0.3),
     "momentum": OptimizerEntry(Momentum, 0.1),
     "nesterov": OptimizerEntry(Nesterov, 0.1),
-    "lars": OptimizerEntry(partial(LARS, trust=0.02), 0.3),
+    "lars": OptimizerEntry(partial(LARS, trust=TRUST), 0.3),
     "lamb": OptimizerEntry(LAMB, 0.01),
     "adam": OptimizerEntry(Adam, 0.003),
     "adamw": OptimizerEntry(AdamW, 0.003),

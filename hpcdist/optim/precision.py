@@ -13,7 +13,7 @@ import numpy as np
 
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.kernels.unscale import unscale
-from hpcdist.optim.sgd import kernels_for
+from hpcdist.optim.optimizer import kernels_for
 
 TYPES = {"float32": np.dtype(np.float32), "float16": np.dtype(np.float16), "bfloat16": np.dtype(ml_dtypes.bfloat16)}
 INITIAL_SCALE = 2.0**15  # initial dynamic loss scale

@@ -5,9 +5,6 @@ The learning rate is applied outside the velocity, so that a change of rate take
 
     velocity   = momentum * velocity + gradient + weight_decay * parameters
     parameters = parameters - rate * velocity
-
-Classical momentum and LARS have two implementations: array operations in any memory, and fused GPU kernels. For
-momentum they are bitwise identical.
 """
 
 from __future__ import annotations
@@ -16,13 +13,14 @@ from typing import Any
 
 import numpy as np
 
-from hpcdist.device import accelerator_of
 from hpcdist.device.transfers import on_host
-from hpcdist.kernels.device import CUDA, Device
+from hpcdist.kernels.device import Device
 from hpcdist.kernels.lars import update as lars_update
 from hpcdist.kernels.segments import Segments
 from hpcdist.kernels.sgd import update as sgd_update
-from hpcdist.optim.optimizer import Array, Optimizer
+from hpcdist.kernels.update import UNSCALED, Coefficients, Rule, Scales
+from hpcdist.optim.layers import Layer
+from hpcdist.optim.optimizer import Array, Optimizer, kernels_for
 
 
 class Momentum(Optimizer):
@@ -36,6 +34,7 @@ class Momentum(Optimizer):
     """
 
     memory = ("velocity",)
+    rule = Rule.MOMENTUM
 
     def __init__(self, *rest: Any, momentum: float = 0.9, on: Device | None = None, **more: Any) -> None:
         super().__init__(*rest, **more)
@@ -49,43 +48,44 @@ class Momentum(Optimizer):
             self._decays = self._on.put(np.array(decays, np.float32))
             self._rates = self._on.zeros(len(decays), np.float32)
 
-    def step(self, gradient: Array, rate: float, momentum: float | None = None) -> None:
-        """Apply one update of SGD with momentum, at learning rate `rate`. `momentum`, if given, applies to this step.
-
-        If a fused kernel is available, one launch updates all layers, with 20 bytes of memory traffic per parameter.
-        """
+    def step(self, gradient: Array, rate: float, momentum: float | None = None, scales: Scales = UNSCALED) -> None:
+        """See `Optimizer.step`. On a GPU, one launch updates all layers of an optimizer that is not sharded."""
         if not self._on:
-            super().step(gradient, rate, momentum)
+            super().step(gradient, rate, momentum, scales)
             return
         self.steps += 1
         self._rates[...] = rate
         arrays = self.parameters, self.kept["velocity"], gradient
         momentum = self.momentum if momentum is None else momentum
-        sgd_update(*arrays, self._segments, self._rates, self._decays, momentum, on=self._on)
+        sgd_update(*arrays, self._segments, self._rates, self._decays, momentum, scales=scales, on=self._on)
 
-    def _change(self, w: Array, g: Array, *kept: Array, rate: float, decay: float, momentum: float | None) -> None:
+    def _coefficients(self, layer: Layer, rate: float, momentum: float | None) -> Coefficients:
+        return Coefficients(self.rule, rate, self._decay_of(layer), self.momentum if momentum is None else momentum)
+
+    def _change(self, w: Array, g: Array, *kept: Array, step: Coefficients) -> None:
         (v,) = kept
-        v *= self.momentum if momentum is None else momentum
+        v *= step.momentum
         v += g
-        if decay:
-            v += w * decay
-        w -= v * rate
+        if step.decay:
+            v += w * step.decay
+        w -= v * step.rate
 
 
 class Nesterov(Momentum):
     """SGD with Nesterov momentum. It takes the same arguments as `Momentum`."""
 
+    rule = Rule.NESTEROV
+
     def __init__(self, *rest: Any, **more: Any) -> None:
         super().__init__(*rest, **more)
-        self._on = None  # there is no fused kernel for the Nesterov update
+        self._on = None  # there is no kernel for all layers at once
 
-    def _change(self, w: Array, g: Array, *kept: Array, rate: float, decay: float, momentum: float | None) -> None:
+    def _change(self, w: Array, g: Array, *kept: Array, step: Coefficients) -> None:
         (v,) = kept
-        momentum = self.momentum if momentum is None else momentum
-        slope = g + w * decay if decay else g
-        v *= momentum
+        slope = g + w * step.decay if step.decay else g
+        v *= step.momentum
         v += slope
-        w -= (slope + v * momentum) * rate
+        w -= (slope + v * step.momentum) * step.rate
 
 
 class LARS(Momentum):
@@ -110,6 +110,8 @@ class LARS(Momentum):
             gradient to `step`. If None, the norms are computed from the gradient that `step` receives.
     """
 
+    rule = Rule.LARS
+
     def __init__(self, *rest: Any, trust: float = 0.001, **more: Any) -> None:
         super().__init__(*rest, **more)
         self.trust = trust
@@ -124,34 +126,40 @@ class LARS(Momentum):
         """The value of `local` for each layer in the last step, for logging."""
         return on_host(self._ratios)
 
-    def step(self, gradient: Array, rate: float, momentum: float | None = None) -> None:
-        """Apply one LARS update with global learning rate `rate`. `momentum`, if given, applies to this step."""
-        self.steps += 1
-        momentum = self.momentum if momentum is None else momentum
-        if self._on:
-            arrays = self.parameters, self.kept["velocity"], gradient
-            factors: Any = {"rate": rate, "trust": self.trust, "momentum": momentum, "decay": self.weight_decay}
-            norms = None if self.slopes is None else self._on.put(self.slopes)
-            lars_update(
-                *arrays, self._segments, **factors, plain=self._plain, norms=norms, ratios=self._ratios, on=self._on
-            )
+    def step(self, gradient: Array, rate: float, momentum: float | None = None, scales: Scales = UNSCALED) -> None:
+        """See `Optimizer.step`. `rate` is the global learning rate."""
+        if not self._on:
+            self._ratios = self._local(gradient, scales)
+            super().step(gradient, rate, momentum, scales)
             return
-        self._ratios = self._local(gradient)
-        for layer in self.layers:
-            own = rate if layer.plain else rate * float(self._ratios[layer.number])
-            for block, kept in self._blocks(layer):
-                w, g, v = self.parameters[block], gradient[block], self.kept["velocity"][kept]
-                v *= momentum
-                v += (g if layer.plain else g + w * self.weight_decay) * own
-                w -= v
+        self.steps += 1
+        lars_update(
+            self.parameters,
+            self.kept["velocity"],
+            gradient,
+            self._segments,
+            rate=rate,
+            trust=self.trust,
+            momentum=self.momentum if momentum is None else momentum,
+            decay=self.weight_decay,
+            plain=self._plain,
+            norms=None if self.slopes is None else self._on.put(self.slopes),
+            ratios=self._ratios,
+            scales=scales,
+            on=self._on,
+        )
 
-    def _local(self, gradient: Array) -> Array:
-        w, g = self.norms(self.parameters), self.norms(gradient) if self.slopes is None else on_host(self.slopes)
+    def _coefficients(self, layer: Layer, rate: float, momentum: float | None) -> Coefficients:
+        return super()._coefficients(layer, rate if layer.plain else rate * float(self._ratios[layer.number]), momentum)
+
+    def _change(self, w: Array, g: Array, *kept: Array, step: Coefficients) -> None:
+        (v,) = kept
+        v *= step.momentum
+        v += (g + w * step.decay if step.decay else g) * step.rate
+        w -= v
+
+    def _local(self, gradient: Array, scales: Scales) -> Array:
+        w = self.norms(self.parameters)
+        g = self.norms(gradient, scales) if self.slopes is None else on_host(self.slopes)
         with np.errstate(all="ignore"):
             return np.where((w > 0) & (g > 0), self.trust * w / (g + self.weight_decay * w), 1.0)
-
-
-def kernels_for(parameters: Any) -> Device | None:
-    """Return the device whose fused kernels can update `parameters`, or None if array operations must be used."""
-    where = accelerator_of(parameters)
-    return CUDA if where and where.kind == "cuda" and parameters.dtype == np.float32 else None

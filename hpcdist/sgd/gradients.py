@@ -10,6 +10,7 @@ import numpy as np
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives import calls
 from hpcdist.collectives.plan import Plan
+from hpcdist.device import accelerator_of
 from hpcdist.errors import ArgumentError
 from hpcdist.gradients import codec_state
 from hpcdist.gradients.bucket_reducers import BucketReducer, BucketTask, uncompressed_reducer
@@ -29,7 +30,7 @@ class Gradients:
     """Sums the gradients of all ranks, bucket by bucket. The constructor is collective.
 
     In each step, call `begin`, then `ready` for each layer that the backward pass has written to `local`, then `wait`
-    and `average`.
+    and `reduced`.
 
     Args:
         partition: This rank's layers and buckets.
@@ -39,8 +40,7 @@ class Gradients:
         watch: Is told when the reduction of a bucket starts and ends.
 
     Attributes:
-        mean: The flat mean gradient after `average`. In full precision this is `local` itself.
-        applies_momentum: Whether `mean` already includes momentum and clipping.
+        applies_momentum: Whether the reduced gradient already includes momentum and clipping.
         local_squares: The squared norm of this rank's gradient, if `begin` has asked for it.
     """
 
@@ -51,7 +51,7 @@ class Gradients:
     ) -> None:
         self.partition = partition
         self.local = local
-        self.mean = np.empty_like(local, dtype=np.float32) if local.itemsize < 4 else local
+        self._wide = np.empty_like(local, dtype=np.float32) if local.itemsize < 4 and self._needs_float32() else local
         self.local_squares: Any = 0.0
         self._layers = {layer.name: layer for layer in partition.layers}
         self._measures_norm = False
@@ -60,6 +60,10 @@ class Gradients:
         self.reducer = Reducer(partition.comm, reduced, partition.buckets, plans, sharded, watch, comms, method)
         self.reducer.shifts = partition.shifts
         self.reducer.model_size = partition.model_size
+
+    def _needs_float32(self) -> bool:
+        """Return whether a half-precision gradient needs a copy in float32. On the host, the optimizer converts it."""
+        return accelerator_of(self.local) is not None
 
     def _reduction(self) -> tuple[Array, Callable[[BucketTask], BucketReducer]]:
         """Return the buffer that is reduced, and the factory of the bucket reducers."""
@@ -118,16 +122,16 @@ class Gradients:
                     values[max(0, stop - layer.start) :] = 0
                     calls.allreduce(comm, values)
 
-    def average(self) -> None:
-        """Compute this rank's ranges of `mean` from the sums."""
+    def reduced(self) -> tuple[Array, float]:
+        """Return the flat gradient after `wait`, and the factor that makes this rank's ranges of it the mean."""
+        if self._wide is self.local:
+            return self.local, self._factor
         for start, stop in self.reducer.own_ranges:
-            if self.mean is self.local:
-                self.mean[start:stop] *= self._factor
-            else:
-                unscale_into(self.mean[start:stop], self.local[start:stop], self._factor)
+            unscale_into(self._wide[start:stop], self.local[start:stop], self._factor)
+        return self._wide, 1.0
 
     def norms_before_compression(self) -> Array:
-        """Return the gradient norm of each layer if `mean` does not show it, and otherwise None."""
+        """Return the gradient norm of each layer if the reduced gradient does not show it, and otherwise None."""
         return None
 
     def roll_back(self) -> None:
@@ -171,11 +175,14 @@ class CompressedGradients(Gradients):
         self._held_back: list[str] | None = None
         super().__init__(partition, local, plans, None, watch)
         self.applies_momentum = self.reducer.sums[0].corrects
-        if self.mean is not local:  # a step in half precision may overflow
+        if self._wide is not local:  # a step in half precision may overflow
             self.reducer.remember()
 
+    def _needs_float32(self) -> bool:
+        return True
+
     def _reduction(self) -> tuple[Array, Callable[[BucketTask], BucketReducer]]:
-        return self.mean, self._method
+        return self._wide, self._method
 
     def begin(self, step: int, momentum: float, measures_norm: bool) -> None:
         """See `Gradients.begin`."""
@@ -201,17 +208,18 @@ class CompressedGradients(Gradients):
         self._measure(name)
         layer = self._layers[name]
         span = slice(layer.start, layer.stop)
-        np.multiply(self.local[span], np.float32(self._factor), out=self.mean[span])
+        np.multiply(self.local[span], np.float32(self._factor), out=self._wide[span])
         self.reducer.ready(name)
 
-    def average(self) -> None:
-        """Do nothing, because the codec has reduced shares of the mean."""
+    def reduced(self) -> tuple[Array, float]:
+        """See `Gradients.reduced`. The codec has reduced shares of the mean."""
+        return self._wide, 1.0
 
     def norms_before_compression(self) -> Array:
         """See `Gradients.norms_before_compression`."""
         if self.reducer.sums[0].norms is None:
             return None
-        norms = np.zeros_like(self.mean, shape=len(self._layers))
+        norms = np.zeros_like(self._wide, shape=len(self._layers))
         for bucket, reducer in zip(self.partition.buckets, self.reducer.sums, strict=True):
             norms[bucket.layers[0].number : bucket.layers[-1].number + 1] = reducer.norms
         return norms

@@ -21,6 +21,7 @@ from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.gradients import buckets, methods
 from hpcdist.models.model import views
 from hpcdist.mpi.collective_errors import agree, agree_on
+from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.optimizer import Array
@@ -132,7 +133,10 @@ class DistributedOptimizer:
         self._gradients = self._make_gradients(settings)
         if algorithm == LIBRARY:
             self._gradients.require_library()
-        make_optimizer = partial(OPTIMIZERS[optimizer].make, weight_decay=weight_decay, **hyperparameters)
+        threads = threads_per_rank(comm)
+        make_optimizer = partial(
+            OPTIMIZERS[optimizer].make, weight_decay=weight_decay, threads=threads, **hyperparameters
+        )
         self._updater = Updater(self._weights, self._gradients, make_optimizer, clip)
         batch, samples = (sampler.batch, sampler.total) if sampler is not None else (1, 1)
         self._schedule = LearningSchedule(Policy(schedule, settings.learning_rate, batch, samples, warmup, 16 * batch))
@@ -157,7 +161,7 @@ class DistributedOptimizer:
         device = accelerator_of(weights.master) or Host()
         algorithm = "ring" if settings.shard and settings.algorithm == "auto" else settings.algorithm
         shared = not settings.codec and uses_shared_memory(comm, device, algorithm)
-        wanted = [(weights.master.size, weights.compute.dtype)]
+        wanted = [(weights.master.size, weights.dtype)]
         (local,), note = allocate_buffers(comm, device, wanted, shared, is_shared(algorithm))
         if note and comm.rank == 0:
             logger.warning(note)

@@ -1,4 +1,7 @@
-"""The update of the parameters from the reduced gradient: averaging, clipping, loss scaling and the optimizer."""
+"""The update of the parameters from the reduced gradient: averaging, clipping, loss scaling and the optimizer.
+
+The gradient is read once for its norm, if that is needed, and once by the optimizer, which scales it on the way.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,8 @@ import numpy as np
 
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives import calls
-from hpcdist.optim.optimizer import Optimizer, clip, norm_of
+from hpcdist.kernels.update import Scales
+from hpcdist.optim.optimizer import Optimizer, norm_of
 from hpcdist.optim.sgd import LARS, Momentum
 from hpcdist.sgd.entries import Entries, load_entries
 from hpcdist.sgd.gradients import Gradients
@@ -101,20 +105,20 @@ class Updater:
             OverflowError: On all ranks, if many steps in a row overflowed and the loss scale cannot be lowered.
         """
         gradients, loss_scale = self.gradients, self.weights.loss_scale
-        gradients.average()
+        gradient, factor = gradients.reduced()
+        scales = Scales(mean=factor)
         norm = math.nan
         if loss_scale or self._max_norm or self._measures_norm:
-            norm = norm_of(self.optimizer.norms(gradients.mean))
+            norm = norm_of(self.optimizer.norms(gradient, scales))
         if loss_scale and not loss_scale.take(math.isfinite(norm)):
             gradients.roll_back()
             return Update(False, norm)
-        if self._max_norm and math.isfinite(norm) and not gradients.applies_momentum:
-            for start, stop in gradients.reducer.own_ranges:
-                clip(gradients.mean[start:stop], norm, self._max_norm)
+        if 0 < self._max_norm < norm < math.inf and not gradients.applies_momentum:
+            scales = scales._replace(clip=self._max_norm / norm)
         if isinstance(self.optimizer, LARS):
             self.optimizer.slopes = gradients.norms_before_compression()
         with self.optimizer.leaving_out(unused):
-            self.optimizer.step(gradients.mean, learning_rate, self._momentum)
+            self.optimizer.step(gradient, learning_rate, self._momentum, scales)
         if gradients.reducer.split:
             gradients.reducer.share()
         return Update(True, norm)

@@ -25,17 +25,22 @@ class Weights:
         layers: Their layout.
         precision: A key of `TYPES`. It applies only to float32 parameters.
         loss_scale: A static loss scale for half precision, or 0 for a dynamic one.
+        autocast: Whether the model converts the parameters itself, so that it needs no copy.
 
     Attributes:
         master: As given.
         layers: The layers by name.
-        compute: The flat parameters in the dtype of the passes. In full precision this is `master` itself.
+        dtype: The dtype of the passes and of the gradient.
+        compute: The flat parameters for the passes. This is `master` itself unless they need a copy in `dtype`.
         loss_scale: The loss scale, or None in full precision.
     """
 
-    def __init__(self, master: Array, layers: Sequence[Layer], precision: str, loss_scale: float = 0.0) -> None:
-        self._dtype = np.dtype(master.dtype if master.itemsize == 8 else TYPES[precision])
-        self.loss_scale = LossScale(loss_scale) if self._dtype.itemsize < 4 else None
+    def __init__(
+        self, master: Array, layers: Sequence[Layer], precision: str, loss_scale: float = 0.0, autocast: bool = False
+    ) -> None:
+        self._autocast = autocast
+        self.dtype = np.dtype(master.dtype if master.itemsize == 8 else TYPES[precision])
+        self.loss_scale = LossScale(loss_scale) if self.dtype.itemsize < 4 else None
         self._current: set[str] = set()  # the layers whose copy is up to date
         self.move_to(master, layers)
 
@@ -43,7 +48,7 @@ class Weights:
         """Use another buffer with another layout from now on."""
         self.master = master
         self.layers = {layer.name: layer for layer in layers}
-        self.compute = np.empty_like(master, dtype=self._dtype) if self.loss_scale else master
+        self.compute = np.empty_like(master, dtype=self.dtype) if self.loss_scale and not self._autocast else master
         self.invalidate()
 
     def invalidate(self) -> None:
@@ -52,7 +57,7 @@ class Weights:
 
     def refresh(self, name: str) -> None:
         """Bring a layer of `compute` up to date."""
-        if self.loss_scale and name not in self._current:
+        if self.compute is not self.master and name not in self._current:
             self._current.add(name)
             layer = self.layers[name]
             self.compute[layer.start : layer.stop] = self.master[layer.start : layer.stop]

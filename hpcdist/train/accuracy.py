@@ -13,6 +13,7 @@ from mpi4py import MPI
 from hpcdist.collectives.global_sum import global_sum
 from hpcdist.data.collating import IGNORED, padded
 from hpcdist.data.dataset import DataError, Dataset, Samples
+from hpcdist.data.prefetch import Prefetcher, Request
 from hpcdist.data.sampler import part
 from hpcdist.device.host import Host
 from hpcdist.device.kinds import Device
@@ -26,6 +27,9 @@ from hpcdist.train.log import EVALUATED, Scores
 from hpcdist.util.user_code import describe_failure, load_seeded, names_code, seed_generators
 
 SAMPLES = 4096  # most samples per batch, for a model without a `test_batch`
+BATCH_BYTES = 32 << 20  # most bytes per batch of such a model
+KEPT_BYTES = 32 << 20  # a split of a file stays in memory only if this rank's part is no larger
+CHECKED = 256  # samples of each other split that a rank reads before training
 EVALUATION = -1  # takes the place of the step in the seed of a pass
 
 # Evaluates some batches, and returns what `Model.evaluate_batch` does for each; the flag is its `keep`.
@@ -52,8 +56,7 @@ def rmse_of(data: Dataset, model: Model, loss: float) -> float | None:
 class Evaluator:
     """Evaluates a model on a split of the data set, which is sharded across ranks.
 
-    A model with a `test_batch` gets the same batches on any number of ranks, so that not even a loss that mixes the
-    samples of a batch depends on that number.
+    The batches of a model with a `test_batch` depend only on that size, and not on the number of ranks.
 
     Args:
         comm: All ranks.
@@ -62,7 +65,8 @@ class Evaluator:
         data: The data set, open on every rank.
         place: This rank's shard of the samples, as (index, number of shards). Default: one shard per rank.
         width: Batches per `Pass`.
-        device: Holds the samples of a data file between evaluations. Default: they are read each time, on the host.
+        device: Gets the samples, and holds those of a small file between evaluations. Default: the host, each time.
+        loader: Reads ahead. Default: nothing does.
     """
 
     def __init__(
@@ -74,7 +78,10 @@ class Evaluator:
         place: tuple[int, int] | None = None,
         width: int = 1,
         device: Device | None = None,
+        loader: Prefetcher | None = None,
     ) -> None:
+        self._loader = loader
+        self._sample_bytes = 4 * math.prod(data.sample_shape)
         self._comm, self._config, self._model, self._data = comm, config, model, data
         self._place, self._width, self._device = place or (comm.rank, comm.size), width, device
         self._kept: dict[str, list[tuple[int, Samples]]] = {}
@@ -89,14 +96,22 @@ class Evaluator:
             found = np.split(everything, starts)[part(len(starts) + 1, *self._place)]
             return found + [NO_INDICES] * (-len(found) % self._width)
         # Ranks that share experts must run the same number of passes.
-        most = SAMPLES if self._data.nbytes else self._config.batch  # a function's samples may be slow to compute
+        most = min(SAMPLES, max(1, BATCH_BYTES // self._sample_bytes))
+        if self._data.nbytes is None:  # a function's samples may be slow to compute
+            most = min(most, self._config.batch)
         count = self._width * math.ceil(len(everything) / (self._place[1] * self._width * most))
         mine = everything[part(len(everything), *self._place)]
         return [mine[part(len(mine), number, count)] for number in range(count)]
 
-    def _read(self, split: str, indices: np.ndarray) -> tuple[int, Samples]:
+    def _read(self, split: str, batches: list[np.ndarray], number: int) -> tuple[int, Samples]:
+        indices = batches[number]
+        upcoming = (Request(split, batches[later]) for later in range(number + 1, len(batches)))
         try:
-            x, y = self._data.read(split, indices)
+            x, y = (
+                self._loader.fetch(Request(split, indices), upcoming)
+                if self._loader
+                else self._data.read(split, indices)
+            )
         except DataError as error:  # the other stages of a pipeline still expect this batch
             self._error = self._error or str(error)
             x, y = self._data.read(split, NO_INDICES)
@@ -107,16 +122,25 @@ class Evaluator:
         """Yield each batch with the index of its first sample."""
         if split in self._kept:
             return iter(self._kept[split])
-        batches = (self._read(split, indices) for indices in self._indices(split))
-        if self._device is None or self._data.nbytes is None:
-            return batches
-        return iter(self._kept.setdefault(split, list(batches)))
+        indices = self._indices(split)
+        batches = (self._read(split, indices, number) for number in range(len(indices)))
+        is_small = self._data.nbytes is not None and sum(map(len, indices)) * self._sample_bytes <= KEPT_BYTES
+        return iter(self._kept.setdefault(split, list(batches))) if self._device and is_small else batches
+
+    def _first_batches(self, split: str) -> Iterator[tuple[int, Samples]]:
+        """Yield all batches of a split that stays in memory, and otherwise those with the first `CHECKED` samples."""
+        samples = 0
+        for first, (x, y) in self._batches(split):
+            yield first, (x, y)
+            samples += len(x)
+            if samples >= CHECKED and split not in self._kept:
+                return
 
     def check(self) -> None:
-        """Read this rank's samples and load the metric. Raise `ValueError` if that fails or the model refuses them."""
+        """Read the first samples and load the metric. Raise `ValueError` if that fails or the model refuses them."""
         if names_code(self._config.metric):
             load_seeded(self._config.metric)
-        for _, (x, _) in chain.from_iterable(map(self._batches, self.splits)):
+        for _, (x, _) in chain.from_iterable(map(self._first_batches, self.splits)):
             if self._error:
                 raise DataError(self._error)
             self._model.check(x)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import numpy as np
 
 from hpcdist.data.dataset import DataError, Dataset, Samples
-from hpcdist.data.prefetch import Prefetcher
+from hpcdist.data.prefetch import Prefetcher, Request
 from hpcdist.data.sampler import Sampler, part
 from hpcdist.errors import AgreedError
 from hpcdist.train.config import Config, ConfigError
@@ -50,7 +52,7 @@ class MicroBatches:
     """Reads this rank's part of each global batch.
 
     Args:
-        data: The data set.
+        loader: Reads the data set.
         place: This rank's shard of a batch, as (index, number of shards).
         parts: Micro-batches per step.
         least: The fewest samples that a micro-batch can have, apart from none.
@@ -61,10 +63,10 @@ class MicroBatches:
         error: Why a read has failed, or "". That read returned no samples, so that the ranks stay in step.
     """
 
-    def __init__(self, data: Dataset, place: tuple[int, int], parts: int, least: int, rank: int = 0) -> None:
+    def __init__(self, loader: Prefetcher, place: tuple[int, int], parts: int, least: int, rank: int = 0) -> None:
         self._rank = rank
         self._place, self.parts, self._least = place, parts, least
-        self.ahead = Prefetcher(data)
+        self._loader = loader
         self.error = ""
 
     def sizes(self, batch: np.ndarray, ranks: int) -> list[int]:
@@ -83,10 +85,12 @@ class MicroBatches:
         """Return what distinguishes the random numbers of micro-batch `number` from the others of its step."""
         return self._rank, number
 
-    def read(self, batch: np.ndarray, number: int, epoch: int) -> Samples:
-        """Read the samples of `indices`, with the random augmentation of `epoch`."""
+    def read(self, request: Request, upcoming: Iterable[Request]) -> Samples:
+        """Read a micro-batch; see `Prefetcher.fetch`. It is empty if skipping leaves too few of its samples."""
         try:
-            return self.ahead.read(self.indices(batch, number), epoch)
+            x, y = self._loader.fetch(request, upcoming)
+            if not 0 < len(x) < self._least:
+                return x, y
         except DataError as error:
             self.error = self.error or str(error)
-            return self.ahead.read(NO_INDICES)
+        return self._loader.read(NO_INDICES)

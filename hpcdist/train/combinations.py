@@ -71,11 +71,13 @@ def _scales_gradients_by_layer(config: Any) -> bool:
 _EXPERTS = _only("model", "moe")
 _MODEL_PARALLEL = (*_all("pp", "ep"), _EXPERTS)
 _NOISE_SCALE = _only("policy", NOISE_SCALE_POLICY)
+_GROWING_BATCH = _only("policy", *GROWTHS, NOISE_SCALE_POLICY)
 _COLLECTIVE = (_only("checkpoint_layout", "collective"),)
 _SYNCHRONOUS_ONLY = (
     *_all("pp", "ep", "dp", "split", "shadow", "accumulate", "device", "path", "algorithm", "segment", "selection"),
     *_all("bucket_bytes", "profile", "checkpoint_budget", "checkpoint_mtbf", "partner_every", "drop_last"),
-    _only("policy", *dict.fromkeys((*GROWTHS, NOISE_SCALE_POLICY))),
+    *_all("data_workers", "skip_unreadable"),
+    _GROWING_BATCH,
     Feature("codec", "without error feedback, dgc, powersgd, signsgd", _lacks_feedback),
     Feature("optimizer", "lars, lamb, if the preset sends gradients", _scales_gradients_by_layer),
 )
@@ -95,6 +97,7 @@ EXCLUSIONS = (
         "the weights could then depend on the number of ranks",
     ),
     Exclusion(Feature("reproducible"), _all("accumulate"), "use --micro-batches, which counts those of all ranks"),
+    Exclusion(Feature("steps"), (_GROWING_BATCH,), "give the length of such a run with --epochs"),
     Exclusion(Feature("checkpoint_budget"), _all("checkpoint_every")),
     Exclusion(Feature("checkpoint_mtbf"), _all("checkpoint_every")),
     Exclusion(Feature("checkpoint_compression"), _COLLECTIVE, "use the shards or single layout"),

@@ -18,7 +18,15 @@ from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError, LaunchError
 from hpcdist.schedule.ir import FAULT_MARK
 from hpcdist.train import config_file
-from hpcdist.train.config import AUTO, CODE_SETTINGS, FREQUENCIES, Config, ConfigError, flag, launch_config
+from hpcdist.train.config import (
+    AUTO,
+    CODE_SETTINGS,
+    Config,
+    ConfigError,
+    flag,
+    launch_config,
+    without_replaced,
+)
 from hpcdist.train.options import GroupedCommand, options, without_old_flags
 from hpcdist.train.signals import STOPPED, StopRequest
 from hpcdist.util.text_files import printable
@@ -71,8 +79,7 @@ def _train(
     if isinstance(in_file, ConfigError):
         raise in_file
     given = {name: value for name, value in flags.items() if value is not None}
-    if any(name in given for name in FREQUENCIES):
-        in_file = {name: value for name, value in in_file.items() if name not in FREQUENCIES}
+    in_file = without_replaced(in_file, given)
     settings = in_file | given
     agree_on(comm, settings_of_all(comm, settings))
     on_root(comm, lambda: _check_files(settings))

@@ -17,6 +17,7 @@ from msgspec import Meta
 from hpcdist.algorithms import ALLREDUCE, check, names_code
 from hpcdist.asynchrony.presets import PRESETS, Rules, rules_of
 from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS
+from hpcdist.data.collating import STACK
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION
 from hpcdist.device import paths
 from hpcdist.device.host import CPU
@@ -25,7 +26,7 @@ from hpcdist.gradients import methods
 from hpcdist.gradients.buckets import DEFAULT
 from hpcdist.models import MODELS
 from hpcdist.optim.adaptive import BETAS
-from hpcdist.optim.choice import ADAM_FAMILY, ADAPTIVE, OPTIMIZERS
+from hpcdist.optim.choice import ADAM_FAMILY, ADAPTIVE, OPTIMIZERS, TRUST
 from hpcdist.optim.policy import POLICIES, Policy
 from hpcdist.optim.precision import TYPES
 from hpcdist.parallel.pipeline.schedules import NAMES as SCHEDULES
@@ -43,14 +44,14 @@ METRICS = (AUTO, "loss", "accuracy")
 PAD = "pad"  # the built-in collate function
 BEST = "best"  # directory of the best checkpoint, inside the output directory
 # The settings that may name Python code, as FILE.py:FUNCTION.
-CODE_SETTINGS = ("algorithm", "model", "data", "loss", "collate", "metric")
+CODE_SETTINGS = ("algorithm", "model", "data", "loss", "collate", "eval_collate", "metric")
 SHARED_MEMORY = "/dev/shm"
 FREQUENCIES = ("checkpoint_every", "checkpoint_budget", "checkpoint_mtbf")
 SIZE = ("_bytes", "checkpoint_rate")  # name suffixes of the settings that accept sizes such as 1MiB
 # Settings whose flag has another name than their key in config files and checkpoints. The old flags still work.
 RENAMED_FLAGS = {"split": "--shard-optimizer", "policy": "--lr-schedule"}
 # For a run that was stored before a setting existed, the value that describes how that run behaved.
-BEFORE_INTRODUCTION = {"preprocess": NONE, "cast": True}
+BEFORE_INTRODUCTION = {"preprocess": NONE, "cast": True, "widen_frozen": True}
 BACKGROUND, WAIT = "background", "wait"
 # Settings of one launch. They are not stored in checkpoints and may change on resume.
 LAUNCH_SETTINGS = (
@@ -64,6 +65,7 @@ LAUNCH_SETTINGS = (
     "profile",
     "tensorboard",
     "back_end",
+    "data_workers",
     "spares",
     "replay",
 )
@@ -116,6 +118,18 @@ class Config:
         f"Builds a batch from a list of the samples of --data FILE.py:FUNCTION: {PAD}, which pads sequences to the "
         "longest, or FILE.py:FUNCTION, like the collate_fn of PyTorch's DataLoader. If not set, samples are stacked.",
     )
+    eval_collate: str = setting(
+        "",
+        f"Like --collate, for the validation and test sets, which need no augmentation such as mixup: {STACK}, {PAD} "
+        "or FILE.py:FUNCTION. If not set, --collate applies.",
+    )
+    data_workers: Natural = setting(
+        0, "Number of processes per rank that read batches ahead of their step. The results do not depend on it."
+    )
+    skip_unreadable: Natural = setting(
+        0,
+        "Leave out up to this many samples of --data FILE.py:FUNCTION that fail three times.",
+    )
     validation: Proportion = setting(0.0, "Fraction of the training set to hold out as a validation set, such as 0.1.")
     metric: str = setting(
         AUTO,
@@ -139,6 +153,7 @@ class Config:
         "targets, or takes the loss that the model returns.",
     )
     cast: bool = setting(False, "Convert a PyTorch module to float32 before training it.")
+    widen_frozen: bool = setting(False, "Convert a PyTorch module that has frozen half-precision weights to float32.")
     experts: Positive = setting(8, f"Number of experts in each transformer block of --model {MOE}.")
     top_k: int = setting(2, f"Number of experts that each token is routed to in --model {MOE}.")
     dp: Natural = setting(
@@ -156,6 +171,8 @@ class Config:
     )
     schedule: str = setting("1f1b", f"Pipeline schedule, used with --pp: {', '.join(SCHEDULES)}.")
     epochs: Positive = setting(6, "Number of passes over the training set.")
+    steps: Natural = setting(0, "Length of the run in steps, in place of --epochs. 0 leaves it to --epochs.")
+    eval_every: Natural = setting(0, "Evaluate every this many steps and at the end. 0 evaluates after each epoch.")
     batch: Positive = setting(32, "Global batch size: the number of samples per step, summed over all ranks.")
     drop_last: bool = setting(False, "Leave out the last batch of each epoch if it is smaller than --batch.")
     seed: Natural = setting(0, "Random seed for parameter initialization and data shuffling.")
@@ -185,6 +202,7 @@ class Config:
     epsilon: Finite = setting(
         0.0, "Added to the denominator of adam, adamw, lamb and rmsprop. 0 uses the optimizer's default."
     )
+    trust: Finite = setting(TRUST, "Trust coefficient of lars. Published learning rates for ImageNet assume 0.001.")
     weight_decay: Finite = setting(1e-4, "Weight decay coefficient. Biases are not decayed.")
     clip: Finite = setting(0.0, "Clip the gradient to this global L2 norm. 0 disables clipping.")
     precision: Annotated[str, one_of(TYPES)] = setting(
@@ -363,19 +381,30 @@ class Config:
         """The all-reduce segment size in bytes, or None to choose it automatically."""
         return None if self.segment == AUTO else parse_bytes(self.segment)
 
+    def total_samples(self, epoch_samples: int) -> int:
+        """Return the number of samples in the whole run, given that of an epoch, whose last batch may be short."""
+        if not self.steps:
+            return self.epochs * epoch_samples
+        if self.preset:
+            return self.steps * self.batch
+        epochs, steps = divmod(self.steps, -(-epoch_samples // self.batch))
+        return epochs * epoch_samples + steps * self.batch
+
     def policy_for(self, samples: int) -> Policy:
         """Return the learning-rate, batch-size and momentum schedule for a training set of size `samples`."""
         scale = self.batch / self.reference_batch if self.reference_batch else 1.0
         rate = scale * (self.learning_rate or OPTIMIZERS[self.optimizer].rate)
         most = self.largest_batch or 16 * self.batch
-        return Policy(self.policy, rate, self.batch, self.epochs * samples, self.warmup, most)
+        return Policy(self.policy, rate, self.batch, self.total_samples(samples), self.warmup, most)
 
     def momentum_of_optimizer(self) -> dict[str, Any]:
-        """Return the keyword arguments that pass `--momentum`, `--beta2` and `--epsilon` to the optimizer."""
+        """Return the optimizer's keyword arguments for `--momentum`, `--beta2`, `--epsilon` and `--trust`."""
         given: dict[str, Any] = {"epsilon": self.epsilon} if self.epsilon else {}
         if self.optimizer in ADAM_FAMILY:
             betas = zip((self.momentum, self.beta2), BETAS, strict=True)
             return given | {"betas": tuple(default if value < 0 else value for value, default in betas)}
+        if self.optimizer == "lars":
+            given["trust"] = self.trust
         if self.beta2 >= 0:
             given["smoothing"] = self.beta2
         return given | ({} if self.momentum < 0 or self.optimizer == "sgd" else {"momentum": self.momentum})
@@ -394,9 +423,6 @@ class Config:
 
         The user's `settings` override the checkpoint's `stored` settings, which override the defaults.
 
-        If `settings` has any of the checkpoint frequency options, all stored frequency options are dropped, because
-        they are alternatives to each other.
-
         Raises:
             ConfigError: The settings are invalid, or a stored one names a Python file and `settings` does not
                 replace it. Code is never run only because a checkpoint names it.
@@ -410,13 +436,20 @@ class Config:
                 f"that file, add {flags}"
             )
         known = {item.name for item in fields(cls)}
-        dropped = FREQUENCIES if any(name in settings for name in FREQUENCIES) else ()
-        kept = {name: value for name, value in stored.items() if name in known and name not in dropped}
+        kept = {name: value for name, value in without_replaced(stored, settings).items() if name in known}
         return cls(**{**BEFORE_INTRODUCTION, **kept, **settings})
 
     def to_toml(self) -> str:
         """Return all settings as TOML text that `--config` accepts."""
         return "".join(f"{name} = {_toml(value)}\n" for name, value in asdict(self).items())
+
+
+def without_replaced(earlier: dict[str, Any], settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the `earlier` settings without the checkpoint frequency or the length, if `settings` give another."""
+    replaced = [*FREQUENCIES] if any(name in settings for name in FREQUENCIES) else []
+    if "epochs" in settings:
+        replaced.append("steps")
+    return {name: value for name, value in earlier.items() if name not in replaced}
 
 
 def launch_config(settings: dict[str, Any]) -> Config:
@@ -435,6 +468,8 @@ def _invalid_values(config: Config) -> list[tuple[str, str]]:
             invalid[name] = f"one of {', '.join(choices)}, or FILE.py:FUNCTION"
     if config.collate not in ("", PAD) and not names_code(config.collate):
         invalid["collate"] = f"{PAD} or FILE.py:FUNCTION"
+    if config.eval_collate not in ("", STACK, PAD) and not names_code(config.eval_collate):
+        invalid["eval_collate"] = f"{STACK}, {PAD} or FILE.py:FUNCTION"
     if not 1 <= config.top_k <= config.experts:
         invalid["top_k"] = f"between 1 and --experts ({config.experts})"
     if config.largest_batch != 0 and not config.largest_batch >= config.batch:
@@ -469,6 +504,9 @@ def _conflicts(config: Config) -> Iterator[str]:
         ("rebalance_every", config.ep > 1, "--ep 2 or more", "ep"),
         ("loss", names_code(config.model), "a PyTorch model (--model FILE.py:FUNCTION)", "model"),
         ("collate", names_code(config.data), "--data FILE.py:FUNCTION", "data"),
+        ("eval_collate", names_code(config.data), "--data FILE.py:FUNCTION", "data"),
+        ("skip_unreadable", names_code(config.data), "--data FILE.py:FUNCTION", "data"),
+        ("trust", config.optimizer == "lars", "--optimizer lars", "optimizer"),
         ("minimize", names_code(config.metric), "--metric FILE.py:FUNCTION", "metric"),
         ("beta2", config.optimizer in ADAPTIVE, f"--optimizer {', '.join(ADAPTIVE)}", "optimizer"),
         ("epsilon", config.optimizer in ADAPTIVE, f"--optimizer {', '.join(ADAPTIVE)}", "optimizer"),

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterator
 from typing import Any
 
 from hpcdist.data.dataset import Dataset
 from hpcdist.optim.choice import NORMALIZING
-from hpcdist.optim.policy import NOISE_SCALE_POLICY
+from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY
 from hpcdist.train.config import AUTO, CODE_SETTINGS, Config
 from hpcdist.util.user_code import names_code
 
@@ -49,6 +50,17 @@ def setting_warnings(config: Config, total: int, samples: int, messages: bool = 
             f"{config.batch / config.reference_batch:g}, which is usually too much for {config.optimizer}: it "
             "normalizes the gradient, so it already takes larger steps with a larger batch; try without it"
         )
+    if config.steps and config.epochs != Config.epochs:
+        yield f"--epochs {config.epochs} has no effect, because --steps {config.steps} is set"
+    if config.optimizer == "sgd" and config.momentum > 0:
+        yield f"--momentum {config.momentum:g} has no effect on --optimizer sgd; use --optimizer momentum"
+    if config.largest_batch and config.policy not in (*GROWTHS, NOISE_SCALE_POLICY):
+        yield f"--largest-batch has no effect, because --lr-schedule {config.policy} does not grow the batch"
+    if config.data_workers and len(os.sched_getaffinity(0)) == 1:
+        yield (
+            "warning: this rank may use only one core, which its data workers share, so they can hide waiting but not "
+            "decoding; give each rank more cores, for example with Slurm's --cpus-per-task"
+        )
     if config.batch > samples:
         yield f"--batch {config.batch} exceeds the training set of {samples} samples: each step uses all {samples}"
     if config.selection and config.algorithm != AUTO:
@@ -69,10 +81,13 @@ def learning_rate_jump_warnings(
     """
     before = Config.after(stored, {name: getattr(config, name) for name in (*CODE_SETTINGS, "minimize")})
     then, now = (each.policy_for(samples).at(step, seen).rate for each in (before, config))
-    if seen < before.epochs * samples and not 1 / JUMP <= now / max(then, 1e-300) <= JUMP:
+    length = f"--epochs ({before.epochs} -> {config.epochs})"
+    if before.steps or config.steps:
+        length = f"--steps ({before.steps} -> {config.steps})"
+    if seen < before.total_samples(samples) and not 1 / JUMP <= now / max(then, 1e-300) <= JUMP:
         yield (
             f"the learning rate of step {step + 1} is {now:.4g}, and would have been {then:.4g} with the settings of "
-            f"the checkpoint: it depends on --epochs ({before.epochs} -> {config.epochs}), --learning-rate, "
+            f"the checkpoint: it depends on {length}, --learning-rate, "
             "--lr-schedule and --warmup"
         )
 

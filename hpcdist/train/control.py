@@ -13,7 +13,23 @@ from hpcdist.models.model import Tally
 from hpcdist.mpi.failures import revoke_with_parent
 
 # Indices into the buffer, which begins with a `Tally`. After `SCALARS` entries may come a flag per layer.
-LOSS, CORRECT, WEIGHT, LABELLED, STOP, SQUARES, FAILED, SCALARS = range(8)
+LOSS, CORRECT, WEIGHT, LABELLED, STOP, SQUARES, FAILED, SKIPPED, REPORT, SCALARS = range(10)
+
+
+class Flags(NamedTuple):
+    """What a rank needs all ranks to know after a step.
+
+    Attributes:
+        stop: The run is to stop.
+        failed: The gradient must not be applied.
+        skipped: An unreadable sample was left out.
+        report: It is time for a progress line.
+    """
+
+    stop: bool
+    failed: bool
+    skipped: bool
+    report: bool
 
 
 class Totals(NamedTuple):
@@ -22,15 +38,13 @@ class Totals(NamedTuple):
     Attributes:
         tally: The loss and the correct predictions of the global batch.
         local_squares: The sum of the squared norms of the ranks' gradients, if they were measured.
-        stop: Whether any rank asks to stop.
-        failed: Whether any rank's gradient must not be applied.
+        flags: Those that any rank has set.
         unused: The layers for which no rank has a gradient.
     """
 
     tally: Tally
     local_squares: float
-    stop: bool
-    failed: bool
+    flags: Flags
     unused: list[str]
 
 
@@ -51,16 +65,18 @@ class Control:
         self.plan = calls.plan(comm, buffer, **how)
         self._alarm = ShadowAlarm(comm) if has_shadow else None
 
-    def start(self, tally: Tally, local_squares: Any, stop: bool, failed: bool, used: Collection[str]) -> None:
+    def start(self, tally: Tally, local_squares: Any, flags: Flags, used: Collection[str]) -> None:
         """Start the all-reduce of this rank's values."""
         buffer = self._buffer
         buffer[LOSS] = tally.loss
         buffer[CORRECT] = tally.correct
         buffer[WEIGHT] = tally.weight
         buffer[LABELLED] = tally.labelled
-        buffer[STOP] = self._alarm.relay(stop) if self._alarm else stop
+        buffer[STOP] = self._alarm.relay(flags.stop) if self._alarm else flags.stop
         buffer[SQUARES] = local_squares
-        buffer[FAILED] = failed
+        buffer[FAILED] = flags.failed
+        buffer[SKIPPED] = flags.skipped
+        buffer[REPORT] = flags.report
         if self._tracked:
             buffer[SCALARS:] = [name in used for name in self._tracked]
         self.plan.start()
@@ -70,7 +86,8 @@ class Control:
         self.plan.wait()
         sums = on_host(self._buffer).tolist()
         unused = [name for name, users in zip(self._tracked, sums[SCALARS:], strict=True) if not users]
-        return Totals(Tally(*sums[:STOP]), sums[SQUARES], sums[STOP] > 0, sums[FAILED] > 0, unused)
+        flags = Flags(*(sums[index] > 0 for index in (STOP, FAILED, SKIPPED, REPORT)))
+        return Totals(Tally(*sums[:STOP]), sums[SQUARES], flags, unused)
 
     def close(self) -> None:
         """Free the plan."""

@@ -22,6 +22,7 @@ from hpcdist.train.config import (
     flag,
 )
 from hpcdist.train.results import DECISIONS, FIGURE, LOG, SETTINGS, SUMMARY
+from hpcdist.train.state import IS_FINAL
 from hpcdist.util.atomic_files import fsync
 
 PREVIOUS = "previous-"  # prefix of the numbered folders that receive finished runs
@@ -129,6 +130,8 @@ def differences(before: dict[str, Any], settings: dict[str, Any]) -> dict[str, s
 
 def is_final(metadata: dict[str, Any]) -> bool:
     """Return whether a checkpoint with this metadata holds the end of a training run."""
+    if IS_FINAL in metadata:
+        return bool(metadata[IS_FINAL])
     return "configuration" in metadata and metadata["position"]["epoch"] >= metadata["configuration"]["epochs"]
 
 
@@ -160,5 +163,5 @@ def _next_folder(parent: Path) -> Path:
 
 
 def _is_incidental(name: str) -> bool:
-    """Return whether a setting concerns only the saving of checkpoints, or follows the number of ranks."""
-    return name.startswith("checkpoint_") or name in ("keep", "partner_every", "dp")
+    """Return whether a setting concerns only checkpoints or faults, or follows the number of ranks or the release."""
+    return name.startswith("checkpoint_") or name in ("keep", "partner_every", "dp", "skip_unreadable", "widen_frozen")

@@ -33,6 +33,7 @@ LAYERS = f"{PARAMETERS}/"  # prefix of the per-layer arrays
 @click.option("--model", help="FILE.py:FUNCTION of the model, if it was trained from a Python file.")
 @click.option("--loss", help="Loss of a PyTorch model, as for hpcdist train. Default: the one it was trained with.")
 @click.option("--collate", help="FILE.py:FUNCTION that builds the batches, if the model was trained with one.")
+@click.option("--eval-collate", help="The same for --eval-collate, if the model was trained with one.")
 @click.option("--metric", help="Also compute this FILE.py:FUNCTION of (outputs, targets).")
 def evaluate(path: Path, data: str | None, **code: str | None) -> None:
     """Compute the test loss and accuracy of the model in the checkpoint PATH.
@@ -48,18 +49,19 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, **code: str | N
 
     from hpcdist.checkpoint.extra_state import unsaved_warnings
     from hpcdist.mpi.collective_errors import on_all, on_root
+    from hpcdist.mpi.threads import threads_per_rank
     from hpcdist.train.accuracy import Evaluator, rmse_of, whole_model_pass
     from hpcdist.train.inputs import open_for_evaluation
     from hpcdist.train.migration import was_trained_on
-    from hpcdist.train.state import load_model_metadata
-    from hpcdist.train.threads import threads_per_rank
+    from hpcdist.train.skipping import SkippedSamples
+    from hpcdist.train.state import TEST_BATCH, load_model_metadata
 
     found, weights, untrained = on_root(comm, lambda: _read(path))
     given = {name: each for name, each in {"data": data, **code}.items() if each}
     # Stored settings that may name a Python file are left out if evaluation does not need them.
     unneeded = {"algorithm": AUTO, "metric": AUTO, "minimize": False}
     if data and not names_code(data):
-        unneeded["collate"] = ""
+        unneeded |= {"collate": "", "eval_collate": "", "skip_unreadable": 0}
     config = Config.after(found.metadata["configuration"], unneeded | given)
     if data is None:
         on_root(comm, lambda: _require_data(config.data))
@@ -72,11 +74,15 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, **code: str | N
             )
         model = on_all(comm, lambda: _model(config, opened, weights, untrained))
         on_all(comm, lambda: load_model_metadata(model, found.metadata))
+        if model.runs_user_code:
+            model.test_batch = found.metadata.get(TEST_BATCH, config.batch)
         model.use_threads(threads_per_rank(comm))
         parameters = [weights[name] for name in ([PARAMETERS] if [*weights] == [PARAMETERS] else model.shapes)]
         run = whole_model_pass(model, np.concatenate([each.reshape(-1) for each in parameters]))
         scores = Evaluator(comm, config, model, opened).all_splits(run)
-    notes += unsaved_warnings(found.metadata)
+        skipped = SkippedSamples(comm, opened, config.skip_unreadable)
+        skipped.collect()
+    notes += [*skipped.warnings, *unsaved_warnings(found.metadata)]
     test = scores.pop("test")
     if not math.isfinite(test.loss):
         raise AgreedError(f"the test loss is {test.loss}")
@@ -122,7 +128,7 @@ def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray], dict[str, np.n
     from hpcdist.checkpoint.reader import PieceReader
     from hpcdist.checkpoint.tool.export import Arrays
     from hpcdist.checkpoint.tool.find import resolve_checkpoint, whole
-    from hpcdist.train.migration import is_flat
+    from hpcdist.train.migration import current_name, is_flat
     from hpcdist.train.state import BUFFERS
 
     found = whole(resolve_checkpoint(_checkpoints_at(path)))
@@ -134,7 +140,8 @@ def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray], dict[str, np.n
         untrained = Arrays(
             contents, [name for name in contents.entries if name.startswith(BUFFERS)], lambda nbytes: None
         )
-        return found, {name.removeprefix(LAYERS): values for name, values in arrays.items()}, dict(untrained)
+        weights = {current_name(name).removeprefix(LAYERS): values for name, values in arrays.items()}
+        return found, weights, {current_name(name): values for name, values in untrained.items()}
 
 
 def _model(config: Config, data: Dataset, weights: dict[str, np.ndarray], untrained: dict[str, np.ndarray]) -> Model:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -13,7 +14,7 @@ from mpi4py import MPI
 from xxhash import xxh64_hexdigest
 
 from hpcdist.checkpoint.layout import INPUT_SCALING, TARGET_SCALING
-from hpcdist.data import digits, importing, scaling, teacher, text
+from hpcdist.data import digits, importing, scaling, teacher, text, validation_cache
 from hpcdist.data.dataset import COLUMNS, STANDARDISED, BlockSummary, DataError, Dataset, as_note
 from hpcdist.data.from_code import CodeDataset
 from hpcdist.data.labels import CLASSIFICATION, EVENLY_FILLED, REGRESSION, Task
@@ -25,10 +26,11 @@ from hpcdist.mpi.collective_errors import agree_on, on_all, on_root
 from hpcdist.train.config import AUTO, MOE, Config, ConfigError, flag
 from hpcdist.util import interfaces
 from hpcdist.util.text_files import printable
-from hpcdist.util.user_code import names_code
+from hpcdist.util.user_code import load_seeded, names_code
 
 BUILTIN_DATASETS = {"digits": digits, "teacher": teacher, "text": text}
 MAX_STORED_NAMES = 50_000  # class names that a checkpoint records, so that `evaluate` can match other files to them
+COUNTED_CLASSES = "counted_classes"  # in the description of data from a function, so that a resume need not count
 # A config.toml with all of these settings was written by a run, and not by hand.
 WRITTEN_BY_ALL_RELEASES = {"data", "segment", "selection", "path", "partner_dir", "checkpoint_writers", "keep"}
 TOKEN_MODELS = ("characters", "transformer", MOE)  # these read a flat sample as token ids, which must not be scaled
@@ -117,7 +119,7 @@ def data_metadata(data: Dataset) -> dict[str, Any]:
     """Return the checkpoint metadata that describes the data set: its path, digest, classes, columns and scaling."""
     described: dict[str, Any] = {"path": str(data.path), "digest": data.digest}
     if isinstance(data, CodeDataset):
-        return {"data": described}
+        return {"data": described | ({COUNTED_CLASSES: data.classes} if "classes" in vars(data) else {})}
     if len(data.names) <= MAX_STORED_NAMES:
         described["classes"] = data.names or data.classes
     optional = {
@@ -131,14 +133,33 @@ def data_metadata(data: Dataset) -> dict[str, Any]:
 
 
 def _open_code(comm: MPI.Intracomm, config: Config, stored: Mapping[str, Any] | None) -> Dataset:
-    data = on_all(comm, lambda: CodeDataset(config.data, config.seed, config.collate))
-    digest = f"the digest of {config.data} (does it seed its randomness?)"
-    agree_on(comm, {"the data set": data.form, digest: data.digest})
+    collates = config.collate, config.eval_collate
+    data = on_all(comm, lambda: CodeDataset(config.data, config.seed, *collates, skips=config.skip_unreadable > 0))
+    agree_on(comm, {"the data set": data.form})
+    if len({*comm.allgather(data.digest)}) > 1 and not any(comm.allgather(data.is_repeatable)):
+        data.digest = xxh64_hexdigest(data.form.encode())  # no sample identifies such data
+    agree_on(comm, {f"the digest of {config.data} (does it seed its randomness?)": data.digest})
     if stored and (stored.get(INPUT_SCALING) or stored.get(TARGET_SCALING)):
         raise AgreedError(f"the checkpoint's model needs scaled features or targets, which {config.data} cannot supply")
     if config.validation > 0:
         on_all(comm, lambda: data.hold_out(config.validation))
+    if not data.stated_classes and on_all(comm, lambda: _needs_classes(config)):
+        trained = stored["data"] if stored and stored["data"]["digest"] == data.digest else {}
+        data.classes = trained.get(COUNTED_CLASSES) or _count_classes(comm, data)
     return data
+
+
+def _needs_classes(config: Config) -> bool:
+    return not names_code(config.model) or "classes" in inspect.signature(load_seeded(config.model)).parameters
+
+
+def _count_classes(comm: MPI.Intracomm, data: CodeDataset) -> int:
+    """Read every sample on one of the ranks, and return the number of classes. Collective."""
+    data.notes.append(
+        f"every sample of {data.path} was read to count the classes; an attribute `classes` of the training set "
+        "avoids that"
+    )
+    return 1 + max(comm.allgather(on_all(comm, lambda: data.largest_label(comm.rank, comm.size))))
 
 
 def _open_file(
@@ -274,7 +295,7 @@ def validate_dataset(comm: MPI.Intracomm, data: Dataset, before: Dataset | None 
     """Validate every sample and label, and check that all ranks see the same data. Collective over `comm`.
 
     Ranks that opened the same file split the work. Separate copies, such as on node-local disks, are each validated,
-    and their digests are compared.
+    and their digests are compared. The result for a large file is cached until its size or modification time changes.
 
     Args:
         comm: All ranks.
@@ -285,9 +306,14 @@ def validate_dataset(comm: MPI.Intracomm, data: Dataset, before: Dataset | None 
         AgreedError: On all ranks, if a sample or label is invalid, or the data differs between ranks.
     """
     agree_on(comm, {"the data set": data.form, "the number of samples": data.sizes})
-    known = before.found if before and before.identity == data.identity else ()
-    everywhere = all(comm.allgather(bool(known)))
-    data.apply_summaries(known if everywhere else _validate_blocks(comm, data))
+    known: Sequence[BlockSummary] = before.found if before and before.identity == data.identity else ()
+    entry = None if known else validation_cache.entry_for(data)
+    known = known or validation_cache.load(entry)
+    if not all(comm.allgather(bool(known))):
+        known = _validate_blocks(comm, data)
+        if comm.allgather(entry).index(entry) == comm.rank:  # one rank for each copy of the file
+            validation_cache.store(entry, known)
+    on_all(comm, lambda: data.apply_summaries(known))
     agree_on(comm, {"the digest of the data set": data.digest})
     agree_on(comm, {"the digest of the validation set": xxh64_hexdigest(repr(data.found).encode())})
 

@@ -65,8 +65,8 @@ class RunState(Protocol):
         """The steps of the whole run, or an upper bound."""
 
     @property
-    def ends_epoch(self) -> bool:
-        """Whether the latest step ends an epoch, so that an evaluation follows it."""
+    def is_evaluation_due(self) -> bool:
+        """Whether an evaluation follows the latest step."""
 
     @property
     def evaluation_writes(self) -> bool:

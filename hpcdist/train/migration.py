@@ -27,10 +27,16 @@ T = TypeVar("T")
 
 PARAMETERS = "parameters"
 STEPS = "optimizer/steps"
+COMPILED = "_orig_mod."  # releases up to f32bfe4 stored this prefix in the names of a compiled module
 NOTE = (
     "the checkpoint has flat parameters, from the first release; from here on biases are exempt from weight decay, and "
     "the learning rate follows the samples seen instead of the steps"
 )
+
+
+def current_name(stored: str) -> str:
+    """Return the name that today's code has for a checkpoint's array."""
+    return stored.replace(f"/{COMPILED}", "/", 1)
 
 
 def is_flat(checkpoint: object) -> bool:
@@ -74,7 +80,9 @@ def current_shapes(checkpoint: Checkpoint, layers: Mapping[str, Shape]) -> Shape
 
     An old checkpoint's flat, whole-model arrays are reported as one array per layer if their size matches `layers`.
     """
-    stored = {name: ArraySpec(entry.shape, entry.dtype) for name, entry in checkpoint.manifest.arrays.items()}
+    stored = {
+        current_name(name): ArraySpec(entry.shape, entry.dtype) for name, entry in checkpoint.manifest.arrays.items()
+    }
     size = sum(math.prod(shape) for shape in layers.values())
     if not is_flat(checkpoint) or any(kind.shape != (size,) for kind in stored.values()):
         return stored
@@ -98,7 +106,8 @@ def read_state(
         read: Reads a checkpoint into arrays of the stored shapes, such as `Store.restore`.
     """
     if not is_flat(checkpoint):
-        read(checkpoint, state)
+        stored_names = {current_name(name): name for name in checkpoint.manifest.arrays}
+        read(checkpoint, {stored_names.get(name, name): values for name, values in state.items()})
         return
     flat = {name: np.empty(entry.shape, entry.dtype) for name, entry in checkpoint.manifest.arrays.items()}
     read(checkpoint, flat)

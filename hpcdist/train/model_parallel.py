@@ -59,7 +59,7 @@ class ModelParallel(DataParallel):
 
     def __init__(self, comm: MPI.Intracomm, config: Config, data: Dataset, mesh: Mesh, order: Order) -> None:
         self._line, self._sharers = mesh.split(comm, "copy", "sharer"), mesh.split(comm, "copy", "stage")
-        super().__init__(comm, config, on_all(comm, lambda: model_of(config, data, self._sharers)))
+        super().__init__(comm, config, on_all(comm, lambda: model_of(config, data, self._sharers, mesh.samples[1])))
         self.mesh, self._order, self.place, self.replicas = mesh, order, mesh.samples, mesh.split(comm, "stage")
         model, self.pass_width = self.model, config.parts
         parts = on_all(comm, lambda: _own_parts(config, model, order, mesh.stage))

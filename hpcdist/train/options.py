@@ -13,11 +13,15 @@ from hpcdist.train.config import RENAMED_FLAGS, SIZE, Config, flag
 from hpcdist.util.sizes import BYTES
 
 TOPICS = {
-    "Data and model": "data label task preprocess collate model loss cast experts top_k",
-    "Validation": "validation metric minimize",
-    "Length of the run": "epochs batch drop_last seed",
+    "Data and model": (
+        "data label task preprocess collate eval_collate data_workers skip_unreadable model loss cast widen_frozen "
+        "experts top_k"
+    ),
+    "Validation": "validation eval_every metric minimize",
+    "Length of the run": "epochs steps batch drop_last seed",
     "Optimizer and learning rate": (
-        "optimizer learning_rate policy warmup reference_batch largest_batch momentum beta2 epsilon weight_decay clip"
+        "optimizer learning_rate policy warmup reference_batch largest_batch momentum beta2 epsilon trust "
+        "weight_decay clip"
     ),
     "Precision and memory": "precision loss_scale accumulate split",
     "Pipeline and expert parallelism": "dp pp ep schedule rebalance_every",

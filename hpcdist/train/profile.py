@@ -18,6 +18,7 @@ from hpcdist.transport.keyed import Key
 STEPS = 20  # number of most recent steps kept in the timeline
 SHOWN = 3  # number of steps drawn in profile.png
 FORWARD = "forward and backward"
+LOADING = "loading samples"
 
 
 class Profile:

@@ -1,4 +1,4 @@
-"""Progress output on rank 0: one line per epoch, and a progress bar on interactive terminals."""
+"""Progress output on rank 0: one line per evaluation and per minute, and a progress bar on interactive terminals."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from hpcdist.data.dataset import as_note
 from hpcdist.train.log import Row
 from hpcdist.util.text_files import printable
+
+INTERVAL = 60.0  # seconds between two progress lines
 
 
 def watched(console: Console) -> bool:
@@ -40,10 +42,13 @@ class Display:
         self._bar = Progress(*columns, loss, console=console, disable=not watched(console), transient=True)
         self._task = self._bar.add_task("", total=total, completed=done, loss="")
         self._console = console
+        self._total = total
+        self._row: Row | None = None
         self._bar.start()
 
     def show(self, row: Row) -> None:
         """Advance the progress bar, and print a summary line if `row` ends an epoch."""
+        self._row = row
         self._bar.update(self._task, completed=row.step, loss=f"{row.loss:.4f}")
         if scores := "  ".join(each.describe(split, "  ") for split, each in row.scores.items()):
             self._console.print(
@@ -51,6 +56,14 @@ class Display:
                 f"{row.samples_per_second:.0f} samples/s  {clock(row.elapsed)} elapsed, {clock(row.left)} left",
                 highlight=False,
                 soft_wrap=True,
+            )
+
+    def progress(self, details: str) -> None:
+        """Print a line about the latest row, followed by `details`."""
+        if row := self._row:
+            times = f"{row.samples_per_second:.4g} samples/s  {clock(row.elapsed)} elapsed, {clock(row.left)} left"
+            print_line(
+                self._console, f"step {row.step} of {self._total}  loss {row.loss:.4f}  {times}  {details}".rstrip()
             )
 
     def note(self, text: str) -> None:

@@ -18,6 +18,8 @@ from hpcdist.models.model import views
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.train.strategy import DataParallel
 
+MOST_FROZEN_BYTES = 16 << 20  # a copy of more, such as the base of LoRA, costs too much memory
+
 
 class Replicas:
     """Spreads what the passes of each rank change besides the gradient. Call `watch` before them, and `unify` after.
@@ -59,22 +61,40 @@ class Replicas:
         }
         return trained | {name: each for name, each in model.frozen.items() if name in untrained}
 
-    def watch(self, need: NameCallback, everything: bool) -> None:
+    def watch(self, need: NameCallback, everything: bool, spare: np.ndarray | None = None) -> None:
         """Copy the parameters that the next passes are known to write to, or all of them.
 
         Args:
             need: Waits until a trained parameter is up to date.
-            everything: Whether to copy all. That is also done at the first call.
+            everything: Whether to copy all. That is also done at the first call. Large frozen ones are left
+                out, unless they are known to be written.
+            spare: A buffer like the flat parameters that is free until `unify`, to hold the copies.
         """
         everything = everything or self._written is None
         self.may_differ |= not everything
         if not (self._is_needed and self._strategy.replicas.size > 1 and (everything or self._written)):
             return
+        model = self._model
+        if spare is None and everything:  # the allocator would keep the memory of many small copies
+            spare = np.empty_like(self._parameters)
+        places = {} if spare is None else views(spare, model.stored_shapes)
+        copies_frozen = sum(values.nbytes for values in model.frozen.values()) <= MOST_FROZEN_BYTES
         for name, values in self._held().items():
-            if everything or name in (self._written or ()):
-                if name in self._model.shapes:
+            is_candidate = everything and (name in model.shapes or copies_frozen or name in model.rewritten)
+            if is_candidate or name in (self._written or ()):
+                if name in model.shapes:
                     need(name)
-                self._before[name] = values.copy()
+                self._before[name] = places[name] if name in places else np.empty_like(values)
+                self._before[name][...] = values
+
+    def state(self) -> list[str] | None:
+        """Return the parameters that passes write to, if this rank knows that for the whole model."""
+        return sorted(self._written) if self._written is not None and self._strategy.holds_all else None
+
+    def restore(self, state: list[str] | None) -> None:
+        """Continue from a result of `state`, so that the first step need not copy all parameters."""
+        if state is not None:
+            self._written = set(state)
 
     def unify(self) -> None:
         """Give all replicas the same parameters, buffers and extra state. Collective."""

@@ -79,7 +79,7 @@ class Reporter:
     def _open_results(self, settings: Config, fence: Fence, console: Console) -> Results:
         state = self._state
         logged_steps = state.completed_steps
-        samples_left = state.config.epochs * state.epoch_samples - state.samples_seen
+        samples_left = state.config.total_samples(state.epoch_samples) - state.samples_seen
         if self._unlogged:
             logged_steps = min(logged_steps, self._unlogged.step - 1)
             samples_left += self._unlogged.batch
@@ -90,12 +90,12 @@ class Reporter:
     @property
     def _awaits_evaluation(self) -> bool:
         last = self._state.last
-        return last is not None and self._state.ends_epoch and not last.scores
+        return last is not None and self._state.is_evaluation_due and not last.scores
 
     @property
     def is_finished(self) -> bool:
-        """Whether the last epoch has ended."""
-        return self._state.samples_seen >= self._state.config.epochs * self._state.epoch_samples
+        """Whether the last step has been taken."""
+        return self._state.samples_seen >= self._state.config.total_samples(self._state.epoch_samples)
 
     @property
     def wants_stop(self) -> bool:
@@ -106,6 +106,11 @@ class Reporter:
         """Show a message if this is rank 0. Not collective."""
         if self._results:
             self._results.note(text)
+
+    def progress(self, details: str = "") -> None:
+        """Print a line about the latest step if this is rank 0. Not collective."""
+        if self._results:
+            self._results.progress(details)
 
     def log(self, row: Row) -> None:
         """Log a step after which nothing is saved or evaluated. Not collective."""
@@ -134,7 +139,7 @@ class Reporter:
         """
         finished = self.is_finished
         stopping = stopping and not finished
-        if row and self._state.ends_epoch:
+        if row and self._state.is_evaluation_due:
             report_step(row.step)
             if not self._state.evaluation_writes:
                 if self._best.is_wanted:  # saving redistributes a codec's state, which must not depend on the scores

@@ -16,7 +16,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.checkpoint.extra_state import decode, encode_supported
-from hpcdist.data.dataset import Dataset
+from hpcdist.data.prefetch import Prefetcher
 from hpcdist.models.model import Model, Tally, ignore_name, views
 from hpcdist.train.batches import MicroBatches, share
 from hpcdist.train.config import Config
@@ -44,8 +44,8 @@ def aligned(array: Any) -> Any:
 class FixedMicroBatches(MicroBatches):
     """Reads the micro-batches `numbers`, of the `total` into which each global batch is cut."""
 
-    def __init__(self, data: Dataset, numbers: range, total: int, least: int) -> None:
-        super().__init__(data, (0, 1), len(numbers), least)
+    def __init__(self, loader: Prefetcher, numbers: range, total: int, least: int) -> None:
+        super().__init__(loader, (0, 1), len(numbers), least)
         self._numbers, self._total = numbers, total
 
     def indices(self, batch: np.ndarray, number: int) -> np.ndarray:
@@ -78,9 +78,9 @@ class ReproducibleDataParallel(DataParallel):
         """See `DataParallel.initial_parameters`."""
         return np.asarray(aligned(super().initial_parameters()))
 
-    def batches(self, data: Dataset) -> MicroBatches:
+    def batches(self, loader: Prefetcher) -> MicroBatches:
         """See `DataParallel.batches`."""
-        return FixedMicroBatches(data, self._numbers, self.config.micro_batches, self.model.least_batch)
+        return FixedMicroBatches(loader, self._numbers, self.config.micro_batches, self.model.least_batch)
 
     def train(
         self, buffers: StepBuffers, micro_batches: Iterable[tuple[np.ndarray, np.ndarray]], scale: float

@@ -88,6 +88,10 @@ class Results:
         self._notes.append(text)
         self._display.note(text)
 
+    def progress(self, details: str) -> None:
+        """Print a line about the latest step, followed by `details`."""
+        self._display.progress(details)
+
     def close(self) -> None:
         """Close the log and remove the progress bar."""
         self._display.close()

@@ -31,7 +31,7 @@ IMMUTABLE_SETTINGS = (
     *("preprocess", "label", "task", "validation"),
 )
 # Settings that a launch needs to load and evaluate a finished run, and that say nothing about how it was trained.
-EVALUATION_SETTINGS = ("data", "metric", "minimize", "pp", "ep", "rebalance_every", "servers")
+EVALUATION_SETTINGS = ("data", "eval_collate", "metric", "minimize", "pp", "ep", "rebalance_every", "servers")
 
 
 class ResumeError(ValueError):
@@ -159,9 +159,16 @@ def _fixed_changes(checkpoint: Saved, settings: dict[str, Any]) -> set[str]:
     return fixed
 
 
+def _is_longer(final: Saved, settings: dict[str, Any]) -> bool:
+    """Return whether `settings` ask for more training than the finished run of the checkpoint `final` has had."""
+    if settings.get("steps"):
+        return bool(settings["steps"] > (stored_settings(final)["steps"] or final.step))
+    return bool(settings.get("epochs", 0) > final.metadata["position"]["epoch"])
+
+
 def _asks_for_another_run(final: Checkpoint, settings: dict[str, Any]) -> bool:
     """Return whether `settings` describe neither the finished run of the checkpoint `final` nor its continuation."""
-    if settings.get("epochs", 0) > stored_settings(final)["epochs"]:
+    if _is_longer(final, settings):
         return bool(_fixed_changes(final, settings))
     return bool(_changed_settings(final, settings))
 
@@ -203,7 +210,7 @@ def restart(settings: dict[str, Any], earlier: EarlierRun, fence: Fence | None) 
     """
     launch, out = launch_config(settings), earlier.out
     different = earlier.differences(settings)
-    if finished_run(earlier) and different.keys() - {"epochs"}:
+    if finished_run(earlier) and different.keys() - {"epochs", "steps"}:
         return start_anew(settings, earlier.lasting, earlier, fence)
     if committed(earlier.checkpoints):
         raise ResumeError(
@@ -282,7 +289,7 @@ def _without_effect(checkpoint: Saved, settings: dict[str, Any]) -> dict[str, st
     """
     before = stored_settings(checkpoint)
     changed = _changed_settings(checkpoint, settings)
-    if not is_final(checkpoint.metadata) or "epochs" in changed:
+    if not is_final(checkpoint.metadata) or changed.keys() & {"epochs", "steps"} or _is_longer(checkpoint, settings):
         return {}
     for name in sorted(changed.keys() & {"model", "loss", "collate"}):
         if names_code(before[name]) and before[name].rpartition(":")[2] != settings[name].rpartition(":")[2]:
@@ -442,7 +449,7 @@ def check_same_data(start: Start, data: Dataset, epoch_samples: int) -> tuple[st
             f"{problem}. If the change is intended, or is only the rounding of another processor, add "
             "--allow-changed-data"
         )
-    if checkpoint and samples_before(checkpoint.metadata, epoch_samples) == config.epochs * epoch_samples:
+    if checkpoint and samples_before(checkpoint.metadata, epoch_samples) == config.total_samples(epoch_samples):
         raise ResumeError(
             f"{problem}, and no step is left to train on the new data; raise --epochs, or test the model on it with "
             "hpcdist evaluate --data"
@@ -474,9 +481,10 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes) -
         raise ResumeError(f"{checkpoint.path} holds {stored}, but these settings need the arrays {shapes}")
     seen = samples_before(metadata, trainer.epoch_samples)
     if seen > trainer.total_samples:
+        length = "steps" if trainer.config.steps else "epochs"
         raise ResumeError(
-            f"{checkpoint.path} has already processed {seen} samples, but --epochs {trainer.config.epochs} ends after "
-            f"{trainer.total_samples}; increase --epochs"
+            f"{checkpoint.path} has already processed {seen} samples, but --{length} {getattr(trainer.config, length)} "
+            f"ends after {trainer.total_samples}; increase --{length}"
         )
     drawn = trainer.sampler.random_state(seen)
     if drawn != metadata["random"] and migration.was_trained_on(checkpoint, trainer.data):

@@ -66,7 +66,7 @@ class Saver:
         if self._is_copy_due() or (stopping and self._state.completed_steps > self._copied):
             self.copy()
         if must_save or self.due():
-            self.save(last=stopping)
+            self.save(last=stopping or finished, retries=stopping)
 
     def _is_copy_due(self) -> bool:
         return bool(self._copies) and self._state.completed_steps >= self._copied + self._state.config.partner_every
@@ -79,25 +79,26 @@ class Saver:
         """
         self.wait()
         if not self._is_saved:
-            self.save()
+            self.save(last=True)
             self.wait()
 
-    def save(self, last: bool = False) -> None:
+    def save(self, last: bool = False, retries: bool = False) -> None:
         """Flush the training log to disk, then save a checkpoint.
 
         Args:
-            last: Whether the run is about to stop. A failure of the previous background save is then ignored.
+            last: Whether no step follows. The save then blocks, and needs no copy of the state.
+            retries: Whether to ignore a failure of the previous background save.
 
         Raises:
             AgreedError: On all ranks, if this save or the previous one failed on any rank.
         """
-        if last:
+        if retries:
             with suppress(AgreedError):
                 self._store.wait()
         self._prepare()
         state = self._state
         began = time.perf_counter()
-        self._store.save(self._take_number(), state.shards() | self._per_rank, state.metadata())
+        self._store.save(self._take_number(), state.shards() | self._per_rank, state.metadata(), wait=last)
         self._measure(began)
 
     def _take_number(self) -> int:
@@ -170,14 +171,14 @@ class ShadowSaver(Saver):
         """See `Saver.failed`."""
         return super().failed or self._error is not None
 
-    def save(self, last: bool = False) -> None:
+    def save(self, last: bool = False, retries: bool = False) -> None:
         """See `Saver.save`. This does not communicate."""
         state = self._state
         number = self._take_number()
         if state.comm.rank == state.comm.size - 1 and not self._error:
             try:
                 state.check_state(alone=True)
-                self._store.save(number, state.state_dict(), state.metadata())
+                self._store.save(number, state.state_dict(), state.metadata(), wait=last)
             except AgreedError as error:
                 self._error = error
 

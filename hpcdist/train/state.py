@@ -9,14 +9,17 @@ from typing import Any
 import numpy as np
 
 from hpcdist.checkpoint.extra_state import EXTRA_STATE, UNSAVED, decode, encode_supported
-from hpcdist.checkpoint.layout import STATE_DICT
+from hpcdist.checkpoint.layout import STATE_DICT, TORCH_DTYPES
 from hpcdist.models.model import Model
 from hpcdist.sgd.weights import PARAMETERS
 from hpcdist.train.inputs import data_metadata
 from hpcdist.train.log import LAST
 from hpcdist.train.method import RunState
+from hpcdist.train.migration import COMPILED
 
 BUFFERS = "buffers/"  # prefix of checkpoint entries; frozen parameters count as buffers
+IS_FINAL = "is_final"  # metadata of a run with --steps, whose position does not show its end
+TEST_BATCH = "evaluation_batch"  # metadata: the most samples of a user's model that were evaluated at once
 
 
 def untrained_arrays(model: Model) -> dict[str, np.ndarray]:
@@ -32,17 +35,22 @@ def model_metadata(model: Model) -> dict[str, Any]:
     state = model.extra_state()
     extra, _ = encode_supported(state)
     unsaved = sorted(state.keys() - extra.keys())
-    return {key: each for key, each in {STATE_DICT: names, EXTRA_STATE: extra, UNSAVED: unsaved}.items() if each}
+    dtypes = {f"{BUFFERS}{name}": dtype for name, dtype in model.viewed_dtypes.items()}
+    entries = {STATE_DICT: names, EXTRA_STATE: extra, UNSAVED: unsaved, TORCH_DTYPES: dtypes}
+    return {key: each for key, each in entries.items() if each}
 
 
 def load_model_metadata(model: Model, metadata: Mapping[str, Any]) -> None:
     """Restore the state that `model_metadata` has stored."""
-    model.load_extra_state({key: decode(each) for key, each in metadata.get(EXTRA_STATE, {}).items()})
+    model.load_extra_state(
+        {key.removeprefix(COMPILED): decode(each) for key, each in metadata.get(EXTRA_STATE, {}).items()}
+    )
 
 
 def run_metadata(state: RunState) -> dict[str, Any]:
     """Return the metadata of every training checkpoint: the position in the data, its digest, and the settings."""
     epoch, place = divmod(state.samples_seen, state.epoch_samples)
+    config = state.config
     return {
         "position": {"epoch": epoch, "samples_in_epoch": place},
         **data_metadata(state.data),
@@ -50,6 +58,8 @@ def run_metadata(state: RunState) -> dict[str, Any]:
         "execution": asdict(state.execution),
         **model_metadata(state.model),
         **({LAST: state.last.to_metadata()} if state.last else {}),
+        **({IS_FINAL: state.samples_seen >= config.total_samples(state.epoch_samples)} if config.steps else {}),
+        **({TEST_BATCH: state.model.test_batch} if state.model.runs_user_code else {}),
     }
 
 

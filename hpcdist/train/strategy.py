@@ -10,7 +10,7 @@ from mpi4py import MPI
 from numpy.typing import DTypeLike
 
 from hpcdist.collectives.decide import is_shared
-from hpcdist.data.dataset import Dataset
+from hpcdist.data.prefetch import Prefetcher
 from hpcdist.device.kinds import Device
 from hpcdist.gradients.buckets import buckets_of
 from hpcdist.gradients.methods import compression_ratio
@@ -52,6 +52,7 @@ class DataParallel:
         test_place: Its shard of the samples to evaluate, if that differs.
         replicas: The ranks that hold the same layers as this one. The last one with a shard always has samples.
         pass_width: Number of batches that an evaluation pass takes.
+        earlier_sum: The buffer for the sum of the earlier micro-batches' gradients, if they need one.
         notes: Messages for the user.
         error: Why the last step's gradient must not be applied, or "".
     """
@@ -65,7 +66,7 @@ class DataParallel:
         self.comm, self.replicas, self.config, self.model = comm, comm, config, model
         self.place = comm.rank, comm.size - (config.shadow and comm.size > 1)
         self.pass_width = 1
-        self._so_far: Any = None  # the sum of the earlier micro-batches' gradients
+        self.earlier_sum: Any = None
 
     def __str__(self) -> str:
         return ""
@@ -82,9 +83,9 @@ class DataParallel:
     def note_placement(self) -> None:
         """Update the model's `elsewhere` after its experts have been placed."""
 
-    def batches(self, data: Dataset) -> MicroBatches:
+    def batches(self, loader: Prefetcher) -> MicroBatches:
         """Return the reader of this rank's micro-batches."""
-        return MicroBatches(data, self.place, self.config.parts, self.model.least_batch, self.comm.rank)
+        return MicroBatches(loader, self.place, self.config.parts, self.model.least_batch, self.comm.rank)
 
     def allocate(
         self, device: Device, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]
@@ -113,22 +114,30 @@ class DataParallel:
     ) -> Tally:
         """Run the forward and backward passes of a step, and return the tally of this rank's samples."""
         parameters, gradient, need, ready = buffers
-        tallies, last = [], self.config.parts - 1
-        if last and self._so_far is None:
-            self._so_far = np.empty_like(gradient, dtype=np.float64 if gradient.itemsize == 8 else np.float32)
-        own, earlier = (views(each, self.model.shapes) for each in (gradient, self._so_far)) if last else ({}, {})
+        last = self.config.parts - 1
+        adds_in_place = self.model.can_accumulate and gradient.itemsize > 2
+        needs_sum = last > 0 and not adds_in_place
+        if needs_sum and self.earlier_sum is None:
+            self.earlier_sum = np.empty_like(gradient, dtype=np.float64 if gradient.itemsize == 8 else np.float32)
+        own, earlier = (
+            (views(flat, self.model.shapes) for flat in (gradient, self.earlier_sum)) if needs_sum else ({}, {})
+        )
 
         def finish(name: str) -> None:
-            if last:
+            if needs_sum:
                 own[name] += earlier[name]
             ready(name)
 
+        tallies = []
         for number, (x, y) in enumerate(micro_batches):
-            done = finish if number == last else ignore_name
-            found = self.model.loss_and_gradient(parameters, x, y, gradient, need=need, ready=done, scale=scale)
-            tallies.append(Tally.of(found, len(x)))
-            if number < last:
-                self._so_far[...] = gradient + (self._so_far if number else 0)
+            options: dict[str, Any] = {"need": need, "ready": finish if number == last else ignore_name, "scale": scale}
+            if adds_in_place and number:
+                options["accumulate"] = True
+            tallies.append(Tally.of(self.model.loss_and_gradient(parameters, x, y, gradient, **options), len(x)))
+            if needs_sum and number == 0:
+                self.earlier_sum[...] = gradient
+            elif needs_sum and number < last:
+                self.earlier_sum += gradient
         return Tally.total(tallies) if last else tallies[0]
 
     def evaluation_pass(self, parameters: np.ndarray, need: NameCallback) -> Pass:

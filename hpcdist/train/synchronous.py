@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import chain
+from pathlib import Path
 from typing import cast
 
 from mpi4py import MPI
@@ -14,11 +15,13 @@ from hpcdist.checkpoint.layout import shapes_of
 from hpcdist.checkpoint.partner import PartnerCopies, Recovery
 from hpcdist.checkpoint.restoring import restore as restore_arrays
 from hpcdist.data.dataset import Dataset
+from hpcdist.data.prefetch import Prefetcher
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import on_all
+from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.mpi.world import topology_of
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.train import migration, residuals, resume
@@ -31,7 +34,6 @@ from hpcdist.train.models import model_of
 from hpcdist.train.recovery import RecoveryState, SurvivorState
 from hpcdist.train.reporter import Reporter
 from hpcdist.train.setup import DamagedCopies, check_model_fits, check_own_model
-from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Trainer
 
 
@@ -53,15 +55,16 @@ class Synchronous:
         self._notes = [*machine.check_gpu_sharing(comm, device)]
         if start.checkpoint:
             resume.keep_sample_order(data, start.checkpoint)
+        loader = on_all(comm, lambda: Prefetcher(data, config.data_workers))  # its workers must not inherit the model
         strategy = None
         if config.meshed:
             mesh = on_all(comm, lambda: Mesh.of(comm.size, comm.rank, config.pp, config.ep, config.dp))
             strategy = ModelParallel(comm, config, data, mesh, on_all(comm, lambda: order_of(config)))
             model = strategy.model
         else:
-            model = on_all(comm, lambda: model_of(config, data))
+            model = on_all(comm, lambda: model_of(config, data, shards=max(1, comm.size - config.shadow)))
             on_all(comm, lambda: check_model_fits(model, data))
-        self.state = trainer = Trainer(comm, config, model, data, execution, device, strategy)
+        self.state = trainer = Trainer(comm, config, model, data, execution, device, strategy, loader)
         self._memory = memory
         on_all(comm, trainer.evaluator.check)
         check_own_model(
@@ -128,18 +131,30 @@ class Synchronous:
             stopping = reporter.begin()
             while not (stopping or reporter.is_finished):
                 row, stopping = trainer.step(reporter.wants_stop)
-                if trainer.ends_epoch and (remark := trainer.stragglers.remark()):
-                    reporter.note(remark)
                 stopping = reporter.after_step(row, stopping)
-                while trainer.replicas.warnings:
-                    reporter.note(trainer.replicas.warnings.pop())
+                for warning in trainer.take_warnings():
+                    reporter.note(warning)
+                if trainer.stragglers.is_report_due:
+                    reporter.progress(self._report_times())
+            self._report_times()
+            if trainer.profile:
+                reporter.note(trainer.profile.write(Path(trainer.config.out)))
             outcome = reporter.finish()
         except UserCodeError as error:
+            for warning in trainer.take_warnings():
+                reporter.note(warning)
             raise reporter.after_failure(error) from None
         finally:
             reporter.close_files()
         reporter.close()
         return outcome
+
+    def _report_times(self) -> str:
+        """Name any new straggler, and return the shares of the time since the last call."""
+        shares, stragglers = self.state.stragglers.report()
+        if stragglers:
+            self._reporter.note(stragglers)
+        return shares
 
     def close(self) -> None:
         """See `Method`."""

@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, partial
-from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
@@ -26,6 +25,7 @@ from hpcdist.collectives import calls
 from hpcdist.collectives.plan import Plan
 from hpcdist.compat.deprecation import Renamed, renamed_arguments
 from hpcdist.data.dataset import Dataset
+from hpcdist.data.prefetch import Prefetcher, Request
 from hpcdist.device.host import Host
 from hpcdist.device.kinds import Device
 from hpcdist.errors import AgreedError, ArgumentError
@@ -46,19 +46,23 @@ from hpcdist.train import residuals, state
 from hpcdist.train.accuracy import Evaluator, never
 from hpcdist.train.batches import UserCodeError, check_batch_size, sampler_for
 from hpcdist.train.config import Config
-from hpcdist.train.control import SCALARS, Control, Totals
+from hpcdist.train.control import SCALARS, Control, Flags, Totals
 from hpcdist.train.execution import Execution
 from hpcdist.train.log import Row, Scores
-from hpcdist.train.profile import FORWARD, Profile
+from hpcdist.train.migration import COMPILED
+from hpcdist.train.profile import FORWARD, LOADING, Profile
 from hpcdist.train.rebalancing import Migration, Rebalancer
 from hpcdist.train.replicas import Replicas
 from hpcdist.train.reproducible import ReproducibleDataParallel
-from hpcdist.train.stragglers import StragglerDetector
+from hpcdist.train.skipping import SkippedSamples
+from hpcdist.train.stragglers import StepTime, StragglerDetector
 from hpcdist.train.strategy import DataParallel, StepBuffers
 from hpcdist.tuning.choice import LIBRARY
 
 EXPERTS = "experts"  # the checkpoint metadata with the placement of rebalanced experts
 MISSED = "missed_steps"  # the checkpoint metadata with the number of steps in which a layer had no gradient
+WRITTEN = "written_parameters"  # the checkpoint metadata with the parameters that the forward pass writes to
+SKIPPED = "skipped_samples"  # the checkpoint metadata with the samples of --skip-unreadable
 
 
 class Trainer:
@@ -72,6 +76,7 @@ class Trainer:
         execution: The all-reduce configuration. Its algorithm may be "auto".
         device: This rank's compute device. The default is the CPU.
         strategy: How the ranks divide the model and the samples. The default is data parallelism.
+        loader: Reads the samples. The default has no workers.
 
     Attributes:
         weights: The parameters.
@@ -91,6 +96,7 @@ class Trainer:
         execution: Execution,
         device: Device | None = None,
         strategy: DataParallel | None = None,
+        loader: Prefetcher | None = None,
     ) -> None:
         self.comm = comm
         self.config = config
@@ -108,16 +114,21 @@ class Trainer:
         on_all(comm, lambda: check_batch_size(config, data.sizes["train"], model.least_batch))
         self.sampler = sampler_for(config, data)
         self.epoch_samples = self.sampler.count
-        self.batches = strategy.batches(data)
+        self.loader = loader or Prefetcher(data)
+        self.batches = strategy.batches(self.loader)
+        self.skipped = SkippedSamples(comm, data, config.skip_unreadable)
         place = strategy.test_place or strategy.place
-        self.evaluator = Evaluator(comm, config, model, data, place, strategy.pass_width, self.device)
+        self.evaluator = Evaluator(comm, config, model, data, place, strategy.pass_width, self.device, self.loader)
         self.profile = Profile(comm) if config.profile else None
         self.stragglers = StragglerDetector(comm)
 
         measures_noise = config.profile and strategy.holds_all and not config.reproducible
         self.schedule = LearningSchedule(config.policy_for(self.epoch_samples), measures_noise)
         parameters = self.device.put(strategy.initial_parameters())
-        self.weights = Weights(parameters, layers_of(model.stored_shapes), config.precision, config.loss_scale)
+        autocast = model.has_autocast and strategy.holds_all
+        self.weights = Weights(
+            parameters, layers_of(model.stored_shapes), config.precision, config.loss_scale, autocast
+        )
         # A codec may send what is left of a layer's earlier gradients, so the optimizer must not skip that layer.
         tracked = [*self.weights.layers] if model.used is not None and not config.codec else []
         local, scalars = self._allocate(execution, len(tracked))
@@ -163,10 +174,11 @@ class Trainer:
         self.samples_seen += len(batch)
         self._rebalance()
         seconds = time.perf_counter() - began
-        self.stragglers.add(waited, seconds)
+        self.stragglers.add(StepTime(self._loading, seconds - self._loading - waited, waited, self._own_samples))
+        self.stragglers.is_report_due = totals.flags.report
         learning_rate = settings.rate if applied else 0.0
         self.last = Row(self.completed_steps, epoch, *totals.tally.means(), learning_rate, len(batch), seconds)
-        return self.last, totals.stop
+        return self.last, totals.flags.stop
 
     def _forward_and_backward(self, batch: np.ndarray, scale: float) -> Tally:
         """Compute the gradient of this rank's part of `batch`. Each bucket's reduction starts when it is full."""
@@ -178,8 +190,7 @@ class Trainer:
         if not must_count_targets:
             self.gradients.set_factor(1 / (len(batch) * scale))
         buffers = StepBuffers(self.weights.compute, self.gradients.local, self.updater.wait_for, self.gradients.ready)
-        with self._span(FORWARD) if self.strategy.holds_all else nullcontext():  # a pipeline times its own passes
-            tally = self.strategy.train(buffers, self._micro_batches(batch), scale)
+        tally = self.strategy.train(buffers, self._micro_batches(batch), scale)
         if must_count_targets:
             weight = calls.allreduce(self.comm, np.array([float(tally.weight)])).item()
             self.gradients.set_factor(1 / ((weight or 1) * scale))
@@ -188,7 +199,8 @@ class Trainer:
     def _reduce(self, tally: Tally, stop: bool) -> Totals:
         """Complete the reduction of the gradients, and of the loss and the flags."""
         failed = bool(self.batches.error or self.strategy.error)
-        self.control.start(tally, self.gradients.local_squares, stop, failed, self.model.used or ())
+        flags = Flags(stop, failed, self.skipped.has_new, self.stragglers.wants_report)
+        self.control.start(tally, self.gradients.local_squares, flags, self.model.used or ())
         if self.model.used:
             self.model.used.clear()
         with self._span("waiting for gradients", WAITS):
@@ -201,9 +213,11 @@ class Trainer:
         if self.model.statistics:
             self.gradients.complete_sums(self.model.statistics)
         self.model.adjust(self.weights.master, self.gradients.local)
-        if totals.failed:
+        if totals.flags.failed:
             agree(self.comm, not self.strategy.error, self.strategy.error)
             agree(self.comm, not self.batches.error, self.batches.error, UserCodeError)
+        if totals.flags.skipped:
+            self.skipped.collect()
         if not (math.isfinite(totals.tally.loss) or self.weights.loss_scale):
             raise self._diverged(f"the loss became {totals.tally.loss} in step {self.completed_steps + 1}")
         factor = 1 / ((totals.tally.weight or 1) * scale)
@@ -218,20 +232,32 @@ class Trainer:
         return update.applied
 
     def _micro_batches(self, batch: np.ndarray) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        self._loading = 0.0
+        self._own_samples = 0
         for number in range(self.batches.parts):
-            x, y = self.batches.read(batch, number, self.samples_seen // self.epoch_samples)
-            if self.batches.ahead.listens:
-                self._prefetch(batch, number + 1)
+            began = time.perf_counter()
+            with self._span(LOADING):
+                requests = self._requests(batch, number)
+                x, y = self.batches.read(next(requests), requests)
+                inputs = self.device.put(x), self.device.put(y)
+            self._loading += time.perf_counter() - began
+            self._own_samples += len(x)
             self.model.begin(self.config.seed, self.completed_steps, *self.batches.key(number))
-            yield self.device.put(x), self.device.put(y)
+            with self._span(FORWARD) if self.strategy.holds_all else nullcontext():  # a pipeline times its own passes
+                yield inputs
 
-    def _prefetch(self, batch: np.ndarray, number: int) -> None:
-        """Start reading micro-batch `number` of the current step, or else the first one of the next step."""
-        if number == self.batches.parts:
-            seen = self.samples_seen + len(batch)
-            batch = self.sampler.indices(seen, self.schedule.at(self.completed_steps + 1, seen).batch)
-            number = 0
-        self.batches.ahead.announce(self.batches.indices(batch, number))
+    def _requests(self, batch: np.ndarray, first: int) -> Iterator[Request]:
+        """Yield this rank's micro-batches from number `first` of the current step on; later ones are a forecast."""
+        step, seen = self.completed_steps, self.samples_seen
+        while True:
+            for number in range(first, self.batches.parts):
+                yield Request("train", self.batches.indices(batch, number), seen // self.epoch_samples)
+            step += 1
+            seen += len(batch)
+            if seen >= self.total_samples:
+                return
+            batch = self.sampler.indices(seen, self.schedule.at(step, seen).batch)
+            first = 0
 
     def _span(self, name: str, lane: str = COMPUTES) -> AbstractContextManager[None]:
         return self.profile.span(name, lane) if self.profile else nullcontext()
@@ -247,7 +273,7 @@ class Trainer:
 
     def _allocate(self, execution: Execution, flags: int) -> list[Any]:
         """Return the buffers for the gradient and for the scalars of `Control`. Collective."""
-        wanted = [(self.weights.master.size, self.weights.compute.dtype), (SCALARS + flags, np.dtype(np.float64))]
+        wanted = [(self.weights.master.size, self.weights.dtype), (SCALARS + flags, np.dtype(np.float64))]
         buffers, note = self.strategy.allocate(self.device, execution.algorithm, wanted)
         if note:
             self.notes.append(note)
@@ -275,7 +301,7 @@ class Trainer:
         if config.algorithm == LIBRARY:
             self.gradients.require_library()
         hyperparameters = {"weight_decay": config.weight_decay, **config.momentum_of_optimizer()}
-        make_optimizer = partial(OPTIMIZERS[config.optimizer].make, **hyperparameters)
+        make_optimizer = partial(OPTIMIZERS[config.optimizer].make, threads=execution.threads, **hyperparameters)
         self.updater = Updater(self.weights, self.gradients, make_optimizer, config.clip, exact=config.reproducible)
 
     def _control_options(self) -> dict[str, Any]:
@@ -315,7 +341,7 @@ class Trainer:
 
     def close(self) -> None:
         """Stop prefetching, and free the all-reduce plans, the model's resources and shared memory. Collective."""
-        self.batches.ahead.close()
+        self.loader.close()
         is_in_shared_memory = self.plan.in_shared_memory
         self.control.close()
         self.gradients.close()
@@ -335,12 +361,14 @@ class Trainer:
     @property
     def total_samples(self) -> int:
         """The number of samples that the whole run processes, over all epochs."""
-        return self.config.epochs * self.epoch_samples
+        return self.config.total_samples(self.epoch_samples)
 
     @cached_property
     def total_steps(self) -> int:
         """The number of steps in the whole run. With `--lr-schedule noise-scale`, this is an upper bound."""
         steps, seen = self.completed_steps, self.samples_seen
+        if self.config.steps:
+            return self.config.steps
         if self.config.policy not in GROWTHS and seen < self.total_samples:
             epoch, place = divmod(seen, self.epoch_samples)
             per_epoch = math.ceil(self.epoch_samples / self.config.batch)
@@ -352,21 +380,28 @@ class Trainer:
         return steps
 
     @property
-    def ends_epoch(self) -> bool:
+    def is_evaluation_due(self) -> bool:
         """See `RunState`."""
-        return self.samples_seen % self.epoch_samples == 0
+        every = self.config.eval_every
+        is_periodic = self.completed_steps % every == 0 if every else self.samples_seen % self.epoch_samples == 0
+        return is_periodic or self.samples_seen >= self.total_samples
+
+    def take_warnings(self) -> list[str]:
+        """Return the messages that the steps and evaluations have caused since the last call."""
+        warnings = [*self.replicas.warnings, *self.skipped.warnings]
+        self.replicas.warnings.clear()
+        self.skipped.warnings.clear()
+        return warnings
 
     def summarize(self) -> tuple[list[str], dict[str, Any]]:
         """See `RunState`. Raise `AgreedError` if no step has updated the parameters."""
-        steps, notes = self.completed_steps, []
+        steps, notes = self.completed_steps, self.skipped.summary()
         if skipped := steps - int(self.updater.optimizer.steps[0]):
             if skipped == steps:
                 raise self._diverged(f"all {steps} steps were skipped because their gradients overflowed")
             notes.append(f"{skipped} of {steps} steps were skipped because their gradients overflowed")
         if self.rebalancer and steps >= self.config.rebalance_every:
             notes.append(f"in the last interval, the busiest rank had {self.rebalancer.imbalance:.2f} x the mean load")
-        if self.profile:
-            notes.append(self.profile.write(Path(self.config.out)))
         if self.schedule.noise and math.isfinite(noise := self.schedule.noise.samples):
             notes.append(
                 f"the gradient noise scale was {noise:.3g} samples in the last steps: much larger batches give "
@@ -385,10 +420,13 @@ class Trainer:
         """See `RunState`. Raise `AgreedError` if a loss is not finite or the replicas differ."""
         self._check_replicas()
         self.weights.invalidate()
-        self.replicas.watch(self.updater.wait_for_master, everything=True)
+        buffers = self.gradients.local, self.strategy.earlier_sum  # both are free between two steps
+        spare = next((flat for flat in buffers if flat is not None and flat.dtype == self.weights.master.dtype), None)
+        self.replicas.watch(self.updater.wait_for_master, everything=True, spare=spare)
         run = self.strategy.evaluation_pass(self.weights.master, self.updater.wait_for)
         scores = self.evaluator.all_splits(run, should_stop)
         self.replicas.unify()
+        self.skipped.collect()
         for split, (loss, *_) in scores.items():
             if not math.isfinite(loss):
                 raise self._diverged(f"the {split} loss became {loss} after step {self.completed_steps}")
@@ -452,6 +490,10 @@ class Trainer:
             metadata[MISSED] = dict(missed)
         if self.rebalancer:
             metadata[EXPERTS] = self.rebalancer.state()
+        if (written := self.replicas.state()) is not None:
+            metadata[WRITTEN] = written
+        if skipped := self.skipped.state():
+            metadata[SKIPPED] = skipped
         return metadata
 
     @renamed_arguments(facts="metadata")
@@ -471,7 +513,10 @@ class Trainer:
         load_entries(self._untrained(), arrays)
         self.weights.load_state_dict(self.gradients.partition, arrays)
         self.updater.load_state_dict(arrays)
-        self.updater.optimizer.missed = Counter(metadata.get(MISSED, {}))
+        missed = metadata.get(MISSED, {})
+        self.updater.optimizer.missed = Counter({name.removeprefix(COMPILED): count for name, count in missed.items()})
+        self.replicas.restore(metadata.get(WRITTEN))
+        self.skipped.restore(metadata.get(SKIPPED, ()))
         self.schedule.load_state_dict(arrays)
         self.gradients.load_state_dict(step, arrays)
         if self.rebalancer and (placement := self.rebalancer.restore(metadata.get(EXPERTS))):

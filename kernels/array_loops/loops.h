@@ -92,4 +92,29 @@ typedef struct {
 
 void add_exactly(ExactSum job);
 
+typedef enum { MOMENTUM, NESTEROV, LARS, ADAM } UpdateRule; /* as `update.Rule` */
+
+/* One optimizer step on a range of parameters. `update.Scales` and `update.Coefficients` describe the scalars. */
+typedef struct {
+    float *weights;
+    const float *gradient;
+    float *first, *second; /* the velocity, or Adam's two moments */
+    size_t count;
+    UpdateRule rule;
+    float mean, clip, rate, decay, momentum, shrink;
+    float mean_share, square_share, mean_correction, square_correction, epsilon;
+} Update;
+
+void update(Update job);
+
+/* Values, the two factors by which they are multiplied in float32, and the sum of the squared products. */
+typedef struct {
+    double *total;
+    const float *values;
+    size_t count;
+    float mean, clip;
+} Squares;
+
+void sum_squares(Squares job);
+
 #endif

@@ -224,6 +224,49 @@ static PyObject *py_add_exactly(PyObject *Py_UNUSED(module), PyObject *args) {
 
 /* --- The module --- */
 
+/* --- Optimizers --- */
+
+static PyObject *py_update(PyObject *Py_UNUSED(module), PyObject *args) {
+    BUFFER weights = {0}, gradient = {0}, first = {0}, second = {0};
+    Update job = {0};
+    int rule = 0;
+    if (!PyArg_ParseTuple(args, "w*y*w*w*(ff)(ifffffffff)", &weights, &gradient, &first, &second, &job.mean, &job.clip,
+                          &rule, &job.rate, &job.decay, &job.momentum, &job.shrink, &job.mean_share, &job.square_share,
+                          &job.mean_correction, &job.square_correction, &job.epsilon) ||
+        !require(rule >= MOMENTUM && rule <= ADAM, "unknown rule")) {
+        return NULL;
+    }
+    job.rule = (UpdateRule)rule;
+    job.count = length(&weights, sizeof(float));
+    if (!holds(&weights, "weights", job.count, sizeof(float)) ||
+        !holds(&gradient, "gradient", job.count, sizeof(float)) || !holds(&first, "first", job.count, sizeof(float)) ||
+        !holds(&second, "second", job.count, sizeof(float))) {
+        return NULL;
+    }
+    job.weights = weights.buf;
+    job.gradient = gradient.buf;
+    job.first = first.buf;
+    job.second = second.buf;
+    WITHOUT_GIL(update(job));
+    Py_RETURN_NONE;
+}
+
+static PyObject *py_sum_squares(PyObject *Py_UNUSED(module), PyObject *args) {
+    BUFFER values = {0};
+    double total = 0;
+    Squares job = {.total = &total};
+    if (!PyArg_ParseTuple(args, "y*(ff)", &values, &job.mean, &job.clip)) {
+        return NULL;
+    }
+    job.values = values.buf;
+    job.count = length(&values, sizeof(float));
+    if (!holds(&values, "values", job.count, sizeof(float))) {
+        return NULL;
+    }
+    WITHOUT_GIL(sum_squares(job));
+    return PyFloat_FromDouble(total);
+}
+
 /* Define the Python function for the loop `name`. In the formats, y* is an input array and w* an output array. */
 #define ENTRY(name, run, ...)                                                                                          \
     static PyObject *py_##name(PyObject *Py_UNUSED(module), PyObject *args) { return run(name, __VA_ARGS__, args); }
@@ -241,25 +284,15 @@ ENTRY(narrow, run_average, "iy*w*i")
 #define METHOD(name) {#name, py_##name, METH_VARARGS, NULL}
 
 static PyMethodDef methods[] = {
-    METHOD(pack),
-    METHOD(unpack),
-    METHOD(largest),
-    METHOD(to_levels),
-    METHOD(from_levels),
-    METHOD(to_signs),
-    METHOD(from_signs),
-    METHOD(spread_rows),
-    METHOD(sum_rows),
-    METHOD(widen),
-    METHOD(narrow),
-    METHOD(add_exactly),
-    {0},
+    METHOD(pack),     METHOD(unpack),      METHOD(largest),     METHOD(to_levels),   METHOD(from_levels),
+    METHOD(to_signs), METHOD(from_signs),  METHOD(spread_rows), METHOD(sum_rows),    METHOD(widen),
+    METHOD(narrow),   METHOD(add_exactly), METHOD(update),      METHOD(sum_squares), {0},
 };
 
 static PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "hpcdist.kernels._loops",
-    .m_doc = "Compiled loops of codecs, mixture-of-experts layers, averages and exact sums.",
+    .m_doc = "Compiled loops of codecs, mixture-of-experts layers, averages, exact sums and optimizers.",
     .m_methods = methods,
 };
 

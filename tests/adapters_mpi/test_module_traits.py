@@ -91,7 +91,7 @@ class Averaging(Drifting):
 
 class Picky(Squeezed):
     def forward(self, x):
-        assert self.training or len(x) != 8
+        assert self.training or not (x == X[8]).all(1).any()
         return nn.Linear.forward(self, x)
 
 class Growing(Squeezed):

@@ -91,6 +91,7 @@ NEED_MPI = (
     "mpi.machine",
     "mpi.out_of_band",
     "mpi.quirks",
+    "mpi.threads",
     "mpi.world",
     "parallel.pipeline.run",
     "parallel.pipeline.tied",

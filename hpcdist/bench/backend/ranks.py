@@ -31,11 +31,11 @@ from hpcdist.bench.backend.report import (
 from hpcdist.bench.harness import rank_results
 from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, timed
+from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.train.config import Config
 from hpcdist.train.inputs import open_data
 from hpcdist.train.models import model_of
 from hpcdist.train.resume import execution
-from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Trainer
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes
@@ -138,11 +138,13 @@ def _decoding(groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
 # --- training ---
 
 
-def _ddp_sample(group: Any) -> Sample:
+def _ddp_sample(group: Any, sequences: int = 1, **options: Any) -> Sample:
     from hpcdist.bench.standalone import distilgpt2
 
-    model, tokens = distilgpt2.model().train(), distilgpt2.data()[0][dist.get_rank()]["input_ids"][None]
-    net = nn.parallel.DistributedDataParallel(model, process_group=group) if group else model
+    model = distilgpt2.model().train()
+    own = distilgpt2.data(sequences)[0][dist.get_rank() :: dist.get_world_size()]
+    tokens = torch.stack([sample["input_ids"] for sample in own])
+    net = nn.parallel.DistributedDataParallel(model, process_group=group, **options) if group else model
     optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE, fused=True)
     losses = []
 
@@ -160,20 +162,30 @@ def _training(groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
     yield "training", {variant: _ddp_sample(group) for variant, group in {ALONE: None, **groups}.items()}
 
 
+def _trainer_sample(trainer: Trainer) -> Sample:
+    rows = [trainer.step()[0]]
+    return lambda: (together(lambda: rows.append(trainer.step()[0])), rows[-1].loss)
+
+
 def _trainer(groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
-    from hpcdist.bench.standalone.distilgpt2 import __file__ as file
+    from hpcdist.bench.standalone import distilgpt2
 
-    comm = MPI.COMM_WORLD
+    comm, file = MPI.COMM_WORLD, distilgpt2.__file__
     optimizer: Any = {"optimizer": "adamw", "learning_rate": LEARNING_RATE, "policy": "constant", "weight_decay": 0.01}
-    config = Config(model=f"{file}:model", data=f"{file}:data", batch=comm.size, epochs=10**6, warmup=0, **optimizer)
-    data, how = open_data(comm, config), execution(config, comm.size, threads_per_rank(comm), None)
-    with closing(Trainer(comm, config, model_of(config, data), data, how)) as trainer:
-        rows = [trainer.step()[0]]
-
-        def sample() -> tuple[float, float]:
-            return together(lambda: rows.append(trainer.step()[0])), rows[-1].loss
-
-        yield "`hpcdist train`", {OURS: sample, THEIRS: _ddp_sample(groups[THEIRS])}
+    for function in ("short_steps", "long_steps"):
+        batch = len(getattr(distilgpt2, function)()[0])
+        sequences = batch // comm.size
+        config = Config(
+            model=f"{file}:model", data=f"{file}:{function}", batch=batch, epochs=10**6, warmup=0, **optimizer
+        )
+        data, how = open_data(comm, config), execution(config, comm.size, threads_per_rank(comm), None)
+        with closing(Trainer(comm, config, model_of(config, data), data, how)) as trainer:
+            samples = {
+                OURS: _trainer_sample(trainer),
+                THEIRS: _ddp_sample(groups[THEIRS], sequences, gradient_as_bucket_view=True),
+            }
+            yield f"`hpcdist train`, {sequences * distilgpt2.TOKENS:,} tokens per rank", samples
+            samples.clear()
 
 
 WORKLOADS = {CALLS: _calls, DECODING: _decoding, TRAINING: _training, TRAINER: _trainer}

@@ -27,7 +27,8 @@ parentheses. An MPI launcher starts the ranks, except in the sections that name 
   the whole tensor, rounded up to one element per rank. With `async_op`, `wait()` follows the call.
 - **Decoding** passes one token through 12 MLP blocks of GPT-2's size (768 x 3072), split by columns and then by rows.
 - **Training** is a DistributedDataParallel step of `distilbert/distilgpt2` with fused AdamW, on 64 tokens per rank.
-- **`hpcdist train`** is the same step in hpcdist's own trainer, with its own AdamW, compared with DDP on Gloo.
+- **`hpcdist train`** is a step of that model in hpcdist's own trainer, in float32 and without clipping, compared with
+  DDP on Gloo with fused AdamW and `gradient_as_bucket_view`. Both use the same threads, and neither loads data.
 """
 
 
@@ -95,7 +96,7 @@ def measure(
     except PeerUnavailable as why:
         raise click.ClickException(f"PyTorch is not available (see --torch): {why}") from why
     module = "hpcdist.bench.backend.ranks"
-    asked: dict[str, Any] = {"workloads": only or WORKLOADS, "most": rounds}
+    asked: dict[str, Any] = {"workloads": only or (CALLS, DECODING, TRAINING), "most": rounds}
     on_hosts = asked | {"workloads": only or [TRAINING]}
     for torchrun in (False, True):
         if not torchrun or only != (TRAINER,):
@@ -117,6 +118,11 @@ command = options.subcommand(
     ),
     options.rate("1gbit"),
     options.rounds(15, "Number of timing rounds."),
-    click.option("--only", type=click.Choice(WORKLOADS), multiple=True, help="Run only this workload. Repeatable."),
+    click.option(
+        "--only",
+        type=click.Choice(WORKLOADS),
+        multiple=True,
+        help="Run only this workload. Repeatable. Default: all but trainer.",
+    ),
     options.NAME,
 )

@@ -17,7 +17,7 @@ from hpcdist.bench.harness import rank_results
 from hpcdist.bench.harness.processes import temporary_folder
 from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, together, until
-from hpcdist.train.threads import threads_per_rank
+from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.util.sampling import Spread
 
 SAMPLES, CLASSES = 32, 10  # batch size per rank; number of classes

@@ -26,10 +26,10 @@ from hpcdist.checkpoint import Store
 from hpcdist.data import dataset
 from hpcdist.models.mlp import MLP
 from hpcdist.mpi.collective_errors import on_root
+from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.train.config import Config
 from hpcdist.train.resume import execution
 from hpcdist.train.saver import Saver
-from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Trainer
 from hpcdist.util.sampling import order
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import torch
@@ -16,9 +17,13 @@ def model() -> Any:
     return AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2", attn_pdrop=0, embd_pdrop=0, resid_pdrop=0)
 
 
-def data() -> tuple[list[dict[str, torch.Tensor]], ...]:
-    """Return one sequence of random tokens per rank, as both the training set and the test set."""
+def data(sequences: int = 1) -> tuple[list[dict[str, torch.Tensor]], ...]:
+    """Return `sequences` of random tokens per rank, as both the training set and the test set."""
     ranks = torch.distributed.get_world_size() if torch.distributed.is_initialized() else MPI.COMM_WORLD.size
-    tokens = torch.randint(VOCABULARY, (ranks, TOKENS), generator=torch.Generator().manual_seed(0))
+    tokens = torch.randint(VOCABULARY, (ranks * sequences, TOKENS), generator=torch.Generator().manual_seed(0))
     samples = [{"input_ids": each, "labels": each} for each in tokens]
     return samples, samples
+
+
+short_steps = partial(data, 2)  # 128 tokens per rank
+long_steps = partial(data, 32)  # 2,048

@@ -14,10 +14,10 @@ from hpcdist.bench.training.report import BATCH, BESIDE, CASES, PLAIN, Part, Tra
 from hpcdist.data.dataset import Dataset
 from hpcdist.errors import AgreedError
 from hpcdist.models import MODELS
+from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.train.config import Config
 from hpcdist.train.inputs import open_data
 from hpcdist.train.resume import execution
-from hpcdist.train.threads import threads_per_rank
 from hpcdist.train.trainer import Trainer
 
 

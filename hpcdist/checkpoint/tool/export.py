@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint import hdf5
 from hpcdist.checkpoint.extra_state import EXTRA_STATE, decode, tensor_in, unsaved_warnings
-from hpcdist.checkpoint.layout import STATE_DICT, rows
+from hpcdist.checkpoint.layout import STATE_DICT, TORCH_DTYPES, rows
 from hpcdist.checkpoint.reader import Checkpoint, PieceReader
 from hpcdist.checkpoint.state_dicts import OUTLINE, torch_dtypes
 from hpcdist.checkpoint.tool import companion
@@ -33,6 +33,7 @@ class Arrays(Mapping[str, NDArray]):
 
     Attributes:
         extra_state: Encoded values that an export writes together with the arrays, by their keys in the state dict.
+        viewed_dtypes: The true dtypes of arrays that a training checkpoint stores as unsigned integers.
     """
 
     def __init__(
@@ -41,6 +42,7 @@ class Arrays(Mapping[str, NDArray]):
         self._contents, self._advance = contents, advance
         self._names = keys or {name: name for name in names}
         self.extra_state: dict[str, Any] = {}
+        self.viewed_dtypes: dict[str, str] = {}
 
     def __getitem__(self, key: str) -> NDArray:
         name = self._names[key]
@@ -63,6 +65,7 @@ class Arrays(Mapping[str, NDArray]):
         """Return the dtype of each array that was a PyTorch tensor. HDF5 holds bfloat16 as uint16, for example."""
         entry = self._contents.entries.get(OUTLINE)
         stored = torch_dtypes(read_rows(self._contents, OUTLINE, 0, rows(entry))) if entry else {}
+        stored |= self.viewed_dtypes
         return {key: stored[name] for key, name in self._names.items() if name in stored}
 
 
@@ -125,6 +128,7 @@ def export(
     with PieceReader(checkpoint) as contents, replacing(file) as draft:
         arrays = Arrays(contents, names, advance, keys)
         arrays.extra_state = included
+        arrays.viewed_dtypes = checkpoint.metadata.get(TORCH_DTYPES, {})
         try:
             WRITERS[file.suffix](draft, arrays)
         except OSError as error:

@@ -23,6 +23,7 @@ from hpcdist.device.host import Host
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import agree, format_ranks, on_all, on_root
 from hpcdist.mpi.failures import survives
+from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.train import resume
 from hpcdist.train.asynchronous.merged import MERGES, MergedModel
 from hpcdist.train.asynchronous.recorder import RemoteRecorder, RunRecorder
@@ -37,7 +38,6 @@ from hpcdist.train.reporter import Reporter
 from hpcdist.train.setup import check_model_fits, check_own_model
 from hpcdist.train.signals import StopRequest
 from hpcdist.train.state import untrained_arrays
-from hpcdist.train.threads import threads_per_rank
 from hpcdist.transport.messenger import MpiMessenger
 from hpcdist.transport.mpi import transport_of
 
@@ -67,7 +67,7 @@ class Asynchronous:
         if config.spares and not survives():
             raise ArgumentError("--spares requires a fault-tolerant job; launch it with hpcdist run --survive")
         threads = start.record.heads[0]["threads"] if start.record else config.threads or threads_per_rank(comm)
-        model = on_all(comm, lambda: model_of(config, data))
+        model = on_all(comm, lambda: model_of(config, data, shards=self._roles.workers))
         on_all(comm, lambda: check_model_fits(model, data))
         on_all(comm, lambda: self._roles.check(config, model, data))
         model.use_threads(threads)

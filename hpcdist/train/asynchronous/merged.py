@@ -23,6 +23,7 @@ from hpcdist.train.asynchronous.roles import stored_name, whole
 from hpcdist.train.config import Config
 from hpcdist.train.execution import Execution
 from hpcdist.train.log import Row, Scores
+from hpcdist.train.migration import current_name
 from hpcdist.train.state import load_model_metadata, run_metadata, untrained_arrays
 
 CALIBRATION_BATCHES = 32
@@ -36,7 +37,7 @@ class MergedModel:
         arrays: The servers' state, by its names in a checkpoint.
         merges: The version and the sample count of each partition (slice) of the parameters.
         decisions: The text of the decision log, in pieces.
-        last: The row of the latest step if that ends an epoch, and otherwise None.
+        last: The row of the latest step if an evaluation follows it, and otherwise None.
         sent_bytes: What all ranks have sent, once training is over.
     """
 
@@ -50,7 +51,7 @@ class MergedModel:
         self.execution = execution
         self.evaluator = Evaluator(self.comm, config, model, data)
         self.epoch_samples = data.sizes["train"]
-        self.total_steps = math.ceil(config.epochs * self.epoch_samples / config.batch)
+        self.total_steps = math.ceil(config.total_samples(self.epoch_samples) / config.batch)
         self.completed_steps = 0
         self.samples_seen = 0
         self.last: Row | None = None
@@ -65,7 +66,7 @@ class MergedModel:
         load_model_metadata(self.model, metadata)
         self.last = Row.from_metadata(metadata)
         self.decisions = [arrays[LINES].tobytes().decode()] if arrays else []
-        self._set({name: values for name, values in arrays.items() if name != LINES}, metadata[MERGES])
+        self._set({current_name(name): values for name, values in arrays.items() if name != LINES}, metadata[MERGES])
 
     def update(self, parts: Sequence[Snapshot]) -> None:
         """Take the state from a snapshot of each partition."""
@@ -95,7 +96,7 @@ class MergedModel:
         return xxhash.xxh64_hexdigest(self._parameters().data)
 
     @property
-    def ends_epoch(self) -> bool:
+    def is_evaluation_due(self) -> bool:
         """See `RunState`."""
         return self.last is not None
 

@@ -16,6 +16,7 @@ import numpy as np
 
 from hpcdist.asynchrony.messages import Line, Snapshot, Update
 from hpcdist.errors import AgreedError
+from hpcdist.train import progress
 from hpcdist.train.asynchronous.merged import MergedModel
 from hpcdist.train.log import Row
 from hpcdist.train.reporter import Reporter
@@ -65,6 +66,7 @@ class RunRecorder:
         self._sums = np.zeros(3)  # samples, loss sum and correct predictions since the last row
         self._samples = state.samples_seen  # in the rows so far
         self._since = time.perf_counter()
+        self._reported = time.monotonic()
 
     @property
     def complete(self) -> bool:
@@ -107,12 +109,15 @@ class RunRecorder:
         state, config = self._state, self._state.config
         if self._row:
             self._reporter.log(self._row)
+            if time.monotonic() - self._reported >= progress.INTERVAL:
+                self._reported = time.monotonic()
+                self._reporter.progress()
         samples, loss, correct = self._sums.tolist()
         self._sums[...] = 0
         self._samples += int(samples)
         now = time.perf_counter()
         step = self._samples // config.batch
-        epoch = min(config.epochs, max(0, self._samples - 1) // state.epoch_samples + 1)
+        epoch = max(0, min(self._samples, config.total_samples(state.epoch_samples)) - 1) // state.epoch_samples + 1
         rate = config.policy_for(state.epoch_samples).at(step, self._samples).rate
         self._row = Row(step, epoch, loss / samples, correct / samples, rate, int(samples), now - self._since)
         self._since = now
@@ -124,15 +129,17 @@ class RunRecorder:
 
     def _report_snapshots(self) -> None:
         state = self._state
-        epoch = state.samples_seen // state.epoch_samples
+        before = state.samples_seen
         state.update([self._snapshots[number] for number in range(self._part_count)])
-        ends_epoch = state.samples_seen // state.epoch_samples > epoch
+        every = state.config.eval_every * state.config.batch or state.epoch_samples
+        end = state.config.total_samples(state.epoch_samples)
+        is_due = state.samples_seen // every > before // every or before < end <= state.samples_seen
         row = None
-        if ends_epoch or self.complete:
+        if is_due or self.complete:
             if self._sums[0]:
                 self._begin_row()
             row, self._row = self._row, None
-        state.last = row if ends_epoch else None
+        state.last = row if is_due else None
         self._reporter.after_step(row, stopping=self.complete)
 
     def close(self) -> None:

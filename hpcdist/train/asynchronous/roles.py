@@ -138,10 +138,11 @@ class RoleFactory:
 
     @property
     def marks(self) -> list[int]:
-        """The numbers of processed samples at which servers send their state to rank 0: epoch ends and checkpoints."""
-        epoch, end = self.data.sizes["train"], self.config.epochs * self.data.sizes["train"]
-        every = self.config.checkpoint_every * self.config.batch
-        return sorted({*range(epoch, end + 1, epoch), *(range(every, end, every) if every else ())})
+        """The numbers of processed samples at which servers send their state to rank 0: evaluations and saves."""
+        config, epoch = self.config, self.data.sizes["train"]
+        end = config.total_samples(epoch)
+        intervals = config.eval_every * config.batch or epoch, config.checkpoint_every * config.batch
+        return sorted({end, *(mark for every in intervals if every for mark in range(every, end, every))})
 
     def server(
         self, rank: int, recorder: Recorder, arrays: Mapping[str, NDArray[Any]], merges: list[list[int]]

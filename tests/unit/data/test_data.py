@@ -274,7 +274,7 @@ def test_prefetcher_returns_the_requested_samples_whatever_was_announced(
         dataset.write(file, train=(x, y), test=(x, y), classes=3)
     with Dataset(tmp_path / "set.h5") as data:
         reader = prefetch.Prefetcher(data)
-        assert reader.listens
+        assert reader.depth == 1
         for announced, wanted in (([3, 1], [3, 1]), ([5, 6], [7]), ([8], [8]), ([], [])):
             reader.announce(np.array(announced, np.int64))
             np.testing.assert_array_equal(reader.read(np.array(wanted, np.int64))[0], x[wanted])

@@ -30,7 +30,7 @@ def clock(monkeypatch):
 def run_whose_saves_take(seconds, clock):
     """Return a fake one-rank run with a checkpoint budget, in which each save blocks for `seconds`."""
 
-    def save(step, arrays, facts):
+    def save(step, arrays, facts, wait):
         clock.now += seconds
 
     waits = []
@@ -81,7 +81,7 @@ def test_next_save_is_due_when_the_budget_allows(clock):
 def test_only_the_last_save_waits_for_the_previous_one(clock):
     run = run_whose_saves_take(1.0, clock)
     saves = saver.Saver(run.trainer, run.store)
-    for run.trainer.completed_steps, options in ((1, {}), (2, {}), (3, {"last": True})):
+    for run.trainer.completed_steps, options in ((1, {}), (2, {}), (3, {"retries": True})):
         clock.now += 2.0
         saves.save(**options)
     assert run.store.waits == [3]

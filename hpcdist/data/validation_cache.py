@@ -1,0 +1,51 @@
+"""Remember that a large data file has been validated, so that a resumed or repeated run need not read all of it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from xxhash import xxh3_128_hexdigest
+
+from hpcdist.data.dataset import BlockSummary, Dataset
+from hpcdist.util.atomic_files import write_text
+from hpcdist.util.caches import is_trusted, protect, user_cache
+
+SMALLEST = 4 << 20  # bytes; a smaller file is validated each time
+COARSE_CLOCK = 2.0  # seconds; some file systems round times, so a very new file can change without showing it
+
+
+def entry_for(data: Dataset) -> Path | None:
+    """Return the cache file for the present contents of the data file, or None if they are not to be cached.
+
+    Call this before the validation, so that a change during it leads to another entry.
+    """
+    try:
+        status = data.path.stat()
+        is_too_new = status.st_mtime_ns % 10**9 == 0 and time.time() - status.st_mtime < COARSE_CLOCK
+        if status.st_size < SMALLEST or is_too_new or data.identity[1:] != (status.st_size, status.st_mtime_ns):
+            return None
+        key = data.path.resolve(), data.identity, data.form, data.blocks()
+        return user_cache() / "validated" / f"{xxh3_128_hexdigest(repr(key).encode())}.json"
+    except OSError:
+        return None
+
+
+def load(entry: Path | None) -> Sequence[BlockSummary]:
+    """Return the stored result of each block, or nothing."""
+    with suppress(OSError, msgspec.DecodeError):
+        if entry and is_trusted(entry.stat()):
+            return msgspec.json.decode(entry.read_bytes(), type=list[BlockSummary])
+    return ()
+
+
+def store(entry: Path | None, summaries: Sequence[BlockSummary]) -> None:
+    """Store the result of each block. If the cache cannot be written, the next run validates the file again."""
+    with suppress(OSError):
+        if entry:
+            entry.parent.mkdir(parents=True, exist_ok=True)
+            write_text(entry, msgspec.json.encode(summaries).decode())
+            protect(entry)
