@@ -416,7 +416,7 @@ $(FASHION):
 
 # More rank counts, the compiler, PyTorch's own suite, Fashion-MNIST, and a Hugging Face model, which is downloaded.
 torch-soak: $(TORCH)/.installed $(FASHION)
-	$(TORCH)/bin/python $(PIP) --no-compile transformers accelerate lightning deepspeed
+	$(TORCH)/bin/python $(PIP) --no-compile transformers accelerate lightning deepspeed peft
 	$(MAKE) --no-print-directory test-torch TORCH_SIZES="1 3 4" TORCH_NODES="1 2 3" MARKS= \
 	    WITHOUT_MPI="$(wildcard tests/adapters_mpi/test_backend_*.py) tests/adapters_mpi/test_compression_hook.py"
 
@@ -545,6 +545,7 @@ bench-backend: $(STAMP) $(TORCH)/.installed
 	$(call debian,tc,iproute2)
 	$(TORCH)/bin/python $(PIP) transformers
 	$(HPCDIST) bench backend --torch $(TORCH)/bin/python
+	$(HPCDIST) bench backend --torch $(TORCH)/bin/python --only trainer --hosts 2 --rounds 3 --out results/trainer
 
 bench-accuracy: $(STAMP) $(FASHION)
 	$(HPCDIST) bench training --data $(FASHION) --only recipe --out results/training/recipe

@@ -53,6 +53,7 @@ nav:
   - Training:
       - training.md
       - own-models.md
+      - large-models.md
       - own-loop.md
       - data.md
       - feature-combinations.md
