@@ -154,6 +154,8 @@ class Trainer:
             UserCodeError: On all ranks, if samples cannot be read. The parameters are then unchanged.
         """
         began = time.perf_counter()
+        self._loading = 0.0
+        self._own_samples = 0
         if self.profile:
             self.profile.begin()
         settings = self.schedule.at(self.completed_steps, self.samples_seen)
@@ -232,8 +234,6 @@ class Trainer:
         return update.applied
 
     def _micro_batches(self, batch: np.ndarray) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        self._loading = 0.0
-        self._own_samples = 0
         for number in range(self.batches.parts):
             began = time.perf_counter()
             with self._span(LOADING):
