@@ -22,7 +22,9 @@ BUILT = Path(sys.prefix) / "cuda-emulation"
 SUFFIX = sysconfig.get_config_var("EXT_SUFFIX")
 RUNTIME = PACKAGES / f"cupy_backends/cuda/api/runtime{SUFFIX}"
 CUBLAS = PACKAGES / f"cupy_backends/cuda/libs/cublas{SUFFIX}"
-COMPILE = ["g++", "-std=c++17", "-shared", "-fPIC", f"-I{PACKAGES}/nvidia/cu13/include"]
+NCCL = PACKAGES / f"cupy_backends/cuda/libs/nccl{SUFFIX}"
+HEADERS = ("nvidia/cu13/include", "nvidia/nccl/include", "cupy/_core/include/cupy/_cccl/libcudacxx")
+COMPILE = ["g++", "-std=c++17", "-shared", "-fPIC", *(f"-isystem{PACKAGES / each}" for each in HEADERS)]
 PROFILER_HEADER = 'extern "C" int cudaProfilerStart(), cudaProfilerStop();'
 CYTHON_CONSTANTS = "CUPY_USE_CUDA_PYTHON=False,CUPY_CUDA_VERSION=13000,CUPY_HIP_VERSION=0"
 
@@ -34,6 +36,14 @@ START_UP = {
     "CUPY_CACHE_DIR": str(BUILT / "cupy"),
     "CUDA_EMULATION": str(BUILT),
 }
+NVML = [  # PyTorch needs these if it finds the library; they report that the driver is not loaded
+    "nvmlInit_v2",
+    "nvmlDeviceGetComputeRunningProcesses",
+    "nvmlDeviceGetHandleByPciBusId_v2",
+    "nvmlDeviceGetNvLinkRemoteDeviceType",
+    "nvmlDeviceGetNvLinkRemotePciInfo_v2",
+    "nvmlSystemGetCudaDriverVersion_v2",
+]
 
 
 def run(*command, **options):
@@ -73,12 +83,12 @@ def compile_part(source):
 
 
 def cuda_symbols(*options):
-    return set(re.findall(r" [TU] (cu(?:da|blas)[A-Z]\w+)", run("nm", *options)))
+    return set(re.findall(r" [TU] ((?:cuda|cublas|nccl)[A-Z]\w+)", run("nm", *options)))
 
 
-def write_stubs(names):
-    """Write functions that abort with their names, for the calls that CuPy links but the emulation lacks."""
-    stubs = (f'extern "C" void {name}() {{ puts("{name} is not emulated"); fflush(0); abort(); }}' for name in names)
+def write_stubs(names, body='puts("{} is not emulated"); fflush(0); abort();'):
+    """Write functions for calls that are linked but not emulated. By default, they abort with their names."""
+    stubs = (f'extern "C" int {name}() {{ {body.format(name)} }}' for name in names)
     (file := BUILT / "stubs.cpp").write_text("\n".join(["#include <cstdio>", "#include <cstdlib>", *sorted(stubs)]))
     return file
 
@@ -95,15 +105,17 @@ def main():
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         compiling = pool.submit(compile_cupy_runtime)
         parts = {source.stem: pool.submit(compile_part, source) for source in (HERE / "library").glob("*.cpp")}
-    runtime, blas, rest = compiling.result(), parts.pop("blas").result(), [each.result() for each in parts.values()]
+    runtime, blas, nccl = compiling.result(), parts.pop("blas").result(), parts.pop("nccl").result()
+    rest = [each.result() for each in parts.values()]
     driver = link("libcuda.so.1", *rest, write_stubs(cuda_symbols(runtime) - cuda_symbols("--defined-only", *rest)))
     missing = cuda_symbols("-D", CUBLAS) - cuda_symbols(blas)
     libraries = [
         driver,
         link("libcublas.so.13", blas, write_stubs(missing), driver),
         link("libcublasLt.so.13", "-xc", os.devnull),
+        link("libnccl.so.2", nccl, write_stubs(cuda_symbols("-D", NCCL) - cuda_symbols(nccl)), driver),
     ]
-    link("libnvidia-ml.so.1", "-xc", os.devnull)  # UCX links it
+    link("libnvidia-ml.so.1", write_stubs(NVML, "return 9;"))  # UCX links it
     RUNTIME.unlink()
     run(*COMPILE, runtime, driver, f"-Wl,-rpath={BUILT}", "-o", RUNTIME)
     loads = "; ".join(f"ctypes.CDLL({str(each)!r})" for each in libraries)

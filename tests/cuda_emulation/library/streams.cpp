@@ -155,7 +155,10 @@ void enqueue_waiting(cudaStream_t stream, std::function<cudaError_t()> work) {
     queue->due = queue->end();
 }
 
-cudaError_t synchronize(cudaStream_t stream, Lock& lock) { return end_of(joined_queue(stream)).wait(lock); }
+cudaError_t synchronize(cudaStream_t stream, Lock& lock) {
+    counter("blocking_waits")++;
+    return end_of(joined_queue(stream)).wait(lock);
+}
 
 void synchronize_all(Lock& lock) {
     counter("device_synchronizations")++;
@@ -260,6 +263,7 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
     Lock lock;
     counter("waits")++;
+    counter("blocking_waits")++;
     return Mark(event_of(event).mark).wait(lock);
 }
 
