@@ -36,6 +36,7 @@ More tests, all run by .ci/run
   make test-builds     a wheel built with clang and fast math, on the newest Python; needs micromamba
   make test-cupy       GPU buffers with the real CuPy and NVRTC, on an emulation of CUDA
   make test-cuda-aware the same with a CUDA-aware Open MPI; needs micromamba
+  make test-torch-cuda PyTorch's CUDA build on that emulation: calls, the backend and training
   make test-torch      the PyTorch backend and adapters, in an environment with PyTorch
   make test-mpich      rank failures and generated mpi4py programs under MPICH
   make test-mpio       checkpoints through parallel HDF5; installs Debian's HDF5, as root
@@ -44,9 +45,10 @@ More tests, all run by .ci/run
 Tests outside CI
   make test-soak       benchmark and report tests, and the cases that CI only samples
   make test-full       every combination of dtype, operator, algorithm and number of ranks
-  make test-gpu        kernels and device buffers on real GPUs; needs CuPy
+  make test-gpu        kernels and device buffers on real GPUs; needs CuPy, and PyTorch for its part
   make native-soak     more of test-native, also on emulated Arm; installs a cross compiler and QEMU, as root
   make soak            test-soak, native-soak, torch-soak, cupy-soak, outside-suites, hours of random calls and kills
+  make torch-cuda-soak all of test-torch-cuda, 150 generated runs, and a ResNet under Slurm; part of soak, as root
   make builds-soak     wheels with the oldest dependencies, with Intel's icx, and on Fashion-MNIST; part of soak
   make generated-runs  hpcdist train against plain PyTorch on 500 seeded runs; part of soak
   make generated-programs  2,000 seeded mpi4py programs with and without hpcdist, on both libraries; part of soak
@@ -128,7 +130,7 @@ $(RELEASES)/%/.installed: $(TORCH)/.installed
 
 # The real CuPy and NVRTC on an emulation of CUDA. The emulation supports what these versions call and generate.
 CUPY_PINS := cupy-cuda13x==14.2.0 nvidia-cuda-nvrtc==13.0.88 nvidia-cuda-runtime==13.0.96 nvidia-cuda-crt==13.0.88 \
-    'Cython>=3.1,<4'
+    nvidia-nccl-cu13==2.30.7 'Cython>=3.1,<4'
 $(CUPY)/.installed: $(PROJECT)
 	$(compiler)
 	$(call debian,g++ nm,g++ binutils)
@@ -138,6 +140,13 @@ $(CUPY)/.installed: $(PROJECT)
 
 $(CUPY)/.emulated: setup.cfg tests/cuda_emulation/build.py $(wildcard tests/cuda_emulation/*/*.*) | $(CUPY)/.installed
 	$(CUPY)/bin/python tests/cuda_emulation/build.py
+	touch $@
+
+# PyTorch's CUDA build in the same environment. --no-deps leaves out 4 GB of NVIDIA's libraries.
+TORCH_CUDA_PINS := torch==2.14.1 filelock typing-extensions sympy mpmath networkx jinja2 markupsafe fsspec
+$(CUPY)/.torch: tests/cuda_emulation/build_torch.py $(CUPY)/.emulated
+	$(CUPY)/bin/python $(PIP) --no-compile --no-deps $(TORCH_CUDA_PINS)
+	$(CUPY)/bin/python tests/cuda_emulation/build_torch.py
 	touch $@
 
 # $(call conda,PACKAGES): create the environment in which the target is the stamp file.
@@ -296,7 +305,7 @@ in_parallel = $(BIN)/python -m pytest -q --durations=15 --numprocesses $(or $(2)
     $(or $(TESTS),$(1))
 
 .PHONY: test compiled-code test-local test-unit test-jobs test-mpi test-cupy test-cuda-aware cupy-soak test-long test-soak test-full test-gpu \
-        test-cluster test-slurm test-mpio test-mpich test-torch torch-soak test-native native-soak
+        test-cluster test-slurm test-mpio test-mpich test-torch torch-soak test-torch-cuda torch-cuda-soak test-native native-soak
 test: $(STAMP)
 	@set -e; for part in compiled-code test-local test-mpi; do begun=$$(date +%s); \
 	    $(MAKE) --no-print-directory $$part; \
@@ -343,11 +352,12 @@ native-soak: $(STAMP)
 test-full: $(STAMP)
 	$(MAKE) --no-print-directory test MATRIX=full
 
-# $(call emulated,RANKS,MARKS,MODES): run tests/gpu with device memory that crashes MPI (0) or that it can read (1).
+# $(call emulated,RANKS,MARKS,MODES,FOLDER): run GPU tests with device memory that crashes MPI (0) or that it can read (1).
+WITHOUT_TORCH := tests/gpu --ignore tests/gpu/pytorch
 GPU_TESTS = python -m pytest -q --durations=5 --color=no -p no:cacheprovider
 emulated = for aware in $(3); do echo "== tests/gpu on $(1) ranks, EMULATED_CUDA_AWARE_MPI=$$aware"; \
     EMULATED_CUDA_AWARE_MPI=$$aware EMULATION_SEED=$(SEED) timeout -k 10 7200 $(CUPY)/bin/hpcdist run -n $(1) -- \
-    $(GPU_TESTS) --with-mpi -m "$(2)" $(or $(TESTS),tests/gpu); done
+    $(GPU_TESTS) --with-mpi -m "$(2)" $(or $(TESTS),$(4),$(WITHOUT_TORCH)); done
 
 test-cupy: $(CUPY)/.emulated
 	set -e; $(call emulated,2,gpu_sample,0)
@@ -363,11 +373,21 @@ AWARE_MPI = MPI4PY_LIBMPI=$(abspath $(AWARE))/lib/libmpi.so.40 LD_LIBRARY_PATH=$
 test-cuda-aware: $(CUPY)/.emulated $(AWARE)/.installed
 	set -e; for n in $(AWARE_SIZES); do echo "== tests/gpu on $$n ranks, with a CUDA-aware MPI"; \
 	    $(AWARE_MPI) timeout -k 10 7200 $(CUPY)/bin/hpcdist run -n $$n -- \
-	    $(GPU_TESTS) --with-mpi -m "$(AWARE_MARKS)" $(or $(TESTS),tests/gpu); done
+	    $(GPU_TESTS) --with-mpi -m "$(AWARE_MARKS)" $(or $(TESTS),$(WITHOUT_TORCH)); done
+
+test-torch-cuda: $(CUPY)/.torch
+	set -e; $(call emulated,2,gpu_sample,0,tests/gpu/pytorch)
+
+torch-cuda-soak: $(CUPY)/.torch $(AWARE)/.installed $(FASHION)
+	$(CUPY)/bin/$(GPU_TESTS) -m "not mpi" tests/gpu/pytorch
+	set -e; for n in 2 3; do $(call emulated,$$n,mpi,0,tests/gpu/pytorch); done
+	$(MAKE) --no-print-directory test-cuda-aware AWARE_MARKS=mpi TESTS=tests/gpu/pytorch
+	cd tests && $(abspath $(CUPY))/bin/hpcdist run -n 4 -- python -m generated_runs $$(($(SEED) * 150)) 150 cuda
+	HPCDIST_AWARE_MPI='$(AWARE_MPI)' $(MAKE) --no-print-directory test-slurm TESTS='-k resnet tests/slurm'
 
 cupy-soak: export HPCDIST_TEST_MATRIX := full
 cupy-soak: $(CUPY)/.emulated
-	$(CUPY)/bin/$(GPU_TESTS) -m "not mpi" tests/gpu
+	$(CUPY)/bin/$(GPU_TESTS) -m "not mpi" $(WITHOUT_TORCH)
 	set -e; for n in 1 2 3 4; do $(call emulated,$$n,mpi,0 1); done
 	$(MAKE) --no-print-directory test-cuda-aware AWARE_SIZES='1 2 3 4' AWARE_MARKS=mpi \
 	    TESTS='tests/gpu/test_aware_library.py tests/gpu/test_blocking_calls.py tests/gpu/test_gpu_own_loop.py tests/gpu/test_gpu_train.py tests/gpu/test_model_parallel.py'
@@ -436,7 +456,7 @@ builds-soak: $(STAMP) $(FASHION) $(SOAK_TOOLS:%=$(BUILDS)/%/.installed)
 # --- Long seeded runs; each writes to results/ ---
 
 .PHONY: soak generated-runs large-jobs mutants outside-suites random-calls crash-report replica-trials fault-report worker-trials island-kills
-soak: test-soak builds-soak native-soak torch-soak generated-runs cupy-soak outside-suites random-calls crash-report replica-trials fault-report \
+soak: test-soak builds-soak native-soak torch-soak generated-runs cupy-soak torch-cuda-soak outside-suites random-calls crash-report replica-trials fault-report \
     worker-trials island-kills large-jobs generated-programs host-trials slow-host-trials release-behaviour
 	$(MAKE) --no-print-directory release-behaviour RELEASE=1e1522c
 

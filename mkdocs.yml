@@ -64,6 +64,7 @@ nav:
       - experts.md
       - asynchronous-training.md
       - pytorch.md
+      - pytorch-gpu.md
       - frameworks.md
       - pytorch-adapters.md
   - Runtimes:

@@ -167,6 +167,12 @@ def _check(codec: str, momentum: float, trained: Mapping[str, torch.Tensor]) -> 
         raise ValueError(f"only {methods.DEEP} applies momentum itself; with {codec}, give it to the optimizer")
     if not trained:
         raise ValueError("the model has no dense, real parameters to compress")
+    for name, parameter in trained.items():
+        if not parameter.is_cpu:
+            raise ValueError(
+                f"the compression hook supports only CPU models, but {name} is on {parameter.device}; use one of "
+                "PyTorch's hooks, or hpcdist train --device cuda --codec"
+            )
 
 
 def _as_matrix(shape: torch.Size) -> tuple[int, ...]:

@@ -2,6 +2,8 @@
 
 Each loss is a mean, and comes with its denominator: the number of targets, or the sum of their class weights. Means of
 ranks and micro-batches are combined with these weights, which gives the mean of the whole batch.
+
+On a GPU, a number that depends on the batch's values stays a tensor, because reading it would make the host wait.
 """
 
 from __future__ import annotations
@@ -9,10 +11,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
+from functools import reduce
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
@@ -29,14 +32,28 @@ ELEMENT_LOSSES = (
     *(functional.binary_cross_entropy, functional.binary_cross_entropy_with_logits),
 )
 
+Number = Any  # a Python number, or a float64 tensor with one element on a GPU
+
+
+def _number(value: Any) -> Number:
+    if isinstance(value, Tensor) and value.is_cuda:
+        return value.detach().reshape(()).double()
+    return float(value)
+
+
+def _larger(one: Number, other: Number) -> Number:
+    if isinstance(one, Tensor):
+        return one.clamp(min=other)
+    return other.clamp(min=one) if isinstance(other, Tensor) else max(one, other)
+
 
 class Result(NamedTuple):
     """The mean loss of a batch and its denominator, and how many of the `labelled` targets were predicted correctly."""
 
     mean: Tensor
-    weight: float
-    correct: float = math.nan
-    labelled: float = 0
+    weight: Number
+    correct: Number = math.nan
+    labelled: Number = 0
 
 
 class Denominators(TorchFunctionMode):
@@ -44,7 +61,7 @@ class Denominators(TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self._found: list[float] = []
+        self._found: list[Number] = []
 
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Any = None
@@ -57,18 +74,20 @@ class Denominators(TorchFunctionMode):
             self._found.append(args[1].numel())
         return result
 
-    def weight(self, samples: int) -> float:
+    def weight(self, samples: int) -> Number:
         """Return the largest denominator, or the number of `samples` if no such function was called."""
-        return max(self._found, default=samples)
+        return reduce(_larger, self._found) if self._found else samples
 
 
-def _class_denominator(target: Tensor, scores: Tensor, options: Mapping[str, Any]) -> float:
+def _class_denominator(target: Tensor, scores: Tensor, options: Mapping[str, Any]) -> Number:
     if target.is_floating_point():  # class probabilities
         return target.numel() / scores.shape[min(1, scores.ndim - 1)]
-    counted = target[target != options.get("ignore_index", IGNORED)]
+    is_counted = target != options.get("ignore_index", IGNORED)
     if options.get("weight") is None or options.get("reduction", "mean") != "mean":
-        return counted.numel()
-    return float(options["weight"][counted.long()].sum())
+        return _number(is_counted.sum())
+    if target.is_cuda:  # the size of a selection would have to be read from the GPU
+        return _number((options["weight"][target.long() * is_counted] * is_counted).sum())
+    return _number(options["weight"][target[is_counted].long()].sum())
 
 
 def output_of(result: Any) -> Tensor:
@@ -135,14 +154,14 @@ def _automatic(call: Call) -> str:
     return "next_token"
 
 
-def _correct(logits: Any, y: Any) -> tuple[float, float]:
+def _correct(logits: Any, y: Any) -> tuple[Number, Number]:
     """Count the labels that have the highest score, and all labels. Return NaN unless `logits` score classes."""
     if not (isinstance(logits, Tensor) and isinstance(y, Tensor)) or logits.ndim < 2 or y.is_floating_point():
         return math.nan, 0
     axis = 1 if (len(logits), *logits.shape[2:]) == y.shape else -1 if logits.shape[:-1] == y.shape else None
     if axis is None or logits.shape[axis] < 2:
         return math.nan, 0
-    return int((logits.argmax(axis) == y).sum()), int((y.long() != IGNORED).sum())
+    return _number((logits.argmax(axis) == y).sum()), _number((y.long() != IGNORED).sum())
 
 
 def _returned_loss(result: Any, call: Call) -> Tensor | None:
@@ -159,13 +178,17 @@ BUILT_IN = {"cross_entropy": _cross_entropy, "mse": _mean_squared_error, "next_t
 class Criterion:
     """The loss with a name of `hpcdist.train.config.LOSSES`, or the user's FILE.py:FUNCTION of (output, target).
 
+    If that function is a module, such as a loss with class weights, it is moved to `device`.
+
     Attributes:
         chosen: What "auto" has meant for the latest batch.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, device: torch.device) -> None:
         self.name = self.chosen = name
         self._function = load_seeded(name) if names_code(name) else None
+        if isinstance(self._function, nn.Module):
+            self._function.to(device)
 
     def run(self, module: Callable[..., Any], call: Call) -> tuple[Result, Any]:
         """Call the module on a batch, and return its loss and the module's result."""
@@ -193,4 +216,4 @@ class Criterion:
         mean, weight = found if isinstance(found, tuple) else (found, denominators.weight(call.samples))
         if not isinstance(mean, Tensor) or mean.numel() != 1:
             raise ValueError(f"{self.name} must return the mean loss of the batch as a tensor with one element")
-        return Result(mean.reshape(()), float(weight), *_correct(result, target))
+        return Result(mean.reshape(()), _number(weight), *_correct(result, target))

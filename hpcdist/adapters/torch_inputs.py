@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from enum import Enum
 from typing import Any, NamedTuple
 
@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from hpcdist.adapters.arrays import to_tensor
+from hpcdist.adapters.torch_gpu import GpuBatch, Uploader
 from hpcdist.data.collating import LABELS, MASK, Collated
 
 LABEL_KEYS = (LABELS, "label")
@@ -58,11 +59,21 @@ class Call(NamedTuple):
     gives_target: bool
 
 
+def _tensors_of(x: Any, y: np.ndarray | None, read: Callable[[np.ndarray], np.ndarray]) -> tuple[Any, Any]:
+    """Return the inputs and the target of a batch on the host. `read` copies an array, or returns it as it is."""
+    if isinstance(x, Collated):
+        return x.inputs, x.target
+    if x.dtype.names:
+        return {name: to_tensor(read(x[name])) for name in x.dtype.names}, None
+    return (to_tensor(read(x)),), None if y is None or y.shape[1:] == (0,) else to_tensor(read(y))
+
+
 class Feeder:
     """Builds the `Call` of each batch. The entries of a dict go to the parameters of `forward` with their names.
 
     Args:
         module: The module to call.
+        uploader: Copies the batches to the GPU, or is None on the CPU.
         offers_labels: Whether a `forward` that can do without the labels gets them.
         inputs: The conversion of the inputs.
         targets: The conversion of the targets.
@@ -74,10 +85,12 @@ class Feeder:
     def __init__(
         self,
         module: nn.Module,
+        uploader: Uploader | None,
         offers_labels: bool,
         inputs: Conversion = Conversion.NONE,
         targets: Conversion = Conversion.NONE,
     ) -> None:
+        self._uploader = uploader
         self._offers_labels, self._inputs, self._targets = offers_labels, inputs, targets
         self._real = next(each.dtype for each in module.parameters() if each.requires_grad)
         parameters = inspect.signature(module.forward).parameters.values()
@@ -89,16 +102,22 @@ class Feeder:
 
     def __call__(self, x: Any, y: np.ndarray | None = None) -> Call:
         """Return the call for the batch (x, y). The module gets copies of arrays, which it may change."""
-        if isinstance(x, Collated):
-            inputs, target = x.inputs, x.target
-        elif x.dtype.names:
-            inputs, target = {name: to_tensor(x[name].copy()) for name in x.dtype.names}, None
+        if self._uploader:
+            inputs, target = self._uploader.take(self.upload(x, y))
         else:
-            inputs, target = (to_tensor(x.copy()),), None if y is None or y.shape[1:] == (0,) else to_tensor(y.copy())
+            inputs, target = _tensors_of(x, y, np.ndarray.copy)
         if isinstance(inputs, Mapping):
             return self._by_name(len(x), dict(inputs), target)
         args, target = self._converted(self._inputs, inputs), self._converted(self._targets, target)
         return Call(len(x), args, {}, target, {}, target is None)
+
+    def upload(self, x: Any, y: np.ndarray | None) -> GpuBatch:
+        """Start copying the batch (x, y) to the GPU, unless x is already a result of this. Any thread may call it."""
+        assert self._uploader
+        if isinstance(x, GpuBatch):
+            return x
+        inputs, target = _tensors_of(x, y, np.asarray)
+        return self._uploader.start(len(x), dict(inputs) if isinstance(inputs, Mapping) else inputs, target)
 
     def _converted(self, conversion: Conversion, values: Any) -> Any:
         if conversion is Conversion.NONE:

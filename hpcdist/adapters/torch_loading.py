@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import chain
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from hpcdist.adapters.losses import Criterion
+from hpcdist.adapters.torch_gpu import Uploader, share_current_gpu, visiting
 from hpcdist.adapters.torch_model import TorchModel
-from hpcdist.adapters.torch_trial import SAMPLES, Findings, Trial, uncompiled
+from hpcdist.adapters.torch_trial import SAMPLES, Findings, Trial, parts_of, uncompiled
 from hpcdist.data.dataset import Dataset
 
 FULL_PRECISION = {torch.float32, torch.float64}
@@ -23,6 +26,18 @@ class TrialError(ValueError):
     """The module or its loss fails on the samples. The cause is the exception that they raised."""
 
 
+class Placement(NamedTuple):
+    """Where a module runs.
+
+    Attributes:
+        on_gpu: Whether that is this rank's GPU.
+        is_whole: Whether this rank runs all of it. Otherwise no part stays on the GPU before `TorchModel.hold`.
+    """
+
+    on_gpu: bool
+    is_whole: bool
+
+
 def load_model(
     function: Callable[[], nn.Module],
     first: nn.Module,
@@ -31,6 +46,7 @@ def load_model(
     batches: tuple[int, int],
     cast: str | None,
     widens_frozen: bool,
+    placement: Placement,
 ) -> TorchModel:
     """Try a module on the data, and return a model of a new one.
 
@@ -44,13 +60,17 @@ def load_model(
         batches: The sizes of the global batch and of a micro-batch.
         cast: None to keep float64, "" to convert to float32 as the user asked, or the setting that needs float32.
         widens_frozen: Whether frozen weights or buffers in half precision are a reason to convert it.
+        placement: Where the module is to run.
 
     Raises:
         ValueError: The module has no trained parameters, or has some that are not supported.
         TrialError: It fails on the samples.
     """
-    _check(first)
-    module, criterion = function(), Criterion(loss)
+    device = share_current_gpu() if placement.on_gpu else torch.device("cpu")
+    uploader = Uploader(device) if placement.on_gpu else None
+    _check(first, device)
+    _to_host(first)  # a GPU never holds two modules
+    module, criterion = _to_host(function()), Criterion(loss, device)
     for each in {*_tensors(first)} & {*_tensors(module)}:  # such as a global variable, which a trial must not spoil
         if each not in _initial_values:
             _initial_values[each] = each.detach().clone()
@@ -65,7 +85,8 @@ def load_model(
 
     while True:
         try:
-            findings = _try(uncompiled(prepared(first)), criterion, data, batches)
+            with _on_trial(uncompiled(prepared(first)), device, placement.is_whole) as tried:
+                findings = _try(tried, criterion, data, batches, uploader)
             break
         except Exception as error:
             if reason or cast == "" or real == {torch.float32}:
@@ -74,17 +95,43 @@ def load_model(
     if reason and cast != "":
         found = ", ".join(sorted(str(each).removeprefix("torch.") for each in real))
         findings.notes.append(f"warning: the module ({found}) is converted to float32, because {reason}")
-    return TorchModel(lambda: prepared(function()), prepared(module), criterion, findings)
+    module = prepared(module)
+    if placement.on_gpu and placement.is_whole:
+        module.to(device)
+    return TorchModel(lambda: prepared(_to_host(function())), module, criterion, findings, device, uploader)
 
 
-def _try(module: nn.Module, criterion: Criterion, data: Dataset, batches: tuple[int, int]) -> Findings:
+def _to_host(module: nn.Module) -> nn.Module:
+    if any(each.is_cuda for each in _tensors(module)):
+        module.cpu()
+    return module
+
+
+@contextmanager
+def _on_trial(module: nn.Module, device: torch.device, is_whole: bool) -> Iterator[nn.Module]:
+    """Let a module on the host run on `device` for a `with` block: as a whole, or else one part at a time."""
+    try:
+        if device.type == "cpu":
+            yield module
+        elif is_whole:
+            yield module.to(device)
+        else:
+            with visiting(parts_of(module), device):
+                yield module
+    finally:
+        _to_host(module)
+
+
+def _try(
+    module: nn.Module, criterion: Criterion, data: Dataset, batches: tuple[int, int], uploader: Uploader | None
+) -> Findings:
     """Try the module on a few samples or, since it may need a certain number of them, on a micro-batch."""
     batch, micro_batch = batches
     modes = [(each, each.training) for each in module.modules()]
     errors = []
     for samples in dict.fromkeys([min(SAMPLES, batch), micro_batch]):
         try:
-            return Trial(module, criterion, data, samples).run()
+            return Trial(module, criterion, data, samples, uploader).run()
         except Exception as error:
             errors.append(error)
         finally:
@@ -114,11 +161,15 @@ def _reason_to_convert(module: nn.Module, real: set[torch.dtype], cast: str | No
     return f"{cast} needs that" if cast and torch.float64 in trained else ""
 
 
-def _check(module: nn.Module) -> None:
+def _check(module: nn.Module, device: torch.device) -> None:
     for name, each in module.named_parameters():
         if nn.parameter.is_lazy(each):
             raise ValueError(f"{name} is not initialized; call the module once on a sample before you return it")
-        if each.is_complex() or not each.is_cpu:
-            raise ValueError(f"parameters must be real and on the CPU, but {name} is {each.dtype} on {each.device}")
+        if each.is_cuda and device.type == "cpu":
+            raise ValueError(f"{name} is on {each.device}; add --device cuda, or return the module on the CPU")
+        if each.is_complex() or not (each.is_cpu or each.is_cuda):
+            raise ValueError(
+                f"parameters must be real and on the CPU or a GPU, but {name} is {each.dtype} on {each.device}"
+            )
     if not any(each.requires_grad for each in module.parameters()):
         raise ValueError("the module has no parameters to train")

@@ -1,24 +1,32 @@
 """A PyTorch module as a `Model`, so that hpcdist's trainers, optimizers, codecs and checkpoints work on it.
 
 The module's trained parameters become views of the caller's flat vector. If the gradient has half precision, the module
-runs under autocast. A pipeline passes half-precision parameters, of which the module gets float32 copies.
+runs under autocast. A pipeline passes half-precision parameters, of which the module gets float32 copies. On a GPU
+the vectors are CuPy arrays, and the host does not wait for the GPU during the passes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_with_path
 
-from hpcdist.adapters.arrays import to_numpy, to_tensor
-from hpcdist.adapters.losses import Criterion, Result, predictions_in
+from hpcdist.adapters.arrays import to_array, to_tensor
+from hpcdist.adapters.losses import Criterion, Number, Result, predictions_in
+from hpcdist.adapters.torch_gpu import Uploader
 from hpcdist.adapters.torch_inputs import Call, Feeder
 from hpcdist.adapters.torch_stage import gradients_of, has_reentrant_checkpoint, main_output
 from hpcdist.adapters.torch_trial import Findings, parts_of, uncompiled
+from hpcdist.data.dataset import Samples
+from hpcdist.device import accelerator_of
+from hpcdist.device.buffers import address_of
+from hpcdist.device.foreign import as_array
+from hpcdist.device.kinds import Device
 from hpcdist.models.layers import Arrays, Intermediates, Layer, NameCallback, SavedActivations
 from hpcdist.models.model import AwaitedArrays, Model, Tally, ignore_name, views
 
@@ -36,7 +44,8 @@ def _memory_format(parameter: Tensor) -> torch.memory_format | None:
 def _shared_array(tensor: Tensor) -> np.ndarray:
     """Return an array with the memory of `tensor`. NumPy and HDF5 lack bfloat16, so that is viewed as uint16."""
     tensor = tensor.detach()
-    array: np.ndarray = (tensor.view(torch.uint16) if tensor.dtype is torch.bfloat16 else tensor).numpy()
+    tensor = tensor.view(torch.uint16) if tensor.dtype is torch.bfloat16 else tensor
+    array: np.ndarray = as_array(tensor) if tensor.is_cuda else tensor.numpy()
     return array
 
 
@@ -62,21 +71,22 @@ class TorchLayer(Layer):
         if not len(x):
             return NO_SAMPLES
         call = self._model.feeder(x)
-        return to_numpy(*call.args, *call.kwargs.values())
+        return to_array(*call.args, *call.kwargs.values())
 
     @contextmanager
     def bound(self, weights: Arrays, dtype: torch.dtype = torch.float32) -> Iterator[None]:
         """Point the parameters at `weights` for a forward pass, under autocast if they or `dtype` are 16-bit."""
         before = {}
         for name, parameter in self.trained.items():
-            values = to_tensor(weights[name])
+            values = self._model.tensor_of(weights[name])
             if values.itemsize < 4:
                 dtype = values.dtype
                 values = values.float()
             layout = self._formats.get(name)
             parameter.data = values.contiguous(memory_format=layout) if layout else values
             before[name] = values, parameter.data_ptr(), parameter._version
-        with torch.autocast("cpu", dtype) if dtype.itemsize < 4 else torch.autocast("cpu", enabled=False):
+        kind = self._model.device.type
+        with torch.autocast(kind, dtype) if dtype.itemsize < 4 else torch.autocast(kind, enabled=False):
             yield
         for name, (values, address, version) in before.items():
             parameter = self.trained[name]
@@ -93,7 +103,7 @@ class TorchLayer(Layer):
         given.requires_grad_(given.is_floating_point() or given.is_complex())
         with self.bound(weights):
             y = main_output(self.module(given.clone()))  # the module may work in place
-        return to_numpy(y), (given, y)
+        return to_array(y), (given, y)
 
     def by_input(
         self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
@@ -105,7 +115,7 @@ class TorchLayer(Layer):
         leaves = {**self.trained, **({"": given} if wanted and given.requires_grad else {})} if y.requires_grad else {}
         found = dict(zip(leaves, gradients_of(y, to_tensor(delta).to(y.dtype), [*leaves.values()]), strict=True))
         by_given = found.pop("", None)
-        return NO_SAMPLES if by_given is None else to_numpy(by_given), found
+        return NO_SAMPLES if by_given is None else to_array(by_given), found
 
     def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
         """Write the weight gradients that `by_input` computed."""
@@ -115,7 +125,7 @@ class TorchLayer(Layer):
 
 
 class TorchModel(Model):
-    """A `torch.nn.Module` on the CPU as a model of `hpcdist train`. An `nn.Sequential` has a layer for each child.
+    """A `torch.nn.Module` as a model of `hpcdist train`. An `nn.Sequential` has a layer for each child.
 
     Args:
         make: Creates the module in training mode, with the same values at every call and on every rank. All its
@@ -123,6 +133,8 @@ class TorchModel(Model):
         module: A result of `make`.
         criterion: The loss.
         findings: The result of a trial of another result of `make`.
+        device: Where the passes run. If `module` is not there yet, `hold` moves parts of it.
+        uploader: Copies the batches to `device`, or is None on the CPU.
     """
 
     weighs_targets = runs_user_code = has_autocast = can_accumulate = True
@@ -130,13 +142,22 @@ class TorchModel(Model):
     used: set[str]
 
     def __init__(
-        self, make: Callable[[], nn.Module], module: nn.Module, criterion: Criterion, findings: Findings
+        self,
+        make: Callable[[], nn.Module],
+        module: nn.Module,
+        criterion: Criterion,
+        findings: Findings,
+        device: torch.device,
+        uploader: Uploader | None,
     ) -> None:
+        self.device = device
+        self.uploads_batches = uploader is not None
+        self._tensors: dict[tuple[Any, ...], Tensor] = {}
         self._call = module
         module = uncompiled(module)
         self.module, self._make, self._criterion, self._has_initial_values = module, make, criterion, True
         self.mixes_samples = findings.mixes_samples
-        self.feeder = Feeder(module, criterion.name == "auto", findings.inputs, findings.targets)
+        self.feeder = Feeder(module, uploader, criterion.name == "auto", findings.inputs, findings.targets)
         self.least_batch, self.depends_on_split = findings.least_batch, findings.depends_on_split
         self.notes = findings.notes
         self.pipeline_obstacle = findings.pipeline_obstacle if self._call is module else "it is compiled as a whole"
@@ -152,10 +173,7 @@ class TorchModel(Model):
         self._whole = TorchLayer(module, names, self)
         super().__init__(*(TorchLayer(each, names, self) for each in parts_of(module)))
         untrained = {name: keys[name] for name in self._whole.untrained if name in keys}
-        self._frozen = {name: (each, each.data) for name, each in untrained.items() if isinstance(each, nn.Parameter)}
-        self.frozen = {name: _shared_array(values) for name, (_, values) in self._frozen.items()}
-        self._buffers = {name: each for name, each in untrained.items() if name not in self._frozen}
-        self._arrays = {name: _shared_array(each) for name, each in self._buffers.items()}
+        self._view_untrained(untrained)
         self.viewed_dtypes = {name: "bfloat16" for name, each in untrained.items() if each.dtype is torch.bfloat16}
         embeddings = (each for each in module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
         renormed = (names.get(id(each.weight)) for each in embeddings if each.max_norm is not None)
@@ -169,6 +187,34 @@ class TorchModel(Model):
         self.state_dict_names = {key: names[id(each)] for key, each in keys.items()}
         self._modes = [(each, each.training) for each in module.modules()]
 
+    def _view_untrained(self, untrained: Mapping[str, Tensor]) -> None:
+        self._frozen = {name: (each, each.data) for name, each in untrained.items() if isinstance(each, nn.Parameter)}
+        self.frozen = {name: _shared_array(values) for name, (_, values) in self._frozen.items()}
+        self._buffers = {name: each for name, each in untrained.items() if name not in self._frozen}
+        self._arrays = {name: _shared_array(each) for name, each in self._buffers.items()}
+
+    def hold(self, layers: Iterable[Layer]) -> None:
+        """Move the layers of this rank's pipeline stages to its GPU, if it has one."""
+        if self.device.type == "cpu":
+            return
+        for layer in layers:
+            cast(TorchLayer, layer).module.to(self.device)
+        state = self.module.state_dict(keep_vars=True)
+        self._view_untrained({name: state[name] for name in (*self._frozen, *self._buffers)})
+
+    def tensor_of(self, array: Any) -> Tensor:
+        """Return the tensor for a part of a flat vector. One on a GPU is kept, because DLPack takes microseconds."""
+        if isinstance(array, np.ndarray):
+            return to_tensor(array)
+        key = address_of(array), array.shape, array.dtype
+        if key not in self._tensors:
+            self._tensors[key] = to_tensor(array)
+        return self._tensors[key]
+
+    def batch_on(self, device: Device, x: np.ndarray, y: np.ndarray) -> Samples:
+        """See `Model.batch_on`. The targets are also in the new x, and `y` stays on the host."""
+        return (cast(Any, self.feeder.upload(x, y)), y) if self.uploads_batches and len(x) else (x, y)
+
     @property
     def buffers(self) -> Arrays:
         """The module's buffers, as arrays that share their memory. Raise ValueError if one has changed its shape."""
@@ -177,10 +223,10 @@ class TorchModel(Model):
                 raise ValueError(f"the buffer {name} was None at the start; register it with its final shape")
         for name, known in self._buffers.items():
             now = self.module.get_buffer(name)
-            if now is not known or now.data_ptr() != self._arrays[name].ctypes.data:  # the module assigned a tensor
+            if now is not known or now.data_ptr() != address_of(self._arrays[name]):  # the module assigned a tensor
                 if now.shape != self._arrays[name].shape:
                     raise ValueError(f"the buffer {name} has changed its shape; keep it in get_extra_state() instead")
-                known.data = torch.from_numpy(self._arrays[name]).view(known.dtype).copy_(now.detach())
+                known.data = torch.from_dlpack(self._arrays[name]).view(known.dtype).copy_(now.detach())
                 owner, _, attribute = name.rpartition(".")
                 setattr(self.module.get_submodule(owner), attribute, known)
         return self._arrays
@@ -193,7 +239,19 @@ class TorchModel(Model):
         """Pass values of `extra_state` to `set_extra_state`."""
         for key in sorted(state.keys() & self._stateful.keys()):
             if type(each := self._stateful[key]).set_extra_state is not nn.Module.set_extra_state:
-                each.set_extra_state(state[key])
+                each.set_extra_state(self._placed(state[key], each))
+
+    def _placed(self, state: Any, owner: nn.Module) -> Any:
+        """Move each tensor of a submodule's extra state to where it has its present one, or else to the GPU."""
+        if self.device.type == "cpu":
+            return state
+        present = tree_leaves_with_path(owner.get_extra_state())
+        devices = {keystr(path): each.device for path, each in present if isinstance(each, Tensor)}
+
+        def place(path: Any, value: Any) -> Any:
+            return value.to(devices.get(keystr(path), self.device)) if isinstance(value, Tensor) else value
+
+        return tree_map_with_path(place, state)
 
     def initialize(self, seed: int, elsewhere: Container[str] = ()) -> np.ndarray:
         """Return the module's initial parameters as one vector, and free the module's own copy of them."""
@@ -203,8 +261,9 @@ class TorchModel(Model):
         for name, place in views(parameters, self.shapes).items():
             if name not in elsewhere:
                 to_tensor(place).copy_(initial[name].detach())
-            self._whole.trained[name].data = torch.zeros((), dtype=dtype).expand(place.shape)
+            self._whole.trained[name].data = torch.zeros((), dtype=dtype, device=self.device).expand(place.shape)
         self._has_initial_values = False
+        torch.cuda.empty_cache()
         return parameters
 
     def use_threads(self, count: int) -> None:
@@ -246,11 +305,12 @@ class TorchModel(Model):
 
     def metric_arguments(self, output: Any, x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return the module's logits or first output, and the targets."""
-        predictions = to_tensor(output).float() if isinstance(output, np.ndarray) else predictions_in(output)
+        is_array = isinstance(output, np.ndarray) or accelerator_of(output)  # from a pipeline
+        predictions = to_tensor(output).float() if is_array else predictions_in(output)
         target = self.feeder(x, y).target
         if predictions is None or not isinstance(target, Tensor | None):
             raise ValueError("--metric FILE.py:FUNCTION needs a module's output and targets that are tensors")
-        return to_numpy(predictions), y if target is None else to_numpy(target)
+        return to_array(predictions), y if target is None else to_array(target)
 
     def for_metric(self, values: np.ndarray) -> Tensor:
         """Return the values as a tensor."""
@@ -267,9 +327,9 @@ class TorchModel(Model):
         given = to_tensor(output)
         given = given.to(torch.promote_types(given.dtype, torch.float32)).requires_grad_()
         result = self._in_samples(self._criterion(given.clone(), self.feeder(x, y)))
-        if result.weight and result.mean.requires_grad:  # it does not during evaluation
+        if result.mean.requires_grad and result.weight:  # it does not during evaluation
             (result.mean * result.weight).backward()
-        return *_tally(result), to_numpy(torch.zeros_like(given) if given.grad is None else given.grad)
+        return *_tally(result), to_array(torch.zeros_like(given) if given.grad is None else given.grad)
 
     def loss_and_gradient(
         self,
@@ -288,23 +348,28 @@ class TorchModel(Model):
 
         def hand_over(name: str) -> None:
             parameter = pending.pop(name)
-            if parameter.grad is not None and result and not result.weight:  # it may be 0 / 0
-                parameter.grad.zero_()
+            if parameter.grad is not None and is_empty is not False:  # it may be 0 / 0
+                parameter.grad = parameter.grad.to_dense().masked_fill_(is_empty, 0)
             self.write_gradient(name, places[name], parameter.grad, accumulate)
             parameter.grad = None
+            if stream and torch.cuda.current_stream() != stream:  # the module has computed on a stream of its own
+                stream.wait_stream(torch.cuda.current_stream())
             ready(name)
 
+        stream = torch.cuda.current_stream() if self.device.type == "cuda" else None
         awaited = AwaitedArrays(views(parameters, self.shapes), need)
         weights = {name: awaited[name] for name in self.shapes}
-        result = self._run(weights, self.feeder(x, y), to_tensor(gradient[:1]).dtype)[0] if len(x) else None
-        if result and (result.weight or result.mean.requires_grad):
+        result = self._run(weights, self.feeder(x, y), self.tensor_of(gradient[:1]).dtype)[0] if len(x) else None
+        is_empty = _is_zero(result.weight, self.device) if result else False
+        if result and (result.mean.requires_grad or result.weight):
             early = {} if has_reentrant_checkpoint(result.mean) else pending  # nested passes may add to one twice
             hooks = [
                 each.register_post_accumulate_grad_hook(lambda _, name=name: hand_over(name))
                 for name, each in early.items()
             ]
             try:
-                (result.mean * (scale * result.weight)).backward()
+                with torch.autograd.set_multithreading_enabled(False):  # the hooks call CuPy and MPI
+                    (result.mean * (scale * result.weight)).backward()
             finally:
                 for hook in hooks:
                     hook.remove()
@@ -315,7 +380,7 @@ class TorchModel(Model):
     def write_gradient(self, name: str, place: np.ndarray, values: Tensor | None, accumulate: bool = False) -> None:
         """Write the gradient of a parameter to `place`, or zeros if it got none. With `accumulate`, add it."""
         if values is not None:
-            target = to_tensor(place)
+            target = self.tensor_of(place)
             (target.add_ if accumulate else target.copy_)(values.detach().to_dense())
             self.used.add(name)
         elif not accumulate:
@@ -335,6 +400,21 @@ class TorchModel(Model):
             each.momentum = momentum
 
 
+def _is_zero(weight: Number, device: torch.device) -> Any:
+    """Return False if a loss's weight is known not to be zero, and otherwise a tensor that tells."""
+    if isinstance(weight, Tensor):
+        return weight == 0
+    return False if weight else torch.ones((), dtype=torch.bool, device=device)
+
+
 def _tally(result: Result) -> Tally:
-    loss = result.mean.item() * result.weight if result.weight else 0.0  # a mean of no targets is NaN
-    return Tally(loss, result.correct, result.weight, result.labelled)
+    """Return the tally of a result. On a GPU, its fields may be CuPy arrays that are yet to be computed."""
+    mean, weight = result.mean.detach(), result.weight
+    if mean.is_cpu:
+        loss = mean.item() * weight if weight else 0.0  # a mean of no targets is NaN
+    elif isinstance(weight, Tensor):
+        loss = torch.where(weight == 0, 0.0, mean.double() * weight)
+    else:
+        loss = mean.double() * weight if weight else 0.0
+    fields = loss, result.correct, weight, result.labelled
+    return Tally(*(as_array(each) if isinstance(each, Tensor) else each for each in fields))

@@ -16,6 +16,7 @@ from torch.nn.modules.dropout import _DropoutNd
 from torch.utils._pytree import tree_leaves
 
 from hpcdist.adapters.losses import BUILT_IN, Criterion, Result
+from hpcdist.adapters.torch_gpu import Uploader
 from hpcdist.adapters.torch_inputs import Conversion, Feeder
 from hpcdist.data.dataset import Dataset
 from hpcdist.util.user_code import seed_generators
@@ -71,21 +72,26 @@ class Trial:
         criterion: Its loss.
         data: The data set.
         samples: The number of samples to try it on.
+        uploader: Copies the samples to the GPU, or is None on the CPU.
     """
 
-    def __init__(self, module: nn.Module, criterion: Criterion, data: Dataset, samples: int) -> None:
+    def __init__(
+        self, module: nn.Module, criterion: Criterion, data: Dataset, samples: int, uploader: Uploader | None
+    ) -> None:
+        self._uploader = uploader
         self._module, self._criterion, self._data = module, criterion, data
         self._split = "train" if data.sizes["train"] else "test"
         self._indices = np.arange(min(samples, data.sizes[self._split]))
         self._training = [each for each in module.modules() if each.training]
-        self._feeder = Feeder(module, criterion.name == "auto")
+        self._feeder = Feeder(module, uploader, criterion.name == "auto")
         module.eval()
 
     def _loss(self, indices: np.ndarray, draw: int = 0) -> Result:
         x, y = self._data.read(self._split, indices, draw)
         seed_generators(draw)
         with torch.no_grad():
-            return self._criterion.run(self._module, self._feeder(x, y))[0]
+            result = self._criterion.run(self._module, self._feeder(x, y))[0]
+        return result._replace(weight=float(result.weight))
 
     def run(self) -> Findings:
         """Return the findings. If the module fails with every conversion, raise its error with the usual dtypes."""
@@ -147,7 +153,7 @@ class Trial:
     def _convert(self) -> tuple[Findings, Result]:
         errors = {}
         for inputs, targets in self._conversions():
-            self._feeder = Feeder(self._module, self._criterion.name == "auto", inputs, targets)
+            self._feeder = Feeder(self._module, self._uploader, self._criterion.name == "auto", inputs, targets)
             try:
                 whole = self._loss(self._indices)
             except Exception as error:

@@ -84,7 +84,7 @@ ONE_KERNEL = "one_kernel"  # the all-reduce "shared" on the GPUs of a node, in a
 REPRODUCIBLE = _reproducible.REPRODUCIBLE  # reductions whose bits depend only on the ranks' values
 MULTI_NIC = MULTI_RING, MULTI_TREE, PIPELINED = "multi_ring", "multi_tree", "pipelined"  # for nodes with several NICs
 # Built-in names that a release left free, so that existing programs may register their own algorithms under them.
-REPLACEABLE = (*MULTI_NIC, ONE_KERNEL, REPRODUCIBLE, "mpi")
+REPLACEABLE = (*MULTI_NIC, ONE_KERNEL, REPRODUCIBLE, "mpi", "nccl")
 
 is_reproducible = _reproducible.is_reproducible
 settled = _custom.settled

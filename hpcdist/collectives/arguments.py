@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+import sys
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import partial
@@ -62,6 +63,12 @@ class Arguments(NamedTuple):
     root: Any = 0
     counts: Any = None
     out_counts: Any = None
+
+    def with_operands(self) -> Arguments:
+        """Return the arguments of a public call with the deprecated meaning of uint16 applied; see `as_operand`."""
+        if "cupy" not in sys.modules or self.collective not in REDUCING:
+            return self
+        return self._replace(buffer=as_operand(self.buffer, self.op), out=as_operand(self.out, self.op))
 
 
 @dataclass(slots=True)
@@ -189,8 +196,7 @@ def validated(given: Arguments, transport: Members) -> ValidCall:
     refuse_function(algorithm := given.algorithm)
     algorithm = settled(algorithm, transport.size, transport.topology) if given.collective == "allreduce" else algorithm
     form = form_of(given.collective, root == transport.rank, given.out is not None)
-    view = partial(as_operand, op=given.op) if given.collective in REDUCING else as_array
-    buffer, out = (view(array) if holds else None for array, holds in zip(given[1:3], form[:2], strict=True))
+    buffer, out = (as_array(array) if holds else None for array, holds in zip(given[1:3], form[:2], strict=True))
     if form.buffer:
         check_array("buffer", buffer, given.collective, form.in_place)
     if form.out and out is None:

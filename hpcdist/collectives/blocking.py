@@ -34,6 +34,7 @@ from hpcdist.collectives.programs import conversions_for, identity_of
 from hpcdist.collectives.signature import Signature, compare
 from hpcdist.collectives.size_classes import MAX_RIDING, CallKind, SizeClass, SizeClasses
 from hpcdist.device.buffers import address_of
+from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.host_arrays import as_numpy
 from hpcdist.device.paths import AUTO
 from hpcdist.errors import AgreedError, ArgumentError
@@ -182,6 +183,7 @@ class BlockingCalls:
         from hpcdist.collectives.device_calls import DeviceCalls
 
         calls = DeviceCalls(self._mpi, self.same_call)
+        calls.plans.rest = self.executor.rest
         self._repeat = calls.repeat
         return calls
 
@@ -219,6 +221,11 @@ class BlockingCalls:
         """
         return self.executor.run(self.bare_check, RunArguments(key=key))
 
+    def describe(self) -> str:
+        """Return what the running call is waiting for."""
+        plan = self.on_device.plans.running if "on_device" in vars(self) else None
+        return (plan or self.executor).describe()
+
     # --- calls that succeed ---
 
     def run(self, given: Arguments) -> None:
@@ -234,6 +241,10 @@ class BlockingCalls:
             return ran
         if (ran := self._attempt_compiled(given)) is not None:
             return ran
+        with on_torch_stream(gpu_of_tensors(given.buffer, given.out)):
+            return self._attempt_validated(given)
+
+    def _attempt_validated(self, given: Arguments) -> bool:
         try:
             call = validated(given, self.transport)
         except (InvalidCallError, MemoryError):
@@ -399,6 +410,10 @@ class BlockingCalls:
 
         Valid and equal calls fail the check if they need a new plan, or if only some ranks would use a plan.
         """
+        with on_torch_stream(gpu_of_tensors(given.buffer, given.out)):
+            self._resolve(given)
+
+    def _resolve(self, given: Arguments) -> None:
         call, answers = self._agree(given)
         keys = {answer.plan_key for answer in answers}
         planned = self._for_plan(call)

@@ -7,7 +7,7 @@ import os
 import pickle
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -26,6 +26,7 @@ from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.transport.members import Members
 from hpcdist.transport.shared_memory import Place, place_of, why_not_shared
 from hpcdist.tuning.auto import load_selection
+from hpcdist.tuning.choice import NCCL
 from hpcdist.util.placement import numbered
 
 if TYPE_CHECKING:
@@ -60,6 +61,7 @@ class CallInfo:
         not_library: Reason why this plan cannot use the MPI library's collective, whatever its arguments, or None.
         domains: The socket, NUMA node and L3 cache of each rank, unless `topology` differs from `hosts`.
         nics: The number of NICs of a node.
+        not_nccl: Reason why this plan cannot use NCCL, whatever its arguments, or None.
     """
 
     signature: Signature
@@ -73,6 +75,7 @@ class CallInfo:
     not_library: str | None = None
     domains: tuple[Domains, ...] | None = None
     nics: int = 1
+    not_nccl: str | None = "it was not looked for"
 
     @property
     def hierarchy(self) -> Hierarchy:
@@ -209,7 +212,12 @@ def gather(
         transport.domains if is_real else None,
         transport.nics,
     )
-    return info, answers[0].table, alike
+    selection, gpus = answers[0].table, [answer.gpu for answer in answers if answer.gpu]
+    if gpus and (signature.algorithm == NCCL or (selection and selection.names(NCCL))):  # loading NCCL takes time
+        from hpcdist.collectives.nccl import why_no_nccl
+
+        info = replace(info, not_nccl=why_no_nccl(transport, gpus))
+    return info, selection, alike
 
 
 def _local_info(

@@ -72,7 +72,8 @@ def plan(
             algorithms need arrays from `empty`, or device memory on the "peer" path. A custom algorithm is a
             registered name, "FILE.py:FUNCTION", or a `Schedule` for this number of ranks, and is verified before use.
             With "reproducible", the bits of an element depend only on the ranks' values. "one_kernel" is for the GPUs
-            of one node, and only enqueues its kernel on the current stream.
+            of one node, and only enqueues its kernel on the current stream. "mpi" and "nccl" are those libraries' own
+            all-reduces; where they cannot run, "auto" chooses, and `Plan.why` has the reason.
         op: "sum", "max", "min", "prod" or "avg". "avg" is correct even if the sum would overflow the dtype. Integer
             averages are rounded toward zero; float16 and bfloat16 averages are summed in float32 and rounded once.
             Integers and bools also have "band", "bor", "bxor", "land", "lor" and "lxor". mpi4py's operators of these
@@ -105,7 +106,7 @@ def plan(
     """
     from hpcdist.collectives.planning import PlanOptions, make_plan  # blocking calls start faster without it
 
-    given = Arguments(collective, buffer, out, operator_name(op), algorithm, root, counts, out_counts)
+    given = Arguments(collective, buffer, out, operator_name(op), algorithm, root, counts, out_counts).with_operands()
     return make_plan(transport_of(comm), given, PlanOptions(segment_nbytes, topology, selection, path, codec))
 
 
@@ -220,7 +221,7 @@ def allreduce(
     if isinstance(buffer, COLLECTIONS):
         allreduce_fused(calls_of(comm), given)
     else:
-        calls_of(comm).run(given)
+        calls_of(comm).run(given.with_operands())
     return buffer if out is None else out
 
 
@@ -265,7 +266,8 @@ def reduce_scatter(
     Returns:
         `out` if given, otherwise this rank's part of `buffer` as a flat array.
     """
-    calls_of(comm).run(Arguments("reduce_scatter", buffer, out, operator_name(op), algorithm, counts=counts))
+    given = Arguments("reduce_scatter", buffer, out, operator_name(op), algorithm, counts=counts)
+    calls_of(comm).run(given.with_operands())
     if counts is None:
         return own_part(as_array(buffer), comm.rank, comm.size) if out is None else out
     return as_array(buffer).reshape(-1)[sum(counts[: comm.rank]) :][: counts[comm.rank]] if out is None else out
@@ -339,7 +341,7 @@ def reduce(
     Returns:
         `out` if given, otherwise `buffer`.
     """
-    calls_of(comm).run(Arguments("reduce", buffer, out, operator_name(op), algorithm, root))
+    calls_of(comm).run(Arguments("reduce", buffer, out, operator_name(op), algorithm, root).with_operands())
     return buffer if out is None else out
 
 

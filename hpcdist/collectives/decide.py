@@ -20,7 +20,7 @@ from hpcdist.collectives.call_info import (
     is_shared,
     without_order,
 )
-from hpcdist.collectives.library_limits import why_unsupported
+from hpcdist.collectives.library_limits import why_unsupported, why_unsupported_by_nccl
 from hpcdist.collectives.signature import REDUNDANT, Signature
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
@@ -33,7 +33,7 @@ from hpcdist.simulate.cost import DEFAULT, Model
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
 from hpcdist.tuning import levels, reproducible
 from hpcdist.tuning.auto import BOUNCED, choose_by_cost_model, choose_messages, resolve
-from hpcdist.tuning.choice import LIBRARY, Choice
+from hpcdist.tuning.choice import LIBRARY, NCCL, Choice
 from hpcdist.util.placement import numbered
 from hpcdist.util.sizes import format_bytes
 
@@ -69,6 +69,7 @@ class Decision:
         domains: As in `CallInfo`.
         nics: As in `CallInfo`.
         by_levels: The schedule and its predicted time, if the cost model has chosen one for shared memory.
+        refusal: Why the algorithm that the caller or a table has named is not used, or "".
     """
 
     signature: Signature
@@ -83,6 +84,7 @@ class Decision:
     domains: tuple[Domains, ...] | None = None
     nics: int = 1
     by_levels: levels.Prediction | None = None
+    refusal: str = ""
 
     @property
     def hierarchy(self) -> Hierarchy:
@@ -137,7 +139,9 @@ def decide(info: CallInfo, table: Selection | None) -> Decision:
     name, segment, why = _algorithm(info, table, sharing, path)
     if unusable := _unusable(info, sharing, name):
         other = decide(replace(info, signature=replace(info.signature, algorithm=AUTO)), None)
-        return replace(other, why=f"{name} is not used although {why}, because {unusable}; {other.why}")
+        return replace(
+            other, why=f"{name} is not used although {why}, because {unusable}; {other.why}", refusal=unusable
+        )
     if name == algorithms.ONE_KERNEL and (reason := _against_one_kernel(info, path)):
         raise ArgumentError(f"algorithm={name!r} cannot be used, because {reason}. Choose another algorithm.")
     if is_shared(name) and sharing.hindrance:
@@ -241,6 +245,8 @@ def _unusable(info: CallInfo, sharing: Sharing, name: str) -> str | None:
         if info.not_bounced == FAULT_TOLERANT_JOB:
             return "a fault-tolerant job must be able to abandon a collective"
         return why_unsupported(signature) or info.not_library
+    if name == NCCL:
+        return why_unsupported_by_nccl(signature) or info.not_nccl
     if is_shared(name) and signature.call != "allreduce" and signature.algorithm == AUTO and not sharing.bounced:
         return sharing.hindrance or "the arrays are in device memory"
     return None
@@ -306,6 +312,8 @@ def _algorithm(info: CallInfo, table: Selection | None, sharing: Sharing, path: 
     in_place = not sharing.hindrance and not sharing.bounced
     what = (signature.dtype, info.nbytes, signature.memory, path)
     ruled = table.choose(len(topology), len(set(topology)), *what) if table else None
+    if ruled and ruled.algorithm == NCCL:
+        return ruled.algorithm, signature.segment_nbytes, ruled.why
     if ruled and ruled.algorithm == algorithms.ONE_KERNEL:
         if not (reason := _against_one_kernel(info, path)):
             return ruled.algorithm, signature.segment_nbytes, ruled.why

@@ -224,8 +224,7 @@ class DeviceCalls:
         self._add_entry(call, signature, partial(group.enqueue, launch))
 
     def _add_entry(self, call: DeviceCall, signature: Signature, run: Callable[..., None]) -> None:
-        # For uint16, see `as_operand`.
-        if call.collective == "allreduce" and call.device.kind == "cuda" and call.dtype != np.uint16:
+        if call.collective == "allreduce" and call.device.kind == "cuda":
             self._cupy = sys.modules["cupy"]
             key = _entry_key(call.dtype, call.op, call.algorithm, call.count)
             self._entries[key] = _Entry(identity_of(signature), call.device, run)

@@ -10,7 +10,9 @@ import numpy as np
 from hpcdist.collectives.arguments import Arguments, InvalidCallError, check_array
 from hpcdist.collectives.blocking import BlockingCalls
 from hpcdist.collectives.signature import problem_of_options, signature_of
-from hpcdist.device.foreign import as_array
+from hpcdist.device import accelerator_of
+from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
+from hpcdist.device.foreign import as_array, as_operand
 
 COLLECTIONS = (list, tuple, Mapping)
 UNPACKED_FROM = 1 << 20  # bytes; copying such an array costs more than the latency of its own call
@@ -27,6 +29,11 @@ class Member(NamedTuple):
 
 def allreduce_fused(calls: BlockingCalls, given: Arguments) -> None:
     """Run the all-reduce `given`, whose `buffer` and `out` are lists, tuples or dicts of arrays. Collective."""
+    with on_torch_stream(gpu_of_tensors(*_by_key(given.buffer).values())):
+        _allreduce_members(calls, given)
+
+
+def _allreduce_members(calls: BlockingCalls, given: Arguments) -> None:
     members: list[Member] = []
     problem = None
     try:
@@ -48,6 +55,8 @@ def allreduce_fused(calls: BlockingCalls, given: Arguments) -> None:
             stop = start + member.target.size
             member.target[...] = packed[start:stop].reshape(member.target.shape)
             start = stop
+        if device := accelerator_of(packed):  # as after any blocking call, every stream may use the result
+            device.current().record().wait()
 
 
 def _by_key(collection: Any) -> Mapping[Any, Any]:
@@ -66,16 +75,16 @@ def _members(given: Arguments) -> list[Member]:
             raise InvalidCallError("out must have the same keys, or the same length, as buffer")
     members: dict[int, Member] = {}
     for key, array in sources.items():
-        source = _checked(f"buffer[{key!r}]", array, written=targets is sources)
-        target = source if targets is sources else _checked(f"out[{key!r}]", targets[key], written=True)
+        source = _checked(f"buffer[{key!r}]", array, given.op, written=targets is sources)
+        target = source if targets is sources else _checked(f"out[{key!r}]", targets[key], given.op, written=True)
         if target is not source and _form(target) != _form(source):
             raise InvalidCallError(f"out[{key!r}] must have the shape, dtype and kind of memory of buffer[{key!r}]")
         members.setdefault(id(targets[key]), Member(key, source, target))
     return [*members.values()]
 
 
-def _checked(name: str, array: Any, written: bool) -> Any:
-    array = array if type(array) is np.ndarray else as_array(array)
+def _checked(name: str, array: Any, op: Any, written: bool) -> Any:
+    array = array if type(array) is np.ndarray else as_array(as_operand(array, op))
     check_array(name, array, "allreduce", written)
     return array
 

@@ -1,4 +1,4 @@
-"""The calls that the MPI library can run in place of hpcdist's own programs. Importing this does not start MPI."""
+"""The calls that the MPI library or NCCL can run in hpcdist's place. Importing this does not start MPI."""
 
 from __future__ import annotations
 
@@ -36,3 +36,30 @@ def why_unsupported(signature: Signature) -> str | None:
 def supports(signature: Signature) -> bool:
     """Return whether the MPI library can run a call. For unequal counts, `signature.count` must bound every array."""
     return why_unsupported(signature) is None
+
+
+# NCCL's type for each dtype, and how many of those make an element. It has no 16-bit integers and no bitwise operators.
+# As with MPI, its maximum and minimum may drop a NaN, and its average rounds otherwise.
+_NCCL_FLOATS = ("float16", "bfloat16", "float32", "float64")
+_NCCL_INTEGERS = ("int8", "uint8", "int32", "uint32", "int64", "uint64")
+NCCL_TYPES = {
+    **{name: (name, 1) for name in (*_NCCL_FLOATS, *_NCCL_INTEGERS)},
+    "complex64": ("float32", 2),
+    "complex128": ("float64", 2),
+}
+_NCCL_REDUCTIONS = {
+    **dict.fromkeys(_NCCL_FLOATS, ("sum", "prod")),
+    **dict.fromkeys(_NCCL_INTEGERS, ("sum", "prod", "max", "min")),
+    **dict.fromkeys(("complex64", "complex128"), ("sum",)),
+}
+
+
+def why_unsupported_by_nccl(signature: Signature) -> str | None:
+    """Return why NCCL cannot run an all-reduce, or None if it can. All ranks get the same answer."""
+    if signature.memory != "cuda":
+        return "the arrays are not on NVIDIA GPUs"
+    if signature.codec:
+        return "it cannot apply a codec"
+    if signature.op not in _NCCL_REDUCTIONS.get(signature.dtype, ()):
+        return f"it does not guarantee hpcdist's result for {signature.op} of {signature.dtype}"
+    return None

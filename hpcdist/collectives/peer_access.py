@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.device.accelerator import Accelerator, DeviceArray, NoPeerAccessError, Share, trim
+from hpcdist.device.local import first_shared_gpu
 from hpcdist.mpi.collective_errors import format_rank_messages
 
 if TYPE_CHECKING:
@@ -53,12 +54,7 @@ def find_obstacles(transport: MpiTransport, device: Accelerator, arrays: Sequenc
     if devices not in transport.lost_peer_data:
         transport.lost_peer_data[devices] = _lost_data(transport, device)
         trim(device)
-    first: dict[object, int] = {}
-    pairs = (
-        (first.setdefault(gpu, rank), rank) for rank, gpu in enumerate(zip(transport.topology, devices, strict=True))
-    )
-    shared = next((f"ranks {one} and {other} use the same GPU" for one, other in pairs if one != other), None)
-    return Obstacles(transport.lost_peer_data[devices], None, shared)
+    return Obstacles(transport.lost_peer_data[devices], None, first_shared_gpu(transport.topology, devices))
 
 
 def neighbors(transport: MpiTransport) -> list[int]:

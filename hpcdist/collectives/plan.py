@@ -18,7 +18,8 @@ from hpcdist.collectives.arguments import Arguments, validated_for_plan
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decide import Decision
 from hpcdist.collectives.host_plans import HostPlans
-from hpcdist.collectives.library import LIBRARY, LibraryPlans
+from hpcdist.collectives.library import LibraryPlans
+from hpcdist.collectives.nccl import NcclPlans
 from hpcdist.collectives.peer_access import neighbors
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.compat.deprecation import Renamed, warn_deprecated
@@ -47,8 +48,10 @@ from hpcdist.transport.coded_device import DeviceCodedTransport
 from hpcdist.transport.cuda_ipc import IpcTransport
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import memory_of
+from hpcdist.tuning.choice import LIBRARIES, LIBRARY, NCCL
 
 Scratch = Callable[[str, int, DTypeLike, bool], NDArray]  # (purpose, count, dtype, whether pinned) -> array
+Wrapper = Callable[[Bound], Bound]
 CACHED_BUFFERS = 4  # arrays that stay bound for each cached collective
 
 
@@ -65,14 +68,16 @@ class Plan:
         accelerator: Device that holds the buffers, or None for host memory.
         why: Human-readable reason for the choice of algorithm.
         schedule: The schedule that the plan executes.
-        executor: Name of the executor: "python", "compiled", "mpi", "gpu_streams" or "gpu_peer_memory", or on a
-            single node also "bounce_buffers" or "gpu_one_kernel".
+        executor: Name of the executor: "python", "compiled", "mpi", "nccl", "gpu_streams" or "gpu_peer_memory", or on
+            a single node also "bounce_buffers" or "gpu_one_kernel".
         in_shared_memory: Whether any of this rank's arrays was allocated by `hpcdist.empty`.
         path: Data path: "host" for NumPy arrays, otherwise "staged", "aware" or "peer".
         why_path: Human-readable reason for the choice of path.
     """
 
-    def __init__(self, collective: Collective, buffer: NDArray, out: NDArray | None) -> None:
+    def __init__(
+        self, collective: Collective, buffer: NDArray, out: NDArray | None, wrap: Wrapper | None = None
+    ) -> None:
         """Bind `collective` to this rank's arrays. Use `hpcdist.plan` instead of calling this directly."""
         self.collective, self.key = collective, addresses_of(buffer, out)
         self.last_call = 0  # sequence number of the last blocking call that ran this plan, for LRU eviction
@@ -84,7 +89,8 @@ class Plan:
         self.schedule = collective.schedule
         self.accelerator = next(filter(None, map(accelerator_of, (buffer, out))), None)
         self.in_shared_memory = any(map(memory_of, (buffer, out)))
-        self.bound = collective.bound(buffer, out)
+        self._unwrapped = collective.bound(buffer, out)
+        self.bound = wrap(self._unwrapped) if wrap else self._unwrapped
         self.executor = self.bound.executor
         self._shortcut = self.bound.shortcut()
         self._background = BackgroundRun(self.bound, self.topology, self.accelerator)
@@ -180,7 +186,7 @@ class Plan:
     @property
     def coded(self) -> CodedTransport | None:
         """The transport that compresses the messages and holds the error-feedback state, or None without a codec."""
-        carrier = self.bound.transport if isinstance(self.bound, BoundProgram) else None
+        carrier = self._unwrapped.transport if isinstance(self._unwrapped, BoundProgram) else None
         return carrier if isinstance(carrier, CodedTransport) else None
 
     def free(self) -> None:
@@ -276,19 +282,22 @@ class Collective:
         self._starts, self._scratch = starts, scratch
         self.transport, self.decision, self.signature = transport, decision, decision.signature
         self.shared = is_shared(self.signature.algorithm)
-        is_library = self.signature.algorithm == LIBRARY
-        self.schedule = Schedule(LIBRARY, transport.size, 1, ()) if is_library else chosen_schedule(decision)
+        name = self.signature.algorithm
+        self.schedule = Schedule(name, transport.size, 1, ()) if name in LIBRARIES else chosen_schedule(decision)
         self._accumulators: dict[str, NDArray] = {}  # by device
         self._programs: dict[bool, Program] = {}  # by `reads_input`
         self.tag = transport.take_tag()
         self.identity = identity
         self._host = (
-            LibraryPlans(transport, self.tag) if is_library else HostPlans(transport, decision, self.schedule, self.tag)
+            LibraryPlans(transport, self.tag)
+            if name == LIBRARY
+            else HostPlans(transport, decision, self.schedule, self.tag)
         )
         self.plans: dict[tuple[int, int], Plan] = {}
         self.last_call = 0  # sequence number of the last blocking call that used it, for LRU eviction
         self._inboxes: dict[tuple[str, bool], NDArray] = {}  # by device and `reads_input`
         self._one_kernel: OneKernel | None = None
+        self._nccl: NcclPlans | None = None
         self.spoiled = False  # a run was interrupted, so its messages or flag updates may still arrive
 
     def _elements(self, nbytes: int) -> int:
@@ -363,6 +372,8 @@ class Collective:
             counts = [np.diff(starts) for starts in self._starts] if self._starts else [None, None]
             given = Arguments(signature.call, buffer, out, signature.op, AUTO, signature.root, *counts)
             return self._host.bind(validated_for_plan(given, self.transport))
+        if self._nccl:
+            return self._nccl.bind(signature.op, buffer, buffer if out is None else out)
         if self._one_kernel:
             return OneKernelProgram(self._one_kernel, signature.op, buffer, buffer if out is None else out)
         if self._format == (1, HOST_DTYPES[self.signature.dtype], self.signature.op):
@@ -419,11 +430,16 @@ class Collective:
         return self.transport
 
     def bind_together(
-        self, buffer: NDArray, out: NDArray | None, all_true: Callable[[bool], bool] | None = None
+        self,
+        buffer: NDArray,
+        out: NDArray | None,
+        all_true: Callable[[bool], bool] | None = None,
+        wrap: Wrapper | None = None,
     ) -> Plan:
         """Create a plan for `buffer` and `out` on all ranks, or on none if any rank fails. Collective.
 
-        `all_true` is a collective logical AND, which saves the all-gather if no rank fails.
+        `all_true` is a collective logical AND, which saves the all-gather if no rank fails. `wrap` returns the
+        executor that the plan runs, given the one that is bound to the arrays.
 
         Raises:
             AgreedError: On all ranks, if any rank cannot bind its buffers.
@@ -432,7 +448,9 @@ class Collective:
         try:
             if self.signature.algorithm == ONE_KERNEL:
                 self._one_kernel = OneKernel(self.transport, accelerator_of(buffer), self.tag, buffer.nbytes)
-            plan = Plan(self, buffer, out)
+            if self.signature.algorithm == NCCL:
+                self._nccl = NcclPlans(self.transport, accelerator_of(buffer), self.tag)
+            plan = Plan(self, buffer, out, wrap)
         except AgreedError:
             self.transport.return_tag(self.tag)
             raise

@@ -6,7 +6,7 @@ it is evicted. A new kind of call makes all ranks exchange their arguments, and 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import replace
 
@@ -31,6 +31,8 @@ class PlanCache:
     Attributes:
         collectives: The cached set-ups, by (signature, location of the arrays). All ranks have the same signatures.
         scratch: Allocates the scratch memory of new plans, or None if each allocates its own.
+        rest: Is called after each failed poll of a plan, as in `Executor.wait_with`, or is None.
+        running: The plan that `execute` is running, or None.
     """
 
     def __init__(self, transport: MpiTransport, same_call: Callable[..., bool]) -> None:
@@ -39,6 +41,8 @@ class PlanCache:
         self._transport, self._same_call = transport, same_call
         self._calls = 0
         self.scratch: Scratch | None = None
+        self.rest: Callable[[Hashable], object] | None = None
+        self.running: Plan | None = None
         transport.on_free.append(self.collectives.clear)
 
     @staticmethod
@@ -101,11 +105,17 @@ class PlanCache:
         """Run a cached plan, after all ranks have agreed on that."""
         self._calls += 1
         plan.collective.last_call = plan.last_call = self._calls
+        self.running = plan
         try:
-            plan()
+            if self.rest:
+                plan.bound.run_polling(self.rest)
+            else:
+                plan()
         except BaseException:
             plan.collective.spoiled = True
             raise
+        finally:
+            self.running = None
 
     def clear(self) -> None:
         """Free all plans, and with them their references to arrays. Collective."""

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import warnings
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcdist.algorithms import BY_COLLECTIVE, SHARED, is_reproducible, settled
+from hpcdist.algorithms import BY_COLLECTIVE, ONE_KERNEL, SHARED, is_reproducible, settled
 from hpcdist.collectives.arguments import (
     Arguments,
     DeviceCall,
@@ -17,25 +18,27 @@ from hpcdist.collectives.arguments import (
     refuse_function,
     validated_for_plan,
 )
-from hpcdist.collectives.call_info import Table, gather
-from hpcdist.collectives.decide import decide_together
+from hpcdist.collectives.call_info import Table, gather, is_shared
+from hpcdist.collectives.decide import Decision, decide_together
 from hpcdist.collectives.plan import Collective, Plan
 from hpcdist.collectives.signature import (
     CALLS,
-    REDUCING,
     Signature,
     plan_problems,
     problem_of_buffers,
     problem_of_options,
 )
-from hpcdist.device.foreign import as_array, as_operand
-from hpcdist.device.paths import AUTO, asked_for
+from hpcdist.device.accelerator import Accelerator, DeviceArray, idle
+from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
+from hpcdist.device.foreign import as_array
+from hpcdist.device.paths import AUTO, STAGED, asked_for
 from hpcdist.errors import ArgumentError
+from hpcdist.executor.tensor_run import StandIns, TensorRun
 from hpcdist.mpi.collective_errors import raise_together
 from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import SharedMemoryError
-from hpcdist.tuning.choice import LIBRARY
+from hpcdist.tuning.choice import LIBRARY, NCCL
 
 
 class PlanOptions(NamedTuple):
@@ -50,15 +53,23 @@ class PlanOptions(NamedTuple):
 
 def make_plan(transport: MpiTransport, given: Arguments, options: PlanOptions) -> Plan:
     """Create the plan that `hpcdist.plan` documents. Collective."""
-    buffer, out = (
-        as_operand(array, given.op) if given.collective in REDUCING else as_array(array) for array in given[1:3]
-    )
-    given, stored = given._replace(buffer=buffer, out=out), options.topology
+    gpu = gpu_of_tensors(given.buffer, given.out)
+    with on_torch_stream(gpu):
+        viewed = given._replace(buffer=as_array(given.buffer), out=as_array(given.out))
+        return _make_plan(transport, viewed, options, gpu)
+
+
+def _make_plan(transport: MpiTransport, given: Arguments, options: PlanOptions, gpu: int | None) -> Plan:
+    """Create a plan on NumPy or CuPy arrays. `gpu` is their GPU if they are views of PyTorch's tensors."""
+    buffer, out, stored = given.buffer, given.out, options.topology
+    stand_ins = None
     if isinstance(stored, Hierarchy):  # from a checkpoint, whose order of sums must be kept
         options = options._replace(topology=stored.nodes.tolist())
     call, signature, problem = None, Signature(str(given.collective), -1, "", "", ""), None
     try:
         call, signature = _validated(transport, given, options)
+        if gpu is not None and isinstance(call, DeviceCall) and (stand_ins := _stand_ins(call.device, buffer, out)):
+            buffer, out = stand_ins.before[0], None if out is None else stand_ins.after[1]
     except InvalidCallError as error:
         problem = str(error)
     info, table, _ = gather(transport, signature, problem, out if buffer is None else buffer, out, options.selection)
@@ -68,14 +79,35 @@ def make_plan(transport: MpiTransport, given: Arguments, options: PlanOptions) -
     if call.has_own_counts:
         info = replace(info, signature=replace(signature, count=_largest_count(transport, call) * transport.size))
     decision = decide_together(transport, info, table)
+    if not _exposes_arrays(decision):
+        buffer, out, stand_ins = given.buffer, given.out, None
+    wrap = None if gpu is None else partial(TensorRun, gpu=gpu, stand_ins=stand_ins)
     try:
-        return Collective(transport, decision, starts=call.starts).bind_together(buffer, out)
+        return Collective(transport, decision, starts=call.starts).bind_together(buffer, out, wrap=wrap)
     except SharedMemoryError as error:
         if not decision.bounced:
             raise
         info = replace(info, not_bounced=error.reason)
     decision = decide_together(transport, info, table)
     return Collective(transport, decision, starts=call.starts).bind_together(buffer, out)
+
+
+def _stand_ins(device: Accelerator, buffer: DeviceArray, out: DeviceArray | None) -> StandIns | None:
+    """Allocate arrays that other processes can map, if they cannot map a tensor, as with expandable segments."""
+    arrays = [buffer] if out is None else [buffer, out]
+    if not any(map(device.unshareable, arrays)):
+        return None
+    try:
+        own = [idle(device, array.size, array.dtype).reshape(array.shape) for array in arrays]
+    except MemoryError:  # the data is then staged through the host, and `why_path` says why
+        return None
+    return StandIns(device, (own[0], buffer), (arrays[-1], own[-1]))
+
+
+def _exposes_arrays(decision: Decision) -> bool:
+    """Return whether other processes, or the MPI library on their behalf, access a plan's device arrays."""
+    algorithm = decision.signature.algorithm
+    return algorithm not in (ONE_KERNEL, NCCL) and (decision.path != STAGED or is_shared(algorithm))
 
 
 def _validated(transport: MpiTransport, given: Arguments, options: PlanOptions) -> tuple[ValidCall, Signature]:
@@ -118,6 +150,12 @@ def _device_problem(call: ValidCall, given: Arguments) -> str | None:
     """Return an error message unless every rank's device arrays are whole, as the GPU executors need them."""
     if call.collective in ("gather", "scatter"):
         return f"a plan on device arrays cannot {call.collective}; use hpcdist.{call.collective}"
+    if (
+        call.collective in ("allgather", "reduce_scatter")
+        and given.out is not None
+        and given.out.size != given.buffer.size
+    ):
+        return f"a plan on device arrays takes only whole arrays; omit out, or use hpcdist.{call.collective}"
     return None if call.has_own_counts else problem_of_buffers(call.collective, given.buffer, given.out)
 
 

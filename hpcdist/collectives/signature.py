@@ -20,7 +20,7 @@ from hpcdist.kernels.reduce import HOST_DTYPES, HOST_OPS, ops_for
 from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.schedule.ir import Schedule
 from hpcdist.transport.members import Members
-from hpcdist.tuning.choice import LIBRARY
+from hpcdist.tuning.choice import LIBRARY, NCCL
 
 MOST_INT32 = 1 << 15  # maximum number of ranks for which the low 16-bit halves of an int32 average sum without overflow
 REDUNDANT = ("recursive_doubling",)  # algorithms in which several ranks send the same partial sums
@@ -127,6 +127,8 @@ def problem_of_options(signature: Signature, transport: Members) -> str | None:
         return f"op={op!r} is not supported for {signature.dtype}; choose from {', '.join(defined)}"
     if op == "avg" and signature.dtype == "int32" and transport.size > MOST_INT32:
         return f"op='avg' on int32 supports at most {MOST_INT32} ranks, got {transport.size}; use int64"
+    if signature.algorithm == NCCL:
+        return None if signature.call == "allreduce" else f"algorithm={NCCL!r} has no {signature.call}; use 'auto'"
     if signature.algorithm not in (AUTO, LIBRARY) and (
         signature.call == "allreduce" or signature.algorithm != algorithms.SHARED
     ):

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
 from hpcdist.data.dataset import DataError, Dataset, Samples
-from hpcdist.data.workers import Worker
+from hpcdist.data.workers import Reply, Worker
 
 SMALL = 64 << 20  # a training set of up to this many bytes stays in the page cache and needs no prefetching
+
+Prepare = Callable[[np.ndarray, np.ndarray], Samples]
 
 
 class Request(NamedTuple):
@@ -30,20 +31,71 @@ class Request(NamedTuple):
         return self.split, self.indices.tobytes(), self.draw
 
 
-class _Thread:
-    """Reads from a file in the background, like a `Worker`."""
+class _Reader(Protocol):
+    """Reads one batch at a time, ahead of its use."""
+
+    def submit(self, *request: Any) -> None: ...
+
+    def result(self) -> Reply: ...
+
+    def close(self) -> object: ...
+
+
+class _InProcess:
+    """Reads in the thread that asks for the result."""
 
     def __init__(self, data: Dataset) -> None:
         self._data = data
+
+    def submit(self, *request: Any) -> None:
+        self._request = request
+
+    def result(self) -> Reply:
+        try:
+            return Reply(self._data.read(*self._request), {})
+        except DataError as error:
+            return Reply(error, {})
+
+    def close(self) -> None:
+        pass
+
+
+class _AtOnce(_InProcess):
+    """Reads in `submit`, for a user's function: it draws from the global generators, so no other thread may run it."""
+
+    def submit(self, *request: Any) -> None:
+        super().submit(*request)
+        known, self._data.skipped = self._data.skipped, {}
+        try:
+            self._reply = Reply(super().result().batch, self._data.skipped)
+        finally:
+            self._data.skipped = known
+
+    def result(self) -> Reply:
+        return self._reply
+
+
+class _InThread:
+    """Waits for the results of another reader in a thread, and passes each batch through `prepare` there."""
+
+    def __init__(self, reader: _Reader, prepare: Prepare = lambda x, y: (x, y)) -> None:
+        self._reader = reader
+        self._prepare = prepare
         self._pool = ThreadPoolExecutor(1, "hpcdist reads ahead")
 
     def submit(self, *request: Any) -> None:
-        self._future: Future[Samples] = self._pool.submit(self._data.read, *request)
+        self._reader.submit(*request)
+        self._future: Future[Reply] = self._pool.submit(self._prepared)
 
-    def result(self, is_wanted: bool = True) -> Samples:
+    def _prepared(self) -> Reply:
+        batch, skipped = self._reader.result()
+        return Reply(batch if isinstance(batch, DataError) else self._prepare(*batch), skipped)
+
+    def result(self) -> Reply:
         return self._future.result()
 
     def close(self) -> None:
+        self._reader.close()
         self._pool.shutdown(cancel_futures=True)
 
 
@@ -60,26 +112,35 @@ class Prefetcher:
 
     def __init__(self, data: Dataset, workers: int = 0) -> None:
         self._data = data
-        self._readers: list[Worker | _Thread] = [Worker(data) for _ in range(workers)]
-        if not workers and (data.nbytes or 0) > SMALL:
-            self._readers.append(_Thread(data))
-        self.depth = len(self._readers)
-        self._idle = deque(self._readers)
-        self._pending: deque[tuple[tuple[str, bytes, int], Worker | _Thread]] = deque()
+        self._workers = [Worker(data) for _ in range(workers)]
+        self._use(self._workers or ([_InThread(_InProcess(data))] if (data.nbytes or 0) > SMALL else []))
+
+    def _use(self, readers: Sequence[_Reader]) -> None:
+        self._readers = readers
+        self.depth = len(readers)
+        self._idle = deque(readers)
+        self._pending: deque[tuple[tuple[str, bytes, int], _Reader]] = deque()
+
+    def prepare_with(self, prepare: Prepare) -> None:
+        """Pass the batches through `prepare` in a thread, ahead of their use. Call this before the first `fetch`."""
+        in_process = _AtOnce if self._data.nbytes is None else _InProcess
+        readers: Sequence[_Reader] = self._workers or [in_process(self._data)]
+        self._use([_InThread(reader, prepare) for reader in readers])
 
     def fetch(self, request: Request, upcoming: Iterable[Request] = ()) -> Samples:
         """Return `Dataset.read` of `request`, and start on the first of the `upcoming` ones, which may be guesses."""
         if not (self.depth and len(request.indices)):
             return self._data.read(*request)
         while self._pending and self._pending[0][0] != request.key:
-            with suppress(DataError):
-                self._take(is_wanted=False)
+            self._take()
         following = [*islice(upcoming, self.depth)]
         self._start([request, *following])
-        try:
-            return self._take(is_wanted=True)
-        finally:
-            self._start(following)
+        batch, skipped = self._take()
+        self._data.skipped.update(skipped)
+        self._start(following)
+        if isinstance(batch, DataError):
+            raise batch
+        return batch
 
     def _start(self, requests: Iterable[Request]) -> None:
         for request in requests:
@@ -88,10 +149,10 @@ class Prefetcher:
                 reader.submit(*request)
                 self._pending.append((request.key, reader))
 
-    def _take(self, is_wanted: bool) -> Samples:
+    def _take(self) -> Reply:
         _, reader = self._pending.popleft()
         self._idle.append(reader)
-        return reader.result(is_wanted)
+        return reader.result()
 
     def read(self, indices: np.ndarray, draw: int = 0) -> Samples:
         """Return `Dataset.read` of these training samples."""

@@ -13,7 +13,7 @@ import warnings
 import weakref
 from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from threadpoolctl import threadpool_limits
 
@@ -25,6 +25,13 @@ PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
 IGNORED_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT)
 
 
+class Reply(NamedTuple):
+    """A batch that was read ahead, or why it could not be, and the additions to `Dataset.skipped` if it is used."""
+
+    batch: Samples | DataError
+    skipped: dict[tuple[str, int], str]
+
+
 class Worker:
     """A forked copy of the rank that serves one request at a time. It never calls MPI or CUDA, and dies with the rank.
 
@@ -32,7 +39,6 @@ class Worker:
     """
 
     def __init__(self, data: Dataset) -> None:
-        self._data = data
         self._pipe, own_end = Pipe()
         rank = os.getpid()
         offsets = _offsets_of_read_files()
@@ -51,25 +57,17 @@ class Worker:
         with suppress(OSError):  # `result` reports a dead worker
             self._pipe.send(request)
 
-    def result(self, is_wanted: bool = True) -> Samples:
-        """Wait for the batch.
-
-        Raises:
-            DataError: The samples cannot be read, or the worker has died.
-        """
+    def result(self) -> Reply:
+        """Wait for the batch. Any thread may call this."""
         try:
-            result, skipped = pickle.loads(self._pipe.recv_bytes())
+            reply: Reply = pickle.loads(self._pipe.recv_bytes())
         except (EOFError, OSError):
-            raise DataError(
+            problem = (
                 f"the data worker {self.pid} has died, perhaps for lack of memory; lower --data-workers, or set it "
                 "to 0 to see an error of the data set itself"
-            ) from None
-        if is_wanted:
-            self._data.skipped.update(skipped)
-        if isinstance(result, DataError):
-            raise result
-        samples: Samples = result
-        return samples
+            )
+            return Reply(DataError(problem), {})
+        return reply
 
 
 def _offsets_of_read_files() -> dict[int, int]:
@@ -109,19 +107,19 @@ def _serve(data: Dataset, pipe: Connection, rank: int, offsets: dict[int, int]) 
             data.skipped.clear()
             try:
                 # Not `pipe.send`: PyTorch would pass its tensors through /dev/shm, which is often small.
-                reply = pickle.dumps((data.read(*request), data.skipped), pickle.HIGHEST_PROTOCOL)
+                reply = pickle.dumps(Reply(data.read(*request), data.skipped), pickle.HIGHEST_PROTOCOL)
             except Exception as error:
                 problem = (
                     str(error) if isinstance(error, DataError) else f"a data worker cannot send its batch: {error}"
                 )
-                reply = pickle.dumps((DataError(problem), {}))
+                reply = pickle.dumps(Reply(DataError(problem), {}))
             pipe.send_bytes(reply)
     finally:
         os._exit(0)  # without the rank's exit handlers, such as MPI_Finalize
 
 
 def _kill(pid: int, pipe: Connection) -> None:
-    pipe.close()
     with suppress(ProcessLookupError, ChildProcessError):
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
+    pipe.close()  # afterwards, because a thread may be reading from it

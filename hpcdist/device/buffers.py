@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from hpcdist.device.accelerator import accelerator_of
+from hpcdist.device.cuda_tensors import is_cuda_tensor, why_not_viewable
 from hpcdist.kernels.reduce import DTYPES
 
 
@@ -47,6 +48,8 @@ def problem_with_type(name: str, array: Any) -> str | None:
         return None
     if isinstance(array, np.ndarray):
         return f"{name} is a {type(array).__name__}, which may behave differently; pass numpy.asarray({name})"
+    if is_cuda_tensor(array):
+        return why_not_viewable(name, array)
     if hasattr(array, "__cuda_array_interface__"):
         return (
             f"{name} is in device memory as a {type(array).__name__} that hpcdist cannot view; check that CuPy is "

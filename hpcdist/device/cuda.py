@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import gc
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache, cached_property, lru_cache
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -57,6 +58,7 @@ class CudaAccelerator:
         self._packed_handle = lru_cache(KNOWN_HANDLES)(self._pack_handle)
         self._opened = MappingCache(self._open, self._close)
         self._current = self._wrapped(cupy.cuda.Stream.null)
+        self._foreign_streams = {0: self._current}  # by handle
 
     @cached_property
     def visible(self) -> tuple[str, ...]:
@@ -82,13 +84,13 @@ class CudaAccelerator:
         if not array.flags.c_contiguous:
             return (
                 f"{name} of shape {array.shape} is not contiguous (strides {array.strides}); pass "
-                f"cupy.ascontiguousarray({name}) and copy the result back"
+                f"cupy.ascontiguousarray({name}), or for a tensor {name}.contiguous(), and copy the result back"
             )
         current = self._runtime.getDevice()
         if current != self.number:
             return (
                 f"{name} is on GPU {self.number}, but this thread's current GPU is {current}; call "
-                f"cupy.cuda.Device({self.number}).use() first"
+                f"cupy.cuda.Device({self.number}).use() first, or for a tensor torch.cuda.set_device({self.number})"
             )
         return None
 
@@ -98,20 +100,24 @@ class CudaAccelerator:
 
     def empty(self, count: int, dtype: DTypeLike) -> DeviceArray:
         """Allocate an uninitialized 1-D array from a cudaMalloc pool, usable by MPI and CUDA IPC."""
-        nbytes = count * np.dtype(dtype).itemsize
         with self._device:
-            try:
-                memory = self._pool.malloc(nbytes)
-            except MemoryError:
-                self._trim_callers_pools()
-                memory = self._pool.malloc(nbytes)
-            return self._cupy.ndarray((count,), dtype, memory)
+            return self._cupy.ndarray((count,), dtype, self.malloc(count * np.dtype(dtype).itemsize))
+
+    def malloc(self, nbytes: int) -> Any:
+        """Allocate on the current GPU, as a CuPy allocator. If it is full, first free what other pools merely cache."""
+        try:
+            return self._pool.malloc(nbytes)
+        except MemoryError:
+            self._trim_callers_pools()
+            return self._pool.malloc(nbytes)
 
     def _trim_callers_pools(self) -> None:
-        """Return the unused memory of CuPy's default pool, and of one that the caller has made the allocator."""
+        """Return the unused memory of CuPy's default pool, of one that is the allocator, and of PyTorch."""
         for pool in (self._cupy.get_default_memory_pool(), getattr(self._cupy.cuda.get_allocator(), "__self__", None)):
             if pool is not None and hasattr(pool, "free_all_blocks"):
                 pool.free_all_blocks()
+        if torch := sys.modules.get("torch"):
+            torch.cuda.empty_cache()
 
     def trim(self) -> None:
         """Return the unused memory of `empty` and `put` to the GPU. Freeing synchronizes the device."""
@@ -152,6 +158,13 @@ class CudaAccelerator:
         if stream.raw is not raw:
             stream = self._current = self._wrapped(raw)
         return stream
+
+    def foreign_stream(self, handle: int) -> CudaStream:
+        """Return a stream on this GPU that another library owns, given its cudaStream_t."""
+        if handle not in self._foreign_streams:
+            owner = SimpleNamespace(__cuda_stream__=lambda: (0, handle))  # version 0 of the CUDA stream protocol
+            self._foreign_streams[handle] = self._wrapped(self._cupy.cuda.Stream.from_external(owner))
+        return self._foreign_streams[handle]
 
     def _wrapped(self, raw: Any) -> CudaStream:
         return CudaStream(raw, self._device, self._cupy, self._kernels)

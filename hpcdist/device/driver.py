@@ -117,7 +117,7 @@ def unshareable(address: int) -> str | None:
         return "managed memory"
     if _attribute(address, MEMPOOL_HANDLE):
         return "memory of a stream-ordered pool (cudaMallocAsync)"
-    return "memory that was not allocated by cudaMalloc, or CUDA IPC does not work on this system"
+    return "memory of another allocator than cudaMalloc (or any memory, on a system without CUDA IPC)"
 
 
 def unique_name(number: int) -> str:

@@ -39,13 +39,13 @@ def as_array(array: Any) -> Any:
 
 
 def as_operand(array: Any, op: object) -> Any:
-    """Return `as_array(array)` for a reduction with `op`. A CuPy array of uint16 is viewed as bfloat16, with a warning.
+    """Return the user's `array` for a reduction with `op`: a CuPy array of uint16 as bfloat16, with a warning.
 
-    The arrays of other libraries, and bitwise and logical operators, have true uint16.
+    The arrays of other libraries, and bitwise and logical operators, have true uint16. So call this before `as_array`.
     """
     device = accelerator_of(array)
     if device is None or device.kind != "cuda" or array.dtype != np.uint16 or str(op) not in OPS:
-        return as_array(array)
+        return array
     level, frame = 1, sys._getframe()
     while frame.f_back and frame.f_code.co_filename.startswith(PACKAGE):
         level, frame = level + 1, frame.f_back

@@ -171,6 +171,13 @@ def double_booked(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str
     )
 
 
+def first_shared_gpu(node: Sequence[int], taken: Sequence[str]) -> str | None:
+    """Return a message that names two ranks on one GPU, given each rank's node and GPU, or None if there are none."""
+    first: dict[tuple[int, str], int] = {}
+    pairs = ((first.setdefault(gpu, rank), rank) for rank, gpu in enumerate(zip(node, taken, strict=True)))
+    return next((f"ranks {one} and {other} use the same GPU" for one, other in pairs if one != other), None)
+
+
 def needlessly_shared(node: Sequence[int], bookings: Sequence[GpuAssignment]) -> str | None:
     """Return a warning if ranks share a GPU while another on their host is idle."""
     taken = {(host, booking.taken) for host, booking in zip(node, bookings, strict=True)}

@@ -85,6 +85,23 @@ class Bound(ABC):
         self._state = IDLE
         return None
 
+    def run_polling(self, rest: Callable[[Hashable], object]) -> None:
+        """Execute the collective once, and call `rest` with its position after each failed poll.
+
+        `rest` may sleep, or raise an exception to abandon the collective.
+        """
+        self.start()
+        if not self.running:
+            return
+        self._state = BLOCKED
+        try:
+            while not self._attempt():
+                rest((self._run, self._position()))
+        except BaseException as error:
+            self._fail(error)
+            raise
+        self._end()
+
     def shortcut(self) -> Callable[[], object]:
         """Return the fastest function that does the same as calling this object."""
         return self

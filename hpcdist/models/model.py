@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcdist.compat.deprecation import renamed_arguments
+from hpcdist.device.kinds import Device
 from hpcdist.models import legacy
 from hpcdist.models.layers import Arrays, Chain, Layer, NameCallback, SavedActivations, Shape
 from hpcdist.util.user_code import seed_generators
@@ -35,8 +36,8 @@ class Tally(NamedTuple):
 
     loss: Number = 0.0
     correct: Number = 0.0
-    weight: float = 0.0
-    labelled: float = 0.0
+    weight: Number = 0.0
+    labelled: Number = 0.0
 
     @classmethod
     def of(cls, found: Sequence[Number], samples: int) -> Tally:
@@ -143,6 +144,7 @@ class Model(Chain):
         mixes_samples: Whether even an evaluation depends on which samples share a batch.
         has_autocast: Whether the passes take float32 parameters, and compute in the dtype of the gradient.
         can_accumulate: Whether `loss_and_gradient` takes `accumulate=True`, and then adds to `gradient`.
+        uploads_batches: Whether `batch_on` only starts its copies, and any thread may call it ahead of time.
         viewed_dtypes: The true dtype of each frozen array or buffer that is given as unsigned integers.
         runs_user_code: Whether the passes may draw from the global random generators or write to the parameters.
         rewritten: Names of the parameters that a forward pass is known to write to.
@@ -159,7 +161,7 @@ class Model(Chain):
     test_batch = 0
     least_batch = 1
     weighs_targets = depends_on_split = runs_user_code = is_compact = False
-    mixes_samples = has_autocast = can_accumulate = False
+    mixes_samples = has_autocast = can_accumulate = uploads_batches = False
     viewed_dtypes: Mapping[str, str] = MappingProxyType({})
     rewritten: Set[str] = frozenset()
     used: set[str] | None = None
@@ -237,6 +239,13 @@ class Model(Chain):
     def expert_holders(self) -> dict[str, tuple[int, ...]]:
         """Return, for each parameter in `experts`, the ranks of the expert-parallel group that hold it."""
         return {}
+
+    def hold(self, layers: Iterable[Layer]) -> None:
+        """Note that this rank runs only `layers`, before it first does."""
+
+    def batch_on(self, device: Device, x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return a batch in the form in which the passes on `device` take it."""
+        return device.put(x), device.put(y)
 
     def use_threads(self, count: int) -> None:
         """Limit the threads of any library besides BLAS that the model computes with."""

@@ -128,7 +128,7 @@ class Optimizer(ABC):
 
     @contextmanager
     def leaving_out(self, names: Collection[str]) -> Iterator[None]:
-        """Leave these layers and their state unchanged in one step on the CPU, like PyTorch's without a gradient."""
+        """Leave these layers and their state unchanged in one step, like PyTorch's without a gradient."""
         layers = self.layers
         self.missed.update(names)
         self.layers = [layer for layer in layers if layer.name not in names] if names else layers

@@ -48,9 +48,13 @@ class Momentum(Optimizer):
             self._decays = self._on.put(np.array(decays, np.float32))
             self._rates = self._on.zeros(len(decays), np.float32)
 
+    @property
+    def _leaves_out_layers(self) -> bool:
+        return len(self.layers) < self._count
+
     def step(self, gradient: Array, rate: float, momentum: float | None = None, scales: Scales = UNSCALED) -> None:
         """See `Optimizer.step`. On a GPU, one launch updates all layers of an optimizer that is not sharded."""
-        if not self._on:
+        if not self._on or self._leaves_out_layers:
             super().step(gradient, rate, momentum, scales)
             return
         self.steps += 1
@@ -119,7 +123,7 @@ class LARS(Momentum):
         self._ratios: Array = np.ones(0, np.float32)
         if self._on:
             self._plain = self._on.put(np.array([layer.plain for layer in self.layers], bool))
-            self._ratios = self._on.zeros(len(self.layers), np.float32)
+            self._ratios = self._device_ratios = self._on.zeros(len(self.layers), np.float32)
 
     @property
     def ratios(self) -> Array:
@@ -128,11 +132,12 @@ class LARS(Momentum):
 
     def step(self, gradient: Array, rate: float, momentum: float | None = None, scales: Scales = UNSCALED) -> None:
         """See `Optimizer.step`. `rate` is the global learning rate."""
-        if not self._on:
+        if not self._on or self._leaves_out_layers:
             self._ratios = self._local(gradient, scales)
             super().step(gradient, rate, momentum, scales)
             return
         self.steps += 1
+        self._ratios = self._device_ratios
         lars_update(
             self.parameters,
             self.kept["velocity"],

@@ -20,7 +20,7 @@ from hpcdist.optim.optimizer import Array
 from hpcdist.optim.precision import unscale_into
 from hpcdist.sgd.entries import Entries
 from hpcdist.sgd.partition import Partition
-from hpcdist.tuning.choice import LIBRARY
+from hpcdist.tuning.choice import LIBRARIES
 
 PlanOptions = Sequence[Mapping[str, Any]]  # the arguments of `hpcdist.plan` for each bucket, or one set for all
 CODEC = "codec/"  # prefix of the checkpoint entries of a codec
@@ -79,12 +79,12 @@ class Gradients:
         """The bytes that this rank sends per step."""
         return sum(bucket.payload for bucket in self.reducer.sums)
 
-    def require_library(self) -> None:
-        """Raise `ArgumentError` on all ranks if a plan has replaced the MPI library's collective by another one."""
-        why = next((plan.why for plan in self.plans if plan.algorithm != LIBRARY), "")
-        agree(
-            self.partition.comm, not why, f"the algorithm {LIBRARY} cannot be the baseline here: {why}", ArgumentError
-        )
+    def require_library(self, algorithm: object) -> None:
+        """Raise `ArgumentError` on all ranks if `algorithm` is "mpi" or "nccl", and a plan has had to use another."""
+        if algorithm in LIBRARIES:
+            why = next((plan.why for plan in self.plans if plan.algorithm.partition("@")[0] != algorithm), "")
+            message = f"the algorithm {algorithm} cannot be the baseline here: {why}"
+            agree(self.partition.comm, not why, message, ArgumentError)
 
     def begin(self, step: int, momentum: float, measures_norm: bool) -> None:
         """Prepare the step that follows `step` completed ones. Collective. `momentum` is the optimizer's."""

@@ -35,7 +35,6 @@ from hpcdist.sgd.sampler import DistributedSampler
 from hpcdist.sgd.schedule import LearningSchedule
 from hpcdist.sgd.update import Updater
 from hpcdist.sgd.weights import Weights
-from hpcdist.tuning.choice import LIBRARY
 
 logger = logging.getLogger(__name__)
 
@@ -131,8 +130,7 @@ class DistributedOptimizer:
         master = calls.bcast(comm, np.concatenate([array.ravel() for array in parameters.values()]))
         self._weights = Weights(master, layers_of(shapes), precision, loss_scale)
         self._gradients = self._make_gradients(settings)
-        if algorithm == LIBRARY:
-            self._gradients.require_library()
+        self._gradients.require_library(algorithm)
         threads = threads_per_rank(comm)
         make_optimizer = partial(
             OPTIMIZERS[optimizer].make, weight_decay=weight_decay, threads=threads, **hyperparameters

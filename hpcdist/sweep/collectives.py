@@ -10,9 +10,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from hpcdist import algorithms
+from hpcdist.tuning.choice import NCCL
 
 ALLREDUCE, PINGPONG = "allreduce", "pingpong"
 IN_PLACE, OUT_OF_PLACE = "in_place", "out_of_place"
+NCCL_CALL = "ncclAllReduce"  # the bare call, as a baseline
+OF_NCCL = (NCCL_CALL, NCCL)  # the second is a plan that makes that call
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from hpcdist.device import Accelerator, kinds
 from hpcdist.device.host import CPU, Host
 from hpcdist.device.paths import AUTO, SELECTABLE_PATHS, current_name
 from hpcdist.kernels.reduce import DTYPES, OPS
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG, has_algorithm
+from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, OF_NCCL, PINGPONG, has_algorithm
 from hpcdist.util.parameters import Listed, reported
 from hpcdist.util.sizes import BYTES, parse_bytes
 
@@ -79,7 +79,8 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
 @click.option(
     "--library/--no-library",
     default=True,
-    help="Also measure the MPI library's own call, such as MPI_Allreduce, as the baseline.",
+    help="Also measure the MPI library's own call, such as MPI_Allreduce, as the baseline. On GPUs, also measure "
+    "ncclAllReduce if NCCL is installed.",
 )
 @click.option(
     "--library-algorithms",
@@ -183,7 +184,7 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     "--tune",
     type=FILE,
     help="Write the fastest algorithm for each collective and size to this JSON file, as a selection table for "
-    'algorithm="auto". The MPI library is selected where it is clearly faster. '
+    'algorithm="auto". The MPI library or NCCL is selected where it is clearly faster. '
     "Algorithms that are close to the fastest get extra timing samples.",
 )
 @click.option(
@@ -254,7 +255,9 @@ def _validate(options: dict[str, Any]) -> None:
     if name != ALLREDUCE and (options["library_algorithms"] or not on_host):
         raise ValueError(f"--library-algorithms and --device require --collective allreduce, got {name}")
     own = [*dict.fromkeys(algorithm for each in names for algorithm in COLLECTIVES[each].algorithms)]
-    known = [*own, *(COLLECTIVES[each].library for each in names)]
+    known = [*own, *(COLLECTIVES[each].library for each in names), *(() if on_host else OF_NCCL)]
+    if on_host and set(OF_NCCL) & set(options["algorithms"] or ()):
+        raise ValueError("NCCL takes only device buffers: add --device cuda")
     options["algorithms"] = options["algorithms"] or tuple(own)
     for algorithm in (each for each in options["algorithms"] if each not in known):
         if ALLREDUCE not in names or not has_algorithm(ALLREDUCE, algorithm):

@@ -25,7 +25,8 @@ from hpcdist.algorithms import ONE_KERNEL
 from hpcdist.collectives import calls
 from hpcdist.collectives.arguments import Arguments, validated_for_plan
 from hpcdist.collectives.library import LibraryRun
-from hpcdist.collectives.library_limits import supports
+from hpcdist.collectives.library_limits import supports, why_unsupported_by_nccl
+from hpcdist.collectives.nccl import group_of
 from hpcdist.collectives.plan import Plan
 from hpcdist.collectives.signature import Signature
 from hpcdist.device import Accelerator
@@ -36,7 +37,7 @@ from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.sweep import pingpong
 from hpcdist.sweep.buffers import Buffers, DeviceBuffers, StagedAllreduce
-from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, PINGPONG
+from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, NCCL_CALL, OF_NCCL, PINGPONG
 from hpcdist.sweep.contents import POISON, Point, ReferenceData
 from hpcdist.sweep.library import ForcedAlgorithm, Library
 from hpcdist.sweep.paths import ON_HOST, Paths
@@ -44,7 +45,7 @@ from hpcdist.sweep.pingpong import Pair, pair_of
 from hpcdist.sweep.record import CALL, FIXED, of_library
 from hpcdist.sweep.timing import SamplingBudget, collector_paused, sample
 from hpcdist.transport.mpi import transport_of
-from hpcdist.tuning.choice import LIBRARY
+from hpcdist.tuning.choice import LIBRARY, NCCL
 from hpcdist.util.sampling import order
 
 MPI_OPS = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN, "prod": MPI.PROD}
@@ -194,7 +195,9 @@ class Bench:
         if algorithm == COLLECTIVES[self.point.collective].nonblocking:
             call = validated_for_plan(given, transport_of(self.comm))
             return Case(algorithm, placement, LibraryRun(self.comm, call), result=result)
-        if of_library(algorithm):
+        if algorithm == NCCL_CALL:
+            return Case(algorithm, placement, self._nccl_call(given.buffer), path=path, result=result)
+        if of_library(algorithm) and algorithm != NCCL:
             return self._library_case(algorithm, placement, segment_nbytes, path)
         plan = calls.plan(
             self.comm,
@@ -208,7 +211,20 @@ class Bench:
             collective=self.point.collective,
         )
         run = partial(_start_and_wait, plan) if algorithm == ONE_KERNEL else plan  # calling it would not wait
-        return Case(algorithm, placement, run, plan, plan.segment_nbytes, path=plan.path, result=result)
+        segment = None if algorithm == NCCL else plan.segment_nbytes
+        return Case(algorithm, placement, run, plan, segment, path=plan.path, result=result)
+
+    def _nccl_call(self, buffer: Any) -> Callable[[], None]:
+        """Return a function that calls ncclAllReduce on the current stream, as its users do, and waits for it."""
+        assert self.accelerator
+        stream = self.accelerator.current()
+        enqueue = group_of(transport_of(self.comm), self.accelerator).enqueue
+
+        def call() -> None:
+            enqueue(self.point.op, buffer, self.target, stream)
+            stream.record().wait()
+
+        return call
 
     def _arguments(self, placement: str) -> Arguments:
         """Return the arguments of an hpcdist plan on this object's buffers."""
@@ -335,7 +351,7 @@ class Bench:
         a wrong result are excluded.
         """
         wrong = {case.algorithm for case in self.cases if case.bad}
-        planned = [case for case in self.cases if not of_library(case.algorithm) and case.algorithm not in wrong]
+        planned = [case for case in self.cases if case.plan and case.algorithm not in wrong]
         medians = [float(np.median(self.seconds(case))) for case in planned]
         fastest: dict[tuple[str, str], float] = {}
         for case, median in zip(planned, medians, strict=True):
@@ -403,6 +419,9 @@ def skip_reason(algorithm: str, point: Point) -> str | None:
     """Return why `algorithm` cannot be measured with the dtype and operation of `point`, or None if it can."""
     if algorithm == ONE_KERNEL:
         return why_unsupported(point.op, point.dtype.name, 1)
+    if algorithm in OF_NCCL:
+        signature = Signature(point.collective, point.count, point.dtype.name, point.op, NCCL, memory="cuda")
+        return why_unsupported_by_nccl(signature)
     if not (of_library(algorithm) and COLLECTIVES[point.collective].reduces):
         return None
     if point.op not in MPI_OPS:

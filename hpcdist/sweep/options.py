@@ -18,7 +18,7 @@ from hpcdist.device.host import CPU
 from hpcdist.device.paths import AUTO
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.schedule.ir import Schedule
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG, Collective, has_algorithm
+from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, NCCL_CALL, OF_NCCL, PINGPONG, Collective, has_algorithm
 from hpcdist.sweep.contents import Point
 from hpcdist.sweep.measure import skip_reason
 from hpcdist.sweep.record import figure_paths, of_library
@@ -115,13 +115,18 @@ class Options:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The algorithms to measure: hpcdist's, then the MPI library's call (such as MPI_Allreduce) if enabled.
+        """The algorithms to measure: hpcdist's, then the calls of the MPI library and on GPUs of NCCL, if enabled.
 
-        Tuning also measures the nonblocking call, because a plan runs that if its table selects the library.
+        Tuning also measures what a plan runs if its table selects a library: the nonblocking call, or "nccl".
         """
-        ours = tuple(name for name in self.algorithms if not of_library(name))
-        is_candidate = self.tune and self.device == CPU and self.collective != PINGPONG
-        return (*ours, self.what.library, *[self.what.nonblocking] * bool(is_candidate)) if self.library else ours
+        names = [name for name in self.algorithms if not of_library(name) or name in OF_NCCL]
+        if self.library:
+            names.append(self.what.library)
+        if self.library and self.device != CPU:
+            names += OF_NCCL if self.tune else [NCCL_CALL]
+        elif self.library and self.tune and self.collective != PINGPONG:
+            names.append(self.what.nonblocking)
+        return tuple(dict.fromkeys(names))
 
     @property
     def segments(self) -> tuple[int | None, ...]:

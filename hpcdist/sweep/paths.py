@@ -17,10 +17,12 @@ from hpcdist.algorithms import ONE_KERNEL, SHARED, layered
 from hpcdist.collectives import calls
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
-from hpcdist.errors import ArgumentError
+from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import agree
+from hpcdist.sweep.collectives import OF_NCCL
 from hpcdist.sweep.record import of_library
 from hpcdist.transport.mpi import transport_of
+from hpcdist.tuning.choice import NCCL
 
 
 @dataclass(frozen=True)
@@ -33,6 +35,7 @@ class Paths:
         not_shared: The reason why the `shared` algorithm cannot be used on other paths than peer, or "" if it can.
         not_one_kernel: The reason why the `one_kernel` algorithm cannot be used, or "" if it can.
         has_peers_in_nodes: Whether there are several nodes, whose GPUs can each use their peers' memory.
+        not_nccl: The reason why NCCL cannot be used, or "" if it can.
     """
 
     taken: Mapping[str, str]
@@ -40,6 +43,7 @@ class Paths:
     not_shared: str = ""
     not_one_kernel: str = "it requires GPUs"
     has_peers_in_nodes: bool = False
+    not_nccl: str = "it requires GPUs"
 
     def of(self, algorithm: str) -> tuple[str, ...]:
         """Return the data paths, such as "staged" or "aware" (CUDA-aware MPI), on which to measure `algorithm`.
@@ -48,6 +52,8 @@ class Paths:
         buffer directly if the `aware` path is in use.
         """
         taken = self.taken.values()
+        if algorithm in OF_NCCL:  # it takes no path of hpcdist's, and competes on each
+            return () if self.not_nccl else tuple(dict.fromkeys(taken))
         if of_library(algorithm) and HOST not in taken:
             return (STAGED, AWARE) if AWARE in taken else (STAGED,)
         if algorithm == ONE_KERNEL:
@@ -57,6 +63,12 @@ class Paths:
             fitting = (PEER,) if self.not_shared else (PEER, *others)
             return tuple(asked for asked, found in self.taken.items() if found in fitting)
         return tuple(self.taken)
+
+    def why_none(self, algorithm: str) -> str:
+        """Return why `of` has no path for `algorithm`."""
+        if algorithm in OF_NCCL:
+            return self.not_nccl
+        return self.not_one_kernel if algorithm == ONE_KERNEL else self.not_shared
 
 
 ON_HOST = Paths({AUTO: HOST}, not_shared="shared memory support was not checked")
@@ -79,8 +91,19 @@ def _refusal(comm: MPI.Intracomm, buffer: Any, algorithm: str, path: str) -> str
     return ""
 
 
-def find(comm: MPI.Intracomm, accelerator: Accelerator, asked: Sequence[str]) -> Paths:
+def _why_no_nccl(comm: MPI.Intracomm, buffer: Any, path: str) -> str:
+    """Return why a plan cannot use NCCL, or "". Collective."""
+    try:
+        with calls.plan(comm, buffer, algorithm=NCCL, path=path) as plan:
+            return plan.collective.decision.refusal
+    except AgreedError as error:
+        return f"it does not start: {error}"
+
+
+def find(comm: MPI.Intracomm, accelerator: Accelerator, asked: Sequence[str], tries_nccl: bool = True) -> Paths:
     """Find which of the data paths in `asked` work for GPU buffers, by trying a plan on each. Collective over `comm`.
+
+    With `tries_nccl`, this also starts NCCL, if possible.
 
     Raises:
         AgreedError: On all ranks, if none of the paths is available.
@@ -100,4 +123,5 @@ def find(comm: MPI.Intracomm, accelerator: Accelerator, asked: Sequence[str]) ->
     other, needs_peer = next((path for path in taken if taken[path] != PEER), None), "it requires the peer path"
     not_shared = _refusal(comm, buffer, SHARED, other) if other and layered(transport_of(comm).topology) else needs_peer
     not_one_kernel = _refusal(comm, buffer, ONE_KERNEL, PEER) if PEER in taken.values() else needs_peer
-    return Paths(taken, impossible, not_shared, not_one_kernel, has_peers_in_nodes=not not_shared)
+    not_nccl = _why_no_nccl(comm, buffer, next(iter(taken))) if tries_nccl else "it was not asked for"
+    return Paths(taken, impossible, not_shared, not_one_kernel, not not_shared, not_nccl)

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from hpcdist.compat.formats import refuse_newer
 from hpcdist.device.paths import HOST, current_name
 from hpcdist.kernels.reduce import DTYPES
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES
+from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, OF_NCCL
 from hpcdist.tuning.table import PATHS
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sizes import format_bytes
@@ -155,8 +155,8 @@ class Record:
 
 
 def of_library(algorithm: str) -> bool:
-    """Return whether `algorithm` belongs to the MPI library, such as "MPI_Allreduce" or "library:ring"."""
-    return algorithm.startswith((CALL, FIXED))
+    """Return whether `algorithm` belongs to the MPI library, as "MPI_Allreduce" or "library:ring" do, or to NCCL."""
+    return algorithm.startswith((CALL, FIXED)) or algorithm in OF_NCCL
 
 
 def point(record: Record) -> tuple:

@@ -9,7 +9,7 @@ from typing import Any
 
 from hpcdist.device.paths import HOST
 from hpcdist.sweep import deviation, tune
-from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, OUT_OF_PLACE, PINGPONG
+from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, NCCL_CALL, OUT_OF_PLACE, PINGPONG
 from hpcdist.sweep.record import Record, Report, grouped, labels, of_library, segment_name
 from hpcdist.tuning.table import Rule
 from hpcdist.util.sampling import digits
@@ -106,7 +106,7 @@ def foot(records: Sequence[Record]) -> Iterator[str]:
 
 
 def fastest_summary(records: Sequence[Record]) -> Iterator[str]:
-    """Yield the summary that ends a sweep's output: the fastest hpcdist algorithm per size, and the MPI time.
+    """Yield the summary that ends a sweep's output: the fastest hpcdist algorithm per size, and the libraries' times.
 
     Each time is a geometric mean over the reduction operations and the in-place and out-of-place variants that the
     algorithms have in common.
@@ -119,15 +119,18 @@ def fastest_summary(records: Sequence[Record]) -> Iterator[str]:
         if any(rows):
             yield "#"
             yield f"# Fastest hpcdist algorithm: {COLLECTIVES[collective].words}, {_where(*where)}"
-            yield ANSWER.format("size", "algorithm", "segment", "hpcdist (us)", "MPI (us)", "hpcdist / MPI")
+            header = ANSWER.format("size", "algorithm", "segment", "hpcdist (us)", "MPI (us)", "hpcdist / MPI")
+            has_nccl = any(record.algorithm == NCCL_CALL for record in block)
+            yield header + WITH_NCCL.format("NCCL (us)", "hpcdist / NCCL") if has_nccl else header
             yield from filter(None, rows)
 
 
 ANSWER = "# {:>10}  {:<28}  {:>9}  {:>12}  {:>12}  {:>13}"
+WITH_NCCL = "  {:>12}  {:>14}"
 
 
 def _best(nbytes: int, records: Sequence[Record]) -> str:
-    """Format the fastest hpcdist algorithm at size `nbytes` and the MPI time as one line, or "" if there is none."""
+    """Format the fastest hpcdist algorithm at size `nbytes` and the baselines as one line, or "" if there is none."""
     times = tune.times_of(records)
     ours = {case: us for case, us in times.items() if not of_library(case[0])}
     if not ours:
@@ -135,7 +138,9 @@ def _best(nbytes: int, records: Sequence[Record]) -> str:
     name, segment = min(ours, key=ours.__getitem__)
     us, library = ours[name, segment], times.get((COLLECTIVES[records[0].collective].library, None))
     baseline = ("-", "-") if library is None else (digits(library), f"{us / library:.2f}")
-    return ANSWER.format(format_bytes(nbytes), name, segment_name(segment), digits(us), *baseline)
+    line = ANSWER.format(format_bytes(nbytes), name, segment_name(segment), digits(us), *baseline)
+    nccl_us = times.get((NCCL_CALL, None))
+    return line if nccl_us is None else line + WITH_NCCL.format(digits(nccl_us), f"{us / nccl_us:.2f}")
 
 
 def _where(ranks: int, nodes: int, dtype: str, memory: str, path: str) -> str:

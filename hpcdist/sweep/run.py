@@ -27,7 +27,7 @@ from hpcdist.mpi.collective_errors import agree, format_ranks
 from hpcdist.mpi.world import topology_of
 from hpcdist.simulate import cost
 from hpcdist.sweep import deviation, library, limits, model, paths, pingpong, record, report, tune
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG
+from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, OF_NCCL, PINGPONG
 from hpcdist.sweep.contents import Point
 from hpcdist.sweep.interrupt import Interrupt
 from hpcdist.sweep.measure import Bench, Case, skip_reason
@@ -36,6 +36,7 @@ from hpcdist.sweep.slow_links import slow_ranks
 from hpcdist.sweep.timing import check_seconds
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.auto import resolve
+from hpcdist.tuning.choice import NCCL
 from hpcdist.tuning.table import Choice, Selection
 from hpcdist.util.display import Progress
 from hpcdist.util.sampling import now
@@ -67,7 +68,8 @@ class Sweep:
         if executor == PythonRunner.name:
             self.notes.append(f"{COST}; {comm.bcast(remedy())}")
         self.runs: dict[tuple, list[record.Record]] = defaultdict(list)  # per case, one record for each run
-        self.paths = paths.find(comm, accelerator, options.path) if accelerator else paths.on_host(comm)
+        tries_nccl = any(name in OF_NCCL for name in options.names)
+        self.paths = paths.find(comm, accelerator, options.path, tries_nccl) if accelerator else paths.on_host(comm)
         self.model = model.fit(comm, self.topology)
         self.check_us = 1e6 * check_seconds(comm) if options.library and not accelerator else None
         self.report = record.Report(
@@ -212,7 +214,7 @@ class Sweep:
         The MPI library exposes no schedule. The cost model covers only messages in host memory, so device buffers and
         shared-memory algorithms get no prediction.
         """
-        if case.plan is None:
+        if record.of_library(case.algorithm):
             unknown = dict.fromkeys(("sent_bytes", "sent_bytes_max", "predicted_us"))
             return {"segment_nbytes": case.segment_nbytes, **unknown}
         schedule = case.plan.schedule
@@ -291,8 +293,7 @@ class Sweep:
                 if why:
                     yield f"{name} is skipped in some cases: {why}"
             if not self.paths.of(name):
-                why = self.paths.not_one_kernel if name == ONE_KERNEL else self.paths.not_shared
-                yield f"{name} is skipped: {why}"
+                yield f"{name} is skipped: {self.paths.why_none(name)}"
 
     def _explanations(self) -> Iterator[str]:
         """Yield the all-reduce that "auto" chooses at each size, by the table from --tune or else by default."""
@@ -308,8 +309,8 @@ class Sweep:
         memory = HOST if self.accelerator is None else self.accelerator.kind
         what = (point.dtype.name, point.nbytes, memory, path)
         choice = resolve(table, self.comm.size, self.topology, *what, bounced=not self.paths.not_shared)
-        if path == PEER and self.comm.size > 1 and choice.algorithm != ONE_KERNEL:
-            why = f"all ranks can access each other's buffers on the {path} path, and no table selects {ONE_KERNEL}"
+        if path == PEER and self.comm.size > 1 and choice.algorithm not in (ONE_KERNEL, NCCL):
+            why = f"all ranks can access each other's buffers on the {path} path, and no table selects another way"
             return Choice(SHARED, None, why)
         return choice
 

@@ -16,12 +16,12 @@ from typing import Any
 from hpcdist.device.paths import HOST
 from hpcdist.sweep.collectives import COLLECTIVES, PINGPONG
 from hpcdist.sweep.record import Record, grouped, of_library
-from hpcdist.tuning.choice import LIBRARY
+from hpcdist.tuning.choice import LIBRARY, NCCL
 from hpcdist.tuning.table import Bracket, Rule
 from hpcdist.util import typed_json
 
 MARGIN = 1.05  # switch algorithms only for a speed-up above this factor; smaller differences are noise
-LIBRARY_MARGIN = 1.1  # the least speed-up for which a table selects the MPI library
+LIBRARY_MARGIN = 1.1  # the least speed-up for which a table selects the MPI library or NCCL
 PATHS_KEY = "algorithm_paths"  # in a sweep's "config": each FILE.py:FUNCTION, with FILE as an absolute path
 
 Case = tuple[str, int | None]  # (algorithm, segment size in bytes)
@@ -60,15 +60,22 @@ def _candidates(records: Sequence[Record], with_library: bool) -> dict[Case, flo
 
     The MPI library competes with the slower of its two uses: the blocking call after the same-call check, and the
     nonblocking call of a plan. That time is raised so that the library cannot win or stay without `LIBRARY_MARGIN`.
+    NCCL competes with the time of its plan, raised likewise.
     """
     own = times_of([r for r in records if not of_library(r.algorithm)])
     what, checks = COLLECTIVES[records[0].collective], [r.check_us for r in records if r.check_us is not None]
     together = times_of(records)  # possibly over other operations than `own`, so only a ratio carries over
     rivals = [together[case] for case in own if case in together]
-    if not (with_library and checks and rivals and (what.library, None) in together):
+    libraries: dict[Case, float] = {}
+    if with_library and checks and (what.library, None) in together:
+        blocking = together[what.library, None] + max(checks)
+        libraries[LIBRARY, None] = max(blocking, together.get((what.nonblocking, None), 0.0))
+    if (NCCL, None) in together:
+        libraries[NCCL, None] = together[NCCL, None]
+    if not rivals:
         return own
-    library = max(together[what.library, None] + max(checks), together.get((what.nonblocking, None), 0.0))
-    return own | {(LIBRARY, None): min(own.values()) * library / min(rivals) * LIBRARY_MARGIN * MARGIN}
+    factor = min(own.values()) / min(rivals) * LIBRARY_MARGIN * MARGIN
+    return own | {case: factor * us for case, us in libraries.items()}
 
 
 def correct_records(records: Sequence[Record]) -> list[Record]:

@@ -115,8 +115,7 @@ class Evaluator:
         except DataError as error:  # the other stages of a pipeline still expect this batch
             self._error = self._error or str(error)
             x, y = self._data.read(split, NO_INDICES)
-        device = self._device or Host()
-        return int(indices[0]) if len(indices) else 0, (device.put(x), device.put(y))
+        return int(indices[0]) if len(indices) else 0, self._model.batch_on(self._device or Host(), x, y)
 
     def _batches(self, split: str) -> Iterator[tuple[int, Samples]]:
         """Yield each batch with the index of its first sample."""

@@ -10,6 +10,7 @@ from hpcdist.asynchrony.presets import GRADIENTS, PRESETS
 from hpcdist.asynchrony.wire import has_error_feedback
 from hpcdist.gradients import methods
 from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY
+from hpcdist.tuning.choice import NCCL
 
 PHASED = ("ring", "direct", "halving_doubling", "mpi")  # these have separate reduce-scatter and all-gather phases
 REMOVE_ONE = "remove one of the two"
@@ -89,6 +90,7 @@ EXCLUSIONS = (
     Exclusion(
         Feature("shadow"), (_except("algorithm", *SCATTER_REDUCE),), f"use one of auto, {', '.join(SCATTER_REDUCE)}"
     ),
+    Exclusion(_only("algorithm", NCCL), _MODEL_PARALLEL, "NCCL may deadlock beside MPI's messages between the GPUs"),
     Exclusion(_NOISE_SCALE, _MODEL_PARALLEL, "choose another schedule"),
     Exclusion(Feature("preset", applies=lambda config: config.preset in PRESETS), _SYNCHRONOUS_ONLY),
     Exclusion(

@@ -31,7 +31,7 @@ from hpcdist.optim.policy import POLICIES, Policy
 from hpcdist.optim.precision import TYPES
 from hpcdist.parallel.pipeline.schedules import NAMES as SCHEDULES
 from hpcdist.train.combinations import EXCLUSIONS, Feature
-from hpcdist.tuning.choice import LIBRARY
+from hpcdist.tuning.choice import LIBRARIES, LIBRARY, NCCL
 from hpcdist.util.ranges import Natural, Positive, Proportion, finite, one_of, violations
 from hpcdist.util.sizes import parse_bytes
 
@@ -258,8 +258,8 @@ class Config:
     )
     algorithm: str = setting(
         AUTO,
-        f"All-reduce algorithm for gradients: {AUTO}, {', '.join(ALLREDUCE)}, {LIBRARY} (the MPI library's own, as a "
-        "baseline), or a custom FILE.py:FUNCTION.",
+        f"All-reduce algorithm for gradients: {AUTO}, {', '.join(ALLREDUCE)}, {LIBRARY} or {NCCL} (those libraries' "
+        "own), or a custom FILE.py:FUNCTION.",
     )
     segment: str = setting(
         AUTO,
@@ -480,9 +480,9 @@ def _invalid_values(config: Config) -> list[tuple[str, str]]:
         invalid["codec"] = f"a valid compression method ({error})"
     if config.preset in PRESETS and (error := _parse_error(partial(rules_of, config.preset), config.rules)):
         invalid["rules"] = f"valid overrides such as steps=50 ({error})"
-    if config.algorithm not in (AUTO, LIBRARY) and (error := _parse_error(check, config.algorithm)):
+    if config.algorithm not in (AUTO, *LIBRARIES) and (error := _parse_error(check, config.algorithm)):
         invalid["algorithm"] = (
-            f"one of {AUTO}, {', '.join(ALLREDUCE)}, {LIBRARY}, or a custom FILE.py:FUNCTION ({error})"
+            f"one of {AUTO}, {', '.join(ALLREDUCE)}, {LIBRARY}, {NCCL}, or a custom FILE.py:FUNCTION ({error})"
         )
     if config.segment != AUTO and _parse_error(parse_bytes, config.segment):
         invalid["segment"] = f"{AUTO} or a size such as 64KiB"

@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 from mpi4py import MPI
 
 from hpcdist.collectives import calls
+from hpcdist.device import Accelerator, accelerator_of
+from hpcdist.device.host_arrays import is_on_device
 from hpcdist.device.transfers import on_host
 from hpcdist.models.model import Tally
 from hpcdist.mpi.failures import revoke_with_parent
@@ -62,24 +64,29 @@ class Control:
     def __init__(self, comm: MPI.Intracomm, buffer: Any, tracked: Sequence[str], has_shadow: bool, **how: Any) -> None:
         self._buffer = buffer
         self._tracked = tracked
+        self._gpu = accelerator_of(buffer)
+        self._pinned = self._gpu.pinned(buffer.size, buffer.dtype) if self._gpu else buffer
         self.plan = calls.plan(comm, buffer, **how)
         self._alarm = ShadowAlarm(comm) if has_shadow else None
 
     def start(self, tally: Tally, local_squares: Any, flags: Flags, used: Collection[str]) -> None:
         """Start the all-reduce of this rank's values."""
-        buffer = self._buffer
-        buffer[LOSS] = tally.loss
-        buffer[CORRECT] = tally.correct
-        buffer[WEIGHT] = tally.weight
-        buffer[LABELLED] = tally.labelled
-        buffer[STOP] = self._alarm.relay(flags.stop) if self._alarm else flags.stop
-        buffer[SQUARES] = local_squares
-        buffer[FAILED] = flags.failed
-        buffer[SKIPPED] = flags.skipped
-        buffer[REPORT] = flags.report
-        if self._tracked:
-            buffer[SCALARS:] = [name in used for name in self._tracked]
+        stop = self._alarm.relay(flags.stop) if self._alarm else flags.stop
+        numbers = [*tally, stop, local_squares, flags.failed, flags.skipped, flags.report]
+        numbers += [name in used for name in self._tracked]
+        if self._gpu:
+            self._upload(self._gpu, numbers)
+        else:
+            self._buffer[:] = numbers
         self.plan.start()
+
+    def _upload(self, gpu: Accelerator, numbers: Sequence[Any]) -> None:
+        """Write numbers on the host and on the GPU to the buffer, without waiting for the backward pass."""
+        on_gpu = {index: number for index, number in enumerate(numbers) if is_on_device(number)}
+        self._pinned[:] = [0 if index in on_gpu else number for index, number in enumerate(numbers)]
+        gpu.current().copy(self._buffer, self._pinned)
+        for index, number in on_gpu.items():
+            self._buffer[index] = number
 
     def wait(self) -> Totals:
         """Return the totals. On a GPU, this is where the host waits for the device."""

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING
 import click
 import numpy as np
 
+from hpcdist.device.host import CPU
+from hpcdist.device.kinds import KINDS, by_name
 from hpcdist.errors import AgreedError
-from hpcdist.train.command import Ending, run_on_all_ranks
+from hpcdist.train.command import Ending, choose_device, run_on_all_ranks
 from hpcdist.train.config import AUTO, CHECKPOINTS, Config
 from hpcdist.util.user_code import names_code
 
@@ -35,16 +37,18 @@ LAYERS = f"{PARAMETERS}/"  # prefix of the per-layer arrays
 @click.option("--collate", help="FILE.py:FUNCTION that builds the batches, if the model was trained with one.")
 @click.option("--eval-collate", help="The same for --eval-collate, if the model was trained with one.")
 @click.option("--metric", help="Also compute this FILE.py:FUNCTION of (outputs, targets).")
-def evaluate(path: Path, data: str | None, **code: str | None) -> None:
+@click.option("--device", type=click.Choice([*KINDS]), default=CPU, help="Device to evaluate on.")
+def evaluate(path: Path, data: str | None, device: str, **code: str | None) -> None:
     """Compute the test loss and accuracy of the model in the checkpoint PATH.
 
     If PATH is a directory of checkpoints or a run's --out directory, the newest checkpoint is used. The test set is
     sharded across any number of ranks.
     """
-    run_on_all_ranks(lambda comm: _evaluate(path, data, comm, **code))
+    choose_device(None, {"device": device})
+    run_on_all_ranks(lambda comm: _evaluate(path, data, comm, device, **code))
 
 
-def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, **code: str | None) -> Ending:
+def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, kind: str = CPU, **code: str | None) -> Ending:
     from threadpoolctl import threadpool_limits
 
     from hpcdist.checkpoint.extra_state import unsaved_warnings
@@ -56,6 +60,7 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, **code: str | N
     from hpcdist.train.skipping import SkippedSamples
     from hpcdist.train.state import TEST_BATCH, load_model_metadata
 
+    device = on_all(comm, lambda: by_name(kind))
     found, weights, untrained = on_root(comm, lambda: _read(path))
     given = {name: each for name, each in {"data": data, **code}.items() if each}
     # Stored settings that may name a Python file are left out if evaluation does not need them.
@@ -72,14 +77,14 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, **code: str | N
                 f"{config.data} has changed since {found.path} was trained on it; to evaluate on the current data, "
                 f"pass --data {config.data}"
             )
-        model = on_all(comm, lambda: _model(config, opened, weights, untrained))
+        model = on_all(comm, lambda: _model(config, kind, opened, weights, untrained))
         on_all(comm, lambda: load_model_metadata(model, found.metadata))
         if model.runs_user_code:
             model.test_batch = found.metadata.get(TEST_BATCH, config.batch)
         model.use_threads(threads_per_rank(comm))
         parameters = [weights[name] for name in ([PARAMETERS] if [*weights] == [PARAMETERS] else model.shapes)]
-        run = whole_model_pass(model, np.concatenate([each.reshape(-1) for each in parameters]))
-        scores = Evaluator(comm, config, model, opened).all_splits(run)
+        run = whole_model_pass(model, on_all(comm, lambda: device.put(np.concatenate([*map(np.ravel, parameters)]))))
+        scores = Evaluator(comm, config, model, opened, device=None if kind == CPU else device).all_splits(run)
         skipped = SkippedSamples(comm, opened, config.skip_unreadable)
         skipped.collect()
     notes += [*skipped.warnings, *unsaved_warnings(found.metadata)]
@@ -144,16 +149,18 @@ def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray], dict[str, np.n
         return found, weights, {current_name(name): values for name, values in untrained.items()}
 
 
-def _model(config: Config, data: Dataset, weights: dict[str, np.ndarray], untrained: dict[str, np.ndarray]) -> Model:
-    """Build the checkpoint's model for `data`.
+def _model(
+    config: Config, kind: str, data: Dataset, weights: dict[str, np.ndarray], untrained: dict[str, np.ndarray]
+) -> Model:
+    """Build the checkpoint's model for `data`, on a device of type `kind`.
 
     Raises:
         ValueError: The stored weights do not fit the data set's sample shape and number of classes.
     """
     from hpcdist.train.models import model_of
-    from hpcdist.train.state import untrained_arrays
+    from hpcdist.train.state import load_untrained, untrained_arrays
 
-    model = model_of(config, data)
+    model = model_of(config, data, device=kind)
     stored = {name: values.shape for name, values in weights.items()}
     own = untrained_arrays(model)
     if names_code(config.model):
@@ -168,6 +175,5 @@ def _model(config: Config, data: Dataset, weights: dict[str, np.ndarray], untrai
             f"the {config.model} of the checkpoint has layers {stored}; the samples of {config.data} have shape "
             f"{list(data.sample_shape)}, which with {data.classes} classes needs {model.shapes}"
         )
-    for name, values in own.items():
-        values[...] = untrained[name]
+    load_untrained(model, untrained, own)
     return model

@@ -64,6 +64,7 @@ class ModelParallel(DataParallel):
         model, self.pass_width = self.model, config.parts
         parts = on_all(comm, lambda: _own_parts(config, model, order, mesh.stage))
         self._layers = [layer for own in parts.values() for layer in model.layers[own]]
+        on_all(comm, lambda: model.hold(self._layers))
         self._in_stages = {name for layer in self._layers for name in layer.shapes}
         by_stage = self._line.allgather(self._in_stages & model.tied)
         self._repeats = {

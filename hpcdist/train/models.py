@@ -27,10 +27,13 @@ from hpcdist.train.config import AUTO, MOE, Config, flag
 from hpcdist.util.user_code import call_seeded, describe_failure, load_seeded, names_code
 
 
-def model_of(config: Config, data: Dataset, comm: MPI.Intracomm = MPI.COMM_SELF, shards: int = 1) -> Model:
+def model_of(
+    config: Config, data: Dataset, comm: MPI.Intracomm = MPI.COMM_SELF, shards: int = 1, device: str = ""
+) -> Model:
     """Build the configured model for `data`. For `moe`, the call is collective over `comm`, which shares the experts.
 
     A user's model is evaluated in pieces no larger than a micro-batch of the `shards` ranks that share a global batch.
+    `device` is the kind of device on which this rank is to run the whole model, in place of what `config` says.
 
     Raises:
         ValueError: The model does not support the data, or the user's function fails or returns something else.
@@ -41,7 +44,7 @@ def model_of(config: Config, data: Dataset, comm: MPI.Intracomm = MPI.COMM_SELF,
     wanted = inspect.signature(load_seeded(config.model)).parameters
     arguments = {name: getattr(data, name) for name in ("sample_shape", "classes") if name in wanted}
     micro_batch = math.ceil(config.batch / (config.micro_batches if config.reproducible else shards * config.parts))
-    model = _adapted(config, data, partial(call_seeded, config.model, config.seed, **arguments), micro_batch)
+    model = _adapted(config, data, partial(call_seeded, config.model, config.seed, **arguments), micro_batch, device)
     model.runs_user_code = True
     if not model.test_batch:  # the scores of a model that mixes samples must not depend on the number of ranks
         model.test_batch = config.batch if model.mixes_samples else max(micro_batch, model.least_batch)
@@ -79,25 +82,26 @@ def _check_has_arrays(config: Config, data: Dataset) -> None:
         raise ValueError(f"--collate {config.collate} must return two arrays (x, y), unless the model is PyTorch's")
 
 
-def _torch_model(config: Config, data: Dataset, make: Callable[[], Any], made: Any, micro_batch: int) -> Model:
-    from hpcdist.adapters.torch_loading import TrialError, load_model
+def _torch_model(
+    config: Config, data: Dataset, make: Callable[[], Any], made: Any, micro_batch: int, device: str
+) -> Model:
+    from hpcdist.adapters.torch_loading import Placement, TrialError, load_model
 
-    if config.device != CPU:
-        raise ValueError(f"a PyTorch model supports only --device {CPU}, got --device {config.device}")
     needs_float32 = (flag(name) for name in ("codec", "preset", "precision") if Feature(name).is_used_by(config))
     cast = "" if config.cast else next(needs_float32, None)
     widens_frozen = config.widen_frozen or config.meshed  # a pipeline passes float32 between its stages
+    placement = Placement(on_gpu=(device or config.device) != CPU, is_whole=bool(device) or not config.meshed)
     try:
-        return load_model(make, made, config.loss, data, (config.batch, micro_batch), cast, widens_frozen)
+        return load_model(make, made, config.loss, data, (config.batch, micro_batch), cast, widens_frozen, placement)
     except TrialError as error:
         cause = error.__cause__ or error
         raise cause if isinstance(cause, DataError) else _failure_on_samples(config, data, cause) from None
 
 
-def _adapted(config: Config, data: Dataset, make: Callable[[], Any], micro_batch: int) -> Model:
+def _adapted(config: Config, data: Dataset, make: Callable[[], Any], micro_batch: int, device: str) -> Model:
     made = make()
     if "torch" in sys.modules and isinstance(made, sys.modules["torch"].nn.Module):
-        return _torch_model(config, data, make, made, micro_batch)
+        return _torch_model(config, data, make, made, micro_batch, device)
     _check_has_arrays(config, data)
     if config.loss != AUTO:
         raise ValueError(f"--loss {config.loss} needs a PyTorch model; any other model computes its loss itself")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import chain
+from itertools import accumulate, chain, pairwise
 from typing import Any
 
 import numpy as np
@@ -12,6 +12,7 @@ from xxhash import xxh3_64_intdigest
 from hpcdist.checkpoint.extra_state import decode, encode_supported
 from hpcdist.checkpoint.host import in_host
 from hpcdist.collectives import calls
+from hpcdist.device.transfers import like, on_host
 from hpcdist.errors import AgreedError
 from hpcdist.models.layers import Arrays, NameCallback
 from hpcdist.models.model import views
@@ -38,7 +39,6 @@ class Replicas:
 
     def __init__(self, strategy: DataParallel, parameters: np.ndarray) -> None:
         self._strategy, self._model, self._parameters = strategy, strategy.model, parameters
-        self._is_needed = self._model.runs_user_code and isinstance(parameters, np.ndarray)
         self._has_extra_state = bool(self._model.extra_state())
         self._written: set[str] | None = None  # the parameters that passes write to, once one has shown that
         self._before: Arrays = {}
@@ -72,11 +72,12 @@ class Replicas:
         """
         everything = everything or self._written is None
         self.may_differ |= not everything
-        if not (self._is_needed and self._strategy.replicas.size > 1 and (everything or self._written)):
+        if not (self._model.runs_user_code and self._strategy.replicas.size > 1 and (everything or self._written)):
             return
         model = self._model
         if spare is None and everything:  # the allocator would keep the memory of many small copies
-            spare = np.empty_like(self._parameters)
+            flat = self._parameters  # the first step of every run gets here, and must not need more of a GPU
+            spare = np.empty(flat.shape, flat.dtype) if self._written is None else np.empty_like(flat)
         places = {} if spare is None else views(spare, model.stored_shapes)
         copies_frozen = sum(values.nbytes for values in model.frozen.values()) <= MOST_FROZEN_BYTES
         for name, values in self._held().items():
@@ -85,7 +86,7 @@ class Replicas:
                 if name in model.shapes:
                     need(name)
                 self._before[name] = places[name] if name in places else np.empty_like(values)
-                self._before[name][...] = values
+                self._before[name][...] = like(self._before[name], values)
 
     def state(self) -> list[str] | None:
         """Return the parameters that passes write to, if this rank knows that for the whole model."""
@@ -107,10 +108,11 @@ class Replicas:
         held, source = strategy.untrained, strategy.place[1] - 1  # the last shard of a batch is never empty
         buffers = [each for name, each in self._model.buffers.items() if name in held]
         if buffers and strategy.replicas.size > 1:
+            buffers.sort(key=lambda each: -each.itemsize)  # a GPU needs aligned elements
             parts = [each.ravel().view(np.uint8) for each in buffers]
             joined = calls.bcast(strategy.replicas, np.concatenate(parts), source)
-            for each, values in zip(buffers, np.split(joined, np.cumsum([*map(len, parts)])[:-1]), strict=True):
-                each[...] = values.view(each.dtype).reshape(each.shape)
+            for each, (start, stop) in zip(buffers, pairwise(accumulate(map(len, parts), initial=0)), strict=True):
+                each[...] = joined[start:stop].view(each.dtype).reshape(each.shape)
         if self._has_extra_state:
             own = self._encoded_extra_state()
             sent = {key: each for key, each in own.items() if key in held and strategy.replicas.rank == source}
@@ -129,16 +131,20 @@ class Replicas:
         held, changes = self._held(), dict[str, Any]()
         while self._before:
             name, before = self._before.popitem()
-            changed = np.flatnonzero(before != held[name])
+            now = like(before, held[name])
+            differs = before != now
+            changed = np.flatnonzero(on_host(differs) if differs.any() else ())
             if changed.size or name in self._model.rewritten:
-                changes[name] = changed, held[name].flat[changed]
+                changes[name] = changed, on_host(now.take(like(now, changed)))
         self._written = self._written or set()
         everywhere = self._strategy.replicas.allgather(changes)
         for name, (changed, values) in chain.from_iterable(found.items() for found in everywhere):
-            held[name].flat[changed] = values
+            if changed.size:
+                held[name].put(like(held[name], changed), like(held[name], values))
             self._written.add(name)
         for name, (changed, values) in changes.items():
-            if not (self._has_warned or np.allclose(held[name].flat[changed], values, equal_nan=True)):
+            merged = on_host(held[name].take(like(held[name], changed)))
+            if not (self._has_warned or np.allclose(merged, values, equal_nan=True)):
                 self._has_warned = True
                 self.warnings.append(
                     f"warning: the ranks write different values to {name} in the forward pass; those of the last rank "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import asdict
 from typing import Any
 
@@ -10,6 +10,8 @@ import numpy as np
 
 from hpcdist.checkpoint.extra_state import EXTRA_STATE, UNSAVED, decode, encode_supported
 from hpcdist.checkpoint.layout import STATE_DICT, TORCH_DTYPES
+from hpcdist.checkpoint.shards import Shard
+from hpcdist.device.transfers import like
 from hpcdist.models.model import Model
 from hpcdist.sgd.weights import PARAMETERS
 from hpcdist.train.inputs import data_metadata
@@ -22,9 +24,24 @@ IS_FINAL = "is_final"  # metadata of a run with --steps, whose position does not
 TEST_BATCH = "evaluation_batch"  # metadata: the most samples of a user's model that were evaluated at once
 
 
-def untrained_arrays(model: Model) -> dict[str, np.ndarray]:
-    """Return a model's buffers and frozen parameters, under the names that a checkpoint gives them."""
+def _untrained(model: Model) -> dict[str, np.ndarray]:
     return {f"{BUFFERS}{name}": each for name, each in {**model.frozen, **model.buffers}.items()}
+
+
+def untrained_arrays(model: Model) -> dict[str, np.ndarray]:
+    """Return a model's buffers and frozen parameters, under the names that a checkpoint gives them.
+
+    One that is not in C order, such as a weight with channels last, is copied. `load_untrained` writes it back.
+    """
+    return {name: each if each.flags.c_contiguous else each.copy(order="C") for name, each in _untrained(model).items()}
+
+
+def load_untrained(model: Model, stored: Mapping[str, Any], names: Container[str]) -> None:
+    """Set those of the `untrained_arrays` that are in `names` to the whole arrays or shards in `stored`."""
+    for name, target in _untrained(model).items():
+        if name in names:
+            source = stored[name]
+            target[...] = like(target, source.values if isinstance(source, Shard) else source).reshape(target.shape)
 
 
 def model_metadata(model: Model) -> dict[str, Any]:

@@ -35,6 +35,7 @@ from hpcdist.train.recovery import RecoveryState, SurvivorState
 from hpcdist.train.reporter import Reporter
 from hpcdist.train.setup import DamagedCopies, check_model_fits, check_own_model
 from hpcdist.train.trainer import Trainer
+from hpcdist.tuning.choice import NCCL
 
 
 class Synchronous:
@@ -85,7 +86,9 @@ class Synchronous:
         layout = f"{execution.ranks} ranks of {execution.threads} threads"
         reasons = [f"{execution.algorithm}: {plan.why}"]
         if execution.device != CPU:
-            layout += f" on {trainer.device.name}, gradients {plan.path}"
+            layout += f" on {trainer.device.name}"
+        if execution.device != CPU and plan.executor != NCCL:
+            layout += f", gradients {plan.path}"
             reasons.append(f"{plan.path}: {plan.why_path}")
         if not trainer.strategy.holds_all:
             layout += f", {trainer.strategy}"

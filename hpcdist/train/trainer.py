@@ -36,7 +36,7 @@ from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.policy import GROWTHS
 from hpcdist.parallel.experts.model import MixtureOfExperts
-from hpcdist.sgd.entries import Entries, load_entries
+from hpcdist.sgd.entries import Entries
 from hpcdist.sgd.gradients import CompressedGradients, Gradients
 from hpcdist.sgd.schedule import LearningSchedule
 from hpcdist.sgd.update import Updater
@@ -57,7 +57,6 @@ from hpcdist.train.reproducible import ReproducibleDataParallel
 from hpcdist.train.skipping import SkippedSamples
 from hpcdist.train.stragglers import StepTime, StragglerDetector
 from hpcdist.train.strategy import DataParallel, StepBuffers
-from hpcdist.tuning.choice import LIBRARY
 
 EXPERTS = "experts"  # the checkpoint metadata with the placement of rebalanced experts
 MISSED = "missed_steps"  # the checkpoint metadata with the number of steps in which a layer had no gradient
@@ -115,6 +114,8 @@ class Trainer:
         self.sampler = sampler_for(config, data)
         self.epoch_samples = self.sampler.count
         self.loader = loader or Prefetcher(data)
+        if model.uploads_batches:
+            self.loader.prepare_with(partial(model.batch_on, self.device))
         self.batches = strategy.batches(self.loader)
         self.skipped = SkippedSamples(comm, data, config.skip_unreadable)
         place = strategy.test_place or strategy.place
@@ -239,7 +240,7 @@ class Trainer:
             with self._span(LOADING):
                 requests = self._requests(batch, number)
                 x, y = self.batches.read(next(requests), requests)
-                inputs = self.device.put(x), self.device.put(y)
+                inputs = self.model.batch_on(self.device, x, y)
             self._loading += time.perf_counter() - began
             self._own_samples += len(x)
             self.model.begin(self.config.seed, self.completed_steps, *self.batches.key(number))
@@ -298,8 +299,7 @@ class Trainer:
             if execution.undecided(config) == execution or not execution.uses_shared_memory:
                 raise
             self.gradients = gradients_for(execution.undecided(config))
-        if config.algorithm == LIBRARY:
-            self.gradients.require_library()
+        self.gradients.require_library(config.algorithm)
         hyperparameters = {"weight_decay": config.weight_decay, **config.momentum_of_optimizer()}
         make_optimizer = partial(OPTIMIZERS[config.optimizer].make, threads=execution.threads, **hyperparameters)
         self.updater = Updater(self.weights, self.gradients, make_optimizer, config.clip, exact=config.reproducible)
@@ -510,7 +510,7 @@ class Trainer:
         self.last = Row.from_metadata(metadata)
         vars(self).pop("total_steps", None)
         state.load_model_metadata(self.model, metadata)
-        load_entries(self._untrained(), arrays)
+        state.load_untrained(self.model, arrays, self._untrained())
         self.weights.load_state_dict(self.gradients.partition, arrays)
         self.updater.load_state_dict(arrays)
         missed = metadata.get(MISSED, {})

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from hpcdist.device.paths import HOST
 
 LIBRARY = "mpi"  # the algorithm name for the MPI library's own collective
+NCCL = "nccl"  # the algorithm name for NCCL's all-reduce
+LIBRARIES = (LIBRARY, NCCL)
 
 
 @dataclass(frozen=True)

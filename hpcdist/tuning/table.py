@@ -11,7 +11,8 @@ by the environment variable HPCDIST_SELECTION:
      "provenance": {"command": "hpcdist sweep --tune FILE", "machine": {}, "date": "2026-01-31"}}
 
 A rule applies to `size` ranks on `nodes` nodes, and to nearby counts that have no rule of their own. Its first entry
-with nbytes <= max_bytes is used, and null means no limit. The algorithm "mpi" is the MPI library's own collective.
+with nbytes <= max_bytes is used, and null means no limit. The algorithm "mpi" is the MPI library's own collective,
+and "nccl" is NCCL's all-reduce.
 "collective" defaults to "allreduce". The optional keys "memory" ("host" or a device kind such as "cuda") and "path"
 ("host", "staged", "aware" or "peer") both default to "host". If no rule applies, "auto" chooses as without a table,
 but uses the table's cost model if it has one.
@@ -25,7 +26,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
 from fractions import Fraction
 from itertools import filterfalse, pairwise
@@ -40,7 +41,7 @@ from hpcdist.compat.formats import NewerFormatError, refuse_newer
 from hpcdist.device.paths import AWARE, HOST, PEER, STAGED, current_name
 from hpcdist.kernels.reduce import DTYPES, HOST_DTYPES
 from hpcdist.simulate import cost
-from hpcdist.tuning.choice import LIBRARY, Choice, format_memory, format_nodes
+from hpcdist.tuning.choice import LIBRARIES, LIBRARY, NCCL, Choice, format_memory, format_nodes
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import parse_json, read_text
@@ -55,7 +56,7 @@ Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 # The all-reduce families that exist for any ranks. The others name particular ranks, or are the user's code.
 _FOR_ANY_RANKS = frozenset(
-    {*algorithms.ALLREDUCE, *algorithms.MULTI_NIC, "one_shot", algorithms.TWO_SHOT, SHARED, LIBRARY}
+    {*algorithms.ALLREDUCE, *algorithms.MULTI_NIC, "one_shot", algorithms.TWO_SHOT, SHARED, *LIBRARIES}
 )
 
 
@@ -147,7 +148,7 @@ class Rule(msgspec.Struct, frozen=True):
 
     def _check(self, algorithm: str) -> None:
         if self.collective == ALLREDUCE:
-            if algorithm != LIBRARY and is_allowed(algorithm):
+            if algorithm not in LIBRARIES and is_allowed(algorithm):
                 check(algorithm)
         elif algorithm not in (known := _algorithms_of(self.collective, self.size)):
             raise ValueError(
@@ -239,6 +240,10 @@ class Selection:
                 return Choice(bracket.algorithm, bracket.segment_nbytes, self._why(rule, bracket, dtype) + nearest)
         return None
 
+    def names(self, algorithm: str) -> bool:
+        """Return whether any rule selects `algorithm`."""
+        return any(bracket.algorithm == algorithm for rule in self.rules for bracket in rule.choose)
+
     def limits(self, size: int, nodes: int, dtype: str, *, collective: str = ALLREDUCE) -> list[int]:
         """Return the sizes in bytes above which `choose` may give another answer for buffers in host memory."""
         rules = self._rules_for(collective, size, nodes, dtype, HOST, HOST)
@@ -256,7 +261,10 @@ class Selection:
         return [rule for order, rule in ranked if order[0] == 1] or [rule for _, rule in ranked]
 
     def _why(self, rule: Rule, bracket: Bracket, dtype: str) -> str:
-        sizes = "of any size" if bracket.max_bytes is None else f"up to {format_bytes(bracket.max_bytes)}"
+        if bracket.max_bytes is not None:
+            sizes = f"up to {format_bytes(bracket.max_bytes)}"
+        else:
+            sizes = f"above {format_bytes(rule.choose[-2].bound)}" if len(rule.choose) > 1 else "of any size"
         relation = "of the same width as" if _have_same_width(rule.dtype, dtype) else "in place of"
         stand_in = "" if rule.dtype == dtype else f", {relation} {dtype},"
         where, memory = f"{rule.size} ranks on {format_nodes(rule.nodes)}", format_memory(rule.memory, rule.path)
@@ -303,7 +311,7 @@ def parse_model(fields: Any, where: str) -> cost.Model:
 
 def _upgraded(rules: tuple[Rule, ...], path: str) -> tuple[Rule, ...]:
     """Return the rules of a format 1 table, which are all-reduce rules, and in which "mpi" is not the MPI library."""
-    rules = tuple(msgspec.structs.replace(rule, choose=tuple(map(_as_registered, rule.choose))) for rule in rules)
+    rules = _as_registered(rules, algorithms.REPLACEABLE)
     for number, rule in enumerate(rules):
         if rule.collective != ALLREDUCE or any(bracket.algorithm == LIBRARY for bracket in rule.choose):
             raise ValueError(
@@ -313,11 +321,14 @@ def _upgraded(rules: tuple[Rule, ...], path: str) -> tuple[Rule, ...]:
     return rules
 
 
-def _as_registered(bracket: Bracket) -> Bracket:
-    """Mark an algorithm as the user's, by an empty digest, if it is registered under a name that is now built in."""
-    if bracket.algorithm in algorithms.REPLACEABLE and custom.is_defined(bracket.algorithm):
-        return msgspec.structs.replace(bracket, algorithm=f"{bracket.algorithm}@")
-    return bracket
+def _as_registered(rules: tuple[Rule, ...], names: Container[str]) -> tuple[Rule, ...]:
+    """Mark algorithms as the user's, by an empty digest, if they are registered under built-in `names`."""
+
+    def mark(bracket: Bracket) -> Bracket:
+        is_own = bracket.algorithm in names and custom.is_defined(bracket.algorithm)
+        return msgspec.structs.replace(bracket, algorithm=f"{bracket.algorithm}@") if is_own else bracket
+
+    return tuple(msgspec.structs.replace(rule, choose=tuple(map(mark, rule.choose))) for rule in rules)
 
 
 def _located(rule: Rule, directory: Path) -> Rule:
@@ -334,7 +345,9 @@ def _located(rule: Rule, directory: Path) -> Rule:
 def _parsed(content: Any, path: str) -> Selection:
     refuse_newer(typed_json.convert(content, _Header, path).hpcdist_selection, FORMAT, path)
     document = typed_json.convert_exactly(content, _Document, path)
-    rules = _upgraded(document.rules, path) if document.hpcdist_selection == 1 else document.rules
+    rules = (
+        _upgraded(document.rules, path) if document.hpcdist_selection == 1 else _as_registered(document.rules, [NCCL])
+    )
     rules = tuple(msgspec.structs.replace(rule, path=current_name(rule.path, warn=False)) for rule in rules)
     rules = tuple(_located(rule, Path(path).parent) for rule in rules)
     for number, rule in enumerate(rules):

@@ -76,6 +76,8 @@ def call_seeded(name: str, seed: int, **arguments: Any) -> Any:
     """
     function = load_seeded(name)
     seed_generators(seed)
+    if sys.modules.get("torch"):  # the function may create its module on the GPU
+        _seed_gpu()
     try:
         return function(**arguments)
     except Exception as error:
@@ -93,12 +95,21 @@ def seed_generators(*key: int | bytes) -> None:
     _torch_seed[:] = [seed]
     if is_first:
         after_import("torch", _seed_torch)
+        after_import("torch", _seed_gpu)
     elif sys.modules.get("torch"):
         _seed_torch()
 
 
 def _seed_torch() -> None:
-    sys.modules["torch"].default_generator.manual_seed(_torch_seed[0])
+    torch = sys.modules["torch"]
+    torch.default_generator.manual_seed(_torch_seed[0])
+    if torch.cuda.is_initialized():  # it never is in a data worker
+        torch.cuda.manual_seed(_torch_seed[0])
+
+
+def _seed_gpu() -> None:
+    """Seed the generator of PyTorch's current GPU, now or when CUDA starts. This is too slow for each sample."""
+    sys.modules["torch"].cuda.manual_seed(_torch_seed[0])
 
 
 def describe_failure(error: BaseException, *names: str) -> str:

@@ -228,7 +228,7 @@ def test_different_calls_raise_the_same_error_on_all_ranks_and_the_group_survive
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda: dist.all_reduce(torch.ones(1, device="meta")), "only CPU tensors, got one on meta"),
+        (lambda: dist.all_reduce(torch.ones(1, device="meta")), "CPU and CUDA tensors, got one on meta"),
         (lambda: dist.all_reduce(torch.ones(1).to(torch.float8_e5m2)), "cannot reduce torch.float8_e5m2"),
         (lambda: dist.broadcast(torch.ones(1).to_sparse(), 0), "does not support the layout"),
         (lambda: dist.broadcast(torch.ones(1), SIZE), f"rank {SIZE} is not in the group"),
@@ -362,6 +362,7 @@ def test_bad_options_are_refused(options, message):
         dist.new_group(pg_options=options)
 
 
+@pytest.mark.skipif(torch.__version__ >= "2.14", reason="tests/gpu/pytorch has such groups")
 @pytest.mark.parametrize("backend", ["cpu:hpcdist,cuda:gloo", "cuda:gloo,cpu:hpcdist"])
 def test_a_second_backend_in_the_same_group_is_refused(backend):
     with pytest.raises(ValueError, match="cannot share a process group with another"):

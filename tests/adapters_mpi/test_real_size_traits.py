@@ -40,6 +40,9 @@ def channels_last():
     probe = Probe(lambda _, x: x.is_contiguous(memory_format=torch.channels_last))
     return net(probe).to(memory_format=torch.channels_last)
 
+def frozen_channels_last():
+    return net(nn.Conv2d(4, 4, 3, padding=1).requires_grad_(False)).to(memory_format=torch.channels_last)
+
 def contiguous():
     return net(Probe(lambda _, x: x.is_contiguous()))
 
@@ -101,6 +104,13 @@ def last_checkpoint(out):
 
 def test_channels_last_is_kept_and_changes_only_the_rounding(shared, own):
     assert close(train(shared / "last", **own("channels_last")), train(shared / "first", **own("contiguous")))
+
+
+def test_frozen_weights_with_channels_last_resume(shared, own):
+    settings = own("frozen_channels_last") | {"checkpoint_every": 1}
+    whole = train(shared / "whole", **settings)
+    resumed_from = checkpoint.committed(shared / "whole" / "checkpoints")[-2]
+    assert train(shared / "again", resume=str(resumed_from), **settings) == whole[-1:]
 
 
 def test_autocast_sees_the_float32_parameters(shared, own):

@@ -25,7 +25,7 @@ class Case:
     settings: dict
 
 
-def draw(seed):
+def draw(seed, device="cpu"):
     rng = random.Random(seed)
     sizes = [rng.choice([3, 9, 17, 24, 31, 40]), rng.choice([1, 2, 7, 33, 130])]
     sizes[1:1] = [rng.choice([1, 5, 19])] * (rng.random() < 0.25)
@@ -34,6 +34,8 @@ def draw(seed):
     ranks = rng.randint(1, MOST_RANKS)
     while True:
         settings = task.settings(FILE) | _settings(rng, ranks)
+        if device != "cpu":
+            settings |= {"device": device} | ({"algorithm": "nccl"} if settings.get("algorithm") == "mpi" else {})
         try:
             Config(**settings)
         except ConfigError:

@@ -16,9 +16,13 @@ def exists(case, config):
     return not (is_ours or (config.pp > 1 and "dropout" in case.task.traits))
 
 
+def renorms_padding(task):
+    """Return whether the embedding of the padding changes, which happens only in the pieces that have some."""
+    return "max_norm" in task.traits and task.kind in PADDED_KINDS
+
+
 def depends_on_split(task):
-    renorms_padding = "max_norm" in task.traits and task.kind in PADDED_KINDS  # only in the pieces that have some
-    return renorms_padding or bool({"batch_norm", "dropout", "extra_state"} & {*task.traits})
+    return renorms_padding(task) or bool({"batch_norm", "dropout", "extra_state"} & {*task.traits})
 
 
 def build(task, seed):
@@ -126,6 +130,7 @@ def evaluate(task, module, samples, batch):
 def train(case, config, log):
     """Return the module after the steps of `log`, its training losses, and the losses of its evaluations."""
     module, (training, *evaluated) = build(case.task, config.seed)
+    module.to(config.device)
     optimizer, losses, scores = optimizer_of(module, config), [], []
     for epoch, rows in itertools.groupby(log, lambda row: row.epoch - 1):
         order = np.random.default_rng([config.seed, epoch]).permutation(len(training)).tolist()
@@ -146,4 +151,4 @@ def train(case, config, log):
             optimizer.step()
         assert len(order) == (len(training) % config.batch if config.drop_last else 0), "an epoch has other samples"
         scores += [evaluate(case.task, module, each, config.batch)[0] for each in evaluated]
-    return module, losses, scores
+    return module.cpu(), losses, scores

@@ -6,6 +6,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
+from torch.utils._pytree import tree_map_only
 from torch.utils.data import default_collate
 
 WIDTH, FEATURES, CLASSES, VOCABULARY = 8, 6, 4, 13
@@ -91,7 +92,7 @@ class Pooled(nn.Module):
         self.scale, self.body = nn.Parameter(torch.ones(())), body
 
     def forward(self, tokens, lengths):
-        mask = torch.arange(len(tokens))[:, None] < lengths
+        mask = torch.arange(len(tokens), device=tokens.device)[:, None] < lengths
         return self.scale * (self.body(tokens) * mask[..., None]).sum(0) / lengths[:, None]
 
 
@@ -182,7 +183,7 @@ class Task:
             return functional.cross_entropy(output.transpose(1, 2), y, ignore_index=0)
         if self.kind == "huber":
             return functional.huber_loss(output, y)
-        return functional.cross_entropy(output, y, weight=CLASS_WEIGHTS)
+        return functional.cross_entropy(output, y, weight=CLASS_WEIGHTS.to(y.device))
 
     def collate(self, samples):
         tokens = [torch.tensor([*map(int, text.split())]) for text, _ in samples]
@@ -199,16 +200,19 @@ class Task:
             function = functional.mse_loss if self.kind == "regression" else functional.huber_loss
             return output, function(output, y, reduction="sum"), y.numel()
         weights = CLASS_WEIGHTS if self.kind == "class_weights" else torch.ones(output.shape[-1], dtype=output.dtype)
+        weights = weights.to(output.device)
         counted = y != (0 if self.kind == "zero_ignored" else -100)
         total = functional.cross_entropy(output[counted], y[counted], weights, reduction="sum")
         return output, total, weights[y[counted]].sum().item()
 
     def _output_and_target(self, module, samples):
+        device = next(module.parameters()).device
+
         def padded(values, filler):
-            return pad_sequence([*map(torch.as_tensor, values)], batch_first=True, padding_value=filler)
+            return pad_sequence([*map(torch.as_tensor, values)], batch_first=True, padding_value=filler).to(device)
 
         if self.kind == "own_collate":
-            *inputs, y = self.collate(samples)
+            *inputs, y = (each.to(device) for each in self.collate(samples))
             return module(*inputs), y
         if self.kind == "ragged_tags":
             return module(padded([x for x, _ in samples], 0)), padded([y for _, y in samples], -100)
@@ -216,7 +220,7 @@ class Task:
             labels = padded([each.get("labels", each["input_ids"]) for each in samples], -100)
             output = getattr(module, "body", module)(padded([each["input_ids"] for each in samples], 0))
             return output, functional.pad(labels[:, 1:], (0, 1), value=-100)
-        batch = default_collate(samples)
+        batch = tree_map_only(torch.Tensor, lambda each: each.to(device), default_collate(samples))
         if self.kind == "bool_mask":
             return module(batch["x"], batch["valid"]), batch["labels"]
         return (module(batch["image"]), batch["label"]) if self.kind == "image_label" else (module(batch[0]), batch[1])

@@ -3,8 +3,9 @@
 import pytest
 from memories import on_path
 from ranks import comm, pytest_collection_finish, pytest_configure, pytest_runtest_makereport
+from train_folders import shared
 
-__all__ = ["comm", "pytest_collection_finish", "pytest_configure", "pytest_runtest_makereport"]
+__all__ = ["comm", "pytest_collection_finish", "pytest_configure", "pytest_runtest_makereport", "shared"]
 
 
 def pytest_generate_tests(metafunc):

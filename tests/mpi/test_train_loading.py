@@ -104,7 +104,7 @@ def test_each_worker_has_its_own_offset_in_an_open_file(tmp_path):
         workers = [Worker(SimpleNamespace(read=file.read, skipped={})) for _ in range(2)]
         for worker in workers:
             worker.submit(2)
-            assert worker.result() == b"cd"
+            assert worker.result().batch == b"cd"
             worker.close()
         assert file.read(2) == b"cd"
 

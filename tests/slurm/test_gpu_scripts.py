@@ -2,18 +2,28 @@
 
 import json
 import os
+from contextlib import suppress
 from pathlib import Path
 
+import numpy as np
+import psutil
 import pytest
 from cuda_emulation import aware_library
 from virtual_slurm import NAME, Slurm, hpcdist
 from waiting import eventually
+
+from hpcdist import checkpoint
+from hpcdist.train.log import read
 
 SCRIPTS = Path(__file__).parents[2] / "jobscripts"
 CUPY_VENV = os.environ.get("HPCDIST_CUPY_VENV", "")
 DONE = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL")
 SMALL = ["--algorithms", "ring", "--min-bytes", "4KiB", "--max-bytes", "16KiB", "--time-limit", "0.01"]
 TRAIN = ["--model", "softmax", "--epochs", "1"]
+RESNET = [
+    *("--model", f"{SCRIPTS}/torch_resnet20.py:model", "--data", "/usr/share/datasets/fashion-mnist"),
+    *("--steps", "20", "--batch", "128", "--warmup", "5", "--checkpoint-every", "5", "--bucket-bytes", "256KiB"),
+]
 SRUN = "srun -K --mpi=pmix --cpu-bind=cores"
 
 soak = pytest.mark.soak
@@ -83,6 +93,49 @@ def test_gpu_scripts_complete_with_a_cuda_aware_mpi(slurm, name, arguments):
         rows = json.loads((slurm.folder / f"sweep-gpu-{job}" / "sweep.json").read_text())["results"]
         assert not any(row["wrong"] for row in rows)
         assert {row["nodes"] for row in rows if (row["algorithm"], row["path"]) == ("ring", "aware")} == {1, 2}
+
+
+def submit_resnet(slurm, name, *arguments):
+    """Start training ResNet-20 with the real CUDA-aware MPI, and return the job and its output folder."""
+    env = emulated(slurm, 2) | aware_library() | {"OUT": str(slurm.folder / name)}
+    job = slurm.submit(SCRIPTS / "train-gpu.sbatch", *flags_for(2), arguments=[*RESNET, *arguments], env=env)
+    return job, slurm.folder / name
+
+
+def losses_of(slurm, job, out):
+    completed(slurm, job)
+    rows = read(out / "log.csv")
+    return [row.loss for row in rows] + [rows[-1].test_loss]
+
+
+@soak
+@pytest.mark.limit(2000)
+def test_a_pytorch_resnet_trains_on_two_hosts_as_on_the_cpu(slurm):
+    expected = losses_of(slurm, *submit_resnet(slurm, "cpu", "--device", "cpu"))
+    assert len(expected) == 21
+    assert sum(expected[15:20]) < 0.95 * sum(expected[:5])
+    for algorithm in ("ring", "halving_doubling", "binary_blocks"):
+        job, out = submit_resnet(slurm, algorithm, "--algorithm", algorithm)
+        assert losses_of(slurm, job, out) == pytest.approx(expected, rel=1e-4)
+        assert f"gradients aware, all-reduce by {algorithm}" in (slurm.folder / f"train-gpu-{job}.out").read_text()
+
+
+@soak
+def test_a_pytorch_resnet_resumes_bit_for_bit_after_a_kill(slurm):
+    options = "--algorithm", "binary_blocks"
+    job, out = submit_resnet(slurm, "killed", *options)
+    eventually(lambda: checkpoint.committed(out / "checkpoints"), 300, lambda: slurm.story(job))
+    for process in psutil.process_iter(["name", "cmdline"]):
+        if process.info["name"] != "srun" and str(out) in process.info["cmdline"]:
+            with suppress(psutil.NoSuchProcess):  # srun ends the others when the first has died
+                process.kill()
+    assert slurm.wait_for(job, *DONE) == "FAILED"
+    assert not {"summary.json", "stopped.json"} & {each.name for each in out.iterdir()}
+    resumed = losses_of(slurm, *submit_resnet(slurm, "killed", *options))
+    assert json.loads((out / "summary.json").read_text())["resumed_from"] in (5, 10, 15)
+    job, whole = submit_resnet(slurm, "whole", *options)
+    assert resumed == losses_of(slurm, job, whole)
+    np.testing.assert_equal(*(checkpoint.read(checkpoint.newest(each / "checkpoints")[0]) for each in (out, whole)))
 
 
 @soak

@@ -12,7 +12,8 @@ Modules, from PyTorch downwards; only `rendezvous`, `mpi_link` and `messages` ne
     rendezvous, mpi_link, messages: The link of MPI ranks.
     gloo_link, gloo_calls, gloo, lifeline: The link of other processes: shared memory in a node, and otherwise Gloo.
     waiting: Timeouts and backoff.
-    tensors: NumPy views of tensors.
+    streams: Orders collectives on CUDA tensors with the caller's stream.
+    tensors: NumPy and CuPy views of tensors.
 """
 
 NAME = "hpcdist"

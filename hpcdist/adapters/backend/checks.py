@@ -8,21 +8,32 @@ from typing import Any
 from torch import Tensor
 from torch.distributed import ReduceOp
 
-from hpcdist.adapters.backend.tensors import check_on_cpu, numpy_dtype
+from hpcdist.adapters.backend.tensors import check_supported, numpy_dtype
 from hpcdist.kernels.reduce import ops_for
 
 _NAMES = {"SUM": "sum", "AVG": "avg", "PRODUCT": "prod", "MIN": "min", "MAX": "max"}
 _NAMES |= {"BAND": "band", "BOR": "bor", "BXOR": "bxor"}
 _OPERATORS = {int(getattr(ReduceOp, torch_name)): op for torch_name, op in _NAMES.items()}
+_PREMUL_SUM = int(ReduceOp.RedOpType.PREMUL_SUM)
 
 
 def single(tensors: Sequence[Tensor] | Tensor, allow_sparse: bool = False) -> Tensor:
-    """Return the one CPU tensor that PyTorch passes, alone or in a list."""
+    """Return the one tensor that PyTorch passes, alone or in a list."""
     tensors = [tensors] if isinstance(tensors, Tensor) else tensors
     if len(tensors) != 1:
         raise RuntimeError(f"hpcdist's backend takes one tensor per process in this call, got {len(tensors)}")
-    check_on_cpu(tensors, allow_sparse)
+    check_supported(tensors, allow_sparse)
     return tensors[0]
+
+
+def factor_of(given: Any, tensor: Tensor) -> Any:
+    """Return the factor of PREMUL_SUM, which FSDP2 uses to scale gradients, or None if `given` has another operator."""
+    op = getattr(given, "reduceOp", given)
+    if op is None or int(getattr(op, "op", op)) != _PREMUL_SUM:
+        return None
+    if not tensor.is_floating_point():
+        raise RuntimeError(f"ReduceOp.PREMUL_SUM is not defined for {tensor.dtype}")
+    return op.__getstate__()[1]
 
 
 def operator_of(given: Any, tensors: Sequence[Tensor]) -> str:
@@ -31,7 +42,9 @@ def operator_of(given: Any, tensors: Sequence[Tensor]) -> str:
     kind = ReduceOp.SUM if op is None else getattr(op, "op", op)
     name = _OPERATORS.get(int(kind))
     if name is None:
-        raise RuntimeError(f"hpcdist's backend does not support {kind}; it has ReduceOp.{', '.join(_NAMES)}")
+        raise RuntimeError(
+            f"hpcdist's backend does not support {kind} in this call; it has ReduceOp.{', '.join(_NAMES)}"
+        )
     for tensor in tensors:
         dtype = numpy_dtype(tensor)
         if name != "sum" and name not in (("avg",) if tensor.is_sparse else ops_for(dtype)):
@@ -50,7 +63,7 @@ def root_of(given: Any, size: int) -> int:
 
 def part_of(part: Tensor, whole: Tensor, size: int) -> None:
     """Check that `whole` consists of `size` tensors like `part`."""
-    check_on_cpu((part, whole))
+    check_supported((part, whole))
     if whole.dtype != part.dtype or whole.numel() != size * part.numel():
         raise RuntimeError(
             f"the whole tensor must have {size} times the elements of one rank's part and the same dtype, got "
@@ -66,7 +79,7 @@ def per_rank(given: Sequence[Any], size: int, like: Tensor, own: int | None = No
     parts = list(given[0] if len(given) == 1 and not isinstance(given[0], Tensor) else given)
     if len(parts) != size:
         raise RuntimeError(f"the list must have one tensor for each of the {size} ranks, got {len(parts)}")
-    check_on_cpu(parts)
+    check_supported([like, *parts])
     for rank, part in enumerate(parts):
         if part.dtype != like.dtype or (own in (None, rank) and part.numel() != like.numel()):
             raise RuntimeError(f"tensor {rank} of the list is {_describe(part)}, but {_describe(like)} is needed")
@@ -77,7 +90,7 @@ def exchanged_counts(
     output: Tensor, whole: Tensor, output_rows: Sequence[int], input_rows: Sequence[int], size: int
 ) -> tuple[list[int], list[int]] | tuple[()]:
     """Return the elements that an all-to-all sends to and receives from each rank, or nothing for equal parts."""
-    check_on_cpu((output, whole))
+    check_supported((output, whole))
     sent, received = _counts("input", whole, input_rows, size), _counts("output", output, output_rows, size)
     is_even = not (len(input_rows) or len(output_rows))
     if output.dtype != whole.dtype or (is_even and sent != received):

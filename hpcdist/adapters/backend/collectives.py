@@ -1,8 +1,9 @@
-"""Blocking collectives on CPU tensors. Contiguous tensors are used in place, and the others through a copy."""
+"""Blocking collectives on tensors. Contiguous tensors are used in place, and the others through a copy."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,26 +22,41 @@ class TensorCollectives:
     Args:
         link: The ranks.
         algorithm: The all-reduce algorithm; see `hpcdist.plan`. "reproducible" applies to the other reductions too.
+        on_gpu: Whether the link takes CuPy arrays. Otherwise CUDA tensors are copied to the host and back.
     """
 
-    def __init__(self, link: Link, algorithm: str = "auto") -> None:
+    def __init__(self, link: Link, algorithm: str = "auto", on_gpu: bool = False) -> None:
+        self.on_gpu = on_gpu
         self._run, self.algorithm = link.run, algorithm
         self._of_others = REPRODUCIBLE if is_reproducible(algorithm) else "auto"
         self.rank, self.size = link.rank, link.size
 
+    def _readable(self, tensor: Tensor) -> Tensor:
+        return readable(tensor, self.on_gpu)
+
+    def _writable(self, tensor: Tensor) -> Tensor:
+        return writable(tensor, self.on_gpu)
+
+    def _space_for(self, parts: Sequence[Tensor]) -> Tensor:
+        device = parts[0].device if self.on_gpu else "cpu"
+        return torch.empty(sum(each.numel() for each in parts), dtype=parts[0].dtype, device=device)
+
     # --- reductions ---
 
-    def allreduce(self, tensor: Tensor, op: str) -> None:
-        """Reduce `tensor` over all ranks, in place. A sparse tensor supports "sum" and "avg"."""
+    def allreduce(self, tensor: Tensor, op: str, factor: Any = None) -> None:
+        """Reduce `tensor`, times any `factor`, over all ranks, in place. A sparse tensor supports "sum" and "avg"."""
+        if factor is not None:
+            with torch.inference_mode():
+                tensor.data.mul_(factor)
         if tensor.is_sparse:
             self._allreduce_sparse(tensor, op)
             return
-        data = readable(tensor)
+        data = self._readable(tensor)
         self._run(Arguments("allreduce", view(data, numpy_dtype(data)), None, op, self.algorithm))
         write(tensor, data)
 
     def _allreduce_sparse(self, tensor: Tensor, op: str) -> None:
-        own = tensor.detach().coalesce()
+        own = tensor.detach().cpu().coalesce()
         shapes = torch.empty((self.size, 1 + own.dim()), dtype=torch.int64, device="cpu")
         self.allgather(shapes, torch.tensor([own._nnz(), *own.shape], device="cpu"))
         if (shapes[:, 1:] != shapes[0, 1:]).any():
@@ -70,16 +86,18 @@ class TensorCollectives:
 
     def reduce(self, tensor: Tensor, op: str, root: int) -> None:
         """Reduce `tensor` over all ranks into that of `root`. The other ranks' tensors are left unchanged."""
-        data = readable(tensor)
+        data = self._readable(tensor)
         self._run(Arguments("reduce", view(data, numpy_dtype(data)), None, op, self._of_others, root))
         if self.rank == root:
             write(tensor, data)
 
-    def reduce_scatter(self, out: Tensor, whole: Tensor, op: str, counts: Counts = None) -> None:
-        """Reduce `whole` over all ranks, and write this rank's part to `out`."""
-        target, dtype = writable(out), numpy_dtype(out)
+    def reduce_scatter(self, out: Tensor, whole: Tensor, op: str, counts: Counts = None, factor: Any = None) -> None:
+        """Reduce `whole`, times any `factor`, over all ranks, and write this rank's part to `out`."""
+        if factor is not None:
+            whole = whole.detach() * factor
+        target, dtype = self._writable(out), numpy_dtype(out)
         first = sum(counts[: self.rank]) if counts else self.rank * out.numel()
-        source = _apart(readable(whole), target, -first)
+        source = _apart(self._readable(whole), target, -first)
         self._run(
             Arguments("reduce_scatter", view(source, dtype), view(target, dtype), op, self._of_others, counts=counts)
         )
@@ -93,7 +111,7 @@ class TensorCollectives:
 
     def broadcast(self, tensor: Tensor, root: int) -> None:
         """Overwrite `tensor` with that of `root`."""
-        data = readable(tensor) if self.rank == root else writable(tensor)
+        data = self._readable(tensor) if self.rank == root else self._writable(tensor)
         self._run(Arguments("bcast", view(data), None, root=root))
         if self.rank != root:
             write(tensor, data)
@@ -109,42 +127,42 @@ class TensorCollectives:
 
     def allgather(self, whole: Tensor, part: Tensor, counts: Counts = None) -> None:
         """Concatenate the `part` of all ranks in `whole`. `part` may be a view of its place there."""
-        target = writable(whole)
+        target = self._writable(whole)
         first = sum(counts[: self.rank]) if counts else self.rank * part.numel()
-        source = _apart(readable(part), target, first)
+        source = _apart(self._readable(part), target, first)
         self._run(Arguments("allgather", view(source), view(target), counts=_in_bytes(counts, part)))
         write(whole, target)
 
     def allgather_list(self, parts: Sequence[Tensor], part: Tensor) -> None:
         """Copy the `part` of rank r to `parts[r]` on all ranks. The parts may differ in size."""
-        whole = _space_for(parts)
+        whole = self._space_for(parts)
         self.allgather(whole, part, _unequal_counts(parts))
         _distribute(whole, parts)
 
     def gather(self, parts: Sequence[Tensor], part: Tensor, root: int) -> None:
         """Copy the `part` of rank r to `parts[r]` on `root`. The other ranks pass no `parts`."""
-        source, whole = readable(part), _space_for(parts) if parts else None
+        source, whole = self._readable(part), self._space_for(parts) if parts else None
         self._run(Arguments("gather", view(source), None if whole is None else view(whole), root=root))
         if whole is not None:
             _distribute(whole, parts)
 
     def scatter(self, out: Tensor, parts: Sequence[Tensor], root: int) -> None:
         """Copy `parts[r]` of `root` to the `out` of rank r. The other ranks pass no `parts`."""
-        target, whole = writable(out), _joined(parts) if parts else None
+        target, whole = self._writable(out), self._readable(_joined(parts)) if parts else None
         self._run(Arguments("scatter", None if whole is None else view(whole), view(target), root=root))
         write(out, target)
 
     def alltoall(self, out: Tensor, whole: Tensor, counts: Counts = None, out_counts: Counts = None) -> None:
         """Send the r-th part of `whole` to rank r, and concatenate the received parts in `out`."""
-        target = writable(out)
-        source = _apart(readable(whole), target)
+        target = self._writable(out)
+        source = _apart(self._readable(whole), target)
         sent, received = _in_bytes(counts, whole), _in_bytes(out_counts, out)
         self._run(Arguments("alltoall", view(source), view(target), counts=sent, out_counts=received))
         write(out, target)
 
     def alltoall_list(self, outs: Sequence[Tensor], parts: Sequence[Tensor]) -> None:
         """Send `parts[r]` to rank r, and receive `outs[r]` from it."""
-        received = _space_for(outs)
+        received = self._space_for(outs)
         self.alltoall(received, _joined(parts), [each.numel() for each in parts], [each.numel() for each in outs])
         _distribute(received, outs)
 
@@ -162,11 +180,7 @@ def _apart(source: Tensor, target: Tensor, in_place_at: int | None = None) -> Te
 
 
 def _joined(parts: Sequence[Tensor]) -> Tensor:
-    return readable(torch.cat([each.detach().reshape(-1) for each in parts]))
-
-
-def _space_for(parts: Sequence[Tensor]) -> Tensor:
-    return torch.empty(sum(each.numel() for each in parts), dtype=parts[0].dtype, device="cpu")
+    return torch.cat([each.detach().reshape(-1) for each in parts])
 
 
 def _distribute(whole: Tensor, parts: Sequence[Tensor]) -> None:

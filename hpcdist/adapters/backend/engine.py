@@ -67,6 +67,7 @@ class Engine(Generic[L]):
         timeout: Seconds without progress after which an operation fails.
         algorithm: The all-reduce algorithm; see `hpcdist.plan`.
         has_thread: Whether a thread of its own may run the queue.
+        on_gpu: Whether CUDA tensors stay on the GPU; see `TensorCollectives`.
 
     Attributes:
         collectives: The blocking collectives. Call them only inside `run` or `submit`.
@@ -77,9 +78,11 @@ class Engine(Generic[L]):
         ArgumentError: On all ranks, if the algorithm is invalid.
     """
 
-    def __init__(self, link: L, timeout: float = math.inf, algorithm: str = "auto", has_thread: bool = True) -> None:
+    def __init__(
+        self, link: L, timeout: float = math.inf, algorithm: str = "auto", has_thread: bool = True, on_gpu: bool = False
+    ) -> None:
         self.link, self.timeout, self.queued, self._has_thread = link, timeout, 0, has_thread
-        self.collectives = TensorCollectives(link, algorithm)
+        self.collectives = TensorCollectives(link, algorithm, on_gpu)
         self._queue: deque[QueuedCollective] = deque()
         self._run_lock = threading.RLock()  # held by the thread that runs a collective, or the callbacks of one
         self._wake: SimpleQueue[bool] = SimpleQueue()

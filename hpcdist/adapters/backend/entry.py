@@ -17,7 +17,7 @@ def register() -> None:
         import torch.distributed as dist
 
         if dist.is_available() and NAME.upper() not in dist.Backend._plugins:
-            dist.Backend.register_backend(NAME, _create_group, extended_api=True, devices=["cpu"])
+            dist.Backend.register_backend(NAME, _create_group, extended_api=True, devices=["cpu", "cuda"])
             dist.register_rendezvous_handler("mpi", _rendezvous)
     except Exception as error:  # an exception would break `import torch` for programs that never use hpcdist
         import logging

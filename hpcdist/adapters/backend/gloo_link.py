@@ -96,6 +96,10 @@ class GlooLink:
             gloo.on_poll = self._poll
         _OWNERS[owner] = os.getpid()
 
+    def obstacle_to_cupy(self, has_cupy: bool, is_unwanted: bool) -> str | None:
+        """See `Link.obstacle_to_cupy`."""
+        return "" if is_unwanted else "no MPI launcher has started the ranks"
+
     # --- collectives ---
 
     def _run_across_nodes(self, calls: GlooCalls, given: Arguments) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
+from importlib.util import find_spec
 from typing import Any
 
 import torch
@@ -17,52 +19,76 @@ from torch._C._distributed_c10d import Backend
 from hpcdist.adapters.backend import NAME, checks
 from hpcdist.adapters.backend.engine import Engine
 from hpcdist.adapters.backend.link import ANY_RANK, Link
-from hpcdist.adapters.backend.tensors import check_on_cpu
+from hpcdist.adapters.backend.streams import GroupStreams
+from hpcdist.adapters.backend.tensors import check_supported
 from hpcdist.adapters.backend.waiting import seconds_of
 from hpcdist.adapters.backend.work import Work, completed, untraced
 from hpcdist.mpi.torch_variables import is_mpi_rank
 
 Tensors = list[torch.Tensor]
 
-OPTIONS = ("algorithm", "selection")
+OPTIONS = {"algorithm": "auto", "selection": None, "through_host": False}  # with their defaults
 OLDEST_TORCH = (2, 13)
 TORCH = tuple(int(number) for number in torch.__version__.split(".")[:2])
-CPU = torch.device("cpu")
+DEVICES = [torch.device("cpu"), torch.device("cuda")]
 
 _is_profiling = torch._C._autograd._profiler_enabled
+_SHARING: set[_Backend] = set()  # the open backends in PyTorch's own groups, which do not keep a Python object alive
 
 
-def create(request: Any, options: Mapping[str, Any] | None) -> ProcessGroup:
-    """Create the process group that PyTorch requests. Collective over its members.
+def create(request: Any, options: Any) -> ProcessGroup | _Backend:
+    """Create the process group that PyTorch requests, or hpcdist's part of one with several backends. Collective.
 
     Args:
         request: PyTorch's `_DistributedBackendOptions`.
-        options: The `pg_options` argument: a mapping that may have the keys "algorithm" and "selection".
+        options: The `pg_options` argument: None, a mapping with keys of `OPTIONS`, or the other backend's options.
     """
     if TORCH < OLDEST_TORCH:
         raise RuntimeError(f"hpcdist's backend needs PyTorch 2.13 or later, but {torch.__version__} is installed")
+    is_shared = _has_other_backends()
+    if is_shared and isinstance(options, Backend.Options):
+        options = None
     if options is not None and not (isinstance(options, Mapping) and set(options) <= set(OPTIONS)):
-        raise ValueError(f"pg_options must be a dict with keys from {OPTIONS}, got {options!r:.80}")
-    _refuse_other_backends()
-    chosen = {"algorithm": "auto", "selection": None, **(options or {})}
+        raise ValueError(f"pg_options must be a dict with keys from {tuple(OPTIONS)}, got {options!r:.80}")
+    chosen: dict[str, Any] = {**OPTIONS, **(options or {})}
     link = _link_for(request, chosen["algorithm"], chosen["selection"])
-    return ProcessGroup(Engine(link, seconds_of(request.timeout, math.inf), chosen["algorithm"]), request)
+    obstacle = link.obstacle_to_cupy(find_spec("cupy") is not None, bool(chosen["through_host"]))
+    engine = Engine(link, seconds_of(request.timeout, math.inf), chosen["algorithm"], on_gpu=obstacle is None)
+    if is_shared:
+        _SHARING.add(backend := _Backend(engine, obstacle))
+        return backend
+    return ProcessGroup(engine, request, obstacle)
 
 
-def _refuse_other_backends() -> None:
-    """Raise ValueError for a backend string such as "cpu:hpcdist,cuda:nccl", whose other half PyTorch would drop.
+def _has_other_backends() -> bool:
+    """Return whether the group's backend string is one like "cpu:hpcdist,cuda:nccl".
 
     PyTorch does not pass the string to a backend, so this finds it in the frame of the function that creates groups.
+
+    Raises:
+        ValueError: If it is, and PyTorch is too old for a backend that is written in Python.
     """
     frame: Any = sys._getframe()
     while frame and frame.f_code.co_name != "_new_process_group_helper":
         frame = frame.f_back
     config = frame and frame.f_locals.get("backend_config")
-    if config and set(config.get_device_backend_map().values()) != {NAME}:
+    has_others = bool(config) and set(config.get_device_backend_map().values()) != {NAME}
+    if has_others and TORCH == OLDEST_TORCH:
         raise ValueError(
-            f"hpcdist's backend cannot share a process group with another, as in {str(config)!r}; create one group "
-            f"for each, such as dist.new_group(backend={NAME!r})"
+            f"hpcdist's backend cannot share a process group with another, as in {str(config)!r}, before PyTorch 2.14; "
+            f"create one group for each, such as dist.new_group(backend={NAME!r})"
         )
+    return has_others
+
+
+@cache
+def _warn_about_host_copies(reason: str) -> None:
+    logging.getLogger(__name__).warning(
+        'hpcdist: CUDA tensors are copied through host memory, as with Gloo, because %s; "cpu:%s,cuda:nccl" keeps '
+        "them on the GPUs",
+        reason,
+        NAME,
+    )
 
 
 def _link_for(request: Any, algorithm: str, selection: Any) -> Link:
@@ -87,11 +113,21 @@ class Operations:
         engine: Runs the operations.
     """
 
-    def _attach(self, engine: Engine) -> None:
+    def _attach(self, engine: Engine, obstacle_to_cupy: str | None) -> None:
         self.engine, self._on = engine, engine.collectives
         self._rank, self._size = engine.collectives.rank, engine.collectives.size
+        self._streams = GroupStreams(engine.rest, engine.collectives.on_gpu)
+        self._obstacle_to_cupy = obstacle_to_cupy
 
-    def _start(self, name: str, action: Callable[[], object], outputs: Tensors, opts: Any) -> Work:
+    def _start(
+        self, name: str, action: Callable[[], object], outputs: Tensors, opts: Any, given: Tensor | None = None
+    ) -> Work:
+        """Run or queue a collective. `given` is one of its inputs, if this rank may have no outputs."""
+        tensor = outputs[0] if given is None and outputs else given
+        if tensor is not None and tensor.is_cuda:
+            if self._obstacle_to_cupy and self._rank == 0:
+                _warn_about_host_copies(self._obstacle_to_cupy)
+            action = self._streams.after_caller(action, tensor.device)
         if _is_profiling():
             action = partial(_profiled, name, action)
         timeout = seconds_of(getattr(opts, "timeout", None), self.engine.timeout)
@@ -106,13 +142,14 @@ class Operations:
     def allreduce(self, tensors: Tensors | Tensor, opts: Any = None, *, op: Any = None) -> Work:
         """Reduce one tensor over all ranks, in place."""
         tensor = checks.single(tensors, allow_sparse=True)
-        name = checks.operator_of(op or opts, [tensor])
-        return self._start("all_reduce", partial(self._on.allreduce, tensor, name), [tensor], opts)
+        factor = checks.factor_of(op or opts, tensor)
+        name = checks.operator_of(op or opts if factor is None else None, [tensor])
+        return self._start("all_reduce", partial(self._on.allreduce, tensor, name, factor), [tensor], opts)
 
     @untraced
     def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> Work:
         """Reduce several tensors over all ranks, in place."""
-        check_on_cpu(tensors, allow_sparse=True)
+        check_supported(tensors, allow_sparse=True)
         action = partial(self._on.allreduce_many, list(tensors), checks.operator_of(opts, tensors))
         return self._start("all_reduce", action, tensors, opts)
 
@@ -136,12 +173,15 @@ class Operations:
     def reduce_scatter_single(self, output: Tensor, whole: Tensor, opts: Any = None) -> Work:
         """Reduce one tensor, and give each rank an equal part."""
         checks.part_of(output, whole, self._size)
-        action = partial(self._on.reduce_scatter, output, whole, checks.operator_of(opts, [output]))
+        factor = checks.factor_of(opts, output)
+        name = checks.operator_of(opts if factor is None else None, [output])
+        action = partial(self._on.reduce_scatter, output, whole, name, factor=factor)
         return self._start("reduce_scatter", action, [output], opts)
 
     @untraced
     def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """Run `reduce_scatter_single` on several pairs of tensors."""
+        check_supported(outputs)
         pairs, name = list(zip(outputs, inputs, strict=True)), checks.operator_of(opts, outputs)
         for output, whole in pairs:
             checks.part_of(output, whole, self._size)
@@ -167,7 +207,7 @@ class Operations:
     @untraced
     def allgather_coalesced(self, outputs: list[Tensors], inputs: Tensors, opts: Any = None) -> Work:
         """Collect several tensors from each rank. `outputs` has one list for each rank."""
-        check_on_cpu(inputs)
+        check_supported(inputs)
         columns = zip(zip(*outputs, strict=True), inputs, strict=True)
         gathers = [
             partial(self._on.allgather_list, checks.per_rank(list(parts), self._size, part), part)
@@ -184,6 +224,7 @@ class Operations:
     @untraced
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """Run `all_gather_single` on several pairs of tensors."""
+        check_supported(outputs)
         pairs = list(zip(outputs, inputs, strict=True))
         for output, part in pairs:
             checks.part_of(part, output, self._size)
@@ -195,18 +236,17 @@ class Operations:
         """Collect one tensor from each rank in a list on the root."""
         part, root = checks.single(inputs), checks.root_of(opts, self._size)
         parts = checks.per_rank(outputs, self._size, part) if root == self._rank else []
-        return self._start("gather", partial(self._on.gather, parts, part, root), parts, opts)
+        return self._start("gather", partial(self._on.gather, parts, part, root), parts, opts, part)
 
     @untraced
     def gather_single(self, output: Tensor, part: Tensor, opts: Any = 0) -> Work:
         """Concatenate one tensor from each rank on the root."""
-        check_on_cpu([part])
+        check_supported([part])
         root = checks.root_of(opts, self._size)
         if root == self._rank:
             checks.part_of(part, output, self._size)
-        return self._start(
-            "gather", partial(self._on.gather, [output] * (root == self._rank), part, root), [output], opts
-        )
+        action = partial(self._on.gather, [output] if root == self._rank else [], part, root)
+        return self._start("gather", action, [output], opts, part)
 
     @untraced
     def scatter(self, outputs: Tensors | Tensor, inputs: Any, opts: Any = 0) -> Work:
@@ -256,6 +296,27 @@ class Operations:
         self.engine.check_usable()
         return self.engine.link.start_message(checks.single(tensors), peer, tag, sends=sends)
 
+    # --- the group ---
+
+    def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
+        """Wait for all ranks. After `timeout`, raise an error on rank 0 that names a missing rank."""
+        limit = self.engine.timeout if timeout is None else timeout.total_seconds()
+        self.engine.run(partial(self.engine.link.monitored_barrier, limit, wait_all_ranks))
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        """Change the timeout of later operations."""
+        self.engine.timeout = seconds_of(timeout, math.inf)
+        self.engine.link.set_timeout(self.engine.timeout)
+
+    def shutdown(self) -> None:
+        """Finish the pending collectives and leave the group, without waiting for the other ranks to do so."""
+        self.engine.close()
+
+    def abort(self) -> None:
+        """Fail the pending collectives and leave the group."""
+        self.engine.fail(RuntimeError("the process group was aborted"))
+        self.engine.close()
+
 
 def _each(actions: Sequence[Callable[[], object]]) -> None:
     for action in actions:
@@ -273,14 +334,15 @@ class ProcessGroup(Operations, dist.ProcessGroup):
     It replaces PyTorch's own process group, which does not pass `is_completed` or `source_rank` on to a Python `Work`.
     """
 
-    def __init__(self, engine: Engine, request: Any) -> None:
+    def __init__(self, engine: Engine, request: Any, obstacle_to_cupy: str | None) -> None:
         dist.ProcessGroup.__init__(self, engine.link.rank, engine.link.size)
-        self._attach(engine)
+        self._attach(engine, obstacle_to_cupy)
         self._name, self._description, self._store = request.group_id, "", request.store
         if TORCH > OLDEST_TORCH:
-            self._backend = _Backend(engine)  # PyTorch's reference does not keep the Python object alive
+            self._backend = _Backend(engine, obstacle_to_cupy)  # PyTorch's reference does not keep it alive
             self._set_default_backend(dist.ProcessGroup.BackendType.CUSTOM)
-            self._register_backend(CPU, dist.ProcessGroup.BackendType.CUSTOM, self._backend)
+            for device in DEVICES:
+                self._register_backend(device, dist.ProcessGroup.BackendType.CUSTOM, self._backend)
 
     # Older names, which parts of PyTorch still call.
     _allgather_base = Operations.all_gather_single
@@ -289,29 +351,10 @@ class ProcessGroup(Operations, dist.ProcessGroup):
     allgather_into_tensor_coalesced = Operations.all_gather_single_coalesced
     reduce_scatter_tensor_coalesced = Operations.reduce_scatter_single_coalesced
 
-    def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
-        """Wait for all ranks. After `timeout`, raise an error on rank 0 that names a missing rank."""
-        limit = self.engine.timeout if timeout is None else timeout.total_seconds()
-        self.engine.run(partial(self.engine.link.monitored_barrier, limit, wait_all_ranks))
-
-    def set_timeout(self, timeout: timedelta) -> None:
-        """Change the timeout of later operations."""
-        self.engine.timeout = seconds_of(timeout, math.inf)
-        self.engine.link.set_timeout(self.engine.timeout)
-
     def _get_backend(self, device: torch.device) -> Any:
         if TORCH == OLDEST_TORCH and sys._getframe(1).f_code.co_name == "_set_pg_timeout":
             return _TimeoutSetter(self.set_timeout)
         return dist.ProcessGroup._get_backend(self, device)
-
-    def shutdown(self) -> None:
-        """Finish the pending collectives and leave the group, without waiting for the other ranks to do so."""
-        self.engine.close()
-
-    def abort(self) -> None:
-        """Fail the pending collectives and leave the group."""
-        self.engine.fail(RuntimeError("the process group was aborted"))
-        self.engine.close()
 
     # --- what PyTorch's own process group would get from its C++ backend ---
 
@@ -335,7 +378,7 @@ class ProcessGroup(Operations, dist.ProcessGroup):
 
     @property
     def _device_types(self) -> list[torch.device]:
-        return [CPU]
+        return [*DEVICES]
 
     def _start_coalescing(self, device: torch.device) -> None:
         pass
@@ -357,11 +400,18 @@ class _TimeoutSetter:
 
 
 class _Backend(Operations, Backend):
-    """The same operations for those of PyTorch's C++ functions that bypass a Python process group. Needs 2.14."""
+    """The same operations as one device's backend in PyTorch's own process group. Needs PyTorch 2.14.
 
-    def __init__(self, engine: Engine) -> None:
+    A `ProcessGroup` has one too, for those of PyTorch's C++ functions that bypass a Python process group.
+    """
+
+    def __init__(self, engine: Engine, obstacle_to_cupy: str | None) -> None:
         Backend.__init__(self, engine.link.rank, engine.link.size)
-        self._attach(engine)
+        self._attach(engine, obstacle_to_cupy)
+
+    def shutdown(self) -> None:
+        super().shutdown()
+        _SHARING.discard(self)
 
     def getBackendName(self) -> str:
         return NAME

@@ -47,6 +47,9 @@ class Link(Protocol):
     def attach(self, owner: Owner) -> None:
         """Take the engine that paces the waits, and that must be closed before the process ends."""
 
+    def obstacle_to_cupy(self, has_cupy: bool, is_unwanted: bool) -> str | None:
+        """Return None if `run` can take CuPy arrays, "" if a rank does not want that, or the reason. Collective."""
+
     def describe(self) -> str:
         """Return what the running collective is waiting for."""
 

@@ -1,4 +1,4 @@
-"""Point-to-point messages between the ranks of a process group."""
+"""Point-to-point messages between the ranks of a process group. A CUDA tensor is copied through host memory."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from mpi4py import MPI
 
-from hpcdist.adapters.backend.tensors import check_on_cpu, readable, view, write
+from hpcdist.adapters.backend.tensors import check_supported, readable, view, write
 from hpcdist.adapters.backend.waiting import FOREGROUND, Wait
 from hpcdist.adapters.backend.work import Work
 from hpcdist.executor.progress_thread import PROGRESS, PendingRun
@@ -38,7 +38,7 @@ class Messages:
 
     def start(self, tensor: torch.Tensor, peer: int, tag: int, timeout: float, *, sends: bool) -> Message:
         """Start sending `tensor` to `peer`, or receiving it from `peer`, which may then be MPI.ANY_SOURCE."""
-        check_on_cpu([tensor])
+        check_supported([tensor])
         if not 0 <= tag <= self._largest_tag:
             raise ValueError(f"the tag must be between 0 and {self._largest_tag} with this MPI library, got {tag}")
         message = Message(self, tensor, peer, tag, timeout, sends)

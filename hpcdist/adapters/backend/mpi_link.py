@@ -52,6 +52,7 @@ class MpiLink:
         self.comm, self.rank, self.size = comm, comm.rank, comm.size
         blocking, transport = calls_of(comm), transport_of(comm)
         self.run: Callable[[Arguments], None] = blocking.run
+        self._calls = blocking
         self._executor = blocking.executor
         self._token = _free_closed_links(transport.exchange)
         blocking.read_table(selection)
@@ -67,9 +68,16 @@ class MpiLink:
         _LINKS[self._token] = self
         _close_at_exit()
 
+    def obstacle_to_cupy(self, has_cupy: bool, is_unwanted: bool) -> str | None:
+        """See `Link.obstacle_to_cupy`."""
+        have, unwanted = zip(*self._calls.transport.exchange((has_cupy, is_unwanted), "look for CuPy"), strict=True)
+        if any(unwanted):
+            return ""
+        return None if all(have) else "CuPy is not installed"
+
     def describe(self) -> str:
         """See `Link.describe`."""
-        return self._executor.describe()
+        return self._calls.describe()
 
     def obstacle(self) -> str | None:
         """See `Link.obstacle`."""

@@ -1,4 +1,4 @@
-"""Flat NumPy views of CPU tensors.
+"""Flat NumPy views of CPU tensors, and CuPy views of CUDA tensors.
 
 `Tensor.numpy()` would make the storage unresizable for good, which breaks FSDP. These views wrap the address instead,
 so the caller must keep the tensor alive.
@@ -7,12 +7,13 @@ so the caller must keep the tensor alive.
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from hpcdist.kernels.device import cupy_with_gpu
 from hpcdist.kernels.reduce import HOST_DTYPES
 
 NUMPY_DTYPES = {getattr(torch, name): dtype for name, dtype in HOST_DTYPES.items()}
@@ -25,39 +26,43 @@ _memory = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t,
 )
 
 
-def check_on_cpu(tensors: Iterable[torch.Tensor], allow_sparse: bool = False) -> None:
-    """Raise RuntimeError unless all `tensors` are dense, or sparse COO if that is allowed, and in host memory."""
+def check_supported(tensors: Sequence[torch.Tensor], allow_sparse: bool = False) -> None:
+    """Raise RuntimeError unless `tensors` are dense, or sparse COO if that is allowed, and on the CPU or one GPU."""
     for tensor in tensors:
-        if not tensor.is_cpu:
+        if not (tensor.is_cpu or tensor.is_cuda):
+            raise RuntimeError(f"hpcdist's backend supports CPU and CUDA tensors, got one on {tensor.device}")
+        if tensor is not tensors[0] and tensor.device != tensors[0].device:
             raise RuntimeError(
-                f"hpcdist's backend supports only CPU tensors, got one on {tensor.device}; communicate it in another "
-                "group, such as dist.new_group(backend='nccl')"
+                f"the tensors of a call must be on one device, got {tensors[0].device} and {tensor.device}"
             )
         if tensor.layout is not torch.strided and not (allow_sparse and tensor.is_sparse):
             raise RuntimeError(f"this call does not support the layout {tensor.layout}; use to_dense() first")
 
 
-def is_viewable(tensor: torch.Tensor) -> bool:
-    """Return whether the memory at the tensor's address holds its values, in C order."""
+def is_viewable(tensor: torch.Tensor, on_gpu: bool = False) -> bool:
+    """Return whether the tensor's address has its values in C order, and is in host memory unless `on_gpu`."""
     return (
-        (type(tensor) in _PLAIN_TYPES or tensor.data_ptr())  # a subclass that wraps another tensor has no address
+        (on_gpu or tensor.is_cpu)
+        and (type(tensor) in _PLAIN_TYPES or tensor.data_ptr())  # a subclass that wraps another tensor has no address
         and tensor.is_contiguous()
         and not (tensor.is_conj() or tensor.is_neg())
     )
 
 
-def readable(tensor: torch.Tensor) -> torch.Tensor:
-    """Return `tensor` if it can be viewed, and otherwise a copy that can."""
-    return tensor if is_viewable(tensor) else _like(tensor).copy_(tensor.detach())
+def readable(tensor: torch.Tensor, on_gpu: bool = False) -> torch.Tensor:
+    """Return `tensor` if it can be viewed, and otherwise a copy that can. That is in host memory unless `on_gpu`."""
+    return tensor if is_viewable(tensor, on_gpu) else _like(tensor, on_gpu).copy_(tensor.detach())
 
 
-def writable(tensor: torch.Tensor) -> torch.Tensor:
-    """Return `tensor` if it can be viewed, and otherwise an uninitialized stand-in. See `write`."""
-    return tensor if is_viewable(tensor) else _like(tensor)
+def writable(tensor: torch.Tensor, on_gpu: bool = False) -> torch.Tensor:
+    """Return `tensor` if it can be viewed, and otherwise an uninitialized stand-in. See `readable` and `write`."""
+    return tensor if is_viewable(tensor, on_gpu) else _like(tensor, on_gpu)
 
 
-def _like(tensor: torch.Tensor) -> torch.Tensor:
-    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+def _like(tensor: torch.Tensor, on_gpu: bool) -> torch.Tensor:
+    if on_gpu:
+        return torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=tensor.is_cuda)
 
 
 def write(tensor: torch.Tensor, values: torch.Tensor) -> None:
@@ -70,6 +75,11 @@ def write(tensor: torch.Tensor, values: torch.Tensor) -> None:
 def view(tensor: torch.Tensor, dtype: np.dtype = BYTE) -> NDArray:
     """Return the memory of a viewable tensor as a flat array of `dtype`."""
     nbytes = tensor.nbytes
+    if tensor.is_cuda:
+        cupy = cupy_with_gpu()
+        memory = cupy.cuda.UnownedMemory(tensor.data_ptr(), nbytes, tensor, tensor.device.index)
+        array: NDArray = cupy.ndarray(nbytes // dtype.itemsize, dtype, cupy.cuda.MemoryPointer(memory, 0))
+        return array
     return np.frombuffer(_memory(tensor.data_ptr(), nbytes, _WRITABLE), dtype) if nbytes else np.empty(0, dtype)
 
 

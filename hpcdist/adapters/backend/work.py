@@ -74,7 +74,8 @@ class Work(dist.Work):
         with _STATE:
             is_new = self._future is None
             if is_new:
-                self._future = torch.futures.Future()
+                # A future that knows the GPU orders the kernels of its callbacks before those of whoever waits for it.
+                self._future = torch.futures.Future(devices=[each.device for each in self._tensors[:1] if each.is_cuda])
             is_due = is_new and self.done
         if is_due:
             self._resolve(self._future)
@@ -97,7 +98,7 @@ class Work(dist.Work):
         return self._tensors
 
     def synchronize(self) -> None:
-        """Do nothing, because there is no stream to synchronize with."""
+        """Do nothing, because a completed operation has no work left on any stream."""
 
 
 @untraced

@@ -23,12 +23,12 @@ from numpy.typing import NDArray
 
 from hpcdist.bench.gpu import services
 from hpcdist.bench.gpu.report import LARGE, LEAST, ROW, TURN, Limit, Part, Record
-from hpcdist.bench.gpu.services import NAME, Nccl
 from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import STAGED
 from hpcdist.mpi.collective_errors import agree, on_all
 from hpcdist.sweep import paths as routes
+from hpcdist.sweep.collectives import NCCL_CALL
 from hpcdist.sweep.measure import Bench, Case, Point
 from hpcdist.sweep.paths import Paths
 from hpcdist.sweep.record import LIBRARY, bandwidths
@@ -51,7 +51,6 @@ class DeviceBench(Bench):
         nbytes: Buffer size in bytes.
         algorithms: Names of the hpcdist algorithms to measure.
         paths: Transfer paths on which to run them.
-        nccl: NCCL communicator, or None to skip NCCL.
         sharers: Largest number of ranks that share one GPU.
     """
 
@@ -62,11 +61,10 @@ class DeviceBench(Bench):
         nbytes: int,
         algorithms: Sequence[str],
         paths: Paths,
-        nccl: Nccl | None = None,
         sharers: int = 1,
     ) -> None:
         point = Point(nbytes // 4, np.dtype(np.float32), "sum")
-        names = [LIBRARY, *algorithms]
+        names = [NCCL_CALL, LIBRARY, *algorithms]
         self.row = ROW if nbytes >= LARGE else 1  # consecutive copies per call
         more = math.ceil(TURN / (2 * nbytes)) - 1 if nbytes >= LARGE else 0
         self._more = on_all(
@@ -74,8 +72,6 @@ class DeviceBench(Bench):
         )
         super().__init__(comm, point, names, placements=("in_place",), accelerator=accelerator, paths=paths)
         self.sharers = sharers
-        if nccl:
-            self.cases.insert(0, Case(NAME, "in_place", nccl.allreduce(self.target), path=NAME))
         self.copies: list[Case] = []
 
     def add_copies(self, accelerator: Accelerator) -> None:
@@ -163,12 +159,11 @@ def work(
     taken = routes.find(comm, accelerator, paths)
     part.machine["mps"] = services.mps_state()
     sharers = part.machine["devices"]["ranks_per_device"]
-    library, no_nccl = services.find(comm, sharers)
-    part.missing += [f"NCCL left out: {no_nccl}"] if no_nccl else []
+    part.missing += [f"NCCL left out: {taken.not_nccl}"] if taken.not_nccl else []
     part.missing += [f"path {path} left out: {why}" for path, why in taken.impossible.items()]
 
     def measure(nbytes: int, left: int) -> Iterator[Limit | Record]:
-        with DeviceBench(comm, accelerator, nbytes, algorithms, taken, library, max(sharers)) as bench:
+        with DeviceBench(comm, accelerator, nbytes, algorithms, taken, max(sharers)) as bench:
             bench.check()
             for case in bench.cases:
                 if case.bad and comm.rank == 0:

@@ -135,7 +135,11 @@ class OneKernel:
 
 
 class OneKernelProgram(Bound):
-    """A one-kernel all-reduce on fixed arrays. Calling it only enqueues the kernel; `test` and `wait` poll for it."""
+    """A one-kernel all-reduce on fixed arrays. Calling it only enqueues the kernel; `test` and `wait` poll for it.
+
+    `start` uses a stream of the plan's own. On one stream, two kernels that the ranks had started in different orders
+    would wait for each other.
+    """
 
     executor = "gpu_one_kernel"
 
@@ -143,6 +147,7 @@ class OneKernelProgram(Bound):
         self.group, self.requests = group, []
         self._where = f"rank {group.rank} of {group.size} in one_kernel ({op}, {buffer.dtype}, {buffer.nbytes} bytes"
         self._enqueue: Callable[[], object] = partial(group.enqueue, group.bind(op, buffer.dtype), buffer, out)
+        self._stream = group.device.stream()
         self._event: Event
         super().__init__()
 
@@ -150,8 +155,10 @@ class OneKernelProgram(Bound):
         self._enqueue()
 
     def _begin(self) -> None:
-        self._enqueue()
-        self._event = self.group.device.current().record()
+        self._stream.follow(self.group.device.current().record())
+        with self._stream.made_current():
+            self._enqueue()
+        self._event = self._stream.record()
 
     def _attempt(self) -> bool:
         return self.group.is_done(self._event)

@@ -54,6 +54,7 @@ class Executor:
         compiled: Whether the engine is the C extension.
         banks: The shared memory of this node, or None if the ranks only exchange messages.
         engine: The interpreter.
+        rest: The function of `wait_with`, or None.
         last_position: The fields of the `Position` at which the current run last returned from the engine, if it has.
     """
 
@@ -83,7 +84,7 @@ class Executor:
         self.engine: Any = self._compiled_engine() if compiled else self.reference_engine()
         self.engine.patience_ns = PATIENCE_NS
         self.drive_mpi = transport.driver(tag)
-        self._rest: Callable[[Hashable], object] | None = None
+        self.rest: Callable[[Hashable], object] | None = None
         self.last_position: tuple | None = None
 
     def _laid_out(self, arrays: Sequence[tuple[int, int]]) -> Layout:
@@ -122,7 +123,7 @@ class Executor:
 
         `rest` gets a value that changes as the run advances. It may sleep, or raise an exception to abandon the run.
         """
-        self._rest, self.engine.patience_ns = rest, poll_ns
+        self.rest, self.engine.patience_ns = rest, poll_ns
 
     def load(self, program: TypedProgram) -> Any:
         """Return `program` in the form that the engine takes, and enlarge the scratch buffer if it needs more."""
@@ -171,8 +172,8 @@ class Executor:
             while code == PENDING:
                 self.last_position = position = self.engine.position()
                 self.drive_mpi()  # other ranks may be blocked in MPI until this rank makes progress
-                if self._rest:
-                    self._rest((self.runs, position[2:5]))
+                if self.rest:
+                    self.rest((self.runs, position[2:5]))
                 code = self.engine.resume(True)
             if code not in (DONE, DIFFERENT):
                 raise self.error(code)

@@ -413,7 +413,7 @@ class Batch:
         # Reserve on every call: the workspace is released if growing it for another batch failed.
         lacking = self._dispatcher.workspace.reserve(self._plan.rows * width * dtype.itemsize)
         wrong = lacking or problem_with(name, array, writable=False)
-        rows = np.empty(0) if wrong else as_operand(array, "sum")
+        rows = np.empty(0) if wrong else as_array(as_operand(array, "sum"))
         if not wrong and (rows.shape != (count, width) or rows.dtype != dtype):
             wrong = f"{name} must be {dtype}{[count, width]}, got {rows.dtype}{list(rows.shape)}"
         if not wrong and out is not None:

@@ -95,7 +95,7 @@ def summarized(curves: Iterable[Curve]) -> list[Curve]:
     """Return `curves` with hpcdist's algorithms of each sweep merged into one curve: the fastest at each size."""
 
     def key(curve: Curve) -> object:
-        if curve.tool != SWEEP or not curve.points or of_library(curve.variant):
+        if curve.tool != SWEEP or not curve.points or of_library(curve.variant.partition(",")[0]):
             return id(curve)
         return (
             curve.collective,

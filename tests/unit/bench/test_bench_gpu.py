@@ -1,4 +1,4 @@
-"""Tests of the GPU benchmark: NCCL and MPS detection, report files, tables and the command."""
+"""Tests of the GPU benchmark: MPS detection, report files, tables and the command."""
 
 import json
 import os
@@ -12,7 +12,6 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from hpcdist.bench.gpu import services
 from hpcdist.bench.gpu.report import KIND, Limit, Part, Record
 from hpcdist.bench.gpu.report import text as with_figures
 from hpcdist.bench.gpu.services import DAEMON, VARIABLE, mps_state
@@ -78,17 +77,6 @@ def rows(text, title):
     lines = text.split(f"## {title}\n\n")[1].split("\n\n")[0].splitlines()[2:]
     cells = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
     return {tuple(row[:2]): row[2:] for row in cells}
-
-
-# --- NCCL availability ---
-
-
-def test_nccl_needs_one_gpu_per_rank():
-    module = object()
-    assert services._why_unavailable(4, [1, 1, 1, 1], module) == ""
-    assert services._why_unavailable(4, [4], module) == "NCCL needs one GPU per rank, but 4 ranks share 1 GPU(s)"
-    assert "at least two ranks" in services._why_unavailable(1, [1], module)
-    assert "cannot find NCCL" in services._why_unavailable(2, [1, 1], None)
 
 
 # --- CUDA's Multi-Process Service ---

@@ -44,6 +44,17 @@ def test_the_library_wins_only_by_a_clear_margin(measured, winner):
     assert [bracket.algorithm for bracket in rule.choose] == [winner]
 
 
+@pytest.mark.parametrize(("plan_us", "wrong", "winner"), [(80, 0, "nccl"), (95, 0, "ring"), (10, 1, "ring")])
+def test_nccl_wins_only_if_its_plan_is_correct_and_clearly_faster(plan_us, wrong, winner):
+    on_gpu = {"memory": "cuda", "path": "peer"}
+    of_nccl = [
+        record(name, 8, us=us, segment_nbytes=None, wrong=wrong, **on_gpu)
+        for name, us in {"ncclAllReduce": 5, "nccl": plan_us}.items()
+    ]
+    (rule,) = tune.rules([record("ring", 8, us=100, **on_gpu), *of_nccl])
+    assert [bracket.algorithm for bracket in rule.choose] == [winner]
+
+
 def test_the_library_does_not_stay_the_winner_without_its_margin():
     ours = [record("ring", nbytes, us=100) for nbytes in (8, 64)]
     (rule,) = tune.rules([*ours, *library(8, 10, 10, 0), *library(64, 92, 92, 0)])

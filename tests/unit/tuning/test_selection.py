@@ -41,7 +41,7 @@ def test_a_choice_includes_its_reason():
     assert TABLE.choose(4, 2, "float32", 9).why == (
         "a.json selects it for 4 ranks on 2 nodes and float32 buffers up to 1 KiB"
     )
-    assert TABLE.choose(4, 2, "float32", 9999).why.endswith("float32 buffers of any size")
+    assert TABLE.choose(4, 2, "float32", 9999).why.endswith("float32 buffers above 1 KiB")
 
 
 def test_a_dtype_of_the_same_width_is_used_and_named_in_the_reason():

@@ -1,0 +1,209 @@
+"""Run an all-reduce of GPU arrays with NCCL, through CuPy's bindings, for the algorithm "nccl".
+
+NCCL wants all ranks to issue the operations of a communicator in one order, from one thread at a time, but plans may
+start in any order and on any thread. So the ranks agree on the plans that all of them have started, with a small MPI
+all-reduce of a bit mask as in Horovod, and then enqueue those on one stream in the order of their bits.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Hashable, Sequence
+from functools import partial
+from importlib import import_module
+from threading import Lock
+from typing import Any
+
+import numpy as np
+from mpi4py import MPI
+
+from hpcdist.collectives.library_limits import NCCL_TYPES
+from hpcdist.device import DeviceArray, Event, Stream
+from hpcdist.device.local import GpuAssignment, first_shared_gpu
+from hpcdist.executor.lifecycle import Bound
+from hpcdist.mpi.collective_errors import format_rank_messages, on_all
+from hpcdist.transport.mpi import MpiTransport, progress_mpi
+from hpcdist.tuning.choice import NCCL
+from hpcdist.util.backoff import wait_until
+
+MAX_PLANS = 4096  # bits of the mask
+
+_GROUPS: dict[MpiTransport, NcclGroup] = {}
+
+
+def bindings() -> Any:
+    """Return the module `cupy.cuda.nccl`, or None if CuPy cannot load NCCL."""
+    with warnings.catch_warnings(action="ignore"):  # CuPy warns about a missing library, which the caller reports
+        module = import_module("cupy.cuda.nccl")
+    return module if module.available else None
+
+
+def why_no_nccl(transport: MpiTransport, gpus: Sequence[GpuAssignment]) -> str | None:
+    """Return why the ranks, which use `gpus`, cannot have another plan with NCCL, or None if they can. Collective."""
+    if transport.tolerates_failures:
+        return "a fault-tolerant job must be able to abandon a collective"
+    if shared := first_shared_gpu(transport.topology, [gpu.taken for gpu in gpus]):
+        return f"{shared}, and NCCL needs one for each"
+    group = _GROUPS.get(transport)
+    problem = None
+    if bindings() is None:
+        problem = "CuPy cannot load NCCL; install nvidia-nccl-cu12 or nvidia-nccl-cu13, to match CuPy"
+    elif group and group.device.identity != gpus[transport.rank].taken:
+        problem = "this communicator uses NCCL on another GPU"
+    elif group and len(group.bits) >= MAX_PLANS:
+        problem = f"{MAX_PLANS} plans of this communicator use it already"
+    return format_rank_messages(transport.exchange(problem, "look for NCCL")) or None
+
+
+def group_of(transport: MpiTransport, device: Any) -> NcclGroup:
+    """Return the NCCL communicator of the ranks. The first call is collective, and needs `why_no_nccl` to be None."""
+    if transport not in _GROUPS:
+        _GROUPS[transport] = NcclGroup(transport, device)
+        transport.on_free.append(lambda: _GROUPS.pop(transport).close())
+    return _GROUPS[transport]
+
+
+class NcclGroup:
+    """An NCCL communicator, and the order of its operations. The constructor is collective.
+
+    Args:
+        transport: The ranks, with a GPU each.
+        device: This rank's `CudaAccelerator`.
+
+    Attributes:
+        bits: The bit in the mask of each plan, by the plan's tag.
+
+    Raises:
+        AgreedError: On all ranks, if NCCL cannot start on one.
+    """
+
+    def __init__(self, transport: MpiTransport, device: Any) -> None:
+        self.device = device
+        self.rank = transport.rank
+        self.size = transport.size
+        self.bits: dict[int, int] = {}
+        self._nccl = nccl = bindings()
+        comm = transport.comm
+        device.use()
+        unique_id = comm.bcast(on_all(comm, lambda: nccl.get_unique_id() if comm.rank == 0 else None))
+        self._communicator = on_all(comm, partial(nccl.NcclCommunicator, comm.size, unique_id, comm.rank))
+        self._stream = device.stream()
+        self._comm = comm.Dup()
+        self._lock = Lock()
+        self._started: dict[int, NcclRun] = {}  # by bit; not enqueued yet
+        self._mask = np.zeros(MAX_PLANS // 8, np.uint8)
+        self._round: MPI.Request | None = None
+        self._failure = ""
+
+    def enqueue(self, op: str, buffer: DeviceArray, out: DeviceArray, stream: Any) -> None:
+        """Call ncclAllReduce on a `CudaStream`. All ranks must do so in the same order, while no plan is running."""
+        datatype, parts = NCCL_TYPES[buffer.dtype.name]
+        codes = (getattr(self._nccl, f"NCCL_{name.upper()}") for name in (datatype, op))
+        self._communicator.allReduce(buffer.data.ptr, out.data.ptr, parts * buffer.size, *codes, stream.raw.ptr)
+
+    def start(self, bit: int, run: NcclRun) -> None:
+        """Note that this rank has started a plan. `poll` enqueues it once all ranks have."""
+        with self._lock:
+            self._started[bit] = run
+
+    def poll(self) -> None:
+        """Enqueue the plans that all ranks have started.
+
+        Raises:
+            NcclError: If NCCL reports an error, such as a lost connection.
+            RuntimeError: If the communicator has been aborted.
+        """
+        with self._lock:
+            if self._failure:
+                raise RuntimeError(f"NCCL was aborted after {self._failure}")
+            self._communicator.check_async_error()
+            if self._round is None and self._started:
+                self._begin_round()
+            if self._round is None:
+                progress_mpi()  # a rank that NCCL's kernel waits for may itself be waiting for a message
+            elif self._round.Test():
+                self._round = None
+                for bit in np.flatnonzero(np.unpackbits(self._mask)).tolist():
+                    self._started.pop(bit).enqueue(self._stream)
+
+    def _begin_round(self) -> None:
+        started = np.zeros(MAX_PLANS, bool)
+        started[[*self._started]] = True
+        self._mask[:] = np.packbits(started)
+        self._round = self._comm.Iallreduce(MPI.IN_PLACE, self._mask, MPI.BAND)
+
+    def abort(self, error: BaseException) -> None:
+        """End the kernels, which might otherwise wait for ever, because of `error`. No plan can run afterwards."""
+        with self._lock:
+            self._failure = self._failure or repr(error)
+            self._communicator.abort()
+
+    def close(self) -> None:
+        """Free the communicators. Collective."""
+        self._communicator.destroy()
+        self._comm.Free()
+
+
+class NcclPlans:
+    """The counterpart of `LibraryPlans`: the place in an `NcclGroup` of the plans that differ only in their arrays."""
+
+    def __init__(self, transport: MpiTransport, device: Any, tag: int) -> None:
+        """Reserve a bit of the mask for `tag`. Collective."""
+        self._group = group_of(transport, device)
+        self._bit = self._group.bits.setdefault(tag, len(self._group.bits))
+
+    def bind(self, op: str, buffer: DeviceArray, out: DeviceArray) -> NcclRun:
+        """Return an executor for contiguous arrays. `out` may be `buffer`."""
+        return NcclRun(self._group, self._bit, op, buffer, out)
+
+
+class NcclRun(Bound):
+    """A plan's executor. It starts after the work on the caller's current stream, and completes with NCCL's kernel."""
+
+    executor = NCCL
+
+    def __init__(self, group: NcclGroup, bit: int, op: str, buffer: DeviceArray, out: DeviceArray) -> None:
+        self._group = group
+        self._bit = bit
+        self._arguments: tuple[Any, ...] = op, buffer, out
+        self._where = f"rank {group.rank} of {group.size} in ncclAllReduce ({op}, {buffer.dtype}, {buffer.nbytes} bytes"
+        self._input_ready: Event
+        self._finished: Event | None = None
+        self.requests = []
+        super().__init__()
+
+    def _begin(self) -> None:
+        self._input_ready = self._group.device.current().record()
+        self._finished = None
+        self._group.start(self._bit, self)
+
+    def enqueue(self, stream: Stream) -> None:
+        """Enqueue the all-reduce on the group's stream. The thread that polls another plan may call this."""
+        stream.follow(self._input_ready)
+        op, buffer, out = self._arguments
+        self._group.enqueue(op, buffer, out, stream)
+        self._finished = stream.record()
+
+    def _attempt(self) -> bool:
+        self._group.poll()
+        return self._finished is not None and self._finished.done()
+
+    def _complete(self) -> None:
+        wait_until(self._attempt)
+
+    def _fail(self, error: BaseException) -> None:
+        self._group.abort(error)
+        super()._fail(error)
+
+    def _forget(self) -> None:
+        self._arguments = ()
+
+    def _position(self) -> Hashable:
+        return self._finished is None
+
+    def describe(self) -> str:
+        """Return whether this rank waits for the other ranks or for the GPU."""
+        if not self.running:
+            return f"{self._where}) is between two runs"
+        awaited = "the other ranks to start it" if self._finished is None else "NCCL's kernel"
+        return f"{self._where}, run {self._run}): waits for {awaited}"

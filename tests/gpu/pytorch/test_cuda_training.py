@@ -1,0 +1,196 @@
+"""`hpcdist train --device cuda` and `hpcdist evaluate --device cuda` with PyTorch models."""
+
+import gc
+import re
+from collections import Counter
+from pathlib import Path
+
+import cuda_emulation
+import gpus
+import pytest
+from cuda_emulation import counters
+from default_path import *  # noqa: F403
+from torch_gpus import SIZE, WORLD, slow, torch, values
+from training import close, losses, train
+
+from hpcdist.adapters.torch_gpu import Uploader
+from hpcdist.adapters.torch_model import TorchModel
+from hpcdist.checkpoint import committed, inspect
+from hpcdist.collectives import nccl
+from hpcdist.errors import AgreedError
+from hpcdist.gradients.bucket_reducers import BucketReducer
+from hpcdist.train import evaluate
+from hpcdist.train.trainer import Trainer
+
+pytestmark = pytest.mark.mpi
+sample = pytest.mark.gpu_sample
+
+FILE = Path(__file__).with_name("modules.py")
+BASE = {"model": f"{FILE}:cnn", "data": f"{FILE}:images", "batch": 16, "epochs": 2, "warmup": 2, "checkpoint_every": 2}
+ROUNDING, DISCRETE = 1e-4, 2e-2
+TECHNIQUES = {
+    "lars, class weights": ({"optimizer": "lars", "loss": f"{FILE}:weighted", "bucket_bytes": 256}, ROUNDING),
+    "bfloat16, sharded": ({"precision": "bfloat16", "split": True, "accumulate": 2}, DISCRETE),
+    "pipeline": ({"pp": 2, "accumulate": 2}, ROUNDING),
+    "tokens, max_norm, workers": ({"model": f"{FILE}:language", "data": f"{FILE}:tokens", "data_workers": 2}, ROUNDING),
+    "own stream": ({"model": f"{FILE}:SideStream", "bucket_bytes": 64}, ROUNDING),
+    "no targets": ({"loss": f"{FILE}:of_some_classes", "batch": 4 * SIZE, "accumulate": 2, "epochs": 1}, ROUNDING),
+    "nccl": ({"algorithm": "nccl", "bucket_bytes": 256}, ROUNDING),
+    "extra state": ({"model": f"{FILE}:Centered"}, ROUNDING),
+    "unused layer": ({"model": f"{FILE}:Alternating", "weight_decay": 0.1}, ROUNDING),
+    "unused layer, lars": ({"model": f"{FILE}:Alternating", "optimizer": "lars"}, ROUNDING),
+    "adamw, clipped": ({"optimizer": "adamw", "clip": 0.5, "epsilon": 1e-3}, ROUNDING),
+    "float16": ({"precision": "float16"}, DISCRETE),
+    "codec": ({"codec": "blockwise8"}, DISCRETE),
+    "channels last": ({"model": f"{FILE}:channels_last"}, ROUNDING),
+    "shadow": ({"shadow": True}, ROUNDING),
+    "partner copies, profile": ({"partner_every": 1, "profile": True, "checkpoint_mode": "wait"}, ROUNDING),
+}
+SAMPLE = ("lars, class weights", "pipeline", "tokens, max_norm, workers", "own stream", "unused layer", "nccl")
+
+
+@pytest.fixture(autouse=True)
+def usual_allocator():
+    """Undo the trainer's choice of CuPy's allocator."""
+    allocator = gpus.cupy.cuda.get_allocator()
+    yield
+    gpus.cupy.cuda.set_allocator(allocator)
+
+
+def assert_resumes(shared, log, settings):
+    checkpoint = committed(shared / "there" / "checkpoints")[-2]
+    again = train(shared / "again", device="cuda", resume=str(checkpoint), **settings)
+    assert again == log[inspect(checkpoint).step :]
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[sample] * (name in SAMPLE)) for name in TECHNIQUES])
+def test_technique_gives_the_losses_of_the_cpu_and_resumes_bit_for_bit(shared, name):
+    settings, tolerance = TECHNIQUES[name]
+    if SIZE % settings.get("pp", 1) or (name == "nccl" and not nccl.bindings()):
+        pytest.skip("needs an even number of ranks, or NCCL")
+    settings = BASE | settings | {"partner_dir": str(shared)}
+    here = train(shared / "here", **settings | {"algorithm": "auto"})
+    there = train(shared / "there", device="cuda", **settings)
+    assert close(there, here, tolerance), (losses(there), losses(here))
+    assert_resumes(shared, there, settings)
+
+
+@sample
+def test_a_module_that_is_made_on_the_gpu_is_seeded_and_needs_the_device(shared):
+    settings = BASE | {"model": f"{FILE}:made_on_the_gpu"}
+    there = train(shared / "there", device="cuda", **settings)
+    assert train(shared / "twice", device="cuda", **settings) == there
+    assert_resumes(shared, there, settings)
+    with pytest.raises(AgreedError, match="add --device cuda"):
+        train(shared / "here", **settings)
+
+
+@sample
+def test_a_checkpoint_evaluates_on_either_device(shared):
+    log = train(shared, device="cuda", **BASE)
+    for kind in ("cuda", "cpu"):
+        _, said = evaluate._evaluate(shared, BASE["data"], WORLD, kind, model=BASE["model"])
+        assert float(re.search(r"test loss ([\d.]+)", said)[1]) == pytest.approx(log[-1].test_loss, abs=1e-4)
+
+
+@sample
+def test_nccl_is_refused_where_it_cannot_be_the_baseline(shared):
+    with pytest.raises(AgreedError, match=r"nccl cannot be the baseline here: .* not on NVIDIA GPUs"):
+        train(shared, algorithm="nccl", **BASE)
+
+
+def spy(monkeypatch, kind, name, before, after=lambda *_: None):
+    original = getattr(kind, name)
+
+    def spying(self, *arguments, **options):
+        before(self, *arguments)
+        result = original(self, *arguments, **options)
+        after(self)
+        return result
+
+    monkeypatch.setattr(kind, name, spying)
+
+
+@sample
+@cuda_emulation.only
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("path", [each for each in gpus.PATHS if each != "staged"])
+@pytest.mark.parametrize("loss", ["auto", f"{FILE}:weighted"], ids=["built in", "class weights"])
+def test_the_counts_of_a_steady_step(shared, monkeypatch, path, loss):
+    marks = []
+
+    def mark(name):
+        return lambda *_: marks.append((name, counters()))
+
+    spy(monkeypatch, Trainer, "step", mark("step"), mark("end"))
+    spy(monkeypatch, TorchModel, "loss_and_gradient", mark("forward"), mark("backward done"))
+    spy(monkeypatch, TorchModel, "write_gradient", mark("gradient"))
+    spy(monkeypatch, BucketReducer, "start", mark("bucket"))
+    gc.collect()
+    settings = {"batch": 4 * SIZE, "epochs": 1, "checkpoint_every": 0, "loss": loss, "bucket_bytes": 256, "path": path}
+    train(shared, device="cuda", **BASE | settings)
+    starts = [index for index, (name, _) in enumerate(marks) if name == "step"]
+    step = marks[starts[-2] : starts[-1]]
+    at = dict(step)
+
+    def change(first, last, name):
+        return at[last][name] - at[first][name]
+
+    for name in ("device_bytes", "device_synchronizations", "ipc_opens", "streams", "bytes_from_pageable"):
+        assert change("step", "end", name) == 0, name
+    assert change("step", "end", "bytes_to_host") <= 8 * (9 + 8)  # the step's scalars, and a flag for each parameter
+    names = [name for name, _ in step]
+    # Once a bucket is in flight, a CUDA-aware MPI library waits for copies of its own.
+    last = step[names.index("bucket" if path == "aware" else "backward done")][1]
+    assert last["blocking_waits"] == at["forward"]["blocking_waits"]
+    assert Counter(names)["bucket"] > 2
+    assert "gradient" in names[names.index("bucket") :], "no all-reduce starts during the backward pass"
+
+
+@sample
+@pytest.mark.parametrize("data_workers", [0, 1])
+def test_each_batch_but_the_first_is_on_its_way_before_its_step(shared, monkeypatch, data_workers):
+    ahead = []
+    spy(monkeypatch, Trainer, "step", lambda trainer, *_: None, lambda trainer: ahead.extend(_uploads(trainer)))
+    train(shared, device="cuda", data_workers=data_workers, **BASE | {"epochs": 1})
+    assert ahead == [True, True]
+
+
+def _uploads(trainer):
+    """Yield whether each batch that is being read ahead arrives on the GPU without a further call."""
+    for _, reader in trainer.loader._pending:
+        yield reader.result().batch[0].inputs[0].is_cuda
+
+
+@sample
+def test_the_passes_wait_for_a_batch_and_it_is_not_overwritten_before_they_have_read_it():
+    uploader = Uploader(torch.device("cuda", gpus.GPU.number))
+    slow(uploader._stream)
+    (x,), _ = uploader.take(uploader.start(1, (torch.full((99,), 3.0),), None))
+    assert values(x) == {3}
+    slow(torch.cuda.current_stream())
+    (x,), _ = uploader.take(uploader.start(1, (torch.full((99,), 4.0),), None))
+    later = [uploader.start(1, (torch.full((99,), 5.0),), None) for _ in range(3)]
+    later[-1].copied.synchronize()
+    assert values(x) == {4}
+
+
+@sample
+@pytest.mark.parametrize("pp", [1, 2])
+def test_a_gpu_holds_one_copy_of_only_its_own_layers(shared, monkeypatch, pp):
+    if SIZE % pp:
+        pytest.skip("needs an even number of ranks")
+    found = []
+
+    def first_step(trainer, *_):
+        frozen = [each.is_cuda for each in trainer.model.module.parameters() if not each.requires_grad]
+        found.extend([(torch.cuda.max_memory_allocated() - before) >> 20, sum(frozen)])
+        raise StopIteration
+
+    monkeypatch.setattr(Trainer, "step", first_step)
+    gc.collect()
+    before = torch.cuda.memory_allocated()
+    torch.cuda.reset_peak_memory_stats()
+    with pytest.raises(StopIteration):
+        train(shared / "out", device="cuda", pp=pp, **BASE | {"model": f"{FILE}:wide"})
+    assert found == ([4, 4] if pp == 1 else [2, 2])  # MiB at the peak, and frozen tensors on the GPU
