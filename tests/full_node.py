@@ -16,10 +16,10 @@ from one_process import OneNode, aligned
 from reports import heading, table
 
 from hpcdist.device.buffers import address_of
-from hpcdist.executor.unbound.arguments import DONE, Elements, TypedProgram
-from hpcdist.executor.unbound.banks import BANK_NBYTES
-from hpcdist.executor.unbound.interleavings import nodes_of
-from hpcdist.executor.unbound.reference import ReferenceEngine
+from hpcdist.executor.host.arguments import DONE, Elements, TypedProgram
+from hpcdist.executor.host.banks import BANK_NBYTES
+from hpcdist.executor.host.interleavings import nodes_of
+from hpcdist.executor.host.reference import ReferenceEngine
 from hpcdist.schedule.stages import Sizes, lower_unbound
 from hpcdist.schedule.unbound import CACHE_LINE, Action
 from hpcdist.tuning import levels

@@ -5,8 +5,8 @@ import random
 import numpy as np
 
 from hpcdist.device.buffers import address_of
-from hpcdist.executor.unbound.arguments import DONE, PENDING, Layout, Neighbor, RunArguments
-from hpcdist.executor.unbound.reference import ReferenceEngine
+from hpcdist.executor.host.arguments import DONE, PENDING, Layout, Neighbor, RunArguments
+from hpcdist.executor.host.reference import ReferenceEngine
 from hpcdist.schedule.unbound import BANKS
 
 NO_MPI = (0, 0, 0, 0, False, 0, 0, 0)

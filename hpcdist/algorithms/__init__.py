@@ -1,7 +1,7 @@
 """Collective algorithms: pure functions from a number of ranks (and optionally a topology) to a `Schedule`.
 
 Each algorithm has its own module, which also defines its `scatter_reduce` (reduce-scatter) and `all_gather` phases if
-it has them. This module looks algorithms up by name. The exported functions shadow their modules, so import a phase
+it has them. `table` lists their names and capabilities. The exported functions shadow their modules, so import a phase
 with `from hpcdist.algorithms.ring import scatter_reduce`.
 """
 
@@ -10,7 +10,6 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from hpcdist.algorithms import binary_blocks as _binary_blocks
 from hpcdist.algorithms import circulant as _circulant
@@ -28,23 +27,9 @@ from hpcdist.algorithms import rooted as _rooted
 from hpcdist.algorithms import shadowed as _shadowed
 from hpcdist.algorithms import shared as _shared
 from hpcdist.algorithms import sparing as _sparing
+from hpcdist.algorithms import table as _table
 from hpcdist.algorithms import tree as _tree
-from hpcdist.schedule.algebra import owned_in_order
 from hpcdist.schedule.ir import Schedule
-
-_Factory = TypeVar("_Factory", bound=Callable[..., Schedule])
-
-_WITH_PHASES = {
-    "ring": _ring,
-    "halving_doubling": _halving_doubling,
-    "binary_blocks": _binary_blocks,
-    "circulant": _circulant,
-    "double_binary_trees": _double_binary_trees,
-    "direct": _direct,
-    "tree": _tree,
-}
-SCATTER_REDUCE: dict[str, Callable[[int], Schedule]] = {n: m.scatter_reduce for n, m in _WITH_PHASES.items()}
-ALL_GATHER: dict[str, Callable[[int], Schedule]] = {n: m.all_gather for n, m in _WITH_PHASES.items()}
 
 ring = _ring.ring
 halving_doubling = _halving_doubling.halving_doubling
@@ -63,30 +48,23 @@ sparing = _sparing.sparing
 tree = _tree.tree
 pairwise = _pairwise.pairwise
 
-_FLAT: dict[str, Callable[[int], Schedule]] = {
-    "ring": ring,
-    "halving_doubling": halving_doubling,
-    "binary_blocks": binary_blocks,
-    "circulant": circulant,
-    "recursive_doubling": recursive_doubling,
-    "double_binary_trees": double_binary_trees,
-    "direct": direct,
-    "tree": tree,
-}
-_OTHERS: dict[str, Callable[[int], Schedule]] = {"hierarchical": hierarchical, "one_shot": one_shot}
-ALLREDUCE = (*_FLAT, "hierarchical")
-TWO_SHOT = "two_shot"  # two_shot and one_shot each run as a fused kernel over bounce buffers
-MAX_PIECES = 1 << 18  # in the name "two_shot:PIECES"; each piece is a step
-SPARING = "sparing"  # straggler-aware all-reduce; the name must list the slow ranks, as in "sparing:3"
-SHADOWED = "shadowed"  # all-reduce in which the last rank receives the result but does not contribute
-SHARED = "shared"  # all-reduce through shared memory
-ONE_KERNEL = "one_kernel"  # the all-reduce "shared" on the GPUs of a node, in a kernel that synchronizes them itself
-REPRODUCIBLE = _reproducible.REPRODUCIBLE  # reductions whose bits depend only on the ranks' values
-MULTI_NIC = MULTI_RING, MULTI_TREE, PIPELINED = "multi_ring", "multi_tree", "pipelined"  # for nodes with several NICs
-# Built-in names that a release left free, so that existing programs may register their own algorithms under them.
-REPLACEABLE = (*MULTI_NIC, ONE_KERNEL, REPRODUCIBLE, "mpi", "nccl")
+_PHASES = {name: family.phases for name, family in _table.FAMILIES.items() if family.phases}
+SCATTER_REDUCE: dict[str, Callable[[int], Schedule]] = {name: each.scatter_reduce for name, each in _PHASES.items()}
+ALL_GATHER: dict[str, Callable[[int], Schedule]] = {name: each.all_gather for name, each in _PHASES.items()}
+ALLREDUCE = _table.names(_table.Trait.GENERAL)
+MULTI_NIC = _table.names(_table.Trait.MULTI_NIC)
+REPLACEABLE = _table.names(_table.Trait.REPLACEABLE)
+MAX_PIECES = _table.MAX_PIECES
+MULTI_RING = _table.MULTI_RING
+MULTI_TREE = _table.MULTI_TREE
+ONE_KERNEL = _table.ONE_KERNEL
+PIPELINED = _table.PIPELINED
+REPRODUCIBLE = _table.REPRODUCIBLE
+SHADOWED = _table.SHADOWED
+SHARED = _table.SHARED
+SPARING = _table.SPARING
+TWO_SHOT = _table.TWO_SHOT
 
-is_reproducible = _reproducible.is_reproducible
 settled = _custom.settled
 names_code = _custom.names_code
 allow = _custom.allow
@@ -94,49 +72,19 @@ supports = _custom.supports
 is_allowed = _custom.is_allowed
 
 
-def _choose(table: dict[str, _Factory], name: str, what: str) -> _Factory:
-    if name not in table:
-        raise ValueError(f"there is no {what} called {name!r}; choose from {', '.join(table)}.")
-    return table[name]
-
-
-def _blocks(text: str) -> int:
-    if not text.isdecimal():
-        raise ValueError(f"the number of blocks must be an integer, as in double_binary_trees:16, got {text!r}.")
-    return int(text)
-
-
-def _counts(name: str, most: int, example: str) -> list[int]:
-    """Return the integer parameters after the colon in `name`, of which there may be up to `most`."""
-    family, _, text = name.partition(":")
-    parts = text.split("+") if text else []
-    if len(parts) > most or not all(part.isdecimal() for part in parts):
-        raise ValueError(f"{family} takes integer parameters, as in {family}:{example}, got {text!r}.")
-    return [int(part) for part in parts]
+def is_reproducible(algorithm: object) -> bool:
+    """Return whether `algorithm` is "reproducible" or one of its variants."""
+    return _table.family_of(algorithm).name == REPRODUCIBLE
 
 
 def channels_of(name: str, size: int, topology: Sequence[int] | None) -> _multi_channel.Channels:
     """Return the channels of the algorithm "multi_ring" or "multi_ring:CHANNELS"."""
-    return _multi_channel.Channels(size, topology, *_counts(name, 1, "8"))
+    return _table.channels(_table.parse(name), _table.Ranks(size, topology))
 
 
-def _multi_nic(name: str, size: int, topology: Sequence[int] | None) -> Schedule:
-    family = name.partition(":")[0]
-    if family == MULTI_RING:
-        return _multi_channel.multi_ring(channels_of(name, size, topology))
-    if family == PIPELINED:
-        return _hierarchical.pipelined_hierarchical(size, topology, *_counts(name, 1, "16"))
-    counts = _counts(name, 2, "8 or multi_tree:8+32")
-    return _multi_channel.multi_tree(_multi_channel.Channels(size, topology, *counts[:1]), *counts[1:])
-
-
-def _ranks(text: str) -> list[int]:
-    if not all(part.isdecimal() for part in text.split("+")):
-        raise ValueError(f"sparing needs a list of slow ranks, as in sparing:3 or sparing:3+5, got {text!r}.")
-    return [int(part) for part in text.split("+")]
-
-
-def allreduce(name: str, size: int, topology: Sequence[int] | None = None) -> Schedule:
+def allreduce(
+    name: str, size: int, topology: Sequence[int] | None = None, racks: Sequence[int] | None = None
+) -> Schedule:
     """Build the schedule of an all-reduce algorithm from its name.
 
     Args:
@@ -148,11 +96,13 @@ def allreduce(name: str, size: int, topology: Sequence[int] | None = None) -> Sc
             "sparing:3+5" is the straggler-aware ring with slow ranks 3 and 5.
             "shadowed:ring" makes the last rank receive the result without contributing.
             "shared" or "shared:OUTER" uses shared memory within nodes and OUTER between nodes.
+            "racks:ring+PIECES" has a level within racks and one between them, and "by_rack:ring" sorts the ranks.
             "reproducible" and "reproducible:VARIANT" add in the canonical order; see `reproducible.build`.
             "one_shot" and "two_shot:PIECES" are the bounce-buffer algorithms.
             "one_kernel" is for the GPUs of one node.
         size: Number of ranks.
         topology: The node of each rank. The flat algorithms ignore it.
+        racks: The rack of each rank, for "racks" and "by_rack". Default: one rack.
 
     Returns:
         The schedule.
@@ -164,37 +114,7 @@ def allreduce(name: str, size: int, topology: Sequence[int] | None = None) -> Sc
         raise ValueError(f"an all-reduce needs at least 1 rank, not {size}.")
     if _custom.is_custom(name):
         return _custom.make(name, size, topology)
-    family, _, parts = name.partition(":")
-    if family == REPRODUCIBLE:
-        return _reproducible.build("allreduce", name, size, topology)
-    if family == SHARED:
-        outer = _choose(_FLAT, parts or "halving_doubling", "all-reduce algorithm (between nodes)")
-        return replace(shared(size, topology, outer), name=name)
-    if name == ONE_KERNEL:
-        return replace(direct(size), name=name)
-    if family == "double_binary_trees" and parts:
-        return replace(double_binary_trees(size, _blocks(parts)), name=name)
-    if family in MULTI_NIC:
-        return replace(_multi_nic(name, size, topology), name=name)
-    if family == SPARING:
-        return replace(sparing(size, _ranks(parts)), name=name)
-    if family == SHADOWED:
-        phases = (_choose(table, parts or "ring", "two-phase algorithm") for table in (SCATTER_REDUCE, ALL_GATHER))
-        return replace(shadowed(*(phase(max(1, size - 1)) for phase in phases)), name=name)
-    if family == TWO_SHOT:
-        if (pieces := _blocks(parts or "1")) > MAX_PIECES:
-            raise ValueError(f"two_shot supports at most {MAX_PIECES} pieces, not {pieces}.")
-        return two_shot(size, pieces)
-    if family != "hierarchical":
-        return _choose(_FLAT | _OTHERS, name, "all-reduce algorithm")(size)
-    inner, _, outer_name = (parts or "ring+halving_doubling").partition("+")
-    schedule = hierarchical(
-        size,
-        topology,
-        _choose(SCATTER_REDUCE, inner, "algorithm with a scatter-reduce (for the inside of nodes)"),
-        _choose(_FLAT, outer_name, "all-reduce algorithm (between nodes)"),
-    )
-    return schedule if not parts else replace(schedule, name=name)
+    return _table.parse(name).allreduce(_table.Ranks(size, topology, racks))
 
 
 def check(name: str) -> str:
@@ -203,12 +123,9 @@ def check(name: str) -> str:
     Raises:
         ValueError: If no algorithm has this name.
     """
-    family, _, parts = name.partition(":")
     if _custom.is_custom(name):
         _custom.function_of(_custom.without_digest(name))
-    elif family == SPARING:
-        _ranks(parts)
-    else:
+    elif _table.parse(name).family.name != SPARING:  # its slow ranks need a larger job
         allreduce(name, 1)
     return name
 
@@ -228,7 +145,7 @@ def register(name: str, function: _custom.ScheduleFactory) -> None:
         ValueError: If `name` is not an identifier or is the name of a built-in algorithm.
         TypeError: If `function` is not callable.
     """
-    if name in (*ALLREDUCE, *_OTHERS, TWO_SHOT, SPARING, SHADOWED, SHARED, "auto"):
+    if name in _table.FAMILIES and name not in REPLACEABLE:
         raise ValueError(f"{name} is a built-in algorithm; register yours under another name")
     _custom.add(name, function)
     if name in REPLACEABLE:
@@ -243,18 +160,18 @@ def reduce_scatter(name: str, size: int) -> Schedule:
     """Build the schedule of the reduce-scatter algorithm `name` for `size` ranks. Rank c receives chunk c, as in MPI.
 
     Raises:
-        ValueError: If the name is unknown, or the algorithm does not give each of `size` ranks exactly one chunk.
+        ValueError: If the name is unknown, or the algorithm has no such phase.
     """
-    return owned_in_order(_choose(SCATTER_REDUCE, name, "reduce-scatter")(size))
+    return for_collective("reduce_scatter", name, size)
 
 
 def allgather(name: str, size: int) -> Schedule:
     """Build the schedule of the all-gather algorithm `name` for `size` ranks. Rank c provides chunk c, as in MPI.
 
     Raises:
-        ValueError: If the name is unknown, or the algorithm does not take exactly one chunk from each of `size` ranks.
+        ValueError: If the name is unknown, or the algorithm has no such phase.
     """
-    return owned_in_order(_choose(ALL_GATHER, name, "all-gather")(size))
+    return for_collective("allgather", name, size)
 
 
 def reduce(size: int, root: int) -> Schedule:
@@ -288,7 +205,13 @@ BY_COLLECTIVE: dict[str, dict[str, Callable[[int, int], Schedule]]] = {
 
 
 def for_collective(
-    collective: str, name: str, size: int, root: int = 0, topology: Sequence[int] | None = None
+    collective: str,
+    name: str,
+    size: int,
+    root: int = 0,
+    topology: Sequence[int] | None = None,
+    racks: Sequence[int] | None = None,
+    has_counts: bool = False,
 ) -> Schedule:
     """Build the schedule of the algorithm `name` for any collective except all-reduce.
 
@@ -297,15 +220,19 @@ def for_collective(
         name: Name of the algorithm.
         size: Number of ranks.
         root: The root rank, if the collective has one.
-        topology: The node of each rank. Only "reproducible" uses it.
+        topology: The node of each rank. The flat algorithms ignore it.
+        racks: The rack of each rank, for "racks" and "by_rack". Default: one rack.
+        has_counts: Whether the ranks' parts of the array may differ in size.
 
     Raises:
         ValueError: If the collective has no such algorithm for `size` ranks.
     """
     if is_reproducible(name):
         return _reproducible.build(collective, name, size, topology, root)
-    if collective == "reduce_scatter":
-        return reduce_scatter(name, size)
-    if collective == "allgather":
-        return allgather(name, size)
-    return _choose(BY_COLLECTIVE[collective], name, f"{collective} algorithm")(size, root)
+    if collective in ("reduce_scatter", "allgather"):
+        if _table.family_of(name) is _table.OTHER:
+            raise ValueError(_table.no_such_phase(collective, name))
+        return _table.parse(name).phase(collective, _table.Ranks(size, topology, racks), has_counts)
+    if name not in (known := BY_COLLECTIVE[collective]):
+        raise ValueError(f"there is no {collective} algorithm called {name!r}; choose from {', '.join(known)}.")
+    return known[name](size, root)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcdist.algorithms.halving import bit_reversed, halving_steps
-from hpcdist.schedule.algebra import merge_steps, mirror, on_groups, place, then
+from hpcdist.schedule.algebra import Phases, merge_steps, mirror, on_groups, place, then
 from hpcdist.schedule.ir import NO_ROWS, Rows, Schedule, Step, reduce_scatter_to
 
 
@@ -84,3 +84,6 @@ def binary_blocks(size: int) -> Schedule:
     Source: Rabenseifner, Optimization of collective reduction operations, ICCS 2004; Gloo's description of it.
     """
     return then(scatter_reduce(size), all_gather(size), "binary_blocks")
+
+
+PHASES = Phases(scatter_reduce, all_gather)

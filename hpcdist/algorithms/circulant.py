@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from hpcdist.schedule.algebra import mirror, then
+from hpcdist.schedule.algebra import Phases, mirror, then
 from hpcdist.schedule.ir import Rows, Schedule, Step, reduce_scatter_to
 
 
@@ -70,3 +70,6 @@ def circulant(size: int) -> Schedule:
     TPDS 8(11), 1997, for the all-gather.
     """
     return then(scatter_reduce(size), all_gather(size), "circulant")
+
+
+PHASES = Phases(scatter_reduce, all_gather)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcdist.schedule.algebra import mirror, then
+from hpcdist.schedule.algebra import Phases, mirror, then
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step, reduce_scatter_to
 
 
@@ -47,3 +47,6 @@ def direct(size: int) -> Schedule:
     Source: the definition of reduce-scatter and all-gather.
     """
     return then(scatter_reduce(size), all_gather(size), "direct")
+
+
+PHASES = Phases(scatter_reduce, all_gather)

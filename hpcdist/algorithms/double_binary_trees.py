@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 
-from hpcdist.schedule.algebra import merge_steps, mirror, place, relabel, then
+from hpcdist.schedule.algebra import Phases, merge_steps, mirror, place, relabel, then
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step, reduce_scatter_to
 
 MOST_BLOCKS = 1 << 12  # more blocks give messages too small for any network, and too many steps to analyse
@@ -139,3 +139,6 @@ def double_binary_trees(size: int, blocks: int | None = None) -> Schedule:
         ValueError: If `blocks` is not between 1 and 4096.
     """
     return then(scatter_reduce(size, blocks), all_gather(size, blocks), "double_binary_trees")
+
+
+PHASES = Phases(scatter_reduce, all_gather)

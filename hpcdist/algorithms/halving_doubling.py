@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from hpcdist.algorithms.halving import bit_reversed, fold, halving_steps, kept_by_fold, largest_power
-from hpcdist.schedule.algebra import mirror, relabel, then
+from hpcdist.schedule.algebra import Phases, mirror, relabel, then
 from hpcdist.schedule.ir import Schedule, reduce_scatter_to
 
 
@@ -46,3 +46,6 @@ def halving_doubling(size: int) -> Schedule:
     2005.
     """
     return then(scatter_reduce(size), all_gather(size), "halving_doubling")
+
+
+PHASES = Phases(scatter_reduce, all_gather)

@@ -153,6 +153,16 @@ def _schedule(slots: Slots, between: Schedule, chunks: int, steps: Sequence[Step
     return Schedule(f"{MULTILEVEL}:{slots.count}{outer}", slots.hierarchy.size, chunks, tuple(steps), contract)
 
 
+def is_multilevel(schedule: Schedule) -> bool:
+    """Return whether this module has built `schedule`."""
+    return schedule.name.startswith(MULTILEVEL)
+
+
+def outer_of(schedule: Schedule) -> str:
+    """Return the algorithm that a schedule of this module runs between nodes, or "" if it has none."""
+    return schedule.name.partition("+")[2]
+
+
 def allreduce(slots: Slots, between: Schedule) -> Schedule:
     """Build an all-reduce from `between`, an all-reduce for the number of nodes."""
     up = slots.reducing(chunks := slots.count * between.chunks)

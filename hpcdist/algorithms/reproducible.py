@@ -20,11 +20,6 @@ REPRODUCIBLE = "reproducible"
 VARIANTS = EXCHANGE, TREE, BLOCKS = "exchange", "tree", "blocks"
 
 
-def is_reproducible(algorithm: object) -> bool:
-    """Return whether `algorithm` is "reproducible" or one of its variants."""
-    return str(algorithm).partition(":")[0] == REPRODUCIBLE
-
-
 def _exchange(size: int, distance: int) -> Step:
     """Return the step in which each rank adds the sum of the neighboring block of `distance` ranks, if there is one."""
     rank = np.arange(size)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcdist.schedule.algebra import then
+from hpcdist.schedule.algebra import Phases, then
 from hpcdist.schedule.ir import Rows, Schedule, Step, allgather_from, reduce_scatter_to
 
 
@@ -45,3 +45,6 @@ def ring(size: int) -> Schedule:
     Source: Patarasuk and Yuan, Bandwidth optimal all-reduce algorithms for clusters of workstations, JPDC 69(2), 2009.
     """
     return then(scatter_reduce(size), all_gather(size), "ring")
+
+
+PHASES = Phases(scatter_reduce, all_gather)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcdist.schedule.algebra import mirror, relabel, then
+from hpcdist.schedule.algebra import Phases, mirror, relabel, then
 from hpcdist.schedule.ir import Rows, Schedule, Step, reduce_scatter_to
 
 
@@ -41,3 +41,6 @@ def tree(size: int) -> Schedule:
     2005.
     """
     return then(scatter_reduce(size), all_gather(size), "tree")
+
+
+PHASES = Phases(scatter_reduce, all_gather)

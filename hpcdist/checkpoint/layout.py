@@ -25,6 +25,8 @@ FORMAT = 2
 INPUT_SCALING, SCALED_FORMAT = "input_scaling", 3
 # So is a model whose targets were scaled, or whose features are the encoded columns of a table (facts.data.encoding).
 TARGET_SCALING, ENCODED_FORMAT = "target_scaling", 4
+# A training run whose order of sums follows racks resumes exactly only with them (facts.execution.racks).
+RACKS_FORMAT = 5
 STATE_DICT = "state_dict"  # the fact that maps the keys of a trained PyTorch module to the arrays
 TORCH_DTYPES = "torch_dtypes"  # key in the metadata: the true dtype of each array that is stored as unsigned integers
 STATE, MANIFEST = "state.h5", "manifest.json"
@@ -158,6 +160,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         number = SCALED_FORMAT if INPUT_SCALING in self.facts else FORMAT
         if TARGET_SCALING in self.facts or (isinstance(data := self.facts.get("data"), dict) and "encoding" in data):
             number = ENCODED_FORMAT
+        if isinstance(execution := self.facts.get("execution"), dict) and "racks" in execution:
+            number = RACKS_FORMAT
         outer = {"format": number, "digest": digest(canonical(body)), "manifest": body}
         return json.dumps(outer, indent=1) + "\n"
 
@@ -171,9 +175,9 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """
         outer = parse_json(text, "manifest")
         if isinstance(outer, dict):
-            refuse_newer(outer.get("format"), ENCODED_FORMAT, "the checkpoint")
-        if not isinstance(outer, dict) or outer.get("format") not in (FORMAT, SCALED_FORMAT, ENCODED_FORMAT):
-            raise ValueError(f"not a manifest of format {FORMAT} to {ENCODED_FORMAT}")
+            refuse_newer(outer.get("format"), RACKS_FORMAT, "the checkpoint")
+        if not isinstance(outer, dict) or outer.get("format") not in range(FORMAT, RACKS_FORMAT + 1):
+            raise ValueError(f"not a manifest of format {FORMAT} to {RACKS_FORMAT}")
         body = outer.get("manifest", {})
         try:
             intact = digest(canonical(body)) == outer.get("digest")

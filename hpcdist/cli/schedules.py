@@ -22,7 +22,7 @@ from hpcdist.algorithms.mistakes import verify_guarded
 from hpcdist.algorithms.reproducible import REPRODUCIBLE, VARIANTS
 from hpcdist.compat.formats import refuse_newer
 from hpcdist.errors import ScheduleError
-from hpcdist.executor.unbound.interleavings import MESSAGES, check_host_programs, check_program
+from hpcdist.executor.host.interleavings import MESSAGES, check_host_programs, check_program
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.summation_order import has_canonical_order
 from hpcdist.schedule.verify import StepError, check_form, verify

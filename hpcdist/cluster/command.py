@@ -71,6 +71,7 @@ def cluster() -> None:
 @click.option("--slurm", "with_slurm", is_flag=True, help="Start Slurm with the hosts as its nodes. Requires root.")
 @click.option("--cores", type=click.IntRange(min=1), help="Cores per host to declare to Slurm.  [default: 4]")
 @click.option("--gpus", type=click.IntRange(min=0), help="Dummy GPUs per host to declare to Slurm.  [default: 0]")
+@click.option("--slurm-topology", is_flag=True, help="Declare the racks to Slurm, in a topology.conf.")
 @NAME
 @_reported
 def up(
@@ -83,14 +84,17 @@ def up(
     lossless: bool,
     folder: Path | None,
     with_slurm: bool,
+    slurm_topology: bool,
     cores: int | None,
     gpus: int | None,
     name: str,
 ) -> None:
     """Create virtual hosts and the network between them."""
-    if not with_slurm and (cores or gpus):
-        raise ValueError("--cores and --gpus only configure Slurm's nodes; add --slurm or remove them")
-    equipment = plan.NodeResources(cores or 4, gpus or 0) if with_slurm else None
+    if not with_slurm and (cores or gpus or slurm_topology):
+        raise ValueError(
+            "--slurm-topology, --cores and --gpus only configure Slurm's nodes; add --slurm or remove them"
+        )
+    equipment = plan.NodeResources(cores or 4, gpus or 0, slurm_topology) if with_slurm else None
     where = str(folder.absolute()) if folder else ""
     network = plan.network(count, rate, racks, rack_rate, dict(slow), front_rate, where, lossless)
     made = hosts.up(name, network, equipment)

@@ -106,10 +106,14 @@ class Network:
 
 @dataclass(frozen=True)
 class NodeResources:
-    """Cores and GPUs per host to declare to Slurm. The cores need not exist, and the GPUs are dummy devices."""
+    """Cores and GPUs per host to declare to Slurm. The cores need not exist, and the GPUs are dummy devices.
+
+    With `has_topology`, Slurm also knows the rack of each host.
+    """
 
     cores: int = 4
     gpus: int = 0
+    has_topology: bool = False
 
 
 def parse_rate(text: str) -> int:

@@ -59,6 +59,7 @@ SlurmctldParameters=preempt_send_user_signal
 # Use the node resources declared below instead of the machine's real hardware.
 SlurmdParameters=config_overrides
 {gres_types}
+{topology}
 NodeName=DEFAULT Sockets=1 CoresPerSocket={cores} ThreadsPerCore=1 RealMemory={memory}{gres} State=UNKNOWN
 {nodes}
 PartitionName=normal Nodes=ALL Default=YES PriorityTier=1 GraceTime=30 DefaultTime=60 MaxTime=1440
@@ -91,8 +92,17 @@ def slurm_conf(name: str, network: Network, equipment: NodeResources, folder: Pa
         memory=memory,
         gres_types="GresTypes=gpu" if equipment.gpus else "# no GPUs",
         gres=f" Gres=gpu:{equipment.gpus}" if equipment.gpus else "",
+        topology="TopologyPlugin=topology/tree" if equipment.has_topology else "# no topology",
         nodes="\n".join(f"NodeName={host.name} NodeAddr={host.address}" for host in network.hosts),
     )
+
+
+def topology_conf(network: Network) -> str:
+    """Return the contents of topology.conf, with one switch for each rack below the core switch."""
+    racks = range(1, network.racks + 1)
+    members = (",".join(host.name for host in network.hosts if host.rack == rack) for rack in racks)
+    leaves = "".join(f"SwitchName=rack{rack} Nodes={names}\n" for rack, names in zip(racks, members, strict=True))
+    return f"{leaves}SwitchName=core Switches={','.join(f'rack{rack}' for rack in racks)}\n"
 
 
 def gres_conf(equipment: NodeResources, folder: Path) -> str:
@@ -170,6 +180,8 @@ def _write(cluster: Cluster, equipment: NodeResources) -> None:
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2**20 // len(cluster.hosts)
     configuration(cluster).write_text(slurm_conf(cluster.name, cluster.network, equipment, cluster.folder, memory))
     (folder / "gres.conf").write_text(gres_conf(equipment, cluster.folder))
+    if equipment.has_topology:
+        (folder / "topology.conf").write_text(topology_conf(cluster.network))
     (folder / "mpi.conf").write_text(MPI_CONF)
     # Slurm needs a device file for each GPU but only checks that it exists, so null devices are enough.
     for device in gpu_devices(equipment, cluster.folder):

@@ -18,7 +18,7 @@ from hpcdist.device import Accelerator, accelerator_of
 from hpcdist.device.buffers import address_of, problem_with, problem_with_dtype, problem_with_type
 from hpcdist.device.foreign import as_array, as_operand
 from hpcdist.device.paths import AUTO, asked_for
-from hpcdist.executor.unbound.arguments import RunArguments
+from hpcdist.executor.host.arguments import RunArguments
 from hpcdist.kernels.reduce import HOST_DTYPES
 from hpcdist.schedule.layout import part
 from hpcdist.transport.members import Members

@@ -38,9 +38,9 @@ from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.host_arrays import as_numpy
 from hpcdist.device.paths import AUTO
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.executor.unbound.arguments import MISMATCH, REFUSED, RunArguments
-from hpcdist.executor.unbound.banks import BANK_NBYTES, Banks, buffer_nbytes
-from hpcdist.executor.unbound.executor import Executor
+from hpcdist.executor.host.arguments import MISMATCH, REFUSED, RunArguments
+from hpcdist.executor.host.banks import BANK_NBYTES, Banks, buffer_nbytes
+from hpcdist.executor.host.executor import Executor
 from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.schedule.hierarchy import hierarchy_of
@@ -280,7 +280,7 @@ class BlockingCalls:
         return self._zero_copy and call.collective == "allreduce" and (algorithm == AUTO or is_shared(algorithm))
 
     def _attempt_program(self, call: ValidCall, given: Arguments) -> bool:
-        kind = CallKind(call.collective, call.dtype, call.op, call.algorithm, call.root, call.has_own_counts)
+        kind = CallKind(call.collective, call.dtype, call.op, call.algorithm, call.root, bool(call.starts))
         self._setup_error = None
         if kind.uses_table and not self._has_table():
             return False

@@ -15,11 +15,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist import algorithms
+from hpcdist.algorithms.table import family_of
 from hpcdist.collectives.signature import Signature, compare, signature_of
 from hpcdist.device import Accelerator, accelerator_of, cuda_aware, current_gpu, paths
 from hpcdist.device.paths import AUTO, PEER
 from hpcdist.errors import ArgumentError
-from hpcdist.executor.unbound.executor import load_engine
+from hpcdist.executor.host.executor import load_engine
 from hpcdist.mpi.collective_errors import format_rank_messages, on_all, raise_together
 from hpcdist.mpi.library import libraries
 from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
@@ -62,6 +63,8 @@ class CallInfo:
         domains: The socket, NUMA node and L3 cache of each rank, unless `topology` differs from `hosts`.
         nics: The number of NICs of a node.
         not_nccl: Reason why this plan cannot use NCCL, whatever its arguments, or None.
+        racks: The rack of each rank, if racks are a level and `topology` does not differ from `hosts`.
+        link_rate: The rate of the links between hosts in bytes/s, or None.
     """
 
     signature: Signature
@@ -76,11 +79,13 @@ class CallInfo:
     domains: tuple[Domains, ...] | None = None
     nics: int = 1
     not_nccl: str | None = "it was not looked for"
+    racks: tuple[int, ...] | None = None
+    link_rate: float | None = None
 
     @property
     def hierarchy(self) -> Hierarchy:
         """The levels of `topology`."""
-        return hierarchy_of(tuple(self.topology), self.domains, self.nics)
+        return hierarchy_of(tuple(self.topology), self.domains, self.nics, self.racks)
 
     @property
     def asks_for_memory(self) -> bool:
@@ -113,7 +118,7 @@ class _RankInfo:
 
 def is_shared(algorithm: object) -> bool:
     """Return whether `algorithm` is "shared" or "shared:OUTER", which access other ranks' memory directly."""
-    return str(algorithm).partition(":")[0] == algorithms.SHARED
+    return family_of(algorithm).name == algorithms.SHARED
 
 
 def without_order(algorithm: Any, size: int) -> Any:
@@ -211,6 +216,8 @@ def gather(
         why_no_plan(transport),
         transport.domains if is_real else None,
         transport.nics,
+        racks=transport.racks if is_real else None,
+        link_rate=transport.link_rate,
     )
     selection, gpus = answers[0].table, [answer.gpu for answer in answers if answer.gpu]
     if gpus and (signature.algorithm == NCCL or (selection and selection.names(NCCL))):  # loading NCCL takes time

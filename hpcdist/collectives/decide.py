@@ -5,13 +5,13 @@ The choice depends only on information gathered from all ranks, so every rank ma
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from hpcdist import algorithms
-from hpcdist.algorithms.multilevel import MULTILEVEL
+from hpcdist.algorithms import multilevel
+from hpcdist.algorithms.table import HIERARCHICAL, Trait, family_of, has_trait, parse
 from hpcdist.collectives.call_info import (
     FAULT_TOLERANT_JOB,
     NO_NEIGHBORS,
@@ -20,18 +20,17 @@ from hpcdist.collectives.call_info import (
     is_shared,
     without_order,
 )
+from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.library_limits import why_unsupported, why_unsupported_by_nccl
-from hpcdist.collectives.signature import REDUNDANT, Signature
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.float_mode import in_default_mode
 from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
-from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
-from hpcdist.schedule.lower import SEGMENT, segment_between_hosts
+from hpcdist.schedule.segments import SEGMENT, segment_between_hosts
 from hpcdist.simulate.cost import DEFAULT, Model
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
-from hpcdist.tuning import levels, reproducible
+from hpcdist.tuning import levels, racks, reproducible
 from hpcdist.tuning.auto import BOUNCED, choose_by_cost_model, choose_messages, resolve
 from hpcdist.tuning.choice import LIBRARY, NCCL, Choice
 from hpcdist.util.placement import numbered
@@ -45,61 +44,12 @@ if TYPE_CHECKING:
 # Staged data is pipelined over three links, so small segments shorten the fill and drain phases; they are still large
 # enough to amortize the launch of a copy. Peer copies use one fast link and cost two MPI messages per segment.
 SEGMENTS = {HOST: SEGMENT, STAGED: 1 << 20, AWARE: 1 << 22, PEER: 1 << 24}
+MOST_DEVICE_SEGMENTS = 256  # per array; programs for device arrays list each segment, so larger arrays get larger ones
 LARGEST_MESSAGE = 1 << 30  # bytes; many MPI libraries limit counts to 2**31 - 1
 EXPLICIT = "it was requested explicitly"
 IN_PLACE = "the buffers of all ranks are in shared memory"
 SMALL = 4096  # bytes; up to here, bounce buffers beat shared arrays
 LEAST_WITHOUT_FLAGS = 1 << 13  # bytes; below this, messages beat shared arrays unless barriers are compiled
-
-
-@dataclass(frozen=True)
-class Decision:
-    """The algorithm, data path and segment sizes chosen for a collective. Identical on all ranks.
-
-    Attributes:
-        signature: Signature of the call, with "auto" replaced by the chosen algorithm.
-        topology: Node number of each rank, as passed to the algorithm.
-        segment_nbytes: Segment size in bytes; applies to inter-node messages if there are several nodes.
-        node_segment_nbytes: Segment size in bytes for intra-node messages.
-        why: Human-readable reason for the choice of algorithm.
-        path: Data path: "host" for host memory; "staged", "aware" (CUDA-aware MPI) or "peer" for GPU memory.
-        why_path: Human-readable reason for the choice of path.
-        bounced: Whether the data passes through shared bounce buffers within each node.
-        compiled: Whether all ranks have the C engine.
-        domains: As in `CallInfo`.
-        nics: As in `CallInfo`.
-        by_levels: The schedule and its predicted time, if the cost model has chosen one for shared memory.
-        refusal: Why the algorithm that the caller or a table has named is not used, or "".
-    """
-
-    signature: Signature
-    topology: Sequence[int]
-    segment_nbytes: int
-    node_segment_nbytes: int
-    why: str
-    path: str
-    why_path: str
-    bounced: bool
-    compiled: bool = False
-    domains: tuple[Domains, ...] | None = None
-    nics: int = 1
-    by_levels: levels.Prediction | None = None
-    refusal: str = ""
-
-    @property
-    def hierarchy(self) -> Hierarchy:
-        """The levels of `topology`."""
-        return hierarchy_of(tuple(self.topology), self.domains, self.nics)
-
-    @property
-    def is_explicit(self) -> bool:
-        """Whether the caller has named the algorithm."""
-        return self.why == EXPLICIT
-
-    @property
-    def is_direct(self) -> bool:
-        """Whether all ranks exchange data through bounce buffers without levels, so that a sum is rounded once."""
-        return self.bounced and self.by_levels is not None and not self.by_levels.schedule.name.startswith(MULTILEVEL)
 
 
 @dataclass(frozen=True)
@@ -136,7 +86,8 @@ def decide(info: CallInfo, table: Selection | None) -> Decision:
     if algorithms.is_reproducible(info.signature.algorithm):
         return _in_canonical_order(info, path, why_path)
     sharing = _sharing(info, path, why_path)
-    name, segment, why = _algorithm(info, table, sharing, path)
+    choice = _algorithm(info, table, sharing, path)
+    name, why = choice.algorithm, choice.why
     if unusable := _unusable(info, sharing, name):
         other = decide(replace(info, signature=replace(info.signature, algorithm=AUTO)), None)
         return replace(
@@ -153,23 +104,58 @@ def decide(info: CallInfo, table: Selection | None) -> Decision:
         raise ArgumentError(
             f"algorithm={name!r} requires shared memory within a node, but {sharing.hindrance}. {instead}"
         )
-    segments = _segments(info, path, segment)
     bounced = sharing.bounced and is_shared(name)
-    signature, hierarchy, by_levels = info.signature, info.hierarchy, None
-    if bounced or (is_shared(name) and path == HOST and not hierarchy.is_flat):
-        call = signature.call, hierarchy, info.nbytes, signature.root, signature.counts is not None
-        by_levels = levels.choose(*call, outer=name.partition(":")[2], model=model_of(table))
-        if (signature.call, signature.algorithm) == ("allreduce", AUTO) and (
-            outer := by_levels.schedule.name.partition("+")[2]
-        ):
-            # With this name, a resumed run gets the same order of sums, whatever table it has.
+    uses_levels = bounced or (is_shared(name) and path == HOST and not info.hierarchy.is_flat)
+    name, by_levels = _across_nodes(info, table, choice, uses_levels)
+    if not bounced and len(info.hierarchy.sizes) > 1:
+        by_levels = None  # zero-copy arrays are large, so every rank is a leader, as `algorithms.shared` has it
+    if has_trait(name, Trait.USES_RACKS) and name != choice.algorithm:
+        why += f"; adapted to {len(set(info.racks or ()))} racks"
+    segment, node_segment = _segments(info, path, choice.segment_nbytes)
+    return Decision(
+        replace(info.signature, algorithm=name),
+        info.topology,
+        segment,
+        node_segment,
+        why,
+        path,
+        why_path,
+        bounced,
+        bool(info.compiled),
+        info.domains,
+        info.nics,
+        by_levels,
+        racks=info.racks,
+        is_explicit=info.signature.algorithm != AUTO,
+    )
+
+
+def _across_nodes(
+    info: CallInfo, table: Selection | None, choice: Choice, uses_levels: bool
+) -> tuple[str, levels.Prediction | None]:
+    """Return the full name of the algorithm of `choice`, and if it `uses_levels`, its schedule through shared memory.
+
+    For "auto", the name gets the algorithm between nodes and racks. With it, a resumed run has the same order of sums.
+    """
+    signature, hierarchy, name = info.signature, info.hierarchy, choice.algorithm
+    has_counts, by_levels = signature.counts is not None, None
+    call = signature.call, hierarchy, info.nbytes, signature.root, has_counts
+    is_open = signature.algorithm == AUTO and signature.call in racks.COLLECTIVES
+    if uses_levels:
+        by_levels = levels.choose(*call, outer=_outer_of(name), model=model_of(table))
+        if is_open and (outer := multilevel.outer_of(by_levels.schedule)):
             name = f"{algorithms.SHARED}:{outer}"
-            by_levels = by_levels._replace(schedule=levels.choose(*call, outer=outer).schedule)
-        if not bounced and len(hierarchy.sizes) > 1:
-            by_levels = None  # zero-copy arrays are large, so every rank is a leader, as `algorithms.shared` has it
-    signature = replace(signature, algorithm=name)
-    decision = Decision(signature, info.topology, *segments, why, path, why_path, bounced, bool(info.compiled))
-    return replace(decision, domains=info.domains, nics=info.nics, by_levels=by_levels)
+    if is_open and (not choice.is_ruled or choice.algorithm == algorithms.SHARED):
+        model = model_of(table) or levels.network_of(hierarchy)
+        name = racks.adapt(signature.call, name, hierarchy, info.nbytes, model, not (has_counts or signature.codec))
+    if by_levels and is_open and _outer_of(name):
+        by_levels = by_levels._replace(schedule=levels.choose(*call, outer=_outer_of(name)).schedule)
+    return name, by_levels
+
+
+def _outer_of(name: str) -> str:
+    outer = parse(name).outer
+    return outer.name if outer else ""
 
 
 def decide_together(transport: Members, info: CallInfo, table: Selection | None) -> Decision:
@@ -293,43 +279,47 @@ def _sharing(info: CallInfo, path: str, why_path: str) -> Sharing:
     return Sharing(f"{in_place}; and bounce buffers are unavailable: {bounced}", remark=remark)
 
 
-def _algorithm(info: CallInfo, table: Selection | None, sharing: Sharing, path: str) -> tuple[str, int | None, str]:
-    """Resolve the requested algorithm and return (name, segment size in bytes or None, reason)."""
-    signature, topology, nics = info.signature, info.topology, info.nics
+def _algorithm(info: CallInfo, table: Selection | None, sharing: Sharing, path: str) -> Choice:
+    """Resolve the requested algorithm. A requested segment size takes the place of a table's."""
+    signature = info.signature
     if signature.algorithm != AUTO:
-        return signature.algorithm, signature.segment_nbytes, EXPLICIT
-    if signature.call != "allreduce":
-        case = len(topology), len(set(topology)), signature.dtype, info.nbytes, signature.memory, path
-        if table and (ruled := table.choose(*case, collective=signature.call)):
-            segment = signature.segment_nbytes
-            return ruled.algorithm, ruled.segment_nbytes if segment is None else segment, ruled.why
-        if sharing.bounced:
-            return algorithms.SHARED, signature.segment_nbytes, BOUNCED
-        choice = choose_messages(signature.call, topology, info.nbytes, model_of(table) or DEFAULT, nics)
-        return choice.algorithm, signature.segment_nbytes, choice.why
+        return Choice(signature.algorithm, signature.segment_nbytes, EXPLICIT)
+    choice = (_allreduce if signature.call == "allreduce" else _other_collective)(info, table, sharing, path)
+    return choice if signature.segment_nbytes is None else replace(choice, segment_nbytes=signature.segment_nbytes)
+
+
+def _other_collective(info: CallInfo, table: Selection | None, sharing: Sharing, path: str) -> Choice:
+    signature, topology = info.signature, info.topology
+    case = len(topology), len(set(topology)), signature.dtype, info.nbytes, signature.memory, path
+    if table and (ruled := table.choose(*case, collective=signature.call)):
+        return ruled
+    if sharing.bounced:
+        return Choice(algorithms.SHARED, None, BOUNCED)
+    return choose_messages(signature.call, topology, info.nbytes, model_of(table) or DEFAULT, info.nics)
+
+
+def _allreduce(info: CallInfo, table: Selection | None, sharing: Sharing, path: str) -> Choice:
+    signature, topology = info.signature, info.topology
     if not sharing.hindrance and (slow := _too_small(info)):
         sharing = Sharing(slow, remark=f"shared memory is not used: {slow}")
     in_place = not sharing.hindrance and not sharing.bounced
     what = (signature.dtype, info.nbytes, signature.memory, path)
     ruled = table.choose(len(topology), len(set(topology)), *what) if table else None
-    if ruled and ruled.algorithm == NCCL:
-        return ruled.algorithm, signature.segment_nbytes, ruled.why
-    if ruled and ruled.algorithm == algorithms.ONE_KERNEL:
-        if not (reason := _against_one_kernel(info, path)):
-            return ruled.algorithm, signature.segment_nbytes, ruled.why
-        name, segment, why = _algorithm(info, None, sharing, path)
-        return name, segment, f"{ruled.algorithm} is not used although {ruled.why}, because {reason}; {why}"
+    if ruled and ruled.algorithm == algorithms.ONE_KERNEL and (reason := _against_one_kernel(info, path)):
+        other = _allreduce(info, None, sharing, path)
+        return replace(other, why=f"{ruled.algorithm} is not used although {ruled.why}, because {reason}; {other.why}")
+    if ruled and ruled.algorithm in (NCCL, algorithms.ONE_KERNEL):
+        return replace(ruled, segment_nbytes=None)
     if in_place and len(set(topology)) == 1 < len(topology):
-        return algorithms.SHARED, signature.segment_nbytes, IN_PLACE
+        return Choice(algorithms.SHARED, None, IN_PLACE)
     is_layered = in_place and path != PEER and algorithms.layered(topology)
-    choice = resolve(table, len(topology), topology, *what, bounced=sharing.bounced or is_layered, nics=nics)
+    choice = resolve(table, len(topology), topology, *what, bounced=sharing.bounced or is_layered, nics=info.nics)
     if is_layered and info.device and choice.algorithm == algorithms.SHARED:
         choice = _through_peer_memory(info, table)
     name, why = _in_memory(choice, in_place)
-    if signature.codec and name in REDUNDANT:
+    if signature.codec and has_trait(name, Trait.REDUNDANT):
         name, why = "ring", f"{why}; using ring instead, because {name} does not support codecs"
-    why = f"{why}; {sharing.remark}" if sharing.remark else why
-    return name, choice.segment_nbytes if signature.segment_nbytes is None else signature.segment_nbytes, why
+    return replace(choice, algorithm=name, why=f"{why}; {sharing.remark}" if sharing.remark else why)
 
 
 def _through_peer_memory(info: CallInfo, table: Selection | None) -> Choice:
@@ -351,15 +341,15 @@ def _in_memory(choice: Choice, in_place: bool) -> tuple[str, str]:
 
     If `in_place` is true, a "hierarchical" algorithm is replaced by its "shared" counterpart.
     """
-    family, _, parts = choice.algorithm.partition(":")
+    family = family_of(choice.algorithm).name
     if not in_place:
         return choice.algorithm, choice.why
     if family == algorithms.SHARED:
         return choice.algorithm, IN_PLACE if choice.why == BOUNCED else choice.why
-    if family != "hierarchical":
+    if family != HIERARCHICAL:
         return choice.algorithm, f"{choice.why}; this algorithm does not use shared memory"
-    outer = parts.partition("+")[2]
-    name = f"{algorithms.SHARED}:{outer}" if outer else algorithms.SHARED
+    has_outer = choice.algorithm != HIERARCHICAL
+    name = f"{algorithms.SHARED}:{_outer_of(choice.algorithm)}" if has_outer else algorithms.SHARED
     return name, f"{choice.why}; the intra-node phase works directly in the shared buffers"
 
 
@@ -370,9 +360,11 @@ def _segments(info: CallInfo, path: str, requested: int | None) -> tuple[int, in
     segments are never smaller than the default, because memory copies are faster in larger blocks.
     """
     default = SEGMENTS[path]
+    if path != HOST:
+        default = min(max(default, 1 << (info.nbytes // MOST_DEVICE_SEGMENTS - 1).bit_length()), LARGEST_MESSAGE)
     if info.signature.codec:  # codecs encode whole chunks
         return LARGEST_MESSAGE, LARGEST_MESSAGE
     if requested is not None:
         between = min(requested or LARGEST_MESSAGE, LARGEST_MESSAGE)
         return between, between if len(set(info.hosts)) == 1 else max(between, default)
-    return segment_between_hosts(info.nbytes, info.sent_at_once) if path == HOST else default, default
+    return segment_between_hosts(info.nbytes, info.sent_at_once, info.link_rate) if path == HOST else default, default

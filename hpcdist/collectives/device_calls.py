@@ -22,7 +22,8 @@ from numpy.typing import DTypeLike
 from hpcdist.algorithms import ONE_KERNEL, REPRODUCIBLE, SHARED
 from hpcdist.collectives.arguments import Arguments, DeviceCall, PlannedCall
 from hpcdist.collectives.call_info import CallInfo, gather
-from hpcdist.collectives.decide import Decision, decide_together
+from hpcdist.collectives.decide import decide_together
+from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.peer_access import neighbors
 from hpcdist.collectives.plan import Plan
 from hpcdist.collectives.plan_cache import INTERRUPTED, PlanCache
@@ -30,7 +31,7 @@ from hpcdist.collectives.programs import identity_of
 from hpcdist.collectives.signature import Signature, problem_of_options, problem_of_sharing
 from hpcdist.device import Accelerator, DeviceArray, paths
 from hpcdist.device.accelerator import idle, trim
-from hpcdist.executor.intranode.gpu_one_kernel import OneKernel
+from hpcdist.executor.gpu.one_kernel import OneKernel
 from hpcdist.kernels.device import Launch
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.transport.mpi import MpiTransport

@@ -10,14 +10,15 @@ from numpy.typing import NDArray
 from hpcdist import algorithms
 from hpcdist.collectives.arguments import ValidCall
 from hpcdist.collectives.call_info import is_shared
-from hpcdist.collectives.decide import Decision
+from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
 from hpcdist.collectives.programs import Format, conversions_for, lowered, sizes_for, wants_single_copy
 from hpcdist.device.buffers import address_of
-from hpcdist.executor.unbound.arguments import TypedProgram
-from hpcdist.executor.unbound.banks import Banks, bank_nbytes_for, buffer_nbytes
-from hpcdist.executor.unbound.bound import HostRun
-from hpcdist.executor.unbound.executor import Executor
-from hpcdist.schedule.ir import Schedule
+from hpcdist.device.paths import HOST
+from hpcdist.executor.host.arguments import TypedProgram
+from hpcdist.executor.host.banks import Banks, bank_nbytes_for, buffer_nbytes
+from hpcdist.executor.host.bound import HostRun
+from hpcdist.executor.host.executor import Executor
 from hpcdist.schedule.reach import Reach, reach
 from hpcdist.schedule.stages import lower_zero_copy
 from hpcdist.schedule.unbound import CACHE_LINE, Action, UnboundProgram
@@ -30,11 +31,12 @@ from hpcdist.util.sizes import format_bytes
 ABORTABLE_POLL_NS = 20_000  # how long a wait that can be aborted polls between two checks
 
 
-class HostPlans:
-    """The program and the shared memory of the plans that differ only in their arrays. They run one at a time."""
+class HostPlans(PlanExecutor):
+    """Runs plans on the engine, and holds their program and shared memory."""
 
-    def __init__(self, transport: MpiTransport, decision: Decision, schedule: Schedule, tag: int) -> None:
-        self._transport, self._decision, self._schedule, self._tag = transport, decision, schedule, tag
+    def __init__(self, set_up: SetUp) -> None:
+        super().__init__(set_up)
+        transport, decision = self.transport, self.decision
         self._is_zero_copy = is_shared(decision.signature.algorithm) and not decision.bounced
         self._neighbors = decision.hierarchy.node_of(transport.rank, 0).ranks
         self._banks: Banks | None = None
@@ -42,13 +44,19 @@ class HostPlans:
         self._programs: dict[bool, UnboundProgram] = {}  # by whether the neighbors read a separate input
         self._is_set_up = False
 
+    @staticmethod
+    def takes(decision: Decision) -> bool:
+        """See `PlanExecutor`."""
+        return decision.path == HOST and not decision.signature.codec
+
     @cached_property
     def _reach(self) -> Reach:
-        return reach(self._schedule, self._neighbors) if self._is_zero_copy else Reach()
+        return reach(self.schedule, self._neighbors) if self._is_zero_copy else Reach()
 
-    def bind(self, call: ValidCall) -> HostRun:
-        """Return an executor for the arrays of `call`. The first call is collective if the plans share memory."""
-        transport, decision = self._transport, self._decision
+    def bind(self, buffer: NDArray, out: NDArray | None) -> HostRun:
+        """See `PlanExecutor`. The first call is collective if the plans share memory."""
+        call = self._host_call(buffer, out)
+        transport, decision = self.transport, self.decision
         at_once = decision.is_direct or (self._reach.at_once and len(self._neighbors) == transport.size)
         data = Format.of(call.collective, call.dtype, call.op, at_once)
         count = _count_to_serve(call, decision)
@@ -70,7 +78,7 @@ class HostPlans:
             assert target is not None
             arrays = [views(transport, array, self._neighbors) for array in (source if reads_input else target, target)]
         addresses = [(address_of(one), address_of(other)) for one, other in zip(*arrays, strict=True)]
-        executor = Executor(transport, self._tag, decision.compiled, self._banks, addresses)
+        executor = Executor(transport, self.tag, decision.compiled, self._banks, addresses)
         _make_abortable(executor, transport)
         run = HostRun(executor, program, arguments, (call, wide, arrays), conversions, decision.bounced)
         starts = call.starts and (call.starts[0].tolist(), call.starts[1].tolist())
@@ -79,19 +87,19 @@ class HostPlans:
 
     def _set_up(self, count: int, length: int, data: Format) -> None:
         """Allocate the banks for up to `count` elements, and any accumulator for `length`. Collective."""
-        transport, decision = self._transport, self._decision
+        transport, decision = self.transport, self.decision
         if decision.bounced:
             # A pairwise reduction may publish the whole array in every step.
-            copies = len(self._schedule.steps) if algorithms.is_reproducible(decision.signature.algorithm) else 1
+            copies = len(self.schedule.steps) if algorithms.is_reproducible(decision.signature.algorithm) else 1
             bank_nbytes = bank_nbytes_for(copies * count * data.elements.itemsize, decision.hierarchy)
-            memory = pool_of(transport).bounce_buffer(self._tag, buffer_nbytes(bank_nbytes), not decision.is_explicit)
+            memory = pool_of(transport).bounce_buffer(self.tag, buffer_nbytes(bank_nbytes), not decision.is_explicit)
             self._banks = Banks(transport, decision.hierarchy, memory, bank_nbytes)
             if wants_single_copy(decision):
                 probes = transport.exchange(own_probe(), "offer their memory")
                 if all(transport.exchange(all(map(can_read, probes)), "read each other's memory")):
                     self._banks.processes = [probe.process for probe in probes]
         elif self._is_zero_copy and decision.compiled:
-            self._banks = Banks(transport, decision.hierarchy, pool_of(transport).flag(self._tag), CACHE_LINE)
+            self._banks = Banks(transport, decision.hierarchy, pool_of(transport).flag(self.tag), CACHE_LINE)
         if data.accumulator:
             nbytes = length * data.elements.itemsize
             what = f"an average's accumulator of {format_bytes(nbytes)}"
@@ -100,13 +108,13 @@ class HostPlans:
         self._is_set_up = True
 
     def _lowered(self, count: int, data: Format, reads_input: bool) -> UnboundProgram:
-        transport, elements = self._transport, data.elements
+        transport, elements = self.transport, data.elements
         if self._is_zero_copy:
-            sizes = sizes_for(transport, self._decision, count, elements.itemsize)
+            sizes = sizes_for(transport, self.decision, count, elements.itemsize)
             barrier = self._banks.node if self._banks else algorithms.recursive_doubling(len(self._neighbors))
             average = elements.op == "avg"
-            return lower_zero_copy(self._schedule, transport.rank, sizes, self._reach, barrier, average, reads_input)
-        program = lowered(transport, self._decision, self._schedule, count, elements, self._banks)
+            return lower_zero_copy(self.schedule, transport.rank, sizes, self._reach, barrier, average, reads_input)
+        program = lowered(transport, self.decision, self.schedule, count, elements, self._banks)
         return _renumbered(program, transport) if transport.peers else program
 
     def forget_memory(self) -> None:

@@ -15,6 +15,8 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives.arguments import ValidCall
+from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
 from hpcdist.collectives.signature import REDUCING
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.transport.mpi import MpiTransport
@@ -191,11 +193,13 @@ def _free_duplicates(transport: MpiTransport) -> None:
         comm.Free()
 
 
-class LibraryPlans:
-    """The counterpart of `HostPlans`: the communicator of the plans that differ only in their arrays."""
+class LibraryPlans(PlanExecutor):
+    """Runs plans with the MPI library's nonblocking collectives."""
 
-    def __init__(self, transport: MpiTransport, tag: int) -> None:
-        """Reserve a duplicate of the transport's communicator until `tag` is released. Collective."""
+    def __init__(self, set_up: SetUp) -> None:
+        """Reserve a duplicate of the transport's communicator until the tag is released. Collective."""
+        super().__init__(set_up)
+        transport, tag = self.transport, self.tag
         if transport not in _DUPLICATES:
             transport.on_free.append(partial(_free_duplicates, transport))
         duplicates = _DUPLICATES.setdefault(transport, {})
@@ -204,9 +208,11 @@ class LibraryPlans:
             duplicates[tag] = duplicates.pop(released[0]) if released else transport.comm.Dup()
         self._comm = duplicates[tag]
 
-    def bind(self, call: ValidCall) -> LibraryRun:
-        """Return an executor for the arrays of `call`."""
-        return LibraryRun(self._comm, call)
+    @staticmethod
+    def takes(decision: Decision) -> bool:
+        """See `PlanExecutor`."""
+        return decision.signature.algorithm == LIBRARY
 
-    def forget_memory(self) -> None:
-        """Do nothing, because each executor owns its stand-ins."""
+    def bind(self, buffer: NDArray, out: NDArray | None) -> LibraryRun:
+        """See `PlanExecutor`."""
+        return LibraryRun(self._comm, self._host_call(buffer, out))

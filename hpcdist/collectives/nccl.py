@@ -17,8 +17,10 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
+from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.library_limits import NCCL_TYPES
-from hpcdist.device import DeviceArray, Event, Stream
+from hpcdist.collectives.plan_executor import PlanExecutor
+from hpcdist.device import DeviceArray, Event, Stream, accelerator_of
 from hpcdist.device.local import GpuAssignment, first_shared_gpu
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.mpi.collective_errors import format_rank_messages, on_all
@@ -144,17 +146,22 @@ class NcclGroup:
         self._comm.Free()
 
 
-class NcclPlans:
-    """The counterpart of `LibraryPlans`: the place in an `NcclGroup` of the plans that differ only in their arrays."""
+class NcclPlans(PlanExecutor):
+    """Runs plans with NCCL's all-reduce, at their place in an `NcclGroup`."""
 
-    def __init__(self, transport: MpiTransport, device: Any, tag: int) -> None:
-        """Reserve a bit of the mask for `tag`. Collective."""
-        self._group = group_of(transport, device)
-        self._bit = self._group.bits.setdefault(tag, len(self._group.bits))
+    @staticmethod
+    def takes(decision: Decision) -> bool:
+        """See `PlanExecutor`."""
+        return decision.signature.algorithm == NCCL
 
-    def bind(self, op: str, buffer: DeviceArray, out: DeviceArray) -> NcclRun:
-        """Return an executor for contiguous arrays. `out` may be `buffer`."""
-        return NcclRun(self._group, self._bit, op, buffer, out)
+    def connect(self, buffer: DeviceArray) -> None:
+        """Reserve a bit of the group's mask for the tag. Collective."""
+        self._group = group_of(self.transport, accelerator_of(buffer))
+        self._bit = self._group.bits.setdefault(self.tag, len(self._group.bits))
+
+    def bind(self, buffer: DeviceArray, out: DeviceArray | None) -> NcclRun:
+        """See `PlanExecutor`."""
+        return NcclRun(self._group, self._bit, self.decision.signature.op, buffer, buffer if out is None else out)
 
 
 class NcclRun(Bound):

@@ -4,55 +4,43 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import replace
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Self
 
-import numpy as np
 from mpi4py import MPI
-from numpy.typing import DTypeLike, NDArray
+from numpy.typing import NDArray
 
-from hpcdist.algorithms import ONE_KERNEL
-from hpcdist.codecs import codec_of
-from hpcdist.collectives.arguments import Arguments, validated_for_plan
 from hpcdist.collectives.call_info import is_shared
-from hpcdist.collectives.decide import Decision
+from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.device_plans import MessagePlans, OneKernelPlans, PeerMemoryPlans
 from hpcdist.collectives.host_plans import HostPlans
 from hpcdist.collectives.library import LibraryPlans
 from hpcdist.collectives.nccl import NcclPlans
-from hpcdist.collectives.peer_access import neighbors
+from hpcdist.collectives.plan_executor import Scratch, SetUp
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.compat.deprecation import Renamed, warn_deprecated
-from hpcdist.device import Accelerator, accelerator_of
-from hpcdist.device.accelerator import idle, trim
+from hpcdist.device import accelerator_of
+from hpcdist.device.accelerator import trim
 from hpcdist.device.buffers import address_of
-from hpcdist.device.paths import HOST, PEER, STAGED
+from hpcdist.device.paths import PEER
 from hpcdist.errors import AgreedError
-from hpcdist.executor.averaged import AccumulatorFormat, Averaged, accumulator_format
-from hpcdist.executor.bind import BoundProgram, allocate_scratch
-from hpcdist.executor.intranode.gpu_one_kernel import OneKernel, OneKernelProgram
-from hpcdist.executor.intranode.gpu_peer_memory import PeerMemoryProgram
+from hpcdist.executor.bind import BoundProgram
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.executor.progress_thread import AUTO, BackgroundRun
 from hpcdist.kernels.extension import ENGINE, load
-from hpcdist.kernels.reduce import HOST_DTYPES
 from hpcdist.mpi.collective_errors import on_all, raise_together
-from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
-from hpcdist.schedule.lower import lower
-from hpcdist.schedule.program import Program
-from hpcdist.schedule.reach import Reach, reach
-from hpcdist.transport import Request, Transport
+from hpcdist.transport import Request
 from hpcdist.transport.coded import CodedTransport
-from hpcdist.transport.coded_device import DeviceCodedTransport
-from hpcdist.transport.cuda_ipc import IpcTransport
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import memory_of
-from hpcdist.tuning.choice import LIBRARIES, LIBRARY, NCCL
+from hpcdist.tuning.choice import LIBRARIES
 
-Scratch = Callable[[str, int, DTypeLike, bool], NDArray]  # (purpose, count, dtype, whether pinned) -> array
 Wrapper = Callable[[Bound], Bound]
 CACHED_BUFFERS = 4  # arrays that stay bound for each cached collective
+
+# The first of these that takes a decision runs its plans.
+EXECUTORS = LibraryPlans, HostPlans, NcclPlans, OneKernelPlans, PeerMemoryPlans, MessagePlans
 
 
 class Plan:
@@ -256,7 +244,7 @@ def drop(transport: MpiTransport, tag: int | None, requests: list[Request]) -> N
 
 
 class Collective:
-    """The set-up of a collective that does not depend on buffer addresses: algorithm, schedule and message tag.
+    """The set-up of a collective that does not depend on buffer addresses: algorithm, schedule, tag and executor.
 
     Plans that differ only in their buffers can share one instance.
     """
@@ -279,155 +267,27 @@ class Collective:
             starts: For unequal counts, the chunk offsets of the input and of the output, each followed by the total.
             scratch: Allocates the scratch memory for device buffers, if that is shared with other collectives.
         """
-        self._starts, self._scratch = starts, scratch
         self.transport, self.decision, self.signature = transport, decision, decision.signature
         self.shared = is_shared(self.signature.algorithm)
         name = self.signature.algorithm
         self.schedule = Schedule(name, transport.size, 1, ()) if name in LIBRARIES else chosen_schedule(decision)
-        self._accumulators: dict[str, NDArray] = {}  # by device
-        self._programs: dict[bool, Program] = {}  # by `reads_input`
         self.tag = transport.take_tag()
         self.identity = identity
-        self._host = (
-            LibraryPlans(transport, self.tag)
-            if name == LIBRARY
-            else HostPlans(transport, decision, self.schedule, self.tag)
-        )
+        kind = next(kind for kind in EXECUTORS if kind.takes(decision))
+        self._executor = kind(SetUp(transport, decision, self.schedule, self.tag, starts, scratch))
         self.plans: dict[tuple[int, int], Plan] = {}
         self.last_call = 0  # sequence number of the last blocking call that used it, for LRU eviction
-        self._inboxes: dict[tuple[str, bool], NDArray] = {}  # by device and `reads_input`
-        self._one_kernel: OneKernel | None = None
-        self._nccl: NcclPlans | None = None
         self.spoiled = False  # a run was interrupted, so its messages or flag updates may still arrive
-
-    def _elements(self, nbytes: int) -> int:
-        """Convert `nbytes` to a number of elements, at least 1, of the dtype in which the reduction is computed."""
-        return max(1, nbytes // self._format.dtype.itemsize)
-
-    @cached_property
-    def _format(self) -> AccumulatorFormat:
-        """The format in which device arrays are reduced."""
-        return accumulator_format(HOST_DTYPES[self.signature.dtype], self.signature.op, at_once=False)
-
-    @cached_property
-    def _reach(self) -> Reach:
-        """The ranks whose device memory this rank accesses directly."""
-        return reach(self.schedule, neighbors(self.transport)) if self.shared else Reach()
-
-    def program(self, reads_input: bool) -> Program:
-        """Return this rank's operations for device arrays or a codec, computing them on first use.
-
-        With `reads_input`, they read from a separate input array instead of working in place.
-        """
-        if reads_input not in self._programs:
-            self._programs[reads_input] = self._lowered(reads_input)
-        return self._programs[reads_input]
-
-    def _lowered(self, reads_input: bool) -> Program:
-        schedule, count = self.schedule, self.signature.count
-        chunk_map = ChunkMap.near_equal(schedule, count, count if schedule.input_chunks else 0)
-        if self._starts:
-            source, target = (tuple(offsets.tolist()) for offsets in self._starts)
-            chunk_map = ChunkMap(schedule.chunks, target[-1], starts=target)
-            if inputs := schedule.input_chunks:
-                chunk_map = replace(chunk_map, input_chunks=inputs, input_count=source[-1], input_starts=source)
-        if self._format.each > 1:
-            chunk_map = chunk_map.stretched(self._format.each)
-        topology, rank = self.transport.topology, self.transport.rank
-        between, inside = map(self._elements, (self.decision.segment_nbytes, self.decision.node_segment_nbytes))
-        segments = [inside if node == topology[rank] else between for node in topology]
-        return lower(
-            schedule,
-            rank,
-            chunk_map,
-            segments,
-            staged=self.decision.path == STAGED and not self.signature.codec,  # a codec stages its own messages
-            average=self._format.op == "avg",
-            reachable=self._reach,
-            reads_input=reads_input,
-        )
-
-    def _inbox(self, program: Program, buffer: NDArray, device: Accelerator | None) -> NDArray:
-        """Return the scratch buffer for messages, shared by all plans of this collective on `device`."""
-        key = device.identity if device else HOST, program.reads_input
-        if self._scratch:
-            return self._scratch("messages", program.inbox + program.outbox, buffer.dtype, program.staged)
-        if key not in self._inboxes:
-            self._inboxes[key] = allocate_scratch(program, buffer.dtype, device)
-        return self._inboxes[key]
 
     def forget_scratch(self) -> None:
         """Drop the references to the bounce buffer and other scratch memory, so that it can be released."""
-        self._host.forget_memory()
-        self._inboxes.clear()
-        self._accumulators.clear()
-        self._one_kernel = None
+        self._executor.forget_memory()
 
     forget_bounce_buffer = Renamed("forget_scratch")
 
     def bound(self, buffer: NDArray, out: NDArray | None) -> Bound:
-        """Return an executor for `buffer` and `out`, with a wider accumulator array if an average needs one."""
-        signature = self.signature
-        if self.decision.path == HOST and not signature.codec:
-            counts = [np.diff(starts) for starts in self._starts] if self._starts else [None, None]
-            given = Arguments(signature.call, buffer, out, signature.op, AUTO, signature.root, *counts)
-            return self._host.bind(validated_for_plan(given, self.transport))
-        if self._nccl:
-            return self._nccl.bind(signature.op, buffer, buffer if out is None else out)
-        if self._one_kernel:
-            return OneKernelProgram(self._one_kernel, signature.op, buffer, buffer if out is None else out)
-        if self._format == (1, HOST_DTYPES[self.signature.dtype], self.signature.op):
-            return self._reduced(buffer, out)
-        device = accelerator_of(buffer)
-        assert device  # codecs need no accumulator
-        accumulator = self._accumulator(device)
-        result = buffer if out is None else out
-        return Averaged(self._reduced(accumulator, None), accumulator, buffer, result, self.transport.size, device)
-
-    def _accumulator(self, device: Accelerator) -> NDArray:
-        """Return the wider array in which an average is summed, shared by all plans of this collective on `device`."""
-        key, count = device.identity, self._format.each * self.signature.count
-        if key not in self._accumulators:
-            if self._scratch:
-                self._accumulators[key] = self._scratch("accumulator", count, self._format.dtype, False)
-            else:
-                self._accumulators[key] = idle(device, count, self._format.dtype)
-        return self._accumulators[key]
-
-    def _reduced(self, buffer: NDArray, out: NDArray | None) -> Bound:
-        """Choose and create the executor for `buffer` and `out`, which must need no conversion to a wider dtype."""
-        op, tag, transport = self._format.op, self.tag, self.transport
-        result = buffer if out is None else out
-        device = accelerator_of(buffer)
-        if self.shared and device:
-            transport.exported.setdefault(tag, []).extend((buffer, result))
-            program = self.program(out is not None)
-            return PeerMemoryProgram(program, transport, buffer, result, op, tag, self._inbox(program, buffer, device))
-        program = self.program(False)
-        carrier = self.carrier(device)
-        if self.signature.codec:
-            starts = [program.chunk_map.start(chunk) for chunk in range(self.schedule.chunks + 1)]
-            coded = carrier, codec_of(self.signature.codec), starts
-            is_staged = self.decision.path == STAGED
-            carrier = DeviceCodedTransport(*coded, device, is_staged) if device else CodedTransport(*coded)
-        source = buffer if self.schedule.input_chunks else None
-        return BoundProgram(
-            program,
-            carrier,
-            result,
-            source=source,
-            copy_from=buffer if out is not None and source is None else None,
-            op=op,
-            tag=tag,
-            inbox=self._inbox(program, buffer, device),
-            accelerator=device,
-        )
-
-    def carrier(self, device: Accelerator | None) -> Transport:
-        """Return the transport for this collective's messages: CUDA IPC on the "peer" path, otherwise MPI."""
-        if device and self.decision.path == PEER:
-            return IpcTransport(self.transport, device, self.transport.exported.setdefault(self.tag, []))
-        return self.transport
+        """Return the collective on `buffer` and `out`, ready to run."""
+        return self._executor.bind(buffer, out)
 
     def bind_together(
         self,
@@ -446,10 +306,7 @@ class Collective:
         """
         plan, failure = None, None
         try:
-            if self.signature.algorithm == ONE_KERNEL:
-                self._one_kernel = OneKernel(self.transport, accelerator_of(buffer), self.tag, buffer.nbytes)
-            if self.signature.algorithm == NCCL:
-                self._nccl = NcclPlans(self.transport, accelerator_of(buffer), self.tag)
+            self._executor.connect(buffer)
             plan = Plan(self, buffer, out, wrap)
         except AgreedError:
             self.transport.return_tag(self.tag)

@@ -14,8 +14,10 @@ from numpy.typing import NDArray
 
 from hpcdist.collectives.arguments import PER_RANK, PlannedCall
 from hpcdist.collectives.call_info import gather, places_of
-from hpcdist.collectives.decide import Decision, decide_together
-from hpcdist.collectives.plan import Collective, Plan, Scratch
+from hpcdist.collectives.decide import decide_together
+from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.plan import Collective, Plan
+from hpcdist.collectives.plan_executor import Scratch
 from hpcdist.collectives.programs import identity_of
 from hpcdist.collectives.signature import problem_of_options, problem_of_sharing
 from hpcdist.transport.mpi import MpiTransport

@@ -19,7 +19,8 @@ from hpcdist.collectives.arguments import (
     validated_for_plan,
 )
 from hpcdist.collectives.call_info import Table, gather, is_shared
-from hpcdist.collectives.decide import Decision, decide_together
+from hpcdist.collectives.decide import decide_together
+from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.plan import Collective, Plan
 from hpcdist.collectives.signature import (
     CALLS,
@@ -33,7 +34,7 @@ from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.foreign import as_array
 from hpcdist.device.paths import AUTO, STAGED, asked_for
 from hpcdist.errors import ArgumentError
-from hpcdist.executor.tensor_run import StandIns, TensorRun
+from hpcdist.executor.gpu.tensor_run import StandIns, TensorRun
 from hpcdist.mpi.collective_errors import raise_together
 from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.transport.mpi import MpiTransport
@@ -75,7 +76,7 @@ def _make_plan(transport: MpiTransport, given: Arguments, options: PlanOptions, 
     info, table, _ = gather(transport, signature, problem, out if buffer is None else buffer, out, options.selection)
     assert call
     if isinstance(stored, Hierarchy):
-        info = replace(info, domains=stored.domains, nics=stored.nics)
+        info = replace(info, domains=stored.domains, nics=stored.nics, racks=stored.racks)
     if call.has_own_counts:
         info = replace(info, signature=replace(signature, count=_largest_count(transport, call) * transport.size))
     decision = decide_together(transport, info, table)

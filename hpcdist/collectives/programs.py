@@ -13,11 +13,11 @@ from numpy.typing import NDArray
 from xxhash import xxh3_64_intdigest
 
 from hpcdist.collectives.arguments import ValidCall
-from hpcdist.collectives.decide import Decision
+from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.signature import REDUCING, schedule_of
 from hpcdist.executor.averaged import AccumulatorFormat, Conversions, accumulator_format, host_conversions
-from hpcdist.executor.unbound.arguments import Elements
-from hpcdist.executor.unbound.banks import Banks
+from hpcdist.executor.host.arguments import Elements
+from hpcdist.executor.host.banks import Banks
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.stages import Sizes, lower_unbound
 from hpcdist.schedule.unbound import UnboundProgram
@@ -63,7 +63,7 @@ def chosen_schedule(decision: Decision) -> Schedule:
     """Return the schedule that carries out `decision`."""
     if decision.by_levels:
         return decision.by_levels.schedule
-    return schedule_of(decision.signature, len(decision.topology), decision.topology)
+    return schedule_of(decision.signature, len(decision.topology), decision.topology, decision.racks)
 
 
 def sizes_for(transport: Members, decision: Decision, count: int, itemsize: int) -> Sizes:

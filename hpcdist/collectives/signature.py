@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from hpcdist import algorithms
+from hpcdist.algorithms.table import Trait, family_of, has_trait
 from hpcdist.device import accelerator_of, problem_with
 from hpcdist.device.buffers import address_of
 from hpcdist.device.paths import AUTO, HOST
@@ -23,7 +24,6 @@ from hpcdist.transport.members import Members
 from hpcdist.tuning.choice import LIBRARY, NCCL
 
 MOST_INT32 = 1 << 15  # maximum number of ranks for which the low 16-bit halves of an int32 average sum without overflow
-REDUNDANT = ("recursive_doubling",)  # algorithms in which several ranks send the same partial sums
 CALLS = (
     "allreduce",
     "reduce_scatter",
@@ -96,11 +96,16 @@ def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -
     return Signature(call, count, dtype, str(op), str(algorithm), memory=memory, **more)
 
 
-def schedule_of(signature: Signature, size: int, topology: Sequence[int]) -> Schedule:
+def schedule_of(
+    signature: Signature, size: int, topology: Sequence[int], racks: Sequence[int] | None = None
+) -> Schedule:
     """Return the schedule that implements the call `signature` on `size` ranks."""
     if signature.call == "allreduce":
-        return algorithms.allreduce(signature.algorithm, size, topology)
-    return algorithms.for_collective(signature.call, signature.algorithm, size, signature.root, topology)
+        return algorithms.allreduce(signature.algorithm, size, topology, racks)
+    has_counts = signature.counts is not None
+    return algorithms.for_collective(
+        signature.call, signature.algorithm, size, signature.root, topology, racks, has_counts
+    )
 
 
 def problem_of(signature: Signature, transport: Members, buffer: Any, out: Any) -> str | None:
@@ -141,7 +146,11 @@ def problem_of_options(signature: Signature, transport: Members) -> str | None:
 
 def problem_of_sharing(signature: Signature) -> str | None:
     """Return an error message if device arrays are to run "shared" in another collective than all-reduce."""
-    if signature.call != "allreduce" and signature.algorithm == algorithms.SHARED and signature.memory != HOST:
+    if (
+        signature.call != "allreduce"
+        and family_of(signature.algorithm).name == algorithms.SHARED
+        and signature.memory != HOST
+    ):
         return f"algorithm='shared' supports {signature.call} only on host arrays; use 'auto'"
     return None
 
@@ -211,7 +220,7 @@ def _codec_problems(signature: Signature) -> Iterator[str]:
         yield f"codecs support only allreduce with op='sum' on float32, got {what}"
     if algorithms.is_reproducible(signature.algorithm):
         yield f"{signature.algorithm} does not support codecs, whose results depend on the array and the schedule"
-    if signature.algorithm in REDUNDANT:
+    if has_trait(signature.algorithm, Trait.REDUNDANT):
         yield (
             f"{signature.algorithm} does not support codecs: several ranks send the same partial sums, so error "
             "feedback would be applied twice; choose another algorithm"

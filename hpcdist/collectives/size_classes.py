@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -11,14 +12,15 @@ from hpcdist import algorithms
 from hpcdist.algorithms.custom import is_custom
 from hpcdist.algorithms.reproducible import EXCHANGE
 from hpcdist.collectives.call_info import CallInfo, without_order
-from hpcdist.collectives.decide import Decision, decide, model_of
+from hpcdist.collectives.decide import decide, model_of
+from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.programs import Format, chosen_schedule, identity_of, lowered, sizes_for
 from hpcdist.collectives.signature import REDUCING, Signature, problem_of_options
 from hpcdist.device.paths import AUTO
 from hpcdist.errors import ArgumentError
 from hpcdist.executor.averaged import AccumulatorFormat
-from hpcdist.executor.unbound.arguments import Elements, TypedProgram
-from hpcdist.executor.unbound.executor import Executor
+from hpcdist.executor.host.arguments import Elements, TypedProgram
+from hpcdist.executor.host.executor import Executor
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.stages import CheckPattern, riding_with_check, with_check
 from hpcdist.schedule.summation_order import has_canonical_order
@@ -40,7 +42,7 @@ CHECK_PATTERN = "recursive_doubling"
 class CallKind(NamedTuple):
     """The arguments that select a program, except for the size.
 
-    `has_counts` is true for an all-to-all with unequal counts. `purpose` distinguishes hpcdist's own auxiliary
+    `has_counts` is true for a call with unequal counts. `purpose` distinguishes hpcdist's own auxiliary
     calls from those of the user.
     """
 
@@ -169,6 +171,7 @@ class SizeClasses:
         nodes, compiled = transport.topology, self._executor.compiled
         known = transport.sent_at_once, compiled, NO_SHARED_BUFFERS, self._not_bounced
         info = CallInfo(signature, nodes, nodes, *known, domains=transport.domains, nics=transport.nics)
+        info = replace(info, racks=transport.racks, link_rate=transport.link_rate)
         decision = decide(info, load_selection(self.table) if self.table and kind.uses_table else None)
         if decision.signature.algorithm == LIBRARY:
             return self.bare_check(LIBRARY, identity), None
@@ -202,7 +205,7 @@ class SizeClasses:
         if chosen := decision.by_levels:
             if self._transport.any_oversubscribed and signature.algorithm == AUTO:
                 return True  # each further wait would cost a round of the scheduler
-            is_allowed = signature.algorithm.partition(":")[2] in ("", CHECK_PATTERN)
+            is_allowed = signature.algorithm in (AUTO, algorithms.SHARED, f"{algorithms.SHARED}:{CHECK_PATTERN}")
             return (
                 is_allowed and levels.riding_seconds(decision.hierarchy, nbytes, model_of(self.table)) <= chosen.seconds
             )

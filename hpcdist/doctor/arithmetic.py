@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from hpcdist.device.buffers import address_of
 from hpcdist.doctor.finding import FAIL, OK, SKIP, Finding, listing
-from hpcdist.executor.unbound.arguments import Elements, Layout, RunArguments, TypedProgram
+from hpcdist.executor.host.arguments import Elements, Layout, RunArguments, TypedProgram
 from hpcdist.kernels.exact_sum import accumulate, rounded
 from hpcdist.kernels.extension import ENGINE, LOOPS, REINSTALL, load
 from hpcdist.kernels.float_mode import in_default_mode

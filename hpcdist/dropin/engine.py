@@ -16,7 +16,7 @@ from hpcdist.dropin.methods import SIZED, Method
 from hpcdist.dropin.report import TABLE_RULES
 from hpcdist.dropin.sizes import BETWEEN_NODES, NONE, ON_ONE_NODE, SIZE_CLASSES, WIDTHS, Sizes
 from hpcdist.dropin.specifications import INVALID
-from hpcdist.executor.unbound.executor import Executor
+from hpcdist.executor.host.executor import Executor
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.tuning.choice import LIBRARY
 from hpcdist.util import watchdog

@@ -1,6 +1,6 @@
 """Bind a rank's program to buffers and to the requests of any transport, to run it many times.
 
-This serves what the engine in `unbound` cannot: device memory, messages that a codec transforms, and transports other
+This serves what the engine in `host` cannot: device memory, messages that a codec transforms, and transports other
 than MPI. Binding turns the program into a flat list of calls (start a message, wait for a message, reduce a range). A
 runner executes the list: in order (`python`), or in dependency order for device memory (`gpu_streams`).
 """

@@ -15,9 +15,10 @@ from hpcdist.graph.graph import Buffer, Compute, Graph, Move, Node
 from hpcdist.graph.memory import ALWAYS, MemoryPlan, MemoryRequest, Slot
 from hpcdist.graph.transition import Transition, transition
 from hpcdist.schedule.layout import Layout
-from hpcdist.schedule.lower import SEGMENT, Hazards
+from hpcdist.schedule.lower import Hazards
 from hpcdist.schedule.lower import lower as lower_schedule
 from hpcdist.schedule.program import HERE, Argument, Counter, Location, Operation, OpKind, Task
+from hpcdist.schedule.segments import SEGMENT
 from hpcdist.util.sizes import format_bytes
 
 WHOLE, INBOX = ">whole", ">inbox"  # name suffixes of a node's full-size workspace and its reduction inbox

@@ -9,7 +9,7 @@ from functools import cache
 
 from mpi4py import MPI
 
-from hpcdist.mpi.cvars import value_of
+from hpcdist.mpi.cvars import text_of, value_of
 
 # --- oversubscription ---
 
@@ -58,6 +58,14 @@ def own_limit() -> int:
     by_tcp, otherwise = ([value_of(name) for name in names] for names in (SENDS_BY_TCP, SENDS_OTHERWISE))
     only_by_tcp = None not in by_tcp and set(otherwise) == {None}
     return (by_tcp[-1] or 0) if only_by_tcp else 0
+
+
+@cache
+def own_link_rate() -> float | None:
+    """Return the rate in bytes/s of the interface through which Open MPI's TCP sends, if the kernel knows it."""
+    from hpcdist.util.link_rate import link_rate  # loads psutil
+
+    return link_rate((text_of("btl_tcp_if_include") or "").split(","))
 
 
 def create_pickle_locks(comm: MPI.Intracomm) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import lru_cache
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,6 +13,13 @@ from numpy.typing import NDArray
 from hpcdist.schedule.ir import ALLREDUCE, NO_ROWS, Contract, Rows, Schedule, Step
 
 MAX_PIECES = 1 << 10
+
+
+class Phases(NamedTuple):
+    """The functions that build the two phases of an all-reduce for a number of ranks."""
+
+    scatter_reduce: Callable[[int], Schedule]
+    all_gather: Callable[[int], Schedule]
 
 
 def then(first: Schedule, second: Schedule, name: str | None = None) -> Schedule:
@@ -225,11 +233,30 @@ def pipelined(schedule: Schedule, pieces: int) -> Schedule:
 
 
 def owned_in_order(schedule: Schedule) -> Schedule:
-    """Relabel the ranks of `schedule` so that rank c owns chunk c, as in MPI_Reduce_scatter and MPI_Allgather."""
-    owner = schedule.contract.owner
-    if owner is None or sorted(owner.tolist()) != list(range(schedule.size)):
+    """Adapt a reduce-scatter or all-gather so that rank c owns chunk c, as in MPI_Reduce_scatter and MPI_Allgather.
+
+    The ranks are relabelled. If fewer ranks own a chunk than there are, each of those chunks becomes several. Its owner
+    keeps the first, and exchanges the others with their new owners in one more step.
+
+    Raises:
+        ValueError: If a rank owns several chunks.
+    """
+    owner, size = schedule.contract.owner, schedule.size
+    if owner is None or len(set(owner.tolist())) != schedule.chunks:
         raise ValueError(
-            f"{schedule.name} on {schedule.size} ranks does not assign exactly one chunk to each rank; use another "
+            f"{schedule.name} on {size} ranks does not assign exactly one chunk to each rank; use another "
             "algorithm, such as ring."
         )
-    return relabel(schedule, np.argsort(owner).tolist(), schedule.size)
+    if schedule.chunks == size:
+        return relabel(schedule, np.argsort(owner).tolist(), size)
+    cuts = np.arange(schedule.chunks + 1) * size // schedule.chunks
+    others = np.delete(np.arange(size), cuts[:-1])
+    labels = np.empty(size, np.int64)
+    labels[np.append(owner, np.delete(np.arange(size), owner))] = np.append(cuts[:-1], others)
+    finer = relabel(place(schedule, cuts.tolist(), size), labels.tolist(), size)
+    delivery = Rows.of(finer.contract.owner[others], others, others, reduce=False)
+    if schedule.contract.kind == "reduce_scatter":
+        steps = (*finer.steps, Step.of(delivery))
+    else:
+        steps = (Step.of(delivery.mirrored()), *finer.steps)
+    return replace(finer, steps=steps, contract=replace(finer.contract, owner=np.arange(size)))

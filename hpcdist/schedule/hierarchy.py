@@ -1,4 +1,4 @@
-"""The levels at which ranks are close to each other: caches and sockets within a node, and nodes within a job."""
+"""The levels at which ranks are close to each other: caches and sockets within a node, nodes, and racks."""
 
 from __future__ import annotations
 
@@ -67,10 +67,18 @@ class Hierarchy:
         shape_of: Each node's index in `shapes`.
         domains: The domains of each rank, or None if the levels would be the same without them.
         nics: The number of RDMA NICs of a node, or 0 for a TCP network.
+        racks: The rack of each rank, or None if racks are no level.
     """
 
-    def __init__(self, topology: Sequence[int], domains: Sequence[Domains] | None = None, nics: int = 1) -> None:
+    def __init__(
+        self,
+        topology: Sequence[int],
+        domains: Sequence[Domains] | None = None,
+        nics: int = 1,
+        racks: Sequence[int] | None = None,
+    ) -> None:
         """Describe ranks on the nodes `topology`, which run in `domains` of their nodes."""
+        self.racks = None if racks is None else numbered(racks)
         self.nodes, self.nics = np.array(numbered(topology), np.int64), nics
         self.sizes = np.bincount(self.nodes)
         self._by_node, self._first = np.argsort(self.nodes, kind="stable"), np.append(0, np.cumsum(self.sizes))
@@ -89,6 +97,11 @@ class Hierarchy:
     def is_flat(self) -> bool:
         """Whether all ranks are on one node, which has no levels."""
         return len(self.sizes) == 1 and not self.levels(0)
+
+    @property
+    def racks_of_nodes(self) -> tuple[int, ...] | None:
+        """The rack of each node, or None."""
+        return self.racks and tuple(self.racks[rank] for rank in self._by_node[self._first[:-1]].tolist())
 
     def levels(self, node: int) -> Levels:
         """Return the levels of a node."""
@@ -109,6 +122,11 @@ class Hierarchy:
 
 
 @lru_cache(maxsize=16)
-def hierarchy_of(topology: tuple[int, ...], domains: tuple[Domains, ...] | None = None, nics: int = 1) -> Hierarchy:
+def hierarchy_of(
+    topology: tuple[int, ...],
+    domains: tuple[Domains, ...] | None = None,
+    nics: int = 1,
+    racks: tuple[int, ...] | None = None,
+) -> Hierarchy:
     """Return one `Hierarchy` for equal arguments, so that communicators share what has been derived from it."""
-    return Hierarchy(topology, domains, nics)
+    return Hierarchy(topology, domains, nics, racks)

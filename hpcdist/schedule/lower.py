@@ -26,10 +26,6 @@ from hpcdist.schedule.program import HERE, Location, Operation, OpKind, Program
 from hpcdist.schedule.reach import NEVER, Reach
 
 NO_DIRECT_ACCESS = Reach()
-SEGMENT = 4 << 20  # default segment size for messages in host memory, in bytes
-# Largest buffer (bytes) that is sent in eager-sized segments. Eager sends cost two extra copies and memory in
-# Open MPI; where cores are slower than links (two cores, 10 Gbit/s), larger buffers take up to 1.5 times as long.
-MAX_EAGER_BUFFER = 1 << 24
 
 T = TypeVar("T")
 
@@ -422,14 +418,6 @@ def _places(wanted: dict[T, int], boxes: Iterator[int]) -> dict[T, int]:
     for key, count in wanted.items():
         places[key], free = free, free + count
     return places
-
-
-def segment_between_hosts(nbytes: int, eager: int | None) -> int:
-    """Return the size in bytes of the segments into which messages between hosts are split.
-
-    If MPI's eager limit `eager` is known and the whole buffer (`nbytes`) is at most 16 MiB, segments fit that limit.
-    """
-    return min(SEGMENT, eager) if eager and nbytes <= MAX_EAGER_BUFFER else SEGMENT
 
 
 def lower(

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hpcdist.kernels.reduce import split_divisor
 from hpcdist.schedule.chunk_map import ChunkMap
@@ -26,21 +28,27 @@ class Units(NamedTuple):
         segments: The maximum message size for each peer, in units.
         per_chunk: Units per chunk.
         capacity: Maximum number of elements in a unit.
+        repeats: Whether the units hold only a part of a chunk, so that the stage runs in rounds.
     """
 
     chunk_map: ChunkMap
     segments: list[int]
     per_chunk: int
     capacity: int
+    repeats: bool
 
     @classmethod
-    def of(cls, schedule: Schedule, count: int, segments: Sequence[int]) -> Units:
+    def of(cls, schedule: Schedule, count: int, segments: Sequence[int], most_per_chunk: int) -> Units:
         """Choose the units for up to `count` elements. The smallest of `segments` must be the same on all ranks."""
         largest_chunk = max(1, -(-count // schedule.chunks))
         capacity = min(largest_chunk, min(segments))
-        per_chunk = -(-largest_chunk // capacity)
+        needed = -(-largest_chunk // capacity)
+        per_chunk = min(needed, most_per_chunk)
         chunk_map = ChunkMap.near_equal(schedule, schedule.chunks * per_chunk, schedule.input_chunks * per_chunk)
-        return cls(chunk_map, [segment // capacity for segment in segments], per_chunk, capacity)
+        lengths = [segment // capacity for segment in segments]
+        if needed > per_chunk:  # a round's parts of two chunks are not adjacent
+            lengths = [math.gcd(min(length, per_chunk), per_chunk) for length in lengths]
+        return cls(chunk_map, lengths, per_chunk, capacity, needed > per_chunk)
 
 
 def message_stage(program: Program, units: Units, contents: Contents, barrier: Barrier | None = None) -> Stage:
@@ -52,7 +60,29 @@ def message_stage(program: Program, units: Units, contents: Contents, barrier: B
     instructions = translation.run()
     contents.written[:] = translation.written.reshape(-1, units.per_chunk).all(axis=1)
     uses_banks = any(instruction.action is Action.SIGNAL for instruction in instructions)
-    return Stage(instructions, program.schedule.chunks, 1, units.per_chunk, units.capacity, uses_banks=uses_banks)
+    chunks = program.schedule.chunks
+    return Stage(instructions, chunks, 1, units.per_chunk, units.capacity, 0, uses_banks, units.repeats)
+
+
+def with_work_in_inbox(stage: Stage, first: int, results: NDArray[np.bool_]) -> Stage:
+    """Return `stage` with its partial results in the inbox, from the unit `first`, where they need space for one round.
+
+    Each round then ends by copying the chunks `results` to the output.
+    """
+
+    def moved(places: tuple[Place, ...]) -> tuple[Place, ...]:
+        return tuple(
+            place._replace(region=Region.INBOX, unit=first + place.unit) if place.region is Region.WORK else place
+            for place in places
+        )
+
+    last = stage.instructions[-1].step if stage.instructions else 0
+    delivery = copies(last, np.repeat(results, stage.per_chunk), Region.WORK, Region.TARGET)
+    instructions = (
+        instruction._replace(operands=moved(instruction.operands), targets=moved(instruction.targets))
+        for instruction in (*stage.instructions, *delivery)
+    )
+    return stage._replace(instructions=tuple(instructions))
 
 
 class _Translation:

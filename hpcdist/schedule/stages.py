@@ -14,8 +14,9 @@ from hpcdist.schedule.bounce import Transfers, bounce_stage
 from hpcdist.schedule.hierarchy import groups_of
 from hpcdist.schedule.ir import Rows, Schedule
 from hpcdist.schedule.lower import completed_sums, lower, prescale_for
-from hpcdist.schedule.message_stage import Units, message_stage
+from hpcdist.schedule.message_stage import Units, message_stage, with_work_in_inbox
 from hpcdist.schedule.reach import Reach
+from hpcdist.schedule.segments import segments_per_round
 from hpcdist.schedule.unbound import (
     FLAG_AND_STAMP,
     LAST_PHASE,
@@ -41,11 +42,18 @@ class Sizes(NamedTuple):
         length: The program must serve arrays whose chunks are no larger than those of this many elements.
         itemsize: Bytes per element.
         segments: Maximum message size in elements for each peer. The smallest must be the same on all ranks.
+        per_round: The most segments of a chunk in one round, or 0 for the default.
     """
 
     length: int
     itemsize: int
     segments: Sequence[int]
+    per_round: int = 0
+
+    def units(self, schedule: Schedule) -> Units:
+        """Return the units in which the messages of `schedule` are lowered."""
+        most = self.per_round or segments_per_round(schedule.chunks, min(self.segments) * self.itemsize)
+        return Units.of(schedule, self.length, self.segments, most)
 
 
 def lower_unbound(
@@ -81,9 +89,14 @@ def lower_unbound(
             transfers = _transfers(schedule, rank, local, steps, average)
             stage = bounce_stage(transfers, node, contents, sizes.length, sizes.itemsize, Action.VERDICT)
         if stage is None:
-            units = Units.of(schedule, sizes.length, sizes.segments)
+            units = sizes.units(schedule)
             program = lower(schedule, rank, units.chunk_map, units.segments, average=average, steps=steps)
-            stage, inbox = message_stage(program, units, contents), max(inbox, program.inbox * units.capacity)
+            stage, used = message_stage(program, units, contents), program.inbox
+            if units.repeats and contents.region is Region.WORK and len(steps) == len(schedule.steps):
+                stage = with_work_in_inbox(stage, used, delivered & contents.written)
+                contents.region = Region.TARGET
+                used += units.chunk_map.count
+            inbox = max(inbox, used * units.capacity)
         stages.append(stage)
     last = len(schedule.steps)
     rest = [*copies(last, delivered & ~contents.written, Region.SOURCE, Region.TARGET)]
@@ -169,7 +182,9 @@ def lower_zero_copy(
             for instruction in message_barrier(barrier, reach.ranks, rank, first=message)
         ]
 
-    units, everything = Units.of(schedule, sizes.length, sizes.segments), np.ones(schedule.chunks, bool)
+    if len(reach.ranks) == schedule.size:  # without messages, rounds would only add barriers
+        sizes = sizes._replace(per_round=max(1, sizes.length))
+    units, everything = sizes.units(schedule), np.ones(schedule.chunks, bool)
     chunks = units.chunk_map, units.segments
     program = lower(schedule, rank, *chunks, reachable=reach, average=average, reads_input=reads_input, at_once=True)
     stages = [message_stage(program, units, Contents(everything, Region.TARGET), instructions)]

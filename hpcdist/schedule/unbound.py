@@ -5,15 +5,16 @@ serves every count up to the limit that it was lowered for. It is a sequence of 
 
 Instructions address memory in *units*. Every chunk has the same number of units, and a unit holds at most `capacity`
 elements. A run fills each chunk's units from the front, so the last ones may be short or empty. Data movement on an
-empty range is skipped, at both ends of a message. A stage that passes data through shared memory has one unit per
-chunk instead, and repeats in *rounds*: round r handles elements r * capacity onward of every chunk.
+empty range is skipped, at both ends of a message. If the units cannot hold a whole chunk, the stage repeats in
+*rounds*, each of which handles the next elements of every chunk. A program's length thus does not grow with the array.
+A stage that passes data through shared memory has one unit per chunk.
 
 Data is read from the caller's input until an instruction has overwritten it. The same program thus runs in place and
 out of place, and never modifies a separate input.
 
 The ranks of a node are *neighbors*, numbered from 0. Each has `BANKS` *banks* of shared memory. A bank has a flag that
 counts phases, a stamp that identifies the call, and *cells* that hold one unit each. The first round of a stage uses
-the two entry banks in turn and contains a barrier. Later rounds use the ring banks in turn.
+the two entry banks in turn and contains a barrier. Later rounds use the ring banks in turn, if the stage has cells.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class Region(IntEnum):
     SOURCE = 0  # the caller's input
     TARGET = 1  # the caller's output
     WORK = 2  # scratch space with the layout of the whole array, for partial results that are not part of the output
-    INBOX = 3  # scratch space for received data, in which every unit takes its full capacity
+    INBOX = 3  # scratch space for one round, mainly for received data, in which every unit takes its full capacity
     CHECK = 4  # the payload of the outgoing check message, with the layout of the whole array
     RECEIVED = 5  # the same for the incoming one
     BANK = 6  # the cells of the current bank
@@ -64,7 +65,7 @@ class Action(IntEnum):
     AWAIT_BANK = 7  # until a neighbor has finished the round that last used the current bank
     OFFER = 8  # write the operand's address into a cell
     FETCH = 9  # read the chunk whose address is in a neighbor's cell, from that neighbor's process
-    MEET = 10  # in the first round, await a neighbor's flag and compare the stamps
+    MEET = 10  # in an entry bank, await a neighbor's flag and compare the stamps
     SEND_CHECK = 11  # the stamp, followed by the payload
     RECEIVE_CHECK = 12
     COMPARE = 13  # the received stamp
@@ -121,6 +122,7 @@ class Stage(NamedTuple):
         capacity: Maximum number of elements in a unit.
         cells: Cells in the fullest bank of the node. If not 0, the stage runs in rounds.
         uses_banks: Whether it has a barrier, in which all neighbors take part.
+        repeats: Whether it runs in rounds without cells. No message may then span two chunks.
     """
 
     instructions: tuple[Instruction, ...]
@@ -130,11 +132,26 @@ class Stage(NamedTuple):
     capacity: int = 1
     cells: int = 0
     uses_banks: bool = False
+    repeats: bool = False
 
     def offset(self, unit: int, starts: Sequence[int], round_number: int = 0) -> int:
         """Return the element offset of `unit`, given the offset of each chunk followed by the array's length."""
         chunk, index = divmod(unit, self.per_chunk)
-        index += round_number
+        return self._part_start(chunk, index + round_number * self.per_chunk, starts)
+
+    def elements(self, unit: int, units: int, starts: Sequence[int], round_number: int = 0) -> int:
+        """Return the number of elements in a range of units, which lies in one chunk if the stage runs in rounds."""
+        first = self.offset(unit, starts, round_number)
+        if not (self.cells or self.repeats):
+            return self.offset(unit + units, starts) - first
+        chunk, index = divmod(unit, self.per_chunk)
+        return self._part_start(chunk, index + units + round_number * self.per_chunk, starts) - first
+
+    def rounds(self, largest: int) -> int:
+        """Return the number of rounds if the largest chunk has `largest` elements."""
+        return max(1, -(-largest // (self.per_chunk * self.capacity))) if self.cells or self.repeats else 1
+
+    def _part_start(self, chunk: int, index: int, starts: Sequence[int]) -> int:
         return min(starts[chunk] + index * self.capacity, starts[chunk + 1]) if index else starts[chunk]
 
 

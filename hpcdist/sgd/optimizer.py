@@ -157,8 +157,8 @@ class DistributedOptimizer:
         comm, weights = self._comm, self._weights
         layers = [*weights.layers.values()]
         device = accelerator_of(weights.master) or Host()
-        algorithm = "ring" if settings.shard and settings.algorithm == "auto" else settings.algorithm
-        shared = not settings.codec and uses_shared_memory(comm, device, algorithm)
+        algorithm = settings.algorithm
+        shared = not (settings.codec or settings.shard) and uses_shared_memory(comm, device, algorithm)
         wanted = [(weights.master.size, weights.dtype)]
         (local,), note = allocate_buffers(comm, device, wanted, shared, is_shared(algorithm))
         if note and comm.rank == 0:

@@ -12,6 +12,7 @@ import numpy as np
 from hpcdist import algorithms
 from hpcdist.algorithms import multi_channel
 from hpcdist.algorithms.in_network import in_network, pieces_of
+from hpcdist.algorithms.table import Trait, family_of
 from hpcdist.schedule.ir import Ints, Schedule
 from hpcdist.simulate import chakra, collective
 from hpcdist.simulate.message_counts import fewest_messages
@@ -66,9 +67,9 @@ class SimulationResult(NamedTuple):
 def _schedule(kind: str, name: str, members: Ints, topology: Topology) -> Schedule:
     """Build the schedule of collective `kind` with algorithm `name` for the ranks in `members`."""
     hosts = (members // topology.ranks).tolist()
-    if name.partition(":")[0] in algorithms.MULTI_NIC:  # their paths follow the fast fabric
+    if Trait.MULTI_NIC in family_of(name).traits:  # their paths follow the fast fabric
         hosts = (members // topology.domain_ranks).tolist()
-    if name.partition(":")[0] == algorithms.MULTI_RING and kind in _RING_PHASES:
+    if family_of(name).name == algorithms.MULTI_RING and kind in _RING_PHASES:
         return _RING_PHASES[kind](algorithms.channels_of(name, len(members), hosts))
     return COLLECTIVES[kind][0](name, len(members), *([hosts] if kind == "allreduce" else []))
 
@@ -134,7 +135,7 @@ class CollectiveRequest(NamedTuple):
             )
 
     def _fewest_messages(self, name: str, members: Ints, topology: Topology, longest_run: int | None) -> int:
-        per_host = topology.domain_ranks if name.partition(":")[0] in algorithms.MULTI_NIC else topology.ranks
+        per_host = topology.domain_ranks if Trait.MULTI_NIC in family_of(name).traits else topology.ranks
         hosts = len(np.unique(members // per_host))
         return fewest_messages(name, len(members), hosts, 2 if self.kind == "allreduce" else 1, longest_run)
 

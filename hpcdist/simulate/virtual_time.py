@@ -21,9 +21,10 @@ from hpcdist.errors import ScheduleError
 from hpcdist.graph.lower import GraphProgram
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
-from hpcdist.schedule.lower import lower, segment_between_hosts
+from hpcdist.schedule.lower import lower
 from hpcdist.schedule.order import ExecutorAction, in_order
 from hpcdist.schedule.program import Operation, OpKind, Program
+from hpcdist.schedule.segments import segment_between_hosts
 from hpcdist.simulate import packets
 from hpcdist.simulate.cost import DEFAULT, Model
 from hpcdist.simulate.flows import TaskResults
@@ -336,7 +337,7 @@ def simulate_plan(schedule: Schedule, nbytes: int, network: Network, calls: int 
         ScheduleError: If a required link has zero bandwidth.
     """
     check_packets(schedule, nbytes, network.topology.eager, calls)
-    segment = segment_between_hosts(nbytes, network.topology.eager)
+    segment = segment_between_hosts(nbytes, network.topology.eager, network.topology.nic)
     programs = [*programs_of(schedule, nbytes, segment)]
     work, numbers, _ = _scripts_for(network)(programs, network, 4, range(schedule.size), calls).workload()
     ranks, late = np.arange(schedule.size), np.linspace(0, SKEW * nbytes / network.topology.nic, schedule.size)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from hpcdist import algorithms
+from hpcdist.algorithms.table import Trait, names
 from hpcdist.tuning.choice import NCCL
 
 ALLREDUCE, PINGPONG = "allreduce", "pingpong"
@@ -58,7 +59,7 @@ def _algorithms(collective: str) -> tuple[str, ...]:
     return (*algorithms.BY_COLLECTIVE.get(collective, PHASES), algorithms.SHARED)
 
 
-PHASES = ("ring", "halving_doubling", "circulant", "direct")
+PHASES = names(Trait.FLAT | Trait.SHARDS)
 COLLECTIVES = {
     ALLREDUCE: Collective(
         "all-reduce",

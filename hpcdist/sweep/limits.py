@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from mpi4py import MPI
 
 from hpcdist.algorithms import SHARED, custom
+from hpcdist.algorithms.table import family_of
 from hpcdist.device.host import CPU
 from hpcdist.device.paths import STAGED
 from hpcdist.mpi.collective_errors import agree
@@ -45,7 +46,7 @@ def check_algorithms(comm: MPI.Intracomm, topology: Sequence[int], options: Opti
 
 def _with_messages(options: Options) -> list[str]:
     """Return the hpcdist algorithms of a sweep that send their data as messages."""
-    return [name for name in options.names if not of_library(name) and name.partition(":")[0] != SHARED]
+    return [name for name in options.names if not of_library(name) and family_of(name).name != SHARED]
 
 
 def check(comm: MPI.Intracomm, topology: Sequence[int], options: Options) -> None:

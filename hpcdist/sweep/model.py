@@ -11,9 +11,9 @@ from mpi4py import MPI
 
 from hpcdist.collectives.call_info import engine_here
 from hpcdist.device.buffers import address_of
-from hpcdist.executor.unbound.arguments import Elements, RunArguments, TypedProgram
-from hpcdist.executor.unbound.bound import HostRun
-from hpcdist.executor.unbound.executor import Executor
+from hpcdist.executor.host.arguments import Elements, RunArguments, TypedProgram
+from hpcdist.executor.host.bound import HostRun
+from hpcdist.executor.host.executor import Executor
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step
 from hpcdist.schedule.stages import Sizes, lower_unbound
 from hpcdist.simulate.cost import Model

@@ -24,6 +24,9 @@ from hpcdist.sweep.measure import skip_reason
 from hpcdist.sweep.record import figure_paths, of_library
 from hpcdist.sweep.timing import SamplingBudget
 from hpcdist.sweep.tune import PATHS_KEY
+from hpcdist.tuning.racks import COLLECTIVES as RACK_COLLECTIVES
+
+FOR_RACKS = ("by_rack:ring", "racks:ring", "racks:ring+8")  # also measured if the ranks are in several racks
 
 
 @dataclass(frozen=True)
@@ -80,11 +83,11 @@ class Options:
         """Whether the options list all algorithms of the collective."""
         return set(self.algorithms) == set(self.what.algorithms)
 
-    def sensible(self, topology: Sequence[int], slow: Sequence[int] = ()) -> Options:
+    def sensible(self, topology: Sequence[int], slow: Sequence[int] = (), has_racks: bool = False) -> Options:
         """Return a copy of the options that is adapted to the job's ranks. `topology` is the node of each rank.
 
         If all algorithms were requested, drop those that do not apply, and add the straggler-aware algorithm if `slow`
-        lists ranks with slow links.
+        lists ranks with slow links, and those for racks if the job `has_racks`.
         """
         found = replace(self, parts=len(topology)) if self.what.parted else self
         if not self.everything:
@@ -92,7 +95,10 @@ class Options:
         names = [name for name in self.algorithms if self._fits(name, topology)]
         spares = [f"{SPARING}:{'+'.join(map(str, slow))}"] if slow else []
         on_gpus = [ONE_KERNEL] * (self.device != CPU and self.collective == ALLREDUCE and len(set(topology)) == 1)
-        return replace(found, algorithms=(*names, *on_gpus, *spares))
+        by_racks = [*FOR_RACKS] * (has_racks and self.collective in RACK_COLLECTIVES)
+        if self.collective == ALLREDUCE and layered(topology):
+            by_racks += [f"{SHARED}:{name}" for name in by_racks]
+        return replace(found, algorithms=(*names, *on_gpus, *spares, *by_racks))
 
     def _fits(self, name: str, topology: Sequence[int]) -> bool:
         """Return whether algorithm `name` is worth measuring on the ranks in `topology`.

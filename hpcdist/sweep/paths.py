@@ -14,6 +14,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.algorithms import ONE_KERNEL, SHARED, layered
+from hpcdist.algorithms.table import family_of
 from hpcdist.collectives import calls
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
@@ -58,7 +59,7 @@ class Paths:
             return (STAGED, AWARE) if AWARE in taken else (STAGED,)
         if algorithm == ONE_KERNEL:
             return () if self.not_one_kernel else tuple(asked for asked, found in self.taken.items() if found == PEER)
-        if algorithm.partition(":")[0] == SHARED:
+        if family_of(algorithm).name == SHARED:
             others = (HOST, STAGED, AWARE) if self.has_peers_in_nodes else (HOST,)
             fitting = (PEER,) if self.not_shared else (PEER, *others)
             return tuple(asked for asked, found in self.taken.items() if found in fitting)

@@ -54,8 +54,10 @@ class Sweep:
         self.topology = racks if options.racks > 1 else topology_of(comm)
         asked = {each.collective: each for each in options.by_collective()}
         slow = slow_ranks(comm, self.topology) if ALLREDUCE in asked and asked[ALLREDUCE].everything else []
+        has_racks = options.racks == 1 and transport_of(comm).racks is not None
         self.by_collective = {
-            name: each.sensible(self.topology, slow if name == ALLREDUCE else ()) for name, each in asked.items()
+            name: each.sensible(self.topology, slow if name == ALLREDUCE else (), has_racks)
+            for name, each in asked.items()
         }
         for each in self.by_collective.values():
             limits.check_algorithms(comm, self.topology, each)

@@ -6,13 +6,14 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from hpcdist.algorithms import SCATTER_REDUCE
+from hpcdist.algorithms.table import Trait, family_of, names
 from hpcdist.asynchrony.presets import GRADIENTS, PRESETS
 from hpcdist.asynchrony.wire import has_error_feedback
 from hpcdist.gradients import methods
 from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY
 from hpcdist.tuning.choice import NCCL
 
-PHASED = ("ring", "direct", "halving_doubling", "mpi")  # these have separate reduce-scatter and all-gather phases
+PHASED = names(Trait.SHARDS)  # these have separate reduce-scatter and all-gather phases
 REMOVE_ONE = "remove one of the two"
 
 
@@ -69,6 +70,9 @@ def _scales_gradients_by_layer(config: Any) -> bool:
         return False
 
 
+_UNPHASED = Feature(
+    "algorithm", f"other than {', '.join(PHASED)}", lambda config: family_of(config.algorithm).name not in PHASED
+)
 _EXPERTS = _only("model", "moe")
 _MODEL_PARALLEL = (*_all("pp", "ep"), _EXPERTS)
 _NOISE_SCALE = _only("policy", NOISE_SCALE_POLICY)
@@ -85,7 +89,7 @@ _SYNCHRONOUS_ONLY = (
 
 EXCLUSIONS = (
     Exclusion(Feature("codec"), (*_all("split", "ep"), _EXPERTS)),
-    Exclusion(Feature("split"), (_except("algorithm", *PHASED),), f"use one of auto, {', '.join(PHASED)}"),
+    Exclusion(Feature("split"), (_UNPHASED,), f"use one of auto, {', '.join(PHASED)}"),
     Exclusion(Feature("shadow"), (*_all("split", "codec", "checkpoint_budget", "checkpoint_mtbf"), *_MODEL_PARALLEL)),
     Exclusion(
         Feature("shadow"), (_except("algorithm", *SCATTER_REDUCE),), f"use one of auto, {', '.join(SCATTER_REDUCE)}"

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+from mpi4py import MPI
+
+from hpcdist.algorithms.table import Trait, has_trait
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.plan import Plan
 from hpcdist.device.host import CPU
-from hpcdist.schedule.hierarchy import Domains, hierarchy_of
+from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.sgd.partition import Partition
 from hpcdist.train.config import AUTO, Config
 from hpcdist.transport.mpi import transport_of
+from hpcdist.util.placement import racks_of
 
 
 @dataclass(frozen=True)
@@ -29,6 +33,7 @@ class Execution:
         device: The device type, such as "cpu" or "cuda".
         domains: The socket, NUMA node and L3 cache of each rank, if they affect the order.
         nics: The number of NICs of a node.
+        racks: The rack of each rank, if that affects the order.
     """
 
     ranks: int
@@ -39,6 +44,7 @@ class Execution:
     device: str = CPU
     domains: tuple[Domains, ...] | None = None
     nics: int = 1
+    racks: tuple[int, ...] | None = None
 
     @property
     def uses_shared_memory(self) -> bool:
@@ -48,33 +54,55 @@ class Execution:
     def undecided(self, config: Config) -> Execution:
         """Return a copy that has only what the user's settings say about the all-reduce."""
         plans = ((config.algorithm, config.segment_nbytes),)
-        return replace(self, algorithm=config.algorithm, plans=plans, topology=None, domains=None, nics=1)
+        return replace(self, algorithm=config.algorithm, plans=plans, topology=None, domains=None, nics=1, racks=None)
+
+    def without_segments(self) -> Execution:
+        """Return a copy without the segment sizes, which do not affect the results."""
+        return replace(self, plans=tuple((algorithm, None) for algorithm, _ in self.plans))
+
+    def to_metadata(self) -> dict[str, Any]:
+        """Return the entry of a checkpoint. It has racks only if they matter, because they need a newer format."""
+        return {name: value for name, value in asdict(self).items() if name != "racks" or value}
 
     def decided(self, buckets: Sequence[Plan], over_all_ranks: Plan, device: str) -> Execution:
         """Return a copy that has the choices of the buckets' plans, and the topology of a plan over all ranks."""
         plans = tuple((plan.algorithm, plan.segment_nbytes) for plan in buckets)
         names = ", ".join(dict.fromkeys(algorithm for algorithm, _ in plans))
         decided = replace(self, algorithm=names, plans=plans, topology=tuple(over_all_ranks.topology), device=device)
-        if not decided.uses_shared_memory:
-            return decided
         levels = over_all_ranks.collective.decision.hierarchy
-        return replace(decided, domains=levels.domains, nics=levels.nics)
+        is_mesh = any(plan.schedule.size != self.ranks for plan in buckets)  # then other ranks may have other plans
+        if is_mesh or any(has_trait(algorithm, Trait.USES_RACKS) for algorithm, _ in plans):
+            decided = replace(decided, racks=self.racks if self.topology and is_mesh else levels.racks)
+        return replace(decided, domains=levels.domains, nics=levels.nics) if decided.uses_shared_memory else decided
 
     def plan_options(self, config: Config, partition: Partition) -> list[dict[str, Any]]:
         """Return the arguments of `hpcdist.plan` for each bucket, or one set for all."""
-        levels = None
-        if partition.holds_all:
-            plans = self.plans if len(self.plans) == len(partition.groups) else self.plans[:1]
-            if self.topology:
-                levels = hierarchy_of(self.topology, self.domains, self.nics)
-                if self.topology != transport_of(partition.comm).topology:  # a stored segment size was tuned for it
-                    plans = tuple((algorithm, config.segment_nbytes) for algorithm, _ in plans)
-        else:
-            plans = tuple(
-                (_algorithm_in_mesh(config, group.repeats), config.segment_nbytes) for group in partition.groups
-            )
-        common = {"topology": levels, "selection": config.selection or None, "path": config.path}
-        return [{"algorithm": algorithm, "segment_nbytes": segment, **common} for algorithm, segment in plans]
+        common = {"selection": config.selection or None, "path": config.path}
+        if not partition.holds_all:
+            return [
+                {
+                    "algorithm": _algorithm_in_mesh(config, group.repeats),
+                    "segment_nbytes": config.segment_nbytes,
+                    "topology": self._with_stored_racks(group.comm, partition.comm) if self.topology else None,
+                    **common,
+                }
+                for group in partition.groups
+            ]
+        plans = self.plans if len(self.plans) == len(partition.groups) else self.plans[:1]
+        levels = hierarchy_of(self.topology, self.domains, self.nics, self.racks) if self.topology else None
+        if self.topology and self.topology != transport_of(partition.comm).topology:
+            plans = tuple((algorithm, config.segment_nbytes) for algorithm, _ in plans)  # the stored ones were tuned
+        return [
+            {"algorithm": algorithm, "segment_nbytes": segment, "topology": levels, **common}
+            for algorithm, segment in plans
+        ]
+
+    def _with_stored_racks(self, group: MPI.Intracomm, comm: MPI.Intracomm) -> Hierarchy:
+        """Return the present nodes of some of the ranks of `comm`, in the racks of this execution. Collective."""
+        transport, racks = transport_of(group), None
+        if self.racks and (ranks := transport_of(comm).ranks_of(transport)):
+            racks = racks_of(transport.topology, [str(self.racks[rank]) for rank in ranks])
+        return hierarchy_of(transport.topology, transport.domains, transport.nics, racks)
 
 
 def _algorithm_in_mesh(config: Config, repeats: int) -> str:

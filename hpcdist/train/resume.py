@@ -7,11 +7,13 @@ from pathlib import Path
 from typing import Any
 
 from hpcdist.algorithms import REPRODUCIBLE, SHADOWED, names_code
+from hpcdist.algorithms.racks import uplink_load
 from hpcdist.asynchrony.log import DecisionLog
 from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, Fence, committed, inspect, newest
 from hpcdist.checkpoint.layout import INPUT_SCALING, TARGET_SCALING, Shapes
 from hpcdist.checkpoint.partner import Recovery
 from hpcdist.checkpoint.writer import set_aside
+from hpcdist.collectives.plan import Plan
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION
 from hpcdist.data.sampler import Sampler
@@ -24,6 +26,8 @@ from hpcdist.train.state import samples_before
 from hpcdist.train.trainer import Trainer
 
 Saved = Checkpoint | Recovery | SurvivorState  # a state on disk, in partner copies, or in a surviving rank's memory
+
+SLOWER = 1.1  # the factor of more traffic between racks that gets a note
 
 # Settings that define a run and must not change on resume.
 IMMUTABLE_SETTINGS = (
@@ -388,7 +392,7 @@ def execution(config: Config, ranks: int, threads: int, checkpoint: Saved | None
     """
     if config.reproducible:
         return Execution(ranks, REPRODUCIBLE, ((REPRODUCIBLE, config.segment_nbytes),), None, config.threads or 1)
-    algorithm = "ring" if (config.split or config.shadow) and config.algorithm == AUTO else config.algorithm
+    algorithm = "ring" if config.shadow and config.algorithm == AUTO else config.algorithm
     if config.shadow and ranks > 1:
         algorithm = f"{SHADOWED}:{algorithm}"
     plans = ((algorithm, config.segment_nbytes),)
@@ -415,7 +419,10 @@ def stored_execution(checkpoint: Saved) -> Execution:
     stored = checkpoint.metadata["execution"]
     plans = tuple((algorithm, segment) for algorithm, segment in stored["plans"])
     domains = stored.get("domains") and tuple(map(tuple, stored["domains"]))
-    return Execution(**{**stored, "topology": tuple(stored["topology"]), "plans": plans, "domains": domains})
+    racks = stored.get("racks") and tuple(stored["racks"])
+    return Execution(
+        **{**stored, "topology": tuple(stored["topology"]), "plans": plans, "domains": domains, "racks": racks}
+    )
 
 
 def keep_sample_order(data: Dataset, checkpoint: Saved) -> None:
@@ -515,10 +522,31 @@ def placement_notes(
         return [f"the number of ranks changed from {before.ranks} to {used.ranks}: {effect}"]
     if used.device != before.device:
         return [f"the device changed from {before.device} to {used.device}: {inexact}"]
-    if used != before:
-        old, new = asdict(before), asdict(used)
+    old, new = (asdict(each.without_segments()) for each in (before, used))
+    if old != new:
         changed = ", ".join(f"{name} {old[name]} -> {new[name]}" for name in old if old[name] != new[name])
         return [f"the gradient reduction order changed ({changed}): {inexact}"]
     if found != before.topology:
         return [f"the rank-to-node mapping changed from {before.topology} to {found}: keeping the old reduction order"]
     return []
+
+
+def rack_notes(used: Execution, plan: Plan, found: tuple[int, ...] | None) -> list[str]:
+    """Return a note if the run keeps an order of sums that was chosen for other racks than `found`.
+
+    `plan` is that of a gradient bucket.
+    """
+    if found is None or found == used.racks or plan.schedule.size != used.ranks or not plan.schedule.steps:
+        return []
+    now = uplink_load(plan.schedule, found)
+    if used.racks:
+        usual = uplink_load(plan.schedule, used.racks)
+    else:  # that of a ring in rack order
+        usual = 2 if plan.schedule.contract.kind == "allreduce" else 1
+    if now <= SLOWER * usual:
+        return []
+    return [
+        f"the ranks are in other racks than the run was set up for: keeping the old reduction order, which sends "
+        f"{now / usual:.1f} times as much through the busiest uplink and may be that much slower; --algorithm racks "
+        "follows the new racks, with results that match up to rounding"
+    ]

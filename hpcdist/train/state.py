@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Container, Mapping
-from dataclasses import asdict
 from typing import Any
 
 import numpy as np
@@ -72,7 +71,7 @@ def run_metadata(state: RunState) -> dict[str, Any]:
         "position": {"epoch": epoch, "samples_in_epoch": place},
         **data_metadata(state.data),
         "configuration": state.config.lasting(),
-        "execution": asdict(state.execution),
+        "execution": state.execution.to_metadata(),
         **model_metadata(state.model),
         **({LAST: state.last.to_metadata()} if state.last else {}),
         **({IS_FINAL: state.samples_seen >= config.total_samples(state.epoch_samples)} if config.steps else {}),

@@ -92,7 +92,8 @@ class DataParallel:
     ) -> tuple[list[Any], str]:
         """Allocate the all-reduce buffers, and return them with any note about shared memory. Collective."""
         config = self.config
-        shared = not config.codec and uses_shared_memory(self.comm, device, algorithm, config.selection)
+        is_whole = not (config.codec or config.split)  # the two phases pass through bounce buffers
+        shared = is_whole and uses_shared_memory(self.comm, device, algorithm, config.selection)
         return allocate_buffers(self.comm, device, wanted, shared, required=is_shared(config.algorithm))
 
     def partition(self, layers: Sequence[Layer], itemsize: int) -> Partition:

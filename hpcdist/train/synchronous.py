@@ -26,7 +26,6 @@ from hpcdist.mpi.world import topology_of
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.train import migration, residuals, resume
 from hpcdist.train.batches import UserCodeError
-from hpcdist.train.config import Config, ConfigError
 from hpcdist.train.config_warnings import setting_warnings
 from hpcdist.train.method import Outcome
 from hpcdist.train.model_parallel import ModelParallel, order_of
@@ -35,6 +34,7 @@ from hpcdist.train.recovery import RecoveryState, SurvivorState
 from hpcdist.train.reporter import Reporter
 from hpcdist.train.setup import DamagedCopies, check_model_fits, check_own_model
 from hpcdist.train.trainer import Trainer
+from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.choice import NCCL
 
 
@@ -50,7 +50,6 @@ class Synchronous:
 
     def __init__(self, comm: MPI.Intracomm, start: resume.Start, data: Dataset, memory: RecoveryState) -> None:
         config = start.config
-        on_all(comm, lambda: check_replica_count(config, comm.size))
         execution = resume.execution(config, comm.size, threads_per_rank(comm), start.checkpoint)
         device = on_all(comm, lambda: by_name(config.device))
         self._notes = [*machine.check_gpu_sharing(comm, device)]
@@ -99,6 +98,8 @@ class Synchronous:
         if start.checkpoint and not (config.reproducible and resume.stored_settings(start.checkpoint)["reproducible"]):
             topology = topology_of(trainer.comm)
             notes += resume.placement_notes(start.checkpoint, execution, topology, trainer.model.depends_on_split)
+            if trainer.comm.rank == 0:
+                notes += resume.rack_notes(execution, plan, transport_of(trainer.comm).racks)
         return [f"{layout}, all-reduce by {execution.algorithm}", *(reasons if explain else ())], notes
 
     def restore(self, saved: resume.Saved, copies: PartnerCopies | None) -> None:
@@ -162,13 +163,3 @@ class Synchronous:
     def close(self) -> None:
         """See `Method`."""
         self.state.close()
-
-
-def check_replica_count(config: Config, ranks: int) -> None:
-    """Raise `ConfigError` if the all-reduce cannot shard the optimizer over the replicas that `ranks` ranks form."""
-    replicas = max(1, ranks // config.pp)
-    if config.split and config.algorithm == "halving_doubling" and replicas.bit_count() > 1:
-        raise ConfigError(
-            f"--shard-optimizer with --algorithm halving_doubling needs a power of two of replicas, got {replicas}; "
-            "use --algorithm ring"
-        )

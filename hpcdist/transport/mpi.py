@@ -19,12 +19,12 @@ from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.large_messages import LARGEST_COUNT, as_bytes
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
-from hpcdist.mpi.quirks import create_pickle_locks, eager_limit, own_limit, yields_when_idle
+from hpcdist.mpi.quirks import create_pickle_locks, eager_limit, own_limit, own_link_rate, yields_when_idle
 from hpcdist.mpi.world import abort_job, abort_on_error, leader_of, node_of
 from hpcdist.transport import Library, Request, TransferError
 from hpcdist.transport.members import Members, is_oversubscribed
 from hpcdist.util import watchdog
-from hpcdist.util.placement import Placement, numbered, placement
+from hpcdist.util.placement import Placement, numbered, placement, racks_of
 from hpcdist.util.shutdown import restore_imports
 
 watchdog.WATCHDOG.abort = lambda: abort_job(HUNG)
@@ -55,16 +55,18 @@ class MpiTransport(Members):
         create_pickle_locks(self.comm)
         create_pickle_locks(self.node)
         limit = own_limit() if self.node.size < self.size else 0
+        rate = own_link_rate() if limit else None
         self.oversubscribed = (
             is_oversubscribed(self.node.allgather(os.sched_getaffinity(0)), self.node.size) or yields_when_idle()
         )
         peer, where, problem = None, Placement(), None
         try:
-            peer, where = OUT_OF_BAND.peer(MPI.COMM_WORLD.rank), placement(self.node.rank, self.node.size < self.size)
+            peer = OUT_OF_BAND.peer(MPI.COMM_WORLD.rank)
+            where = placement(self.node.rank, self.node.size < self.size, MPI.COMM_WORLD.rank)
         except ValueError as error:
             problem = str(error)
-        me = leader_of(self.comm, self.node), limit, peer, tuple(where), self.oversubscribed, problem
-        leaders, limits, peers, places, oversubscribed, problems = zip(
+        me = leader_of(self.comm, self.node), limit, peer, tuple(where), rate, self.oversubscribed, problem
+        leaders, limits, peers, places, rates, oversubscribed, problems = zip(
             *self.exchange(me, "exchange their topology"), strict=True
         )
         raise_together(problems)
@@ -72,9 +74,11 @@ class MpiTransport(Members):
         # Not `supervisor.is_supervised`: importing that module is slow, and registers MPI_Finalize at exit.
         OUT_OF_BAND.tolerates_failures = survives() or "HPCDIST_STAND_IN" in os.environ
         self.sent_at_once = eager_limit(limits) if self.node.size < self.size else None
+        self.link_rate = min(filter(None, rates), default=None)
         self.any_oversubscribed = any(oversubscribed)
-        self.domains, nics, parts = zip(*places, strict=True)
+        self.domains, nics, parts, racks = zip(*places, strict=True)
         self.topology, self.nics = numbered(zip(leaders, parts, strict=True)), min(nics)
+        self.racks = racks_of(self.topology, racks)
         if any(parts):
             self.node.Free()
             part: Any = self.comm.Split(self.topology[self.rank], self.rank)

@@ -30,6 +30,7 @@ from hpcdist.algorithms import (
 )
 from hpcdist.algorithms.custom import ALLOW_CODE, is_defined, verified
 from hpcdist.algorithms.multi_channel import MAX_CHANNELS
+from hpcdist.algorithms.table import family_of
 from hpcdist.device.paths import HOST, PEER
 from hpcdist.errors import ArgumentError
 from hpcdist.schedule.ir import Schedule
@@ -127,7 +128,7 @@ def resolve(
             verified(choice.algorithm, size, topology)
         except ValueError as error:
             raise ArgumentError(f"{selection.path} selects an algorithm that cannot run: {error}") from error
-    if choice and (choice.algorithm.partition(":")[0] != SHARED or bounced or path == PEER):
+    if choice and (family_of(choice.algorithm).name != SHARED or bounced or path == PEER):
         return choice
     other = _without_rule(size, topology, nbytes, selection.model or cost.DEFAULT, bounced, nics)
     case = f"{size} ranks on {format_nodes(nodes)} and {dtype}{format_memory(memory, path)}"

@@ -5,12 +5,13 @@ This is separate from `table`, so that a program without a selection table does 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from hpcdist.algorithms import table
 from hpcdist.device.paths import HOST
 
-LIBRARY = "mpi"  # the algorithm name for the MPI library's own collective
-NCCL = "nccl"  # the algorithm name for NCCL's all-reduce
+LIBRARY = table.LIBRARY
+NCCL = table.NCCL
 LIBRARIES = (LIBRARY, NCCL)
 
 
@@ -21,6 +22,7 @@ class Choice:
     algorithm: str
     segment_nbytes: int | None
     why: str
+    is_ruled: bool = field(default=False, compare=False)  # whether a rule of a selection table has made it
 
 
 def format_nodes(number: int) -> str:

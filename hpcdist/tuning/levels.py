@@ -130,14 +130,19 @@ def _slot_counts(collective: str, hierarchy: Hierarchy) -> list[int]:
     return sorted(counts)
 
 
-def _between_nodes(collective: str, nodes: int, outer: str) -> list[Schedule]:
+def _between_nodes(collective: str, hierarchy: Hierarchy, outer: str) -> list[Schedule]:
     """Return the schedules that the leaders could run, for a collective other than gather, scatter and all-to-all."""
+    nodes, racks = len(hierarchy.sizes), hierarchy.racks_of_nodes
     if collective in ("reduce", "bcast"):
         return [algorithms.reduce(nodes, 0), *[rooted.circulant_reduce(nodes)] * (nodes > 2)]
     names = ["ring"] * (2 < nodes <= MANY_RANKS) + ["circulant" if nodes & (nodes - 1) else "halving_doubling"]
     if collective != "allreduce":
-        return [algorithms.reduce_scatter(name.replace("halving_doubling", "circulant"), nodes) for name in names]
-    return [algorithms.allreduce(name, nodes) for name in ([outer] if outer else ["recursive_doubling", *names])]
+        names = [outer] if outer else [name.replace("halving_doubling", "circulant") for name in names]
+        return [
+            algorithms.for_collective("reduce_scatter", name, nodes, racks=racks, has_counts=True) for name in names
+        ]
+    names = [outer] if outer else ["recursive_doubling", *names]
+    return [algorithms.allreduce(name, nodes, racks=racks) for name in names]
 
 
 def _with_slots(collective: str, hierarchy: Hierarchy, count: int, between: Schedule, root: int) -> Schedule:
@@ -168,7 +173,7 @@ def candidates(collective: str, hierarchy: Hierarchy, has_counts: bool = False, 
         yield from [direct] * (nodes == 1)
         yield lambda root: _with_slots(collective, hierarchy, 1, rooted.gather(nodes, hierarchy.nodes[root]), root)
     else:
-        for between in _between_nodes(collective, nodes, outer)[: 1 if nodes == 1 else None]:
+        for between in _between_nodes(collective, hierarchy, outer)[: 1 if nodes == 1 else None]:
             for count in _slot_counts(collective, hierarchy):
                 yield partial(_with_slots, collective, hierarchy, count, between)
 
@@ -214,7 +219,7 @@ def choose(
         nbytes: The size of the whole array.
         root: The root, if the collective has one.
         has_counts: Whether the chunks may differ in size.
-        outer: For an all-reduce, the algorithm between the nodes. Default: the best.
+        outer: For an all-reduce, a reduce-scatter or an all-gather, the algorithm between the nodes. Default: the best.
         model: Describes the network. Default: 100 Gbit/s if the nodes have RDMA NICs, and otherwise `TCP`.
     """
     model = model or network_of(hierarchy)

@@ -37,6 +37,7 @@ import msgspec
 
 from hpcdist import algorithms
 from hpcdist.algorithms import BY_COLLECTIVE, SHARED, check, custom, is_allowed
+from hpcdist.algorithms.table import BY_RACK, OTHER, RACKS, Trait, family_of, names
 from hpcdist.compat.formats import NewerFormatError, refuse_newer
 from hpcdist.device.paths import AWARE, HOST, PEER, STAGED, current_name
 from hpcdist.kernels.reduce import DTYPES, HOST_DTYPES
@@ -54,35 +55,20 @@ NEARBY = 2  # the largest factor by which the ranks, and the nodes, of a job may
 PATHS = (HOST, STAGED, AWARE, PEER)
 Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
-# The all-reduce families that exist for any ranks. The others name particular ranks, or are the user's code.
-_FOR_ANY_RANKS = frozenset(
-    {*algorithms.ALLREDUCE, *algorithms.MULTI_NIC, "one_shot", algorithms.TWO_SHOT, SHARED, *LIBRARIES}
-)
-
 
 def is_built_in(algorithm: str) -> bool:
     """Return whether a table's all-reduce `algorithm` is one of hpcdist's. The answer is the same in every process."""
-    families = (
-        *_FOR_ANY_RANKS,
-        algorithms.SPARING,
-        algorithms.SHADOWED,
-        algorithms.ONE_KERNEL,
-        algorithms.REPRODUCIBLE,
-    )
-    return algorithm.partition(":")[0] in families and not algorithms.names_code(algorithm)
+    return family_of(algorithm) is not OTHER
 
 
-def _algorithms_of(collective: str, size: int) -> tuple[str, ...]:
-    """Return the algorithms of a collective other than all-reduce on `size` ranks, without building a schedule."""
-    phases = ("ring", "circulant", "direct", *["halving_doubling"] * (size.bit_count() == 1))
-    return (*BY_COLLECTIVE.get(collective, phases), SHARED, LIBRARY)
+def _algorithms_of(collective: str) -> tuple[str, ...]:
+    """Return the algorithms of a collective other than all-reduce, or their families if they have parameters."""
+    return (*BY_COLLECTIVE[collective], SHARED, LIBRARY) if collective in BY_COLLECTIVE else names(Trait.SHARDS)
 
 
-def _carries_over(collective: str, algorithm: str, size: int) -> bool:
-    """Return whether an algorithm that was chosen for another number of ranks can run on `size` ranks."""
-    if collective == ALLREDUCE:
-        return algorithm.partition(":")[0] in _FOR_ANY_RANKS and not algorithms.names_code(algorithm)
-    return algorithm in _algorithms_of(collective, size)
+def _carries_over(collective: str, algorithm: str) -> bool:
+    """Return whether an algorithm that was chosen for some number of ranks can run on any other."""
+    return collective != ALLREDUCE or Trait.ANY_RANKS in family_of(algorithm).traits
 
 
 class Bracket(msgspec.Struct, frozen=True):
@@ -150,7 +136,9 @@ class Rule(msgspec.Struct, frozen=True):
         if self.collective == ALLREDUCE:
             if algorithm not in LIBRARIES and is_allowed(algorithm):
                 check(algorithm)
-        elif algorithm not in (known := _algorithms_of(self.collective, self.size)):
+        elif self.collective not in BY_COLLECTIVE and Trait.USES_RACKS in family_of(algorithm).traits:
+            algorithms.for_collective(self.collective, algorithm, 1)
+        elif algorithm not in (known := _algorithms_of(self.collective)):
             raise ValueError(
                 f"{self.collective} on {self.size} ranks has no algorithm {algorithm!r}; choose from {', '.join(known)}"
             )
@@ -235,9 +223,11 @@ class Selection:
         for rule in self._rules_for(collective, size, nodes, dtype, memory, path):
             bracket = next((choice for choice in rule.choose if nbytes <= choice.bound), None)
             is_exact = (rule.size, rule.nodes) == (size, nodes)
-            if bracket and (is_exact or _carries_over(collective, bracket.algorithm, size)):
+            if bracket and (is_exact or _carries_over(collective, bracket.algorithm)):
                 nearest = "" if is_exact else f", the nearest usable rule to {size} ranks on {format_nodes(nodes)}"
-                return Choice(bracket.algorithm, bracket.segment_nbytes, self._why(rule, bracket, dtype) + nearest)
+                return Choice(
+                    bracket.algorithm, bracket.segment_nbytes, self._why(rule, bracket, dtype) + nearest, is_ruled=True
+                )
         return None
 
     def names(self, algorithm: str) -> bool:
@@ -321,11 +311,11 @@ def _upgraded(rules: tuple[Rule, ...], path: str) -> tuple[Rule, ...]:
     return rules
 
 
-def _as_registered(rules: tuple[Rule, ...], names: Container[str]) -> tuple[Rule, ...]:
-    """Mark algorithms as the user's, by an empty digest, if they are registered under built-in `names`."""
+def _as_registered(rules: tuple[Rule, ...], replaceable: Container[str]) -> tuple[Rule, ...]:
+    """Mark algorithms as the user's, by an empty digest, if they are registered under `replaceable` names."""
 
     def mark(bracket: Bracket) -> Bracket:
-        is_own = bracket.algorithm in names and custom.is_defined(bracket.algorithm)
+        is_own = bracket.algorithm in replaceable and custom.is_defined(bracket.algorithm)
         return msgspec.structs.replace(bracket, algorithm=f"{bracket.algorithm}@") if is_own else bracket
 
     return tuple(msgspec.structs.replace(rule, choose=tuple(map(mark, rule.choose))) for rule in rules)
@@ -346,7 +336,9 @@ def _parsed(content: Any, path: str) -> Selection:
     refuse_newer(typed_json.convert(content, _Header, path).hpcdist_selection, FORMAT, path)
     document = typed_json.convert_exactly(content, _Document, path)
     rules = (
-        _upgraded(document.rules, path) if document.hpcdist_selection == 1 else _as_registered(document.rules, [NCCL])
+        _upgraded(document.rules, path)
+        if document.hpcdist_selection == 1
+        else _as_registered(document.rules, [NCCL, RACKS, BY_RACK])
     )
     rules = tuple(msgspec.structs.replace(rule, path=current_name(rule.path, warn=False)) for rule in rules)
     rules = tuple(_located(rule, Path(path).parent) for rule in rules)
@@ -354,5 +346,5 @@ def _parsed(content: Any, path: str) -> Selection:
         for place, problem in rule.problems():
             raise ValueError(f"{path}: rules[{number}].{place}: {problem}")
     model = None if document.model is None else parse_model(document.model, path)
-    names = {bracket.algorithm for rule in rules for bracket in rule.choose}
-    return Selection(rules, model, document.provenance or {}, path, frozenset(filterfalse(is_allowed, names)))
+    chosen = {bracket.algorithm for rule in rules for bracket in rule.choose}
+    return Selection(rules, model, document.provenance or {}, path, frozenset(filterfalse(is_allowed, chosen)))

@@ -1,9 +1,9 @@
-"""Find the socket, NUMA node and L3 cache in which this process runs, and count the NICs of its node."""
+"""Find the socket, NUMA node and L3 cache in which this process runs, and the NICs and the rack of its node."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Hashable, Iterable, Set
+from collections.abc import Hashable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -11,9 +11,10 @@ from typing import NamedTuple
 from hpcdist.compat.deprecation import renamed_arguments
 
 OVERRIDE = "HPCDIST_TOPOLOGY"
+RACK = "HPCDIST_RACK"
 SYSFS = Path("/sys")
 UNKNOWN = -1
-LEAST = {"cache": 1, "socket": 1, "node": 1, "nics": 0}  # the keys of `OVERRIDE`
+LEAST = {"cache": 1, "socket": 1, "node": 1, "rack": 1, "nics": 0}  # the keys of `OVERRIDE`
 
 
 class Placement(NamedTuple):
@@ -23,31 +24,60 @@ class Placement(NamedTuple):
         domains: The numbers of its socket, NUMA node and L3 cache. One that it is not bound to is `UNKNOWN`.
         nics: The host's number of RDMA ports. With none, messages pass through the kernel's TCP.
         part: The node that `OVERRIDE` puts it on, among those into which it divides the host.
+        rack: The name of its rack, or "" if that is unknown.
     """
 
     domains: tuple[int, ...] = ()
     nics: int = 1
     part: int = 0
+    rack: str = ""
 
 
-def placement(index: int, has_network: bool) -> Placement:
-    """Return the placement of this process, which is rank `index` of its host. Count NICs only if it `has_network`.
+def placement(index: int, has_network: bool, rank: int = 0) -> Placement:
+    """Return the placement of this process.
+
+    Args:
+        index: Its rank on its host.
+        has_network: Whether to count the NICs.
+        rank: Its rank in the job.
 
     Raises:
         ValueError: If HPCDIST_TOPOLOGY is invalid.
     """
     nics = count_nics() if has_network else 1
     if not (text := os.environ.get(OVERRIDE)):
-        return Placement(domains_of(os.sched_getaffinity(0)), nics)
+        return Placement(domains_of(os.sched_getaffinity(0)), nics, rack=rack_in(os.environ))
     sizes = dict(item.strip().partition("=")[::2] for item in text.split(","))
     if not all(key in LEAST and size.isdecimal() and int(size) >= LEAST[key] for key, size in sizes.items()):
         raise ValueError(
-            f"{OVERRIDE} must give the ranks per cache, socket or node, or the nics per node, as in "
+            f"{OVERRIDE} must give the ranks per cache, socket, node or rack, or the nics per node, as in "
             f"cache=8,socket=64; got {text!r}"
         )
     part, index = divmod(index, int(sizes.get("node", index + 1)))
     socket, cache = (index // int(sizes[key]) if key in sizes else UNKNOWN for key in ("socket", "cache"))
-    return Placement((socket, UNKNOWN, cache), int(sizes.get("nics", nics)), part)
+    rack = str(rank // int(sizes["rack"])) if "rack" in sizes else rack_in(os.environ)
+    domains = domains_of(os.sched_getaffinity(0)) if sizes.keys() == {"rack"} else (socket, UNKNOWN, cache)
+    return Placement(domains, int(sizes.get("nics", nics)), part, rack)
+
+
+def rack_in(environment: Mapping[str, str]) -> str:
+    """Return the name that HPCDIST_RACK gives, or else the switches or blocks above the node in Slurm's address."""
+    if name := environment.get(RACK):
+        return name
+    levels = environment.get("SLURM_TOPOLOGY_ADDR_PATTERN", "").split(".")
+    address = environment.get("SLURM_TOPOLOGY_ADDR", "").split(".")
+    return ".".join(address[: len(levels) - 1 if levels[0] else -1])  # a node's name may have dots too
+
+
+def racks_of(nodes: Sequence[int], names: Sequence[str]) -> tuple[int, ...] | None:
+    """Number each rank's rack, which is that of its node's first rank.
+
+    Return None unless all racks are known, there are several, and one has several nodes.
+    """
+    of_node = dict(zip(reversed(nodes), reversed(names), strict=True))
+    if not all(of_node.values()) or not 1 < len(set(of_node.values())) < len(of_node):
+        return None
+    return numbered(map(of_node.__getitem__, nodes))
 
 
 def domains_of(cpus: Set[int], sysfs: Path = SYSFS) -> tuple[int, ...]:

@@ -28,7 +28,7 @@ static inline int64_t part_start(const Call *call, const Stage *stage, Region re
     return index ? least(start + index * stage->capacity, chunk_start(call, stage, region, chunk + 1)) : start;
 }
 
-/* Return the element offset of a unit: a part of a chunk that is fixed, or that the round selects. */
+/* Return the element offset of a unit: a part of a chunk, which the round selects. */
 static inline int64_t unit_start(const Engine *engine, const Stage *stage, Region region, int64_t unit) {
     if (engine->is_packed) {
         return unit * engine->chunk_length;
@@ -36,7 +36,17 @@ static inline int64_t unit_start(const Engine *engine, const Stage *stage, Regio
     if (stage->per_chunk == 1) {
         return part_start(&engine->call, stage, region, unit, engine->round);
     }
-    return part_start(&engine->call, stage, region, unit / stage->per_chunk, unit % stage->per_chunk);
+    int64_t index = engine->round * stage->per_chunk + unit % stage->per_chunk;
+    return part_start(&engine->call, stage, region, unit / stage->per_chunk, index);
+}
+
+/* Return the size in bytes, in the current round, of `units` units of one chunk. */
+static inline int64_t parts_nbytes(const Engine *engine, const Stage *stage, Region region, int64_t unit,
+                                   int64_t units) {
+    int64_t chunk = stage->per_chunk == 1 ? unit : unit / stage->per_chunk;
+    int64_t index = (engine->round - chunk) * stage->per_chunk + unit;
+    int64_t start = part_start(&engine->call, stage, region, chunk, index);
+    return (part_start(&engine->call, stage, region, chunk, index + units) - start) * engine->program->itemsize;
 }
 
 static inline char *bank_of(const Engine *engine, int neighbor) {
@@ -71,6 +81,9 @@ static inline char *address_of(const Engine *engine, const Stage *stage, const P
 /* Return the size in bytes of an instruction's whole range, which must be contiguous. */
 static inline int64_t extent_nbytes(const Engine *engine, const Stage *stage, const Instruction *instruction) {
     const Place *extent = &instruction->extent;
+    if (stage->repeats) {
+        return parts_nbytes(engine, stage, extent->region, extent->unit, instruction->units);
+    }
     int64_t end = unit_start(engine, stage, extent->region, extent->unit + instruction->units);
     return (end - unit_start(engine, stage, extent->region, extent->unit)) * engine->program->itemsize;
 }
@@ -108,14 +121,12 @@ static inline void combine_range(Engine *engine, const Stage *stage, const Instr
 static inline void combine(Engine *engine, const Stage *stage, const Instruction *instruction) {
     const Place *extent = &instruction->extent;
     int64_t units = instruction->units;
-    if (!stage->cells || engine->is_packed) {
+    if (!(stage->cells || stage->repeats) || engine->is_packed) {
         combine_range(engine, stage, instruction, 0, extent_nbytes(engine, stage, instruction));
         return;
     }
     for (int64_t skip = 0; skip < units; skip++) {
-        int64_t start = part_start(&engine->call, stage, extent->region, extent->unit + skip, engine->round);
-        int64_t end = part_start(&engine->call, stage, extent->region, extent->unit + skip, engine->round + 1);
-        combine_range(engine, stage, instruction, skip, (end - start) * engine->program->itemsize);
+        combine_range(engine, stage, instruction, skip, parts_nbytes(engine, stage, extent->region, extent->unit + skip, 1));
     }
 }
 
@@ -198,7 +209,7 @@ static inline int execute(Engine *engine, const Stage *stage, const Instruction 
     case FETCH:
         return fetch(engine, stage, instruction);
     case MEET:
-        return engine->round ? DONE : meet(engine, instruction, patience);
+        return engine->round && stage->cells ? DONE : meet(engine, instruction, patience);
     case COMPARE:
         engine->stamp = memcmp(engine->checks[1], &engine->stamp, sizeof engine->stamp) ? MISMATCH : engine->stamp;
         return DONE;
@@ -211,10 +222,14 @@ static inline int execute(Engine *engine, const Stage *stage, const Instruction 
 
 /* --- stages and rounds --- */
 
+static inline int64_t largest_chunk(const Call *call, const Stage *stage) {
+    return call->starts[TARGET] ? call->largest * stage->merged : divide_up(call->count, stage->chunks);
+}
+
 /* Divide the chunks into rounds, and lay out the cells. All ranks of the node compute the same. */
 static inline void lay_out_cells(Engine *engine, const Stage *stage) {
     const Call *call = &engine->call;
-    int64_t largest = call->starts[TARGET] ? call->largest * stage->merged : divide_up(call->count, stage->chunks);
+    int64_t largest = largest_chunk(call, stage);
     int64_t nbytes = least(largest, stage->capacity) * engine->program->itemsize;
     engine->rounds = largest <= stage->capacity ? 1 : divide_up(largest, stage->capacity);
     engine->cell_nbytes = nbytes <= CACHE_LINE ? nbytes : divide_up(nbytes, CACHE_LINE) * CACHE_LINE;
@@ -226,17 +241,24 @@ static inline void lay_out_cells(Engine *engine, const Stage *stage) {
     engine->first_cell = is_tiny ? (int64_t)sizeof(BankHeader) : BANK_HEADER;
 }
 
+/* This rank has passed the barrier in the last entry bank, so all ranks have left the one before it. */
+static inline void take_entry_bank(Engine *engine) {
+    engine->turn = ++engine->turns->entry;
+    engine->bank = (int64_t)(engine->turn % ENTRY_BANKS) * engine->bank_nbytes;
+}
+
 static inline void begin_stage(Engine *engine, const Stage *stage) {
     engine->position = 0;
     engine->round = 0;
     engine->rounds = 1;
     engine->is_packed = false;
+    if (stage->repeats) {
+        engine->rounds = divide_up(largest_chunk(&engine->call, stage), stage->per_chunk * stage->capacity);
+    }
     if (!stage->uses_banks) {
         return;
     }
-    /* This rank has passed the barrier of the last such stage, so all ranks have left the one before it. */
-    engine->turn = ++engine->turns->entry;
-    engine->bank = (int64_t)(engine->turn % ENTRY_BANKS) * engine->bank_nbytes;
+    take_entry_bank(engine);
     engine->first_cell = sizeof(BankHeader);
     engine->cell_nbytes = sizeof(char *);
     if (stage->cells) {
@@ -244,11 +266,15 @@ static inline void begin_stage(Engine *engine, const Stage *stage) {
     }
 }
 
-static inline void begin_next_round(Engine *engine) {
+static inline void begin_next_round(Engine *engine, const Stage *stage) {
     engine->position = 0;
     engine->round++;
-    engine->turn = ++engine->turns->ring;
-    engine->bank = (int64_t)(ENTRY_BANKS + engine->turn % RING_BANKS) * engine->bank_nbytes;
+    if (stage->cells) {
+        engine->turn = ++engine->turns->ring;
+        engine->bank = (int64_t)(ENTRY_BANKS + engine->turn % RING_BANKS) * engine->bank_nbytes;
+    } else if (stage->uses_banks) {
+        take_entry_bank(engine);
+    }
 }
 
 void engine_start(Engine *engine, const Program *program, const Call *call) {
@@ -277,7 +303,7 @@ int engine_advance(Engine *engine, Patience patience) {
             return code;
         }
         if (code == DONE && engine->round + 1 < engine->rounds) {
-            begin_next_round(engine);
+            begin_next_round(engine, stage);
         } else if (++engine->stage < program->length) {
             begin_stage(engine, stage + 1);
         }

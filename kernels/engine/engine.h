@@ -1,6 +1,6 @@
 /* The interpreter of one rank's programs. It uses neither Python nor MPI's headers.
  *
- * `hpcdist.schedule.unbound` defines the programs, and `hpcdist.executor.unbound.reference` interprets them in Python.
+ * `hpcdist.schedule.unbound` defines the programs, and `hpcdist.executor.host.reference` interprets them in Python.
  * The enumerations here have the order of their Python counterparts. */
 #ifndef HPCDIST_ENGINE_H
 #define HPCDIST_ENGINE_H
@@ -60,6 +60,7 @@ typedef struct {
     Instruction *instructions;
     int length;
     bool uses_banks;
+    bool repeats; /* in rounds, although it has no cells */
     int64_t chunks;
     int64_t merged; /* chunks of the call per chunk of the stage */
     int64_t per_chunk;

@@ -83,14 +83,16 @@ static bool parse_instruction(PyObject *tuple, Instruction *instruction, Program
 static bool parse_stage(PyObject *tuple, Stage *stage, Program *program) {
     PyObject *instructions = NULL;
     int uses_banks = 0;
+    int repeats = 0;
     long long sizes[5];
-    if (!PyArg_ParseTuple(tuple, "O!LLLLLp", &PyTuple_Type, &instructions, &sizes[0], &sizes[1], &sizes[2], &sizes[3],
-                          &sizes[4], &uses_banks)) {
+    if (!PyArg_ParseTuple(tuple, "O!LLLLLpp", &PyTuple_Type, &instructions, &sizes[0], &sizes[1], &sizes[2], &sizes[3],
+                          &sizes[4], &uses_banks, &repeats)) {
         return false;
     }
     *stage = (Stage){
         .instructions = allocate(PyTuple_GET_SIZE(instructions), sizeof(Instruction)),
         .uses_banks = uses_banks,
+        .repeats = repeats,
         .chunks = sizes[0],
         .merged = sizes[1],
         .per_chunk = sizes[2],

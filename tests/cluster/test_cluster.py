@@ -163,6 +163,13 @@ def test_slow_option_limits_the_rate_of_one_host(four):
     assert seconds(2, 2_000_000) >= 0.8 * 2_000_000 / (5e6 / 8)
 
 
+def test_ranks_know_the_rate_of_the_slowest_link(four):
+    program = (
+        "from mpi4py import MPI; from hpcdist.transport.mpi import *; print(transport_of(MPI.COMM_WORLD).link_rate)"
+    )
+    assert python(2, program) == [str(5_000_000 // 8)] * 2
+
+
 def test_rack_rate_limits_traffic_between_racks(four):
     assert seconds(4, 3_000_000) >= 0.8 * 3_000_000 / (10e6 / 8)
 

@@ -52,7 +52,6 @@ REFUSALS = (
     "micro-batches",
     "--batch must be at least the number of workers",
     "clients",
-    "needs a power of two of replicas",
 )
 
 

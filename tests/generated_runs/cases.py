@@ -9,7 +9,6 @@ from hpcdist.gradients.methods import METHODS
 from hpcdist.optim.choice import ADAPTIVE, OPTIMIZERS
 from hpcdist.optim.policy import POLICIES
 from hpcdist.parallel.pipeline.schedules import NAMES as SCHEDULES
-from hpcdist.train.combinations import PHASED
 from hpcdist.train.config import Config, ConfigError
 
 MOST_RANKS = 4
@@ -69,7 +68,7 @@ def _settings(rng, ranks):
         "shadow": (0.08, [True]),
         "pp": (0.4, [each for each in range(2, ranks + 1) if ranks % each == 0] or [1]),
         "bucket_bytes": (0.3, [0, 256]),
-        "algorithm": (0.3, [*PHASED, "binary_blocks", "tree"]),
+        "algorithm": (0.3, ["ring", "direct", "halving_doubling", "mpi", "binary_blocks", "tree"]),
         "precision": (0.1, ["bfloat16", "float16"]),
         "codec": (0.15, list(METHODS)),
         "preset": (0.4 * (ranks > 1), list(PRESETS)),

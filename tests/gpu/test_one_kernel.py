@@ -131,7 +131,7 @@ def test_only_a_table_makes_auto_take_it_and_calls_are_still_compared(comm):
 def test_a_kernel_whose_peer_never_comes_fails_its_stream(comm, monkeypatch, how):
     x = cupy.ones(10, np.float32)
     with monkeypatch.context() as patched:
-        patched.setattr("hpcdist.executor.intranode.gpu_one_kernel.TIMEOUTS", 1e-4 if how == "gave up after" else 1e4)
+        patched.setattr("hpcdist.executor.gpu.one_kernel.TIMEOUTS", 1e-4 if how == "gave up after" else 1e4)
         plan = hpcdist.plan(comm, x, algorithm=ONE)
     if RANK == 0:
         with gpus.new_stream():

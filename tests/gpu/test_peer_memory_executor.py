@@ -16,7 +16,7 @@ from mpi4py import MPI
 
 from hpcdist import algorithms
 from hpcdist.device.cuda import CudaStream
-from hpcdist.executor.intranode.gpu_peer_memory import PeerMemoryProgram
+from hpcdist.executor.gpu.peer_memory import PeerMemoryProgram
 from hpcdist.kernels.reduce import DTYPES, average, binary
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower

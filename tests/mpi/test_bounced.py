@@ -15,7 +15,7 @@ import hpcdist
 from hpcdist import algorithms
 from hpcdist.collectives.decide import SMALL
 from hpcdist.errors import ArgumentError
-from hpcdist.executor.unbound.banks import BANK_NBYTES, bank_nbytes_for, buffer_nbytes
+from hpcdist.executor.host.banks import BANK_NBYTES, bank_nbytes_for, buffer_nbytes
 from hpcdist.kernels.extension import SWITCH
 from hpcdist.kernels.reduce import DTYPES, OPS, binary
 from hpcdist.schedule.hierarchy import Hierarchy

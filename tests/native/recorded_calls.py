@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcdist import algorithms
 from hpcdist.device.buffers import address_of
-from hpcdist.executor.unbound.arguments import (
+from hpcdist.executor.host.arguments import (
     DIFFERENT,
     DONE,
     MISMATCH,
@@ -22,8 +22,8 @@ from hpcdist.executor.unbound.arguments import (
     RunArguments,
     TypedProgram,
 )
-from hpcdist.executor.unbound.interleavings import BOUNCED, MESSAGES, SINGLE_COPY, ZERO_COPY, nodes_of, programs_for
-from hpcdist.executor.unbound.reference import ReferenceEngine
+from hpcdist.executor.host.interleavings import BOUNCED, MESSAGES, SINGLE_COPY, ZERO_COPY, nodes_of, programs_for
+from hpcdist.executor.host.reference import ReferenceEngine
 from hpcdist.kernels.reduce import HOST_DTYPES, LOGICAL, ops_for
 from hpcdist.schedule.layout import near_equal
 from hpcdist.schedule.stages import CheckPattern, Sizes, riding_with_check
@@ -304,7 +304,7 @@ def encoded_program(program):
     yield words(max((len(each.operands + each.targets) for each in instructions), default=0), len(stages))
     for stage in stages:
         yield words(stage.chunks, stage.merged, stage.per_chunk, stage.capacity, stage.cells, stage.uses_banks)
-        yield words(len(stage.instructions))
+        yield words(stage.repeats, len(stage.instructions))
         for each in stage.instructions:
             yield words(each.action, each.units, each.peer, each.number, float(each.divisor))
             yield words(len(each.operands), len(each.targets))

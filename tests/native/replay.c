@@ -122,6 +122,7 @@ static void read_stage(Stage *stage) {
     stage->capacity = read_word();
     stage->cells = read_word();
     stage->uses_banks = read_word();
+    stage->repeats = read_word();
     stage->length = read_int();
     stage->instructions = allocate(stage->length, sizeof(Instruction));
     for (int i = 0; i < stage->length; i++) {

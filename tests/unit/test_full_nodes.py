@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from full_node import FullNode
 
-from hpcdist.executor.unbound.arguments import DONE
+from hpcdist.executor.host.arguments import DONE
 
 KIB = 1024
 long, soak = pytest.mark.long, pytest.mark.soak

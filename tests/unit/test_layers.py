@@ -66,7 +66,14 @@ def test_module_without_a_layer_is_detected(house):
 def test_only_allowlisted_modules_use_dynamic_imports():
     """The linter cannot see imports made with `import_module`."""
     files = (path for path in (ROOT / "hpcdist").rglob("*.py") if "import_module(" in path.read_text())
-    doors = {"__init__.py", "compat/importer.py", "util/lazy_group.py", "util/lazy.py", "bench/all_reports.py"}
+    doors = {
+        "collectives/nccl.py",
+        "__init__.py",
+        "compat/importer.py",
+        "util/lazy_group.py",
+        "util/lazy.py",
+        "bench/all_reports.py",
+    }
     torch = {"checkpoint/tool/export.py", "checkpoint/state_dicts.py", "checkpoint/extra_state.py"}
     users_modules = {"controller/shipping.py"}
     assert {path.relative_to(ROOT / "hpcdist").as_posix() for path in files} == doors | torch | users_modules

@@ -15,8 +15,8 @@ from hpcdist.bench.faults.report import EVEN, RING, SEEN, SHADOW, SLOW, SPARING,
 from hpcdist.bench.harness import rank_results
 from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, together
-from hpcdist.executor.unbound.arguments import PENDING
-from hpcdist.executor.unbound.bound import HostRun
+from hpcdist.executor.host.arguments import PENDING
+from hpcdist.executor.host.bound import HostRun
 
 COMPUTE = 0.05  # compute seconds per step in the shadow-rank benchmark
 Calls = Mapping[str, Callable[[], object]]

@@ -16,7 +16,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives.plan import Plan
-from hpcdist.executor.unbound.bound import HostRun
+from hpcdist.executor.host.bound import HostRun
 from hpcdist.faults.injection.injector import SIGNALS
 from hpcdist.faults.resilient import Resilient
 from hpcdist.faults.retry import FaultTolerantGroup, ResilientPlan

@@ -10,7 +10,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist import algorithms
-from hpcdist.algorithms import SHARED
+from hpcdist.algorithms.table import AUTO, HIERARCHICAL, Trait, family_of
 from hpcdist.collectives.signature import problem_of_buffers
 from hpcdist.device import accelerator_of
 from hpcdist.errors import AgreedError, ArgumentError
@@ -105,7 +105,8 @@ class Replicated:
             return "buffer is in device memory, but Replicated supports only host memory; copy it to the host first"
         if op not in OPS:
             return f"unknown operation {op!r}; choose from {', '.join(OPS)}"
-        if algorithm.partition(":")[0] in ("auto", SHARED, "hierarchical", "one_shot", "two_shot"):
+        family = family_of(algorithm)
+        if family.name in (AUTO, HIERARCHICAL) or family.traits & (Trait.IN_MEMORY | Trait.USES_RACKS):
             return f"Replicated needs a message-based algorithm such as ring, got {algorithm!r}"
         return None
 

@@ -43,10 +43,10 @@ WAITS = [
     ("collectives/fusion.py", "device.current().record().wait()", TENSORS, "is_complete"),
     ("collectives/nccl.py", "stream.follow(self._input_ready)", "test_nccl.py", "any_order and not one_kernel"),
     ("device/cuda_tensors.py", ".current_stream(gpu). -> .default_stream(gpu).", TENSORS, "a_plan_follows"),
-    ("executor/tensor_run.py", "stream.record().wait()", TENSORS, "stand_in"),
-    ("executor/tensor_run.py", "self._delivered.done() -> True", TENSORS, "stand_in"),
+    ("executor/gpu/tensor_run.py", "stream.record().wait()", TENSORS, "stand_in"),
+    ("executor/gpu/tensor_run.py", "self._delivered.done() -> True", TENSORS, "stand_in"),
     (
-        "executor/intranode/gpu_one_kernel.py",
+        "executor/gpu/one_kernel.py",
         "self._stream.follow(self.group.device.current().record())",
         "test_nccl.py",
         "any_order and one_kernel",

@@ -11,7 +11,7 @@ from hpcdist import Rows, Schedule, Step, algorithms, verify
 from hpcdist.algorithms.reproducible import VARIANTS, build
 from hpcdist.cli.main import main
 from hpcdist.executor.averaged import reduce_canonically
-from hpcdist.executor.unbound.interleavings import check_host_programs
+from hpcdist.executor.host.interleavings import check_host_programs
 from hpcdist.schedule.hierarchy import hierarchy_of
 from hpcdist.schedule.summation_order import has_canonical_order
 from hpcdist.simulate import cost

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from machines import machine, sent_by_nodes
 
-from hpcdist.executor.unbound.interleavings import BOUNCED, MESSAGES, ZERO_COPY, check_program
+from hpcdist.executor.host.interleavings import BOUNCED, MESSAGES, ZERO_COPY, check_program
 from hpcdist.schedule.hierarchy import RADIX, Hierarchy, groups_of, levels_of
 from hpcdist.schedule.verify import verify
 from hpcdist.tuning import levels

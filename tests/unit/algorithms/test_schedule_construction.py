@@ -29,7 +29,9 @@ def test_chunk_ranges_and_differing_destinations_are_printed():
 
 
 def test_an_unknown_name_is_refused_with_the_valid_names():
-    with pytest.raises(ValueError, match=r"no all-reduce algorithm called 'rong'; choose from ring, .*hierarchical"):
+    with pytest.raises(
+        ValueError, match=r"no all-reduce algorithm called 'rong'; choose from auto, ring, (?!.*one_shot).*shared.*mpi"
+    ):
         algorithms.allreduce("rong", 4)
     with pytest.raises(ValueError, match=r"'recursive_doubling'; choose from ring"):
         algorithms.allreduce("hierarchical:recursive_doubling+ring", 4)
@@ -61,9 +63,14 @@ def test_a_topology_of_another_size_is_refused():
         algorithms.hierarchical(3, [0, 1])
 
 
-def test_halving_scatters_to_all_ranks_at_powers_of_two_only():
-    with pytest.raises(ValueError, match="on 6 ranks does not assign exactly one chunk to each rank"):
-        algorithms.reduce_scatter("halving_doubling", 6)
+@pytest.mark.parametrize("name", ["ring", "halving_doubling", "binary_blocks"])
+@pytest.mark.parametrize("phase", [algorithms.reduce_scatter, algorithms.allgather])
+def test_both_phases_exist_on_any_number_of_ranks(name, phase):
+    for size in (*range(1, 34), 100):
+        schedule = phase(name, size)
+        verify(schedule)
+        assert schedule.contract.owner.tolist() == [*range(size)]
+        assert name == "ring" or len(schedule.steps) <= size.bit_length() + 2
 
 
 # --- the algebra ---

@@ -3,21 +3,23 @@
 import pytest
 from mpi4py import MPI
 
+from hpcdist import algorithms
 from hpcdist.collectives.call_info import CallInfo
 from hpcdist.collectives.decide import LARGEST_MESSAGE, SEGMENTS, _segments
 from hpcdist.collectives.signature import Signature
 from hpcdist.device.paths import AWARE, HOST, PEER, STAGED
-from hpcdist.schedule.lower import MAX_EAGER_BUFFER
+from hpcdist.schedule.segments import MAX_EAGER_BUFFER
+from hpcdist.schedule.stages import Sizes, lower_unbound
 from hpcdist.transport.mpi import transport_of
 
 KIB, MIB = 1 << 10, 1 << 20
 ONE, TWO = (0, 0, 0), (0, 0, 1)
 
 
-def chosen(topology=TWO, path=HOST, nbytes=MIB, asked=None, sent_at_once=60 * KIB):
+def chosen(topology=TWO, path=HOST, nbytes=MIB, asked=None, sent_at_once=60 * KIB, gbit=0):
     """Return the (inter-node, intra-node) segment sizes for this configuration."""
     signature = Signature("allreduce", nbytes // 4, "float32", "sum", "ring")
-    return _segments(CallInfo(signature, topology, topology, sent_at_once), path, asked)
+    return _segments(CallInfo(signature, topology, topology, sent_at_once, link_rate=gbit * 1e9 / 8), path, asked)
 
 
 @pytest.mark.parametrize("path", [HOST, STAGED, AWARE, PEER])
@@ -33,10 +35,14 @@ def test_default_segments_are_used_when_the_eager_limit_is_unknown(path):
         ({"nbytes": MAX_EAGER_BUFFER}, (60 * KIB, 4 * MIB)),
         ({"nbytes": MAX_EAGER_BUFFER + 4}, (4 * MIB, 4 * MIB)),
         ({"sent_at_once": 32 * MIB}, (4 * MIB, 4 * MIB)),
+        ({"nbytes": 1 << 30, "gbit": 1}, (60 * KIB, 4 * MIB)),
+        ({"nbytes": MIB // 4, "gbit": 100}, (60 * KIB, 4 * MIB)),
+        ({"gbit": 10}, (4 * MIB, 4 * MIB)),
         ({"path": STAGED}, (MIB, MIB)),
+        ({"path": STAGED, "nbytes": 1 << 30}, (4 * MIB, 4 * MIB)),
     ],
 )
-def test_eager_limit_applies_to_small_buffers_between_nodes(case, expected):
+def test_eager_limit_applies_to_slow_links_and_small_buffers(case, expected):
     assert chosen(**case) == expected
 
 
@@ -60,3 +66,13 @@ def test_default_segment_sizes_match_the_docs():
 
 def test_single_host_has_no_tcp_eager_limit():
     assert transport_of(MPI.COMM_WORLD).sent_at_once is None
+
+
+@pytest.mark.parametrize("collective", ["allreduce", "reduce_scatter", "allgather"])
+@pytest.mark.parametrize("name", ["ring", "halving_doubling", "binary_blocks"])
+def test_a_program_and_its_scratch_memory_do_not_grow_with_the_array(collective, name):
+    schedule = getattr(algorithms, collective)(name, 6)
+    small, large = (lower_unbound(schedule, 1, Sizes(count, 4, [15 * KIB] * 6)) for count in (2 * MIB, 1 << 30))
+    assert small == large
+    assert sum(len(stage.instructions) for stage in large.stages) < 500
+    assert 4 * (large.work + large.inbox) <= 4 * MIB

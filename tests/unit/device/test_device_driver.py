@@ -80,7 +80,7 @@ def test_allocation_returns_base_size_and_buffer_id(answer):
 
 
 def test_unshareable_names_the_kind_of_memory(answer):
-    assert driver.unshareable(INSIDE).startswith("memory that was not allocated by cudaMalloc")
+    assert driver.unshareable(INSIDE).startswith("memory of another allocator than cudaMalloc")
     answer(17, 0x7F0000000000)
     assert driver.unshareable(INSIDE) == "memory of a stream-ordered pool (cudaMallocAsync)"
     answer(8, 1)

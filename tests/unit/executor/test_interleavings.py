@@ -7,8 +7,8 @@ import pytest
 
 from hpcdist import algorithms
 from hpcdist.errors import ScheduleError
-from hpcdist.executor.unbound import interleavings
-from hpcdist.executor.unbound.interleavings import (
+from hpcdist.executor.host import interleavings
+from hpcdist.executor.host.interleavings import (
     BOUNCED,
     MESSAGES,
     SINGLE_COPY,

@@ -10,8 +10,8 @@ import pytest
 from one_process import OneNode, aligned
 
 from hpcdist import algorithms
-from hpcdist.executor.unbound.arguments import DIFFERENT, DONE, Elements, TypedProgram
-from hpcdist.executor.unbound.interleavings import nodes_of
+from hpcdist.executor.host.arguments import DIFFERENT, DONE, Elements, TypedProgram
+from hpcdist.executor.host.interleavings import nodes_of
 from hpcdist.kernels.reduce import HALF_FLOATS, HOST_DTYPES, LOGICAL, ops_for
 from hpcdist.schedule import unbound
 from hpcdist.schedule.ir import Schedule

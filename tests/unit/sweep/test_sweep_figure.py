@@ -76,7 +76,7 @@ def test_the_same_numbers_make_the_same_svg(tmp_path):
 
 
 def test_one_line_per_algorithm_and_the_library_dashed_in_black():
-    (axes,) = figure.busbw(records()).axes
+    _, axes = figure.busbw(records()).axes
     lines = {line.get_label(): line for line in axes.get_lines()}
     assert set(lines) == {*NAMES, "predicted"}
     assert (lines["MPI_Allreduce"].get_color(), lines["MPI_Allreduce"].get_linestyle()) == ("black", "--")
@@ -86,30 +86,41 @@ def test_one_line_per_algorithm_and_the_library_dashed_in_black():
 
 def test_each_segment_size_has_its_own_curve():
     rows = [*records(("ring", "tree")), *records(("ring",), segment_nbytes=1 << 20)]
-    (axes,) = figure.busbw(rows).axes
+    _, axes = figure.busbw(rows).axes
     labels = {line.get_label() for line in axes.get_lines()}
     assert labels == {"ring/64KiB", "ring/1MiB", "tree", "predicted"}
 
 
 def test_the_prediction_is_dotted_in_the_colour_of_its_algorithm_and_the_library_has_none():
-    (axes,) = figure.busbw([*records(("tree",)), *records(("library:ring",), predicted_us=None)]).axes
+    _, axes = figure.busbw([*records(("tree",)), *records(("library:ring",), predicted_us=None)]).axes
     lines = {line.get_label(): line for line in axes.get_lines()}
     assert set(lines) == {"tree", "library:ring", "predicted"}
     dotted = lines["predicted"]
     assert (dotted.get_linestyle(), dotted.get_color()) == (":", lines["tree"].get_color())
-    assert dotted.get_ydata()[0] == pytest.approx(8 / 90e-6 / 1e9 * 2 * 7 / 8)
+    assert dotted.get_ydata()[0] == 90
 
 
-def test_axes_are_logarithmic_with_sizes_in_binary_units():
-    (axes,) = figure.busbw(records()).axes
-    assert (axes.get_xscale(), axes.get_yscale()) == ("log", "log")
+def test_among_many_curves_the_winners_the_three_algorithms_and_the_library_stand_out():
+    names = ("shared", "tree", "direct", "circulant", "one_shot", *figure.MAIN, "MPI_Allreduce")
+    rows = [*records(names)[1:], record("shared", 8, us=99.0)]
+    drawn = figure.busbw(rows)
+    legend = [text.get_text() for text in drawn.legends[0].get_texts()]
+    assert legend == ["shared", *figure.MAIN, "tree", "MPI_Allreduce", figure.OTHERS, figure.FASTEST]
+    colours = [line.get_color() for line in drawn.axes[0].get_lines()]
+    assert (len(set(colours)), colours.count(figure.BACKGROUND["color"])) == (7, 3)
+
+
+def test_linear_bandwidth_is_beside_logarithmic_latency_with_sizes_in_binary_units():
+    axes, latency = figure.busbw(records()).axes
+    assert (axes.get_xscale(), axes.get_yscale(), axes.get_ylim()[0]) == ("log", "linear", 0)
+    assert (latency.get_xscale(), latency.get_yscale()) == ("log", "log")
     assert axes.get_xticklabels()[-1].get_text() == "4 MiB"
 
 
 def test_each_dtype_has_a_panel_and_the_legend_lists_each_name_once():
     mixed = [*records(("ring",), dtype="bfloat16"), *records(), *records(dtype="int32")]
     drawn = figure.busbw(mixed)
-    assert len(drawn.axes) == 3
+    assert len(drawn.axes) == 6
     assert sorted(text.get_text() for text in drawn.legends[0].get_texts()) == sorted([*NAMES, "predicted"])
 
 
@@ -123,16 +134,16 @@ def test_only_one_placement_is_drawn(tmp_path, monkeypatch):
 
 def test_each_path_of_device_buffers_has_its_panel():
     rows = [*records(), *(row for path in ("staged", "peer") for row in records(memory="cuda", path=path))]
-    titles = [axes.get_title(loc="left") for axes in figure.busbw(rows).axes]
+    titles = [axes.get_title(loc="left") for axes in figure.busbw(rows).axes[::2]]
     assert titles == [f"float32, sum{path}" for path in ("", ", staged", ", peer")]
 
 
 def test_rank_and_node_counts_are_shown_once():
     drawn = figure.busbw(records())
-    said = [drawn.get_suptitle(), *(axes.get_title(loc="left") for axes in drawn.axes)]
+    said = [drawn.get_suptitle(), *(axes.get_title(loc="left") for axes in drawn.axes[::2])]
     assert said == ["All-reduce on 8 ranks, 2 nodes, in place (Open MPI v5.0.0)", "float32, sum"]
     several = figure.busbw([*records(), *records(ranks=1, nodes=1)])
-    assert [axes.get_title(loc="left") for axes in several.axes] == [
+    assert [axes.get_title(loc="left") for axes in several.axes[::2]] == [
         "8 ranks, 2 nodes, float32, sum",
         "1 rank, 1 node, float32, sum",
     ]
@@ -148,7 +159,7 @@ def test_rank_and_node_counts_are_shown_once():
     ],
 )
 def test_size_ticks_are_at_powers_of_two(sizes, ticks):
-    (axes,) = figure.busbw([record("ring", nbytes) for nbytes in sizes]).axes
+    _, axes = figure.busbw([record("ring", nbytes) for nbytes in sizes]).axes
     assert [label.get_text() for label in axes.get_xticklabels()] == ticks
 
 

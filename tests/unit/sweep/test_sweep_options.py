@@ -60,11 +60,11 @@ def test_the_memory_needed_is_that_of_buffers_and_inboxes(size):
     assert limits.needed(0, (0,) * size, several) == (buffers, 2 * inboxes)
 
 
-def test_algorithms_that_do_not_support_the_rank_count_are_skipped_unless_requested():
+def test_the_algorithms_for_racks_are_added_to_all_others():
     every = options(collective="allgather", algorithms=COLLECTIVES["allgather"].algorithms)
-    assert set(every.algorithms) - set(every.sensible((0,) * 3).algorithms) == {"halving_doubling"}
-    assert every.sensible((0,) * 4).algorithms == every.algorithms
-    assert options(collective="allgather", algorithms=("halving_doubling",)).sensible((0,) * 3).names[0] in every.names
+    assert every.sensible((0,) * 3).algorithms == every.algorithms
+    assert "racks:ring" in every.sensible((0, 1, 2), has_racks=True).algorithms
+    assert options(algorithms=("ring",)).sensible((0, 1, 2), has_racks=True).algorithms == ("ring",)
 
 
 def test_each_collective_measures_the_listed_algorithms_that_it_has():

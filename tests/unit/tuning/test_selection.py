@@ -41,7 +41,7 @@ def test_a_choice_includes_its_reason():
     assert TABLE.choose(4, 2, "float32", 9).why == (
         "a.json selects it for 4 ranks on 2 nodes and float32 buffers up to 1 KiB"
     )
-    assert TABLE.choose(4, 2, "float32", 9999).why.endswith("float32 buffers above 1 KiB")
+    assert TABLE.choose(4, 2, "float32", 9999).why.endswith("float32 buffers above 4 KiB")
 
 
 def test_a_dtype_of_the_same_width_is_used_and_named_in_the_reason():
@@ -186,7 +186,7 @@ def test_a_table_of_a_newer_format_is_refused(tmp_path):
 
 def test_an_unknown_algorithm_is_refused_with_the_valid_names(tmp_path):
     (tmp_path / "bad.json").write_text(edited(lambda d: d["rules"][0]["choose"][1].update(algorithm="rign")))
-    with pytest.raises(ValueError, match=r"bad\.json: rules\[0\].choose\[1\].algorithm: .*'rign'; choose from ring"):
+    with pytest.raises(ValueError, match=r"bad\.json: rules\[0\].choose\[1\].algorithm: .*'rign'; choose from auto"):
         Selection.load(tmp_path / "bad.json")
 
 

@@ -55,7 +55,7 @@ def test_an_exact_rule_excludes_nearby_ones():
 
 @pytest.mark.parametrize(
     ("collective", "algorithm"),
-    [("allgather", "halving_doubling"), ("allreduce", "sparing:3"), ("allreduce", "mine"), ("allreduce", "a.py:f")],
+    [("allreduce", "sparing:3"), ("allreduce", "mine"), ("allreduce", "a.py:f")],
 )
 def test_an_algorithm_that_may_not_exist_is_passed_over(collective, algorithm):
     rules = [rule(8, 2, algorithm, collective), rule(12, 2, "ring", collective)]
@@ -98,7 +98,7 @@ def test_format_1_is_read_as_allreduce_rules_and_written_as_format_2(tmp_path):
         (1, "bcast", "ring", "need hpcdist_selection 2"),
         (2, "scan", "ring", "collective: expected one of allreduce"),
         (2, "gather", "ring", "gather on 3 ranks has no algorithm 'ring'; choose from direct"),
-        (2, "allgather", "halving_doubling", "allgather on 3 ranks has no algorithm"),
+        (2, "allgather", "tree", "allgather on 3 ranks has no algorithm"),
     ],
 )
 def test_an_impossible_rule_is_refused(tmp_path, number, collective, algorithm, message):

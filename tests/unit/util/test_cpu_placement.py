@@ -2,7 +2,17 @@
 
 import pytest
 
-from hpcdist.util.placement import OVERRIDE, UNKNOWN, Placement, count_nics, domains_of, placement
+from hpcdist.util.placement import (
+    OVERRIDE,
+    RACK,
+    UNKNOWN,
+    Placement,
+    count_nics,
+    domains_of,
+    placement,
+    rack_in,
+    racks_of,
+)
 
 
 def write(path, text):
@@ -61,3 +71,31 @@ def test_invalid_override_is_refused(monkeypatch, text):
     monkeypatch.setenv(OVERRIDE, text)
     with pytest.raises(ValueError, match=f"{OVERRIDE} must give the ranks per cache"):
         placement(0, False)
+
+
+@pytest.mark.parametrize(
+    ("address", "pattern", "rack"),
+    [
+        ("spine.leaf2.n7", "switch.switch.node", "spine.leaf2"),
+        ("s[0-1].leaf2.n7.example.org", "switch.switch.node", "s[0-1].leaf2"),
+        ("block3.n7", "block.node", "block3"),
+        ("n7.example.org", "node", ""),
+        ("spine.leaf2.n7", "", "spine.leaf2"),
+        ("", "", ""),
+    ],
+)
+def test_the_rack_is_slurms_address_without_the_node(address, pattern, rack):
+    environment = {"SLURM_TOPOLOGY_ADDR": address, "SLURM_TOPOLOGY_ADDR_PATTERN": pattern}
+    assert rack_in(environment) == rack
+    assert rack_in(environment | {RACK: "mine"}) == "mine"
+
+
+def test_racks_are_a_level_only_if_all_are_known_and_group_the_nodes():
+    assert racks_of((0, 1, 0, 2), "baxa") == (0, 1, 0, 1)
+    assert [racks_of((0, 1, 2), names) for names in ("aaa", "abc", ("a", "a", ""))] == [None] * 3
+
+
+def test_racks_of_consecutive_ranks_leave_the_other_levels_alone(monkeypatch):
+    usual = placement(1, True)
+    monkeypatch.setenv(OVERRIDE, "rack=4")
+    assert placement(1, True, rank=9) == usual._replace(rack="2")

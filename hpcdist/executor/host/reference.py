@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.executor.unbound.arguments import (
+from hpcdist.executor.host.arguments import (
     DIFFERENT,
     DONE,
     MISMATCH,
@@ -131,11 +131,14 @@ class ReferenceEngine:
         for index, stage in enumerate(self._program.code.stages):
             rounds = self._begin_stage(stage)
             for self._round in range(rounds):
-                if self._round:
+                if self._round and stage.cells:
                     self._take_turn(1, ENTRY_BANKS, RING_BANKS)
+                elif stage.uses_banks:
+                    self._take_turn(0, 0, ENTRY_BANKS)
                 for position, instruction in enumerate(stage.instructions):
                     self._at = index, position, self._round, rounds
-                    self.hooks.get((index, position), tuple)()
+                    if not self._round:
+                        self.hooks.get((index, position), tuple)()
                     if instruction.action >= Action.LEAVE and self._stamp == MISMATCH:
                         break
                     if code := (yield from self._instruction(instruction)):
@@ -157,17 +160,15 @@ class ReferenceEngine:
             else near_equal(arguments.length, stage.chunks)
             for at in (arguments.source_starts, arguments.target_starts)
         ]
-        if stage.uses_banks:
-            self._take_turn(0, 0, ENTRY_BANKS)
         self._first_cell, self._cell_nbytes = FLAG_AND_STAMP, 8
-        if not stage.cells:
-            return 1
         largest = arguments.largest * stage.merged if arguments.target_starts else -(-arguments.length // stage.chunks)
+        if not stage.cells:
+            return stage.rounds(largest)
         nbytes = min(largest, stage.capacity) * self._program.elements.itemsize
         self._cell_nbytes = nbytes if nbytes <= CACHE_LINE else -(-nbytes // CACHE_LINE) * CACHE_LINE
         if FLAG_AND_STAMP + stage.cells * self._cell_nbytes > BANK_HEADER:
             self._first_cell = BANK_HEADER
-        return max(1, -(-largest // stage.capacity))
+        return stage.rounds(largest)
 
     def _take_turn(self, kind: int, first: int, banks: int) -> None:
         turns = words_at(self._layout.turns, 2)
@@ -179,9 +180,9 @@ class ReferenceEngine:
     def _bank_of(self, neighbor: int) -> int:
         return self._layout.neighbors[self._layout.me if neighbor == HERE else neighbor].banks + self._bank
 
-    def _offset(self, region: Region, unit: int, rounds_ahead: int = 0) -> int:
+    def _offset(self, region: Region, unit: int) -> int:
         starts = self._starts[region is not Region.SOURCE]
-        return self._stage.offset(unit, starts, self._round + rounds_ahead) * self._program.elements.itemsize
+        return self._stage.offset(unit, starts, self._round) * self._program.elements.itemsize
 
     def _address(self, place: Place, skip: int = 0) -> int:
         """Return the address of the unit that is `skip` units into `place`."""
@@ -197,12 +198,13 @@ class ReferenceEngine:
 
     def _ranges(self, instruction: Instruction) -> Iterator[tuple[int, int]]:
         """Yield (units to skip, bytes) for each contiguous part of an instruction's range."""
-        region, first = instruction.extent[:2]
-        if not self._stage.cells:
-            yield 0, self._offset(region, first + instruction.units) - self._offset(region, first)
-            return
-        for skip in range(instruction.units):
-            yield skip, self._offset(region, first + skip, 1) - self._offset(region, first + skip)
+        stage, (region, first) = self._stage, instruction.extent[:2]
+        starts, itemsize = self._starts[region is not Region.SOURCE], self._program.elements.itemsize
+        if instruction.action is Action.COMBINE and (stage.cells or stage.repeats):
+            for skip in range(instruction.units):
+                yield skip, stage.elements(first + skip, 1, starts, self._round) * itemsize
+        else:
+            yield 0, stage.elements(first, instruction.units, starts, self._round) * itemsize
 
     def memory(self, address: int, nbytes: int, writes: bool) -> NDArray[np.uint8]:
         """Return the bytes that an instruction reads or `writes`. The interleaving checker overrides this."""
@@ -220,7 +222,7 @@ class ReferenceEngine:
             return (yield from self._wait(instruction.number))
         elif action is Action.SIGNAL:
             self.signal(words_at(self._bank_of(HERE), 2), self._turn * (LAST_PHASE + 1) + instruction.number)
-        elif action is Action.AWAIT or (action is Action.MEET and not self._round):
+        elif action is Action.AWAIT or (action is Action.MEET and not (self._round and self._stage.cells)):
             yield from self._await(instruction, self._turn)
         elif action is Action.AWAIT_BANK and self._round > RING_BANKS:
             yield from self._await(instruction, self._turn - RING_BANKS)

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.device.buffers import address_of
-from hpcdist.executor.unbound.arguments import ALIGNMENT
+from hpcdist.executor.host.arguments import ALIGNMENT
 from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CACHE_LINE
 from hpcdist.transport.members import Members

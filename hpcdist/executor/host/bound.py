@@ -6,9 +6,9 @@ from collections.abc import Callable, Hashable
 from functools import partial
 
 from hpcdist.executor.averaged import Conversions
+from hpcdist.executor.host.arguments import DONE, PENDING, REFUSED, RunArguments, TypedProgram
+from hpcdist.executor.host.executor import Executor
 from hpcdist.executor.lifecycle import BLOCKED, IDLE, Bound
-from hpcdist.executor.unbound.arguments import DONE, PENDING, REFUSED, RunArguments, TypedProgram
-from hpcdist.executor.unbound.executor import Executor
 
 
 class HostRun(Bound):

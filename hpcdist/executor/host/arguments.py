@@ -84,7 +84,8 @@ class TypedProgram(NamedTuple):
             for instruction in stage.instructions:
                 if instruction.action is Action.SEND:
                     unit, own = instruction.extent.unit, offsets[bool(instruction.extent.region)]
-                    elements += stage.offset(unit + instruction.units, own) - stage.offset(unit, own)
+                    rounds = range(stage.rounds(own[unit // stage.per_chunk + 1] - own[unit // stage.per_chunk]))
+                    elements += sum(stage.elements(unit, instruction.units, own, number) for number in rounds)
         return elements * self.elements.itemsize
 
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from hpcdist.device.buffers import address_of
 from hpcdist.errors import ArgumentError
-from hpcdist.executor.unbound.arguments import (
+from hpcdist.executor.host.arguments import (
     DIFFERENT,
     DONE,
     PENDING,
@@ -22,8 +22,8 @@ from hpcdist.executor.unbound.arguments import (
     RunArguments,
     TypedProgram,
 )
-from hpcdist.executor.unbound.banks import Banks
-from hpcdist.executor.unbound.reference import ReferenceEngine
+from hpcdist.executor.host.banks import Banks
+from hpcdist.executor.host.reference import ReferenceEngine
 from hpcdist.kernels.extension import ENGINE, Loaded, load
 from hpcdist.schedule.unbound import CHECK_HEADER, Action
 from hpcdist.transport import TransferError

@@ -14,11 +14,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.algorithms import SHARED, TWO_SHOT, recursive_doubling
+from hpcdist.algorithms import recursive_doubling
+from hpcdist.algorithms.table import Trait, family_of
 from hpcdist.device.buffers import address_of
 from hpcdist.errors import ScheduleError
-from hpcdist.executor.unbound.arguments import DONE, Elements, Layout, Neighbor, RunArguments, TypedProgram
-from hpcdist.executor.unbound.reference import ReferenceEngine
+from hpcdist.executor.host.arguments import DONE, Elements, Layout, Neighbor, RunArguments, TypedProgram
+from hpcdist.executor.host.reference import ReferenceEngine
 from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.layout import near_equal
@@ -267,7 +268,7 @@ def check_program(
         ScheduleError: On a data race, a deadlock or a wrong result.
     """
     nodes = nodes_of(topology, BANK_HEADER + WORD * max(32 * schedule.all_chunks, count // 16))
-    sizes = Sizes(count, WORD, [max(2, count // 20)] * schedule.size)
+    sizes = Sizes(count, WORD, [max(2, count // 20)] * schedule.size, per_round=seed % 3)
     inputs = np.random.default_rng(seed).integers(1, 1 << 30, (CALLS, schedule.size, count)).astype(float)
     expected = [expected_results(schedule, values) / (schedule.size if average else 1) for values in inputs]
     lengths = np.diff(near_equal(count, schedule.chunks))
@@ -289,7 +290,7 @@ def check_program(
 
 def check_host_programs(schedule: Schedule, topology: Sequence[int]) -> int:
     """Check an all-reduce in each way that host arrays can run it, and return the number of interleavings checked."""
-    uses_memory = schedule.name.partition(":")[0] in (SHARED, TWO_SHOT, "one_shot")
+    uses_memory = Trait.IN_MEMORY in family_of(schedule.name).traits
     variants = [
         (mode, in_place) for mode in (MESSAGES, *[BOUNCED, ZERO_COPY] * uses_memory) for in_place in (False, True)
     ]

@@ -1,0 +1,60 @@
+"""The outcome of `decide`, which the executors of calls and plans carry out."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from hpcdist.algorithms import multilevel
+from hpcdist.collectives.signature import Signature
+from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
+from hpcdist.tuning import levels
+
+
+@dataclass(frozen=True)
+class Decision:
+    """The algorithm, data path and segment sizes chosen for a collective. Identical on all ranks.
+
+    Attributes:
+        signature: Signature of the call, with "auto" replaced by the chosen algorithm.
+        topology: Node number of each rank, as passed to the algorithm.
+        segment_nbytes: Segment size in bytes; applies to inter-node messages if there are several nodes.
+        node_segment_nbytes: Segment size in bytes for intra-node messages.
+        why: Human-readable reason for the choice of algorithm.
+        path: Data path: "host" for host memory; "staged", "aware" (CUDA-aware MPI) or "peer" for GPU memory.
+        why_path: Human-readable reason for the choice of path.
+        bounced: Whether the data passes through shared bounce buffers within each node.
+        compiled: Whether all ranks have the C engine.
+        domains: As in `CallInfo`.
+        nics: As in `CallInfo`.
+        by_levels: The schedule and its predicted time, if the cost model has chosen one for shared memory.
+        refusal: Why the algorithm that the caller or a table has named is not used, or "".
+        racks: As in `CallInfo`.
+        is_explicit: Whether the caller has named the algorithm.
+    """
+
+    signature: Signature
+    topology: Sequence[int]
+    segment_nbytes: int
+    node_segment_nbytes: int
+    why: str
+    path: str
+    why_path: str
+    bounced: bool
+    compiled: bool = False
+    domains: tuple[Domains, ...] | None = None
+    nics: int = 1
+    by_levels: levels.Prediction | None = None
+    refusal: str = ""
+    racks: tuple[int, ...] | None = None
+    is_explicit: bool = False
+
+    @property
+    def hierarchy(self) -> Hierarchy:
+        """The levels of `topology`."""
+        return hierarchy_of(tuple(self.topology), self.domains, self.nics, self.racks)
+
+    @property
+    def is_direct(self) -> bool:
+        """Whether all ranks exchange data through bounce buffers without levels, so that a sum is rounded once."""
+        return self.bounced and self.by_levels is not None and not multilevel.is_multilevel(self.by_levels.schedule)

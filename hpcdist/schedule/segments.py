@@ -1,0 +1,36 @@
+"""The sizes into which messages in host memory are cut. They never change the bits of a result."""
+
+from __future__ import annotations
+
+SEGMENT = 4 << 20  # bytes; the default
+
+# Over TCP, messages within the eager limit keep both directions of a link busy; see `mpi.quirks.eager_limit`. They cost
+# two more copies, so on fast links, where the core is the limit, large arrays take up to 1.5 times as long with them.
+FAST_LINK = 10e9 / 8  # bytes/s
+EAGER_ON_FAST_LINK = 1 << 18  # bytes; the largest array that is sent eagerly there
+MAX_EAGER_BUFFER = 1 << 24  # the same for a link whose rate is unknown
+
+# A stage that would have more segments, or more bytes, repeats in rounds. Links idle for one latency between rounds.
+ROUND_SEGMENTS = 32
+ROUND_NBYTES = 1 << 24
+LEAST_PER_CHUNK = 2  # segments per round, so that one is reduced while the next arrives
+
+
+def segment_between_hosts(nbytes: int, eager: int | None, link_rate: float | None = None) -> int:
+    """Return the segment size in bytes for messages between hosts.
+
+    Args:
+        nbytes: The size of the whole array.
+        eager: The eager limit if the transport is Open MPI's TCP, and otherwise None.
+        link_rate: The rate of the slowest host's link in bytes/s, if it is known.
+    """
+    if not eager:
+        return SEGMENT
+    if link_rate and link_rate < FAST_LINK:
+        return min(SEGMENT, eager)
+    return min(SEGMENT, eager) if nbytes <= (EAGER_ON_FAST_LINK if link_rate else MAX_EAGER_BUFFER) else SEGMENT
+
+
+def segments_per_round(chunks: int, segment_nbytes: int) -> int:
+    """Return the most segments of each of `chunks` chunks that a program lists."""
+    return max(LEAST_PER_CHUNK, min(ROUND_SEGMENTS, ROUND_NBYTES // segment_nbytes) // chunks)

@@ -1,0 +1,15 @@
+"""Device arrays between nodes in several racks."""
+
+import gpus
+import pytest
+from rack_cases import ALGORITHMS, check_all_three, in_racks
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+
+@ALGORITHMS
+@pytest.mark.parametrize("per_node", [1, 2])
+def test_the_three_collectives_are_right(monkeypatch, algorithm, per_node):
+    comm = in_racks(monkeypatch, per_node=per_node)
+    check_all_three(comm, gpus.cupy.asarray, algorithm, 50_003)
+    comm.Free()
