@@ -7,22 +7,26 @@ from collections.abc import Callable
 from typing import Any
 
 class Program:
-    """A program in C structs. `description` is what `Engine.position` reports as the program."""
+    """A program in C structs."""
 
-    def __new__(
-        cls, description: object, stages: tuple, dtype: str, op: str, itemsize: int, inbox_offset: int, identity: int, /
-    ) -> Program: ...
+    def __new__(cls, source: tuple, /) -> Program:
+        """`source` is a `ProgramSource`."""
 
 class Engine:
-    """Runs one program at a time. It releases the GIL for large arrays, and after waiting for two microseconds."""
+    """Runs one program at a time. It releases the GIL for large arrays, and after waiting for two microseconds.
+
+    Its waits drive MPI, so that the program's other messages make progress. So do runs that need not wait.
+    """
 
     runs: int  # that have started
     running: bool  # from the start of a run until it completes; an error leaves it set
-    scratch: int  # address of the scratch buffer
-    patience_ns: int  # of waiting for a message before returning PENDING
+    scratch: Any  # a contiguous array; a program that needs more of it is refused
+    patience_ns: int  # from the first wait of a blocking `resume` until it returns PENDING
+    awake_ns: int  # of one wait, after which it sleeps between its polls; 0 for never
+    mpi_error: int  # after MPI_FAILED
 
     def __new__(cls, mpi: tuple, layout: tuple, /) -> Engine:
-        """`mpi` is a `transport.Library`, followed by the communicator's handle and the tag."""
+        """`mpi` is a `transport.Library`, and `layout` a `Layout`."""
 
     def bind(self, program: Program, arguments: tuple, /) -> None:
         """Set the program and the arguments for `begin` and `run`."""
@@ -39,28 +43,14 @@ class Engine:
     def run(self, finish: Callable[[int], object], /) -> object:
         """Begin a run and resume it, blocking. Unless its result is DONE, pass that to `finish`."""
 
-    def position(self) -> tuple | None:
-        """Return the fields of a `Position`, or None between runs and while another thread advances the run."""
+    def position(self) -> dict[str, Any] | None:
+        """Return the fields of a `Position`: of the last wait if another thread advances the run. None between runs."""
 
     def abandon(self) -> list[int]:
         """Forget the messages in flight, and return the handles of their requests."""
 
-    def add_entry(
-        self,
-        key: tuple,
-        program: Program,
-        refused: type | None,
-        form: tuple,
-        low: int,
-        high: int,
-        rank: int,
-        size: int,
-        /,
-    ) -> None:
-        """Let `enter` run `program` for `low` to `high` elements, unless an array's base is of the type `refused`.
-
-        `key` has the arguments of `enter`, with the dtype in place of `buffer`, and None for `out` if there is none.
-        """
+    def add_entry(self, entry: tuple, /) -> None:
+        """Let `enter` run the calls that an `Entry` describes."""
 
     def clear_entries(self) -> None:
         """Remove all entries."""
@@ -71,19 +61,8 @@ class Engine:
 class Shortcut:
     """Calls `Engine.enter` in place of `function`; see `hpcdist.collectives.shortcut`."""
 
-    def __new__(
-        cls,
-        function: Callable[..., Any],
-        complete: Callable[..., object],
-        lookup: tuple[dict[int, Engine], type, int, int],
-        names: tuple[str, ...],
-        slots: bytes,
-        positional: int,
-        defaults: tuple,
-        returns: int,
-        /,
-    ) -> Shortcut:
-        """`lookup` has a `CommCache` of engines, the communicators' type, and their handles' offset and size."""
+    def __new__(cls, source: tuple, /) -> Shortcut:
+        """`source` is a `ShortcutSource`."""
 
     def __call__(self, *arguments: Any, **keywords: Any) -> Any: ...
 
@@ -95,15 +74,9 @@ class Forward:
 class Route:
     """A collective method of the drop-in; see `hpcdist.dropin.dispatch`. It calls `function` for any unusual call."""
 
-    def __new__(
-        cls,
-        function: Callable[..., Any],
-        library: Callable[..., Any],
-        record: Callable[[int, int, int], None] | None,
-        lookup: tuple,
-        method: tuple,
-        /,
-    ) -> Route: ...
+    def __new__(cls, source: tuple, /) -> Route:
+        """`source` is a `RouteSource`."""
+
     def __call__(self, *arguments: Any, **keywords: Any) -> Any: ...
 
 def add_or_match(no_offer: bytes, left: Any, right: Any, /) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from functools import cache
 from importlib import import_module
 from typing import Any, NamedTuple
@@ -36,6 +37,8 @@ def load(name: str) -> Loaded:
         return Loaded(None, f"{SWITCH} must be 0 or 1, not {wanted!r}")
     if wanted == "0":
         return Loaded(None)
+    if getattr(sys.flags, "gil", None) == 0:
+        return Loaded(None, f"the C extensions need the GIL, which is forced off; unset PYTHON_GIL, or set {SWITCH}=0")
     try:
         return Loaded(import_module(f"{__package__}.{name}"))
     except ImportError:

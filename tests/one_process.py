@@ -8,8 +8,9 @@ from hpcdist.device.buffers import address_of
 from hpcdist.executor.host.arguments import DONE, PENDING, Layout, Neighbor, RunArguments
 from hpcdist.executor.host.reference import ReferenceEngine
 from hpcdist.schedule.unbound import BANKS
+from hpcdist.transport import Library
 
-NO_MPI = (0, 0, 0, 0, False, 0, 0, 0)
+NO_MPI = Library()
 
 
 def aligned(nbytes):
@@ -40,7 +41,7 @@ class OneNode:
         for engine, program, source, target, scratch in zip(
             self.engines, programs, sources, targets, self._scratch, strict=True
         ):
-            engine.scratch = address_of(scratch)
+            engine.scratch = scratch
             arguments = RunArguments(address_of(source), address_of(target), length=source.size, key=source.size)
             engine.bind(program.compiled() if self.compiled else program, arguments)
 

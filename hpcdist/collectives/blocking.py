@@ -38,7 +38,7 @@ from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.host_arrays import as_numpy
 from hpcdist.device.paths import AUTO
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.executor.host.arguments import MISMATCH, REFUSED, RunArguments
+from hpcdist.executor.host.arguments import MISMATCH, REFUSED, Entry, RunArguments
 from hpcdist.executor.host.banks import BANK_NBYTES, Banks, buffer_nbytes
 from hpcdist.executor.host.executor import Executor
 from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
@@ -202,7 +202,7 @@ class BlockingCalls:
         self.clear_plans()
         if "on_device" in vars(self):
             self.on_device.release()
-        self._drop_programs()
+        self.drop_programs()
         self._has_read_table = False
 
     def _drop_entries(self) -> None:
@@ -210,7 +210,8 @@ class BlockingCalls:
         if self.executor.compiled:
             self.executor.engine.clear_entries()
 
-    def _drop_programs(self) -> None:
+    def drop_programs(self) -> None:
+        """Drop the programs and their scratch memory. No call may be running. This is local."""
         self._drop_entries()
         self.programs.clear()
 
@@ -292,12 +293,14 @@ class BlockingCalls:
         try:
             size_class = self._size_class(kind, counts.largest * self.transport.size if call.starts else call.count)
             arguments, convert_back = self._converted(call, size_class, counts)
+            scratch = size_class.own_scratch()
         except Exception as error:
             self._setup_error = error
             return self.same_call()
-        if self.executor.compiled and not (call.starts or size_class.accumulator or size_class.uses_library):
+        needs_python = call.starts or size_class.accumulator or size_class.uses_library or scratch is not None
+        if self.executor.compiled and not needs_python:
             self._add_entry(call, given, size_class)
-        if not self.executor.run(size_class.loaded, arguments, (call, convert_back)):
+        if not self.executor.run(size_class.loaded, arguments, (call, convert_back), scratch):
             return False
         convert_back()
         call.copy_back()
@@ -328,7 +331,7 @@ class BlockingCalls:
 
     def _size_class(self, kind: CallKind, count: int) -> SizeClass:
         if len(self.programs) >= MAX_PROGRAMS:
-            self._drop_programs()
+            self.drop_programs()
         return self.programs.get(kind, count)
 
     def _converted(
@@ -350,14 +353,7 @@ class BlockingCalls:
 
     def _add_entry(self, call: ValidCall, given: Arguments, size_class: SizeClass) -> None:
         """Let compiled code take further calls of this kind and size class."""
-        key = (
-            sys.intern(call.collective),
-            call.dtype,
-            None if given.out is None else True,
-            given.op,
-            given.algorithm,
-            call.root,
-        )
+        key = sys.intern(call.collective), call.dtype, given.op, given.algorithm, call.root, given.out is not None
         try:
             if (key, size_class.smallest) in self._entries:
                 return
@@ -367,7 +363,7 @@ class BlockingCalls:
         is_large = size_class.largest * call.dtype.itemsize > ZERO_COPY_FROM
         refused = Memory if is_large and self._may_be_zero_copy(call) else None
         limits = size_class.smallest, size_class.largest, self.transport.rank, self.transport.size
-        self.executor.engine.add_entry(key, size_class.loaded, refused, call.form, *limits)
+        self.executor.engine.add_entry(Entry(*key, size_class.loaded, refused, *call.form, *limits))
 
     # --- unequal counts ---
 

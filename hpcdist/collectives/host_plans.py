@@ -25,10 +25,10 @@ from hpcdist.schedule.unbound import CACHE_LINE, Action, UnboundProgram
 from hpcdist.transport.cross_memory import can_read, own_probe
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import memory_of, pool_of, views
-from hpcdist.util.backoff import Backoff
+from hpcdist.util.backoff import AWAKE
 from hpcdist.util.sizes import format_bytes
 
-ABORTABLE_POLL_NS = 20_000  # how long a wait that can be aborted polls between two checks
+ABORTABLE_POLL_NS = 500_000  # how long a wait that can be aborted lasts between two checks
 
 
 class HostPlans(PlanExecutor):
@@ -58,7 +58,7 @@ class HostPlans(PlanExecutor):
         call = self._host_call(buffer, out)
         transport, decision = self.transport, self.decision
         at_once = decision.is_direct or (self._reach.at_once and len(self._neighbors) == transport.size)
-        data = Format.of(call.collective, call.dtype, call.op, at_once)
+        data = Format.of(call.collective, call.dtype, call.op, at_once, transport.size)
         count = _count_to_serve(call, decision)
         if not self._is_set_up:
             self._set_up(count, call.count, data)
@@ -144,17 +144,6 @@ def _renumbered(program: UnboundProgram, transport: MpiTransport) -> UnboundProg
 
 def _make_abortable(executor: Executor, transport: MpiTransport) -> None:
     """Let the waits of `executor` back off and end with an exception, if the transport asks for that."""
-    if (check := transport.check_aborted) is None:
-        return
-    backoff = Backoff()
-    seen: object = None
-
-    def rest(progress: object) -> None:
-        nonlocal seen
-        check()
-        if progress != seen:
-            seen = progress
-            backoff.renew()
-        backoff.rest()
-
-    executor.wait_with(rest, ABORTABLE_POLL_NS)
+    if check := transport.check_aborted:
+        executor.wait_with(lambda _: check(), ABORTABLE_POLL_NS)
+        executor.sleep_after(AWAKE)

@@ -18,6 +18,7 @@ from hpcdist.collectives.signature import REDUCING, schedule_of
 from hpcdist.executor.averaged import AccumulatorFormat, Conversions, accumulator_format, host_conversions
 from hpcdist.executor.host.arguments import Elements
 from hpcdist.executor.host.banks import Banks
+from hpcdist.kernels.reduce import LOGICAL
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.stages import Sizes, lower_unbound
 from hpcdist.schedule.unbound import UnboundProgram
@@ -39,10 +40,12 @@ class Format(NamedTuple):
     accumulator: AccumulatorFormat | None
 
     @classmethod
-    def of(cls, collective: str, dtype: np.dtype, op: str, at_once: bool) -> Format:
-        """Return the format for arrays of `dtype`; see `accumulator_format` for `at_once`."""
+    def of(cls, collective: str, dtype: np.dtype, op: str, at_once: bool, size: int) -> Format:
+        """Return the format for arrays of `dtype` on `size` ranks; see `accumulator_format` for `at_once`."""
         if collective not in REDUCING:
             return cls(Elements.moved(dtype.itemsize), None)
+        if op in LOGICAL and dtype.kind in "iu" and size > 1:  # the engine's first reduction turns them into 0 or 1
+            return cls(Elements(dtype.itemsize, dtype, op), None)
         wide = accumulator_format(dtype, op, at_once)
         as_it_is = dtype.kind == "c" or (wide.each, wide.dtype) == (1, dtype)  # complex is two floats already
         return cls(Elements(wide.each * wide.dtype.itemsize, wide.dtype, wide.op), None if as_it_is else wide)

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 from functools import update_wrapper
 from inspect import Parameter, signature
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 from mpi4py import MPI
 
@@ -30,6 +30,36 @@ SLOTS = {
 }
 
 
+class ShortcutSource(NamedTuple):
+    """What compiled code needs to stand in for a blocking call.
+
+    Attributes:
+        function: The call in Python.
+        complete: Finishes a call that the engine has begun.
+        engines: The engine of each communicator.
+        comm_type: The class of communicators.
+        handle_offset: The place of the handle in such an object, in bytes.
+        handle_size: Its size.
+        names: The parameters of `function`.
+        slots: The index in `SLOTS` of each.
+        positional: The number of parameters that may be passed by position.
+        defaults: The default of each slot, or `...` if it is required.
+        returns: How much of `buffer` a call without `out` returns.
+    """
+
+    function: Callable[..., Any]
+    complete: Callable[..., object]
+    engines: dict[int, Any]
+    comm_type: type
+    handle_offset: int
+    handle_size: int
+    names: tuple[str, ...]
+    slots: bytes
+    positional: int
+    defaults: tuple
+    returns: Holds
+
+
 def with_shortcut(returns: Holds) -> Callable[[F], F]:
     """Return a decorator for a blocking call, which without `out` returns that much of `buffer`.
 
@@ -49,8 +79,19 @@ def with_shortcut(returns: Holds) -> Callable[[F], F]:
         slots = bytes(order.index(name if name in SLOTS else "") for name in parameters)
         positional = sum(parameter.kind is Parameter.POSITIONAL_OR_KEYWORD for parameter in parameters.values())
         comm = MPI.COMM_SELF
-        lookup = ENGINES, MPI.Intracomm, MPI._addressof(comm) - id(comm), MPI._sizeof(comm)
-        how = (*parameters,), slots, positional, (*defaults.values(),), returns
-        return cast(F, update_wrapper(extension.Shortcut(function, complete, lookup, *how), function))
+        source = ShortcutSource(
+            function,
+            complete,
+            ENGINES,
+            MPI.Intracomm,
+            handle_offset=MPI._addressof(comm) - id(comm),
+            handle_size=MPI._sizeof(comm),
+            names=(*parameters,),
+            slots=slots,
+            positional=positional,
+            defaults=(*defaults.values(),),
+            returns=returns,
+        )
+        return cast(F, update_wrapper(extension.Shortcut(source), function))
 
     return decorate

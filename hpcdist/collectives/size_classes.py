@@ -20,7 +20,7 @@ from hpcdist.device.paths import AUTO
 from hpcdist.errors import ArgumentError
 from hpcdist.executor.averaged import AccumulatorFormat
 from hpcdist.executor.host.arguments import Elements, TypedProgram
-from hpcdist.executor.host.executor import Executor
+from hpcdist.executor.host.executor import MOST_KEPT_NBYTES, Executor
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.stages import CheckPattern, riding_with_check, with_check
 from hpcdist.schedule.summation_order import has_canonical_order
@@ -78,6 +78,11 @@ class SizeClass(NamedTuple):
     program: TypedProgram
     loaded: Any
     accumulator: AccumulatorFormat | None
+
+    def own_scratch(self) -> np.ndarray | None:
+        """Allocate the scratch memory for one call, if the communicator does not keep so much."""
+        nbytes = self.program.scratch_nbytes
+        return np.empty(nbytes, np.uint8) if nbytes > MOST_KEPT_NBYTES else None
 
     @property
     def uses_library(self) -> bool:
@@ -142,7 +147,8 @@ class SizeClasses:
         smallest, largest = self._limits(kind, count)
         identity = identity_of(kind.collective, str(kind.dtype), *kind[2:], largest)
         program, accumulator = self._build(kind, largest, identity)
-        made = SizeClass(smallest, largest, program, self._executor.load(program), accumulator)
+        loaded = self._executor.load(program, keeps_scratch=program.scratch_nbytes <= MOST_KEPT_NBYTES)
+        made = SizeClass(smallest, largest, program, loaded, accumulator)
         self._classes.setdefault(kind, []).append(made)
         return made
 
@@ -177,7 +183,7 @@ class SizeClasses:
             return self.bare_check(LIBRARY, identity), None
         if kind.uses_table and is_custom(decision.signature.algorithm):  # its definition may differ between ranks
             identity = identity_of(identity, algorithms.settled(decision.signature.algorithm, transport.size, nodes))
-        elements, accumulator = Format.of(kind.collective, kind.dtype, kind.op, at_once=decision.is_direct)
+        elements, accumulator = Format.of(kind.collective, kind.dtype, kind.op, decision.is_direct, transport.size)
         if self._rides(signature, decision, count * elements.itemsize):
             sizes = sizes_for(transport, decision, count, elements.itemsize)
             code = riding_with_check(self._direct(kind), self._check, transport.rank, sizes, elements.op == "avg")

@@ -17,9 +17,9 @@ from hpcdist.kernels.float_mode import in_default_mode
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.unbound import Action, Instruction, Place, Region, Stage, UnboundProgram
+from hpcdist.transport import Library
 
 NAME = "compiled sums"
-_NO_MPI = (0, 0, 0, 0, False, 0, 0, 0)
 _COUNT = 67  # elements, enough for a vector loop and its tail
 # For each dtype, the distance from 1 to the next number, and the exponent of the smallest subnormal.
 _FORMATS = {"float64": (2**-52, -1074), "float32": (2**-23, -149), "float16": (2**-10, -24), "bfloat16": (2**-7, -133)}
@@ -58,7 +58,7 @@ def _reduce_into(target: NDArray, source: NDArray, op: str) -> None:
     combine = Instruction(Action.COMBINE, 0, 1, place, operands, (place,), divisor=7 if op == "avg" else 1)
     code = UnboundProgram(Schedule(op, 1, 1, ()), (Stage((combine,)),))
     program = TypedProgram(code, Elements(target.itemsize, target.dtype, op), NAME)
-    engine = load(ENGINE).module.Engine(_NO_MPI, Layout((), 0, 0, 0, False, 0, 0, 0))
+    engine = load(ENGINE).module.Engine(Library(), Layout((), 0, 0, 0, False, 0, 0, 0))
     engine.bind(program.compiled(), RunArguments(address_of(source), address_of(target), length=target.size))
     engine.begin()
     engine.resume(True)

@@ -31,7 +31,8 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--report",
         action="store_true",
-        help="At exit, print the calls, bytes and time of rank 0's mpi4py collectives by path.",
+        help="At exit, print the calls, bytes and time of rank 0's mpi4py collectives by path, and the "
+        "other ranks' totals.",
     )
     parser.add_argument(
         "--reproducible",

@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial, update_wrapper, wraps
 from time import perf_counter_ns
-from typing import Any
+from typing import Any, NamedTuple
 
 from mpi4py import MPI
 
-from hpcdist.dropin.datatypes import OPERATORS
+from hpcdist.dropin.datatypes import OPERATORS, Datatypes, Operator, PlainType
+from hpcdist.dropin.hooks import EngineHooks
 from hpcdist.dropin.methods import SIZED, SLOTS, UNSIZED, Method
 from hpcdist.dropin.objects import allreduce_method
 from hpcdist.dropin.report import FASTER, NOT_COVERED, CallReport, nbytes_of
-from hpcdist.dropin.router import THREAD, Routers
+from hpcdist.dropin.router import THREAD, Routers, RouterState
 from hpcdist.kernels.extension import ENGINE, load
 
 # The collectives that always go to the library. Nonblocking ones do so because their requests must work in `Waitall`.
@@ -96,26 +97,74 @@ def _in_python(method: Method, routers: Routers, report: CallReport | None) -> C
     return update_wrapper(function, LIBRARY[method.name])
 
 
+class RouteSource(NamedTuple):
+    """What compiled code needs to route the calls of one method.
+
+    Attributes:
+        function: The same method in Python, for any unusual call.
+        library: mpi4py's method.
+        record: None, or a function of a call's path, bytes and nanoseconds.
+        states: The state of each communicator's router.
+        datatypes: The datatypes and their operators.
+        handle_offset: The place of the handle in mpi4py's objects, in bytes.
+        handle_size: Its size.
+        number: The method's index in `SIZED`.
+        collective: hpcdist's name for it, or None if only Python can run it.
+        algorithm: The algorithm.
+        names: The method's parameters after `self`.
+        slots: The value in `SLOTS` of each.
+        sends_blocks: With the next two, as in `Method`.
+        no_op: The operator's name for a method that does not reduce. The other defaults are what their names say.
+    """
+
+    function: Callable[..., None]
+    library: Callable[..., None]
+    record: Callable[[int, int, int], None] | None
+    states: dict[int, RouterState]
+    datatypes: Datatypes
+    handle_offset: int
+    handle_size: int
+    number: int
+    collective: str | None
+    algorithm: str
+    names: tuple[str, ...]
+    slots: bytes
+    sends_blocks: bool
+    receives_blocks: bool
+    root_only: int
+    no_op: str = "sum"
+    operators: dict[int, Operator] = OPERATORS
+    sum: MPI.Op = MPI.SUM
+    in_place: object = MPI.IN_PLACE
+    comm_class: type = MPI.Intracomm
+    datatype_class: type = MPI.Datatype
+    state_class: type = RouterState
+    hooks_class: type = EngineHooks
+    operator_class: type = Operator
+    plain_type_class: type = PlainType
+
+
 def _routed(method: Method, routers: Routers, report: CallReport | None) -> Callable[..., None]:
     """Return a method that takes the common forms of its arguments to the library or the engine in compiled code."""
     function, library = _in_python(method, routers, report), LIBRARY[method.name]
     if (extension := load(ENGINE).module) is None:
         return function
     world = MPI.COMM_WORLD
-    handles = MPI._addressof(world) - id(world), MPI._sizeof(world)
-    tables = routers.states, OPERATORS, routers.datatypes
-    lookup = *tables, MPI.Intracomm, MPI.Datatype, MPI.SUM, MPI.IN_PLACE, *handles
-    collective = None if "recvcounts" in method.parameters else method.collective
-    slots = bytes(SLOTS[name] for name in method.parameters)
-    form = (
-        SIZED.index(method),
-        collective,
-        routers.algorithm if method.reduces else "auto",
-        "sum",
-        method.parameters,
-        slots,
-        *method.has_blocks,
-        method.root_only,
+    source = RouteSource(
+        function,
+        library,
+        record=partial(report.record, method.name) if report else None,
+        states=routers.states,
+        datatypes=routers.datatypes,
+        handle_offset=MPI._addressof(world) - id(world),
+        handle_size=MPI._sizeof(world),
+        number=SIZED.index(method),
+        collective=None if "recvcounts" in method.parameters else method.collective,
+        algorithm=routers.algorithm if method.reduces else "auto",
+        names=method.parameters,
+        slots=bytes(SLOTS[name] for name in method.parameters),
+        sends_blocks=method.has_blocks[0],
+        receives_blocks=method.has_blocks[1],
+        root_only=method.root_only,
     )
-    record = partial(report.record, method.name) if report else None
-    return update_wrapper(extension.Route(function, library, record, lookup, form), library)
+    return update_wrapper(extension.Route(source), library)

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import os
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from mpi4py import MPI
 
 from hpcdist.collectives.blocking import BlockingCalls
 from hpcdist.dropin import requests
+from hpcdist.dropin.hooks import EngineHooks
 from hpcdist.dropin.methods import SIZED, Method
 from hpcdist.dropin.report import TABLE_RULES
 from hpcdist.dropin.sizes import BETWEEN_NODES, NONE, ON_ONE_NODE, SIZE_CLASSES, WIDTHS, Sizes
 from hpcdist.dropin.specifications import INVALID
-from hpcdist.executor.host.executor import Executor
+from hpcdist.executor.host.executor import UNLIMITED_NS
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.tuning.choice import LIBRARY
 from hpcdist.util import watchdog
@@ -25,15 +26,6 @@ MAX_ENGINES = 64  # per process; each takes up to three of the library's communi
 DTYPES = ("uint8", "float16", "float32", "float64", "complex128")  # whose rules in a table stand for each of `WIDTHS`
 
 ENGINES: set[Engine] = set()
-
-
-class EngineHooks(NamedTuple):
-    """The objects with which compiled code runs a call."""
-
-    engine: Any
-    executor: Executor
-    drive_mpi: Callable[[], object]
-    bare_check: Any
 
 
 class Engine:
@@ -56,9 +48,8 @@ class Engine:
             ENGINES.add(self)
             calls.read_table()
         executor = calls.executor
-        self.hooks = (
-            EngineHooks(executor.engine, executor, executor.drive_mpi, calls.bare_check) if executor.compiled else None
-        )
+        executor.engine.patience_ns = UNLIMITED_NS  # as in MPI, signal handlers wait for the end of a call
+        self.hooks = EngineHooks(executor.engine, executor.finish, calls.bare_check) if executor.compiled else None
         self._nodes = len(set(calls.transport.topology))
         defaults = ON_ONE_NODE if calls.is_one_node else BETWEEN_NODES if self._nodes > 1 else NONE
         self.sizes = NONE if not executor.compiled else self._by_table(defaults) if calls.programs.table else defaults
@@ -107,6 +98,11 @@ class Engine:
         if ran := self._calls.attempt(given):
             request.finish()
         return ran
+
+    def release_scratch(self) -> None:
+        """Free any scratch memory, and so the programs that need it, while no communicator uses the engine."""
+        if self._calls.executor.engine.scratch.nbytes:
+            self._calls.drop_programs()
 
     def free(self) -> None:
         """Release the communicators and the shared memory, without waiting for other ranks."""

@@ -67,21 +67,26 @@ class CallReport:
         for (method, path), (calls, nbytes, time) in sorted(self._totals.items(), key=lambda row: -row[1][2]):
             figures = f"{calls:10}{format_bytes(nbytes):>12}{time / 1e6:10.3f} ms{100 * time / run:10.1f} %"
             lines.append(f"{method:22}{PATHS[path]:17}{figures}")
-        total = sum(time for _, _, time in self._totals.values())
-        served = sum(time for (_, path), (_, _, time) in self._totals.items() if path == SERVED)
-        lines.append(
-            f"Collectives took {100 * total / run:.1f} % of the {run / 1e9:.3f} s since MPI was imported, "
-            f"and those on hpcdist {100 * served / run:.1f} %."
-        )
+        lines.append(self._shares(run))
         if table := os.environ.get("HPCDIST_SELECTION"):
             lines.append(f"Rules of {table} in effect: {_describe_rules()}.")
         return "\n".join(lines)
 
-    def print_on_rank_0(self) -> None:
-        """Print the table to standard error. This needs no communication."""
+    def _shares(self, run: int) -> str:
+        total = sum(time for _, _, time in self._totals.values())
+        served = sum(time for (_, path), (_, _, time) in self._totals.items() if path == SERVED)
+        return (
+            f"Collectives took {100 * total / run:.1f} % of the {run / 1e9:.3f} s since MPI was imported, "
+            f"and those on hpcdist {100 * served / run:.1f} %."
+        )
+
+    def print(self) -> None:
+        """Print rank 0's table, or one line for any other rank, to standard error. This needs no communication."""
         self._note_rank()
-        if self._rank == 0:
-            print(self.text(), file=sys.stderr, flush=True)
+        if self._rank is not None:
+            line = f"hpcdist.dropin: rank {self._rank}: {self._shares(perf_counter_ns() - self._began)}"
+            sys.stderr.write(f"{line if self._rank else self.text()}\n")  # one write, which the launcher keeps whole
+            sys.stderr.flush()
 
 
 def _describe_rules() -> str:

@@ -28,7 +28,8 @@ from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.util.signals import DeferredSignals
 
 if TYPE_CHECKING:
-    from hpcdist.dropin.engine import Engine, EngineHooks
+    from hpcdist.dropin.engine import Engine
+    from hpcdist.dropin.hooks import EngineHooks
 
 
 class RouterState(NamedTuple):
@@ -131,6 +132,7 @@ class Router:
     def free(self) -> None:
         """Give up the engine of the communicator, which is being freed."""
         if self._engine and self._engine.is_reusable:
+            self._engine.release_scratch()
             self._release(self._engine)
 
     def note_duplication(self, request: MPI.Request) -> None:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from hpcdist.util.import_hooks import after_import
 
 ENVIRONMENT = "HPCDIST_DROPIN"  # read by hpcdist_dropin.pth, which Python runs when it starts
+NEEDS_GIL = "all calls go to the MPI library, because hpcdist needs the GIL; set PYTHON_GIL=1 to use it"
 C10D = "torch.distributed.distributed_c10d"
 
 
@@ -78,6 +79,9 @@ def _refuse() -> None:
 
 
 def _replace_methods() -> None:
+    if not getattr(sys, "_is_gil_enabled", lambda: True)():  # loading the engine would turn the GIL on
+        print(f"hpcdist.dropin: {NEEDS_GIL}", file=sys.stderr)
+        return
     from hpcdist.dropin.communicator import Policy, replace_methods
     from hpcdist.dropin.report import CallReport
 
@@ -87,8 +91,10 @@ def _replace_methods() -> None:
 
 def _print_report() -> None:
     if (communicator := sys.modules.get("hpcdist.dropin.communicator")) and communicator.Policy.report:
-        communicator.Policy.report.print_on_rank_0()
-    elif _OPTIONS.report and "report" not in os.environ.get(ENVIRONMENT, ""):  # the variable also reaches launchers
+        communicator.Policy.report.print()
+    elif (
+        _OPTIONS.report and "mpi4py.MPI" not in sys.modules and "report" not in os.environ.get(ENVIRONMENT, "")
+    ):  # the variable also reaches launchers
         print("hpcdist.dropin: --report counts only calls of mpi4py, which this process did not use.", file=sys.stderr)
 
 

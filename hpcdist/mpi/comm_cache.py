@@ -25,7 +25,7 @@ class CommCache(dict[int, T]):
         self._keyvals: list[int] = []  # threads may each create one, and all use the first
 
     def lookup(self, comm: MPI.Comm) -> T | None:
-        """Return the value of a communicator, or None. `by_communicator` in `kernels/engine/module.h` repeats this."""
+        """Return the value of a communicator, or None. `kernels/engine/glue.h` repeats this."""
         handle = comm.handle
         if self._is_finalizing() and handle in self and comm.Get_attr(self._keyvals[0]) is None:
             self._drop(comm, self._keyvals[0], handle)

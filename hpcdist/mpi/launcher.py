@@ -13,6 +13,7 @@ import os
 import re
 import shlex
 import shutil
+import site
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -263,6 +264,7 @@ def run(
     Within a Slurm job, the ranks then run on the job's hosts; those that are not needed are spares.
     """
     _refuse_inside_a_rank()
+    _warn_if_dropin_is_ignored()
     if settings := settings_from(ranks, os.environ, **more):
         if survive or dry_run or stdin:
             raise click.UsageError("--restarts cannot be combined with --survive, --dry-run or --stdin")
@@ -287,6 +289,18 @@ def run(
     if launcher.maker == "Open MPI":
         sys.exit(foreground.run(argv, of_ranks, reads_terminal=os.isatty(0)))
     os.execve(argv[0], argv, of_ranks)
+
+
+def _warn_if_dropin_is_ignored() -> None:
+    """Python acts on HPCDIST_DROPIN through a start-up file, which it runs only in a site-packages directory."""
+    folders = *site.getsitepackages(), site.getusersitepackages()
+    is_installed = any(Path(folder, "hpcdist_dropin.pth").exists() for folder in folders)
+    if not is_installed and os.environ.get("HPCDIST_DROPIN", "0") not in ("", "0"):
+        click.echo(
+            "Warning: HPCDIST_DROPIN has no effect, because hpcdist is not installed in a site-packages directory, "
+            "as after pip install --target; start the program with python -m hpcdist.dropin",
+            err=True,
+        )
 
 
 def _run_with_restarts(settings: Settings, mpirun: str | None, command: Sequence[str]) -> int:

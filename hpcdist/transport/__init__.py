@@ -9,14 +9,29 @@ from numpy.typing import NDArray
 
 
 class Library(NamedTuple):
-    """The C engine's access to the MPI library: four functions' addresses, and the handle of MPI_BYTE."""
+    """The C engine's access to the MPI library. The defaults stand for no library.
 
-    isend: int
-    irecv: int
-    test: int
-    get_count: int
-    has_int_handles: bool
-    byte: int
+    Attributes:
+        isend: The address of MPI_Isend, and so on for the next four.
+        has_int_handles: Whether handles are ints, as in MPICH, or pointers.
+        byte: The handle of MPI_BYTE.
+        comm: The handle of the communicator.
+        rank: This rank in it.
+        tag: The tag of all messages.
+        unused_tag: A tag with which this rank sends nothing to itself.
+    """
+
+    isend: int = 0
+    irecv: int = 0
+    test: int = 0
+    get_count: int = 0
+    iprobe: int = 0
+    has_int_handles: bool = False
+    byte: int = 0
+    comm: int = 0
+    rank: int = 0
+    tag: int = 0
+    unused_tag: int = 0
 
 
 class Request(Protocol):

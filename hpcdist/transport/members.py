@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.mpi.collective_errors import raise_together
+from hpcdist.transport import Library
 from hpcdist.util import watchdog
 from hpcdist.util.cgroups import quota
 from hpcdist.util.placement import Placement, placement
@@ -101,17 +102,13 @@ class Members(ABC):
         """Allocate a message tag. All ranks must call this in the same order."""
         return 0
 
-    def engine_arguments(self, tag: int) -> tuple | None:
+    def engine_arguments(self, tag: int) -> Library | None:
         """Return the C engine's argument `mpi`, or None if it cannot call this MPI library."""
-        return 0, 0, 0, 0, False, 0, 0, tag
+        return Library()
 
     def reference_arguments(self, tag: int) -> tuple:
         """Return the communicator, the tag and a status object for the Python engine."""
         return None, tag, None
-
-    def driver(self, tag: int) -> Callable[[], object]:
-        """Return a function that lets the pending messages of the whole process make progress."""
-        return tuple
 
     def free_request(self, handle: int) -> None:
         """Free the request of a message that an engine has abandoned."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import os
 from collections.abc import Callable, Collection, Sequence
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -26,6 +26,7 @@ from hpcdist.transport.members import Members, is_oversubscribed
 from hpcdist.util import watchdog
 from hpcdist.util.placement import Placement, numbered, placement, racks_of
 from hpcdist.util.shutdown import restore_imports
+from hpcdist.util.symbols import address_for
 
 watchdog.WATCHDOG.abort = lambda: abort_job(HUNG)
 
@@ -144,20 +145,15 @@ class MpiTransport(Members):
         """Whether ULFM is enabled."""
         return survives()
 
-    def engine_arguments(self, tag: int) -> tuple | None:
+    def engine_arguments(self, tag: int) -> Library | None:
         """See `Members.engine_arguments`."""
         library = native_library()
-        return library and (*library, handle_word(self.comm), tag)
+        comm, rank = handle_word(self.comm), self.comm.Get_rank()
+        return library and library._replace(comm=comm, rank=rank, tag=tag, unused_tag=self.answering(tag))
 
     def reference_arguments(self, tag: int) -> tuple:
         """See `Members.reference_arguments`."""
         return self.comm, tag, MPI.Status()
-
-    def driver(self, tag: int) -> Callable[[], object]:
-        """See `Members.driver`."""
-        # A probe that finds a message returns without driving MPI, so this one looks for a tag that nothing sends.
-        # Its source is this rank, because a probe for any source fails once some rank has died.
-        return partial(self.comm.Iprobe, self.comm.Get_rank(), self.answering(tag))
 
     def free_request(self, handle: int) -> None:
         """See `Members.free_request`."""
@@ -274,19 +270,12 @@ class _Receive:
 
 @cache
 def native_library() -> Library | None:
-    """Locate the C functions that mpi4py calls, or return None if one is missing.
-
-    As for mpi4py, a global symbol comes first. It may belong to a profiler that was loaded with LD_PRELOAD.
-    """
-    scopes = ctypes.CDLL(None), ctypes.CDLL(MPI.__file__)  # the second includes the libraries that mpi4py links to
-    addresses = []
-    for name in ("MPI_Isend", "MPI_Irecv", "MPI_Test", "MPI_Get_count"):
-        function = next((getattr(scope, name) for scope in scopes if hasattr(scope, name)), None)
-        if function is None:
-            return None
-        addresses.append(ctypes.cast(function, ctypes.c_void_p).value or 0)
-    isend, irecv, test, get_count = addresses
-    return Library(isend, irecv, test, get_count, MPI._sizeof(MPI.Comm) == 4, handle_word(MPI.BYTE))
+    """Locate the C functions that mpi4py calls, or return None if one is missing."""
+    names = "Isend", "Irecv", "Test", "Get_count", "Iprobe"
+    addresses: dict[str, Any] = {name.lower(): address_for(MPI.__file__, f"MPI_{name}") for name in names}
+    if not all(addresses.values()):
+        return None
+    return Library(**addresses, has_int_handles=MPI._sizeof(MPI.Comm) == 4, byte=handle_word(MPI.BYTE))
 
 
 def handle_word(thing: Any) -> int:

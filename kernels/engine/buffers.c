@@ -1,5 +1,8 @@
 #include "buffers.h"
 
+/* Fail unless the specification is one that this code reads. */
+static inline Ok expect(bool is_usual) { return is_usual || fail(PyExc_ValueError, "unusual buffer"); }
+
 /* --- DLPack --- */
 
 enum { DL_CPU = 1, DL_PINNED = 3 };
@@ -52,7 +55,7 @@ static PyObject *export_tensor(PyObject *owner, bool *is_on_device) {
     PyObject *device = PyObject_CallMethod(owner, "__dlpack_device__", NULL);
     int kind = 0;
     int number = 0;
-    bool is_known = device && PyTuple_Check(device) && PyArg_ParseTuple(device, "ii", &kind, &number);
+    Ok is_known = device && expect(PyTuple_Check(device)) && PyArg_ParseTuple(device, "ii", &kind, &number);
     Py_XDECREF(device);
     PyObject *export = is_known ? PyObject_GetAttrString(owner, "__dlpack__") : NULL;
     PyObject *keywords = export && kind != DL_CPU ? Py_BuildValue("{si}", "stream", -1) : NULL; /* do not synchronize */
@@ -63,7 +66,7 @@ static PyObject *export_tensor(PyObject *owner, bool *is_on_device) {
     return capsule;
 }
 
-static bool open_tensor(Buffer *buffer) {
+static Ok open_tensor(Buffer *buffer) {
     Py_buffer *view = &buffer->view;
     *view = (Py_buffer){.obj = export_tensor(buffer->owner, &buffer->is_on_device)};
     const Tensor *tensor = view->obj ? PyCapsule_GetPointer(view->obj, "dltensor") : NULL;
@@ -73,71 +76,71 @@ static bool open_tensor(Buffer *buffer) {
     view->buf = tensor->data + tensor->byte_offset;
     view->len = length_of(tensor);
     view->format = (char *)format_of(tensor);
-    return view->len >= 0 && view->format;
+    return expect(view->len >= 0 && view->format);
 }
 
 /* --- datatypes --- */
 
-static bool read_integer(PyObject *number, Py_ssize_t *value) {
+static Ok read_integer(PyObject *number, Py_ssize_t *value) {
     *value = PyLong_CheckExact(number) ? PyLong_AsSsize_t(number) : PyNumber_AsSsize_t(number, PyExc_OverflowError);
-    return *value >= 0;
+    return *value >= 0 || (!PyErr_Occurred() && expect(false));
 }
 
-static bool read_attribute(PyObject *object, PyObject **name, const char *text, Py_ssize_t *value) {
+static Ok read_attribute(PyObject *object, PyObject **name, const char *text, Py_ssize_t *value) {
     *name = *name ? *name : PyUnicode_InternFromString(text);
     PyObject *number = *name ? PyObject_GetAttr(object, *name) : NULL;
-    bool is_read = number && read_integer(number, value);
+    Ok is_read = number && read_integer(number, value);
     Py_XDECREF(number);
     return is_read;
 }
 
-static bool set_type(Buffer *buffer, PyObject *type) {
+static Ok set_type(Buffer *buffer, PyObject *type) {
     buffer->has_type = true;
     buffer->type = type;
     buffer->size = buffer->extent = PyLong_AsSsize_t(PyTuple_GET_ITEM(type, TYPE_SIZE));
     return true;
 }
 
-static bool read_type_code(Vocabulary *vocabulary, PyObject *code, Buffer *buffer) {
-    PyObject *type = PyDict_GetItemWithError(vocabulary->datatypes.dict, code);
+static Ok read_type_code(Vocabulary *vocabulary, PyObject *code, Buffer *buffer) {
+    PyObject *type = PyDict_GetItemWithError((PyObject *)vocabulary->datatypes.dict, code);
     if (!type) {
-        type = PyObject_GetItem(vocabulary->datatypes.dict, code);
+        type = PyObject_GetItem((PyObject *)vocabulary->datatypes.dict, code);
         Py_XDECREF(type); /* the dict has added it */
     }
     return type && set_type(buffer, type);
 }
 
-static bool read_datatype(Vocabulary *vocabulary, PyObject *datatype, Buffer *buffer) {
+static Ok read_datatype(Vocabulary *vocabulary, PyObject *datatype, Buffer *buffer) {
     static PyObject *size = NULL;
     static PyObject *extent = NULL;
     if (PyUnicode_Check(datatype)) {
         return read_type_code(vocabulary, datatype, buffer);
     }
     if (!PyObject_TypeCheck(datatype, vocabulary->datatype_class)) {
-        return datatype == Py_None;
+        return expect(datatype == Py_None);
     }
-    PyObject *type = constant_for(&vocabulary->handles, &vocabulary->datatypes, datatype);
+    PyObject *type = find_constant(&vocabulary->handles, &vocabulary->datatypes, datatype);
     if (type) {
         return set_type(buffer, type);
     }
     buffer->has_type = true;
     bool needs_extent = buffer->count < 0 || buffer->displacement;
     return read_attribute(datatype, &size, "size", &buffer->size) &&
-           (!needs_extent || (read_attribute(datatype, &extent, "extent", &buffer->extent) && buffer->extent));
+           (!needs_extent || (read_attribute(datatype, &extent, "extent", &buffer->extent) && expect(buffer->extent)));
 }
 
 /* --- specifications --- */
 
 static inline bool is_sequence(PyObject *object) { return PyList_Check(object) || PyTuple_Check(object); }
 
-static bool read_fields(Vocabulary *vocabulary, PyObject *specification, Buffer *buffer) {
+static Ok read_items(Vocabulary *vocabulary, PyObject *specification, Buffer *buffer) {
     if (!is_sequence(specification)) {
         buffer->owner = Py_NewRef(specification);
         return true;
     }
     Py_ssize_t length = PySequence_Fast_GET_SIZE(specification);
     PyObject **items = PySequence_Fast_ITEMS(specification);
-    if (length < 2 || length > 4) {
+    if (!expect(length >= 2 && length <= 4)) {
         return false;
     }
     PyObject *count = items[1];
@@ -156,12 +159,27 @@ static bool read_fields(Vocabulary *vocabulary, PyObject *specification, Buffer 
            read_datatype(vocabulary, datatype, buffer);
 }
 
-static bool open_view(Buffer *buffer, int flags) {
-    return view_numbers(buffer->owner, &buffer->view) ||
-           (!PyErr_Occurred() && PyObject_GetBuffer(buffer->owner, &buffer->view, PyBUF_ANY_CONTIGUOUS | flags) == 0);
+static Ok open_view(Buffer *buffer, int flags) {
+    return is_viewed_as_numbers(buffer->owner, &buffer->view) ||
+           PyObject_GetBuffer(buffer->owner, &buffer->view, PyBUF_ANY_CONTIGUOUS | flags) == 0;
 }
 
-bool open_buffer(Vocabulary *vocabulary, Buffer *buffer) {
+static Ok read_format(Vocabulary *vocabulary, Buffer *buffer) {
+    const char *format = buffer->view.format ? buffer->view.format : "B";
+    if (format == vocabulary->last_format) {
+        return set_type(buffer, vocabulary->last_type);
+    }
+    PyObject *code = PyUnicode_FromString(format);
+    Ok is_read = code && read_type_code(vocabulary, code, buffer);
+    Py_XDECREF(code);
+    if (is_read && !buffer->view.obj) { /* the formats of `is_viewed_as_numbers` are constants */
+        vocabulary->last_format = format;
+        vocabulary->last_type = buffer->type;
+    }
+    return is_read;
+}
+
+Ok open_buffer(Vocabulary *vocabulary, Buffer *buffer) {
     if (buffer->is_open) {
         return true;
     }
@@ -171,17 +189,14 @@ bool open_buffer(Vocabulary *vocabulary, Buffer *buffer) {
     if (!buffer->is_open || buffer->has_type) {
         return buffer->is_open;
     }
-    PyObject *code = PyUnicode_FromString(buffer->view.format ? buffer->view.format : "B");
-    bool is_read = code && read_type_code(vocabulary, code, buffer);
-    Py_XDECREF(code);
-    return is_read;
+    return read_format(vocabulary, buffer);
 }
 
 /* Find a buffer's length as cheaply as possible. Exporting a tensor takes microseconds, and a format takes time too. */
-static bool read_length(Vocabulary *vocabulary, Buffer *buffer, Py_ssize_t *length) {
+static Ok read_length(Vocabulary *vocabulary, Buffer *buffer, Py_ssize_t *length) {
     static PyObject *nbytes = NULL;
     if (PyObject_CheckBuffer(buffer->owner)) {
-        bool is_viewed = open_view(buffer, 0);
+        Ok is_viewed = open_view(buffer, 0);
         buffer->is_open = is_viewed && buffer->has_type;
         *length = buffer->view.len;
         return is_viewed;
@@ -189,18 +204,18 @@ static bool read_length(Vocabulary *vocabulary, Buffer *buffer, Py_ssize_t *leng
     if (read_attribute(buffer->owner, &nbytes, "nbytes", length)) {
         return true;
     }
-    if (PyErr_Occurred() && !PyErr_ExceptionMatches(PyExc_AttributeError)) {
+    if (!PyErr_ExceptionMatches(PyExc_AttributeError)) {
         return false;
     }
     PyErr_Clear();
-    bool is_open = open_buffer(vocabulary, buffer);
+    Ok is_open = open_buffer(vocabulary, buffer);
     *length = buffer->view.len;
     return is_open;
 }
 
-bool measure_buffer(Vocabulary *vocabulary, PyObject *specification, int blocks, Buffer *buffer) {
+Ok measure_buffer(Vocabulary *vocabulary, PyObject *specification, int blocks, Buffer *buffer) {
     *buffer = (Buffer){.count = -1, .size = 1, .extent = 1};
-    if (!read_fields(vocabulary, specification, buffer)) {
+    if (!read_items(vocabulary, specification, buffer)) {
         return false;
     }
     if (!buffer->has_type && (buffer->count >= 0 || buffer->displacement) && !open_buffer(vocabulary, buffer)) {
@@ -211,16 +226,16 @@ bool measure_buffer(Vocabulary *vocabulary, PyObject *specification, int blocks,
         Py_ssize_t length = buffer->view.len;
         Py_ssize_t offset = 0;
         if ((!buffer->is_open && !read_length(vocabulary, buffer, &length)) ||
-            __builtin_mul_overflow(buffer->displacement, buffer->extent, &offset) || offset > length) {
+            !expect(!__builtin_mul_overflow(buffer->displacement, buffer->extent, &offset) && offset <= length)) {
             return false;
         }
         Py_ssize_t stride = buffer->extent * blocks;
         count = stride == 1 ? length - offset : (length - offset) / stride;
-        if (count * stride != length - offset) {
+        if (!expect(count * stride == length - offset)) {
             return false;
         }
     }
-    return !__builtin_mul_overflow(count, buffer->size, &buffer->nbytes);
+    return expect(!__builtin_mul_overflow(count, buffer->size, &buffer->nbytes));
 }
 
 void close_buffer(Buffer *buffer) {

@@ -1,23 +1,23 @@
 /* mpi4py's buffer specifications, such as `array` or `[array, count, MPI.FLOAT]`.
  *
- * The reference is `hpcdist.dropin.specifications`. A function here that returns false leaves the case to it, and may
- * have set an exception, which the caller clears. */
+ * The reference is `hpcdist.dropin.specifications`. A function here that fails leaves the case to it, unless the
+ * exception comes from a signal handler. */
 #ifndef HPCDIST_BUFFERS_H
 #define HPCDIST_BUFFERS_H
 
-#include "module.h"
+#include "arrays.h"
 
 /* A dict by handle whose items never change, and the last item that was found in it. */
 typedef struct {
-    PyObject *dict;
+    PyDictObject *dict;
     size_t handle;
     PyObject *value;
 } Constants;
 
-static inline PyObject *constant_for(const Handles *handles, Constants *constants, PyObject *object) {
+static inline PyObject *find_constant(const Handles *handles, Constants *constants, PyObject *object) {
     if (!constants->value || constants->handle != handle_of(handles, object)) {
         constants->handle = handle_of(handles, object);
-        constants->value = by_handle(handles, constants->dict, object);
+        constants->value = find_by_handle(handles, constants->dict, object);
     }
     return constants->value;
 }
@@ -27,11 +27,14 @@ typedef struct {
     PyObject *in_place;
     PyTypeObject *datatype_class;
     Handles handles;
-    Constants datatypes; /* a `Datatypes` */
+    Constants datatypes;     /* a `Datatypes` */
+    const char *last_format; /* of a NumPy array, and its entry in `datatypes` */
+    PyObject *last_type;
 } Vocabulary;
 
 /* The fields of a `PlainType`. */
 enum { TYPE_SIZE, TYPE_CODE, TYPE_OPERATORS };
+#define TYPE_FIELDS "size code operators"
 
 typedef struct {
     PyObject *owner;
@@ -49,10 +52,10 @@ typedef struct {
 } Buffer;
 
 /* Read a specification of `blocks` equal blocks as far as its size requires. The caller must close the buffer. */
-bool measure_buffer(Vocabulary *vocabulary, PyObject *specification, int blocks, Buffer *buffer);
+Ok measure_buffer(Vocabulary *vocabulary, PyObject *specification, int blocks, Buffer *buffer);
 
 /* Find the memory of a measured buffer, and its datatype if the specification names none. */
-bool open_buffer(Vocabulary *vocabulary, Buffer *buffer);
+Ok open_buffer(Vocabulary *vocabulary, Buffer *buffer);
 
 void close_buffer(Buffer *buffer);
 

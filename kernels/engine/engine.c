@@ -5,7 +5,6 @@
 #include "vectors.h"
 
 enum { PREFETCHED = 4096 }; /* bytes; the hardware prefetches the rest */
-enum { LEFT_STAGE = -100 }; /* an instruction's result that does not leave this file */
 
 static inline int64_t least(int64_t a, int64_t b) { return a < b ? a : b; }
 
@@ -126,7 +125,8 @@ static inline void combine(Engine *engine, const Stage *stage, const Instruction
         return;
     }
     for (int64_t skip = 0; skip < units; skip++) {
-        combine_range(engine, stage, instruction, skip, parts_nbytes(engine, stage, extent->region, extent->unit + skip, 1));
+        combine_range(engine, stage, instruction, skip,
+                      parts_nbytes(engine, stage, extent->region, extent->unit + skip, 1));
     }
 }
 
@@ -141,22 +141,22 @@ static inline void signal_phase(Engine *engine, int phase) {
 }
 
 /* Wait until a neighbor has signalled a phase of the turn `turn` in the current bank. */
-static inline int await_phase(Engine *engine, const Instruction *instruction, uint64_t turn, Patience patience) {
+static inline Result await_phase(Engine *engine, const Instruction *instruction, uint64_t turn, Patience patience) {
     const BankHeader *header = (const BankHeader *)bank_of(engine, instruction->peer);
     return await_flag(engine, header, flag_value(turn, instruction->number), patience);
 }
 
-static inline int meet(Engine *engine, const Instruction *instruction, Patience patience) {
+static inline Result meet(Engine *engine, const Instruction *instruction, Patience patience) {
     const BankHeader *header = (const BankHeader *)bank_of(engine, instruction->peer);
-    int code = await_phase(engine, instruction, engine->turn, patience);
+    Result result = await_phase(engine, instruction, engine->turn, patience);
     /* Relaxed: it follows the acquiring load of the flag. */
-    if (code == DONE && atomic_load_explicit(&header->stamp, memory_order_relaxed) != engine->stamp) {
+    if (result == DONE && atomic_load_explicit(&header->stamp, memory_order_relaxed) != engine->stamp) {
         engine->stamp = MISMATCH;
     }
-    return code;
+    return result;
 }
 
-static int fetch(const Engine *engine, const Stage *stage, const Instruction *instruction) {
+static Result fetch(const Engine *engine, const Stage *stage, const Instruction *instruction) {
     const Place *cell = &instruction->places[0];
     const char *source = NULL;
     memcpy((void *)&source, address_of(engine, stage, cell, 0), sizeof source);
@@ -165,7 +165,7 @@ static int fetch(const Engine *engine, const Stage *stage, const Instruction *in
     return read_process(engine->neighbors[cell->neighbor].process, target, source, nbytes);
 }
 
-static int execute_message(Engine *engine, const Stage *stage, const Instruction *instruction) {
+static Result execute_message(Engine *engine, const Stage *stage, const Instruction *instruction) {
     int64_t nbytes = extent_nbytes(engine, stage, instruction);
     if (instruction->action == SEND_CHECK) {
         memcpy(engine->checks[0], &engine->stamp, sizeof engine->stamp);
@@ -178,7 +178,7 @@ static int execute_message(Engine *engine, const Stage *stage, const Instruction
                   : DONE;
 }
 
-static inline int execute(Engine *engine, const Stage *stage, const Instruction *instruction, Patience patience) {
+static inline Result execute(Engine *engine, const Stage *stage, const Instruction *instruction, Patience patience) {
     switch (instruction->action) {
     case COMBINE:
         combine(engine, stage, instruction);
@@ -283,26 +283,29 @@ void engine_start(Engine *engine, const Program *program, const Call *call) {
     /* The factor is odd, so different keys give different stamps. */
     engine->stamp = call->key == MISMATCH ? MISMATCH : (program->identity + call->key * 0x9E3779B97F4A7C15) << 1 >> 1;
     engine->stage = 0;
+    /* Relaxed: the GIL orders it before any reader. */
+    atomic_store_explicit(&engine->last_wait.stage, -1, memory_order_relaxed);
     if (program->length) {
         begin_stage(engine, program->stages);
     }
 }
 
-int engine_advance(Engine *engine, Patience patience) {
+Result engine_advance(Engine *engine, Patience patience) {
     const Program *program = engine->program;
+    engine->deadline = 0;
     while (engine->stage < program->length) {
         const Stage *stage = &program->stages[engine->stage];
-        int code = DONE;
+        Result result = DONE;
         for (; engine->position < stage->length; engine->position++) {
-            code = execute(engine, stage, &stage->instructions[engine->position], patience);
-            if (code != DONE) {
+            result = execute(engine, stage, &stage->instructions[engine->position], patience);
+            if (result != DONE) {
                 break;
             }
         }
-        if (code != DONE && code != LEFT_STAGE) {
-            return code;
+        if (result != DONE && result != LEFT_STAGE) {
+            return result;
         }
-        if (code == DONE && engine->round + 1 < engine->rounds) {
+        if (result == DONE && engine->round + 1 < engine->rounds) {
             begin_next_round(engine, stage);
         } else if (++engine->stage < program->length) {
             begin_stage(engine, stage + 1);

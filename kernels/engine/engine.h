@@ -13,25 +13,34 @@
 
 /* --- programs --- */
 
-typedef enum { SOURCE, TARGET, WORK, INBOX, CHECK, RECEIVED, BANK, REGIONS } Region;
+typedef enum {
+    SOURCE,   /* the caller's input */
+    TARGET,   /* the caller's output */
+    WORK,     /* scratch space with the layout of the whole array */
+    INBOX,    /* scratch space for one round */
+    CHECK,    /* the payload of the outgoing check message */
+    RECEIVED, /* that of the incoming one */
+    BANK,     /* the cells of the current bank of shared memory */
+    REGIONS,
+} Region;
 
 typedef enum {
-    COMBINE,
-    ZERO,
-    SEND,
-    RECEIVE,
-    WAIT,
-    SIGNAL,
-    AWAIT,
-    AWAIT_BANK,
-    OFFER,
-    FETCH,
-    MEET,
-    SEND_CHECK,
-    RECEIVE_CHECK,
-    COMPARE,
-    LEAVE,
-    VERDICT,
+    COMBINE,       /* reduce the operands in order, or copy a single one, into every target */
+    ZERO,          /* clear the target */
+    SEND,          /* start a message from the operand */
+    RECEIVE,       /* start one into the target */
+    WAIT,          /* for a message */
+    SIGNAL,        /* advance the own flag to a phase */
+    AWAIT,         /* a neighbor's flag */
+    AWAIT_BANK,    /* until a neighbor has finished the round that last used the current bank */
+    OFFER,         /* write the operand's address into a cell */
+    FETCH,         /* read the chunk whose address is in a neighbor's cell, from that neighbor's process */
+    MEET,          /* in an entry bank, await a neighbor's flag and compare the stamps */
+    SEND_CHECK,    /* start a message with the stamp and the payload */
+    RECEIVE_CHECK, /* start receiving such a message, of any size */
+    COMPARE,       /* the received stamp with the own */
+    LEAVE,         /* skip the rest of the stage if any stamp has differed */
+    VERDICT,       /* end the run if any stamp has differed */
     ACTIONS,
 } Action;
 
@@ -118,10 +127,13 @@ typedef struct {
     void (*irecv)(void);
     int (*test)(void *request, int *done, void *status);
     void (*get_count)(void);
+    void (*iprobe)(void); /* NULL without MPI */
     bool has_int_handles;
     intptr_t byte;
     intptr_t comm;
+    int rank; /* in `comm` */
     int tag;
+    int unused_tag; /* which no message to this rank from itself has */
 } Mpi;
 
 typedef struct {
@@ -142,8 +154,35 @@ typedef struct {
 /* How long `engine_advance` waits for another rank before it returns PENDING. */
 typedef enum { NOT_AT_ALL, BRIEFLY, PATIENTLY } Patience;
 
-/* Positive values are error codes of MPI. */
-enum { DONE = 0, PENDING = -1, DIFFERENT = -2, REFUSED = -3, WRONG_LENGTH = -4, UNREADABLE = -5 };
+/* The outcome of an instruction or a run. */
+typedef enum {
+    DONE = 0,
+    PENDING = -1,      /* it waits for another rank */
+    DIFFERENT = -2,    /* the ranks make different calls; no output was written */
+    REFUSED = -3,      /* it has not started */
+    WRONG_LENGTH = -4, /* of a received message */
+    UNREADABLE = -5,   /* the kernel refused to read the array of another rank */
+    MPI_FAILED = -6,   /* with the code `Engine.mpi_error` */
+    LEFT_STAGE = -7,   /* only of an instruction */
+} Result;
+
+/* The instruction at which a run is. `due` is the size of the message that it waits for. */
+typedef struct {
+    int stage;
+    int position;
+    int due;
+    int64_t round;
+    int64_t rounds;
+} Whereabouts;
+
+/* The same, for another thread to read. */
+typedef struct {
+    _Atomic int stage; /* negative until the run has had to wait */
+    _Atomic int position;
+    _Atomic int due;
+    _Atomic int64_t round;
+    _Atomic int64_t rounds;
+} SharedWhereabouts;
 
 typedef struct {
     Mpi mpi;
@@ -153,7 +192,8 @@ typedef struct {
     int64_t bank_nbytes;
     Turns *turns;
     bool shares_core;    /* whether to yield the core after every poll */
-    int64_t patience_ns; /* for a message */
+    int64_t patience_ns; /* from the first wait of `engine_advance` until it returns PENDING */
+    int64_t awake_ns;    /* of one wait, after which it sleeps between its polls; 0 for never */
     char *scratch;
     char *checks[2]; /* the outgoing and the incoming check message */
     int check_nbytes;
@@ -177,19 +217,39 @@ typedef struct {
     int64_t chunk_length; /* of the largest chunk */
     bool is_packed;       /* whether consecutive cells are as contiguous as their chunks */
     int arrived;          /* after WRONG_LENGTH, the size of the message */
+    int mpi_error;
+
+    int64_t deadline;        /* of the current `engine_advance`, or 0 before its first wait */
+    int64_t contended_until; /* the time up to which waits sleep instead of yielding */
+    SharedWhereabouts last_wait;
+    int runs_without_progress; /* since MPI was last driven */
+    int64_t progress_tick;     /* the coarse clock at that time */
 } Engine;
 
 void engine_start(Engine *engine, const Program *program, const Call *call);
 
 /* Execute instructions until the run ends or has to wait. Any result but PENDING ends the run. */
-int engine_advance(Engine *engine, Patience patience);
+Result engine_advance(Engine *engine, Patience patience);
 
 /* --- waits.c --- */
 
-int start_message(Engine *engine, const Instruction *instruction, char *memory, int64_t nbytes);
-int await_message(Engine *engine, Message *message, Patience patience);
-int await_flag(const Engine *engine, const BankHeader *header, uint64_t goal, Patience patience);
-int read_process(int process, char *target, const char *source, int64_t nbytes);
+Result start_message(Engine *engine, const Instruction *instruction, char *memory, int64_t nbytes);
+Result await_message(Engine *engine, Message *message, Patience patience);
+Result await_flag(Engine *engine, const BankHeader *header, uint64_t goal, Patience patience);
+Result read_process(int process, char *target, const char *source, int64_t nbytes);
+
+/* Let the pending messages of the whole process make progress. */
+Result drive_mpi(Engine *engine);
+
+/* Return whether a run should drive MPI although it has not had to wait. Ask once per run. */
+bool is_progress_due(Engine *engine);
+
+/* Return where the run is. No other thread may be advancing it. */
+Whereabouts whereabouts(const Engine *engine);
+
+/* Return where the run last had to wait. Any thread may ask; the fields agree unless the run is moving on. */
+Whereabouts last_wait(const Engine *engine);
+
 int64_t now_ns(void);
 
 #endif

@@ -1,109 +1,153 @@
-/* The type `Program`: a copy in C structs of the named tuples of `hpcdist.schedule.unbound`. */
-#include "module.h"
+#include "program.h"
 
 static const char *const NUMBER_NAMES[] = {
     "float64", "float32", "float16", "bfloat16", "complex64", "complex128", "int8", "int16",
     "int32",   "int64",   "uint8",   "uint16",   "uint32",    "uint64",     "bool", NULL,
 };
-static const char *const OPERATOR_NAMES[] = {"sum", "prod", "max", "min", "band", "bor", "bxor", NULL};
+static const char *const OPERATOR_NAMES[] = {"sum",  "prod", "max", "min",  "band", "bor",
+                                             "bxor", "land", "lor", "lxor", NULL};
 
-/* Return the index of `name`, or set an exception and return -1. */
-static int index_of(const char *name, const char *const *names) {
-    for (int i = 0; names[i]; i++) {
-        if (strcmp(name, names[i]) == 0) {
-            return i;
+static Ok look_up(PyObject *name, const char *const *names, int *index) {
+    for (*index = 0; PyUnicode_Check(name) && names[*index]; ++*index) {
+        if (PyUnicode_CompareWithASCIIString(name, names[*index]) == 0) {
+            return true;
         }
     }
-    PyErr_Format(PyExc_ValueError, "the engine has no dtype or operator '%s'", name);
-    return -1;
+    PyErr_Format(PyExc_ValueError, "the engine has no dtype or operator %R", name);
+    return false;
 }
 
-/* Return zero-filled memory for `count` items, or set an exception and return NULL. */
-static void *allocate(Py_ssize_t count, size_t size) {
-    void *memory = PyMem_Calloc((size_t)count, size);
-    return memory ? memory : PyErr_NoMemory();
-}
-
-static bool require(bool condition, const char *rule) {
+static Ok require(bool condition, const char *rule) {
     if (!condition) {
         PyErr_Format(PyExc_ValueError, "invalid program: %s", rule);
     }
     return condition;
 }
 
-static bool parse_place(PyObject *tuple, Place *place) {
-    int region = 0;
-    long long unit = 0;
-    if (!PyArg_ParseTuple(tuple, "iLid", &region, &unit, &place->neighbor, &place->factor)) {
+static Ok read_place(PyObject *record, Place *place, ProgramObject *self) {
+    static Field fields[] = {FIELD(Place, region), FIELD(Place, unit), FIELD(Place, neighbor), FIELD(Place, factor),
+                             NO_MORE_FIELDS};
+    if (!read_fields(record, fields, place)) {
         return false;
     }
-    place->region = (Region)region;
-    place->unit = unit;
-    return require(region >= 0 && region < REGIONS, "unknown region");
+    self->neighbors = Py_MAX(self->neighbors, place->neighbor + 1);
+    return require((unsigned)place->region < REGIONS, "unknown region");
 }
 
-static bool parse_places(PyObject *operands, PyObject *targets, Instruction *instruction) {
-    instruction->operand_count = (int)PyTuple_GET_SIZE(operands);
-    instruction->target_count = (int)PyTuple_GET_SIZE(targets);
-    Place *place = instruction->places =
-        allocate(instruction->operand_count + instruction->target_count, sizeof(Place));
-    bool ok = place != NULL;
-    for (int i = 0; ok && i < instruction->operand_count; i++) {
-        ok = parse_place(PyTuple_GET_ITEM(operands, i), place++);
+typedef struct {
+    PyObject *extent;
+    PyTupleObject *operands;
+    PyTupleObject *targets;
+} Places;
+
+static Ok read_places(PyObject *record, Instruction *instruction, ProgramObject *self) {
+    static Field fields[] = {FIELD(Places, extent), FIELD(Places, operands), FIELD(Places, targets), NO_MORE_FIELDS};
+    Places given;
+    if (!read_fields(record, fields, &given)) {
+        return false;
     }
-    for (int i = 0; ok && i < instruction->target_count; i++) {
-        ok = parse_place(PyTuple_GET_ITEM(targets, i), place++);
+    int operands = instruction->operand_count = (int)Py_SIZE(given.operands);
+    int targets = instruction->target_count = (int)Py_SIZE(given.targets);
+    self->program.most_places = Py_MAX(self->program.most_places, operands + targets);
+    Ok ok = read_place(given.extent, &instruction->extent, self) &&
+            reallocate((void *)&instruction->places, operands + targets, sizeof(Place));
+    for (int i = 0; ok && i < operands + targets; i++) {
+        PyObject *place = i < operands ? given.operands->ob_item[i] : given.targets->ob_item[i - operands];
+        ok = read_place(place, &instruction->places[i], self);
     }
     return ok;
 }
 
-static bool parse_instruction(PyObject *tuple, Instruction *instruction, Program *program) {
-    int action = 0;
-    int step = 0;
-    long long units = 0;
-    PyObject *extent = NULL;
-    PyObject *operands = NULL;
-    PyObject *targets = NULL;
-    if (!PyArg_ParseTuple(tuple, "iiLO!O!O!iid", &action, &step, &units, &PyTuple_Type, &extent, &PyTuple_Type,
-                          &operands, &PyTuple_Type, &targets, &instruction->peer, &instruction->number,
-                          &instruction->divisor) ||
-        !parse_place(extent, &instruction->extent) || !parse_places(operands, targets, instruction)) {
+static Ok read_instruction(PyObject *record, Instruction *instruction, ProgramObject *self) {
+    static Field fields[] = {FIELD(Instruction, action), FIELD(Instruction, units),   FIELD(Instruction, peer),
+                             FIELD(Instruction, number), FIELD(Instruction, divisor), NO_MORE_FIELDS};
+    if (!read_fields(record, fields, instruction) || !read_places(record, instruction, self)) {
         return false;
     }
-    instruction->action = (Action)action;
-    instruction->units = units;
-    program->most_places = Py_MAX(program->most_places, instruction->operand_count + instruction->target_count);
-    if (action == WAIT) {
-        program->most_messages = Py_MAX(program->most_messages, instruction->number + 1);
+    Action action = instruction->action;
+    if (action == SEND || action == RECEIVE || action == SEND_CHECK || action == RECEIVE_CHECK || action == WAIT) {
+        self->program.most_messages = Py_MAX(self->program.most_messages, instruction->number + 1);
+    } else if (action == AWAIT || action == AWAIT_BANK || action == MEET) {
+        self->neighbors = Py_MAX(self->neighbors, instruction->peer + 1);
     }
-    return require(action >= 0 && action < ACTIONS, "unknown action") &&
+    return require((unsigned)action < ACTIONS, "unknown action") &&
            require(action != COMBINE || (instruction->operand_count && instruction->target_count), "empty COMBINE");
 }
 
-static bool parse_stage(PyObject *tuple, Stage *stage, Program *program) {
-    PyObject *instructions = NULL;
-    int uses_banks = 0;
-    int repeats = 0;
-    long long sizes[5];
-    if (!PyArg_ParseTuple(tuple, "O!LLLLLpp", &PyTuple_Type, &instructions, &sizes[0], &sizes[1], &sizes[2], &sizes[3],
-                          &sizes[4], &uses_banks, &repeats)) {
+typedef struct {
+    Stage stage;
+    PyTupleObject *instructions;
+} GivenStage;
+
+static Ok read_stage(PyObject *record, Stage *stage, ProgramObject *self) {
+    static Field fields[] = {
+        FIELD(GivenStage, instructions),
+        FIELD_AS("chunks", GivenStage, stage.chunks),
+        FIELD_AS("merged", GivenStage, stage.merged),
+        FIELD_AS("per_chunk", GivenStage, stage.per_chunk),
+        FIELD_AS("capacity", GivenStage, stage.capacity),
+        FIELD_AS("cells", GivenStage, stage.cells),
+        FIELD_AS("uses_banks", GivenStage, stage.uses_banks),
+        FIELD_AS("repeats", GivenStage, stage.repeats),
+        NO_MORE_FIELDS,
+    };
+    GivenStage given = {0};
+    if (!read_fields(record, fields, &given)) {
         return false;
     }
-    *stage = (Stage){
-        .instructions = allocate(PyTuple_GET_SIZE(instructions), sizeof(Instruction)),
-        .uses_banks = uses_banks,
-        .repeats = repeats,
-        .chunks = sizes[0],
-        .merged = sizes[1],
-        .per_chunk = sizes[2],
-        .capacity = sizes[3],
-        .cells = sizes[4],
+    *stage = given.stage;
+    self->neighbors = Py_MAX(self->neighbors, (int)stage->uses_banks);
+    Ok ok = require(stage->chunks > 0 && stage->per_chunk > 0 && stage->capacity > 0,
+                    "a stage needs chunks, units and capacity") &&
+            reallocate((void *)&stage->instructions, Py_SIZE(given.instructions), sizeof(Instruction));
+    for (; ok && stage->length < Py_SIZE(given.instructions); stage->length++) {
+        ok = read_instruction(given.instructions->ob_item[stage->length], &stage->instructions[stage->length], self);
+    }
+    return ok;
+}
+
+/* The fields of a `ProgramSource`. */
+typedef struct {
+    PyObject *description;
+    PyTupleObject *stages;
+    PyObject *dtype;
+    PyObject *op;
+    int64_t itemsize;
+    int64_t inbox_offset;
+    int64_t scratch_nbytes;
+    uint64_t identity;
+} Source;
+
+static Ok read_program(PyObject *record, ProgramObject *self) {
+    static Field fields[] = {FIELD(Source, description),
+                             FIELD(Source, stages),
+                             FIELD(Source, dtype),
+                             FIELD(Source, op),
+                             FIELD(Source, itemsize),
+                             FIELD(Source, inbox_offset),
+                             FIELD(Source, scratch_nbytes),
+                             FIELD(Source, identity),
+                             NO_MORE_FIELDS};
+    Source source;
+    int type = 0;
+    int op = 0;
+    if (!read_fields(record, fields, &source) || !look_up(source.dtype, NUMBER_NAMES, &type) ||
+        !look_up(source.op, OPERATOR_NAMES, &op)) {
+        return false;
+    }
+    Program *program = &self->program;
+    *program = (Program){
+        .type = (NumberType)type,
+        .op = (Operator)op,
+        .itemsize = source.itemsize,
+        .inbox_offset = source.inbox_offset,
+        .identity = source.identity,
     };
-    bool ok = stage->instructions && require(stage->chunks > 0 && stage->per_chunk > 0 && stage->capacity > 0,
-                                             "a stage needs chunks, units and capacity");
-    for (; ok && stage->length < PyTuple_GET_SIZE(instructions); stage->length++) {
-        ok = parse_instruction(PyTuple_GET_ITEM(instructions, stage->length), &stage->instructions[stage->length],
-                               program);
+    self->description = Py_NewRef(source.description);
+    self->scratch_nbytes = source.scratch_nbytes;
+    Ok ok = reallocate((void *)&program->stages, Py_SIZE(source.stages), sizeof(Stage));
+    for (; ok && program->length < Py_SIZE(source.stages); program->length++) {
+        ok = read_stage(source.stages->ob_item[program->length], &program->stages[program->length], self);
     }
     return ok;
 }
@@ -122,38 +166,10 @@ static void program_dealloc(ProgramObject *self) {
 }
 
 static PyObject *program_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
-    PyObject *description = NULL;
-    PyObject *stages = NULL;
-    const char *dtype = NULL;
-    const char *op = NULL;
-    long long itemsize = 0;
-    long long inbox_offset = 0;
-    unsigned long long identity = 0;
-    if (!PyArg_ParseTuple(arguments, "OO!ssLLK", &description, &PyTuple_Type, &stages, &dtype, &op, &itemsize,
-                          &inbox_offset, &identity)) {
-        return NULL;
-    }
-    int number_index = index_of(dtype, NUMBER_NAMES);
-    int op_index = number_index < 0 ? -1 : index_of(op, OPERATOR_NAMES);
-    ProgramObject *self = op_index < 0 ? NULL : (ProgramObject *)type->tp_alloc(type, 0);
-    if (!self) {
-        return NULL;
-    }
-    self->description = Py_NewRef(description);
-    Program *program = &self->program;
-    *program = (Program){
-        .stages = allocate(PyTuple_GET_SIZE(stages), sizeof(Stage)),
-        .type = (NumberType)number_index,
-        .op = (Operator)op_index,
-        .itemsize = itemsize,
-        .inbox_offset = inbox_offset,
-        .identity = identity,
-    };
-    bool ok = program->stages != NULL;
-    for (; ok && program->length < PyTuple_GET_SIZE(stages); program->length++) {
-        ok = parse_stage(PyTuple_GET_ITEM(stages, program->length), &program->stages[program->length], program);
-    }
-    if (!ok) {
+    PyObject *record = NULL;
+    Ok ok = PyArg_UnpackTuple(arguments, "Program", 1, 1, &record);
+    ProgramObject *self = ok ? (ProgramObject *)type->tp_alloc(type, 0) : NULL;
+    if (self && !read_program(record, self)) {
         Py_CLEAR(self);
     }
     return (PyObject *)self;

@@ -61,6 +61,12 @@ typedef struct {
             FOR_EACH(Unsigned, a | b)                                                                                  \
         } else if (op == BXOR) {                                                                                       \
             FOR_EACH(Unsigned, a ^ b)                                                                                  \
+        } else if (op == LAND) {                                                                                       \
+            FOR_EACH(Unsigned, (a != 0) & (b != 0))                                                                    \
+        } else if (op == LOR) {                                                                                        \
+            FOR_EACH(Unsigned, (a | b) != 0)                                                                           \
+        } else if (op == LXOR) {                                                                                       \
+            FOR_EACH(Unsigned, (a != 0) ^ (b != 0))                                                                    \
         } else if (is_signed) {                                                                                        \
             FOR_EACH(Signed, (a > b) == (op == MAX) ? a : b)                                                           \
         } else {                                                                                                       \

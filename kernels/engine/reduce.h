@@ -23,7 +23,7 @@ typedef enum {
     BOOLEAN,
 } NumberType;
 
-typedef enum { SUM, PROD, MAX, MIN, BAND, BOR, BXOR } Operator;
+typedef enum { SUM, PROD, MAX, MIN, BAND, BOR, BXOR, LAND, LOR, LXOR } Operator; /* the last three for integers */
 
 typedef struct {
     const char *address;

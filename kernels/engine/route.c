@@ -2,18 +2,30 @@
  *
  * Python has made every decision beforehand; see `hpcdist.dropin.router`. No Python frame runs from the first
  * communication of a call to its end, so signal handlers wait for the call as they do in mpi4py. */
+#include "module.h"
+
 #include "buffers.h"
+#include "engine_object.h"
 
-enum { SENDBUF, RECVBUF, OPERATOR, ROOT_RANK, RECVCOUNTS, PARAMETERS };
+typedef enum { SENDBUF, RECVBUF, OPERATOR, ROOT_RANK, RECVCOUNTS, PARAMETERS } Parameter;
 
-/* The paths of a call, in the order of `hpcdist.dropin.report.PATHS`; and a case that only Python can handle. */
-enum { SERVED, FASTER, BUFFERS, NOT_COVERED, TO_PYTHON, FAILED };
+typedef enum {
+    /* The paths of a call, in the order of `hpcdist.dropin.report.PATHS`. */
+    SERVED,
+    FASTER,
+    BUFFERS,
+    NOT_COVERED,
+    TO_PYTHON, /* only Python can handle the case */
+    RAISED,    /* an exception is set; as for `Ok`, with no other path */
+} Path;
 
-/* The fields of a `RouterState`. */
+/* The named tuples that every call reads by index. A new `Route` checks their fields. */
 enum { STATE_RANK, STATE_SIZE, STATE_SERVED, STATE_OTHERWISE, STATE_HOOKS };
-
-/* The fields of `EngineHooks`. */
-enum { HOOK_ENGINE, HOOK_EXECUTOR, HOOK_DRIVE_MPI, HOOK_BARE_CHECK };
+#define STATE_FIELDS "rank size served otherwise hooks"
+enum { HOOK_ENGINE, HOOK_FINISH, HOOK_BARE_CHECK };
+#define HOOK_FIELDS "engine finish bare_check"
+enum { OPERATOR_NAME, OPERATOR_BIT };
+#define OPERATOR_FIELDS "name bit"
 
 enum { WIDTHS = 5 }; /* of elements: 1, 2, 4, 8 and 16 bytes */
 
@@ -21,23 +33,23 @@ typedef struct {
     PyObject ob_base;
     vectorcallfunc vectorcall;
     PyObject *attributes; /* its __dict__ */
-    PyObject *arguments;  /* of the constructor; it owns the objects below */
-    PyObject *function;   /* the same method in Python */
-    PyObject *library;    /* mpi4py's method */
-    PyObject *record;     /* None, or a function of (path, bytes, nanoseconds) */
-    PyObject *states;     /* a `CommCache` */
-    Constants operators;  /* (name, bit) by handle */
+    PyObject *source;     /* a `RouteSource`, which owns the objects below and describes them */
+    PyObject *function;
+    PyObject *library;
+    PyObject *record;
+    PyDictObject *states;
+    Constants operators;
     PyTypeObject *comm_class;
-    PyObject *sum; /* MPI.SUM */
+    PyObject *sum;
     Vocabulary vocabulary;
-    PyObject *names; /* of the parameters after `self` */
-    const char *slots;
-    int number;           /* of the method */
-    PyObject *collective; /* hpcdist's name for it, or None if only Python can run it */
+    PyTupleObject *names;
+    PyBytesObject *slots;
+    int number;
+    PyObject *collective;
     PyObject *algorithm;
-    PyObject *no_op;   /* the operator's name for a method that does not reduce */
-    int has_blocks[2]; /* whether each buffer has one block per rank */
-    int root_only;     /* the buffer that only the root passes, or -1 */
+    PyObject *no_op;
+    bool has_blocks[2];
+    int root_only;
     bool reduces;
     bool has_counts;
 } RouteObject;
@@ -57,10 +69,24 @@ typedef struct {
 
 static inline long number_in(PyObject *tuple, int field) { return PyLong_AsLong(PyTuple_GET_ITEM(tuple, field)); }
 
+/* Return the path after a buffer could not be read. Any exception but those about the arguments comes from a signal
+ * handler, which can run while a tensor is exported. */
+static Path path_after_failure(void) {
+    PyObject *kinds[] = {PyExc_ArithmeticError, PyExc_AttributeError, PyExc_BufferError, PyExc_KeyError,
+                         PyExc_TypeError,       PyExc_ValueError,     PyExc_RuntimeError};
+    for (size_t i = 0; i < sizeof kinds / sizeof kinds[0]; i++) {
+        if (PyErr_ExceptionMatches(kinds[i])) {
+            PyErr_Clear();
+            return TO_PYTHON;
+        }
+    }
+    return RAISED;
+}
+
 /* Sort the arguments after `self` into `values`. Return false for any call that is not plainly valid. */
-static bool assign(const RouteObject *self, PyObject *const *given, Py_ssize_t count, PyObject *keywords,
-                   PyObject **values) {
-    if (count > PyTuple_GET_SIZE(self->names)) {
+static bool is_assigned(const RouteObject *self, PyObject *const *given, Py_ssize_t count, PyObject *keywords,
+                        PyObject **values) {
+    if (count > Py_SIZE(self->names)) {
         return false;
     }
     for (Py_ssize_t i = 0; i < count + (keywords ? PyTuple_GET_SIZE(keywords) : 0); i++) {
@@ -68,16 +94,19 @@ static bool assign(const RouteObject *self, PyObject *const *given, Py_ssize_t c
         if (i >= count && parameter < count) {
             return false;
         }
-        values[(int)self->slots[parameter]] = given[i];
+        values[(int)self->slots->ob_sval[parameter]] = given[i];
     }
-    return values[SENDBUF] && (values[RECVBUF] || self->slots[1] != RECVBUF);
+    return values[SENDBUF] && (values[RECVBUF] || self->slots->ob_sval[1] != RECVBUF);
 }
 
-/* Find this rank's role, and which buffers count. */
-static bool read_role(const RouteObject *self, Request *request) {
+/* Find this rank's role and which buffers count, and return whether the call has a valid one. */
+static bool has_role(const RouteObject *self, Request *request) {
     PyObject *const *values = request->values;
     request->size = (int)number_in(request->state, STATE_SIZE);
-    long root = !values[ROOT_RANK] ? 0 : PyLong_CheckExact(values[ROOT_RANK]) ? PyLong_AsLong(values[ROOT_RANK]) : -1;
+    int is_huge = 0;
+    long root = !values[ROOT_RANK]                     ? 0
+                : PyLong_CheckExact(values[ROOT_RANK]) ? PyLong_AsLongAndOverflow(values[ROOT_RANK], &is_huge)
+                                                       : -1;
     request->is_root = root == number_in(request->state, STATE_RANK);
     for (int i = SENDBUF; i <= RECVBUF; i++) {
         bool is_in_place = !values[i] || values[i] == Py_None || values[i] == self->vocabulary.in_place;
@@ -109,13 +138,13 @@ static inline bool serves(const RouteObject *self, const Request *request, Py_ss
 }
 
 /* Return the path of a call from what all ranks know: the method, the operator, its datatype, and the size. */
-static int decide(RouteObject *self, Request *request) {
+static Path decide(RouteObject *self, Request *request) {
     Buffer *buffer = &request->buffers[request->first];
     if (!measure_buffer(&self->vocabulary, request->values[request->first], request->blocks[request->first], buffer)) {
-        return TO_PYTHON;
+        return path_after_failure();
     }
     if (!serves(self, request, 1, self->reduces ? 1 << WIDTHS : 1)) {
-        return (int)number_in(request->state, STATE_OTHERWISE);
+        return (Path)number_in(request->state, STATE_OTHERWISE);
     }
     request->op = self->no_op;
     if (!self->reduces) {
@@ -125,39 +154,42 @@ static int decide(RouteObject *self, Request *request) {
     if (!PyObject_TypeCheck(op, Py_TYPE(self->sum))) {
         return TO_PYTHON;
     }
-    PyObject *operator = constant_for(&self->vocabulary.handles, &self->operators, op);
+    PyObject *operator = find_constant(&self->vocabulary.handles, &self->operators, op);
     PyObject *counts = request->values[RECVCOUNTS];
     if (!operator || (self->has_counts && (!counts || counts == Py_None))) {
         return NOT_COVERED;
     }
     if (!buffer->has_type && !open_buffer(&self->vocabulary, buffer)) {
-        return TO_PYTHON;
+        return path_after_failure();
     }
-    if (!buffer->type || !(number_in(buffer->type, TYPE_OPERATORS) & number_in(operator, 1))) {
+    if (!buffer->type || !(number_in(buffer->type, TYPE_OPERATORS) & number_in(operator, OPERATOR_BIT))) {
         return NOT_COVERED;
     }
-    request->op = PyTuple_GET_ITEM(operator, 0);
+    request->op = PyTuple_GET_ITEM(operator, OPERATOR_NAME);
     return serves(self, request, buffer->size, buffer->size) ? SERVED : FASTER;
 }
 
 /* Open the buffers. Return SERVED if the engine can use them, and BUFFERS if it certainly cannot. */
-static int open_buffers(RouteObject *self, Request *request) {
+static Path open_buffers(RouteObject *self, Request *request) {
     const Buffer *first = &request->buffers[request->first];
-    int path = SERVED;
+    Path path = SERVED;
     for (int i = SENDBUF; i <= RECVBUF; i++) {
         Buffer *buffer = &request->buffers[i];
         if (!request->is_given[i]) {
             continue;
         }
         if (i != request->first && !measure_buffer(&self->vocabulary, request->values[i], request->blocks[i], buffer)) {
-            return TO_PYTHON;
+            return path_after_failure();
         }
         if (buffer->has_type && !buffer->type) {
             path = BUFFERS;
             continue;
         }
-        if (!open_buffer(&self->vocabulary, buffer) || buffer->nbytes != first->nbytes ||
-            buffer->nbytes % buffer->size || (self->reduces && buffer->type != first->type)) {
+        if (!open_buffer(&self->vocabulary, buffer)) {
+            return path_after_failure();
+        }
+        if (buffer->nbytes != first->nbytes || buffer->nbytes % buffer->size ||
+            (self->reduces && buffer->type != first->type)) {
             return TO_PYTHON;
         }
         Py_ssize_t available = buffer->view.len / buffer->size - buffer->displacement;
@@ -192,8 +224,8 @@ static PyObject *in_place_input(const RouteObject *self, const Request *request)
     return copy;
 }
 
-/* Set the arguments `buffer` and `out` of `enter` to new references, or to NULL with an exception. */
-static void make_arrays(const RouteObject *self, const Request *request, PyObject **arguments) {
+/* Set the arguments `buffer` and `out` of `enter` to new references, which the caller must release in any case. */
+static Ok make_arrays(const RouteObject *self, const Request *request, PyObject **arguments) {
     const Buffer *source = &request->buffers[SENDBUF];
     const Buffer *target = &request->buffers[RECVBUF];
     bool has_source = request->is_given[SENDBUF];
@@ -201,70 +233,52 @@ static void make_arrays(const RouteObject *self, const Request *request, PyObjec
     if (self->reduces && !self->has_blocks[SENDBUF] && !has_source) {
         arguments[BUFFER] = array_of(self, target, 0, 1);
         arguments[OUT] = Py_NewRef(Py_None);
-        return;
+        return arguments[BUFFER];
     }
     arguments[BUFFER] = has_source                   ? array_of(self, source, 0, request->blocks[SENDBUF])
                         : self->root_only == SENDBUF ? Py_NewRef(Py_None)
                                                      : in_place_input(self, request);
     int blocks = self->has_blocks[RECVBUF] ? request->size : 1;
     arguments[OUT] = has_target && arguments[BUFFER] ? array_of(self, target, 0, blocks) : Py_NewRef(Py_None);
+    return arguments[BUFFER] && arguments[OUT];
 }
 
-/* Continue a run until it ends, as `Executor.finish` does, and return its result or REFUSED with an exception. */
-static int await_end(PyObject *hooks, int code) {
-    PyObject *engine = PyTuple_GET_ITEM(hooks, HOOK_ENGINE);
-    PyObject *executor = PyTuple_GET_ITEM(hooks, HOOK_EXECUTOR);
-    while (code == PENDING) {
-        PyObject *position = PyObject_CallMethod(engine, "position", NULL);
-        bool is_noted = position && PyObject_SetAttrString(executor, "last_position", position) == 0;
-        PyObject *probed = is_noted ? PyObject_CallNoArgs(PyTuple_GET_ITEM(hooks, HOOK_DRIVE_MPI)) : NULL;
-        PyObject *result = probed ? PyObject_CallMethod(engine, "resume", "O", Py_True) : NULL;
-        code = result ? (int)PyLong_AsLong(result) : REFUSED;
-        Py_XDECREF(position);
-        Py_XDECREF(probed);
-        Py_XDECREF(result);
-        if (code == DONE || code == DIFFERENT) {
-            code = PyObject_SetAttrString(executor, "last_position", Py_None) == 0 ? code : REFUSED;
-        }
-    }
-    return code;
-}
-
-/* Run a call on the engine, or make its check fail on all ranks if this rank's buffers rule the engine out. */
-static int run(RouteObject *self, Request *request) {
+/* Run a call on the engine, or make its check fail on all ranks if this rank's buffers rule the engine out. The engine
+ * of the drop-in has unlimited patience, so the run ends without the GIL. */
+static Path run(RouteObject *self, Request *request) {
     PyObject *hooks = PyTuple_GET_ITEM(request->state, STATE_HOOKS);
-    int path = hooks == Py_None || self->collective == Py_None ? TO_PYTHON : open_buffers(self, request);
-    if (path == TO_PYTHON) {
-        return TO_PYTHON;
+    Path path = hooks == Py_None || self->collective == Py_None ? TO_PYTHON : open_buffers(self, request);
+    if (path != SERVED && path != BUFFERS) {
+        return path;
     }
     EngineObject *engine = (EngineObject *)PyTuple_GET_ITEM(hooks, HOOK_ENGINE);
-    int code = REFUSED;
-    if (path == BUFFERS && !engine->is_running) {
-        code = run_call(engine, (ProgramObject *)PyTuple_GET_ITEM(hooks, HOOK_BARE_CHECK), &(Call){.key = MISMATCH});
-    } else if (path == SERVED) {
+    Result result = REFUSED;
+    if (path == BUFFERS) {
+        ProgramObject *check = (ProgramObject *)PyTuple_GET_ITEM(hooks, HOOK_BARE_CHECK);
+        result = run_call(&engine->runner, check, &(Call){.key = MISMATCH});
+    } else {
         PyObject *root = request->values[ROOT_RANK] ? Py_NewRef(request->values[ROOT_RANK]) : PyLong_FromLong(0);
         PyObject *arguments[ARGUMENTS] = {self->collective, NULL, NULL, request->op, self->algorithm, root};
         Part part;
-        make_arrays(self, request, arguments);
-        code = arguments[BUFFER] && arguments[OUT] ? enter(engine, arguments, &part) : REFUSED;
+        Ok ok = make_arrays(self, request, arguments);
+        result = ok ? enter(&engine->entries, &engine->runner, arguments, &part) : REFUSED;
         Py_XDECREF(arguments[BUFFER]);
         Py_XDECREF(arguments[OUT]);
         Py_XDECREF(root);
+        if (!ok) {
+            return path_after_failure();
+        }
     }
-    if (code == REFUSED) {
-        return TO_PYTHON;
+    if (result == DONE || result == DIFFERENT || result == REFUSED) {
+        return result == DONE ? SERVED : result == DIFFERENT ? BUFFERS : TO_PYTHON;
     }
-    code = await_end(hooks, code);
-    if (code == DONE || code == DIFFERENT) {
-        return code == DONE ? SERVED : BUFFERS;
-    }
-    for (int i = SENDBUF; i <= RECVBUF; i++) { /* MPI or other ranks may still access the memory, so keep it */
+    PyObject *is_same = PyObject_CallFunction(PyTuple_GET_ITEM(hooks, HOOK_FINISH), "iO", result, Py_None);
+    path = !is_same ? RAISED : is_same == Py_True ? SERVED : BUFFERS;
+    Py_XDECREF(is_same);
+    for (int i = SENDBUF; path == RAISED && i <= RECVBUF; i++) { /* MPI or other ranks may still access the memory */
         request->buffers[i] = (Buffer){0};
     }
-    if (!PyErr_Occurred()) {
-        Py_XDECREF(PyObject_CallMethod(PyTuple_GET_ITEM(hooks, HOOK_EXECUTOR), "finish", "iO", code, Py_None));
-    }
-    return FAILED;
+    return path;
 }
 
 /* What remains known of a call's buffers once they are closed. */
@@ -274,18 +288,18 @@ typedef struct {
 } Summary;
 
 /* Return the path that a call takes or has taken. */
-static int route(RouteObject *self, PyObject *const *given, Py_ssize_t count, PyObject *keywords, Summary *summary) {
+static Path route(RouteObject *self, PyObject *const *given, Py_ssize_t count, PyObject *keywords, Summary *summary) {
     bool has_comm = count > 0 && PyObject_TypeCheck(given[0], self->comm_class);
-    PyObject *state = has_comm ? by_communicator(&self->vocabulary.handles, self->states, given[0]) : NULL;
+    PyObject *state = has_comm ? find_by_communicator(&self->vocabulary.handles, self->states, given[0]) : NULL;
     if (state && self->record == Py_None && !served_sizes(self, state, 1, 1 << WIDTHS)) {
         return FASTER; /* whatever the arguments are */
     }
     Request request = {0};
-    if (!state || !assign(self, given + 1, count - 1, keywords, request.values)) {
+    if (!state || !is_assigned(self, given + 1, count - 1, keywords, request.values)) {
         return TO_PYTHON;
     }
     request.state = Py_NewRef(state);
-    int path = read_role(self, &request) ? decide(self, &request) : TO_PYTHON;
+    Path path = has_role(self, &request) ? decide(self, &request) : TO_PYTHON;
     path = path == SERVED ? run(self, &request) : path;
     summary->nbytes = request.buffers[request.first].nbytes * request.blocks[request.first];
     for (int i = SENDBUF; i <= RECVBUF; i++) {
@@ -295,19 +309,6 @@ static int route(RouteObject *self, PyObject *const *given, Py_ssize_t count, Py
     }
     Py_XDECREF(request.state);
     return path;
-}
-
-/* Return whether an exception only says that this code could not read the arguments. Another one may come from a
- * signal handler, which can run while a tensor is exported. */
-static bool is_about_arguments(void) {
-    PyObject *kinds[] = {PyExc_ArithmeticError, PyExc_AttributeError, PyExc_BufferError, PyExc_KeyError,
-                         PyExc_TypeError,       PyExc_ValueError,     PyExc_RuntimeError};
-    for (size_t i = 0; i < sizeof kinds / sizeof kinds[0]; i++) {
-        if (PyErr_ExceptionMatches(kinds[i])) {
-            return true;
-        }
-    }
-    return false;
 }
 
 /* Call the library after a failed check, which the other ranks do too. The handler of a signal that arrived during the
@@ -335,12 +336,11 @@ static PyObject *route_call(PyObject *object, PyObject *const *given, size_t fla
     RouteObject *self = (RouteObject *)object;
     int64_t began = self->record == Py_None ? 0 : now_ns();
     Summary summary = {0};
-    int path = route(self, given, PyVectorcall_NARGS(flags), keywords, &summary);
-    if (path == FAILED || (PyErr_Occurred() && !is_about_arguments())) {
+    Path path = route(self, given, PyVectorcall_NARGS(flags), keywords, &summary);
+    if (path == RAISED) {
         return NULL;
     }
     if (path == TO_PYTHON) {
-        PyErr_Clear();
         return PyObject_Vectorcall(self->function, given, flags, keywords);
     }
     PyObject *result = path == SERVED       ? Py_NewRef(Py_None)
@@ -353,32 +353,67 @@ static PyObject *route_call(PyObject *object, PyObject *const *given, size_t fla
     return result;
 }
 
+static Field route_fields[] = {
+    FIELD(RouteObject, function),
+    FIELD(RouteObject, library),
+    FIELD(RouteObject, record),
+    FIELD(RouteObject, states),
+    FIELD_AS("operators", RouteObject, operators.dict),
+    FIELD_AS("datatypes", RouteObject, vocabulary.datatypes.dict),
+    FIELD(RouteObject, comm_class),
+    FIELD_AS("datatype_class", RouteObject, vocabulary.datatype_class),
+    FIELD(RouteObject, sum),
+    FIELD_AS("in_place", RouteObject, vocabulary.in_place),
+    FIELD_AS("handle_offset", RouteObject, vocabulary.handles.offset),
+    FIELD_AS("handle_size", RouteObject, vocabulary.handles.size),
+    FIELD(RouteObject, number),
+    FIELD(RouteObject, collective),
+    FIELD(RouteObject, algorithm),
+    FIELD(RouteObject, no_op),
+    FIELD(RouteObject, names),
+    FIELD(RouteObject, slots),
+    FIELD_AS("sends_blocks", RouteObject, has_blocks[SENDBUF]),
+    FIELD_AS("receives_blocks", RouteObject, has_blocks[RECVBUF]),
+    FIELD(RouteObject, root_only),
+    NO_MORE_FIELDS,
+};
+
+/* The classes of the named tuples that are read by index. */
+typedef struct {
+    PyTypeObject *state_class;
+    PyTypeObject *hooks_class;
+    PyTypeObject *operator_class;
+    PyTypeObject *plain_type_class;
+} Classes;
+
+static Ok require_known_classes(PyObject *source) {
+    static Field fields[] = {FIELD(Classes, state_class), FIELD(Classes, hooks_class), FIELD(Classes, operator_class),
+                             FIELD(Classes, plain_type_class), NO_MORE_FIELDS};
+    Classes classes;
+    return read_fields(source, fields, &classes) && require_fields(classes.state_class, STATE_FIELDS) &&
+           require_fields(classes.hooks_class, HOOK_FIELDS) &&
+           require_fields(classes.operator_class, OPERATOR_FIELDS) &&
+           require_fields(classes.plain_type_class, TYPE_FIELDS);
+}
+
 static PyObject *route_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
     RouteObject *self = (RouteObject *)type->tp_alloc(type, 0);
-    if (!self) {
+    PyObject *source = NULL;
+    if (!self || !PyArg_UnpackTuple(arguments, "Route", 1, 1, &source) || !read_fields(source, route_fields, self) ||
+        !require_known_classes(source)) {
+        Py_XDECREF(self);
         return NULL;
     }
-    Vocabulary *words = &self->vocabulary;
-    Py_ssize_t slot_count = 0;
-    if (!PyArg_ParseTuple(arguments, "OOO(O!O!O!O!O!OOnn)(iOOOO!y#ppi)", &self->function, &self->library, &self->record,
-                          &PyDict_Type, &self->states, &PyDict_Type, &self->operators.dict, &PyDict_Type,
-                          &words->datatypes.dict, &PyType_Type, &self->comm_class, &PyType_Type, &words->datatype_class,
-                          &self->sum, &words->in_place, &words->handles.offset, &words->handles.size, &self->number,
-                          &self->collective, &self->algorithm, &self->no_op, &PyTuple_Type, &self->names, &self->slots,
-                          &slot_count, &self->has_blocks[SENDBUF], &self->has_blocks[RECVBUF], &self->root_only)) {
-        Py_DECREF(self);
-        return NULL;
-    }
-    self->reduces = memchr(self->slots, OPERATOR, (size_t)slot_count);
-    self->has_counts = memchr(self->slots, RECVCOUNTS, (size_t)slot_count);
-    self->arguments = Py_NewRef(arguments);
+    self->reduces = memchr(self->slots->ob_sval, OPERATOR, (size_t)Py_SIZE(self->slots));
+    self->has_counts = memchr(self->slots->ob_sval, RECVCOUNTS, (size_t)Py_SIZE(self->slots));
+    self->source = Py_NewRef(source);
     self->vectorcall = route_call;
     return (PyObject *)self;
 }
 
 static void route_dealloc(RouteObject *self) {
     Py_XDECREF(self->attributes);
-    Py_XDECREF(self->arguments);
+    Py_XDECREF(self->source);
     Py_TYPE(self)->tp_free(self);
 }
 

@@ -1,6 +1,8 @@
 /* The type `Shortcut`: a public blocking call that runs without a Python frame if an entry takes its arguments. */
 #include "module.h"
 
+#include "engine_object.h"
+
 enum { COMM = ARGUMENTS, UNUSED, SLOTS }; /* follow the arguments of `enter`; an UNUSED parameter must be None */
 
 typedef struct {
@@ -8,57 +10,60 @@ typedef struct {
     vectorcallfunc vectorcall;
     PyObject *weak_references;
     PyObject *attributes; /* its __dict__ */
-    PyObject *arguments;  /* of the constructor; it owns the objects below */
-    PyObject *function;   /* the same call in Python */
+    PyObject *record;     /* a `ShortcutSource`, which owns the objects below and describes them */
+    PyObject *function;
     PyObject *complete;
-    PyObject *engines;
+    PyDictObject *engines;
     PyTypeObject *comm_type;
     Handles handles;
-    PyObject *names; /* of the parameters */
-    const char *slots;
+    PyTupleObject *names;
+    PyBytesObject *slots;
     int positional;
+    PyTupleObject *given_defaults;
     PyObject *defaults[SLOTS]; /* NULL if the argument is required */
-    int returns;
+    Holds returns;
 } ShortcutObject;
 
 /* Sort the arguments into `values`. Return false for any call that is not plainly valid. */
-static inline bool assign(const ShortcutObject *self, PyObject *const *given, Py_ssize_t count, PyObject *keywords,
-                          PyObject **values) {
+static inline bool is_assigned(const ShortcutObject *self, PyObject *const *given, Py_ssize_t count, PyObject *keywords,
+                               PyObject **values) {
     memcpy((void *)values, (const void *)self->defaults, sizeof self->defaults);
     if (count > self->positional) {
         return false;
     }
     for (Py_ssize_t i = 0; i < count + (keywords ? PyTuple_GET_SIZE(keywords) : 0); i++) {
         Py_ssize_t parameter = i < count ? i : index_in(self->names, PyTuple_GET_ITEM(keywords, i - count));
-        if ((i >= count && parameter < count) || (self->slots[parameter] == UNUSED && given[i] != Py_None)) {
+        if ((i >= count && parameter < count) || (self->slots->ob_sval[parameter] == UNUSED && given[i] != Py_None)) {
             return false;
         }
-        values[(int)self->slots[parameter]] = given[i];
+        values[(int)self->slots->ob_sval[parameter]] = given[i];
     }
     return values[COMM] && values[BUFFER] && values[OUT] && PyObject_TypeCheck(values[COMM], self->comm_type);
 }
 
 /* Return a borrowed reference to the engine of an mpi4py communicator, or NULL. */
-static inline PyObject *engine_of(const ShortcutObject *self, PyObject *comm) {
-    PyObject *engine = by_communicator(&self->handles, self->engines, comm);
+static inline PyObject *find_engine(const ShortcutObject *self, PyObject *comm) {
+    PyObject *engine = find_by_communicator(&self->handles, self->engines, comm);
     return engine && Py_IS_TYPE(engine, &EngineType) ? engine : NULL;
 }
 
 static PyObject *shortcut_call(PyObject *object, PyObject *const *given, size_t flags, PyObject *keywords) {
     const ShortcutObject *self = (ShortcutObject *)object;
     PyObject *values[SLOTS];
-    bool is_valid = assign(self, given, PyVectorcall_NARGS(flags), keywords, values);
-    PyObject *engine = is_valid ? Py_XNewRef(engine_of(self, values[COMM])) : NULL;
+    bool is_valid = is_assigned(self, given, PyVectorcall_NARGS(flags), keywords, values);
+    EngineObject *engine = is_valid ? (EngineObject *)Py_XNewRef(find_engine(self, values[COMM])) : NULL;
     Part part = {0, 0};
-    int code = engine ? enter((EngineObject *)engine, values, &part) : REFUSED;
+    Result code = engine ? enter(&engine->entries, &engine->runner, values, &part) : REFUSED;
     Py_XDECREF(engine);
     if (code == REFUSED) {
-        return PyErr_Occurred() ? NULL : PyObject_Vectorcall(self->function, given, flags, keywords);
+        return PyObject_Vectorcall(self->function, given, flags, keywords);
     }
     if (code != DONE) {
-        PyObject *result =
-            PyObject_CallFunction(self->complete, "iOOOOOOO", code, values[COMM], values[COLLECTIVE], values[BUFFER],
-                                  values[OUT], values[OP], values[ALGORITHM], values[ROOT]);
+        PyObject *number = PyLong_FromLong(code);
+        PyObject *arguments[] = {number,      values[COMM], values[COLLECTIVE], values[BUFFER],
+                                 values[OUT], values[OP],   values[ALGORITHM],  values[ROOT]};
+        PyObject *result = number ? PyObject_Vectorcall(self->complete, arguments, 2 + ARGUMENTS, NULL) : NULL;
+        Py_XDECREF(number);
         if (!result) {
             return NULL;
         }
@@ -70,26 +75,38 @@ static PyObject *shortcut_call(PyObject *object, PyObject *const *given, size_t 
     return self->returns == WHOLE ? Py_NewRef(values[BUFFER]) : view_of(values[BUFFER], part);
 }
 
+static Field shortcut_fields[] = {
+    FIELD(ShortcutObject, function),
+    FIELD(ShortcutObject, complete),
+    FIELD(ShortcutObject, engines),
+    FIELD(ShortcutObject, comm_type),
+    FIELD_AS("handle_offset", ShortcutObject, handles.offset),
+    FIELD_AS("handle_size", ShortcutObject, handles.size),
+    FIELD(ShortcutObject, names),
+    FIELD(ShortcutObject, slots),
+    FIELD(ShortcutObject, positional),
+    FIELD_AS("defaults", ShortcutObject, given_defaults),
+    FIELD(ShortcutObject, returns),
+    NO_MORE_FIELDS,
+};
+
 static PyObject *shortcut_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
     ShortcutObject *self = (ShortcutObject *)type->tp_alloc(type, 0);
-    PyObject *defaults = NULL;
-    Py_ssize_t slot_count = 0;
-    if (!self || !PyArg_ParseTuple(arguments, "OO(O!O!nn)O!y#iO!i", &self->function, &self->complete, &PyDict_Type,
-                                   &self->engines, &PyType_Type, &self->comm_type, &self->handles.offset,
-                                   &self->handles.size, &PyTuple_Type, &self->names, &self->slots, &slot_count,
-                                   &self->positional, &PyTuple_Type, &defaults, &self->returns)) {
+    PyObject *record = NULL;
+    if (!self || !PyArg_UnpackTuple(arguments, "Shortcut", 1, 1, &record) ||
+        !read_fields(record, shortcut_fields, self)) {
         Py_XDECREF(self);
         return NULL;
     }
-    if (PyTuple_GET_SIZE(defaults) != SLOTS || slot_count != PyTuple_GET_SIZE(self->names)) {
+    if (Py_SIZE(self->given_defaults) != SLOTS || Py_SIZE(self->slots) != Py_SIZE(self->names)) {
         Py_DECREF(self);
         return PyErr_Format(PyExc_ValueError, "a shortcut needs %d defaults, and a slot for each name", SLOTS);
     }
     for (int slot = 0; slot < SLOTS; slot++) {
-        PyObject *value = PyTuple_GET_ITEM(defaults, slot);
+        PyObject *value = self->given_defaults->ob_item[slot];
         self->defaults[slot] = value == Py_Ellipsis ? NULL : value;
     }
-    self->arguments = Py_NewRef(arguments);
+    self->record = Py_NewRef(record);
     self->vectorcall = shortcut_call;
     return (PyObject *)self;
 }
@@ -97,28 +114,11 @@ static PyObject *shortcut_new(PyTypeObject *type, PyObject *arguments, PyObject 
 static void shortcut_dealloc(ShortcutObject *self) {
     PyObject_ClearWeakRefs((PyObject *)self);
     Py_XDECREF(self->attributes);
-    Py_XDECREF(self->arguments);
+    Py_XDECREF(self->record);
     Py_TYPE(self)->tp_free(self);
 }
 
-/* Like a function, it binds as a method, and is pickled and shown by its name. */
-
-PyObject *bind_method(PyObject *self, PyObject *instance, PyObject *Py_UNUSED(type)) {
-    return instance && instance != Py_None ? PyMethod_New(self, instance) : Py_NewRef(self);
-}
-
-static PyObject *shortcut_reduce(PyObject *self, PyObject *Py_UNUSED(unused)) {
-    return PyObject_GetAttrString(self, "__qualname__");
-}
-
 static PyObject *shortcut_repr(ShortcutObject *self) { return PyObject_Repr(self->function); }
-
-PyMethodDef function_methods[] = {{"__reduce__", shortcut_reduce, METH_NOARGS, NULL}, {NULL, NULL, 0, NULL}};
-
-PyGetSetDef function_properties[] = {
-    {"__dict__", PyObject_GenericGetDict, PyObject_GenericSetDict, NULL, NULL},
-    {NULL, NULL, NULL, NULL, NULL},
-};
 
 PyTypeObject ShortcutType = {
     .ob_base = {PyObject_HEAD_INIT(NULL) 0},
@@ -148,8 +148,8 @@ typedef struct {
 static PyObject *forward_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
     PyObject *function = NULL;
     PyObject *attribute = NULL;
-    bool is_valid = PyArg_ParseTuple(arguments, "OU", &function, &attribute);
-    ForwardObject *self = is_valid ? (ForwardObject *)type->tp_alloc(type, 0) : NULL;
+    Ok ok = PyArg_ParseTuple(arguments, "OU", &function, &attribute);
+    ForwardObject *self = ok ? (ForwardObject *)type->tp_alloc(type, 0) : NULL;
     if (self) {
         self->function = Py_NewRef(function);
         self->attribute = Py_NewRef(attribute);

@@ -8,12 +8,20 @@
 #include "engine.h"
 
 enum {
-    BRIEF_POLLS = 64, /* about 2 us */
-    FLAG_POLLS = 512, /* a rank that is later than this has probably been descheduled */
-    FLAG_YIELDS = 16, /* then the caller must drive MPI, for ranks that are blocked in a message to this one */
-    POLLS_PER_CLOCK = 128,
-    SPIN_NS = 1000000, /* before yielding for a message; a core that is yielded may come back a time slice later */
-    STATUS_WORDS = 8,  /* more than any MPI_Status */
+    BRIEF_FLAG_POLLS = 64, /* about 2 us */
+    BRIEF_MESSAGE_POLLS = 16,
+    /* Before yielding the core, which may come back a time slice later. A later flag has probably been descheduled. */
+    FLAG_SPIN_NS = 20000,
+    MESSAGE_SPIN_NS = 1000000,
+    SHORTEST_NAP_NS = 50000,
+    LONGEST_NAP_NS = 1000000,
+    NAP_SHARE = 8,          /* a nap lasts this part of the time waited so far */
+    SLOW_YIELD_NS = 500000, /* from which a yield has given away a time slice */
+    CONTENDED_SPIN_NS = 100000,
+    NAPS_PER_LOSS = 32, /* the time for which waits then nap, over the time that the yield has lost */
+    LONGEST_CONTENTION_NS = 1000000000,
+    RUNS_PER_PROGRESS = 256,
+    STATUS_WORDS = 8, /* more than any MPI_Status */
     LARGEST_READ = 1 << 30,
 };
 
@@ -26,27 +34,156 @@ static inline void relax(void) {
 #endif
 }
 
+static int64_t clock_ns(clockid_t clock) {
+    struct timespec time;
+    clock_gettime(clock, &time);
+    return (int64_t)time.tv_sec * 1000000000 + time.tv_nsec;
+}
+
+int64_t now_ns(void) { return clock_ns(CLOCK_MONOTONIC); }
+
+/* --- reports --- */
+
+Whereabouts whereabouts(const Engine *engine) {
+    Whereabouts at = {engine->stage, engine->position, 0, engine->round, engine->rounds};
+    if (at.stage < engine->program->length && at.position < engine->program->stages[at.stage].length) {
+        const Instruction *instruction = &engine->program->stages[at.stage].instructions[at.position];
+        at.due = instruction->action == WAIT ? engine->messages[instruction->number].nbytes : 0;
+    }
+    return at;
+}
+
+/* Relaxed, here and in `last_wait`: the values only describe a wait, and their reader checks their range. */
+static void announce_wait(Engine *engine) {
+    Whereabouts at = whereabouts(engine);
+    atomic_store_explicit(&engine->last_wait.position, at.position, memory_order_relaxed);
+    atomic_store_explicit(&engine->last_wait.due, at.due, memory_order_relaxed);
+    atomic_store_explicit(&engine->last_wait.round, at.round, memory_order_relaxed);
+    atomic_store_explicit(&engine->last_wait.rounds, at.rounds, memory_order_relaxed);
+    atomic_store_explicit(&engine->last_wait.stage, at.stage, memory_order_relaxed);
+}
+
+Whereabouts last_wait(const Engine *engine) {
+    return (Whereabouts){
+        .stage = atomic_load_explicit(&engine->last_wait.stage, memory_order_relaxed),
+        .position = atomic_load_explicit(&engine->last_wait.position, memory_order_relaxed),
+        .due = atomic_load_explicit(&engine->last_wait.due, memory_order_relaxed),
+        .round = atomic_load_explicit(&engine->last_wait.round, memory_order_relaxed),
+        .rounds = atomic_load_explicit(&engine->last_wait.rounds, memory_order_relaxed),
+    };
+}
+
+/* --- progress --- */
+
+static Result result_of(Engine *engine, int mpi_code) {
+    if (mpi_code) {
+        engine->mpi_error = mpi_code;
+    }
+    return mpi_code ? MPI_FAILED : DONE;
+}
+
+/* A probe that finds a message returns without driving MPI, so this one looks for a tag that nothing sends. Its source
+ * is this rank, because a probe for any source fails once some rank has died. */
+Result drive_mpi(Engine *engine) {
+    typedef int WithInts(int, int, int, int *, void *);
+    typedef int WithPointers(int, int, intptr_t, int *, void *);
+    const Mpi *mpi = &engine->mpi;
+    int64_t status[STATUS_WORDS];
+    int found = 0;
+    if (!mpi->iprobe) {
+        return DONE;
+    }
+    return result_of(engine,
+                     mpi->has_int_handles
+                         ? ((WithInts *)mpi->iprobe)(mpi->rank, mpi->unused_tag, (int)mpi->comm, &found, status)
+                         : ((WithPointers *)mpi->iprobe)(mpi->rank, mpi->unused_tag, mpi->comm, &found, status));
+}
+
+/* A probe costs a third of a small call. So a tight loop probes rarely, and calls that are a tick apart always. */
+bool is_progress_due(Engine *engine) {
+    int64_t tick = clock_ns(CLOCK_MONOTONIC_COARSE);
+    if (tick == engine->progress_tick && ++engine->runs_without_progress < RUNS_PER_PROGRESS) {
+        return false;
+    }
+    engine->progress_tick = tick;
+    engine->runs_without_progress = 0;
+    return engine->mpi.iprobe != NULL;
+}
+
+/* --- waiting --- */
+
+/* The state of one wait. */
+typedef struct {
+    int brief_polls; /* also the polls between two readings of the clock */
+    int64_t spin_ns;
+    int64_t polls;
+    int64_t began; /* the first reading of the clock */
+    bool is_long;  /* whether it has outlasted `spin_ns`, or sleeps */
+} Wait;
+
+static void nap(int64_t waited_ns) {
+    int64_t length = waited_ns / NAP_SHARE;
+    length = length < SHORTEST_NAP_NS ? SHORTEST_NAP_NS : length > LONGEST_NAP_NS ? LONGEST_NAP_NS : length;
+    nanosleep(&(struct timespec){0, length}, NULL);
+}
+
+/* A busy thread on this core keeps it for a whole time slice after a yield, but is preempted at the end of a nap. */
+static void yield_core(Engine *engine, int64_t now) {
+    sched_yield();
+    int64_t lost = engine->shares_core ? 0 : now_ns() - now;
+    if (lost > SLOW_YIELD_NS) {
+        int64_t period = lost * NAPS_PER_LOSS;
+        engine->contended_until = now + (period < LONGEST_CONTENTION_NS ? period : LONGEST_CONTENTION_NS);
+    }
+}
+
+/* Spin, yield or sleep after a failed poll. Return whether to poll again. */
+static inline bool keeps_waiting(Engine *engine, Wait *wait, Patience patience) {
+    wait->polls++;
+    if (patience != PATIENTLY) {
+        return patience == BRIEFLY && !engine->shares_core && wait->polls < wait->brief_polls;
+    }
+    if (!wait->is_long && !engine->shares_core && wait->polls % wait->brief_polls) {
+        return true;
+    }
+    int64_t now = now_ns();
+    if (!wait->began) {
+        wait->began = now;
+        engine->deadline = engine->deadline ? engine->deadline : now + engine->patience_ns;
+        announce_wait(engine);
+    }
+    int64_t waited = now - wait->began;
+    bool is_contended = now < engine->contended_until;
+    bool sleeps = (engine->awake_ns && waited > engine->awake_ns) || (is_contended && waited > CONTENDED_SPIN_NS);
+    wait->is_long = sleeps || waited > wait->spin_ns;
+    if (sleeps) {
+        nap(waited);
+    } else if ((wait->is_long && !is_contended) || engine->shares_core) {
+        yield_core(engine, now);
+    }
+    return now < engine->deadline;
+}
+
 /* Flags wrap around after 2^40 turns, which tiny calls can reach within days. */
 static inline bool is_before(uint64_t flag, uint64_t goal) { return (flag - goal) >> 63; }
 
-int await_flag(const Engine *engine, const BankHeader *header, uint64_t goal, Patience patience) {
-    int spins = engine->shares_core || patience == NOT_AT_ALL ? 0 : patience == BRIEFLY ? BRIEF_POLLS : FLAG_POLLS;
-    int polls = spins + (patience == PATIENTLY ? FLAG_YIELDS : 0);
+Result await_flag(Engine *engine, const BankHeader *header, uint64_t goal, Patience patience) {
+    Wait wait = {.brief_polls = BRIEF_FLAG_POLLS, .spin_ns = FLAG_SPIN_NS};
     /* Acquire: this rank's later accesses follow all that the owner made before it stored the flag. */
-    for (int poll = 0; is_before(atomic_load_explicit(&header->flag, memory_order_acquire), goal); poll++) {
-        if (poll == polls) {
+    while (is_before(atomic_load_explicit(&header->flag, memory_order_acquire), goal)) {
+        /* The awaited rank may be blocked in a message to this one. */
+        if (wait.is_long && drive_mpi(engine) != DONE) {
+            return MPI_FAILED;
+        }
+        if (!keeps_waiting(engine, &wait, patience)) {
             return PENDING;
         }
-        if (poll < spins) {
-            relax();
-        } else {
-            sched_yield();
-        }
+        relax();
     }
     return DONE;
 }
 
-int start_message(Engine *engine, const Instruction *instruction, char *memory, int64_t nbytes) {
+Result start_message(Engine *engine, const Instruction *instruction, char *memory, int64_t nbytes) {
     typedef int WithInts(void *, int, int, int, int, int, void *);
     typedef int WithPointers(void *, int, intptr_t, int, int, intptr_t, void *);
     const Mpi *mpi = &engine->mpi;
@@ -58,7 +195,7 @@ int start_message(Engine *engine, const Instruction *instruction, char *memory, 
                    : ((WithPointers *)start)(memory, (int)nbytes, mpi->byte, peer, mpi->tag, mpi->comm, message);
     message->nbytes = code ? 0 : (int)nbytes;
     message->is_exact = instruction->action == RECEIVE;
-    return code;
+    return result_of(engine, code);
 }
 
 static int received_nbytes(const Mpi *mpi, void *status) {
@@ -71,38 +208,15 @@ static int received_nbytes(const Mpi *mpi, void *status) {
     return nbytes;
 }
 
-int64_t now_ns(void) {
-    struct timespec time;
-    clock_gettime(CLOCK_MONOTONIC, &time);
-    return (int64_t)time.tv_sec * 1000000000 + time.tv_nsec;
-}
-
-/* Return whether to poll a message again after `polls` polls. `began` is the time of the first clock reading. */
-static bool keeps_polling(const Engine *engine, Patience patience, int64_t polls, int64_t *began) {
-    if (patience != PATIENTLY) {
-        return patience == BRIEFLY && !engine->shares_core && polls < BRIEF_POLLS / 4;
-    }
-    if (!engine->shares_core && polls % POLLS_PER_CLOCK) {
-        return true;
-    }
-    int64_t now = now_ns();
-    *began = *began ? *began : now;
-    if (engine->shares_core || now - *began > SPIN_NS) {
-        sched_yield();
-    }
-    return now - *began < engine->patience_ns;
-}
-
-int await_message(Engine *engine, Message *message, Patience patience) {
+Result await_message(Engine *engine, Message *message, Patience patience) {
     int64_t status[STATUS_WORDS];
-    int64_t began = 0;
+    Wait wait = {.brief_polls = BRIEF_MESSAGE_POLLS, .spin_ns = MESSAGE_SPIN_NS};
     int done = message->nbytes == 0; /* an empty message is skipped at both ends */
-    for (int64_t polls = 1; !done; polls++) {
-        int code = engine->mpi.test(&message->request, &done, status);
-        if (code) {
-            return code;
+    while (!done) {
+        if (result_of(engine, engine->mpi.test(&message->request, &done, status)) != DONE) {
+            return MPI_FAILED;
         }
-        if (!done && !keeps_polling(engine, patience, polls, &began)) {
+        if (!done && !keeps_waiting(engine, &wait, patience)) {
             return PENDING;
         }
     }
@@ -116,7 +230,7 @@ int await_message(Engine *engine, Message *message, Patience patience) {
     return DONE;
 }
 
-int read_process(int process, char *target, const char *source, int64_t nbytes) {
+Result read_process(int process, char *target, const char *source, int64_t nbytes) {
     for (int64_t at = 0; at < nbytes; at += LARGEST_READ) {
         size_t length = (size_t)(nbytes - at < LARGEST_READ ? nbytes - at : LARGEST_READ);
         struct iovec local = {target + at, length};

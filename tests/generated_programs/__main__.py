@@ -6,6 +6,7 @@ Start it in tests/: python -m generated_programs FIRST_SEED COUNT. It uses the M
 import argparse
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from typing import NamedTuple
 import psutil
 
 from generated_programs.programs import Program
+from generated_programs.surroundings import surroundings
 
 TESTS = Path(__file__).resolve().parents[1]
 FROM_A_LAUNCHER = ("OMPI_", "PMIX_", "PMI_", "PRTE_", "SLURM_", "HPCDIST_")
@@ -67,7 +69,7 @@ def wait(process, folder, patience):
     return "hang"
 
 
-def run(seeds, mode, folder, patience):
+def run(seeds, mode, folder, options):
     """Run the programs in one job. The last one is the main program, and imports the others first."""
     ranks, variant = setting(seeds[0])
     launcher, variables = variant if mode == "dropin" else ("", {})
@@ -75,11 +77,13 @@ def run(seeds, mode, folder, patience):
     for seed in seeds:
         (folder / f"program_{seed}.py").write_text(Program(seed, ranks, mode == "own").source)
     program = [*launcher.split(), f"program_{seeds[-1]}.py", *(f"program_{seed}" for seed in seeds[:-1])]
-    command = [sys.executable, "-m", "hpcdist", "run", "-n", str(ranks), "--", sys.executable, *program]
+    python = [*shlex.split(options.prefix if mode != "plain" else ""), sys.executable]
+    command = [sys.executable, "-m", "hpcdist", "run", "-n", str(ranks), "--", *python, *program]
+    variables = variables | surroundings(seeds[0] // BLOCK, ranks, folder)
     with (folder / "log").open("w") as log:
         variables = CLEAN | variables | {"PYTHONPATH": str(TESTS), "OMP_NUM_THREADS": "1"}
         process = subprocess.Popen(command, cwd=folder, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        code = wait(process, folder, patience)
+        code = wait(process, folder, options.patience)
     results = [f"{line} on {each.stem}" for each in folder.glob("*.results") for line in each.read_text().splitlines()]
     return Outcome(code, sorted(results), (folder / "log").read_text(errors="replace"))
 
@@ -102,7 +106,7 @@ def check(options, seeds, modes=("dropin", "own")):
     code = {"sys.exit(3)": 3, "raise KeyError": 1}.get(ending.partition(",")[0], 0)
     counts, faults, expected = Counter({f"ending: {ending}": 1}), {}, None
     for mode in ("plain", *modes):
-        outcome = run(seeds, mode, folder / mode, options.patience)
+        outcome = run(seeds, mode, folder / mode, options)
         expected = outcome.results if mode == "plain" else expected
         served = sum(map(int, re.findall(r"^\w+ +hpcdist +(\d+)", outcome.log, re.M)))
         counts.update({f"{mode}: programs": len(seeds), f"{mode}: jobs": 1})
@@ -136,6 +140,7 @@ def main():
     parser.add_argument("--jobs", type=int, default=2, help="Jobs that run at once.")
     parser.add_argument("--patience", type=float, default=60, help="Seconds without a result that count as a hang.")
     parser.add_argument("--out", help="The folder for the sources and logs of failures. Default: the temporary one.")
+    parser.add_argument("--prefix", default="", help="A command that starts each rank that uses hpcdist.")
     parser.add_argument("--no-split", dest="split", action="store_false", help="Do not rerun a failed batch in parts.")
     options = parser.parse_args()
     seeds = range(options.first, options.first + options.count)

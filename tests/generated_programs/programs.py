@@ -11,7 +11,7 @@ from random import Random
 from generated_programs.calls import Call, draw_count, object_calls
 
 HEADER = """\
-import atexit, gc, sys
+import atexit, gc, sys, time
 import numpy as np
 from mpi4py import MPI
 from generated_programs.support import *
@@ -42,6 +42,7 @@ class Program:
         self.comms, self.frees = [self.world], []
         steps = {self.call: 30, self.create: 12, self.retire: 7, self.message: 4, self.nonblocking: 4}
         steps |= {self.resume: 8, self.threads: 2, self.signal: 2, self.repeat: 3}
+        steps |= {self.busy: 2, self.late: 3, self.drain: 3}
         for step in self.random.choices([*steps], [*steps.values()], k=self.random.randrange(6, 24)):
             step(self.random.choice(self.comms + self.comms[-1:]))
         for unfinished in [*(comm.unfinished for comm in self.comms), self.frees]:
@@ -185,6 +186,33 @@ class Program:
             self.emit(rank, f"in_threads({', '.join(self.random.sample(names, len(names)))})")
         for each in comms[1:]:
             self.retire(each)
+
+    def busy(self, comm):
+        """Make a call while some ranks have a thread that wants the GIL all the time."""
+        with self.block(comm, f"with busy_thread(world.rank in {self.random.choices(comm.ranks, k=2)}):"):
+            self.call(comm)
+
+    def late(self, comm):
+        """Start a message, and make calls for which one rank never has to wait."""
+        self.message(comm)
+        rank = self.random.choice(comm.ranks)
+        with self.block(comm, "for _ in range(2):"):
+            self.emit(rank, "time.sleep(0.003)")
+            self.call(comm)
+
+    def drain(self, comm):
+        """Repeat a call until messages have arrived. Their sender is always late, and makes no other call."""
+        if len(comm.ranks) < 2 or comm.has_wildcard:
+            return
+        random, label = self.random, self.label()
+        sender, receiver = random.sample(range(len(comm.ranks)), 2)
+        shape = random.choice([(1, 300_000), (100, 3000), (30, 40_000)])
+        count = random.choice([1, 1, 5000, 70_000])
+        op = random.choice(["SUM", "LOR", "MAX"])
+        own = f"hpcdist.allreduce({comm.name}, x, op={op.lower()!r})"
+        reduce = own if self.is_own else f"{comm.name}.Allreduce(MPI.IN_PLACE, x, MPI.{op})"
+        messages = f"{comm.name}, {sender}, {receiver}, {shape}"
+        self.emit_all(comm, f"note('{label} drain', until_delivered({messages}, {count}, lambda x: {reduce}))")
 
     def signal(self, comm):
         """Raise from a signal handler during a call. hpcdist's own calls are documented not to survive that."""

@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 import zlib
+from contextlib import contextmanager
 from functools import cache
 
 import numpy as np
@@ -135,6 +136,40 @@ def in_threads(*functions):
         thread.start()
     for thread in threads:
         thread.join()
+
+
+@contextmanager
+def busy_thread(is_wanted):
+    """Run Python code in another thread for the duration of the block."""
+    ended = threading.Event()
+
+    def spin():
+        while is_wanted and not ended.is_set():
+            pass
+
+    (thread := threading.Thread(target=spin)).start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+
+
+def until_delivered(comm, sender, receiver, shape, count, reduce):
+    """Send the rows of an array, and reduce a flag until they have arrived. Only `reduce` can advance the sends."""
+    rows, requests = np.full(shape, comm.rank, np.uint8), []
+    if comm.rank == sender:
+        requests = [comm.Issend(row, receiver, 4) for row in rows]
+    comm.Barrier()
+    if comm.rank == receiver:
+        requests = [comm.Irecv(row, sender, 4) for row in rows]
+    pending = np.ones(count, "i")
+    while pending[0]:
+        time.sleep(0.002 * (comm.rank == sender))
+        pending[:] = comm.rank == receiver and not MPI.Request.Testall(requests)
+        reduce(pending)
+    MPI.Request.Waitall(requests)
+    return rows
 
 
 class Finalizer:

@@ -72,6 +72,7 @@ def test_script_runs_unmodified_and_the_report_counts_its_calls(tmp_path, launch
         ("Ibcast", "MPI: not covered", "1", "32"),
     ], done.stderr
     assert re.search(r"Collectives took [\d.]+ % of the [\d.]+ s", done.stderr)
+    assert "hpcdist.dropin: rank 1: Collectives took" in done.stderr
 
 
 @pytest.mark.compiled
@@ -87,6 +88,24 @@ def test_report_lists_the_rules_of_the_selection_table_that_fit_the_ranks(tmp_pa
 def test_report_option_explains_why_a_program_without_mpi4py_gets_no_report(tmp_path):
     assert "counts only calls of mpi4py" in run([*DROPIN, "--report", "-c", "pass"], tmp_path).stderr
     assert run([sys.executable, "-c", "pass"], tmp_path, HPCDIST_DROPIN="report").stderr == ""
+
+
+def test_python_without_a_gil_keeps_it_off_and_says_that_nothing_is_served(tmp_path):
+    program = """
+import sys
+sys._is_gil_enabled = lambda: False
+from mpi4py import MPI
+assert not [name for name in sys.modules if name.startswith("hpcdist.kernels")]
+"""
+    done = run([*DROPIN, "-c", program], tmp_path)
+    assert (done.returncode, "all calls go to the MPI library" in done.stderr) == (0, True)
+
+
+def test_run_warns_if_python_will_not_read_the_variable(tmp_path):
+    program = "import site; site.getsitepackages = list; from hpcdist.cli.main import main; main()"
+    arguments = "run", "--dry-run", "-n", "2", "true"
+    assert "has no effect" in run([sys.executable, "-c", program, *arguments], tmp_path, HPCDIST_DROPIN="1").stderr
+    assert run([*COMMAND, *arguments], tmp_path, HPCDIST_DROPIN="1").stderr == ""
 
 
 def test_program_that_is_never_served_loads_neither_numpy_nor_the_collectives(tmp_path):

@@ -1,5 +1,6 @@
 """Faults that the generated programs have found, in the drop-in and in the blocking calls beneath it."""
 
+import json
 import subprocess
 import sys
 
@@ -20,7 +21,7 @@ def check(program, *launcher):
     """Run a program on two ranks. Each must print "right", and nothing else."""
     command = [*COMMAND, "run", "-n", "2", "--", sys.executable, *launcher, "-c", BEGIN + program]
     done = subprocess.run(command, env=CLEAN, capture_output=True, text=True, timeout=PATIENCE, check=False)
-    assert (done.returncode, done.stdout.count("right"), done.stderr) == (0, 2, "")
+    assert (done.returncode, done.stdout.count("right"), done.stderr) == (0, 2, ""), done.stderr
 
 
 @pytest.mark.compiled
@@ -149,6 +150,41 @@ try:
 except KeyboardInterrupt:
     MPI.Request.Waitall(requests)
 assert y.tolist() == [1, 1, 2, 2]
+print("right")
+"""
+    check(program, *ALWAYS)
+
+
+@pytest.mark.compiled
+def test_derived_datatype_between_nodes_goes_to_the_library_before_any_program_has_run(tmp_path):
+    rule = {"size": 2, "nodes": 2, "dtype": "float32", "collective": "bcast"}
+    rule["choose"] = [{"max_bytes": None, "algorithm": "tree"}]
+    (tmp_path / "table.json").write_text(json.dumps({"hpcdist_selection": 2, "rules": [rule]}))
+    program = f"""
+os.environ.update(HPCDIST_TOPOLOGY="node=1", HPCDIST_SELECTION={str(tmp_path / "table.json")!r})
+world.Allreduce(MPI.IN_PLACE, np.ones(1))
+rows = np.full((500, 4), world.rank + 1.0)
+world.Bcast([rows, MPI.DOUBLE.Create_contiguous(4).Commit()])
+assert (rows == 1).all()
+print("right")
+"""
+    check(program, "-m", "hpcdist.dropin")
+
+
+@pytest.mark.compiled
+def test_scratch_memory_is_released_with_its_communicator():
+    program = """
+import tracemalloc
+os.environ["HPCDIST_TOPOLOGY"] = "node=1"
+x, y = np.ones(1 << 21), np.ones(1 << 20)
+world.Reduce_scatter_block(x[:2], y[:1])
+tracemalloc.start()
+comm = world.Dup()
+comm.Reduce_scatter_block(x, y)
+comm.Allreduce(MPI.IN_PLACE, x)
+assert tracemalloc.get_traced_memory()[0] > 2 << 20
+comm.Free()
+assert tracemalloc.get_traced_memory()[0] < 1 << 20
 print("right")
 """
     check(program, *ALWAYS)

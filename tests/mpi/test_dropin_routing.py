@@ -98,6 +98,21 @@ def test_common_spellings_run_no_python_code(comm):
 
 
 @pytest.mark.compiled
+@pytest.mark.parametrize("code", "?bBhHiIlLqQfdgFDG")
+def test_no_dtype_or_operator_runs_python_code(comm, code):
+    wrapped, kind = hpcdist.wrap(comm), np.dtype(code).kind
+    names = ["SUM", "PROD"] * (kind != "b") + ["MAX", "MIN"] * (kind in "iuf")
+    names += ["LAND", "LOR", "LXOR"] * (kind in "biu") + ["BAND", "BOR", "BXOR"] * (kind in "iu")
+    wrapped.Allreduce(IN_PLACE, np.zeros(1, "l"))  # which has the width of long long
+    x, y, wanted = (np.array([RANK, 2, 0]).astype(code) for _ in range(3))
+    for name in names:
+        op = getattr(MPI, name)
+        counts = [functions_entered(lambda op=op: wrapped.Allreduce(x, y, op)) for _ in range(3)]
+        comm.Allreduce(x, wanted, op)
+        assert (name, counts[-1], y.tolist()) == (name, 0, wanted.tolist())
+
+
+@pytest.mark.compiled
 def test_communicators_of_the_same_ranks_share_one_engine_in_turn_and_give_the_same_bits(by_speed, paths):
     values, before = np.random.default_rng(RANK).normal(size=5000).astype("f4"), len(engine.ENGINES)
     sums = np.empty((3, 12, values.size), values.dtype)

@@ -34,7 +34,7 @@ NUMBER_TYPES = (
     *("float64", "float32", "float16", "bfloat16", "complex64", "complex128"),
     *("int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64", "bool"),
 )
-OPERATORS = ("sum", "prod", "max", "min", "band", "bor", "bxor")
+OPERATORS = ("sum", "prod", "max", "min", "band", "bor", "bxor", "land", "lor", "lxor")
 
 RIDING = "riding with the check"
 REDUCING = ("allreduce", "reduce_scatter", "reduce")
@@ -50,7 +50,7 @@ REDUCTIONS = [
     Elements(dtype.itemsize, dtype, op)
     for dtype in HOST_DTYPES.values()
     for op in ops_for(dtype)
-    if op not in LOGICAL and (op != "avg" or dtype.kind not in "biuc")
+    if (op not in LOGICAL or dtype.kind != "b") and (op != "avg" or dtype.kind not in "biuc")
 ]
 
 
@@ -274,7 +274,7 @@ def run_reference(job):
             neighbors = tuple(Neighbor(address_of(banks[other]), *arrays[other]) for other in node.ranks)
             own = address_of(turns[rank]), False, *map(address_of, checks[rank]), checks.shape[2]
             engine = ReferenceEngine(comms[rank], 0, comms[rank], Layout(neighbors, node.me, bank_nbytes, *own))
-            engine.scratch, starts = address_of(scratches[rank]), [*map(address_of, run.starts)] or (0, 0)
+            engine.scratch, starts = scratches[rank], [*map(address_of, run.starts)] or (0, 0)
             engine.bind(run.program, RunArguments(*arrays[rank], *starts, run.count, run.largest, run.key))
             engine.begin()
             engines.append(engine)

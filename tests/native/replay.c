@@ -227,13 +227,13 @@ static void fail(const Rank *rank, int call, const char *problem, int64_t number
     _Exit(1);
 }
 
-static int run_to_end(Engine *engine, const Run *run) {
+static Result run_to_end(Engine *engine, const Run *run) {
     engine->scratch = allocate(run->scratch_nbytes, 1);
     engine->messages = allocate(run->program.most_messages, sizeof(Message));
     engine->operands = allocate(run->program.most_places, sizeof(Operand));
     engine->targets = allocate(run->program.most_places, sizeof(char *));
     engine_start(engine, &run->program, &run->call);
-    int result = PENDING;
+    Result result = PENDING;
     while ((result = engine_advance(engine, run->patience)) == PENDING) {
         sched_yield();
     }

@@ -1,6 +1,7 @@
 """The Python tests of the C extensions pass with AddressSanitizer and UBSan, in a copy of the package."""
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -27,18 +28,23 @@ def package(compiler, tmp_path_factory):
     return folder
 
 
-def run_sanitized(package, *arguments, ranks=0):
-    """Run Python with the copy of the package, and return its output. The launcher itself runs as usual."""
+def sanitizing(package, *more_paths):
+    """Return the start of a command that runs Python with the copy of the package."""
     settings = {
-        "PYTHONPATH": package,
+        "PYTHONPATH": os.pathsep.join(map(str, (package, *more_paths))),
         "HPCDIST_COMPILED": 1,
         "LD_PRELOAD": ADDRESS.runtime_path(),
         "PYTHONMALLOC": "malloc",  # Python's own allocator hides overruns of small blocks
         "ASAN_OPTIONS": "detect_leaks=0:allocator_may_return_null=1:malloc_context_size=0:quarantine_size_mb=16",
         "UBSAN_OPTIONS": "print_stacktrace=1",
     }
+    return [*fixed_addresses(), "env", *(f"{name}={value}" for name, value in settings.items())]
+
+
+def run_sanitized(package, *arguments, ranks=0):
+    """Run Python with the copy of the package, and return its output. The launcher itself runs as usual."""
     launcher = [sys.executable, "-m", "hpcdist", "run", "-n", str(ranks), "--"] if ranks else []
-    python = [*fixed_addresses(), "env", *(f"{name}={value}" for name, value in settings.items()), sys.executable]
+    python = [*sanitizing(package), sys.executable]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     done = subprocess.run(
         [*launcher, *python, *arguments], cwd=package, env=environment, capture_output=True, text=True, check=False
@@ -64,6 +70,16 @@ def test_unit_tests_pass(package):
 
 def test_a_sample_of_blocking_calls_passes(package):
     assert_tests_pass(package, BLOCKING, "-k", SAMPLE, ranks=2)
+
+
+# Seed 120 starts a block with a table and one rank per node.
+@pytest.mark.limit(900)
+@pytest.mark.parametrize(("first", "count"), [(120, 6), pytest.param(0, 200, marks=pytest.mark.soak)])
+def test_generated_programs_agree(package, tmp_path, first, count):
+    options = ["--no-split", "--out", tmp_path, "--prefix", shlex.join(sanitizing(package, ROOT / "tests"))]
+    command = [sys.executable, "-m", "generated_programs", str(first), str(count), *options]
+    done = subprocess.run(command, cwd=ROOT / "tests", capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.soak

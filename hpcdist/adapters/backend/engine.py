@@ -91,6 +91,8 @@ class Engine(Generic[L]):
             None  # the thread that runs a job's callbacks, and that job
         )
         self._wait: Wait | None = None
+        self._thread = 0  # that ran the last collective
+        self._awake = FOREGROUND  # seconds before that thread sleeps in a wait
         self.running_timeout = timeout
         self.failure: BaseException | None = None
         self._is_closed = self._is_executing = False
@@ -163,6 +165,11 @@ class Engine(Generic[L]):
         if self.failure or self._is_closed:
             self.check_usable()
         self._wait, self.running_timeout, self._is_executing = None, timeout, True
+        if (thread := threading.get_ident()) != self._thread:
+            self._thread = thread
+            is_background = threading.current_thread() is self._worker
+            self._awake = BACKGROUND if is_background else FOREGROUND
+            self.link.pace_waits(is_background)
         try:
             return action()
         except AgreedError as error:  # all ranks get this one, so they are still in step
@@ -178,8 +185,7 @@ class Engine(Generic[L]):
         if self.failure:
             self.check_usable()
         if self._wait is None:
-            awake = BACKGROUND if threading.current_thread() is self._worker else FOREGROUND
-            self._wait = Wait(self.running_timeout, awake, self.describe, self.link.obstacle)
+            self._wait = Wait(self.running_timeout, self._awake, self.describe, self.link.obstacle)
         self._wait.rest(progress)
 
     def describe(self) -> str:

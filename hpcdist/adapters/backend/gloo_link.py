@@ -26,7 +26,7 @@ from hpcdist.adapters.backend.gloo_calls import GlooCalls
 from hpcdist.adapters.backend.lifeline import Lifeline
 from hpcdist.adapters.backend.link import POLL_NS, Owner
 from hpcdist.adapters.backend.meeting import meet
-from hpcdist.adapters.backend.waiting import diagnosis, timed_out
+from hpcdist.adapters.backend.waiting import BACKGROUND, FOREGROUND, diagnosis, timed_out
 from hpcdist.collectives.arguments import Arguments
 from hpcdist.collectives.blocking import BlockingCalls
 from hpcdist.errors import AgreedError
@@ -95,6 +95,11 @@ class GlooLink:
         for gloo in filter(None, (self._everyone, self._leaders)):
             gloo.on_poll = self._poll
         _OWNERS[owner] = os.getpid()
+
+    def pace_waits(self, is_background: bool) -> None:
+        """See `Link.pace_waits`."""
+        if self._node:
+            self._node.executor.sleep_after(BACKGROUND if is_background else FOREGROUND)
 
     def obstacle_to_cupy(self, has_cupy: bool, is_unwanted: bool) -> str | None:
         """See `Link.obstacle_to_cupy`."""

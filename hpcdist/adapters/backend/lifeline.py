@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import secrets
 import socket
 import struct
 from collections.abc import Callable, Sequence
@@ -10,6 +11,17 @@ from contextlib import suppress
 from typing import Any
 
 NOTICE = struct.Struct("q")  # the number of collectives after which a rank has left
+TOKEN_NBYTES = 16
+
+
+def _accept(listener: socket.socket, token: bytes) -> socket.socket:
+    """Return the pending connection that has already sent `token`, and close those before it."""
+    while True:
+        connection, _ = listener.accept()
+        with suppress(OSError):
+            if secrets.compare_digest(connection.recv(TOKEN_NBYTES, socket.MSG_DONTWAIT), token):
+                return connection
+        connection.close()
 
 
 class Lifeline:
@@ -29,12 +41,14 @@ class Lifeline:
         self._is_dead = False
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             listener.bind("")  # the kernel chooses an unused abstract name
-            listener.listen(1)
-            addresses = allgather(listener.getsockname())
+            listener.listen()
+            token = secrets.token_bytes(TOKEN_NBYTES)  # any local user can connect to an abstract name
+            address, password = allgather((listener.getsockname(), token))[index - 1]
             self._incoming = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            self._incoming.connect(addresses[index - 1])
+            self._incoming.connect(address)
+            self._incoming.send(password)
             allgather(None)
-            self._outgoing, _ = listener.accept()
+            self._outgoing = _accept(listener, token)
         self._incoming.setblocking(False)
 
     def reason(self, collective: int) -> str | None:

@@ -9,7 +9,7 @@ import torch
 
 from hpcdist.collectives.arguments import Arguments
 
-POLL_NS = 100_000  # how long compiled code polls for a message before `Owner.rest` decides whether to sleep
+POLL_NS = 100_000_000  # how long compiled code waits without the GIL before `Owner.rest` checks the timeout
 ANY_RANK = -1
 
 
@@ -46,6 +46,9 @@ class Link(Protocol):
 
     def attach(self, owner: Owner) -> None:
         """Take the engine that paces the waits, and that must be closed before the process ends."""
+
+    def pace_waits(self, is_background: bool) -> None:
+        """Set how soon waits sleep: early in a thread that competes with the program's computation."""
 
     def obstacle_to_cupy(self, has_cupy: bool, is_unwanted: bool) -> str | None:
         """Return None if `run` can take CuPy arrays, "" if a rank does not want that, or the reason. Collective."""

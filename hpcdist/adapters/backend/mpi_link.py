@@ -26,7 +26,7 @@ from mpi4py.run import set_abort_status
 
 from hpcdist.adapters.backend.link import ANY_RANK, POLL_NS, Owner
 from hpcdist.adapters.backend.messages import Message, Messages
-from hpcdist.adapters.backend.waiting import FOREGROUND, LONGEST_NAP, Wait
+from hpcdist.adapters.backend.waiting import BACKGROUND, BACKGROUND_BETWEEN_NODES, FOREGROUND, LONGEST_NAP, Wait
 from hpcdist.collectives.arguments import Arguments
 from hpcdist.collectives.blocking import calls_of
 from hpcdist.collectives.call_info import Table
@@ -67,6 +67,11 @@ class MpiLink:
         self._executor.wait_with(owner.rest, POLL_NS)
         _LINKS[self._token] = self
         _close_at_exit()
+
+    def pace_waits(self, is_background: bool) -> None:
+        """See `Link.pace_waits`."""
+        background = BACKGROUND if self._calls.is_one_node else BACKGROUND_BETWEEN_NODES
+        self._executor.sleep_after(background if is_background else FOREGROUND)
 
     def obstacle_to_cupy(self, has_cupy: bool, is_unwanted: bool) -> str | None:
         """See `Link.obstacle_to_cupy`."""

@@ -14,6 +14,7 @@ from hpcdist.util.backoff import GROWTH, NAP
 
 FOREGROUND = 0.05  # seconds without progress before a thread sleeps if the program is blocked on it
 BACKGROUND = 5e-4  # the same for a thread that competes with the program's computation
+BACKGROUND_BETWEEN_NODES = 1e-6  # the same if it waits for a network, whose buffers stay busy during a nap
 LONGEST_NAP = 1e-3  # seconds
 SUSPECT_AFTER = 1.0  # seconds without progress before a rank checks whether its peer has left
 

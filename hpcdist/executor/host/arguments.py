@@ -1,4 +1,4 @@
-"""The arguments and results of an engine. The C extension reads these named tuples by position."""
+"""The arguments and results of an engine. The C extension reads the fields of these named tuples by name."""
 
 from __future__ import annotations
 
@@ -7,18 +7,19 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from hpcdist.schedule.layout import near_equal
-from hpcdist.schedule.unbound import Action, Instruction, UnboundProgram
+from hpcdist.schedule.unbound import Action, Instruction, Stage, UnboundProgram
 
 if TYPE_CHECKING:
     from hpcdist.kernels._engine import Program
 
-# The results of a run. Positive values are error codes of MPI.
+# The results of a run. kernels/engine/engine.h has the same values.
 DONE = 0
 PENDING = -1  # it waits for another rank
 DIFFERENT = -2  # the ranks make different calls; no output was written
 REFUSED = -3  # it has not started
 WRONG_LENGTH = -4  # of a received message
 UNREADABLE = -5  # the kernel refused to read the array of another rank
+MPI_FAILED = -6  # with the engine's `mpi_error`
 
 MISMATCH = -1  # the key of a call that matches no other, not even one with this key
 ALIGNMENT = 128  # bytes
@@ -74,7 +75,8 @@ class TypedProgram(NamedTuple):
 
         itemsize, dtype, op = self.elements
         op = "sum" if op == "avg" else op
-        return Program(self, self.code.stages, dtype.name, op, itemsize, self.inbox_offset, self.identity)
+        sizes = itemsize, self.inbox_offset, self.scratch_nbytes
+        return Program(ProgramSource(self, self.code.stages, dtype.name, op, *sizes, self.identity))
 
     def sent_nbytes(self, count: int, starts: tuple[list[int], list[int]] | None = None) -> int:
         """Return the bytes sent in messages, for `count` elements or for the chunk offsets of input and output."""
@@ -87,6 +89,52 @@ class TypedProgram(NamedTuple):
                     rounds = range(stage.rounds(own[unit // stage.per_chunk + 1] - own[unit // stage.per_chunk]))
                     elements += sum(stage.elements(unit, instruction.units, own, number) for number in rounds)
         return elements * self.elements.itemsize
+
+
+class ProgramSource(NamedTuple):
+    """What the C engine reads of a `TypedProgram`, which it reports as `description`."""
+
+    description: TypedProgram
+    stages: tuple[Stage, ...]
+    dtype: str
+    op: str
+    itemsize: int
+    inbox_offset: int
+    scratch_nbytes: int
+    identity: int
+
+
+class Entry(NamedTuple):
+    """The blocking calls for which the C engine's `enter` runs a program.
+
+    Attributes:
+        collective: The first argument of `enter`, interned. The next four are also compared with the arguments.
+        has_out: Whether the argument `out` is not None.
+        program: The program.
+        shared_type: Arrays whose base has this type are refused. It may be None.
+        buffer_holds: With the next three, the fields of the call's `Form`.
+        smallest: The least length of the whole array.
+        largest: Its greatest length.
+        rank: This rank.
+        size: The number of ranks.
+    """
+
+    collective: str
+    dtype: np.dtype
+    op: object
+    algorithm: object
+    root: int
+    has_out: bool
+    program: Program
+    shared_type: type | None
+    buffer_holds: int
+    out_holds: int
+    is_in_place: bool
+    is_even: bool
+    smallest: int
+    largest: int
+    rank: int
+    size: int
 
 
 class Neighbor(NamedTuple):

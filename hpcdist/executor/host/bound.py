@@ -68,10 +68,7 @@ class HostRun(Bound):
         if any(stage.uses_banks for stage in stages):
             raise ValueError("faults can be inserted only into plans that send messages")
         if executor.compiled:
-            executor.engine.unbind()
-            patience_ns = executor.engine.patience_ns
-            executor.compiled, executor.engine = False, executor.reference_engine()
-            executor.engine.patience_ns = patience_ns
+            executor.interpret()
             executor.engine.bind(self.program, self._arguments)
         late = (
             (i, j)

@@ -6,14 +6,15 @@ from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hpcdist.device.buffers import address_of
 from hpcdist.errors import ArgumentError
 from hpcdist.executor.host.arguments import (
     DIFFERENT,
     DONE,
+    MPI_FAILED,
     PENDING,
-    REFUSED,
     UNREADABLE,
     WRONG_LENGTH,
     Layout,
@@ -31,8 +32,11 @@ from hpcdist.transport.members import Members
 
 CHECK_NAME = "the check that all ranks make the same call"  # shown in watchdog reports
 INTERRUPTED = "an earlier call on this communicator was interrupted or is still running, so the ranks are out of sync"
-PATIENCE_NS = 50_000_000  # of waiting for a message before Python gets to handle signals
+PATIENCE_NS = 200_000_000  # of a run without the GIL, before Python gets to handle signals
+UNLIMITED_NS = 1 << 62
+MOST_KEPT_NBYTES = 1 << 26  # of scratch memory, which a blocking call that needs more has only while it runs
 
+_NO_SCRATCH = np.empty(0, np.uint8)
 _IN_FLIGHT: list[object] = []  # keeps the memory of failed runs alive, because their messages may still arrive
 
 
@@ -55,7 +59,6 @@ class Executor:
         banks: The shared memory of this node, or None if the ranks only exchange messages.
         engine: The interpreter.
         rest: The function of `wait_with`, or None.
-        last_position: The fields of the `Position` at which the current run last returned from the engine, if it has.
     """
 
     def __init__(
@@ -79,13 +82,11 @@ class Executor:
         """
         self.transport, self.compiled, self.banks = transport, compiled, banks
         self._checks = np.zeros((2, CHECK_HEADER + payload_nbytes), np.uint8)
-        self._scratch = np.empty(0, np.uint8)
         self._tag, self._layout = tag, self._laid_out(arrays)
-        self.engine: Any = self._compiled_engine() if compiled else self.reference_engine()
+        self.engine: Any = self._compiled_engine() if compiled else self._reference_engine()
         self.engine.patience_ns = PATIENCE_NS
-        self.drive_mpi = transport.driver(tag)
+        self.drop_scratch()
         self.rest: Callable[[Hashable], object] | None = None
-        self.last_position: tuple | None = None
 
     def _laid_out(self, arrays: Sequence[tuple[int, int]]) -> Layout:
         banks, checks = self.banks, (*map(address_of, self._checks), self._checks.shape[1])
@@ -106,38 +107,46 @@ class Executor:
         assert mpi
         return _engine.Engine(mpi, self._layout)
 
-    def reference_engine(self) -> ReferenceEngine:
-        """Return a new Python interpreter for the same memory and messages."""
+    def _reference_engine(self) -> ReferenceEngine:
         comm, tag, status = self.transport.reference_arguments(self._tag)
-        engine = ReferenceEngine(comm, tag, status, self._layout)
-        engine.scratch, engine.patience_ns = address_of(self._scratch), PATIENCE_NS
-        return engine
+        return ReferenceEngine(comm, tag, status, self._layout)
+
+    def interpret(self) -> None:
+        """Replace the C engine with the Python interpreter, for the same memory and messages."""
+        compiled, self.engine, self.compiled = self.engine, self._reference_engine(), False
+        compiled.unbind()
+        self.engine.scratch = compiled.scratch
+        self.engine.patience_ns = compiled.patience_ns
+        self.engine.awake_ns = compiled.awake_ns
 
     @property
     def runs(self) -> int:
         """The number of runs so far, including the current one. It is the same on ranks that are in step."""
         return int(self.engine.runs)
 
-    def wait_with(self, rest: Callable[[Hashable], object], poll_ns: int) -> None:
-        """Call `rest` whenever a run has polled in vain, which for a message means `poll_ns` nanoseconds.
+    def wait_with(self, rest: Callable[[Hashable], object], patience_ns: int) -> None:
+        """Call `rest` about every `patience_ns` nanoseconds while a run waits.
 
-        `rest` gets a value that changes as the run advances. It may sleep, or raise an exception to abandon the run.
+        `rest` gets a value that changes as the run advances. It may raise an exception to abandon the run.
         """
-        self.rest, self.engine.patience_ns = rest, poll_ns
+        self.rest, self.engine.patience_ns = rest, patience_ns
 
-    def load(self, program: TypedProgram) -> Any:
-        """Return `program` in the form that the engine takes, and enlarge the scratch buffer if it needs more."""
+    def sleep_after(self, seconds: float) -> None:
+        """Let a wait sleep between its polls once it has lasted this long. By default, it only yields its core."""
+        self.engine.awake_ns = int(seconds * 1e9)
+
+    def load(self, program: TypedProgram, keeps_scratch: bool = True) -> Any:
+        """Return `program` in the engine's form. With `keeps_scratch`, enlarge the scratch buffer for it."""
         self.require_idle()
         if not self.transport.has_messages and _sends(program):
             raise ArgumentError(f"{program.name} sends messages, which needs an MPI launcher")
-        if program.scratch_nbytes > self._scratch.nbytes:
-            self._scratch = np.empty(program.scratch_nbytes, np.uint8)
-            self.engine.scratch = address_of(self._scratch)
+        if keeps_scratch and program.scratch_nbytes > self.engine.scratch.nbytes:
+            self.engine.scratch = np.empty(program.scratch_nbytes, np.uint8)
         return program.compiled() if self.compiled else program
 
     def drop_scratch(self) -> None:
         """Free the scratch buffer. The caller must have dropped all programs."""
-        self._scratch = np.empty(0, np.uint8)
+        self.engine.scratch = _NO_SCRATCH
 
     def close(self) -> None:
         """Free the requests of an interrupted run, and let go of the shared memory. No run may follow."""
@@ -155,12 +164,18 @@ class Executor:
         if self.engine.running:
             raise RuntimeError(f"{INTERRUPTED}; end the job")
 
-    def run(self, program: Any, arguments: RunArguments, owners: object = None) -> bool:
+    def run(self, program: Any, arguments: RunArguments, owners: object = None, scratch: NDArray | None = None) -> bool:
         """Run a program from `load` to its end, and return whether all ranks made the same call. Collective.
 
         `owners` are the objects that hold the memory of `arguments`. They are kept alive if the run fails.
+        `scratch` takes the place of the scratch buffer for this run.
         """
         self.require_idle()
+        if scratch is not None:
+            kept, self.engine.scratch = self.engine.scratch, scratch
+            is_same = self.run(program, arguments, owners)
+            self.engine.scratch = kept
+            return is_same
         self.engine.bind(program, arguments)
         self.engine.begin()
         return self.finish(None, owners)
@@ -170,39 +185,36 @@ class Executor:
         try:
             code = self.engine.resume(True) if code is None else code
             while code == PENDING:
-                self.last_position = position = self.engine.position()
-                self.drive_mpi()  # other ranks may be blocked in MPI until this rank makes progress
                 if self.rest:
-                    self.rest((self.runs, position[2:5]))
+                    self.rest(self.progress())
                 code = self.engine.resume(True)
             if code not in (DONE, DIFFERENT):
                 raise self.error(code)
         except BaseException:
             _IN_FLIGHT.append((self, owners))
             raise
-        self.last_position = None
         return code == DONE
 
     def error(self, code: int) -> Exception:
         """Return the exception for the result of a failed run."""
         if code == WRONG_LENGTH:
-            position = Position(*self.engine.position())
+            position = Position(**self.engine.position())
             return TransferError.of(position.arrived, position.due, position.awaited.peer)
         if code == UNREADABLE:
             return TransferError(
                 "the kernel refused to read the array of another rank, which may have ended, or may have passed "
                 "memory-mapped device memory; copy such arrays first, or choose an algorithm that sends messages"
             )
-        return RuntimeError(f"{INTERRUPTED}; end the job") if code == REFUSED else self.transport.error_of(code)
+        if code == MPI_FAILED:
+            return self.transport.error_of(self.engine.mpi_error)
+        return RuntimeError(f"{INTERRUPTED}; end the job")
 
     # --- hang reports ---
 
     def position(self) -> Position | None:
         """Return where the run is, or was last seen waiting if another thread is advancing it. None between runs."""
-        if not self.engine.running:
-            return None
-        current = self.engine.position() or self.last_position
-        return Position(*current) if current else None
+        fields = self.engine.position()
+        return Position(**fields) if fields else None
 
     def progress(self) -> Hashable | None:
         """Return a value that changes as the run advances, or None between runs. For the watchdog."""

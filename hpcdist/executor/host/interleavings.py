@@ -197,7 +197,7 @@ def run_interleaved(
         addresses = tuple(Neighbor(*map(address_of, (own[2], own[in_place], own[1]))) for own in neighbors)
         places = address_of(turns), False, address_of(outgoing), address_of(incoming), check * WORD
         engine = _Rank(rank, Layout(addresses, node.me, node.bank_nbytes, *places), memory, network, flags)
-        engine.scratch = address_of(scratch)
+        engine.scratch = scratch
         engine.bind(typed[rank], RunArguments(address_of(source), address_of(target), length=count))
         for call, values in enumerate(inputs[:, rank]):
             for array, content in ((target, -1), (source, values)):

@@ -9,12 +9,13 @@ from __future__ import annotations
 import ctypes
 import os
 from collections.abc import Callable, Generator, Iterator
-from time import monotonic_ns
+from time import monotonic_ns, sleep
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.device.buffers import address_of
 from hpcdist.executor.host.arguments import (
     DIFFERENT,
     DONE,
@@ -28,7 +29,7 @@ from hpcdist.executor.host.arguments import (
     TypedProgram,
 )
 from hpcdist.kernels.float_mode import in_default_mode
-from hpcdist.kernels.reduce import HALF_FLOATS, combination, combine_in_order, copy
+from hpcdist.kernels.reduce import HALF_FLOATS, LOGICAL, combination, combine_in_order, copy
 from hpcdist.schedule.layout import near_equal
 from hpcdist.schedule.program import HERE
 from hpcdist.schedule.unbound import (
@@ -45,6 +46,7 @@ from hpcdist.schedule.unbound import (
     Region,
     Stage,
 )
+from hpcdist.util.backoff import NAP
 
 _WRITABLE = 0x200  # PyBUF_WRITE
 _view_at = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_ssize_t, ctypes.c_ssize_t, ctypes.c_int)(
@@ -67,7 +69,8 @@ class ReferenceEngine:
     def __init__(self, comm: Any, tag: int, status: Any, layout: Layout) -> None:
         """Send on the mpi4py communicator `comm` with `tag`. `status` is an `MPI.Status` for the engine's own use."""
         self._comm, self._tag, self._status, self._layout = comm, tag, status, layout
-        self.runs = self.scratch = self.patience_ns = 0
+        self.runs = self.patience_ns = self.awake_ns = 0
+        self.scratch: NDArray = np.empty(0, np.uint8)
         self.running = self._is_bound = False
         self.hooks: dict[tuple[int, int], Callable[[], object]] = {}
         self._messages: dict[int, tuple[Any, int, bool]] = {}  # by index: the request, its size, whether that is exact
@@ -87,6 +90,7 @@ class ReferenceEngine:
         if self.running or not self._is_bound:
             return REFUSED
         self.runs += 1
+        self._scratch = address_of(self.scratch)
         self.running, self._waits = True, self._execute()
         return PENDING
 
@@ -98,25 +102,29 @@ class ReferenceEngine:
     @in_default_mode
     def resume(self, block: bool) -> int:
         """Continue the run until it ends, or has waited for `patience_ns` (if `block`) or at all."""
-        deadline = monotonic_ns() + self.patience_ns * block
+        active = monotonic_ns()
+        deadline = active + self.patience_ns * block
         try:
             with np.errstate(all="ignore"):
                 while self.running:
-                    if next(self._waits):
-                        if monotonic_ns() >= deadline:
-                            return PENDING
-                        if self._layout.shares_core:
-                            os.sched_yield()
+                    if not next(self._waits):
+                        active = monotonic_ns()
+                    elif (now := monotonic_ns()) >= deadline:
+                        return PENDING
+                    elif 0 < self.awake_ns < now - active:
+                        sleep(NAP)
+                    elif self._layout.shares_core:
+                        os.sched_yield()
         except StopIteration as end:
             self.running = end.value not in (DONE, DIFFERENT)
             return int(end.value)
         return DONE
 
-    def position(self) -> Position | None:
-        """Return where the run is, or None if there is none."""
+    def position(self) -> dict[str, Any] | None:
+        """Return the fields of the run's `Position`, or None if there is none."""
         if not self.running:
             return None
-        return Position(self._program, self._arguments.length, *self._at, self._due, self._arrived)
+        return Position(self._program, self._arguments.length, *self._at, self._due, self._arrived)._asdict()
 
     def abandon(self) -> list[int]:
         """Forget the messages in flight, and return the handles of their requests."""
@@ -191,10 +199,10 @@ class ReferenceEngine:
             return self._bank_of(place.neighbor) + self._first_cell + unit * self._cell_nbytes
         if region is Region.INBOX:
             unit_nbytes = self._stage.capacity * self._program.elements.itemsize
-            return self.scratch + self._program.inbox_offset + unit * unit_nbytes
+            return self._scratch + self._program.inbox_offset + unit * unit_nbytes
         arrays = self._arguments if place.neighbor == HERE else layout.neighbors[place.neighbor]
         checks = layout.outgoing + CHECK_HEADER, layout.incoming + CHECK_HEADER
-        return (arrays.source, arrays.target, self.scratch, 0, *checks)[region] + self._offset(region, unit)
+        return (arrays.source, arrays.target, self._scratch, 0, *checks)[region] + self._offset(region, unit)
 
     def _ranges(self, instruction: Instruction) -> Iterator[tuple[int, int]]:
         """Yield (units to skip, bytes) for each contiguous part of an instruction's range."""
@@ -288,6 +296,11 @@ class ReferenceEngine:
         if is_copy:
             for target in targets:
                 copy(target, operands[0])
+        elif op in LOGICAL:
+            truth = np.empty(len(operands[0]), bool)
+            combine_in_order(LOGICAL[op], [operand != 0 for operand in operands], [truth], 1)
+            for target in targets:
+                target[:] = truth
         elif is_unscaled and (len(sources), len(targets)) == (2, 1) and dtype.kind != "c" and dtype not in HALF_FLOATS:
             combination(op, operands[0], operands[1], targets[0])()  # needs no temporary arrays
         else:

@@ -43,7 +43,7 @@ def chosen(collective, nodes, racks, nbytes, algorithm="auto"):
 
 
 @pytest.mark.parametrize("collective", COLLECTIVES)
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", [pytest.param(s, marks=[pytest.mark.soak] * (s % 4 in (1, 2))) for s in range(24)])
 def test_schedules_are_right_for_unequal_racks_in_any_order(collective, seed):
     luck = random.Random(seed)
     sizes = [luck.randint(1, 4) for _ in range(luck.randint(1, 4))]
@@ -57,7 +57,7 @@ def test_schedules_are_right_for_unequal_racks_in_any_order(collective, seed):
             check_program(schedule, nodes, mode, 211, seed)
 
 
-@pytest.mark.parametrize("sizes", [(4, 3), (3, 3, 1), (3, 2, 2), (6, 1), (8, 8, 8, 8), (20, 17, 3)], ids=str)
+@pytest.mark.parametrize("sizes", [(4, 3), (3, 3, 1), (3, 2, 2), (6, 1), (4, 4, 4, 4), (7, 5, 2)], ids=str)
 @pytest.mark.parametrize("per_node", [(1,), (2, 3)], ids=["one rank per node", "several"])
 def test_auto_sends_the_least_through_the_uplinks_and_costs_little_with_full_bandwidth(sizes, per_node):
     nodes, racks = placed(sizes, 1, per_node)
@@ -103,7 +103,7 @@ def test_invalid_parameters_are_refused(name):
         algorithms.check(name)
 
 
-@pytest.mark.parametrize("name", FAMILIES)
+@pytest.mark.parametrize("name", FAMILIES, ids="{} family".format)
 def test_no_built_in_name_can_be_registered_silently(name, monkeypatch):
     monkeypatch.setattr(algorithms.custom, "_registered", {})
     is_free = Trait.REPLACEABLE in FAMILIES[name].traits

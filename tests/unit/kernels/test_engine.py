@@ -10,7 +10,8 @@ import pytest
 from one_process import OneNode, aligned
 
 from hpcdist import algorithms
-from hpcdist.executor.host.arguments import DIFFERENT, DONE, Elements, TypedProgram
+from hpcdist.executor.host import arguments as host_arguments
+from hpcdist.executor.host.arguments import DIFFERENT, DONE, REFUSED, Elements, RunArguments, TypedProgram
 from hpcdist.executor.host.interleavings import nodes_of
 from hpcdist.kernels.reduce import HALF_FLOATS, HOST_DTYPES, LOGICAL, ops_for
 from hpcdist.schedule import unbound
@@ -26,7 +27,8 @@ FLOATS = [name for name, dtype in HOST_DTYPES.items() if dtype.kind not in "biuc
 
 def engine_ops(dtype):
     """Return the operators that reach an engine. Python converts the data for the others."""
-    return [op for op in ops_for(dtype) if op not in LOGICAL and (op != "avg" or dtype.name in FLOATS)]
+    converted = [*LOGICAL] * (dtype.kind == "b") + ["avg"] * (dtype.name not in FLOATS)
+    return [op for op in ops_for(dtype) if op not in converted]
 
 
 def random_bits(luck, dtype, shape):
@@ -152,6 +154,24 @@ def test_sums_stay_right_when_the_flags_wrap_around():
         arrays = [np.full(4, call), np.full(4, 100 * call)]
         node(programs, arrays, arrays)
         assert (np.array(arrays) == 101 * call).all()
+
+
+def test_program_that_needs_more_neighbors_or_scratch_memory_than_the_engine_has_is_refused():
+    node, elements = OneNode(nodes_of([0], BANK), True), Elements(8, np.dtype(np.int64), "sum")
+    engine, arguments = node.engines[0], RunArguments(0, 0, length=64, key=0)
+    for view in (nodes_of([0, 0], BANK)[0], None):
+        code = lower_unbound(algorithms.ring(2), 0, Sizes(64, 8, (64, 64)), node=view)
+        with pytest.raises(ValueError, match="less scratch memory, or fewer neighbors"):
+            engine.bind(TypedProgram(code, elements, "").compiled(), arguments)
+        assert engine.begin() == REFUSED
+
+
+@pytest.mark.parametrize(
+    "name", ["DONE", "PENDING", "DIFFERENT", "REFUSED", "WRONG_LENGTH", "UNREADABLE", "MPI_FAILED"]
+)
+def test_results_equal_those_of_the_c_header(name):
+    header = (Path(__file__).parents[3] / "kernels/engine/engine.h").read_text()
+    assert int(re.search(rf"\b{name} = (-?\d+)", header)[1]) == getattr(host_arguments, name)
 
 
 def test_program_without_instructions_has_no_position():

@@ -123,8 +123,9 @@ def test_large_messages_that_were_sent_together_are_complete_together():
 @pytest.mark.parametrize(
     ("name", "seconds"), [("tree", 7.53), ("halving_doubling", 2.60), ("recursive_doubling", 5.25)]
 )
-def test_rendezvous_match_measurements_on_virtual_hosts(name, seconds):
-    """8 hosts at 200 Mbit/s, 20 MiB, two calls in a row. Flow-level simulation predicts 4.7, 1.9 and 2.5 s."""
+def test_rendezvous_match_measurements_on_virtual_hosts(name, seconds, monkeypatch):
+    """8 hosts at 200 Mbit/s, 20 MiB in segments of 4 MiB, two calls. Flows alone predict 4.7, 1.9 and 2.5 s."""
+    monkeypatch.setattr("hpcdist.simulate.virtual_time.segment_between_hosts", lambda *_: 4 << 20)
     links = topology_of(plan.network(8, 200 * 10**6, lossless=True))
     network = Network(fitted(links, Model(1.1e-4, gamma=1e-10, gap=6e-5, burst_beta=4e-9)))
     assert simulate_plan(algorithms.allreduce(name, 8), 20 << 20, network, 2).seconds / 2 == pytest.approx(

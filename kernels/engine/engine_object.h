@@ -1,0 +1,17 @@
+/* The type `Engine`. */
+#ifndef HPCDIST_ENGINE_OBJECT_H
+#define HPCDIST_ENGINE_OBJECT_H
+
+#include "entries.h"
+
+typedef struct {
+    PyObject ob_base;
+    Runner runner;
+    Entries entries;
+    ProgramObject *bound; /* what `begin` and `run` start, or NULL */
+    Call bound_call;
+} EngineObject;
+
+extern PyTypeObject EngineType;
+
+#endif
