@@ -258,8 +258,8 @@ def reduce_scatter(
         comm: An mpi4py intracommunicator.
         buffer: The whole array, with the same count and dtype on all ranks.
         op: The operator; see `allreduce`.
-        algorithm: "auto", "shared", "ring", "circulant", "direct", "reproducible", or for a power of two of ranks
-            "halving_doubling".
+        algorithm: "auto", "shared", "ring", "halving_doubling", "binary_blocks", "circulant", "direct", "racks",
+            "by_rack" or "reproducible".
         out: Array for this rank's part. If None, the part is written to `buffer`, whose other parts become undefined.
         counts: Number of elements in each rank's part; the same on all ranks. Default: the parts of `own_part`.
 
