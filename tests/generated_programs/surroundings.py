@@ -9,7 +9,7 @@ from hpcdist.algorithms import BY_COLLECTIVE
 PHASES = ["ring", "halving_doubling", "binary_blocks", "circulant"]
 ALGORITHMS = {name: list(known) for name, known in BY_COLLECTIVE.items()}
 ALGORITHMS |= {"allreduce": [*PHASES, "tree", "recursive_doubling"], "reduce_scatter": PHASES, "allgather": PHASES}
-DTYPES = ("uint8", "float16", "float32", "float64", "complex128")  # one of each width
+DTYPES = ("float16", "float32", "float64", "int32")
 
 
 def draw_table(random, ranks):
