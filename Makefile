@@ -55,6 +55,7 @@ Tests outside CI
   make release-behaviour  examples, job scripts and seeded runs with RELEASE and with today's code; part of soak, as root
   make outside-suites  the tests of mpi4py, PyLops-MPI and Heat, with and without the drop-in; part of soak
   make host-trials     training under Slurm through 30 seeded faults of hosts and ranks; part of soak, as root
+  make cluster-trials  the same through 30 seeded faults of storage and programs; part of soak, as root
   make slow-host-trials  slow-hosts.sbatch on 30 seeded plants of slow hosts and uplinks; part of soak, as root
   make large-jobs      one rank's cost in jobs of up to 16,384 ranks, and 64 real ranks on 16 virtual hosts
   make mutants         mutation testing; writes to results/
@@ -457,7 +458,7 @@ builds-soak: $(STAMP) $(FASHION) $(SOAK_TOOLS:%=$(BUILDS)/%/.installed)
 
 .PHONY: soak generated-runs large-jobs mutants outside-suites random-calls crash-report replica-trials fault-report worker-trials island-kills
 soak: test-soak builds-soak native-soak torch-soak generated-runs cupy-soak torch-cuda-soak outside-suites random-calls crash-report replica-trials fault-report \
-    worker-trials island-kills large-jobs generated-programs host-trials slow-host-trials release-behaviour
+    worker-trials island-kills large-jobs generated-programs host-trials cluster-trials slow-host-trials release-behaviour
 	$(MAKE) --no-print-directory release-behaviour RELEASE=1e1522c
 
 RUNS ?= 500
@@ -500,6 +501,11 @@ TRIALS ?= 30
 host-trials: $(STAMP)
 	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
 	PYTHONPATH=tests $(BIN)/python tests/slurm/host_trials.py --trials $(TRIALS) --out results/restarts
+
+.PHONY: cluster-trials
+cluster-trials: $(STAMP)
+	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
+	PYTHONPATH=tests $(BIN)/python tests/slurm/cluster_trials.py --trials $(TRIALS) --out results/restarts
 
 .PHONY: slow-host-trials
 slow-host-trials: $(STAMP)

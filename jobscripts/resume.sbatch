@@ -34,6 +34,7 @@ if ! command -v hpcdist >/dev/null; then
 fi
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not inherit --cpus-per-task from sbatch
+export SLURM_EXPORT_ENV=ALL # after sbatch --export=NAME=VALUE, srun would pass on no other variable
 
 # Open MPI 5 over TCP can crash in MPI_Init unless PMIx uses a ring fence. Launches without PMIx ignore this.
 export SLURM_PMIX_FENCE=${SLURM_PMIX_FENCE:-ring}
@@ -53,7 +54,7 @@ echo "$(date +%FT%T) job $SLURM_JOB_ID, start $((${SLURM_RESTART_COUNT:-0} + 1))
     trap '' USR1
     # shellcheck disable=SC2016 # "$@" is expanded by the inner shell
     exec "${launch[@]}" bash -c 'trap "" USR1; exec "$@"' bash \
-        hpcdist train --out "$out" --resume auto --checkpoint-every 500 "$@"
+        hpcdist train --out "$out" --resume auto --fallback checkpoint-every=500 "$@"
 ) &
 step=$!
 
@@ -68,17 +69,32 @@ done
 code=0
 wait "$step" || code=$?
 
+# Requeue the job, unless it has now ended IDLE_STARTS times in a row with the same progress.
+requeue() {
+    local idle=0 before=0 job
+    if [ "${SLURM_RESTART_COUNT:-0}" -gt 0 ] && [ -e "$out/.progress" ]; then
+        read -r idle before <"$out/.progress" || true
+    fi
+    idle=$(($1 > before ? 0 : idle + 1))
+    if [ "$idle" -ge "${IDLE_STARTS:-3}" ]; then
+        echo "$(date +%FT%T) no progress in $idle starts; not requeueing the job" >&2
+        exit 1
+    fi
+    echo "$idle $(($1 > before ? $1 : before))" >"$out/.progress"
+    # In a job array, SLURM_JOB_ID may be the ID of the whole array, which would requeue every task.
+    job=${SLURM_ARRAY_JOB_ID:+${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID}
+    job=${job:-$SLURM_JOB_ID}
+    echo "$(date +%FT%T) $2; requeueing job $job"
+    scontrol requeue "$job"
+}
+
 # Judge the run by its files. A launcher may return 0 after losing ranks, or any code if ranks exit at different times.
 if [ -e "$out/summary.json" ]; then
     echo "$(date +%FT%T) complete; results are in $out"
     exit 0
 fi
 if [ -e "$out/stopped.json" ]; then
-    # In a job array, SLURM_JOB_ID may be the ID of the whole array, which would requeue every task.
-    job=${SLURM_ARRAY_JOB_ID:+${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID}
-    job=${job:-$SLURM_JOB_ID}
-    echo "$(date +%FT%T) stopped with a checkpoint; requeueing job $job"
-    scontrol requeue "$job"
+    requeue "$(($(wc -l <"$out/log.csv") - 1))" "stopped with a checkpoint"
     exit 85
 fi
 echo "$(date +%FT%T) failed with code $code and without $out/summary.json; see the messages above" >&2

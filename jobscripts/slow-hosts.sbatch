@@ -32,6 +32,7 @@ if ! command -v hpcdist >/dev/null; then
 fi
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not inherit --cpus-per-task from sbatch
+export SLURM_EXPORT_ENV=ALL # after sbatch --export=NAME=VALUE, srun would pass on no other variable
 
 echo "$(date +%FT%T) job $SLURM_JOB_ID on $SLURM_JOB_NODELIST: hpcdist slow-hosts $*"
 # The launcher is the MPI library's mpirun; override it with LAUNCH, such as "srun --mpi=pmix".

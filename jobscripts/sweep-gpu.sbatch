@@ -39,6 +39,7 @@ if ! command -v hpcdist >/dev/null; then
 fi
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not inherit --cpus-per-task from sbatch
+export SLURM_EXPORT_ENV=ALL # after sbatch --export=NAME=VALUE, srun would pass on no other variable
 
 # Uncomment the settings that this cluster's MPI needs for GPU buffers; see docs/slurm.md.
 # export MPICH_GPU_SUPPORT_ENABLED=1                    # Cray MPICH, if it was linked with its GTL library

@@ -34,6 +34,7 @@ if ! command -v hpcdist >/dev/null; then
 fi
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not inherit --cpus-per-task from sbatch
+export SLURM_EXPORT_ENV=ALL # after sbatch --export=NAME=VALUE, srun would pass on no other variable
 
 # Number of nodes to use: the array index, or all allocated nodes if this is not a job array.
 nodes=${SLURM_ARRAY_TASK_ID:-$SLURM_JOB_NUM_NODES}

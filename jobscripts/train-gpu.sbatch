@@ -31,6 +31,7 @@ if ! command -v hpcdist >/dev/null; then
 fi
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not inherit --cpus-per-task from sbatch
+export SLURM_EXPORT_ENV=ALL # after sbatch --export=NAME=VALUE, srun would pass on no other variable
 
 # Uncomment the settings that this cluster's MPI needs for GPU buffers; see docs/slurm.md.
 # export MPICH_GPU_SUPPORT_ENABLED=1                    # Cray MPICH, if it was linked with its GTL library
@@ -72,7 +73,7 @@ export SLURM_PMIX_FENCE=${SLURM_PMIX_FENCE:-ring}
 # Launcher; override it with LAUNCH. -K terminates the step as soon as one rank fails.
 read -ra launch <<<"${LAUNCH:-srun -K --mpi=pmix --cpu-bind=cores}"
 out=${OUT:-train-gpu-$SLURM_JOB_ID}
-program=(hpcdist train --device cuda --out "$out" --resume auto --checkpoint-every 500)
+program=(hpcdist train --device cuda --out "$out" --resume auto --fallback checkpoint-every=500)
 if [ -n "${PROGRAM:-}" ]; then
     read -ra program <<<"$PROGRAM"
 fi

@@ -29,6 +29,7 @@ if ! command -v hpcdist >/dev/null; then
 fi
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not inherit --cpus-per-task from sbatch
+export SLURM_EXPORT_ENV=ALL # after sbatch --export=NAME=VALUE, srun would pass on no other variable
 
 # Open MPI 5 over TCP can crash in MPI_Init unless PMIx uses a ring fence. Launches without PMIx ignore this.
 export SLURM_PMIX_FENCE=${SLURM_PMIX_FENCE:-ring}
@@ -46,7 +47,7 @@ rm -f "$out/summary.json" # remove the success marker of an earlier run
 echo "$(date +%FT%T) job $SLURM_JOB_ID on $SLURM_JOB_NODELIST: ${launch[*]} hpcdist train $*"
 
 code=0
-"${launch[@]}" hpcdist train --out "$out" --resume auto --checkpoint-every 500 --explain "$@" || code=$?
+"${launch[@]}" hpcdist train --out "$out" --resume auto --fallback checkpoint-every=500 --explain "$@" || code=$?
 
 # Judge the run by summary.json, because a launcher may return 0 after losing ranks.
 if [ -e "$out/summary.json" ]; then

@@ -33,6 +33,7 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "limit(seconds): time limit of the test; 0 disables it")
     config.stash[TERMINAL] = os.dup(2)  # while a test runs, file descriptor 2 belongs to pytest's capture
     config.stash[FOLDER] = os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="hpcdist-")
+    os.environ.setdefault("HPCDIST_STORAGE_TIMEOUT", "0")  # injected errors last, unless a test says otherwise
 
 
 def pytest_collection_finish():

@@ -5,8 +5,10 @@ Only the communicator and the reading of checkpoint data are replaced. Usage: la
 
 import json
 import pickle
+import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from functools import partial
 from pathlib import Path
@@ -14,15 +16,18 @@ from types import SimpleNamespace
 from unittest import mock
 
 import click
+import msgspec
 import numpy as np
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.checkpoint import restoring
-from hpcdist.checkpoint.layout import Piece, shapes_of
+from hpcdist.checkpoint import Store, restoring
+from hpcdist.checkpoint.layout import Manifest, Piece, rows_file, shapes_of
 from hpcdist.checkpoint.part import WriterResult, assemble
 from hpcdist.checkpoint.partition import PER_NODE, spread, writers_of
 from hpcdist.checkpoint.reader import Checkpoint, PieceReader
+from hpcdist.checkpoint.saving import BackgroundSave, marker_path
+from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives.blocking import calls_of
 from hpcdist.collectives.size_classes import CallKind
 from hpcdist.faults.quorum import Quorum, Rules
@@ -76,6 +81,9 @@ class LargeComm(MPI.Intracomm):
     def Allgatherv(self, *_):
         pass
 
+    def gather(self, item):
+        return self.allgather(item)
+
 
 alone = mock.patch.object(node_memory, "_send", mock.Mock())  # no other process takes the shared memory
 
@@ -123,6 +131,41 @@ def restore(ranks, per_node, nbytes=4 << 30):
     return run
 
 
+def _sharded_state(ranks, arrays=870):
+    """Return rank 0's rows of arrays that are divided among all ranks, as by FSDP2."""
+    heights = [ranks * (1 + number % 7) - number % 3 for number in range(arrays)]
+    rows = [-(-height // ranks) for height in heights]
+    return {
+        f"layer{number}/weight": Shard(np.zeros((own, 16), np.float32), (height, 16), ((0, 16 * own),))
+        for number, (height, own) in enumerate(zip(heights, rows, strict=True))
+    }
+
+
+def plan_sharded(ranks, per_node):
+    """Return a function that does all that `Store.save` does with 870 sharded arrays before it writes."""
+    store = Store(LargeComm(ranks, per_node), tempfile.mkdtemp())
+    store._start_writing = lambda *arguments: vars(store).update(started=arguments)
+    state = _sharded_state(ranks)
+    return lambda: (store.save(1, state, {}), store)[1]
+
+
+def commit_sharded(ranks, per_node):
+    """Return a function in which rank 0 writes its file of that save, reads all ranks' markers, and commits."""
+    order, _, rows, _ = plan_sharded(ranks, per_node)().started
+    for rank in range(1, ranks):
+        part = WriterResult({rows_file(rank): 1 << 20}, {}, tables={rows_file(rank): "xxh3:0123456789abcdef"})
+        marker_path(order.draft, rank).write_bytes(msgspec.json.encode(part))
+
+    def run():
+        saving = BackgroundSave(order, 0)
+        saving.start({name: each.array() for name, each in rows.items()})
+        manifest = Manifest.load(saving.outcome()[0])
+        shutil.rmtree(order.fence.directory)
+        return manifest
+
+    return run
+
+
 def quorum(ranks, per_node):
     """Return a function in which the quorum leader handles one request from every rank, and announces the result."""
     server = QuorumServer(0, (0,), Rules(closed=True), range(ranks), 0.0, Quorum(1, 1, tuple(range(ranks))))
@@ -146,6 +189,8 @@ CASES = {
     "first all-reduce plan, 1 GiB": partial(first_plan, nbytes=1 << 30),
     "planning the save of 4 GiB": save,
     "planning the restore of 4 GiB": restore,
+    "planning the save of 870 sharded arrays": plan_sharded,
+    "writing and committing it on rank 0": commit_sharded,
     "one round of the quorum leader": quorum,
 }
 

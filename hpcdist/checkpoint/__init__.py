@@ -20,7 +20,15 @@ from hpcdist.util.lazy import lazy
 
 if TYPE_CHECKING:
     from hpcdist.checkpoint.fence import Fence, FencedOut
-    from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed, inspect, newest, read
+    from hpcdist.checkpoint.reader import (
+        Checkpoint,
+        DamagedCheckpoint,
+        UnreadableCheckpoint,
+        committed,
+        inspect,
+        newest,
+        read,
+    )
     from hpcdist.checkpoint.restoring import restore
     from hpcdist.checkpoint.shards import PerRank, Sharded
     from hpcdist.checkpoint.store import Store, Timing
@@ -29,7 +37,7 @@ if TYPE_CHECKING:
 __getattr__ = lazy(
     __name__,
     fence=("Fence", "FencedOut"),
-    reader=("Checkpoint", "DamagedCheckpoint", "committed", "inspect", "newest", "read"),
+    reader=("Checkpoint", "DamagedCheckpoint", "UnreadableCheckpoint", "committed", "inspect", "newest", "read"),
     restoring=("restore",),
     shards=("PerRank", "Sharded"),
     store=("Store", "Timing"),
@@ -44,6 +52,7 @@ __all__ = [
     "Sharded",
     "Store",
     "Timing",
+    "UnreadableCheckpoint",
     "committed",
     "inspect",
     "newest",

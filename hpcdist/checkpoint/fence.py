@@ -7,6 +7,7 @@ This is the fencing token of M. Kleppmann, "How to do distributed locking", 2016
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import json
 import os
@@ -14,11 +15,15 @@ import socket
 import struct
 import time
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from typing import TypeVar
 
 from hpcdist.util.atomic_files import fsync, opened, write_text
+from hpcdist.util.storage import patiently
+
+T = TypeVar("T")
 
 OWNER, LOCK = "OWNER", "LOCK"
 WHOLE_FILE = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)  # Linux's struct flock
@@ -46,10 +51,22 @@ class Fence:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.token = uuid.uuid4().hex[:12]
-        directory.mkdir(parents=True, exist_ok=True)
-        fsync(directory.parent)
-        with lock(directory):
-            write_text(directory / OWNER, json.dumps({"token": self.token, **identity()}) + "\n")
+        patiently(self._take_over)
+
+    def _take_over(self) -> None:
+        self.directory.mkdir(parents=True, exist_ok=True)
+        fsync(self.directory.parent)
+        with lock(self.directory):
+            write_text(self.directory / OWNER, json.dumps({"token": self.token, **identity()}) + "\n")
+
+    def run(self, action: Callable[[], T]) -> T:
+        """Call `action` within `held`, and again after transient errors of the file system."""
+
+        def attempt() -> T:
+            with self.held():
+                return action()
+
+        return patiently(attempt)
 
     @contextmanager
     def held(self) -> Iterator[None]:
@@ -116,17 +133,19 @@ def acquired(descriptor: int, directory: Path) -> bool:
         raise OSError(
             error.errno,
             f"{directory}: the file system cannot lock files ({error.strerror}), so concurrent runs cannot be "
-            "excluded; put --checkpoint-dir on a file system that supports flock or fcntl locks "
+            "excluded; put --checkpoint-dir on a file system that supports fcntl locks or flock "
             "(Lustre: mount with -o flock)",
         ) from error
     return True
 
 
 def _lock(descriptor: int) -> None:
-    """Take a flock or, on a file system without it, an fcntl lock."""
+    """Take an fcntl lock or, on a file system without those, a flock. GPFS keeps a flock local to its node."""
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise
-    except OSError:
         fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, WHOLE_FILE)  # unlike lockf, this also excludes other threads
+    except OSError as error:
+        if error.errno in (errno.EAGAIN, errno.EACCES):
+            raise BlockingIOError from None
+        if error.errno not in (errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP):
+            raise
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

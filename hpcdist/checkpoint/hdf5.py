@@ -19,13 +19,14 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import h5py
 import numpy as np
 from h5py._objects import phil
 from numpy.typing import NDArray
 
+from hpcdist.checkpoint.layout import Piece
 from hpcdist.util.atomic_files import opened
 
 ALIGNMENT = 1 << 20  # bytes: arrays start on stripes of a parallel file system
@@ -91,8 +92,20 @@ class Layout:
     nbytes: int
 
 
+class Virtual(NamedTuple):
+    """An array whose row ranges `spans` are in other files, in datasets named `source`."""
+
+    source: str
+    shape: tuple[int, ...]
+    dtype: str
+    spans: Iterable[Piece]
+
+
 def lay_out(
-    arrays: Mapping[str, Any], compression: str = "none", attributes: Mapping[str, Any] | None = None
+    arrays: Mapping[str, Any],
+    compression: str = "none",
+    attributes: Mapping[str, Any] | None = None,
+    virtual: Mapping[str, Virtual] | None = None,
 ) -> Layout:
     """Compute the metadata and array offsets of an HDF5 file that holds `arrays`, without writing to disk.
 
@@ -108,7 +121,34 @@ def lay_out(
                 _compress(file, name, values)
             elif (offset := _reserve(file, name, values)) is not None:
                 offsets[name] = offset
+        for name, each in (virtual or {}).items():
+            add_virtual(file, name, each)
     return Layout(memory.written, offsets, memory.nbytes)
+
+
+def add_virtual(file: h5py.File, name: str, array: Virtual) -> None:
+    """Create a virtual dataset. h5py's `VirtualLayout` would take several times as long."""
+    how = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
+    whole = h5py.h5s.create_simple(array.shape)
+    rest, corner = array.shape[1:], (0,) * (len(array.shape) - 1)
+    for span in array.spans:
+        block = (span.stop - span.start, *rest)
+        source = h5py.h5s.create_simple((span.at + block[0], *rest))
+        source.select_hyperslab((span.at, *corner), block)
+        whole.select_hyperslab((span.start, *corner), block)
+        names = (each.replace("%", "%%").encode() for each in (span.file, array.source))  # HDF5 takes them as patterns
+        how.set_virtual(whole, *names, source)
+    dtype = np.dtype(array.dtype)
+    if dtype.kind == "f":
+        how.set_fill_value(np.array([np.nan], dtype))  # for the rows of a missing file
+    whole.select_all()
+    h5py.h5d.create(file.id, name.encode(), h5py.h5t.py_create(dtype, logical=True), whole, how, _with_groups())
+
+
+def _with_groups() -> Any:
+    link = h5py.h5p.create(h5py.h5p.LINK_CREATE)
+    link.set_create_intermediate_group(True)
+    return link
 
 
 def _reserve(file: h5py.File, name: str, values: NDArray) -> int | None:
@@ -117,11 +157,9 @@ def _reserve(file: h5py.File, name: str, values: NDArray) -> int | None:
     how.set_layout(h5py.h5d.CONTIGUOUS)
     how.set_alloc_time(h5py.h5d.ALLOC_TIME_EARLY)
     how.set_fill_time(h5py.h5d.FILL_TIME_NEVER)
-    link = h5py.h5p.create(h5py.h5p.LINK_CREATE)
-    link.set_create_intermediate_group(True)
     space = h5py.h5s.create_simple(values.shape) if values.shape else h5py.h5s.create(h5py.h5s.SCALAR)
     kind = h5py.h5t.py_create(values.dtype, logical=True)
-    return h5py.h5d.create(file.id, name.encode(), kind, space, how, link).get_offset()
+    return h5py.h5d.create(file.id, name.encode(), kind, space, how, _with_groups()).get_offset()
 
 
 def _compress(file: h5py.File, name: str, values: NDArray) -> None:
@@ -145,13 +183,14 @@ def _compress(file: h5py.File, name: str, values: NDArray) -> None:
 Block = tuple[int, memoryview]  # offset in the file, bytes
 
 
-def write(path: Path, layout: Layout, arrays: Mapping[str, NDArray]) -> None:
+def write(path: Path, layout: Layout, arrays: Mapping[str, NDArray], rate: int = 0) -> None:
     """Write and fsync a new HDF5 file. `layout` must have been computed for `arrays`.
 
     Raises:
         OSError: The file cannot be written. The error includes the path.
     """
-    write_blocks(path, layout, (block for name, at in layout.offsets.items() for block in blocks_of(arrays[name], at)))
+    blocks = (block for name, at in layout.offsets.items() for block in blocks_of(arrays[name], at))
+    write_blocks(path, layout, blocks, rate)
 
 
 def blocks_of(values: NDArray, offset: int) -> Iterator[Block]:
@@ -184,13 +223,28 @@ def write_blocks(path: Path, layout: Layout, blocks: Iterable[Block], rate: int 
         OSError: The file cannot be written. The error includes the path.
     """
     structures = ((offset, memoryview(raw)) for offset, raw in layout.structures.items())  # includes compressed data
-    with _named(path, layout.nbytes), opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as descriptor:
+    with _named(path, layout.nbytes), _created(path) as descriptor:
         window = _Window(descriptor)
         for offset, raw in _paced(chain(blocks, structures), rate):
             _write_at(descriptor, offset, raw)
             window.add(offset, len(raw))
         os.ftruncate(descriptor, layout.nbytes)
         os.fsync(descriptor)
+
+
+@contextmanager
+def _created(path: Path) -> Iterator[int]:
+    """Create a file, and remove it after an error, so that the write can be repeated."""
+    is_new = False
+    try:
+        with opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as descriptor:
+            is_new = True
+            yield descriptor
+    except OSError:
+        if is_new:
+            with suppress(OSError):
+                path.unlink()
+        raise
 
 
 Range = tuple[int, int]  # byte range [start, end) of a file

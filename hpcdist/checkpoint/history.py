@@ -14,6 +14,7 @@ from typing import Any
 
 from hpcdist.checkpoint.fence import Fence
 from hpcdist.util.atomic_files import write_text
+from hpcdist.util.storage import patiently
 
 HISTORY = "HISTORY"
 
@@ -65,8 +66,8 @@ def is_stale(fence: Fence, token: str, step: int) -> bool:
 
 
 def _read(path: Path) -> dict[str, Any] | None:
-    return json.loads(path.read_text(encoding="utf-8")) if path.exists() else None
+    return patiently(lambda: json.loads(path.read_text(encoding="utf-8")) if path.exists() else None)
 
 
 def _write(path: Path, history: dict[str, Any]) -> None:
-    write_text(path, json.dumps(history) + "\n")
+    patiently(lambda: write_text(path, json.dumps(history) + "\n"))

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, cast
 
 import msgspec
 import numpy as np
 import xxhash
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from hpcdist.compat.formats import refuse_newer
@@ -27,6 +28,10 @@ INPUT_SCALING, SCALED_FORMAT = "input_scaling", 3
 TARGET_SCALING, ENCODED_FORMAT = "target_scaling", 4
 # A training run whose order of sums follows racks resumes exactly only with them (facts.execution.racks).
 RACKS_FORMAT = 5
+SPLIT_FORMAT = 6  # with arrays whose pieces follow a formula
+EVEN, BLOCKS = "even", "blocks"  # the rules of a `Split`
+DIGESTS, WHOLE = "__digests__", "__whole__"  # in the files of such arrays: the checksums, and the virtual datasets
+IN_TABLE = "table:"  # followed by an index into `DIGESTS`, in place of a piece's digest
 STATE_DICT = "state_dict"  # the fact that maps the keys of a trained PyTorch module to the arrays
 TORCH_DTYPES = "torch_dtypes"  # key in the metadata: the true dtype of each array that is stored as unsigned integers
 STATE, MANIFEST = "state.h5", "manifest.json"
@@ -59,6 +64,11 @@ def draft_suffix(token: str) -> str:
 def shard_name(number: int, writers: int) -> str:
     """Return the file name of shard `number` out of `writers` shards."""
     return f"shard-{number:04d}-of-{writers:04d}.h5"
+
+
+def rows_file(rank: int) -> str:
+    """Return the name of the file with a rank's parts of the arrays that have a `Split`."""
+    return f"rows-{rank:05d}.h5"
 
 
 def digest(values: np.ndarray | bytes) -> str:
@@ -102,16 +112,102 @@ class Piece(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     digest: str
 
 
-class ArrayEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One array's entry in a checkpoint manifest: its shape, its dtype, and its stored row ranges (pieces) in order."""
+Natural = Annotated[int, msgspec.Meta(ge=0, lt=2**31)]
+Positive = Annotated[int, msgspec.Meta(ge=1, lt=2**31)]
+
+
+class Split(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The formula for an array's pieces.
+
+    Attributes:
+        rule: How the rows are divided: into near-equal parts, or into full blocks and a remainder, as by PyTorch.
+        parts: The number of parts. Some may be empty.
+        first: The rank that writes part 0.
+        stride: The distance between the ranks of consecutive parts.
+        cuts: The number of near-equal pieces in each part.
+        slot: The index of a part's first checksum in the table of its file.
+    """
+
+    rule: Literal["even", "blocks"]
+    parts: Positive
+    first: Natural
+    stride: Positive
+    cuts: Positive
+    slot: Natural
+
+    def writer(self, part: int) -> int:
+        """Return the rank that writes a part."""
+        return self.first + part * self.stride
+
+    def part_of(self, rank: int) -> int:
+        """Return the part that a rank holds, whether or not it writes that."""
+        return rank // self.stride % self.parts
+
+    def rows(self, height: int, part: int) -> tuple[int, int]:
+        """Return the first row of a part and the row after its last, for an array of `height` rows."""
+        if self.rule == EVEN:
+            return height * part // self.parts, height * (part + 1) // self.parts
+        block = -(-height // self.parts)
+        return min(height, block * part), min(height, block * (part + 1))
+
+    def piece(self, height: int, number: int) -> Piece:
+        """Return one of the `parts * cuts` pieces."""
+        part, cut = divmod(number, self.cuts)
+        start, stop = self.rows(height, part)
+        at, end = ((stop - start) * each // self.cuts for each in (cut, cut + 1))
+        return Piece(rows_file(self.writer(part)), at, start + at, start + end, f"{IN_TABLE}{self.slot + cut}")
+
+    def spans(self, height: int) -> Iterator[Piece]:
+        """Yield each part that has rows, without a checksum."""
+        for part in range(self.parts):
+            start, stop = self.rows(height, part)
+            if start < stop:
+                yield Piece(rows_file(self.writer(part)), 0, start, stop, "")
+
+
+class _SplitPieces(Sequence[Piece]):
+    """The pieces of a `Split`, which are computed when they are needed."""
+
+    def __init__(self, split: Split, height: int) -> None:
+        self._split = split
+        self._height = height
+
+    def __len__(self) -> int:
+        return self._split.parts * self._split.cuts
+
+    def __getitem__(self, index: Any) -> Any:
+        numbers = range(len(self))[index]
+        if isinstance(numbers, range):
+            return tuple(self._split.piece(self._height, number) for number in numbers)
+        return self._split.piece(self._height, numbers)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _SplitPieces) and vars(self) == vars(other)
+
+    def __hash__(self) -> int:
+        return hash(self._split)
+
+
+class ArrayEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """One array's entry in a checkpoint manifest: its shape, its dtype, and its stored row ranges (pieces) in order.
+
+    With a `split`, the manifest's file lists no pieces.
+    """
 
     shape: tuple[int, ...]
     dtype: str
     pieces: tuple[Piece, ...]
+    split: Split | None = None
+
+    def with_pieces(self) -> ArrayEntry:
+        """Return the entry with the pieces of its formula, if it has one."""
+        return replace(self, pieces=cast(tuple, _SplitPieces(self.split, rows(self)))) if self.split else self
 
     @property
     def complete(self) -> bool:
         """Whether the stored row ranges are in order and cover every row of the array exactly once."""
+        if self.split:
+            return True
         ends = [0, *(piece.stop for piece in self.pieces)]
         starts = [piece.start for piece in self.pieces]
         return bool(starts) and starts == ends[:-1] and ends[-1] == rows(self) and ends == sorted(ends)
@@ -137,7 +233,7 @@ def piece_nbytes(entry: ArrayEntry, piece: Piece) -> int:
     return (piece.stop - piece.start) * row_nbytes(entry)
 
 
-class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The contents of a checkpoint's manifest.json.
 
     Attributes:
@@ -146,6 +242,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         facts: JSON-serializable user metadata.
         files: Size in bytes of each file, by name.
         arrays: Shape, dtype and stored row ranges of each array, by name.
+        tables: The checksum of the table of checksums in each file that has one.
     """
 
     step: int
@@ -153,15 +250,19 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     facts: dict[str, Any]
     files: dict[str, int]
     arrays: dict[str, ArrayEntry]
+    tables: dict[str, str] = msgspec.field(default_factory=dict)
 
     def to_json(self) -> str:
         """Serialize the manifest with its format number and a checksum of its own contents."""
-        body = msgspec.to_builtins(self)
+        arrays = {name: replace(entry, pieces=()) if entry.split else entry for name, entry in self.arrays.items()}
+        body = msgspec.to_builtins(replace(self, arrays=arrays))
         number = SCALED_FORMAT if INPUT_SCALING in self.facts else FORMAT
         if TARGET_SCALING in self.facts or (isinstance(data := self.facts.get("data"), dict) and "encoding" in data):
             number = ENCODED_FORMAT
         if isinstance(execution := self.facts.get("execution"), dict) and "racks" in execution:
             number = RACKS_FORMAT
+        if self.tables:
+            number = SPLIT_FORMAT
         outer = {"format": number, "digest": digest(canonical(body)), "manifest": body}
         return json.dumps(outer, indent=1) + "\n"
 
@@ -175,9 +276,9 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """
         outer = parse_json(text, "manifest")
         if isinstance(outer, dict):
-            refuse_newer(outer.get("format"), RACKS_FORMAT, "the checkpoint")
-        if not isinstance(outer, dict) or outer.get("format") not in range(FORMAT, RACKS_FORMAT + 1):
-            raise ValueError(f"not a manifest of format {FORMAT} to {RACKS_FORMAT}")
+            refuse_newer(outer.get("format"), SPLIT_FORMAT, "the checkpoint")
+        if not isinstance(outer, dict) or outer.get("format") not in range(FORMAT, SPLIT_FORMAT + 1):
+            raise ValueError(f"not a manifest of format {FORMAT} to {SPLIT_FORMAT}")
         body = outer.get("manifest", {})
         try:
             intact = digest(canonical(body)) == outer.get("digest")
@@ -188,7 +289,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         manifest = typed_json.convert(body, cls, "manifest")
         for problem in manifest._problems():
             raise ValueError(problem)
-        return manifest
+        return replace(manifest, arrays={name: entry.with_pieces() for name, entry in manifest.arrays.items()})
 
     @classmethod
     def load(cls, directory: Path) -> Manifest:
@@ -204,6 +305,15 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         for name, entry in self.arrays.items():
             if problem := _array_problem(entry, stored):
                 yield f"array {name!r:.80} {problem}"
+        splits = {name: entry.split for name, entry in self.arrays.items() if entry.split}
+        listed = self.tables.keys() & self.files.keys()
+        for name, split in splits.items():
+            if self.arrays[name].pieces or split.cuts > rows(self.arrays[name]) or split.parts > len(listed):
+                yield f"array {name!r:.80} has an invalid split"
+        for first, parts, stride in {(split.first, split.parts, split.stride) for split in splits.values()}:
+            files = map(rows_file, range(first, first + parts * stride, stride))
+            if missing := next((file for file in files if file not in listed), None):
+                yield f"an array is stored in {missing}, which the manifest does not list"
 
 
 def _array_problem(entry: ArrayEntry, stored: int) -> str | None:

@@ -50,11 +50,13 @@ class WriterResult(msgspec.Struct, frozen=True):
     """One rank's part of a checkpoint: its file sizes in bytes, and each array's checksummed row ranges.
 
     `heads` holds a checksum of the first bytes of each range, with which the next save detects changes cheaply.
+    `tables` is its part of `Manifest.tables`.
     """
 
     files: Mapping[str, int]
     pieces: Pieces
     heads: Heads = msgspec.field(default_factory=dict)
+    tables: Mapping[str, str] = msgspec.field(default_factory=dict)
 
 
 def write_part(
@@ -252,11 +254,17 @@ def assemble(
         if not entry.complete:
             spans = [(piece.start, piece.stop) for piece in pieces]
             raise ValueError(f"the writers supplied rows {spans} of {name}, which has {rows(entry)} rows")
-    return Manifest(step, token, metadata, {name: n for part in parts for name, n in part.files.items()}, arrays)
+    files = {name: nbytes for part in parts for name, nbytes in part.files.items()}
+    tables = {name: checksum for part in parts for name, checksum in part.tables.items()}
+    return Manifest(step, token, metadata, files, arrays, tables)
 
 
-def write_index(folder: Path, arrays: Mapping[str, ArrayEntry]) -> int:
+def write_index(
+    folder: Path, arrays: Mapping[str, ArrayEntry], links: Mapping[str, tuple[str, str]] | None = None
+) -> int:
     """Write state.h5, an HDF5 file that presents the shards in `folder` as whole arrays. Return its size in bytes.
+
+    `links` gives the file and the dataset of further arrays, which are whole there.
 
     Raises:
         OSError: The file cannot be written. The error includes the path.
@@ -265,6 +273,8 @@ def write_index(folder: Path, arrays: Mapping[str, ArrayEntry]) -> int:
     with h5py.File(memory, "w", libver=hdf5.OPTIONS["libver"]) as file:
         for name, entry in arrays.items():
             _add(file, name, entry)
+        for name, target in (links or {}).items():
+            file[name] = h5py.ExternalLink(*target)
     hdf5.write(folder / STATE, hdf5.Layout(memory.written, {}, memory.nbytes), {})
     return memory.nbytes
 
@@ -279,14 +289,8 @@ def _add(file: h5py.File, name: str, entry: ArrayEntry) -> None:
     spans = [_merged(list(pieces)) for _, pieces in runs]
     if len(spans) == 1:
         file[name] = h5py.ExternalLink(spans[0].file, name)
-        return
-    virtual = h5py.VirtualLayout(entry.shape, entry.dtype)
-    for span in spans:
-        height = span.at + span.stop - span.start
-        source = h5py.VirtualSource(span.file, name, (height, *entry.shape[1:]), entry.dtype)
-        virtual[span.start : span.stop] = source[span.at : height]
-    missing = np.nan if np.dtype(entry.dtype).kind == "f" else None
-    file.create_virtual_dataset(name, virtual, fillvalue=missing)
+    else:
+        hdf5.add_virtual(file, name, hdf5.Virtual(name, entry.shape, entry.dtype, spans))
 
 
 def _merged(pieces: list[Piece]) -> Piece:

@@ -2,25 +2,45 @@
 
 from __future__ import annotations
 
+import errno
 import os
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+import stat
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import h5py
 import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.checkpoint import layout
-from hpcdist.checkpoint.layout import COMMITTED, MANIFEST, ArrayEntry, Manifest, Piece, digest, rows_of
+from hpcdist.checkpoint.layout import (
+    COMMITTED,
+    DIGESTS,
+    IN_TABLE,
+    MANIFEST,
+    ArrayEntry,
+    Manifest,
+    Piece,
+    digest,
+    rows_of,
+)
 from hpcdist.compat.formats import NewerFormatError
+from hpcdist.util.open_files import allow_open_files
+from hpcdist.util.storage import error_number, patiently
 from hpcdist.util.text_files import printable
+
+T = TypeVar("T")
+
+SPARE_FILES = 512  # descriptors that a reader leaves to the rest of its process
+FEWEST_FILES = 16  # that it keeps open under any limit
 
 
 class DamagedCheckpoint(RuntimeError):
-    """Raised when a checkpoint is incomplete, unreadable or corrupt.
+    """Raised when a checkpoint is incomplete or corrupt, and as an `UnreadableCheckpoint` if that is unknown.
 
     Args:
         path: The damaged checkpoint.
@@ -34,6 +54,40 @@ class DamagedCheckpoint(RuntimeError):
 
     def __str__(self) -> str:
         return printable(f"damaged checkpoint {self.path}: {self.why}")
+
+
+class UnreadableCheckpoint(DamagedCheckpoint):
+    """Raised when the system keeps failing to read a checkpoint. It may well be intact, and is never set aside."""
+
+    def __str__(self) -> str:
+        advice = "nothing was changed; check the file system and try again"
+        return printable(f"cannot read the checkpoint {self.path}: {self.why}; {advice}")
+
+
+def _from_file(checkpoint: Path, file: str, action: Callable[[], T]) -> T:
+    """Call `action`, which reads a file of a checkpoint, until transient errors have passed.
+
+    Raises:
+        UnreadableCheckpoint: If the system's error lasts.
+        FileNotFoundError: If a listing of the directory confirms that the file is missing.
+    """
+
+    def attempt() -> T:
+        try:
+            return action()
+        except FileNotFoundError:
+            if file in os.listdir(checkpoint) and not (checkpoint / file).is_symlink():
+                raise OSError(errno.ESTALE, "it is listed, but was not found", str(checkpoint / file)) from None
+            raise
+
+    try:
+        return patiently(attempt)
+    except (FileNotFoundError, IsADirectoryError):
+        raise
+    except Exception as error:
+        if number := error_number(error):
+            raise UnreadableCheckpoint(checkpoint, f"{file}: {os.strerror(number)}") from error
+        raise
 
 
 @dataclass(frozen=True)
@@ -72,8 +126,15 @@ def committed(directory: Path) -> list[Path]:
 
     Returns:
         Their paths, oldest first. Empty if `directory` does not exist.
+
+    Raises:
+        OSError: The directory cannot be listed.
     """
-    found = {path: COMMITTED.fullmatch(path.name) for path in directory.glob("step-*")}
+    try:
+        names = patiently(partial(os.listdir, directory))  # `glob` would take an error for an empty directory
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    found = {directory / name: COMMITTED.fullmatch(name) for name in names}
     steps = {path: int(match[1]) for path, match in found.items() if match}
     return sorted(steps, key=steps.__getitem__)
 
@@ -90,13 +151,24 @@ def newest(directory: Path) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]
     Raises:
         NewerFormatError: The checkpoint was written by a newer hpcdist.
     """
+    return _newest(directory, skips_unreadable=True)
+
+
+def newest_to_resume(directory: Path) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
+    """Do as `newest`, but raise `UnreadableCheckpoint` instead of passing over a checkpoint that may be intact."""
+    return _newest(directory, skips_unreadable=False)
+
+
+def _newest(directory: Path, skips_unreadable: bool) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
     damaged: list[DamagedCheckpoint] = []
     for path in reversed(committed(directory)):
         try:
             return inspect(path), damaged
         except (DamagedCheckpoint, FileNotFoundError) as error:
-            if not os.path.lexists(path):  # a running job pruned it, so newer checkpoints exist
-                return newest(directory)
+            if path not in committed(directory):  # a running job pruned it, so newer checkpoints exist
+                return _newest(directory, skips_unreadable)
+            if isinstance(error, UnreadableCheckpoint) and not skips_unreadable:
+                raise
             damaged.append(error if isinstance(error, DamagedCheckpoint) else DamagedCheckpoint(path, str(error)))
     return None, damaged
 
@@ -115,9 +187,13 @@ def inspect(path: Path) -> Checkpoint:
         DamagedCheckpoint: The manifest is invalid, or a file is missing or has the wrong size.
         NewerFormatError: The checkpoint was written by a newer hpcdist.
     """
-    if not path.exists():
-        raise FileNotFoundError(f"there is no checkpoint {path}")
-    if not path.is_dir():
+    try:
+        mode = patiently(path.stat).st_mode
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            raise FileNotFoundError(f"there is no checkpoint {path}") from None
+        raise UnreadableCheckpoint(path, str(error.strerror)) from error
+    if not stat.S_ISDIR(mode):
         raise DamagedCheckpoint(path, "the path is not a directory")
     manifest = read_manifest(path)
     for name, nbytes in manifest.files.items():
@@ -132,6 +208,8 @@ def incomplete(checkpoint: Checkpoint) -> list[str]:
     """Return a message for each array whose manifest entry omits or repeats rows, or refers to an unlisted file."""
     manifest, found = checkpoint.manifest, []
     for name, entry in manifest.arrays.items():
+        if entry.split:  # its files were checked with the manifest
+            continue
         if not entry.complete:
             spans = ", ".join(f"{piece.start}..{piece.stop}" for piece in entry.pieces) or "none"
             rows = layout.rows(entry)
@@ -144,7 +222,7 @@ def incomplete(checkpoint: Checkpoint) -> list[str]:
 def read_manifest(path: Path) -> Manifest:
     """Read and verify the manifest of the checkpoint at `path`. Raises `DamagedCheckpoint` if it is invalid."""
     try:
-        return Manifest.load(path)
+        return _from_file(path, MANIFEST, partial(Manifest.load, path))
     except FileNotFoundError as error:
         raise DamagedCheckpoint(path, f"{MANIFEST} is missing") from error
     except NewerFormatError as error:
@@ -156,11 +234,9 @@ def read_manifest(path: Path) -> Manifest:
 def check_size(path: Path, name: str, nbytes: int) -> None:
     """Raise `DamagedCheckpoint` unless the file `name` of the checkpoint at `path` has exactly `nbytes` bytes."""
     try:
-        found = (path / name).stat().st_size
+        found = _from_file(path, name, (path / name).stat).st_size
     except FileNotFoundError as error:
         raise DamagedCheckpoint(path, f"{name} is missing") from error
-    except OSError as error:
-        raise DamagedCheckpoint(path, f"{name}: {error}") from error
     if found != nbytes:
         raise DamagedCheckpoint(path, f"{name} has {found} bytes, but {nbytes} were written")
 
@@ -189,14 +265,20 @@ def named(name: str, entry: ArrayEntry, piece: Piece) -> str:
 class PieceReader(ExitStack):
     """Reads a checkpoint one piece (a checksummed range of an array's rows) at a time.
 
-    Use it as a context manager: the checkpoint's files stay open until exit.
+    Use it as a context manager: the checkpoint's files stay open until exit, as far as `ulimit -n` allows.
     """
 
     def __init__(self, checkpoint: Checkpoint) -> None:
         super().__init__()
         self.path = checkpoint.path
         self.entries = checkpoint.manifest.arrays
-        self._files: dict[str, h5py.File] = {}
+        self._table_digests = checkpoint.manifest.tables
+        self._tables: dict[str, NDArray] = {}
+        self._files: dict[str, h5py.File] = {}  # the least recently used one first
+        self._most_files = max(
+            FEWEST_FILES, allow_open_files(len(checkpoint.manifest.files) + SPARE_FILES) - SPARE_FILES
+        )
+        self.callback(self._close_files)
 
     def read(self, name: str, piece: Piece, rows: NDArray) -> None:
         """Read the row range `piece` of the array `name` into the contiguous buffer `rows`, and verify its checksum.
@@ -204,13 +286,22 @@ class PieceReader(ExitStack):
         Raises:
             DamagedCheckpoint: The piece cannot be read or does not match its checksum.
         """
-        entry = self.entries[name]
-        data = self.dataset(name, piece)
-        with self._reading(name, piece):
-            read_into(rows, data, piece.at)
-        if digest(rows) != piece.digest:
-            which = named(name, entry, piece)
-            raise DamagedCheckpoint(self.path, f"{piece.file}: checksum mismatch in {which}, expected {piece.digest}")
+        self._reading(name, piece, lambda: read_into(rows, self._dataset(name, piece), piece.at))
+        if digest(rows) != (expected := self.digest_of(piece)):
+            which = named(name, self.entries[name], piece)
+            raise DamagedCheckpoint(self.path, f"{piece.file}: checksum mismatch in {which}, expected {expected}")
+
+    def digest_of(self, piece: Piece) -> str:
+        """Return the stored checksum of a piece. Raises `DamagedCheckpoint` if its file's table of them is damaged."""
+        if not piece.digest.startswith(IN_TABLE) or piece.file not in self._table_digests:
+            return piece.digest
+        if piece.file not in self._tables:
+            table = self._reading(DIGESTS, piece, lambda: np.ravel(self._file(piece.file)[DIGESTS][()]))
+            if digest(table) != self._table_digests[piece.file]:
+                raise DamagedCheckpoint(self.path, f"{piece.file}: checksum mismatch in {DIGESTS}")
+            self._tables[piece.file] = table
+        stored = self._tables[piece.file]
+        return self._reading(DIGESTS, piece, lambda: f"xxh3:{stored.take(int(piece.digest[len(IN_TABLE) :])):016x}")
 
     def check(self, name: str, piece: Piece) -> None:
         """Verify the checksum of the row range `piece` of the array `name`. Raises `DamagedCheckpoint` on failure."""
@@ -227,27 +318,52 @@ class PieceReader(ExitStack):
         Raises:
             DamagedCheckpoint: The dataset is unreadable, or lacks the dtype or shape that the manifest states.
         """
+        return self._reading(name, piece, partial(self._dataset, name, piece))
+
+    def _dataset(self, name: str, piece: Piece) -> h5py.Dataset:
         entry, end = self.entries[name], piece.at + piece.stop - piece.start
-        with self._reading(name, piece):
-            data = self._file(piece.file)[name]
-            if not isinstance(data, h5py.Dataset):
-                raise ValueError("it is not a dataset")
-            if (data.dtype.str, data.shape[1:]) != (entry.dtype, entry.shape[1:]) or end > layout.rows(data):
-                found = f"{data.dtype}{list(data.shape)}"
-                raise ValueError(f"the dataset is {found}, but the manifest has {entry.dtype}{list(entry.shape)}")
+        data = self._file(piece.file)[name]
+        if not isinstance(data, h5py.Dataset):
+            raise ValueError("it is not a dataset")
+        if (data.dtype.str, data.shape[1:]) != (entry.dtype, entry.shape[1:]) or end > layout.rows(data):
+            found = f"{data.dtype}{list(data.shape)}"
+            raise ValueError(f"the dataset is {found}, but the manifest has {entry.dtype}{list(entry.shape)}")
         return data
 
-    @contextmanager
-    def _reading(self, name: str, piece: Piece) -> Iterator[None]:
+    def _reading(self, name: str, piece: Piece, action: Callable[[], T]) -> T:
+        """Call `action`, which reads from the file of `piece`. A retry opens that again, since a handle stays stale."""
+
+        def attempt() -> T:
+            try:
+                return action()
+            except UNREADABLE:
+                self._close(piece.file)
+                raise
+
         try:
-            yield
-        except UNREADABLE as error:
+            return _from_file(self.path, piece.file, attempt)
+        except UnreadableCheckpoint:
+            raise
+        except (*UNREADABLE, IndexError) as error:
             raise DamagedCheckpoint(self.path, f"{piece.file}: {name} cannot be read: {error}") from error
 
     def _file(self, name: str) -> h5py.File:
-        if name not in self._files:
-            self._files[name] = self.enter_context(open_state(self.path / name))
-        return self._files[name]
+        file = self._files.pop(name, None)
+        if file is None:
+            if len(self._files) >= self._most_files:
+                self._close(next(iter(self._files)))
+            file = open_state(self.path / name)
+        self._files[name] = file
+        return file
+
+    def _close(self, name: str) -> None:
+        if (file := self._files.pop(name, None)) is not None:
+            with suppress(*UNREADABLE):  # nothing was written
+                file.close()
+
+    def _close_files(self) -> None:
+        for name in [*self._files]:
+            self._close(name)
 
 
 def read(checkpoint: Checkpoint) -> dict[str, NDArray]:

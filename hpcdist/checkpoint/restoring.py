@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import socket
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate, count
 from operator import itemgetter
@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint.host import RestoreBuffers, raw, writable
 from hpcdist.checkpoint.layout import ArrayEntry, Piece
-from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, PieceReader
+from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, PieceReader, UnreadableCheckpoint
 from hpcdist.checkpoint.shards import PerRank, Shard, per_rank_name, separate
 from hpcdist.checkpoint.state_dicts import OUTLINE, Destinations, is_flat
 from hpcdist.device import accelerator_of
@@ -31,6 +31,7 @@ from hpcdist.mpi.large_messages import as_bytes
 T = TypeVar("T")
 
 AT_ONCE = 256 << 20  # bytes exchanged per batch; device arrays need as much host staging memory
+MOST_NAMED = 8  # ranks in the message about a failed restore
 LARGE = 1 << 20  # pieces of at least this many bytes are broadcast in place instead of being packed
 
 
@@ -177,7 +178,11 @@ def _read(
 def _read_shard(contents: PieceReader, name: str, shard: Shard) -> None:
     """Read the pieces that overlap a shard. One that lies partly outside it is verified in a temporary buffer."""
     row, parts = math.prod(shard.shape[1:]), list(shard.parts())
-    for piece in contents.entries[name].pieces:
+    pieces = contents.entries[name].pieces
+    low = min((part[0] for part in parts), default=0)
+    high = max((part[1] for part in parts), default=0)
+    begin = bisect_right(pieces, low, key=lambda piece: piece.stop * row)
+    for piece in pieces[begin : bisect_left(pieces, high, key=lambda piece: piece.start * row)]:
         start, stop = piece.start * row, piece.stop * row
         shape = (piece.stop - piece.start, *shard.shape[1:]) if shard.shape else ()
         overlapping = [part for part in parts if max(start, part[0]) < min(stop, part[1])]
@@ -193,7 +198,10 @@ def _read_shard(contents: PieceReader, name: str, shard: Shard) -> None:
 
 
 def _raise_together(comm: MPI.Intracomm, checkpoint: Checkpoint, error: DamagedCheckpoint | None) -> None:
-    reports = comm.allgather(error and (socket.gethostname(), error.why))
+    reports = comm.allgather(error and (socket.gethostname(), error.why, type(error)))
     found = [f"{each[1]} (read by rank {rank} on {each[0]})" for rank, each in enumerate(reports) if each]
     if found:
-        raise DamagedCheckpoint(checkpoint.path, "; ".join(found))
+        kinds = {each[2] for each in reports if each}
+        more = [f"and {len(found) - MOST_NAMED} more ranks"] * (len(found) > MOST_NAMED)
+        kind = DamagedCheckpoint if DamagedCheckpoint in kinds else UnreadableCheckpoint
+        raise kind(checkpoint.path, "; ".join(found[:MOST_NAMED] + more))

@@ -15,11 +15,13 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from hpcdist.checkpoint.fence import Fence, FencedOut
@@ -27,9 +29,11 @@ from hpcdist.checkpoint.incremental import PreviousCheckpoint
 from hpcdist.checkpoint.layout import STATE, Shapes
 from hpcdist.checkpoint.part import WriterResult, assemble, write_index, write_part
 from hpcdist.checkpoint.partition import Share, Writer
+from hpcdist.checkpoint.regular import Regular, links_to, write_regular, writers_of_regular
 from hpcdist.checkpoint.writer import commit, prune
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import write_text
+from hpcdist.util.storage import patiently
 
 # Polling for marker files backs off exponentially between these seconds.
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.001, 0.02
@@ -50,6 +54,7 @@ class SaveSpec:
     compression: str = "none"
     rate: int = 0
     began: float = field(default_factory=time.perf_counter)
+    regular: Regular = field(default_factory=dict)
 
     def writer(self, rank: int) -> Writer | None:
         """Return the file and the row ranges that `rank` writes, or None if the rank does not write."""
@@ -71,9 +76,11 @@ def conclude(order: SaveSpec, parts: Sequence[WriterResult]) -> Path:
 
     `parts` holds the file sizes and checksums from every rank that wrote a shard.
     """
-    manifest = assemble(order.step, order.fence.token, order.metadata, order.shapes, parts)
+    listed = {name: spec for name, spec in order.shapes.items() if name not in order.regular}
+    manifest = assemble(order.step, order.fence.token, order.metadata, listed, parts)
     if STATE not in manifest.files:
-        manifest.files[STATE] = write_index(order.draft, manifest.arrays)
+        manifest.files[STATE] = patiently(lambda: write_index(order.draft, manifest.arrays, links_to(order.regular)))
+    manifest.arrays.update({name: each.entry for name, each in order.regular.items()})
     path = commit(order.fence, order.draft, manifest)
     prune(order.fence, order.keep)
     return path
@@ -121,33 +128,47 @@ class BackgroundSave:
     def _write(self) -> list[WriterResult]:
         """Write this rank's checkpoint shard, if it has one, and report completion to rank 0 with a marker file."""
         order, writer = self.order, self.order.writer(self.rank)
-        if writer is None:
+        rows = {name: values for name, values in self._rows.items() if name not in order.regular}
+        regular = {name: values for name, values in self._rows.items() if name in order.regular}
+        if writer is None and not regular:
             return []
-        how = order.compression, self.previous, order.rate, writer.sharded
-        self.part = write_part(order.draft, writer.file, self._rows, writer.share, *how)
+        part = WriterResult({}, {})
+        if writer:
+            how = order.compression, self.previous, order.rate, writer.sharded
+            part = patiently(partial(write_part, order.draft, writer.file, rows, writer.share, *how))
+        if regular:
+            write = partial(
+                write_regular, order.draft, self.rank, order.regular, regular, order.compression, order.rate
+            )
+            more = patiently(write)
+            part = replace(part, files={**part.files, **more.files}, tables=more.tables)
+        self.part = part
         if self._cancelled.is_set():
             raise Cancelled
         if self.rank != 0:
-            write_text(marker_path(order.draft, self.rank), msgspec.json.encode(self.part).decode(), parents=False)
-        return [self.part]
+            text = msgspec.json.encode(part).decode()
+            patiently(partial(write_text, marker_path(order.draft, self.rank), text, parents=False))
+        return [part]
 
     def _others(self) -> Iterator[WriterResult]:
         """Wait until each other writing rank has finished its shard, and yield its file sizes and checksums."""
-        markers = {each.rank: marker_path(self.order.draft, each.rank) for each in self.order.writers if each.rank}
+        ranks = {*(each.rank for each in self.order.writers), *writers_of_regular(self.order.regular)} - {0}
+        markers = {rank: marker_path(self.order.draft, rank) for rank in sorted(ranks)}
         names = {path.name for path in markers.values()}
         for poll in itertools.count(1):
+            began = time.monotonic()
             # List the directory: NFS would remember for up to a minute that a name was missing.
-            if self._reported or names.issubset(os.listdir(self.order.draft)):
+            if self._reported or names.issubset(patiently(partial(os.listdir, self.order.draft))):
                 break
-            if self._cancelled.wait(min(MAX_POLL_INTERVAL, MIN_POLL_INTERVAL * 2 ** min(poll, 10))):
+            pause = min(MAX_POLL_INTERVAL, MIN_POLL_INTERVAL * 2 ** min(poll, 10))
+            if self._cancelled.wait(pause + min(time.monotonic() - began, 1.0)):  # a long listing loads the server
                 raise Cancelled
             if poll % FENCE_EVERY == 0:
-                with self.order.fence.held():  # a new owner deletes the draft, so the markers would never come
-                    pass
+                self.order.fence.run(tuple)  # a new owner deletes the draft, so the markers would never come
         for rank, path in markers.items():
             reported = self._reported[rank] if self._reported else None
-            yield reported or typed_json.decode(path.read_bytes(), WriterResult, str(path))
-            path.unlink(missing_ok=True)
+            yield reported or typed_json.decode(patiently(path.read_bytes), WriterResult, str(path))
+            patiently(partial(path.unlink, missing_ok=True))
 
     def _reason(self, error: Exception) -> Exception:
         """Return `FencedOut` if another job has taken over the checkpoint directory, and `error` otherwise.

@@ -7,6 +7,7 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,6 +17,7 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint.host import Joined, in_host, raw
 from hpcdist.checkpoint.layout import PIECE, ArraySpec, rows
+from hpcdist.checkpoint.regular import Regular, find_regular, own_shapes
 from hpcdist.checkpoint.shards import Range, Shard, separate
 from hpcdist.collectives import calls
 from hpcdist.errors import ArgumentError
@@ -36,13 +38,15 @@ class ShardedWrites(NamedTuple):
 
     Attributes:
         shapes: Shape and dtype of each whole array.
-        ranges: For each rank, the ranges of rows that it writes of each array.
+        ranges: For each rank, the ranges of rows that it writes of each array that is not regular.
         rows: This rank's rows of each array.
+        regular: The arrays whose parts follow a formula.
     """
 
     shapes: dict[str, ArraySpec]
     ranges: dict[int, dict[str, list[Range]]]
     rows: dict[str, Joined]
+    regular: Regular = MappingProxyType({})
 
 
 def declared_by_all(
@@ -67,12 +71,50 @@ def _text(spec: ArraySpec) -> str:
 def plan_writes(comm: MPI.Intracomm, shards: Mapping[str, Shard], check: bool) -> ShardedWrites:
     """Assign each row of the sharded arrays to one writer. Collective.
 
-    A row that is split between ranks goes to the writer of its first element, and the others send it their parts.
-
     Raises:
         ArgumentError: On all ranks, if no rank holds some element, or if `check` is true and copies differ.
     """
+    regular = find_regular(comm, shards)
+    others = _plan_by_ranges(comm, {name: each for name, each in shards.items() if name not in regular}, check)
+    if not regular:
+        return others
+    if check:
+        _refuse_different_copies(comm, regular, shards)
+
+    def joined(name: str, shape: tuple[int, ...]) -> Joined:
+        parts = [np.ravel(in_host(shards[name].values))] if name in shards else []
+        return Joined(parts, shape, np.dtype(regular[name].spec.dtype))
+
+    own = on_all(comm, lambda: {name: joined(name, shape) for name, shape in own_shapes(regular, comm.rank).items()})
+    shapes = {name: each.spec for name, each in regular.items()}
+    return ShardedWrites(others.shapes | shapes, others.ranges, others.rows | own, regular)
+
+
+def _refuse_different_copies(comm: MPI.Intracomm, regular: Regular, shards: Mapping[str, Shard]) -> None:
+    """Compare one checksum per rank for each way of dividing, and the arrays themselves only to name a difference."""
+    groups: dict[str, dict[str, Any]] = defaultdict(dict)
+    for name, (_, split, _) in regular.items():
+        if split.parts < comm.size and name in shards and shards[name].values.size:
+            part = f"part {split.part_of(comm.rank)} of {split.parts}"
+            groups[f"{part}, {split.stride} apart"][f"{part} of {name}"] = shards[name].values
+    checksums = on_all(
+        comm, lambda: {key: np.array([*map(_checksum, each.values())], "u8") for key, each in groups.items()}
+    )
+    try:
+        refuse_differences(comm, checksums)
+    except ArgumentError:
+        refuse_differences(comm, {name: values for each in groups.values() for name, values in each.items()})
+        raise
+
+
+def _plan_by_ranges(comm: MPI.Intracomm, shards: Mapping[str, Shard], check: bool) -> ShardedWrites:
+    """Plan any sharding, from all ranks' ranges of all arrays.
+
+    A row that is split between ranks goes to the writer of its first element, and the others send it their parts.
+    """
     shapes, held = declared_by_all(comm, shards)
+    if not shapes:
+        return ShardedWrites({}, {}, {})
     segments = {name: _segments(name, shapes[name], held[name], turn) for turn, name in enumerate(shapes)}
     host = on_all(comm, lambda: {name: _HostShard(each) for name, each in shards.items()})
     if check:

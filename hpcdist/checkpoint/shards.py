@@ -121,5 +121,5 @@ def _shard_of(name: str, sharded: Sharded, rank: int) -> Shard:
     if not values.ndim or len(values) != layout.rows(rank):
         raise ValueError(f"{name} has shape {values.shape}, but its layout gives this rank {layout.rows(rank)} rows")
     row = math.prod(values.shape[1:])
-    ranges = tuple((piece.start * row, piece.stop * row) for piece in layout.pieces if piece.rank == rank)
+    ranges = tuple((piece.start * row, piece.stop * row) for _, piece in layout.held(rank))
     return Shard(values, (layout.length, *values.shape[1:]), ranges)

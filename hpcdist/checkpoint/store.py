@@ -8,7 +8,7 @@ import shutil
 import time
 import zlib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -22,9 +22,16 @@ from hpcdist.checkpoint.collective import shares_of, unavailable, write_collecti
 from hpcdist.checkpoint.fence import Fence
 from hpcdist.checkpoint.host import Joined, Snapshot, in_host
 from hpcdist.checkpoint.incremental import PreviousCheckpoint
-from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS, STATE, Shapes, shapes_of, stored_metadata
+from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS, STATE, Shapes, shapes_of, shard_name, stored_metadata
 from hpcdist.checkpoint.partition import PER_NODE, Writer, own_rows, spread, with_shards, writers_of
-from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, check, inspect, newest
+from hpcdist.checkpoint.reader import (
+    Checkpoint,
+    DamagedCheckpoint,
+    UnreadableCheckpoint,
+    check,
+    inspect,
+    newest_to_resume,
+)
 from hpcdist.checkpoint.restoring import restore
 from hpcdist.checkpoint.saving import BackgroundSave, SaveSpec, conclude
 from hpcdist.checkpoint.sharded_saving import ShardedWrites, gathered, plan_writes, refuse_differences
@@ -145,11 +152,12 @@ class Store:
             The checkpoint, or None if there is none, and one error for each checkpoint that was set aside.
 
         Raises:
-            AgreedError: On all ranks, if the checkpoint is from a newer hpcdist, or a damaged one cannot be renamed.
+            AgreedError: On all ranks, if the checkpoint is from a newer hpcdist or cannot be read, or a damaged one
+                cannot be renamed.
         """
 
         def find() -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
-            checkpoint, damaged = newest(self.directory)
+            checkpoint, damaged = newest_to_resume(self.directory)
             for error in damaged:
                 set_aside(self.fence, error.path)
             return checkpoint, damaged
@@ -182,8 +190,8 @@ class Store:
             damaged: The error that `restore` raised.
 
         Raises:
-            AgreedError: On all ranks, if rank 0 finds the checkpoint intact. The fault is then on another rank's node,
-                and the checkpoint is not renamed.
+            AgreedError: On all ranks, if rank 0 finds the checkpoint intact or cannot read it. The fault is then in a
+                file system, and the checkpoint is not renamed.
         """
         put_aside(self.comm, self.fence, damaged)
 
@@ -260,9 +268,10 @@ class Store:
             writers = [Writer(rank, STATE, share) for rank, share in enumerate(shares_of(arrays, self.comm.size))]
         else:
             writers = with_shards(writers_of(arrays, self._ranks, self.writers), sharded.ranges)
-        order = SaveSpec(
-            self.fence, draft, step, metadata, shapes, writers, self.keep, self.compression, self.rate, began
-        )
+        if sharded.regular and writers[0].file == STATE:  # the index needs that name
+            writers = [replace(writers[0], file=shard_name(0, 1))]
+        how = self.keep, self.compression, self.rate, began, sharded.regular
+        order = SaveSpec(self.fence, draft, step, metadata, shapes, writers, *how)
         in_background = self.background and not wait
         try:
             self._write_together(order, arrays) if together else self._start_writing(
@@ -364,8 +373,12 @@ def put_aside(comm: MPI.Intracomm, fence: Fence, damaged: DamagedCheckpoint) -> 
     """Do the work of `Store.put_aside` for the ranks `comm`, which own the directory through `fence`."""
 
     def confirm() -> None:
+        if isinstance(damaged, UnreadableCheckpoint):
+            raise damaged
         try:
             check(inspect(damaged.path))
+        except UnreadableCheckpoint:
+            raise
         except DamagedCheckpoint:
             set_aside(fence, damaged.path)
         else:

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Callable
+from functools import partial
 from itertools import chain, count
 from pathlib import Path
 
@@ -15,6 +17,7 @@ from hpcdist.checkpoint.fence import OWNER, Fence
 from hpcdist.checkpoint.layout import MANIFEST, Manifest, directory_name, draft_suffix, step_of
 from hpcdist.checkpoint.reader import committed
 from hpcdist.util.atomic_files import drafts_of, fsync, write_text
+from hpcdist.util.storage import patiently
 
 
 def claim(directory: Path) -> Fence:
@@ -23,7 +26,7 @@ def claim(directory: Path) -> Fence:
     Also remove their unfinished saves.
     """
     fence = Fence(directory)
-    remove_leftovers(fence)
+    patiently(partial(remove_leftovers, fence))
     return fence
 
 
@@ -38,12 +41,15 @@ def begin(fence: Fence, step: int) -> Path:
     final = fence.directory / directory_name(step)
     if step < 0:
         raise ValueError(f"step must be non-negative, got {step}")
-    with fence.held():
+
+    def create() -> Path:
         _refuse_to_replace(final)
         refuse_to_go_back(fence.directory, step)
         draft = _unused(fence, final.name)
         draft.mkdir()
-    return draft
+        return draft
+
+    return fence.run(create)
 
 
 def _unused(fence: Fence, name: str) -> Path:
@@ -66,13 +72,26 @@ def commit(fence: Fence, draft: Path, manifest: Manifest) -> Path:
         OSError: The manifest cannot be written, or the rename fails.
     """
     final = fence.directory / directory_name(manifest.step)
-    write_text(draft / MANIFEST, manifest.to_json(), parents=False)
-    fsync(draft)
-    with fence.held():
-        _refuse_to_replace(final)
-        os.rename(draft, final)
-        fsync(fence.directory)
+    patiently(partial(write_text, draft / MANIFEST, manifest.to_json(), parents=False))
+    patiently(partial(fsync, draft))
+    _rename(fence, draft, final, _refuse_to_replace)
+    patiently(partial(fsync, fence.directory))
     return final
+
+
+def _rename(fence: Fence, old: Path, new: Path, check: Callable[[Path], None] = lambda new: None) -> None:
+    """Rename an entry of the checkpoint directory. A server may carry out a rename whose reply is then lost."""
+    was_tried = False
+
+    def rename() -> None:
+        nonlocal was_tried
+        if was_tried and {old.name, new.name}.intersection(os.listdir(fence.directory)) == {new.name}:
+            return
+        check(new)
+        was_tried = True
+        os.rename(old, new)
+
+    fence.run(rename)
 
 
 def _refuse_to_replace(final: Path) -> None:
@@ -99,13 +118,12 @@ def prune(fence: Fence, keep: int) -> list[Path]:
     The caller must know that a kept checkpoint is intact, because it has just written or verified it.
     """
     whole = committed(fence.directory)
-    old = [path for path in whole[:-keep] if path.is_dir()]
+    old = [path for path in whole[:-keep] if patiently(path.is_dir)]
     for path in old:
-        with fence.held():
-            os.rename(path, path.with_name(path.name + draft_suffix(fence.token)))
-    if old:
-        fsync(fence.directory)  # otherwise a power failure could restore a committed name without its files
-    for stale in fence.directory.glob(f"step-*{draft_suffix(fence.token)}"):
+        _rename(fence, path, path.with_name(path.name + draft_suffix(fence.token)))
+    if old:  # otherwise a power failure could restore a committed name without its files
+        patiently(partial(fsync, fence.directory))
+    for stale in patiently(lambda: [*fence.directory.glob(f"step-*{draft_suffix(fence.token)}")]):
         if whole and step_of(stale.name) <= step_of(whole[-1].name):  # later drafts are still being written
             shutil.rmtree(stale, ignore_errors=True)  # files still open on NFS are removed by the next prune
     return old
@@ -134,6 +152,5 @@ def remove_leftovers(fence: Fence) -> list[Path]:
 def set_aside(fence: Fence, path: Path) -> Path:
     """Rename a damaged checkpoint so that its step can be saved again, and return the new path."""
     aside = path.with_name(f"{path.name}.damaged-{fence.token}")
-    with fence.held():
-        os.rename(path, aside)
+    _rename(fence, path, aside)
     return aside

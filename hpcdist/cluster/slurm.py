@@ -24,7 +24,7 @@ SlurmdUser=root
 AuthType=auth/munge
 CredType=cred/munge
 # A requeued job waits for its credential to expire, which takes 120 s by default.
-AuthInfo=socket={folder}/munge.socket,cred_expire=15
+AuthInfo=socket={private}/munge.socket,cred_expire=15
 StateSaveLocation={folder}/state
 SlurmctldLogFile={folder}/slurmctld.log
 SlurmdLogFile={folder}/slurmd-%n.log
@@ -153,9 +153,7 @@ def start(cluster: Cluster, equipment: NodeResources) -> None:
             or if Slurm has no PMIx support.
     """
     _write(cluster, equipment)
-    munge = cluster.folder / "slurm" / "munge"
-    files = [f"--{kind}-file={munge}.{kind}" for kind in ("key", "log", "pid", "seed")]
-    _daemon(cluster, cluster.switch, "munge", "munged", "--force", f"--socket={munge}.socket", *files)
+    _munge(cluster, cluster.switch, HEAD)
     _daemon(cluster, cluster.switch, "slurmctld", "slurmctld")
     for host in cluster.hosts:
         _node(cluster, host)
@@ -191,7 +189,16 @@ def _write(cluster: Cluster, equipment: NodeResources) -> None:
     key.write_bytes(secrets.token_bytes(1024))
 
 
+def _munge(cluster: Cluster, first: Process, host: str) -> None:
+    """Start a host's own MUNGE daemon. A shared one would take a message to several hosts for a replay."""
+    shared, private = cluster.folder / "slurm", cluster.folder / "tmp"
+    files = [f"--key-file={shared}/munge.key", f"--log-file={shared}/munge-{host}.log"]
+    files += [f"--{kind}-file={private}/munge.{kind}" for kind in ("pid", "seed")]
+    _daemon(cluster, first, f"munge-{host}", "munged", "--force", f"--socket={private}/munge.socket", *files)
+
+
 def _node(cluster: Cluster, host: str) -> None:
+    _munge(cluster, cluster.hosts[host], host)
     _daemon(cluster, cluster.hosts[host], f"slurmd-{host}", "slurmd", "-N", host)
 
 

@@ -322,7 +322,7 @@ class BlockingCalls:
         if self.transport.rank == 0:
             try:
                 table = load_selection(selection)
-            except (OSError, TypeError, ValueError) as error:
+            except Exception as error:
                 problem = f"the selection table cannot be used: {error}"
         table, problem = self.transport.from_rank_0((table, problem), "receive the selection table")
         if problem:

@@ -175,17 +175,15 @@ def check_locks(job: Job, folder: Path, sees: Sequence[bool], mounts: Mapping[st
 # --- Acquiring locks ---
 
 
-def _posix(descriptor: int, folder: Path) -> bool:
+def _flock(descriptor: int, folder: Path) -> bool:
     try:
-        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        if error.errno in (errno.EAGAIN, errno.EACCES):
-            return False
-        raise
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
     return True
 
 
-LOCKS = {"flock": fence.acquired, "fcntl locks": _posix}  # `fence.acquired` is the call that checkpoints use
+LOCKS = {"flock": _flock, "fcntl locks": fence.acquired}  # `fence.acquired` is the call that checkpoints use
 
 
 def _take(folder: Path, name: str, held: ExitStack) -> str:
@@ -216,7 +214,7 @@ def judge_lock(name: str, taken: str, others: Mapping[str, str], mounts: Mapping
     """Check that a type of file lock can be acquired in the checkpoint directory and excludes other ranks.
 
     Args:
-        name: "flock" (used by hpcdist and HDF5) or "fcntl locks" (used by MPI-IO).
+        name: "flock" (used by HDF5) or "fcntl locks" (used by hpcdist and MPI-IO).
         taken: Result of rank 0's attempt: "granted", "refused" or an OS error text.
         others: Result of each other rank's attempt while rank 0 held the lock, keyed by a description of the rank.
         mounts: Mount of the directory on each host, used to name the file system.
@@ -226,7 +224,7 @@ def judge_lock(name: str, taken: str, others: Mapping[str, str], mounts: Mapping
     errors += [f"{reader}: {text}" for reader, text in others.items() if text not in (GRANTED, REFUSED)]
     if errors:
         return _finding(
-            name, f"cannot be acquired. {listing(errors, 3)}; {kind}", "HDF5 cannot open files that it needs to lock"
+            name, f"cannot be acquired. {listing(errors, 3)}; {kind}", "the file system does not support such locks"
         )
     both = [reader for reader, text in others.items() if text == GRANTED]
     if both:
@@ -238,7 +236,7 @@ def judge_lock(name: str, taken: str, others: Mapping[str, str], mounts: Mapping
 
 
 def _finding(name: str, found: str, why: str) -> Finding:
-    if name == "flock":
+    if name != "flock":
         return Finding(
             FAIL,
             name,
@@ -246,12 +244,13 @@ def _finding(name: str, found: str, why: str) -> Finding:
             f"{why}. Two runs that share this directory, such as a requeued job and its leftover processes on another "
             "host, can then corrupt each other's checkpoints",
             f"{LOCK_ADVICE}; or give each run its own --checkpoint-dir and make sure that the old job has ended "
-            "before the new one starts. If HDF5 cannot open files: export HDF5_USE_FILE_LOCKING=FALSE",
+            "before the new one starts",
         )
     return Finding(
         WARN,
         name,
         found,
-        f"{why}. hpcdist does not use fcntl locks, but MPI-IO and parallel HDF5 need them on NFS",
-        f"{LOCK_ADVICE}; or use another directory for MPI-IO",
+        f"{why}. hpcdist does not need flock, but other programs guard their HDF5 files with it",
+        f"nothing on GPFS, where flock is always local. {LOCK_ADVICE}. If HDF5 cannot open files: export "
+        "HDF5_USE_FILE_LOCKING=FALSE",
     )

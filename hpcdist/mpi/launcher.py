@@ -310,8 +310,7 @@ def _run_with_restarts(settings: Settings, mpirun: str | None, command: Sequence
     variables: dict[str, str] = {}
     place: Place
     if settings.is_under_slurm:
-        library = maker(_output([sys.executable, "-c", ASK_LIBRARY]))
-        place = Allocation(settings, library == "Open MPI", mpirun)
+        place = Allocation(settings, _output([sys.executable, "-c", ASK_LIBRARY]), mpirun)
     else:
         launcher, cores = find(mpirun), len(os.sched_getaffinity(0))
         argv, variables = launch(launcher, settings.ranks, [], cores, root=os.geteuid() == 0)

@@ -20,12 +20,17 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from itertools import takewhile
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from hpcdist.mpi.collective_errors import format_ranks
+from hpcdist.mpi.collective_errors import format_ranks, on_all
+from hpcdist.mpi.restarts.reports import report_cause
+from hpcdist.mpi.torch_variables import from_launcher
 from hpcdist.util.deadlines import map_within
 from hpcdist.util.listener import Contact, JsonRequest, Listener, PeerUnresponsive, ask, write
-from hpcdist.util.watchdog import PACKAGE, WATCHDOG, timeout
+from hpcdist.util.watchdog import PACKAGE, WATCHDOG, action, timeout
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 LIMIT = 2.0  # timeout in seconds for a reply from a healthy rank
 MAX_CONCURRENT_REQUESTS = 64  # maximum number of concurrent status requests
@@ -134,6 +139,10 @@ class OutOfBand:
     def meet(self, peers: Iterable[Peer | None]) -> None:
         """Record the contact information of other ranks, skipping None entries."""
         self.known |= {peer.rank: peer for peer in peers if peer}
+
+    def introduce(self, comm: MPI.Intracomm, world_rank: int) -> None:
+        """Exchange the contact information of all ranks of `comm`. Collective."""
+        self.meet(comm.allgather(on_all(comm, lambda: self.peer(world_rank))))
 
     # --- serving requests ---
 
@@ -280,6 +289,8 @@ class OutOfBand:
         for host_states in map_within(self._states_of_host, hosts, 6.5 * LIMIT, MAX_CONCURRENT_REQUESTS).values():
             states |= host_states
         text = verdict(states, self._reached(states))
+        if action() == "abort":
+            report_cause(_suspects(states))
         if evict:
             text += self._evict(peer for peer, state in states.items() if state.kind == STOPPED)
         return text
@@ -364,8 +375,16 @@ def verdict(states: Mapping[Peer, State], reached: Mapping[Peer, str]) -> str:
     if busy:
         return "; ".join(_first(busy, 4))
     if len(states) < 2:
+        if from_launcher(os.environ).get("WORLD_SIZE", "1") != "1":
+            return "the other ranks cannot be asked, because not all of them have reached their first call of hpcdist"
         return "this job has no other rank that could be the cause"
     return f"all {len(states)} ranks are waiting for each other: do they all make the same calls in the same order?"
+
+
+def _suspects(states: Mapping[Peer, State]) -> list[int]:
+    """Return the ranks that `verdict` names as the cause."""
+    failed = [peer.rank for peer, state in states.items() if state.kind in (*DESCRIPTIONS, CUT)]
+    return failed or [peer.rank for peer, state in states.items() if state.kind == BUSY]
 
 
 def _first(texts: list[str], count: int) -> list[str]:

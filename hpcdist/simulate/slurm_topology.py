@@ -59,7 +59,7 @@ def racks_of(text: str, where: str) -> list[list[str]]:
 
 
 def query() -> list[list[str]]:
-    """Ask Slurm for the hosts of each rack. The list is empty if the cluster has no topology plugin.
+    """Ask Slurm for the hosts of each rack. The list is empty if the cluster has no topology of trees or blocks.
 
     Raises:
         ValueError: If scontrol is missing, fails, or prints an invalid topology.
@@ -71,7 +71,7 @@ def query() -> list[list[str]]:
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ValueError(f"cannot get the topology from Slurm ({error}); {advice}") from None
-    if NO_PLUGIN in done.stdout + done.stderr:
+    if NO_PLUGIN in done.stdout + done.stderr or re.match(r"\s*(Ring|Torus)Name=", done.stdout):
         return []
     if done.returncode:
         cause = printable(done.stderr.strip()) or f"exit status {done.returncode}"

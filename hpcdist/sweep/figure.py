@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.ticker import LogLocator
 
 from hpcdist.device.paths import HOST
 from hpcdist.sweep import tune
@@ -65,6 +66,9 @@ def busbw(records: Sequence[Record]) -> Figure:
         _curves(bandwidth, latency, panel, labels(records), styles)
         bandwidth.set(ylabel="bus bandwidth [GB/s]", ylim=(0, None))
         latency.set(ylabel="latency [us]", yscale="log")
+        low, high = latency.get_ylim()
+        if high < 100 * low:  # the powers of ten alone may give a single label
+            latency.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
         latency.yaxis.set_major_formatter(lambda value, _: f"{value:,.7g}")
         for axes in (bandwidth, latency):
             charts.over_sizes(axes, [record.nbytes for record in panel])

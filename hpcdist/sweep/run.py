@@ -24,7 +24,6 @@ from hpcdist.executor.python import PythonRunner
 from hpcdist.kernels.extension import COST, remedy
 from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import agree, format_ranks
-from hpcdist.mpi.world import topology_of
 from hpcdist.simulate import cost
 from hpcdist.sweep import deviation, library, limits, model, paths, pingpong, record, report, tune
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, OF_NCCL, PINGPONG
@@ -51,7 +50,7 @@ class Sweep:
     def __init__(self, comm: MPI.Intracomm, options: Options, accelerator: Accelerator | None = None):
         self.comm, self.accelerator = comm, accelerator
         racks = tuple(rank * min(options.racks, comm.size) // comm.size for rank in range(comm.size))
-        self.topology = racks if options.racks > 1 else topology_of(comm)
+        self.topology = racks if options.racks > 1 else transport_of(comm).topology
         asked = {each.collective: each for each in options.by_collective()}
         slow = slow_ranks(comm, self.topology) if ALLREDUCE in asked and asked[ALLREDUCE].everything else []
         has_racks = options.racks == 1 and transport_of(comm).racks is not None
@@ -64,13 +63,15 @@ class Sweep:
         self.options = options = self.by_collective.get(options.collective, options)
         self.library = library.find(comm) if options.library_algorithms else None
         self.notes = machine.check_gpu_sharing(comm, accelerator) if accelerator else []
+        if has_racks:
+            self.notes.append(f"the nodes are in {len(set(transport_of(comm).racks or ()))} racks")
         if slow:
             self.notes.append(f"slow links detected at {format_ranks(slow)}; also measuring {SPARING}")
         executor = executor_of(comm, accelerator)
         if executor == PythonRunner.name:
             self.notes.append(f"{COST}; {comm.bcast(remedy())}")
         self.runs: dict[tuple, list[record.Record]] = defaultdict(list)  # per case, one record for each run
-        tries_nccl = any(name in OF_NCCL for name in options.names)
+        tries_nccl = any(name in OF_NCCL for each in options.by_collective() for name in each.names)
         self.paths = paths.find(comm, accelerator, options.path, tries_nccl) if accelerator else paths.on_host(comm)
         self.model = model.fit(comm, self.topology)
         self.check_us = 1e6 * check_seconds(comm) if options.library and not accelerator else None

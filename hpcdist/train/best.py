@@ -10,8 +10,9 @@ from typing import Any
 
 from mpi4py import MPI
 
-from hpcdist.checkpoint import Store, committed, newest
+from hpcdist.checkpoint import Store, committed
 from hpcdist.checkpoint.layout import step_of
+from hpcdist.checkpoint.reader import newest_to_resume
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_root
 from hpcdist.train.config import AUTO, BEST, Config
@@ -44,7 +45,7 @@ class BestCheckpoint:
         self.record: dict[str, Any] | None = on_root(comm, self._stored) if self.is_wanted and is_resumed else None
 
     def _stored(self) -> dict[str, Any] | None:
-        found = newest(self._directory)[0]
+        found = newest_to_resume(self._directory)[0]
         record = found.metadata.get(BEST) if found else None
         return record if record and record["criterion"] == self._criterion else None
 

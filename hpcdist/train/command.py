@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,6 +17,7 @@ from rich.console import Console
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError, LaunchError
+from hpcdist.mpi.restarts.reports import report_cause
 from hpcdist.schedule.ir import FAULT_MARK
 from hpcdist.train import config_file
 from hpcdist.train.config import (
@@ -29,6 +31,7 @@ from hpcdist.train.config import (
 )
 from hpcdist.train.options import GroupedCommand, options, without_old_flags
 from hpcdist.train.signals import STOPPED, StopRequest
+from hpcdist.util.storage import TRANSIENT
 from hpcdist.util.text_files import printable
 from hpcdist.util.user_code import names_code
 
@@ -48,9 +51,16 @@ Ending = tuple[int, str]  # exit code and final message
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="Read settings from this TOML file, whose keys are the flag names. Flags override the file.",
 )
+@click.option(
+    "--fallback",
+    "fallbacks",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="A setting in TOML that flags and --config override, as in checkpoint-every=500. For job scripts.",
+)
 @click.option("--explain", is_flag=True, help="Print why the all-reduce algorithm was chosen.")
 @click.option("--dry-run", is_flag=True, help="Validate and print the settings, data set and model without training.")
-def train(file: Path | None, explain: bool, dry_run: bool, **flags: Any) -> None:
+def train(file: Path | None, fallbacks: tuple[str, ...], explain: bool, dry_run: bool, **flags: Any) -> None:
     """Train a model on all ranks, with data parallelism and checkpoints.
 
     Launch it with hpcdist run, mpirun or srun; without a launcher it trains on one rank. The --out directory receives
@@ -63,11 +73,17 @@ def train(file: Path | None, explain: bool, dry_run: bool, **flags: Any) -> None
     flags = without_old_flags(flags)
     with StopRequest() as stop:  # installed first, because a signal may arrive during MPI initialization
         choose_device(file, flags)
-        run_on_all_ranks(partial(_train, file, explain, dry_run, stop, flags))
+        run_on_all_ranks(partial(_train, file, fallbacks, explain, dry_run, stop, flags))
 
 
 def _train(
-    file: Path | None, explain: bool, dry_run: bool, stop: StopRequest, flags: dict[str, Any], comm: MPI.Intracomm
+    file: Path | None,
+    fallbacks: tuple[str, ...],
+    explain: bool,
+    dry_run: bool,
+    stop: StopRequest,
+    flags: dict[str, Any],
+    comm: MPI.Intracomm,
 ) -> Ending:
     from hpcdist.mpi.collective_errors import agree_on, on_root
     from hpcdist.train import run  # imported late: these initialize MPI, which --help must not do
@@ -81,6 +97,7 @@ def _train(
     given = {name: value for name, value in flags.items() if value is not None}
     in_file = without_replaced(in_file, given)
     settings = in_file | given
+    settings = without_replaced(config_file.parse("\n".join(fallbacks), "--fallback"), settings) | settings
     agree_on(comm, settings_of_all(comm, settings))
     on_root(comm, lambda: _check_files(settings))
     is_same_data = all(settings.get(name) == in_file.get(name) for name in ("data", "label", "task"))
@@ -91,7 +108,12 @@ def _train(
     if launch_config(settings).resume == "never":  # a resumed run is validated after merging the checkpoint's settings
         Config(**settings)
     if dry_run:
-        report_dry_run(comm, settings, dict.fromkeys(in_file, str(file)) | dict.fromkeys(given, "given"), Console())
+        report_dry_run(
+            comm,
+            settings,
+            dict.fromkeys(settings, "--fallback") | dict.fromkeys(in_file, str(file)) | dict.fromkeys(given, "given"),
+            Console(),
+        )
         return 0, "nothing was started"
     if comm.rank == 0:  # importing PyTorch or a table can take many seconds
         click.echo("loading the data and the model")
@@ -143,7 +165,18 @@ def run_on_all_ranks(work: Callable[[MPI.Intracomm], Ending]) -> None:
         # The layers below `train` have no ConfigError, but their errors about a setting begin with its flag.
         is_setting = is_caused_by(error, ConfigError) or (is_caused_by(error, ValueError) and message[:2] == "--")
         ending = 2 if is_setting else 1, f"Error: {message}"
+        if comm.rank == 0:
+            _report_cause(error, comm.size)
     exit_on_all_ranks(comm, *ending)
+
+
+def _report_cause(error: Exception, size: int) -> None:
+    """Tell `hpcdist run --restarts` which ranks had the error. They all exit at once, so it cannot see that."""
+    numbers = {int(number) for number in re.findall(r"\[Errno (\d+)\]", str(error))}
+    is_from_storage = "UnreadableCheckpoint" in str(error) or not numbers.isdisjoint(TRANSIENT)
+    problems = error.problems if isinstance(error, AgreedError) and len(error.problems) == size else ()
+    ranks = [rank for rank, problem in enumerate(problems) if problem is not None]
+    report_cause([] if is_from_storage else ranks, recurs=not is_from_storage)
 
 
 def choose_device(file: Path | None, flags: dict[str, Any]) -> None:

@@ -8,7 +8,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from hpcdist.checkpoint import Checkpoint, Fence, newest
+from hpcdist.checkpoint import Checkpoint, Fence
+from hpcdist.checkpoint.reader import newest_to_resume
 from hpcdist.train import config_file, tensorboard
 from hpcdist.train.config import (
     AUTO,
@@ -81,7 +82,7 @@ class EarlierRun:
 
     def gives_up(self, directory: Path) -> bool:
         """Return whether the checkpoints in `directory` are this run's, and would be moved aside with it."""
-        last = newest(directory)[0] if self.saves_to(directory) else None
+        last = newest_to_resume(directory)[0] if self.saves_to(directory) else None
         return last is not None and not self.differences(last.metadata.get("configuration", {}))
 
     def differences(self, settings: dict[str, Any]) -> dict[str, str]:
@@ -92,7 +93,7 @@ class EarlierRun:
         """Return the run's final checkpoint if another run that shares the checkpoint directory has moved it aside."""
         folders = sorted(self.checkpoints.glob(f"{PREVIOUS}*"), key=lambda path: (len(path.name), path.name))
         for folder in reversed(folders):
-            last = newest(folder)[0]
+            last = newest_to_resume(folder)[0]
             if last and not self.differences(last.metadata.get("configuration", {})):
                 return last
         return None
@@ -143,7 +144,7 @@ def is_unrequested(checkpoint: Checkpoint) -> bool:
 
 def make_room(earlier: EarlierRun | None, directory: Path, fence: Fence | None) -> list[str]:
     """Move `earlier` aside, and any other run's checkpoints in `directory`. Without a `fence`, only describe that."""
-    holds_others = newest(directory)[0] and not (earlier and earlier.gives_up(directory))
+    holds_others = newest_to_resume(directory)[0] and not (earlier and earlier.gives_up(directory))
     notes = [earlier.move_aside(fence)] if earlier else []
     if holds_others:
         folder = _next_folder(directory)

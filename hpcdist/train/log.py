@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import csv
+import errno
 import math
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from itertools import takewhile
@@ -14,6 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpcdist.util.atomic_files import replacing
+from hpcdist.util.storage import patiently
 
 EVALUATED = ("validation", "test")  # the splits that are evaluated after each epoch
 
@@ -176,12 +178,17 @@ class Log:
     def __init__(self, path: Path, done: int, batch_of: Callable[[int], int] = lambda step: 0) -> None:
         earlier = [row if row.batch else replace(row, batch=batch_of(row.step)) for row in read(path, done)]
         self.elapsed = (earlier[-1].elapsed or 0.0) if earlier else 0.0
-        with replacing(path) as draft, open(draft, "w", newline="", encoding="utf-8") as file:
-            csv.writer(file).writerow(COLUMNS)
-            csv.writer(file).writerows(_cells(row) for row in earlier)
-        self._file = open(path, "a", newline="", encoding="utf-8", buffering=1)  # noqa: SIM115, kept open
-        self._writer = csv.writer(self._file)
+        self._path = path
+        self._unsynced = bytearray()
         self._error: OSError | None = None
+        patiently(lambda: self._create(_line(COLUMNS) + b"".join(_line(_cells(row)) for row in earlier)))
+
+    def _create(self, contents: bytes) -> None:
+        with replacing(self._path) as draft:
+            draft.write_bytes(contents)
+        self._file = open(self._path, "r+b", buffering=0)  # noqa: SIM115, kept open
+        self._inode = os.fstat(self._file.fileno()).st_ino
+        self._synced = len(contents)
 
     @property
     def failed(self) -> bool:
@@ -195,10 +202,36 @@ class Log:
         """
         if self.failed:
             return
+        line = _line(_cells(row))
+        self._unsynced += line
         try:
-            self._writer.writerow(_cells(row))
+            self._write(len(self._unsynced) - len(line))
         except OSError as error:
-            self._error = OSError(error.errno, error.strerror, self._file.name)
+            self._error = OSError(error.errno, error.strerror, str(self._path))
+
+    def _write(self, start: int, syncs: bool = False) -> None:
+        """Write the unsynced rows from the byte `start`. A retry writes them all, since any may be lost."""
+
+        def attempt() -> None:
+            nonlocal start
+            try:
+                if self._file.closed:
+                    self._reopen()
+                while start < len(self._unsynced):
+                    start += os.pwrite(self._file.fileno(), self._unsynced[start:], self._synced + start)
+                if syncs:
+                    os.fsync(self._file.fileno())
+            except OSError:
+                start = 0
+                self.close()
+                raise
+
+        patiently(attempt)
+
+    def _reopen(self) -> None:
+        self._file = open(self._path, "r+b", buffering=0)  # noqa: SIM115, kept open
+        if os.fstat(self._file.fileno()).st_ino != self._inode:
+            raise FileExistsError(errno.EEXIST, "another run has replaced the log", str(self._path))
 
     def sync(self) -> None:
         """Flush the training log to disk.
@@ -211,13 +244,19 @@ class Log:
         """
         if self._error:
             raise self._error
-        self._file.flush()
-        os.fsync(self._file.fileno())
+        self._write(len(self._unsynced), syncs=True)
+        self._synced += len(self._unsynced)
+        self._unsynced.clear()
 
     def close(self) -> None:
         """Close the log file, ignoring errors. The rows of all checkpointed steps have already been flushed to disk."""
         with suppress(OSError):
             self._file.close()
+
+
+def _line(cells: Iterable[str]) -> bytes:
+    """Return a line of the file. No cell needs quotes."""
+    return f"{','.join(cells)}\r\n".encode()
 
 
 def _cells(row: Row) -> list[str]:

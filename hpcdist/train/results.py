@@ -62,14 +62,17 @@ class Results:
         self.directory = Path(config.out)
         self._fence = fence
         self.resumed_from = done
-        with fence.held():
+
+        def begin() -> Log:
             for end in (SUMMARY, STOPPED):  # remove the end markers of an earlier launch
                 (self.directory / end).unlink(missing_ok=True)
             for name in (LOG, SETTINGS, FIGURE, SUMMARY, STOPPED):
                 for draft in drafts_of(self.directory / name):  # temporary files left by killed launches
                     draft.unlink(missing_ok=True)
             write_text(self.directory / SETTINGS, config.to_toml())
-            self.log = Log(self.directory / LOG, done, partial(fixed_batch, config.batch, epoch_samples))
+            return Log(self.directory / LOG, done, partial(fixed_batch, config.batch, epoch_samples))
+
+        self.log = fence.run(begin)
         self._curves = Curves(self.directory, read(self.directory / LOG)) if config.tensorboard else None
         self._stopwatch = Stopwatch(samples, self.log.elapsed)
         self._display = Display(console, total, done)
@@ -101,8 +104,7 @@ class Results:
 
     def stop(self, outcome: dict[str, Any]) -> None:
         """Write `stopped.json`, which tells job scripts that the run stopped early and can be resumed."""
-        with self._fence.held():
-            write_text(self.directory / STOPPED, typed_json.text(outcome, None))
+        self._fence.run(lambda: write_text(self.directory / STOPPED, typed_json.text(outcome, None)))
 
     def finish(self, outcome: dict[str, Any], metadata: dict[str, Any], samples: int) -> None:
         """Write `summary.json`, then plot loss and accuracy. A plotting failure only adds a note to the summary.
@@ -137,8 +139,7 @@ class Results:
             self._summarise({**summary, "notes": list(self._notes)})
 
     def _summarise(self, summary: dict[str, Any]) -> None:
-        with self._fence.held():
-            write_text(self.directory / SUMMARY, typed_json.text(summary))
+        self._fence.run(lambda: write_text(self.directory / SUMMARY, typed_json.text(summary)))
 
 
 def versions() -> dict[str, str]:

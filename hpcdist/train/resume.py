@@ -9,9 +9,10 @@ from typing import Any
 from hpcdist.algorithms import REPRODUCIBLE, SHADOWED, names_code
 from hpcdist.algorithms.racks import uplink_load
 from hpcdist.asynchrony.log import DecisionLog
-from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, Fence, committed, inspect, newest
+from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, Fence, committed, inspect
 from hpcdist.checkpoint.layout import INPUT_SCALING, TARGET_SCALING, Shapes
 from hpcdist.checkpoint.partner import Recovery
+from hpcdist.checkpoint.reader import newest_to_resume
 from hpcdist.checkpoint.writer import set_aside
 from hpcdist.collectives.plan import Plan
 from hpcdist.data.dataset import Dataset
@@ -101,7 +102,7 @@ def begin(settings: dict[str, Any], fence: Fence | None = None) -> Start:
         if not (finished and finished.gives_up(config.checkpoints)):
             check_no_newer_checkpoints(config, asked)
         return replace(start, notes=[finished.move_aside(fence), *start.notes]) if finished else start
-    checkpoint, damaged = newest(config.checkpoints)
+    checkpoint, damaged = newest_to_resume(config.checkpoints)
     if fence:
         for error in damaged:
             set_aside(fence, error.path)
@@ -134,7 +135,7 @@ def _is_requeued(config: Config, earlier: EarlierRun, settings: dict[str, Any]) 
 
 def _holds_unrequested(config: Config, asked: Checkpoint | None) -> bool:
     """Return whether `--checkpoint-dir` holds the end of a run that wanted no checkpoints, and is not resumed."""
-    last = newest(config.checkpoints)[0] if config.checkpoint_dir else None
+    last = newest_to_resume(config.checkpoints)[0] if config.checkpoint_dir else None
     if last is None or not is_unrequested(last):
         return False
     return asked is None or (last.step >= asked.step and not asked.path.parent.samefile(config.checkpoints))
@@ -329,7 +330,7 @@ def check_not_all_damaged(config: Config, checkpoint: Checkpoint | None, damaged
     )
     if config.resume == AUTO and checkpoint is None and lost:
         raise ResumeError(
-            f"no intact checkpoint in {config.checkpoints}: {', '.join(lost)} are damaged or unreadable on this host. "
+            f"no intact checkpoint in {config.checkpoints}: {', '.join(lost)} are damaged. "
             "Run hpcdist checkpoint verify for details. To start from scratch, remove them or pass --resume never"
         )
 

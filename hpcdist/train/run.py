@@ -26,6 +26,7 @@ from hpcdist.data.dataset import Dataset, as_note
 from hpcdist.data.from_code import CodeDataset
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all, on_root
+from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.optim.policy import NOISE_SCALE_POLICY
 from hpcdist.train import recovery, resume, setup
 from hpcdist.train.asynchronous.driver import Asynchronous
@@ -93,6 +94,7 @@ def train(
     Raises:
         AgreedError: On all surviving ranks, if the run fails on any rank.
     """
+    OUT_OF_BAND.introduce(comm, MPI.COMM_WORLD.rank)  # a rank may be slow to open its data
     agree_on(comm, setup.settings_of_all(comm, settings))
     config = on_root(comm, lambda: resume.begin(settings).config)
     launch = Launch(settings, console or Console(quiet=True), explain, stop or StopRequest())

@@ -22,7 +22,6 @@ from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.threads import threads_per_rank
-from hpcdist.mpi.world import topology_of
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.train import migration, residuals, resume
 from hpcdist.train.batches import UserCodeError
@@ -96,7 +95,7 @@ class Synchronous:
         notes = [*trainer.notes, *self._notes]
         notes += setting_warnings(config, trainer.total_steps, trainer.epoch_samples, sends_messages, execution.ranks)
         if start.checkpoint and not (config.reproducible and resume.stored_settings(start.checkpoint)["reproducible"]):
-            topology = topology_of(trainer.comm)
+            topology = transport_of(trainer.comm).topology
             notes += resume.placement_notes(start.checkpoint, execution, topology, trainer.model.depends_on_split)
             if trainer.comm.rank == 0:
                 notes += resume.rack_notes(execution, plan, transport_of(trainer.comm).racks)

@@ -7,11 +7,13 @@ NumPy imports its own modules for operations as simple as `str(dtype)`.
 from __future__ import annotations
 
 import atexit
+import builtins
+import io
 import sys
 from types import ModuleType
 
 # Standard modules hold the program's objects, so only those are kept that functions such as `pickle.dumps` import.
-PACKAGES = ("hpcdist", "numpy", "array", "atexit", "builtins", "copyreg", "re")
+PACKAGES = ("hpcdist", "numpy", "msgspec", "array", "atexit", "builtins", "copyreg", "re")
 
 _MODULES: dict[str, ModuleType] = {}
 
@@ -25,3 +27,4 @@ def restore_imports() -> None:
     """If Python is shutting down, make the modules of `PACKAGES` that it had loaded importable again."""
     if sys.is_finalizing():
         sys.modules.update(_MODULES)
+        vars(builtins).setdefault("open", io.open)  # which Python has removed by then

@@ -244,6 +244,9 @@ Result drive_mpi(Engine *engine);
 /* Return whether a run should drive MPI although it has not had to wait. Ask once per run. */
 bool is_progress_due(Engine *engine);
 
+/* Drive MPI in proportion to the time since the last such call. An error is left to the waits that it concerns. */
+void catch_up(Engine *engine);
+
 /* Return where the run is. No other thread may be advancing it. */
 Whereabouts whereabouts(const Engine *engine);
 

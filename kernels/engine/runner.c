@@ -61,7 +61,7 @@ Result continue_run(Runner *runner, Patience patience) {
         PyThreadState *thread = PyEval_SaveThread();
         result = continues ? engine_advance(engine, patience) : result;
         if (drives && (result == PENDING || result == DONE)) {
-            drive_mpi(engine); /* an error concerns other messages, whose own waits report it */
+            catch_up(engine);
         }
         PyEval_RestoreThread(thread);
     }

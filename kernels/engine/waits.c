@@ -21,6 +21,8 @@ enum {
     NAPS_PER_LOSS = 32, /* the time for which waits then nap, over the time that the yield has lost */
     LONGEST_CONTENTION_NS = 1000000000,
     RUNS_PER_PROGRESS = 256,
+    PROGRESS_SHARE = 250, /* `catch_up` lasts this part of the time since it last ran */
+    LONGEST_PROGRESS_NS = 200000,
     STATUS_WORDS = 8, /* more than any MPI_Status */
     LARGEST_READ = 1 << 30,
 };
@@ -101,13 +103,19 @@ Result drive_mpi(Engine *engine) {
 
 /* A probe costs a third of a small call. So a tight loop probes rarely, and calls that are a tick apart always. */
 bool is_progress_due(Engine *engine) {
+    return engine->mpi.iprobe && (clock_ns(CLOCK_MONOTONIC_COARSE) != engine->progress_tick ||
+                                  ++engine->runs_without_progress >= RUNS_PER_PROGRESS);
+}
+
+/* MPICH moves only one cell of a packed message per probe, so calls that are far apart probe for a while. */
+void catch_up(Engine *engine) {
     int64_t tick = clock_ns(CLOCK_MONOTONIC_COARSE);
-    if (tick == engine->progress_tick && ++engine->runs_without_progress < RUNS_PER_PROGRESS) {
-        return false;
-    }
+    int64_t length = (tick - engine->progress_tick) / PROGRESS_SHARE;
+    int64_t end = length ? now_ns() + (length < LONGEST_PROGRESS_NS ? length : LONGEST_PROGRESS_NS) : 0;
     engine->progress_tick = tick;
     engine->runs_without_progress = 0;
-    return engine->mpi.iprobe != NULL;
+    while (drive_mpi(engine) == DONE && end && now_ns() < end) {
+    }
 }
 
 /* --- waiting --- */

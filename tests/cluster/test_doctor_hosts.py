@@ -94,15 +94,15 @@ def test_host_local_locks_fail_the_check(folder):
         code, found = doctor(5, folder / "found.json", "--no-network", "--checkpoint-dir", folder / "seen")
     assert code == 1
     assert found["shared"]["level"] == "ok", found
-    flock = found["flock"]
-    assert flock["level"] == "fail"
+    locks = found["fcntl locks"]
+    assert locks["level"] == "fail"
     for host in ("rank 2 on n2", "rank 3 on n3", "rank 4 on n4"):
-        assert host in flock["found"]
-    assert "rank 1 on n1" not in flock["found"]  # rank 1 shares rank 0's host, where the lock works
-    assert "overlay at" in flock["found"]
-    assert "-o flock" in flock["todo"]
-    assert "local_lock" in flock["todo"]
-    assert found["fcntl locks"]["level"] == "warn"
+        assert host in locks["found"]
+    assert "rank 1 on n1" not in locks["found"]  # rank 1 shares rank 0's host, where the lock works
+    assert "overlay at" in locks["found"]
+    assert "-o flock" in locks["todo"]
+    assert "local_lock" in locks["todo"]
+    assert found["flock"]["level"] == "warn"
     assert os.listdir(folder / "files") == []
 
 

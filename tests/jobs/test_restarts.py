@@ -54,6 +54,38 @@ def test_an_error_of_the_program_is_tried_twice_and_keeps_its_exit_code(tmp_path
     assert ending(start(tmp_path, *[statement] * 4, program=program), tmp_path) == (code, ["error", "error"])
 
 
+@pytest.mark.soak
+def test_a_program_that_runs_for_a_while_before_each_error_gets_its_restarts(tmp_path):
+    job = start(tmp_path, *["time.sleep(5); raise OSError"] * 2)
+    assert ending(job, tmp_path) == (0, ["error", "error", "completed"])
+
+
+@pytest.mark.long
+def test_the_ranks_outlast_a_record_that_cannot_be_written(tmp_path):
+    """The command is blocked for two host timeouts, in which the agent must still hear from it."""
+    blocked = "import time, hpcdist.mpi.restarts.attempts as a; a.SAVE_EVERY = 1\n"
+    blocked += "save, pauses = a.Record.save, [0, 4.5]\n"
+    blocked += "a.Record.save = lambda *s, **k: (time.sleep(pauses.pop(0) if pauses else 0), save(*s, **k))\n"
+    command = ["run", "-n", "1", "--restarts", "0", "--host-timeout", "2", "sleep", "6"]
+    job = subprocess.Popen(
+        [sys.executable, "-c", f"{blocked}from hpcdist.cli.main import main; main()", *command], cwd=tmp_path
+    )
+    assert ending(job, tmp_path) == (0, ["completed"])
+
+
+def test_more_hosts_than_open_files_are_refused(tmp_path):
+    program = """
+import resource, types
+from hpcdist.mpi.restarts.hosts import Hosts
+resource.setrlimit(resource.RLIMIT_NOFILE, (256, 1024))
+Hosts(types.SimpleNamespace(hosts=range(512)), "", 1)
+assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] > 512
+Hosts(types.SimpleNamespace(hosts=range(1024)), "", 1)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert done.stderr.endswith("1024 hosts need ulimit -n 1088, but its hard limit is 1024\n")
+
+
 @pytest.mark.long
 def test_a_hang_in_a_collective_ends_the_attempt_and_restarts_are_limited(tmp_path, monkeypatch):
     monkeypatch.setenv("HPCDIST_TIMEOUT", "3")

@@ -431,7 +431,7 @@ def test_rank_that_cannot_allocate_scratch_memory_raises_on_all(comm, monkeypatc
 
 @several_ranks
 @pytest.mark.compiled
-@pytest.mark.parametrize("method", ["drive_mpi", "finish"])  # a signal handler may raise before `finish` begins
+@pytest.mark.parametrize("method", ["rest", "finish"])  # a signal handler may raise before `finish` begins
 def test_interrupted_call_keeps_its_array_alive_and_blocks_further_calls(comm, monkeypatch, method):
     def interrupted(*_):
         raise KeyboardInterrupt
@@ -455,14 +455,14 @@ def test_interrupted_call_keeps_its_array_alive_and_blocks_further_calls(comm, m
 @pytest.mark.parametrize("medium", ["a node each"], indirect=True)
 @pytest.mark.parametrize("compiled", [pytest.param("1", marks=pytest.mark.compiled), "0"])
 def test_closing_frees_the_requests_of_an_interrupted_call(comm, medium, monkeypatch, compiled):
-    def interrupted():
+    def interrupted(_):
         raise KeyboardInterrupt
 
     monkeypatch.setenv(SWITCH, compiled)
     hpcdist.allreduce(comm, np.zeros(4))
     if RANK == 0:
         executor, freed = calls_of(comm).executor, []
-        monkeypatch.setattr(executor, "drive_mpi", interrupted)
+        monkeypatch.setattr(executor, "rest", interrupted)
         monkeypatch.setattr(executor.transport, "free_request", freed.append)
         with pytest.raises(KeyboardInterrupt):
             hpcdist.allreduce(comm, np.zeros(4))

@@ -1,13 +1,16 @@
 """`Store` with arrays that differ between ranks: sharded, per rank, nested, or wrongly passed as replicated."""
 
+from itertools import product
 from pathlib import Path
 
+import h5py
 import numpy as np
 import pytest
 from mpi4py import MPI
 
-from hpcdist.checkpoint import DamagedCheckpoint, PerRank, Sharded, Store, committed, read
+from hpcdist.checkpoint import DamagedCheckpoint, PerRank, Sharded, Store, committed, read, regular
 from hpcdist.checkpoint.shards import Shard
+from hpcdist.checkpoint.tool.verify import damages
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.schedule.layout import Layout, Piece, part
 
@@ -16,6 +19,12 @@ pytestmark = pytest.mark.mpi
 COMM = MPI.COMM_WORLD
 WHOLE = np.random.default_rng(0).normal(size=(23, 5))
 several_ranks = pytest.mark.skipif(COMM.size == 1, reason="needs a second rank")
+
+
+@pytest.fixture(autouse=True, params=[regular.LEAST_PIECES, 1], ids=["listed", "by formula"])
+def least_pieces(request, monkeypatch):
+    monkeypatch.setattr(regular, "LEAST_PIECES", request.param)
+    return request.param
 
 
 def blocks(size):
@@ -74,6 +83,29 @@ def test_shards_may_cut_through_rows(shared, options):
     assert np.array_equal(read(save(shared, {"x": shard}, **options))["x"], WHOLE)
     shard.values[...] = 0
     assert np.array_equal(restore(shared, {"x": shard})["x"].values, WHOLE.reshape(-1)[own])
+
+
+@pytest.mark.every_size
+@pytest.mark.parametrize("compression", ["none", "gzip"])
+def test_regular_shardings_are_read_whole_by_plain_h5py(shared, monkeypatch, least_pieces, compression):
+    monkeypatch.setattr("hpcdist.checkpoint.layout.PIECE", 100)
+    state, wholes = {"replicated": WHOLE, "scalar": Shard.whole(np.array(3))}, {"replicated": WHOLE, "scalar": 3}
+    for parts in (each for each in range(1, COMM.size + 1) if COMM.size % each == 0):
+        for stride, height, is_even in product({1, COMM.size // parts}, (1, 2, 23), (True, False)):
+            number, block = COMM.rank // stride % parts, -(-height // parts)
+            start, stop, _ = (
+                part(height, number, parts) if is_even else slice(number * block, (number + 1) * block)
+            ).indices(height)
+            wholes[name := f"{parts}/{stride}% {height} {is_even}"] = WHOLE[:height]
+            state[name] = Shard(WHOLE[start:stop].copy(), (height, 5), ((5 * start, 5 * stop),))
+    checkpoint = save(shared, state, compression=compression)
+    listed = [name for name, entry in checkpoint.manifest.arrays.items() if not entry.split]
+    assert listed == ["replicated"] if least_pieces == 1 else len(listed) == len(state)
+    assert not [*damages(checkpoint)]
+    with h5py.File(checkpoint.path / "state.h5", locking=False) as file:
+        assert all(np.array_equal(file[name][()], whole) for name, whole in wholes.items())
+    found = restore(shared, {name: np.zeros_like(whole) for name, whole in wholes.items()})
+    assert all(np.array_equal(found[name], whole) for name, whole in wholes.items())
 
 
 def test_later_saves_keep_unchanged_and_changed_shards_apart(shared):
@@ -136,7 +168,7 @@ def test_damage_to_one_ranks_shard_is_reported_on_all_ranks(shared):
     state = {"x": Sharded(rows_of(layout, COMM.rank), layout)}
     checkpoint = save(shared, state)
     if COMM.rank == 0:
-        file = sorted(checkpoint.path.glob("shard-*"))[-1]
+        file = checkpoint.path / checkpoint.manifest.arrays["x"].pieces[-1].file
         file.chmod(0o644)
         file.write_bytes(file.read_bytes().replace(WHOLE[-1].tobytes(), bytes(WHOLE[-1].nbytes)))
     with Store(COMM, shared) as store, pytest.raises(DamagedCheckpoint):

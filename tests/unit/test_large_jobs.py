@@ -38,6 +38,7 @@ def cost(run):
         ("first blocking all-gather, 64 MiB", 8),
         ("first all-reduce plan, 64 MiB", 128),
         ("planning the restore of 4 GiB", 8),
+        ("planning the save of 870 sharded arrays", 8),
         ("one round of the quorum leader", 8),
     ],
 )

@@ -31,6 +31,8 @@ from hpcdist.checkpoint.tool.listing import flat
 from hpcdist.checkpoint.tool.progress import Advance
 from hpcdist.checkpoint.tool.rows import empty_rows, in_step
 
+READS_PER_OPENING = 128
+
 
 def damages(checkpoint: Checkpoint, advance: Advance = lambda nbytes: None) -> Iterator[str]:
     """Read an entire checkpoint and yield a message for every problem found.
@@ -92,14 +94,17 @@ class IndexChecker(ExitStack):
         super().__init__()
         self._path = checkpoint.path / STATE
         self._file: h5py.File | None = None
+        self._open: tuple[str, h5py.Dataset] | None = None
+        self._reads = 0
 
     def problem(self, name: str, entry: ArrayEntry, piece: Piece, rows: NDArray) -> str | None:
         """Read the row range `piece` through the index file state.h5. Return a message if the data is wrong, else None.
 
-        `rows` is used as a scratch buffer.
+        `rows` has the verified data, and is overwritten.
         """
         if not self._path.exists():
             return None  # already reported as missing
+        expected = digest(rows)
         try:
             data = self._data(name)
             if (data.shape, data.dtype.str) != (entry.shape, entry.dtype):
@@ -109,14 +114,18 @@ class IndexChecker(ExitStack):
             read_into(rows, data, piece.start)
         except UNREADABLE as error:
             return f"{name} cannot be read through {STATE}: {error}"
-        if digest(rows) == piece.digest:
+        if digest(rows) == expected:
             return None
         return f"{STATE} disagrees with {piece.file} on {named(name, entry, piece)}"
 
     def _data(self, name: str) -> h5py.Dataset:
         if self._file is None:
             self._file = self.enter_context(open_state(self._path))
-        return self._file[name]
+        self._reads += 1
+        if self._open is None or self._open[0] != name or self._reads % READS_PER_OPENING == 0:
+            self._open = None  # a virtual dataset keeps every file open that it has read from
+            self._open = name, self._file[name]
+        return self._open[1]
 
 
 # --- comparing two checkpoints ---

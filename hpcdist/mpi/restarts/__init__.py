@@ -6,6 +6,7 @@ Slurm or MPI, and the ranks' own communication is untouched. Nothing here import
 Modules:
     options: The flags.
     attempts: The main loop: choose hosts, start an attempt, watch it, end it, and find its cause.
+    policy: Which hosts an attempt gets, and when to give up.
     record: The file of attempts, and the goodput.
     places: The command lines for this machine and for a Slurm allocation.
     hosts: The connections to the agents.

@@ -24,7 +24,7 @@ from typing import NamedTuple
 import psutil
 
 from hpcdist.mpi.processes import family, handles, send
-from hpcdist.mpi.restarts.reports import AGENT, ATTEMPT, EXITED, STARTED
+from hpcdist.mpi.restarts.reports import AGENT, ATTEMPT, EXITED, KILL_DELAY, RECURRING, STARTED, SUSPECT
 
 INTERVAL = 0.5  # seconds between two requests
 DISMISSAL = b"exit"
@@ -54,20 +54,30 @@ class Status:
     Attributes:
         attempt: Its number.
         request: The number of the request that this answers.
-        started: The number of ranks that have started.
-        exits: The rank and the exit code of each that has ended; a negative code is a signal.
+        clock: The host's monotonic time of this answer.
+        started: The ranks that have started.
+        exits: For each that has ended: the rank, the exit code or minus the signal, and the times of start and end.
         stopped: The ranks that are suspended, as by SIGSTOP.
         steps: The first and the last step that was reported, if any.
         remaining: The number of processes that were to be killed and still existed.
+        suspects: The ranks that the program has named as the cause of its failure.
+        recurs: Whether the program has reported that its failure would recur.
+        unsignalled: The number of ranks that lack a handler for the requested signal.
+        is_terminated: Whether the agent has got SIGTERM, which Slurm sends to all processes of a job's steps.
     """
 
     attempt: int = -1
     request: int = -1
-    started: int = 0
-    exits: list[tuple[int, int]] = field(default_factory=list)
+    clock: float = 0.0
+    started: list[int] = field(default_factory=list)
+    exits: list[tuple[int, int, float, float]] = field(default_factory=list)
     stopped: list[int] = field(default_factory=list)
     steps: tuple[int, int] | None = None
     remaining: int = 0
+    suspects: list[int] = field(default_factory=list)
+    recurs: bool = False
+    unsignalled: int = 0
+    is_terminated: bool = False
 
 
 class Agent:
@@ -78,9 +88,15 @@ class Agent:
         self._ranks: dict[int, psutil.Process] = {}
         self._signalled: set[tuple[int, int]] = set()
         self._killed_until = -1
+        self._began: dict[int, float] = {}
+        self._is_terminated = False
         self.reports = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self.reports.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
         self.reports.bind(f"\0{name}")
+
+    def note_termination(self, *_: object) -> None:
+        """Handle SIGTERM. The ranks have got it too, and a second one could kill a rank that is saving."""
+        self._is_terminated = True
 
     def _switch_to(self, attempt: int) -> None:
         if attempt > self._status.attempt:
@@ -99,12 +115,18 @@ class Agent:
         if attempt < (status := self._status).attempt:
             return
         if kind == STARTED:
-            status.started += 1
+            status.started.append(rank)
+            self._began[rank] = monotonic()
             with suppress(psutil.Error):
                 self._ranks[rank] = psutil.Process(value)
         elif kind == EXITED:
-            status.exits.append((rank, value))
+            ended = monotonic() - (KILL_DELAY if value < 0 else 0)
+            status.exits.append((rank, value, self._began.pop(rank, ended), ended))
             self._ranks.pop(rank, None)
+        elif kind == SUSPECT:
+            status.suspects = sorted({*status.suspects, value})
+        elif kind == RECURRING:
+            status.recurs = True
         else:
             status.steps = (status.steps or (value,))[0], value
 
@@ -116,9 +138,12 @@ class Agent:
         if last_over > self._killed_until:
             status.remaining = self.kill(last_over)
             self._killed_until = self._killed_until if status.remaining else last_over
-        if request.signal:
+        if request.signal and not (request.signal == signal.SIGTERM and self._is_terminated):
             self._signal(request.signal)
+            status.unsignalled = sum((rank, request.signal) not in self._signalled for rank in self._ranks)
+        status.is_terminated = self._is_terminated
         status.stopped = [rank for rank, process in self._ranks.items() if _is_stopped(process)]
+        status.clock = monotonic()
         return status
 
     def kill(self, last: float) -> int:
@@ -163,9 +188,10 @@ def _descendants(process: psutil.Process) -> list[psutil.Process]:
 
 def serve(name: str, timeout: float) -> bool:
     """Answer requests until the line `DISMISSAL`, and return True. Return False if the input ends or falls silent."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):  # they are meant for the ranks
+    for number in (signal.SIGINT, signal.SIGUSR1):  # they are meant for the ranks
         signal.signal(number, signal.SIG_IGN)
     agent, pending, silence = Agent(name), b"", 0.0
+    signal.signal(signal.SIGTERM, agent.note_termination)
     try:
         while silence < timeout:
             began = monotonic()
@@ -182,6 +208,8 @@ def serve(name: str, timeout: float) -> bool:
                     sys.stdout.write(json.dumps(asdict(agent.answer(Request(*json.loads(line))))) + "\n")
                     sys.stdout.flush()
                     silence = 0.0
+    except ConnectionError:
+        pass
     finally:
         agent.reports.close()
         agent.kill(float("inf"))

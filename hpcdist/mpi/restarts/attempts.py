@@ -9,10 +9,10 @@ import signal
 import subprocess
 import sys
 import time
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from types import FrameType
+from typing import NamedTuple
 
 import click
 
@@ -20,9 +20,10 @@ from hpcdist import errors
 from hpcdist.compat.formats import NewerFormatError
 from hpcdist.mpi.restarts import record
 from hpcdist.mpi.restarts.agent import Status
-from hpcdist.mpi.restarts.hosts import Hosts
+from hpcdist.mpi.restarts.hosts import RETRY, Hosts
 from hpcdist.mpi.restarts.options import Settings
 from hpcdist.mpi.restarts.places import Place
+from hpcdist.mpi.restarts.policy import choose_hosts, reason_to_give_up
 from hpcdist.mpi.restarts.record import Attempt, Record
 from hpcdist.mpi.restarts.reports import AGENT, ATTEMPT
 from hpcdist.mpi.torch_variables import free_port
@@ -36,15 +37,26 @@ WATCHDOG = {"HPCDIST_TIMEOUT": "600", "HPCDIST_TIMEOUT_ACTION": "abort"}
 # These are in host timeouts.
 RECOVERY = 12  # of waiting for enough hosts
 LAUNCH = 30  # for the launcher to start all ranks
+HANDLER = 3  # for any rank to install a handler for SIGUSR1, after which they get SIGTERM
 STRAGGLERS = 60  # for the other ranks to follow one that has stopped on request
 
 SETTLE = 1.0  # seconds for the other reports of a failure to arrive
 FLUSH = 2.0  # seconds for a launcher to pass on the last output and to clean up
+AT_ONCE = 4.0  # seconds; a rank that fails sooner has made no progress
 SAVE_EVERY = 10.0  # seconds
 FROM_OUTSIDE = (-signal.SIGKILL, -signal.SIGTERM, -signal.SIGBUS, -signal.SIGHUP)  # other signals come from a bug
 
 Verdict = tuple[str, Sequence[str], str, int]  # the cause, the failed hosts, the detail and the exit code
-MAX_FAULTS = 2  # of one host, after which it is left out
+
+
+class Exit(NamedTuple):
+    """The end of a rank: when it was on this machine's clock, its exit code, and how long the rank had run."""
+
+    time: float
+    rank: int
+    host: str
+    code: int
+    lifetime: float
 
 
 class Supervisor:
@@ -59,6 +71,7 @@ class Supervisor:
     ) -> None:
         self.settings, self._place, self.request = settings, place, 0
         self._command = [sys.executable, "-m", "hpcdist.mpi.restarts.rank", *command]
+        self._unknown: set[int] = set()  # see `reason_to_give_up`
         self._environment = {**WATCHDOG, **environment, AGENT: f"hpcdist-{secrets.token_hex(8)}"}
         try:
             self.record = Record(settings.record, settings.job)
@@ -90,6 +103,8 @@ class Supervisor:
             lambda: self.request or all(host.is_up or host.failed_starts for host in hosts.all.values()), math.inf
         )
         while True:
+            if 2 * len(hosts.up) < len(hosts.all):  # a fault of the network, after which most hosts may return
+                hosts.wait(lambda: self.request or len(self.choice()) == self.settings.hosts, RETRY + timeout)
             hosts.wait(lambda: self.request or self.choice(), RECOVERY * timeout)
             if self.request:
                 return self.code_of_request
@@ -107,13 +122,16 @@ class Supervisor:
             if attempt.cause in (record.COMPLETED, record.STOPPED):
                 return attempt.exit_code
             logger.warning("hpcdist run: attempt %d: %s: %s", attempt.number, attempt.cause, attempt.detail)
-            if reason := reason_to_give_up(self.settings, attempts[first:]):
+            if reason := reason_to_give_up(self.settings, attempts[first:], self.choice(), self._unknown):
                 logger.error("hpcdist run: giving up, because %s", reason)
                 return attempt.exit_code
 
     def _launch(self, attempt: Attempt) -> None:
         argv, variables = self._place.launcher(attempt.hosts)
-        variables |= {ATTEMPT: str(attempt.number), "MASTER_PORT": str(free_port())}
+        variables |= {
+            ATTEMPT: str(attempt.number),
+            "MASTER_PORT": self._environment.get("MASTER_PORT") or str(free_port()),
+        }
         self.hosts.ask(attempt=attempt.number, is_over=False, signal=0)
         self.record.save()
         try:
@@ -125,12 +143,15 @@ class Supervisor:
             )
         except OSError as error:
             raise click.ClickException(f"cannot start the launcher {argv[0]}: {error.strerror}") from None
+        running = _Running(self, attempt, launcher)
         try:
-            _Running(self, attempt, launcher).follow()
+            running.follow()
         finally:
             launcher.kill()
             launcher.wait()
-            self.record.save()
+            self.record.save(retries=True)
+        if running.may_have_advanced:
+            self._unknown.add(attempt.number)
 
 
 class _Running:
@@ -141,10 +162,15 @@ class _Running:
         self._hosts, self._timeout = supervisor.hosts, supervisor.settings.host_timeout
         self._losses = {name: self._hosts.all[name].losses for name in attempt.hosts}
         self._since: dict[object, float] = {}  # for `_has_lasted`
-        self._exits: dict[
-            int, tuple[str, int]
-        ] = {}  # the host and the code of each rank, in the order of their reports
+        self._exits: dict[int, Exit] = {}
         self._is_growing = False
+        self._lacks_handler = False
+
+    @property
+    def may_have_advanced(self) -> bool:
+        """Whether the program has reported no steps, and has run for a while before it failed."""
+        is_known = self._attempt.last_step is not None or any(each.recurs for each in self._statuses().values())
+        return not is_known and any(failure.lifetime >= AT_ONCE for failure in self._failures()[:1])
 
     def _statuses(self) -> dict[str, Status]:
         statuses = {name: self._hosts.all[name].status for name in self._attempt.hosts}
@@ -165,7 +191,10 @@ class _Running:
         attempt, statuses = self._attempt, self._statuses()
         attempt.seconds = round(time.time() - attempt.began, 2)
         for name, status in statuses.items():
-            self._exits |= {rank: (name, code) for rank, code in status.exits}
+            for rank, code, began, ended in status.exits:
+                self._exits.setdefault(
+                    rank, Exit(ended + self._hosts.all[name].offset, rank, name, code, ended - began)
+                )
         if steps := [status.steps for status in statuses.values() if status.steps]:
             attempt.start_up = attempt.start_up or attempt.seconds
             attempt.first_step, last = min(steps)[0], max(last for _, last in steps)
@@ -200,11 +229,25 @@ class _Running:
         if supervisor.settings.grow and not self._is_growing and self._attempt.ranks < supervisor.settings.ranks:
             has_more = len(supervisor.choice()) > len(self._attempt.hosts)
             self._is_growing = self._has_lasted("more hosts", has_more, self._timeout)
-        if (wanted := supervisor.request or signal.SIGUSR1 * self._is_growing) != self._hosts.request.signal:
+        statuses = self._statuses().values()
+        if len(statuses) == len(self._attempt.hosts) and all(status.is_terminated for status in statuses):
+            supervisor.request = supervisor.request or signal.SIGTERM  # a preemption, which may spare the batch script
+        wanted = supervisor.request or (signal.SIGUSR1 if self._is_growing else 0)
+        is_deaf = sum(status.unsignalled for status in statuses) == self._attempt.ranks
+        if self._has_lasted("deaf", is_deaf and supervisor.request == signal.SIGUSR1, HANDLER * self._timeout):
+            logger.warning("hpcdist run: the program has no handler for SIGUSR1, so it gets SIGTERM")
+            self._lacks_handler = True
+        if wanted == signal.SIGUSR1 and self._lacks_handler:
+            wanted = signal.SIGTERM
+        may_be_from_slurm = wanted == signal.SIGTERM and supervisor.settings.is_under_slurm
+        if may_be_from_slurm and not self._has_lasted("terminated", True, SETTLE):  # the agents will know by then
+            return
+        if wanted != self._hosts.request.signal:
             self._hosts.ask(signal=wanted)
 
-    def _failures(self) -> list[tuple[int, str, int]]:
-        return [(rank, *end) for rank, end in self._exits.items() if end[1] not in (0, errors.STOPPED)]
+    def _failures(self) -> list[Exit]:
+        """Return the ranks that have failed, the earliest first."""
+        return sorted(end for end in self._exits.values() if end.code not in (0, errors.STOPPED))
 
     def _host_lost(self, lost: Sequence[str]) -> Verdict:
         detail = "; ".join(f"{name} ({self._hosts.all[name].message or 'its agent has ended'})" for name in lost)
@@ -213,7 +256,7 @@ class _Running:
     def _verdict(self) -> Verdict | None:
         """Return how the attempt has ended, or None if it is still running."""
         attempt, failures, statuses = self._attempt, self._failures(), self._statuses()
-        has_stopped = any(code == errors.STOPPED for _, code in self._exits.values())
+        has_stopped = any(end.code == errors.STOPPED for end in self._exits.values())
         if len(self._exits) == attempt.ranks and not failures:
             if self._is_growing and has_stopped and not self._supervisor.request:
                 return record.GROWTH, (), "more hosts are available", errors.STOPPED
@@ -228,7 +271,7 @@ class _Running:
         if self._has_lasted("exited", (code := self._launcher.poll()) is not None and not failures, SETTLE + FLUSH):
             detail = f"the launcher exited with {code} before the ranks had finished"
             return record.ERROR, (), detail, code if code and code > 0 else 1
-        is_starting = sum(status.started for status in statuses.values()) < attempt.ranks
+        is_starting = sum(len(status.started) for status in statuses.values()) < attempt.ranks
         if self._has_lasted("cancelled", is_starting and self._supervisor.request, SETTLE + FLUSH):
             return record.STOPPED, (), "before all ranks had started", self._supervisor.code_of_request
         if self._has_lasted("starting", is_starting, LAUNCH * self._timeout):
@@ -237,16 +280,31 @@ class _Running:
             return record.HANG, (), "only some ranks stopped on request", errors.HUNG
         return None
 
-    def _rank_failed(self, failures: Sequence[tuple[int, str, int]]) -> Verdict:
+    def _rank_failed(self, failures: Sequence[Exit]) -> Verdict:
         """Blame a rank that was killed, since that makes others fail too, or else the first to fail."""
-        rank, host, code = min(failures, key=lambda failure: failure[2] not in FROM_OUTSIDE)
-        if code > 0:
-            cause = record.HANG if code == errors.HUNG else record.ERROR
-            return cause, [host], f"rank {rank} on {host} exited with {code}", code
-        cause = (
-            record.ERROR if code not in FROM_OUTSIDE else record.STOPPED if self._supervisor.request else record.KILLED
-        )
-        return cause, [host], f"rank {rank} on {host} was ended by {signal.strsignal(-code)!r}", 128 - code
+        _, rank, host, code, _ = min(failures, key=lambda failure: failure.code not in FROM_OUTSIDE)
+        if code < 0:
+            detail = f"rank {rank} on {host} was ended by {signal.strsignal(-code)!r}"
+            if code not in FROM_OUTSIDE:
+                return record.ERROR, self._suspects([host]), detail, 128 - code
+            if self._supervisor.request:
+                return record.STOPPED, (), detail, errors.STOPPED if self._lacks_handler else 128 - code
+            return record.KILLED, [host], detail, 128 - code
+        detail = f"rank {rank} on {host} exited with {code}"
+        if code in (128 + signal.SIGTERM, 128 + signal.SIGKILL) and self._supervisor.request:  # as a shell reports it
+            return record.STOPPED, (), detail, errors.STOPPED if self._lacks_handler else code
+        suspects = self._suspects([] if code == errors.HUNG else [host])  # the watchdog ends a rank that waits
+        if suspects not in ([], [host]):
+            detail += f", because of {','.join(suspects)}"
+        return record.HANG if code == errors.HUNG else record.ERROR, suspects, detail, code
+
+    def _suspects(self, otherwise: list[str]) -> list[str]:
+        """Return the hosts of the ranks that the program has named as the cause, unless those are most hosts."""
+        statuses = self._statuses()
+        if not (named := {rank for status in statuses.values() for rank in status.suspects}):
+            return otherwise
+        hosts = [name for name, status in statuses.items() if not named.isdisjoint(status.started)]
+        return hosts if 2 * len(hosts) <= len(self._attempt.hosts) else []
 
 
 def supervise(settings: Settings, place: Place, command: Sequence[str], environment: Mapping[str, str]) -> int:
@@ -256,40 +314,3 @@ def supervise(settings: Settings, place: Place, command: Sequence[str], environm
         code = supervisor.run()
     logger.warning("hpcdist run: %s", supervisor.record.describe())
     return code
-
-
-def choose_hosts(settings: Settings, up: Sequence[str], attempts: Sequence[Attempt]) -> list[str]:
-    """Return the hosts of the next attempt in the order of `up`, or none if there are too few.
-
-    The last attempt's healthy hosts come first, because they hold its partner copies, and then those with the fewest
-    faults. A host that has failed repeatedly is taken only if the job could not run otherwise.
-    """
-    faults = Counter(
-        host for attempt in attempts if attempt.cause in record.HOST_FAULTS for host in attempt.failed_hosts
-    )
-    last = attempts[-1] if attempts else None
-    kept = set(last.hosts).difference(last.failed_hosts if last.cause == record.HOST_LOST else ()) if last else set()
-    ranked = sorted(up, key=lambda host: (faults[host] >= MAX_FAULTS, host not in kept, faults[host]))
-    trusted = sum(faults[host] < MAX_FAULTS for host in up)
-    count = next(filter(None, map(settings.usable, range(trusted, len(up) + 1))), 0)
-    chosen = set(ranked[:count])
-    return [host for host in up if host in chosen]
-
-
-def reason_to_give_up(settings: Settings, attempts: Sequence[Attempt]) -> str | None:
-    """Return why no further attempt follows those of this process, or None.
-
-    An error gets one more attempt, because it may come from the machine. It recurs if the exit code is the same, and
-    the run has not got further.
-    """
-    if (
-        sum(attempt.cause in (*record.HOST_FAULTS, record.HANG, record.ERROR) for attempt in attempts)
-        > settings.restarts
-    ):
-        return f"--restarts {settings.restarts} allows no more"
-    if len(attempts) > 1:
-        before, last = attempts[-2:]
-        is_same = before.cause == last.cause == record.ERROR and before.exit_code == last.exit_code
-        if is_same and (last.last_step or 0) <= (before.last_step or 0):
-            return "the same error has ended two attempts in a row"
-    return None

@@ -15,12 +15,11 @@ from collections.abc import Sequence
 from functools import partial
 
 from hpcdist.errors import STOPPED
-from hpcdist.mpi.restarts.reports import EXITED, STARTED, send
+from hpcdist.mpi.restarts.reports import EXITED, KILL_DELAY, STARTED, send
 from hpcdist.mpi.supervisor import end_with_parent
 from hpcdist.mpi.torch_variables import from_launcher
 
 NOT_EXECUTABLE = 127
-KILL_DELAY = 0.3  # seconds within which a launcher that is killing the whole step reaches this process too
 HOLD = 3.0  # seconds for which a failure is kept from the launcher, whose reaction would hide the cause
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from hpcdist.compat.formats import NewerFormatError, refuse_newer
 from hpcdist.util import atomic_files
+from hpcdist.util.storage import patiently
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +33,7 @@ class Attempt:
         began: The time of the launch, since the epoch.
         seconds: From the launch until its processes were gone.
         cause: Why it ended.
-        failed_hosts: The hosts that were lost, or else that of the rank that failed first.
+        failed_hosts: The hosts that were lost, or else those of the ranks that caused the failure, if that is known.
         detail: The same in words.
         exit_code: The program's exit code, as a shell gives it, or 1 if it has none.
         first_step: The number of steps that were complete when it began.
@@ -67,15 +68,15 @@ class Record:
     """
 
     def __init__(self, path: Path, job: str) -> None:
-        self.path, self._job, self.attempts = path, job, _earlier(path, job)
+        self.path, self._job, self.attempts = path, job, patiently(lambda: _earlier(path, job))
         for attempt in self.attempts:
             attempt.cause = REQUEUED if attempt.cause == RUNNING else attempt.cause
-        self._write()
+        patiently(self._write)
 
-    def save(self) -> None:
+    def save(self, retries: bool = False) -> None:
         """Write the file. A failure is only logged, because the job matters more."""
         try:
-            self._write()
+            patiently(self._write) if retries else self._write()
         except OSError as error:
             logger.warning("hpcdist run: cannot write %s: %s", self.path, error)
 

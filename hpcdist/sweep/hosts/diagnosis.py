@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from hpcdist.sweep.hosts.groups import discover
-from hpcdist.sweep.hosts.results import PROBLEMS, WRONG, Result
+from hpcdist.sweep.hosts.results import FAILED, PROBLEMS, WRONG, Result
 from hpcdist.sweep.record import grouped
 
 HOST, UPLINK, LINK, SLOW = "host", "uplink", "link", "slow"
@@ -187,7 +187,8 @@ def _bad_with_others(
 def _uplinks(groups: Racks, results: Iterable[Result], smallest: int) -> Iterator[Fault]:
     """Yield the uplinks across which most tests are bad, for the groups of at least `smallest` hosts."""
     group_of = {host: number for number, group in enumerate(groups) if len(group) >= smallest for host in group}
-    inside = (result for result in results if all(host in group_of for host in result.hosts))
+    launched = (result for result in results if result.problem != FAILED)  # a bad uplink makes a test slow, or hang
+    inside = (result for result in launched if all(host in group_of for host in result.hosts))
     spans = grouped(inside, lambda result: tuple(sorted({group_of[host] for host in result.hosts})))
     bad = {span: tuple(test for test in tests if test.is_bad) for span, tests in spans.items() if len(span) == 2}
     slow = {span: tests for span, tests in bad.items() if 2 * len(tests) > len(spans[span])}

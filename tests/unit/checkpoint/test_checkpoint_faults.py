@@ -196,7 +196,7 @@ def test_old_checkpoints_are_kept_if_the_new_one_cannot_be_written(
 
 
 @pytest.mark.parametrize("code", [errno.EACCES, errno.EIO])
-def test_a_checkpoint_that_cannot_be_read_is_damaged(
+def test_a_checkpoint_that_cannot_be_read_is_reported_and_never_passed_over_by_a_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     save(claim(tmp_path), 1)
@@ -213,6 +213,8 @@ def test_a_checkpoint_that_cannot_be_read_is_damaged(
     assert checkpoint
     assert checkpoint.step == 1
     assert os.strerror(code) in str(damaged[0])
+    with pytest.raises(reader.UnreadableCheckpoint, match="nothing was changed"):
+        reader.newest_to_resume(tmp_path)
 
 
 def test_finding_the_newest_checkpoint_modifies_nothing(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The lock of a checkpoint directory on file systems that lack flock."""
+"""The lock of a checkpoint directory on file systems that lack one kind of lock."""
 
 import errno
 import fcntl
@@ -12,8 +12,13 @@ def unsupported(*_):
     raise OSError(errno.ENOSYS, "Function not implemented")
 
 
-def test_fcntl_locks_take_the_place_of_flock(tmp_path, monkeypatch):
-    monkeypatch.setattr(fcntl, "flock", unsupported)
+@pytest.mark.parametrize(
+    ("name", "stand_in"),
+    [("flock", unsupported), ("flock", lambda *_: None), ("fcntl", unsupported)],
+    ids=["no flock", "a flock that excludes no one", "no fcntl locks"],
+)
+def test_one_kind_of_lock_is_enough(tmp_path, monkeypatch, name, stand_in):
+    monkeypatch.setattr(fcntl, name, stand_in)
     first, second = Fence(tmp_path), Fence(tmp_path)
     with second.held(), pytest.raises(TimeoutError), lock(tmp_path, patience=0):
         pass

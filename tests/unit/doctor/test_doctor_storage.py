@@ -115,10 +115,10 @@ def test_reader_that_only_sees_the_old_file_warns(tmp_path):
 
 def test_a_lock_that_is_held_is_refused(tmp_path):
     with shared_files.ExitStack() as held:
-        descriptor = held.enter_context(shared_files.opened(tmp_path / "flock", os.O_RDWR | os.O_CREAT))
+        descriptor = held.enter_context(shared_files.opened(tmp_path / "fcntl-locks", os.O_RDWR | os.O_CREAT))
         assert shared_files.fence.acquired(descriptor, tmp_path)
-        assert shared_files.attempts(tmp_path)["flock"] == shared_files.REFUSED
-    assert shared_files.attempts(tmp_path)["flock"] == shared_files.GRANTED
+        assert shared_files.attempts(tmp_path)["fcntl locks"] == shared_files.REFUSED
+    assert shared_files.attempts(tmp_path)["fcntl locks"] == shared_files.GRANTED
 
 
 @pytest.mark.parametrize(
@@ -132,12 +132,11 @@ def test_a_lock_that_is_held_is_refused(tmp_path):
 )
 def test_file_locking_verdicts(taken, other, level):
     found = shared_files.judge_lock(
-        "flock", taken, {"rank 2 on n2": other}, {"n1": Mount("lustre", "/s", ("localflock",))}
+        "fcntl locks", taken, {"rank 2 on n2": other}, {"n1": Mount("lustre", "/s", ("localflock",))}
     )
     assert found.level == level
     if level == FAIL:
         assert "localflock" in found.found
         assert "-o flock" in found.todo
-        assert "HDF5_USE_FILE_LOCKING=FALSE" in found.todo
-        posix = shared_files.judge_lock("fcntl locks", taken, {"rank 2 on n2": other}, {"n1": EXT4})
-        assert posix.level == WARN
+        flock = shared_files.judge_lock("flock", taken, {"rank 2 on n2": other}, {"n1": EXT4})
+        assert flock.level == WARN

@@ -3,9 +3,10 @@
 import click
 import pytest
 
-from hpcdist.mpi.restarts.attempts import choose_hosts, reason_to_give_up
+from hpcdist.mpi.restarts import places
 from hpcdist.mpi.restarts.options import settings_from
-from hpcdist.mpi.restarts.record import ERROR, GROWTH, HOST_LOST, KILLED, REQUEUED, Attempt, Record
+from hpcdist.mpi.restarts.policy import choose_hosts, reason_to_give_up
+from hpcdist.mpi.restarts.record import ERROR, GROWTH, HANG, HOST_LOST, KILLED, REQUEUED, Attempt, Record
 
 JOB = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "6", "SLURM_NTASKS_PER_NODE": "2"}
 
@@ -33,6 +34,12 @@ def attempt(hosts="abcd", cause=HOST_LOST, failed="", **more):
         ({"min_ranks": 4}, "abcd", [attempt(failed="b"), attempt("acd", GROWTH)], "abcd"),
         ({"min_ranks": 4}, "abcd", [attempt(failed="b")] * 2, "acd"),
         ({}, "abcd", [attempt(failed="b")] * 2, "abcd"),
+        ({}, "abcde", [attempt(cause=ERROR, failed="b")], "acde"),
+        ({}, "abcde", [attempt(cause=HANG, failed="b")], "acde"),
+        ({}, "abcde", [attempt(cause=ERROR)], "abcd"),
+        ({"min_ranks": 4}, "abcd", [attempt(cause=ERROR, failed="b")], "abcd"),
+        ({"min_ranks": 4}, "abcd", [attempt(cause=ERROR, failed="b")] * 2, "acd"),
+        ({"min_ranks": 4}, "abcd", [*[attempt(cause=ERROR, failed="a")] * 2, attempt("bcd", ERROR, "b")], "abcd"),
     ],
 )
 def test_choice_of_hosts(flags, up, attempts, chosen):
@@ -52,6 +59,43 @@ def test_choice_of_hosts(flags, up, attempts, chosen):
 )
 def test_giving_up(attempts, reason):
     assert reason_to_give_up(settings(), attempts) == reason
+
+
+def test_a_recurring_error_gets_another_attempt_on_other_hosts_or_if_the_progress_is_unknown():
+    errors = [attempt(cause=ERROR)] * 3
+    assert reason_to_give_up(settings(), errors[:2], "acde") is None
+    assert reason_to_give_up(settings(), errors, "acde") == "the same error has ended 3 attempts in a row"
+    assert reason_to_give_up(settings(), errors, unknown={0}) is None
+
+
+@pytest.mark.parametrize(
+    ("given", "first", "address"),
+    [
+        ("", "n2", "n2"),
+        ("127.0.0.1", "n1", "n1"),
+        ("n1-ib0", "n2", "n2-ib0"),
+        ("n10", "n2", "n2"),
+        ("10.1.0.1", "n1", "10.1.0.1"),
+        ("10.1.0.1", "n2", "n2"),
+    ],
+)
+def test_master_address_follows_rank_0(given, first, address):
+    assert places.master_address(given, "n1", first) == address
+
+
+def test_steps_get_their_hosts_share_of_the_gpus_and_agents_none(monkeypatch):
+    details = (
+        "   Nodes=a,b CPU_IDs=0 Mem=0 GRES=gpu:h100:4(IDX:0-3)\n   Nodes=c CPU_IDs=0 Mem=0 GRES=gpu:1(IDX:2),nic:2\n"
+    )
+    monkeypatch.setattr(
+        places, "_show", lambda what, *of: details if what == "job" else (*of, "a,b,c")[0].replace(",", " ")
+    )
+    monkeypatch.setenv("SLURM_GPUS", "h100:9")
+    monkeypatch.setenv("SLURM_LABELIO", "1")
+    allocation = places.Allocation(settings(4), "MPI VERSION : CRAY MPICH version 8.1", None)
+    argv, variables = allocation.launcher(["a", "b"])
+    assert (argv[1], variables["SLURM_GPUS"]) == ("--mpi=cray_shasta", "h100:8")
+    assert {"--unset=SLURM_GPUS", "--unset=SLURM_LABELIO", "--gres=none"} <= {*allocation.agent_on("a", ["agent"])}
 
 
 @pytest.mark.parametrize(
