@@ -302,6 +302,9 @@ Result engine_advance(Engine *engine, Patience patience) {
                 break;
             }
         }
+        if (result == PENDING) { /* the watchdog must see the same place during a poll and between two */
+            announce_wait(engine);
+        }
         if (result != DONE && result != LEFT_STAGE) {
             return result;
         }

@@ -250,6 +250,9 @@ void catch_up(Engine *engine);
 /* Return where the run is. No other thread may be advancing it. */
 Whereabouts whereabouts(const Engine *engine);
 
+/* Publish where the run has to wait, for `last_wait`. */
+void announce_wait(Engine *engine);
+
 /* Return where the run last had to wait. Any thread may ask; the fields agree unless the run is moving on. */
 Whereabouts last_wait(const Engine *engine);
 

@@ -56,7 +56,7 @@ Whereabouts whereabouts(const Engine *engine) {
 }
 
 /* Relaxed, here and in `last_wait`: the values only describe a wait, and their reader checks their range. */
-static void announce_wait(Engine *engine) {
+void announce_wait(Engine *engine) {
     Whereabouts at = whereabouts(engine);
     atomic_store_explicit(&engine->last_wait.position, at.position, memory_order_relaxed);
     atomic_store_explicit(&engine->last_wait.due, at.due, memory_order_relaxed);

@@ -1,6 +1,7 @@
 """Plans that the progress thread advances while the caller does other work."""
 
 import contextlib
+import threading
 import time
 
 import numpy as np
@@ -128,3 +129,25 @@ def test_plan_running_in_the_background_cannot_be_restarted_or_closed(comm):
         plan.start(progress="thread")
     plan.wait()
     plan.close()
+
+
+@pytest.mark.parametrize("algorithm", ["ring", "auto"])
+def test_the_watchdog_sees_no_progress_in_a_stalled_plan_that_is_polled(algorithm):
+    world, seen = MPI.COMM_WORLD, set()
+    plan = hpcdist.plan(world, np.ones(100_000, "float32"), algorithm=algorithm)
+
+    def sample():
+        for _ in range(200):
+            seen.add(plan.describe())
+            time.sleep(1e-4)
+
+    if RANK == 0 and SIZE > 1:
+        plan.start(progress="calls")
+        (sampler := threading.Thread(target=sample)).start()
+        while sampler.is_alive():
+            plan.test()
+    world.Barrier()
+    plan.wait() if plan.running else plan()
+    plan.close()
+    assert not any("between two runs" in text for text in seen)
+    assert len(seen) <= 2  # the send may complete
