@@ -61,22 +61,22 @@ def read_npz(path: Path, task: Task | None = None) -> Source:
         if len(members) in (2, 4) and set(members) == {f"arr_{number}" for number in range(len(members))}:
             arrays, notes = _by_shape(path, [load(name) for name in sorted(members)])
         else:
-            chosen, notes = _choose(path, list(members))
+            chosen, notes = choose(path, list(members))
             arrays = {key: load(name) for key, name in chosen.items()}
-    return _source(path, arrays, notes, task)
+    return source_of(path, arrays, notes, task)
 
 
 def read_pair(samples: Path, label_file: Path, task: Task | None = None) -> Source:
     """Read samples and labels from two .npy or IDX files."""
-    return _source(samples, {(ALL, "x"): _read_file(samples), (ALL, "y"): _read_file(label_file)}, [], task)
+    return source_of(samples, {(ALL, "x"): _read_file(samples), (ALL, "y"): _read_file(label_file)}, [], task)
 
 
 def read_folder(folder: Path, task: Task | None = None) -> Source:
     """Read a folder of IDX or .npy files with names such as train-images-idx3-ubyte.gz or x_train.npy."""
     if not (files := files_in(folder)):
         raise DataError(f"{folder} {_folder_advice(folder)}")
-    chosen, notes = _choose(folder, [path.name for path in files])
-    return _source(folder, {key: _read_file(folder / name) for key, name in chosen.items()}, notes, task)
+    chosen, notes = choose(folder, [path.name for path in files])
+    return source_of(folder, {key: _read_file(folder / name) for key, name in chosen.items()}, notes, task)
 
 
 def _folder_advice(folder: Path) -> str:
@@ -92,7 +92,7 @@ def _folder_advice(folder: Path) -> str:
     ]
     if tables:
         return f"is a folder; name one of its files, such as {text_files.printable(tables[0])}"
-    return f"has no .npy or IDX files; it must have {EXPECTED}"
+    return f"has no Parquet, .npy or IDX files; it must have {EXPECTED}"
 
 
 def files_in(folder: Path) -> list[Path]:
@@ -122,7 +122,7 @@ def _by_shape(path: Path, arrays: list[NDArray]) -> tuple[dict[Key, NDArray], li
     raise DataError(f"{path} has unnamed arrays of shapes {shapes}; name them, as in np.savez(file, x=x, y=y)")
 
 
-def _choose(path: Path, names: list[str]) -> tuple[dict[Key, str], list[str]]:
+def choose(path: Path, names: list[str]) -> tuple[dict[Key, str], list[str]]:
     """Choose the arrays that hold samples and labels, by names such as x_train.
 
     Return the chosen names, keyed by (split, "x" or "y"), and a note that tells the user which were chosen.
@@ -130,7 +130,7 @@ def _choose(path: Path, names: list[str]) -> tuple[dict[Key, str], list[str]]:
     found: dict[Key, list[str]] = {}
     for name in names:
         words = re.findall(r"[a-z0-9]+", re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower())
-        words = [word for word in words if not re.fullmatch(r"idx\d|ubyte|gz|npy|\w*mnist|fashion", word)]
+        words = [word for word in words if not re.fullmatch(r"idx\d|ubyte|gz|npy|\w*mnist|fashion|set", word)]
         roles, parts = [ROLES[w] for w in words if w in ROLES], [PARTS[w] for w in words if w in PARTS]
         if len(roles) == 1 and len(words) == 1 + len(parts) <= 2:
             found.setdefault((parts[0] if parts else ALL, roles[0]), []).append(name)
@@ -221,7 +221,7 @@ def _read_idx(path: Path, file: IO[bytes]) -> NDArray:
     return np.frombuffer(content, dtype).reshape(shape).astype(dtype.newbyteorder("="), copy=False)
 
 
-def _source(path: Path, arrays: Mapping[Key, NDArray], notes: list[str], task: Task | None) -> Source:
+def source_of(path: Path, arrays: Mapping[Key, NDArray], notes: list[str], task: Task | None) -> Source:
     """Validate the arrays, and return them as a source. An unusable validation set is left out with a warning.
 
     It is no error because training does not need it, and it never changes the training or the test set.

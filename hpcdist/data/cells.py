@@ -9,14 +9,36 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 MISSING = frozenset(("", "na", "n/a", "#n/a", "<na>", "nan", "null", "?", "\\n"))
+# The errors of spreadsheets in English, German and French.
+ERRORS = frozenset(
+    [
+        "#n/a",
+        "#div/0!",
+        "#value!",
+        "#ref!",
+        "#num!",
+        "#name?",
+        "#null!",
+        "#nv",
+        "#wert!",
+        "#bezug!",
+        "#zahl!",
+        "#valeur!",
+        "#nombre!",
+        "#nom?",
+    ]
+)
 # These stand for a missing number or date, but may be a category in a text column.
-PLACEHOLDERS = frozenset(("-", "--", "\u2013", "\u2014", ".", "..", "none", "nat", "n.a.", "missing", "unknown"))
+PLACEHOLDERS = (
+    frozenset(("-", "--", "\u2013", "\u2014", ".", "..", "none", "nat", "n.a.", "missing", "unknown")) | ERRORS
+)
 # The usual spellings of both, for matching whole columns at once.
 MISSING_SPELLINGS = frozenset(spell(each) for each in MISSING for spell in (str, str.upper, str.title)) | {"NaN"}
 NO_NUMBER = (
     MISSING_SPELLINGS | {spell(each) for each in PLACEHOLDERS for spell in (str, str.upper, str.title)} | {"NaT"}
 )
-UNITS = "$\u20ac\u00a3\u00a5% \u00a0\u202f"  # signs around a number that are ignored, and the spaces next to them
+CURRENCIES = "$\u20ac\u00a3\u00a5\u20b9\u20a9\u20bd\u20ba"
+UNITS = CURRENCIES + "% \u00a0\u202f"  # signs around a number that are ignored, and the spaces next to them
 BOOLEANS = {"true": 1.0, "false": 0.0}
 
 _SPACES = " '\u2019"  # group digits in France and Switzerland
@@ -35,10 +57,12 @@ class NumberFormat:
         decimal: The decimal mark, "." or ",".
         certain: Whether the decimal mark was given by the user or is evident from the file. Only then is the other of
             "." and "," read as a thousands separator. Otherwise 1,234 could mean 1.234 or 1234.
+        underscores: Whether 1_10 is the number 110, as in Python.
     """
 
     decimal: str = "."
     certain: bool = False
+    underscores: bool = False
 
     def parse(self, cell: str) -> float | None:
         """Return the number in a table cell (1 or 0 for true or false), or None if it holds anything else."""
@@ -48,7 +72,7 @@ class NumberFormat:
         )
         if _GROUPED[self.decimal].fullmatch(text) and (self.certain or other not in text):
             text = re.sub(f"[{other}{_SPACES}]", "", text)
-        if other in text:
+        if other in text or ("_" in text and not self.underscores):
             return None
         try:
             return float(text.replace(",", "."))
@@ -72,14 +96,35 @@ def lacks_number(cell: str) -> bool:
 
 
 def without_unit(cell: str) -> str:
-    """Return a table cell without a currency or percent sign."""
-    return "-" + cell[1:].strip(UNITS) if cell.startswith("-") else cell.strip(UNITS)
+    """Return a table cell without a currency or percent sign. In accounts, ($5) is -5, and $- is 0."""
+    cell = cell.strip()
+    bare = "-" + cell[1:].strip(UNITS) if cell.startswith(("-", "\u2212")) else cell.strip(UNITS)
+    if bare == "-" and any(sign in cell for sign in CURRENCIES):
+        return "0"
+    if bare.startswith("(") and bare.endswith(")") and not cell[1:-1].isdecimal():
+        return "-" + bare[1:-1].strip(UNITS)
+    return bare
+
+
+def unit_of(cell: str) -> str:
+    """Return the currency or percent sign in a table cell, or ""."""
+    return next((sign for sign in cell if sign in CURRENCIES or sign == "%"), "")
+
+
+def may_have_thousands_point(cell: str) -> bool:
+    """Return whether a table cell is a number such as 1.250, whose point may also separate the thousands."""
+    return bool(re.fullmatch(r"[-+]?[1-9]\d{0,2}\.\d{3}", without_unit(cell)))
 
 
 @lru_cache(4096)
 def is_number(cell: str) -> bool:
     """Return whether a table cell holds a boolean or a number, written with a decimal point or a decimal comma."""
     return not is_missing(cell) and (POINT.parse(cell) is not None or COMMA.parse(cell) is not None)
+
+
+def is_amount(cell: str) -> bool:
+    """Return whether a table cell holds a number, with or without a currency or percent sign."""
+    return is_number(without_unit(cell))
 
 
 def has_fraction(cell: str) -> bool:

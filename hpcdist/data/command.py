@@ -74,7 +74,17 @@ _output = options(
     ),
 )
 _table = options(
-    click.option("--label", metavar="COLUMN", help="Name or number (from 0) of a table's label column."),
+    click.option(
+        "--label",
+        metavar="COLUMN",
+        help="Name or number (from 0) of a table's label column, or an HDF5 file's datasets of labels.",
+    ),
+    click.option(
+        "--samples",
+        metavar="DATASETS",
+        callback=lambda context, option, names: tuple(names.split(",")) if names else (),
+        help="An HDF5 file's dataset of samples, or TRAIN,TEST or TRAIN,TEST,VALIDATION. Default: detected.",
+    ),
     click.option(
         "--task",
         type=click.Choice([CLASSIFICATION, REGRESSION]),
@@ -135,9 +145,9 @@ def import_(
 ) -> None:
     """Convert SOURCE into an HDF5 data set for `hpcdist train`.
 
-    SOURCE is a table (CSV, TSV, also gzipped, or Parquet) with one sample per row; an .npz file with x and y, or with
-    x_train, y_train, x_test and y_test; a folder of IDX files, as MNIST has; or an .npy or IDX file, with the labels in
-    the separate file LABELS.
+    SOURCE is a table (CSV, TSV, also gzipped, or Parquet, also a folder of parts) with one sample per row; an HDF5 or
+    MATLAB 7.3 file; an .npz file with x and y, or with x_train, y_train, x_test and y_test; a folder of IDX files, as
+    MNIST has; or an .npy or IDX file, with the labels in the separate file LABELS.
 
     A table's format, header, label column and index columns are detected. Text and dates are encoded as numbers, and
     missing values are filled. The command prints what it decided, with the flag that overrides each decision.

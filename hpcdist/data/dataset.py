@@ -240,7 +240,10 @@ class Dataset:
     def _array(self, split: str, name: str) -> h5py.Dataset:
         found = self._file.get(f"{split}/{name}")
         if not isinstance(found, h5py.Dataset) or found.shape is None:
-            raise self._wrong(f"there is no array {split}/{name}; a data set has train/x, train/y, test/x and test/y")
+            raise self._wrong(
+                f"there is no array {split}/{name}; a data set has train/x, train/y, test/x and test/y. "
+                "hpcdist data import converts a file with other names"
+            )
         return found
 
     def _check(self, split: str) -> int:

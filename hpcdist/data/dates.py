@@ -14,6 +14,9 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 EARLIEST = datetime(1000, 1, 1, tzinfo=UTC).timestamp()  # strptime would take 01/02/03 for a day in the year 1
+# Spreadsheets read the years 30 to 68 as 1930 to 1968, and strptime as 2030 to 2068.
+PIVOT = datetime(2030, 1, 1, tzinfo=UTC).timestamp()
+CENTURY = 36_525 * 86_400  # seconds
 TRIED = 20  # cells that show whether a column holds dates
 
 _SHAPE = re.compile(r"\d+[-/:]\d.*|\d\d?\.\d\d?\.\d{4}.*|\d\d\.\d\d\.\d\d\b.*|(\d\d?[ -])?[A-Za-z]{3,9}[ -]\d\d?.*")
@@ -35,10 +38,13 @@ class Dates:
         day_first: Whether 01/02/2024 is read as a day in February.
         example: A cell that would be another date in the other order, or "".
         is_proven: Whether a cell was valid only in this order.
+        short_year: A cell whose year of two digits could be in either century, or "".
     """
 
-    def __init__(self, day_first: bool) -> None:
+    def __init__(self, day_first: bool, as_spreadsheets: bool = True) -> None:
         self.day_first, self.example, self.is_proven = day_first, "", False
+        self.short_year = ""
+        self._as_spreadsheets = as_spreadsheets
 
     def parse(self, cells: pa.Array) -> NDArray[np.float64]:
         """Return the seconds of each text cell. Null cells give NaN, and so does the first cell that is no date."""
@@ -57,6 +63,9 @@ class Dates:
                 break
             if form in _AMBIGUOUS[self.day_first] and not self.is_proven:
                 self._compare_orders(rest, seconds[pending], form)
+            if "%y" in form and self._as_spreadsheets and (late := pending[seconds[pending] >= PIVOT]).size:
+                seconds[late] -= CENTURY
+                self.short_year = self.short_year or texts[late[0]].as_py()
             pending = pending[np.isnan(seconds[pending])]
         return seconds[coded.indices.fill_null(len(texts)).to_numpy()]
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import csv
 import io
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from hpcdist.data.cells import is_missing, is_number
+from hpcdist.data.cells import is_amount, is_missing, is_number
 from hpcdist.data.dataset import DataError
 from hpcdist.data.table_options import TableOptions
 from hpcdist.util import text_files
@@ -30,12 +30,14 @@ Row = tuple[int, list[str]]  # the line number and the cells
 class Dialect:
     """The encoding, separator and quote character of a CSV-like table.
 
-    A space as the separator matches any sequence of spaces and tabs.
+    A space as the separator matches any sequence of spaces and tabs. With `stray_quotes`, a quote does not join lines
+    that each have the same number of tabs.
     """
 
     encoding: str
     separator: str = ","
     quote: str = '"'
+    stray_quotes: bool = False
 
     def __str__(self) -> str:
         encoding = self.encoding.upper().removesuffix("-SIG")
@@ -45,13 +47,29 @@ class Dialect:
         """Split the lines that follow line `before`, and yield (line number, fields) for each non-empty row."""
         if self.separator == " ":
             lines = (line.replace("\t", " ").strip(" \n") + "\n" for line in lines)
-        reader = csv.reader(lines, delimiter=self.separator, quotechar=self.quote, skipinitialspace=True)
+        record: list[str] = []
+
+        def recorded() -> Iterator[str]:
+            for line in lines:
+                record.append(line)
+                yield line
+
+        reader = csv.reader(recorded(), delimiter=self.separator, quotechar=self.quote, skipinitialspace=True)
         try:
             for cells in reader:
-                if any(map(str.strip, cells)):
-                    yield before + reader.line_num, cells
+                rows = [(before + reader.line_num, cells)]
+                if self.stray_quotes and len(record) > 1 and _are_tabbed_rows(record):
+                    first = before + reader.line_num - len(record) + 1
+                    rows = [(number, line.rstrip("\n").split("\t")) for number, line in enumerate(record, first)]
+                record.clear()
+                yield from (row for row in rows if any(map(str.strip, row[1])))
         except csv.Error as error:
             raise DataError(f"{path}, line {before + reader.line_num}: {error}; is a quote not closed?") from None
+
+
+def _are_tabbed_rows(lines: list[str]) -> bool:
+    counts = {line.count("\t") for line in lines if line.strip()}
+    return len(counts) == 1 and counts != {0}
 
 
 class TextReader:
@@ -123,10 +141,12 @@ def detect(path: Path, options: TableOptions) -> tuple[Dialect, list[Row]]:
     content = [line for line in sample if line.strip()]
     sniffed = content[-max(1, min(SNIFFED_LINES, SNIFFED_CHARACTERS * len(content) // max(1, characters))) :]
     guess = _sniff("".join(sniffed)[-SNIFFED_CHARACTERS:], encoding, separator)
-    others = [Dialect(encoding, each) for each in separator or USUAL]
-    dialect = max([*others, *filter(None, [guess])], key=lambda each: _score(each, path, sniffed))
+    others = [Dialect(encoding, each, '"', each == "\t" and options.is_corrected) for each in separator or USUAL]
+    is_numeric = is_amount if options.is_corrected else is_number
+    dialect = max([*others, *filter(None, [guess])], key=lambda each: _score(each, path, sniffed, is_numeric))
     if not (separator or options.plain):
         dialect = next((each for each in others if _is_better_for_text(each, dialect, path, sniffed)), dialect)
+    dialect = replace(dialect, stray_quotes=dialect.separator == "\t" and options.is_corrected)
     return dialect, list(dialect.split(path, sample))
 
 
@@ -166,7 +186,7 @@ def _sniff(text: str, encoding: str, separator: str | None) -> Dialect | None:
     return Dialect(encoding, found.delimiter, found.quotechar or '"')
 
 
-def _score(dialect: Dialect, path: Path, lines: list[str]) -> tuple[float, ...]:
+def _score(dialect: Dialect, path: Path, lines: list[str], is_numeric: Callable[[str], bool]) -> tuple[float, ...]:
     """Rate how well a CSV dialect splits `lines` into a rectangular table of numbers; higher is better.
 
     Ties go to the dialect that yields more digits, and then fewer leftover quote characters.
@@ -181,9 +201,9 @@ def _score(dialect: Dialect, path: Path, lines: list[str]) -> tuple[float, ...]:
     if width < 2:
         return (0.0,)
     fitting = [cells[:64] for cells in rows if len(cells) == width]
-    numbers = sum(sum(is_number(cell) or is_missing(cell) for cell in cells) / len(cells) for cells in fitting)
+    numbers = sum(sum(is_numeric(cell) or is_missing(cell) for cell in cells) / len(cells) for cells in fitting)
     quoted = sum(cell.startswith(("'", '"')) for cells in fitting for cell in cells)
-    digits = sum(len(cell) for cells in fitting for cell in cells if is_number(cell))
+    digits = sum(len(cell) for cells in fitting for cell in cells if is_numeric(cell))
     return (numbers + 0.01 * len(fitting)) / len(rows), digits, -quoted
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import tempfile
 from contextlib import suppress
@@ -15,7 +16,7 @@ import numpy as np
 import xxhash
 
 from hpcdist.checkpoint import hdf5
-from hpcdist.data import arrays
+from hpcdist.data import arrays, hdf5_arrays
 from hpcdist.data.dataset import (
     COLUMNS,
     ENCODING,
@@ -29,6 +30,7 @@ from hpcdist.data.dataset import (
 )
 from hpcdist.data.encoding import Encoding
 from hpcdist.data.labels import Task
+from hpcdist.data.parquet_parts import parts_of
 from hpcdist.data.source import ALL, SEED, TEST, Source, Stream, blocks_of, split, unsplit
 from hpcdist.data.table_options import TableOptions
 from hpcdist.util import text_files
@@ -36,12 +38,12 @@ from hpcdist.util.atomic_files import replacing
 from hpcdist.util.caches import cached_file, user_cache
 from hpcdist.util.sizes import format_bytes
 
-VERSION = 4  # in the names of cached files; increase it whenever the same source would be imported differently
+VERSION = 5  # in the names of cached files; increase it whenever the same source would be imported differently
 BLOCK = 16 << 20  # bytes that are hashed at a time
 HDF5_SUFFIXES = (".h5", ".hdf5", ".hdf")
 # Formats that users are likely to try, by their first bytes.
 UNSUPPORTED = {
-    b"\x89HDF": "is an HDF5 file, which needs no import; check it with hpcdist data check",
+    b"\x89HDF": "is an HDF5 file that is compressed or damaged; decompress it first",
     b"\xd0\xcf\x11\xe0": "is a spreadsheet; save the sheet as CSV",
 }
 DETECTED = TableOptions()
@@ -56,7 +58,7 @@ def read(
     test: float = TEST,
     seed: int = SEED,
 ) -> Source:
-    """Read samples and labels from a table, an .npz, .npy or IDX file, or a folder of .npy or IDX files.
+    """Read samples and labels from a table, an HDF5, .npz, .npy or IDX file, or a folder of Parquet, .npy or IDX files.
 
     The file format is detected from the content.
 
@@ -75,7 +77,11 @@ def read(
     """
     if labels:
         return arrays.read_pair(path, labels, options.task)
-    if path.is_dir():
+    if path.is_file() and h5py.is_hdf5(path):
+        return hdf5_arrays.read(path, options.samples, column or options.label, options.task)
+    if options.samples:
+        raise DataError(f"--samples names datasets of an HDF5 file, but {path} is none")
+    if path.is_dir() and not is_table(path):
         return arrays.read_folder(path, options.task)
     if not is_table(path):
         return arrays.read_npz(path, options.task)
@@ -92,7 +98,7 @@ def is_table(path: Path) -> bool:
         ValueError: It has a format that cannot be imported.
     """
     if path.is_dir():
-        return False
+        return not arrays.files_in(path) and bool(parts_of(path))
     if not path.is_file() and path.exists():
         raise DataError(f"{path} is not a regular file; a data set is read more than once, so save it to a file")
     with text_files.open_bytes(path) as file:
@@ -101,6 +107,8 @@ def is_table(path: Path) -> bool:
         return False
     if arrays.is_array_file(start):
         raise DataError(f"{path} holds one array; give the file of the labels too: hpcdist data import SAMPLES LABELS")
+    if start.startswith(b"MATLAB 5"):
+        raise DataError(f"{path} is a MATLAB file before version 7.3; save it with -v7.3, or convert it to .npz")
     if start[:4] in UNSUPPORTED:
         raise DataError(f"{path} {UNSUPPORTED[start[:4]]}")
     return True
@@ -203,16 +211,19 @@ def cached(
     return cached_file(made, convert)
 
 
-def cached_for_training(path: Path, encoding: Encoding) -> Path:
-    """Import a table into the cache with the `encoding` and the test fraction of a model's first training table."""
+def cached_for_training(path: Path, encoding: Encoding, earlier: bool = False) -> Path:
+    """Import a table into the cache with the `encoding` and the test fraction of a model's first training table.
+
+    `TableOptions` describes `earlier`.
+    """
 
     def convert(target: Path) -> None:
-        source = read(path, options=TableOptions(trained=encoding), scratch=nearest_folder(target))
+        source = read(path, options=TableOptions(trained=encoding, earlier=earlier), scratch=nearest_folder(target))
         drawn = msgspec.structs.replace(encoding.split, rows=source.parts[ALL][0].shape[0])
         source = replace(source, encoding=msgspec.structs.replace(encoding, split=drawn))
         store(target, split(source, path, drawn.test, drawn.seed))
 
-    return cached_file(_cache_file(path, encoding), convert)
+    return cached_file(_cache_file(path, (encoding, earlier)), convert)
 
 
 def cached_for_evaluation(path: Path, encoding: Encoding, digest: str) -> Path:
@@ -224,24 +235,33 @@ def cached_for_evaluation(path: Path, encoding: Encoding, digest: str) -> Path:
 
     def convert(target: Path) -> None:
         source = read(path, options=TableOptions(trained=encoding), scratch=nearest_folder(target))
-        if source.parts[ALL][0].shape[0] == encoding.split.rows:
+        rows = source.parts[ALL][0].shape[0]
+        is_near = encoding.split.rows / 2 <= rows <= 2 * encoding.split.rows  # earlier rules may count other rows
+        for earlier in (False, True) if is_near else ():
             with tempfile.TemporaryDirectory(dir=nearest_folder(target)) as folder, suppress(DataError):
-                store(
-                    trial := Path(folder, target.name),
-                    parts := split(source, path, encoding.split.test, encoding.split.seed),
-                )
-                with Dataset(trial) as data:
-                    data.validate_all()
-                if data.digest == digest:
-                    return store(target, parts)
+                options = TableOptions(trained=encoding, earlier=True)
+                candidate = read(path, options=options, scratch=Path(folder)) if earlier else source
+                if candidate.parts[ALL][0].shape[0] == encoding.split.rows:
+                    parts = split(candidate, path, encoding.split.test, encoding.split.seed)
+                    store(trial := Path(folder, target.name), parts)
+                    if digest_of(trial) == digest:
+                        return store(target, parts)
         return store(target, unsplit(source))
 
     return cached_file(_cache_file(path, (encoding, digest)), convert)
 
 
+def digest_of(path: Path) -> str:
+    """Return the digest of the HDF5 data set `path`."""
+    with Dataset(path) as data:
+        data.validate_all()
+    return data.digest
+
+
 def _cache_file(path: Path, options: object) -> Path:
     digest = xxhash.xxh3_64(ascii(options).encode())
-    for each in arrays.files_in(path) if path.is_dir() else [path]:
+    for each in arrays.files_in(path) or parts_of(path) if path.is_dir() else [path]:
+        digest.update(os.fsencode(each.relative_to(path)))  # the folders of a Parquet part are columns
         with open(each, "rb") as file:
             while block := file.read(BLOCK):
                 digest.update(block)

@@ -199,7 +199,9 @@ class ColumnReader:
     ) -> None:
         self._layout, self.position, self.kind, self._options, self._trained = layout, position, kind, options, trained
         self._what = layout.describe(position)
-        self._dates = dates.Dates(swap != (trained.day_first if trained else options.dates == DAY_FIRST))
+        self._dates = dates.Dates(
+            swap != (trained.day_first if trained else options.dates == DAY_FIRST), options.is_corrected
+        )
         self._may_swap = not (options.dates or swap)
         self._texts: Texts | None = None
         argument = layout.argument(position)
@@ -275,7 +277,7 @@ class ColumnReader:
             periods = tuple(each for each in PERIODS if (found.has_clock if each == DAY else span >= each))
             phases = "".join(f", {'and ' * (each == periods[-1])}the time of {PERIODS[each]}" for each in periods)
             notes = [f"{self._what} has dates: the features are the seconds since the earliest{phases} (--categorical)"]
-            notes += self._order_notes()
+            notes += self._date_notes()
         elif found.needs_offset and not (self._options.literal or self._options.plain):
             offset = found.low
             notes = [f"subtracted {offset:.17g} from {self._what}, so that float32 keeps its differences"]
@@ -285,13 +287,22 @@ class ColumnReader:
         day_first = self.kind == "date" and self._dates.day_first
         return Column(*common, found.mean, offset, periods, flag=bool(found.missing), day_first=day_first), notes
 
-    def _order_notes(self) -> list[str]:
-        if not self._dates.example:
-            return []
-        read = f"{self._dates.example!r} in {self._what} is read with the {self._first()} first"
-        if self._dates.is_proven or self._options.dates:
-            return [f"{read} (--dates)"]
-        return [f"warning: {read}, but no date shows that this is right (--dates {DAY_FIRST})"]
+    def _date_notes(self) -> Iterator[str]:
+        dates = self._dates
+        if dates.short_year:
+            yield (
+                f"warning: {dates.short_year!r} in {self._what} is read as before 2000, as spreadsheets read the "
+                "years 30 to 99; if it is after 2029, write the years with four digits"
+            )
+        if not dates.example:
+            return
+        read = f"{dates.example!r} in {self._what} is read with the {self._first()} first"
+        if not (dates.is_proven or self._options.dates):
+            other = "month" if dates.day_first else "day"
+            remedy = f"if the {other} is first, write dates as 2024-02-01" if self._trained else f"--dates {DAY_FIRST}"
+            yield f"warning: {read}, but no date shows that this is right ({remedy})"
+        elif not self._trained:
+            yield f"{read} (--dates)"
 
     def _counts(self, found: Statistics) -> Counter[str]:
         counts = Counter[str]()
@@ -324,8 +335,9 @@ class ColumnReader:
         return tuple(categories), notes
 
     def differences(self, found: Statistics) -> Iterator[str]:
-        """Yield warnings about missing values and categories that the training table did not have."""
+        """Yield warnings about unclear dates, and about missing values and categories that training did not have."""
         assert self._trained
+        yield from self._date_notes()
         if found.missing and not self._trained.flag:
             given = "no category" if self.kind == "category" else "the mean of the training rows"
             yield f"warning: {self._what} is missing in {found.missing} rows, but was not in training; they get {given}"

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import csv
 import io
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+import json
+from collections import Counter
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
@@ -17,15 +19,17 @@ import pyarrow.csv
 from numpy.typing import NDArray
 
 from hpcdist.data import dialects, table_layout
-from hpcdist.data.cells import NO_NUMBER, POINT
+from hpcdist.data.cells import NO_NUMBER, POINT, is_number, may_have_thousands_point, unit_of, without_unit
 from hpcdist.data.dataset import DataError
 from hpcdist.data.dialects import Row
-from hpcdist.data.table_layout import TableLayout, is_comment
+from hpcdist.data.parquet_parts import partition_of, parts_of
+from hpcdist.data.table_layout import TOTAL, TableLayout
 from hpcdist.data.table_options import TableOptions
 
 CHARACTERS = 4 << 20  # of a text table that are parsed at a time
 PER_THREAD = 1 << 20  # bytes of those that one of pyarrow's threads parses; they fit into a core's cache
 CELLS = 1 << 18  # of a Parquet file that are read at a time
+BATCH_NBYTES = 8 << 20  # the same in bytes, for long texts
 PARQUET = b"PAR1"
 PANDAS_INDEX = "__index_level_"
 
@@ -52,6 +56,8 @@ class Block:
 
 def open_table(path: Path, options: TableOptions) -> TextTable | ParquetTable:
     """Open a table of either kind, and detect its layout from the first rows."""
+    if path.is_dir():
+        return ParquetTable(path, options)
     with open(path, "rb") as file:
         is_parquet = file.read(len(PARQUET)) == PARQUET
     return ParquetTable(path, options) if is_parquet else TextTable(path, options)
@@ -74,26 +80,60 @@ class TextTable:
         self.layout, self.sample = table_layout.detect(path, rows, options)
         self.layout.notes.insert(0, f"{self._dialect} (--encoding, --separator)")
         self._used = sorted({self.layout.label, *self.layout.features})
+        self._counts = Counter[str]()  # of the rows that get a note, by its text
+        self._first_lines: dict[str, int] = {}
+        self.layout.notes += [warning for column in self._used for warning in self._number_warnings(column)]
+
+    def _number_warnings(self, column: int) -> Iterator[str]:
+        """Yield warnings about a column whose numbers can be read in two ways."""
+        what, cells = self.layout.describe(column), dict.fromkeys(self.sample[column])
+        numbers = [cell for cell in cells if is_number(without_unit(cell))]
+        if 2 * len(numbers) <= len(cells):
+            return
+        units = {unit_of(cell): cell for cell in numbers if without_unit(cell) != "0"}
+        if len(units.keys() - {""}) > 1 or units.keys() == {"", "%"}:
+            examples = " and ".join(map(repr, [*units.values()][:2]))
+            yield f"warning: {what} mixes {examples}; the signs are ignored, so convert the cells to one unit"
+        unclear = None if self.layout.numbers.certain else next(filter(may_have_thousands_point, numbers), None)
+        if unclear and (self._dialect.separator in ";\t" or any(units) or not all("." in cell for cell in numbers)):
+            bare = without_unit(unclear)
+            yield (
+                f"warning: {unclear!r} in {what} is read as {float(bare):g}, but may be {bare.replace('.', '')}; no "
+                "cell shows the decimal mark (--decimal , or --decimal .)"
+            )
+
+    def row_notes(self) -> list[str]:
+        """Return a note for each kind of row that `blocks` has skipped or doubted."""
+        lines = {text: f"line {line}" for text, line in self._first_lines.items()}
+        return [
+            text.format(lines[text] if count == 1 else f"{count} lines, the first being {lines[text]}")
+            for text, count in self._counts.items()
+        ]
+
+    def _note(self, text: str, line: int) -> None:
+        self._counts[text] += 1
+        self._first_lines.setdefault(text, line)
 
     def blocks(self, numbers: Sequence[int]) -> Iterator[Block]:
         """Yield all samples. The columns `numbers` are float64 in the blocks in which they are written plainly."""
         typed = [column for column in numbers if column and _is_plain(self.sample[column], self.layout.numbers.decimal)]
+        self._counts.clear()
         with dialects.TextReader(self._path, self._dialect.encoding) as reader:
-            yield self._split("", 0, reader.lines(), self.layout.first_line)
+            yield self._split("", 0, reader, self.layout.first_line)
             while True:
                 before = reader.line
                 if not (text := reader.read(CHARACTERS)):
                     return
                 block = self._parse(text, before, reader.line - before, typed)
-                yield block or self._split(text, before, reader.lines(), reader.line)
+                yield block or self._split(text, before, reader, reader.line)
 
-    def _split(self, text: str, before: int, more: Iterator[str], last: int) -> Block:
+    def _split(self, text: str, before: int, more: dialects.TextReader, last: int) -> Block:
         """Split `text`, which follows line `before`, with the csv module; read `more` up to line `last`."""
         rows: list[Row] = []
-        for line, cells in self._dialect.split(self._path, chain(io.StringIO(text), more), before):
+        for line, cells in self._dialect.split(self._path, chain(io.StringIO(text), more.lines()), before):
             if self._is_sample(line, cells):
                 rows.append((line, cells))
-            if line >= last:
+            if line >= max(last, more.line):
                 break
         columns = {column: pa.array([cells[column] for _, cells in rows], pa.string()) for column in self._used}
         return Block(columns, np.array([line for line, _ in rows], np.int64))
@@ -101,14 +141,31 @@ class TextTable:
     def _is_sample(self, line: int, cells: list[str]) -> bool:
         """Return whether a row is a sample, not a title, comment or header. Raise `DataError` if it is ragged."""
         width, header = self.layout.width, self.layout.header
-        if line < self.layout.first_line or ("#" in cells[0] and is_comment(cells, self.layout.hash_width)):
+        if line < self.layout.first_line:
             return False
-        if header and cells[0].strip() == header[0] and [cell.strip() for cell in cells] == header:
+        if skipped := self._why_skipped(cells):
+            self._note(skipped, line)
             return False
+        if any(
+            cell.count(self._dialect.separator) >= (width - 1) * cell.count("\n") > width
+            for cell in cells
+            if "\n" in cell
+        ):
+            self._note("warning: a quoted cell that ends on {} seems to hold several rows; is a quote stray?", line)
         is_padded = len(cells) > width and not any(map(str.strip, cells[width:]))
         if len(cells) != width and (len(cells) != self._used[-1] + 1 or header) and not is_padded:
             raise DataError(f"{self._path}, line {line}: {len(cells)} columns, but the table has {width}")
         return True
+
+    def _why_skipped(self, cells: list[str]) -> str:
+        layout = self.layout
+        if "#" in cells[0] and layout.is_comment(cells):
+            if len(cells) == layout.width:
+                return "warning: skipped {}: # starts a comment, although the columns fit; remove it from a sample"
+            return "skipped comments: {}"
+        if layout.header and cells[0].strip() == layout.header[0] and [cell.strip() for cell in cells] == layout.header:
+            return "skipped repeated headers: {}"
+        return "warning: skipped {} as a row of totals (--categorical 0)" if layout.is_total(cells) else ""
 
     def _parse(self, text: str, before: int, count: int, typed: Sequence[int]) -> Block | None:
         """Parse the `count` lines of `text` with pyarrow. Return None if `_split` may give other rows."""
@@ -169,9 +226,11 @@ class TextTable:
         return None
 
     def _may_be_no_sample(self, block: Block) -> NDArray[np.bool_]:
-        """Return for each row whether its first cell and its label fit a comment, an empty row or the header."""
+        """Return for each row whether it may be a comment, a total, an empty row or the header."""
         first, label = (pc.utf8_trim_whitespace(block.columns[column]) for column in (0, self.layout.label))
         doubtful = pc.starts_with(first, "#")
+        if self.layout.skips_totals:
+            doubtful = pc.or_(doubtful, pc.match_substring_regex(first, TOTAL))
         for names in filter(None, ([""] * self.layout.width, self.layout.header)):
             doubtful = pc.or_(doubtful, pc.and_(pc.equal(first, names[0]), pc.equal(label, names[self.layout.label])))
         return doubtful.to_numpy(zero_copy_only=False, writable=True)
@@ -197,53 +256,99 @@ def _squeezed(text: str) -> str:
 
 
 class ParquetTable:
-    """A Parquet file. It has the attributes of a `TextTable`, and gives the same samples as its CSV form would."""
+    """A Parquet file, or a folder of them.
+
+    It has the members of a `TextTable`, and gives the same samples as its CSV form would.
+    """
 
     def __init__(self, path: Path, options: TableOptions) -> None:
         self._path = path
-        with self._batches(dialects.SAMPLE_LINES) as batches:
-            first = next(batches, None)
-            if not first:
-                raise DataError(f"{path} is empty")
-            self._types = first.schema.types
-            self.sample = [_text(cells).to_pylist() if _is_flat(cells.type) else [""] * len(cells) for cells in first]
-        names = [name.strip() for name in first.schema.names]
-        self.layout = TableLayout(path, 1, len(names), names, unit="row")
-        index = [name for name in names if name.startswith(PANDAS_INDEX) and name not in (*options.keep, options.label)]
-        self.layout.notes += [f"left out column {name!r}, which is an unnamed index (--keep {name})" for name in index]
-        table_layout.assign_columns(self.layout, self.sample, replace(options, drop=(*options.drop, *index)))
-        self.layout.numbers = POINT
+        self._parts = parts_of(path) if path.is_dir() else [path]
+        first: list[pa.RecordBatch] = []
+        self._names: list[str] = []
+        with closing(self._batches(dialects.SAMPLE_LINES)) as batches:
+            while sum(map(len, first)) < dialects.SAMPLE_LINES and (batch := next(batches, None)) is not None:
+                first.append(batch)
+        if not sum(map(len, first)):
+            raise DataError(f"{path} is empty")
+        self.sample = [_first_cells([batch.column(number) for batch in first]) for number in range(len(self._names))]
+        names = [name.strip() for name in self._names]
+        declared = _pandas_index(first[0].schema) if options.is_corrected else []
+        index = tuple(number for number, name in enumerate(self._names) if name in declared)
+        self.layout = TableLayout(path, 1, len(names), names, unit="row", index=index)
+        if path.is_dir():
+            self.layout.notes.append(f"read {len(self._parts)} Parquet files as one table")
+        unnamed = [
+            name for name in names if name.startswith(PANDAS_INDEX) and name not in (*options.keep, options.label)
+        ]
+        self.layout.notes += [
+            f"left out column {name!r}, which is an unnamed index (--keep {name})" for name in unnamed
+        ]
+        table_layout.assign_columns(self.layout, self.sample, replace(options, drop=(*options.drop, *unnamed)))
+        self.layout.numbers = replace(POINT, underscores=not options.is_corrected)
         for column in (self.layout.label, *self.layout.features):
-            if not _is_flat(self._types[column]):
-                raise DataError(
-                    f"{path}: {self.layout.describe(column)} holds {self._types[column]}, not numbers, text or dates; "
-                    f"leave it out with --drop {self.layout.argument(column)}"
-                )
+            self._require_flat(column, first[0].column(column).type)
 
-    @contextmanager
-    def _batches(self, rows: int) -> Iterator[Iterator[pa.RecordBatch]]:
+    def _require_flat(self, column: int, kind: pa.DataType) -> None:
+        if not _is_flat(kind):
+            raise DataError(
+                f"{self._path}: {self.layout.describe(column)} holds {kind}, not numbers, text or dates; "
+                f"leave it out with --drop {self.layout.argument(column)}"
+            )
+
+    def _batches(self, most_rows: int) -> Generator[pa.RecordBatch, None, None]:
+        """Yield the rows of all parts, with the columns of the first part in its order."""
         from pyarrow.parquet import ParquetFile  # text tables do without it
 
-        try:
-            with ParquetFile(self._path, buffer_size=1 << 16, pre_buffer=False) as file:
-                yield file.iter_batches(rows, use_threads=False)
-        except (pa.ArrowException, OSError) as error:
-            raise DataError(f"{self._path} cannot be read as a Parquet file: {str(error).splitlines()[0]}") from None
+        for part in self._parts:
+            partition = partition_of(self._path, part) if part != self._path else {}
+            try:
+                with ParquetFile(part, buffer_size=1 << 16, pre_buffer=False) as file:
+                    groups = map(file.metadata.row_group, range(file.num_row_groups))
+                    row_nbytes = max((each.total_byte_size // max(1, each.num_rows) for each in groups), default=0)
+                    rows = max(1, min(most_rows, BATCH_NBYTES // max(1, row_nbytes)))
+                    for batch in file.iter_batches(rows, use_threads=False):
+                        yield self._aligned(batch, partition, part)
+            except (pa.ArrowException, OSError) as error:
+                raise DataError(f"{part} cannot be read as a Parquet file: {str(error).splitlines()[0]}") from None
+
+    def _aligned(self, batch: pa.RecordBatch, partition: dict[str, str], part: Path) -> pa.RecordBatch:
+        for name, value in partition.items():
+            if name not in batch.schema.names:
+                batch = batch.append_column(name, pa.repeat(value, len(batch)))
+        self._names = self._names or batch.schema.names
+        if different := sorted({*self._names} ^ {*batch.schema.names}):
+            raise DataError(f"only one of {self._parts[0]} and {part} has the column {different[0]!r}")
+        return batch if batch.schema.names == self._names else batch.select(self._names)
+
+    def row_notes(self) -> list[str]:
+        """Return no notes, because every row is a sample."""
+        return []
 
     def blocks(self, numbers: Sequence[int]) -> Iterator[Block]:
         """Yield all samples. Those of the columns `numbers` that have a numeric type are float64."""
-        convert: dict[int, Callable[[pa.Array], pa.Array]] = dict.fromkeys(
-            (self.layout.label, *self.layout.features), _text
-        )
-        for column in numbers:
-            if pa.types.is_floating(self._types[column]) or pa.types.is_integer(self._types[column]):
-                convert[column] = lambda cells: cells.cast(pa.float64(), safe=False)
-        first = 1
-        with self._batches(max(dialects.SAMPLE_LINES, CELLS // self.layout.width)) as batches:
-            for batch in batches:
-                columns = {column: converted(batch.column(column)) for column, converted in convert.items()}
-                yield Block(columns, np.arange(first, first + len(batch)))
-                first += len(batch)
+        first, numeric = 1, set(numbers)
+        for batch in self._batches(max(dialects.SAMPLE_LINES, CELLS // self.layout.width)):
+            columns = {}
+            for column in (self.layout.label, *self.layout.features):
+                cells = batch.column(column)
+                self._require_flat(column, cells.type)
+                is_typed = column in numeric and (pa.types.is_floating(cells.type) or pa.types.is_integer(cells.type))
+                columns[column] = cells.cast(pa.float64(), safe=False) if is_typed else _text(cells)
+            yield Block(columns, np.arange(first, first + len(batch)))
+            first += len(batch)
+
+
+def _first_cells(batches: Sequence[pa.Array]) -> list[str]:
+    cells = (_text(each).to_pylist() if _is_flat(each.type) else [""] * len(each) for each in batches)
+    return [*chain.from_iterable(cells)][: dialects.SAMPLE_LINES]
+
+
+def _pandas_index(schema: pa.Schema) -> list[object]:
+    """Return the names of the columns that hold a data frame's index."""
+    with suppress(ValueError, KeyError, TypeError):
+        return list(json.loads((schema.metadata or {})[b"pandas"])["index_columns"])
+    return []
 
 
 def _is_flat(kind: pa.DataType) -> bool:

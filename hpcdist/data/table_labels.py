@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.data import labels
-from hpcdist.data.cells import BOOLEANS, POINT, has_fraction, is_missing, without_unit
+from hpcdist.data.cells import BOOLEANS, POINT, has_fraction, is_missing, is_number, lacks_number, without_unit
 from hpcdist.data.dataset import DataError
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION
 from hpcdist.data.source import Spool, Stream
@@ -118,6 +118,8 @@ class LabelReader:
             [None if text.lower() in BOOLEANS else self._layout.numbers.parse(text) for text in texts], float
         )
         are_numbers = not np.isnan(numbers).any()
+        if not are_numbers and (targets := self._targets_with_units(texts)):
+            return targets
         if are_numbers and (huge := np.flatnonzero(np.abs(numbers) >= FLOAT32_OVERFLOW)).size:
             raise self._error(self._lines[huge[0]], f"{texts[huge[0]][:60]} is not finite in float32")
         if are_numbers and (reason := self._why_regression(np.unique(numbers))):
@@ -133,7 +135,37 @@ class LabelReader:
         classes, names = labels.classes_of(values)
         classes = classes.astype(np.min_scalar_type(len(classes)))
         y = np.concatenate([classes[block.astype(np.intp)] for block in self._spool.blocks()])
-        return self._classes_unless_quantity(y, names, np.unique(numbers), numbers) if are_numbers else (y, names, [])
+        return (
+            self._classes_unless_quantity(y, names, np.unique(numbers), numbers)
+            if are_numbers
+            else (y, names, self._unclear(texts))
+        )
+
+    def _targets_with_units(self, texts: Sequence[str]) -> Labelled | None:
+        """Return labels such as $105.00 as targets, if they would be that without their signs."""
+        options = self._options
+        if options.task or options.plain or options.literal or any(text.lower() in BOOLEANS for text in texts):
+            return None
+        numbers = np.array([self._layout.numbers.parse(without_unit(text)) for text in texts], float)
+        if not (np.abs(numbers) < FLOAT32_OVERFLOW).all():
+            return None
+        distinct, classes = np.unique(numbers, return_inverse=True)
+        if reason := self._why_regression(distinct):
+            return self._targets(numbers, reason)
+        y = np.concatenate([classes[block.astype(np.intp)] for block in self._spool.blocks()])
+        is_quantity = self._may_be_quantity(distinct) and not labels.are_evenly_filled(labels.rows_per_class(y))
+        return self._targets(numbers, LIKE_A_QUANTITY) if is_quantity else None
+
+    def _unclear(self, texts: Sequence[str]) -> list[str]:
+        """Return a warning if the labels are classes only because their decimal mark is unknown."""
+        bare = [without_unit(text) for text in texts]
+        unread = next((text for text in bare if self._layout.numbers.parse(text) is None), None)
+        if self._options.task or not unread or not all(map(is_number, bare)):
+            return []
+        return [
+            f"warning: {self._what} is read as text, because the mark in {unread!r} may be the decimal mark or "
+            "separate thousands (--decimal , or --decimal .)"
+        ]
 
     def _why_regression(self, distinct: NDArray) -> str:
         """Return why labels with these sorted values are a real-valued target, or "" if they may be classes."""
@@ -195,6 +227,8 @@ def _has_many_numbers(cells: Sequence[str]) -> bool:
     """Return whether the first labels are so many different numbers that keeping all their texts would be wasteful."""
     distinct = {without_unit(cell) for cell in cells}
     least = labels.FEW if any(map(has_fraction, distinct)) else MANY_INTEGERS
+    if any(lacks_number(cell) and not is_missing(cell) for cell in cells):  # as texts, placeholders would be classes
+        least = 0 if least == labels.FEW else labels.FEW
     is_exact = not any(abs(POINT.parse(cell) or 0) >= EXACT for cell in distinct)
     return len(distinct) > least and is_exact and kind_of(cells) == "number"
 

@@ -10,9 +10,11 @@ from pathlib import Path
 
 from hpcdist.data import dates, labels
 from hpcdist.data.cells import (
+    ERRORS,
     NumberFormat,
     detect_format,
     has_fraction,
+    is_amount,
     is_missing,
     is_number,
     lacks_number,
@@ -27,6 +29,7 @@ from hpcdist.util.text_files import printable, suggestion
 LABEL_NAME = re.compile(r"(class|target)?[ _]?(labels?|class|target|outcome|category|y)", re.IGNORECASE)
 INDEX_NAME = re.compile(r"|#|Unnamed: \d+|\.\.\.1")  # as pandas, spreadsheets and R name an index
 ID_NAME = re.compile(r"(?i:(.*[ _.-])?(id|uuid)|index|idx|row|no\.?|nr\.?)|.*[a-z](Id|ID)")
+TOTAL = r"(?i)^((grand |sub)?totals?|sum|summe|gesamt(summe|ergebnis)?|total général|totale|totaal):?$"
 LEAST_COUNTED = 5  # rows that must count up before a column is taken for a row number
 DETECTED_CELLS = 100_000  # cells from which the number format is detected
 
@@ -46,6 +49,9 @@ class TableLayout:
         notes: Messages that tell the user what was detected, each with the command-line flag that overrides it.
         hash_width: If the first column has text, the table's width: such a row may start with a word like #1001.
         unit: What messages count: a "line" of text, or a "row" of a Parquet file.
+        is_corrected: See `TableOptions`.
+        skips_totals: Whether a row that starts with a word such as Total is no sample.
+        index: The columns that the file declares as its index. They are the label only on request.
     """
 
     path: Path
@@ -58,6 +64,17 @@ class TableLayout:
     notes: list[str] = field(default_factory=list)
     hash_width: int = 0
     unit: str = "line"
+    is_corrected: bool = True
+    skips_totals: bool = False
+    index: tuple[int, ...] = ()
+
+    def is_comment(self, cells: list[str]) -> bool:
+        """Return whether a row is a `#` comment."""
+        return is_comment(cells, self.hash_width, self.is_corrected)
+
+    def is_total(self, cells: list[str]) -> bool:
+        """Return whether a row holds the sums of the others."""
+        return self.skips_totals and bool(re.match(TOTAL, cells[0].strip()))
 
     def at(self, line: int) -> str:
         """Return how messages refer to a line of the file."""
@@ -108,7 +125,9 @@ def detect(path: Path, rows: list[Row], options: TableOptions) -> tuple[TableLay
         options = replace(options, header=True)
     layout = _find_header(path, rows, options)
     body = [cells for line, cells in rows if line >= layout.first_line and len(cells) == layout.width]
-    body = [cells for cells in body if not is_comment(cells, layout.hash_width)] or body
+    layout.is_corrected = options.is_corrected
+    layout.skips_totals = options.is_corrected and not options.literal and _may_have_totals(layout, body, options)
+    body = [cells for cells in body if not (layout.is_comment(cells) or layout.is_total(cells))] or body
     columns = [[cell.strip() for cell in column] for column in zip(*body, strict=True)]
     if layout.header and not options.plain and layout.header in map(list, zip(*columns, strict=True)):
         kept = [row for row in zip(*columns, strict=True) if list(row) != layout.header]
@@ -123,13 +142,28 @@ def detect(path: Path, rows: list[Row], options: TableOptions) -> tuple[TableLay
     layout.numbers = NumberFormat(options.decimal, certain=True) if options.decimal else detect_format(cells)
     if options.trained and options.trained.decimal and not layout.numbers.certain:
         layout.numbers = NumberFormat(options.trained.decimal, certain=True)
+    layout.numbers = replace(layout.numbers, underscores=not options.is_corrected)
     if layout.numbers.decimal == ",":
         layout.notes.append("numbers have a decimal comma (--decimal)")
     return layout, columns
 
 
-def is_comment(cells: list[str], hash_width: int = 0) -> bool:
+def _may_have_totals(layout: TableLayout, body: list[list[str]], options: TableOptions) -> bool:
+    """Return whether Total in the first column marks a row of sums, and is not one of the column's categories."""
+    if options.trained:
+        named = [text for column in options.trained.columns for text in column.categories]
+        return not any(re.match(TOTAL, text) for text in named)
+    if any(layout.find(each, "--categorical") == 0 for each in options.categorical):
+        return False
+    words = [cells[0].strip() for cells in body if not (is_amount(cells[0]) or lacks_number(cells[0]))]
+    totals = [word for word in words if re.match(TOTAL, word)]
+    return len(totals) in (1, len(words)) and len(totals) < len(body) / 2 if totals else True
+
+
+def is_comment(cells: list[str], hash_width: int = 0, knows_errors: bool = True) -> bool:
     """Return whether a row is a `#` comment, not a sample whose first cell starts with `#`; see `TableLayout`."""
+    if knows_errors and len(cells) > 1 and cells[0].strip().lower() in ERRORS:
+        return False
     if len(cells) == hash_width and re.match(r"#[^\s#]", cells[0]):
         return False
     return cells[0].lstrip().startswith("#") and not (len(cells) > 1 and _is_word_then_numbers(cells))
@@ -146,10 +180,12 @@ def _find_header(path: Path, rows: list[Row], options: TableOptions) -> TableLay
     """Return a table layout with the line of the first sample and the column names, skipping any title lines."""
     if not rows:
         raise DataError(f"{path} is empty")
+    as_written = dict(rows)
+    rows = _with_bare_numbers(rows) if options.is_corrected else rows
     last = [cells for _, cells in rows[-100:]]
     starts_with_text = 2 * sum(not (is_number(cells[0]) or is_missing(cells[0])) for cells in last) > len(last)
     hash_width = usual_width(last) if starts_with_text and not options.plain else 0
-    content = [row for row in rows if not is_comment(row[1], hash_width)]
+    content = [row for row in rows if not is_comment(row[1], hash_width, options.is_corrected)]
     samples = [cells for _, cells in content if any(map(is_number, cells))]
     if 2 * len(samples) < len(content) - 1 and not options.plain:
         width = usual_width([cells for _, cells in content])
@@ -207,9 +243,21 @@ def _find_header(path: Path, rows: list[Row], options: TableOptions) -> TableLay
     if lines := [str(line) for line, _ in skipped if line < first_line]:
         notes.append(f"skipped title or comment lines: {', '.join(lines[:10])}")
     notes.append(f"line {header[0]} is the header (--no-header)" if header else "there is no header (--header)")
-    return TableLayout(
-        path, first_line, width, _names(header[1], width) if header else None, notes=notes, hash_width=hash_width
-    )
+    names = _names(as_written[header[0]] + header[1][len(as_written[header[0]]) :], width) if header else None
+    return TableLayout(path, first_line, width, names, notes=notes, hash_width=hash_width)
+
+
+def _with_bare_numbers(rows: list[Row]) -> list[Row]:
+    """Return the rows without the signs in columns of prices or percentages, and with NA for a spreadsheet's errors."""
+    last = [cells for _, cells in rows[-10:]]
+    signed = {at for cells in last for at, cell in enumerate(cells) if not is_number(cell) and is_amount(cell)}
+
+    def bare(column: int, cell: str) -> str:
+        if cell.strip().lower() in ERRORS:
+            return "NA"
+        return without_unit(cell) if column in signed and is_amount(cell) else cell
+
+    return [(line, [bare(column, cell) for column, cell in enumerate(cells)]) for line, cells in rows]
 
 
 def _recurs(cells: list[str], rows: list[list[str]], numeric: list[int]) -> bool:
@@ -353,14 +401,21 @@ def _choose_columns(layout: TableLayout, columns: list[list[str]], options: Tabl
     used = [
         column for column in range(layout.width) if column not in dropped and (names[column] or any(columns[column]))
     ]
-    for column in [] if options.literal else [each for each in used[:-1] if each not in kept and each != label]:
-        first = column == 0
+    for column in sorted(set(range(layout.width - 1)) - {*used, *dropped}):
+        layout.notes.append(f"left out column {column}, which has no name, and no values in the first rows")
+    candidates = [each for each in used if each != used[-1] or each in layout.index]
+    for column in [] if options.literal else [each for each in candidates if each not in kept and each != label]:
+        first = column == 0 or column in layout.index
         if reason := _why_identifier(columns[column], names[column] if layout.header else None, first):
             used.remove(column)
             layout.notes.append(f"left out {layout.describe(column)}, which {reason} (--keep {column})")
     if len({*used, label} - {None}) < 2:
         raise DataError(f"{layout.path} has one usable column, but needs features and a label")
-    layout.label = _find_label(layout, columns, used, options) if label is None else label
+    layout.label = (
+        _find_label(layout, columns, [each for each in used if each not in layout.index] or used, options)
+        if label is None
+        else label
+    )
     last = used[-1]
     if not options.literal and last not in (layout.label, *kept) and ID_NAME.fullmatch(names[last]):
         used.remove(last)

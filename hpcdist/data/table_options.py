@@ -36,6 +36,8 @@ class TableOptions:
         task: Whether the labels are classes or real-valued targets. This also applies to arrays.
         plain: Accept only features that are plain numbers, and detect rows and columns as release 1e1522c did. A
             checkpoint without a stored encoding needs this to get the samples that it was trained on.
+        earlier: Read rows and cells as release f32bfe4 did, for a checkpoint that was trained on its mistakes.
+        samples: The datasets of an HDF5 file that hold the samples. `label` then names those of the labels.
         trained: Apply these decisions, which were made for a training table, instead of making new ones.
     """
 
@@ -53,3 +55,10 @@ class TableOptions:
     task: Task | None = None
     plain: bool = False
     trained: Encoding | None = None
+    earlier: bool = False
+    samples: tuple[str, ...] = ()
+
+    @property
+    def is_corrected(self) -> bool:
+        """Whether today's rules for rows and cells apply."""
+        return not (self.plain or self.earlier)

@@ -31,6 +31,7 @@ T = TypeVar("T")
 
 MAX_NAMED = 4096  # the column names of a wider table are stored only in its encoding
 ENCODED_ROWS = 8192  # at a time, so that the features stay in the cache while each column is written
+LEAST_SUMMED = 5  # positive values of a column, above which a last row that equals their sum is no accident
 MAX_NOTES = 200  # about columns
 
 
@@ -60,6 +61,7 @@ def read(
     if not spool.rows:
         raise DataError(f"{path} has no rows with a label")
     y, names, label_notes = label_reader.finish()
+    layout.notes += [*table.row_notes(), *_sum_warnings(layout, readers, spool)]
     encoding: Encoding | None = trained
     if trained:
         columns = dict(enumerate(trained.columns))
@@ -126,6 +128,21 @@ def _parse(
             swapped.add(found.position)
         else:
             return readers, spool, labels
+
+
+def _sum_warnings(layout: TableLayout, readers: Sequence[ColumnReader], spool: Spool) -> Iterator[str]:
+    """Yield a warning if the last row holds the sum of a column, whatever that row is called."""
+    sums, counts, last = np.zeros(len(readers)), np.zeros(len(readers)), np.zeros(len(readers))
+    for values in (block for block in spool.blocks() if block.size):
+        sums += np.nansum(values, 1, np.float64)
+        counts += (values > 0).sum(1)
+        last = values[:, -1]
+    is_sum = np.isclose(sums, 2 * last.astype(np.float64), rtol=1e-4, atol=0) & (counts > LEAST_SUMMED) & (last > 0)
+    if summed := [
+        each.position for each, holds in zip(readers, is_sum, strict=True) if holds and each.kind == "number"
+    ]:
+        column = layout.describe(summed[0])
+        yield f"warning: the last row holds the total of {column}, but is read as a sample; delete it"
 
 
 def _ahead(items: Iterator[T]) -> Generator[T, None, None]:

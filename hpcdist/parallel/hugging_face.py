@@ -11,6 +11,8 @@ from hpcdist.util.text_files import TextFileError
 DEFAULT_SEQUENCE = 8192  # the longest default; longer context windows come from a short final phase of training
 MAX_LAYERS = 10_000
 MAX_SIZE = 10**9
+OWN_HEAD_SIZE = "qwen3", "gpt_oss", "gemma2", "minimax_m2"  # theirs is not hidden / heads
+FULL_ATTENTION_EVERY = {"gpt_oss": 2, "gemma2": 2, "olmo3": 4}  # layers; the others have a sliding window
 
 Fields = dict[str, Any]  # of a `LanguageModel`
 
@@ -89,16 +91,24 @@ def _llama(config: _Config) -> Fields:
     """Return the fields of a model with grouped-query attention and a gated MLP."""
     fields = _decoder(config)
     hidden, heads = fields["hidden"], fields["heads"]
-    groups = config.size("num_key_value_heads", default=heads if config.kind == "llama" else None)
+    groups = config.size(
+        "num_key_value_heads", default=heads if config.kind in ("llama", "phi3", "olmo2", "olmo3") else None
+    )
     if heads % groups:
         raise config.error(f"num_attention_heads ({heads}) must be a multiple of num_key_value_heads, got {groups}")
-    stated = "head_dim" in config.values or config.kind in ("qwen3", "gpt_oss")  # theirs is not hidden / heads
+    stated = "head_dim" in config.values or config.kind in OWN_HEAD_SIZE
     head = config.size("head_dim") if stated else config.head_size(hidden, heads)
     return fields | {
         "attention": 2 * hidden * head * (heads + groups) + 2 * hidden,  # with two norms
         "scores": 2 * heads * head * _attended(config, fields["layers"], fields["sequence"]),
         "key_value_heads": groups,
     }
+
+
+def _gemma2(config: _Config) -> Fields:
+    fields = _llama(config)
+    norms = 2 * fields["hidden"]  # after the attention and after the MLP
+    return fields | {"attention": fields["attention"] + norms, "tied": config.flag("tie_word_embeddings", True)}
 
 
 def _attended(config: _Config, layers: int, sequence: int) -> float:
@@ -115,7 +125,8 @@ def _attended(config: _Config, layers: int, sequence: int) -> float:
     elif qwen:
         sliding = max(0, layers - config.size("max_window_layers", least=0))
     else:
-        sliding = (layers + 1) // 2 if config.kind == "gpt_oss" else layers
+        period = FULL_ATTENTION_EVERY.get(config.kind)
+        sliding = layers - layers // period if period else layers
     return 1 - sliding / layers * (1 - window) ** 2
 
 
@@ -168,11 +179,17 @@ def _deepseek_v3(config: _Config) -> Fields:
 
 ARCHITECTURES: dict[str, Callable[[_Config], Fields]] = {
     "deepseek_v3": _deepseek_v3,
+    "gemma2": _gemma2,
     "gpt2": _gpt2,
     "gpt_oss": _mixtral,
+    "kimi_k2": _deepseek_v3,
     "llama": _llama,
+    "minimax_m2": _mixtral,
     "mistral": _llama,
     "mixtral": _mixtral,
+    "olmo2": _llama,
+    "olmo3": _llama,
+    "phi3": _llama,
     "qwen2": _llama,
     "qwen3": _llama,
     "qwen3_moe": _qwen3_moe,

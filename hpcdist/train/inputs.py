@@ -231,12 +231,16 @@ def _file_of(config: Config, stored: Mapping[str, Any] | None) -> Path:
     if not importing.needs_import(path):
         return path
     if stored and _is_table(config.data) and (encoding := encoding_of(stored["data"])):
+        digest = stored["data"]["digest"]
         with suppress(ValueError), Dataset(_file_of(config, None)) as detected:  # usually in the cache already
             if detected.encoding == encoding:
                 return detected.path
             detected.validate_all()
-            if encoding.is_plain and detected.digest == stored["data"]["digest"]:  # as after renaming a column
+            if encoding.is_plain and detected.digest == digest:  # as after renaming a column
                 return detected.path
+        with suppress(ValueError):
+            if importing.digest_of(earlier := importing.cached_for_training(path, encoding, earlier=True)) == digest:
+                return earlier
         return importing.cached_for_training(path, encoding)
     task = None if config.task == AUTO else cast(Task, config.task)
     try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -20,12 +21,13 @@ from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi import machine
-from hpcdist.mpi.collective_errors import on_all
+from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.train import migration, residuals, resume
 from hpcdist.train.batches import UserCodeError
 from hpcdist.train.config_warnings import setting_warnings
+from hpcdist.train.default_rate import stable_rate
 from hpcdist.train.method import Outcome
 from hpcdist.train.model_parallel import ModelParallel, order_of
 from hpcdist.train.models import model_of
@@ -49,9 +51,16 @@ class Synchronous:
 
     def __init__(self, comm: MPI.Intracomm, start: resume.Start, data: Dataset, memory: RecoveryState) -> None:
         config = start.config
+        rate = 0.0 if start.checkpoint else on_root(comm, lambda: stable_rate(config, data))
+        if rate:
+            config = replace(config, learning_rate=rate)
         execution = resume.execution(config, comm.size, threads_per_rank(comm), start.checkpoint)
         device = on_all(comm, lambda: by_name(config.device))
         self._notes = [*machine.check_gpu_sharing(comm, device)]
+        if rate:
+            self._notes.append(
+                f"the learning rate is {rate:g}, because a trial diverged with the default (--learning-rate)"
+            )
         if start.checkpoint:
             resume.keep_sample_order(data, start.checkpoint)
         loader = on_all(comm, lambda: Prefetcher(data, config.data_workers))  # its workers must not inherit the model

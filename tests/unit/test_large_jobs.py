@@ -44,7 +44,7 @@ def cost(run):
 )
 def test_four_times_the_ranks_cost_at_most_five_times_as_much(case, per_node):
     prepare = large_jobs.CASES[case]
-    prepare(16, 8)()  # loads modules and machine code
+    prepare(32, 8)()  # loads modules and machine code
     small, large = (cost(prepare(ranks, per_node)) for ranks in (1024, 4096))
     assert large[0] <= 5 * small[0]
     assert large[1] <= 5 * small[1]

@@ -1,1 +1,1 @@
-"""`hpcdist analyze`: compare a benchmark log with what its machine should achieve, and name likely causes."""
+"""`hpcdist analyze`: compare a benchmark log with what its machine should achieve, and list possible causes."""

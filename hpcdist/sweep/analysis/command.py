@@ -76,7 +76,7 @@ def analyze(
 ) -> None:
     """Judge whether LOG, the output of nccl-tests, OSU, IMB or `hpcdist sweep`, is normal for its machine.
 
-    Prints the measured and the expected time of each size, a verdict, and the likely cause of a low bandwidth. LOG may
+    Prints the measured and the expected time of each size, a verdict, and possible causes of a low bandwidth. LOG may
     be - for standard input. The exit code is 0 if the result is normal, 1 if it is not, and 2 if there is no verdict.
 
         hpcdist analyze all_reduce.log --nics 8 --nic-gbit 400

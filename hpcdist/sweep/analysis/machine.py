@@ -90,7 +90,8 @@ class Machine:
         network = Network(topology or self.topology)
         library: libraries.Library = MpiLibrary(network, self.ranks)
         if curve.nccl:  # losing a NIC does not change how the others are attached
-            library = Nccl(network, self.ranks, self.forced, self.through_cpu)
+            falls_back = topology and not topology.sharp and self.forced.algorithms == (nccl.NVLS,)
+            library = Nccl(network, self.ranks, Forced() if falls_back else self.forced, self.through_cpu)
         return [library.predictions(curve.collective, curve.nbytes(point))[0] for point in curve.points]
 
     def describe(self) -> str:
@@ -149,6 +150,11 @@ def machine_of(curve: Curve, given: Given) -> Machine:
         nics = near  # a job uses only the NICs that are close to its GPUs
         if given.nics and uses_network and curve.nccl:
             assumptions.append(f"a host has {whole.ranks} GPUs, so the job used only {near} of its NICs")
+    if curve.collective in POINT_TO_POINT and uses_network and nics > 1 and not curve.nccl:
+        assumptions.append(
+            f"the two ranks use one of the {nics} NICs; for an MPI library that stripes over all, give --nics 1 and "
+            "their total as --nic-gbit"
+        )
     own_nics = max(1, nics // groups)
     topology = with_nics(topology, own_nics, rate * nics / groups / own_nics)
     if groups > 1 and uses_network:
@@ -160,7 +166,7 @@ def machine_of(curve: Curve, given: Given) -> Machine:
     return Machine(
         libraries.for_library(libraries.NCCL if curve.nccl else libraries.MPI, topology),
         ranks,
-        _forced(curve, given),
+        _forced(curve, given, bool(topology.sharp)),
         tuple(assumptions),
         network_assumed,
         preset=name if name in PRESETS else "",
@@ -231,7 +237,7 @@ def _setting(curve: Curve, variable: str) -> str:
     return values.get(curve.collective.replace("_", ""), values.get("", ""))
 
 
-def _forced(curve: Curve, given: Given) -> Forced:
+def _forced(curve: Curve, given: Given, has_sharp: bool) -> Forced:
     """Return the restrictions of NCCL's choice, from the options or else from the variables in the log."""
     if curve.collective in ("alltoall", "sendrecv"):
         return Forced()
@@ -240,6 +246,8 @@ def _forced(curve: Curve, given: Given) -> Forced:
     allowed = set(nccl.ALGORITHMS) - listed if setting.startswith("^") or not listed else listed
     if curve.settings.get("NCCL_NVLS_ENABLE") == "0":
         allowed.discard(nccl.NVLS)
+    if allowed == {nccl.NVLS} and not has_sharp:  # NCCL then falls back to a ring
+        allowed = {nccl.RING}
     algorithms = given.algorithms or tuple(sorted(allowed))
     protocol = given.protocol or _setting(curve, "NCCL_PROTO")
     return Forced(algorithms if curve.collective == "allreduce" else (), protocol if protocol in nccl.PROTOCOLS else "")

@@ -43,6 +43,7 @@ def figures(found: Analysis) -> dict[str, Any]:
         "verdict": found.verdict,
         "findings": found.findings,
         "causes": found.causes,
+        "causes_in_the_log": found.causes[: found.evident],
         "notes": [*curve.notes, *found.remarks],
         "expected_error": EXPECTED_ERROR[NCCL if curve.nccl else MPI] if machine else None,
         "points": points,
@@ -62,7 +63,9 @@ def text(found: Analysis) -> Iterator[str]:
         yield ROW.format(*cells[:columns], *[""] * len(HEADINGS)).rstrip()
     yield f"Verdict: {found.verdict.upper()}" + "".join(f": {each}" for each in found.findings[:1])
     yield from (f"  Also: {each}" for each in found.findings[1:])
-    yield from (f"  {'Other possible' if at else 'Likely'} cause: {each}" for at, each in enumerate(found.causes))
+    yield from (
+        f"  {'Cause' if at < found.evident else 'Possible cause'}: {each}" for at, each in enumerate(found.causes)
+    )
     yield from (f"  Note: {each}" for each in known["notes"])
     if found.machine:
         yield f"  Error of the expected times: {known['expected_error']}"

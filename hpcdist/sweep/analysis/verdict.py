@@ -13,7 +13,7 @@ from hpcdist.simulate.mpi_library import POINT_TO_POINT
 from hpcdist.simulate.step_costs import Prediction
 from hpcdist.simulate.topology import PRESETS
 from hpcdist.sweep.analysis import designs, evidence
-from hpcdist.sweep.analysis.causes import Fault, matching_faults
+from hpcdist.sweep.analysis.causes import SLOW_PART, Fault, matching_faults, other_causes
 from hpcdist.sweep.analysis.machine import Given, Machine, NoModelError, UndecidedError, machine_of
 from hpcdist.sweep.logs.curve import Curve
 from hpcdist.sweep.record import grouped
@@ -31,7 +31,12 @@ NOTABLE_LATENCY = 1.5
 CLIFF = 4.0  # a size is an outlier if a larger one is this many times faster
 TOO_FAST = 0.8  # a table that takes less than this share of the time that a fault allows rules the fault out
 MOST_WITNESSES = 16  # tables that are simulated with each fault
-_UNKNOWN = "no common fault gives this rate; a single slow host or link limits all ranks, so test smaller sets of hosts"
+BUCKETS = 16 << 20  # bytes, from which healthy machines stay within 1.5 of the model
+SLOW_SIZE = 1.8  # times the tolerance; smaller sizes than the largest are predicted less well
+UNSTEADY = 2.0  # the factor between two times of one size that is not noise
+_DISTURBED = (
+    "other traffic, a flapping link or a throttled GPU; repeat the test on idle hosts, and watch their counters"
+)
 
 
 class Tolerance(NamedTuple):
@@ -57,7 +62,8 @@ class Analysis:
         curve: The table.
         verdict: `NORMAL`, `NOT_NORMAL`, `UNDECIDED` if the log and the options do not show enough, or `NO_MODEL`.
         findings: What is wrong, or what the user has to say.
-        causes: The likely causes, the most likely first.
+        causes: The causes that the log shows, followed by those that its rates allow.
+        evident: The number of the former.
         remarks: Observations that do not change the verdict.
         machine: The machine, if it is known.
         expected: The prediction for each point, if the machine is known.
@@ -72,11 +78,12 @@ class Analysis:
     machine: Machine | None = None
     expected: list[Prediction] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)
+    evident: int = 0
 
     def fail(self, finding: str, *causes: str) -> None:
         """Record something that is not normal."""
         self._conclude(NOT_NORMAL, finding)
-        self.causes += causes
+        self.causes += [cause for cause in causes if cause not in self.causes]
 
     def doubt(self, finding: str) -> None:
         """Record why the table does not show that the machine is normal."""
@@ -100,9 +107,12 @@ def judge(curve: Curve, given: Given) -> Analysis:
         _times(found, given)
     if difference := evidence.difference(curve):
         found.fail(difference)
+    if curve.failed_check:
+        found.fail(f"the benchmark's own check of the bandwidth has failed, {curve.failed_check}")
     logged = evidence.logged_causes(curve, found.machine)
     if found.verdict == NOT_NORMAL:
-        found.causes = logged + [cause for cause in found.causes if not (logged and cause == _UNKNOWN)]
+        found.causes = logged + found.causes
+        found.evident = len(logged)
     else:
         found.remarks += logged
     warnings = curve.debug.warnings
@@ -126,8 +136,9 @@ def _correctness(found: Analysis) -> None:
     found.findings = [*findings, *slow]
     if curve.wrong:
         found.causes.insert(0, "data is corrupted; test each host on its own")
+        found.evident += 1
     elif not curve.failures:
-        found.causes.insert(0, "the run hung or was killed, or the log is cut off")
+        found.causes.insert(found.evident, "the run hung or was killed, or the log is cut off")
 
 
 def _times(found: Analysis, given: Given) -> None:
@@ -140,7 +151,11 @@ def _times(found: Analysis, given: Given) -> None:
         return
     found.expected = machine.expect(curve)
     one_link = curve.collective in POINT_TO_POINT and machine.uses_network
-    _bandwidth(found, machine, given, NCCL if curve.nccl else MESSAGES if one_link else MPI)
+    tolerance = NCCL if curve.nccl else MESSAGES if one_link else MPI
+    _bandwidth(found, machine, given, tolerance)
+    if found.verdict == NORMAL:
+        _smaller_sizes(found, machine, tolerance)
+    _repetitions(found, tolerance)
     _latency(found, machine)
     _outliers(found)
 
@@ -178,9 +193,55 @@ def _bandwidth(found: Analysis, machine: Machine, given: Given, tolerance: Toler
             return
         found.findings.clear()
     found.faults = matching_faults(largest, machine, partial(evidence.rules_out, curve))
-    found.fail(summary, *(map(str, found.faults) if found.faults else [_UNKNOWN]))
+    found.fail(summary, *map(str, found.faults), *other_causes(curve, machine))
     if machine.network_assumed:
         found.remarks.append("if the hosts have fewer or slower NICs by design, give --nics and --nic-gbit")
+
+
+def _smaller_sizes(found: Analysis, machine: Machine, tolerance: Tolerance) -> None:
+    """Judge the sizes of gradient buckets, in a table whose largest sizes are normal.
+
+    The prediction is first scaled to the table's own latency and rate, which have their own checks.
+    """
+    curve = found.curve
+    pairs = list(zip(curve.points, found.expected, strict=True))
+    latency, transfer = (max(1.0, point.seconds / expected.seconds) for point, expected in (pairs[0], pairs[-1]))
+    own = Tolerance(transfer, latency)
+    slow = [
+        (curve.nbytes(point), point.seconds / expected.seconds)
+        for point, expected in pairs[:-1]
+        if curve.nbytes(point) >= BUCKETS
+        and expected.transfer >= BANDWIDTH_BOUND * expected.seconds
+        and point.seconds > max(SLOW_SIZE * tolerance.transfer * own.limit(expected), tolerance.limit(expected))
+    ]
+    if slow:
+        sizes = " to ".join(dict.fromkeys(format_bytes(nbytes) for nbytes, _ in (slow[0], slow[-1])))
+        worst = max(ratio for _, ratio in slow)
+        found.fail(
+            f"at {sizes} it takes up to {worst:.1f} times as long as expected",
+            other_causes(curve, machine)[0],
+            _DISTURBED,
+        )
+
+
+def _repetitions(found: Analysis, tolerance: Tolerance) -> None:
+    """Judge the times that `Curve.points` leaves out: the single cycles, and those in place."""
+    curve = found.curve
+    cycles, in_place = "", ""
+    for point, expected in zip(curve.points, found.expected, strict=True):
+        if curve.nbytes(point) < BUCKETS or expected.transfer < BANDWIDTH_BOUND * expected.seconds:
+            continue
+        size, times = format_bytes(curve.nbytes(point)), curve.cycles.get(point.size, [point.seconds])
+        limit = max(UNSTEADY * min(times), tolerance.limit(expected))
+        if any(seconds > limit for seconds in times[1:]):  # the first cycle may include a warm-up
+            count = sum(seconds > limit for seconds in times)
+            cycles = (
+                f"at {size}, {count} of {len(times)} cycles take up to {max(times) / min(times):.1f} times the fastest"
+            )
+        if (seconds := curve.in_place.get(point.size, 0)) > max(UNSTEADY * point.seconds, tolerance.limit(expected)):
+            in_place = f"at {size}, it takes {seconds / point.seconds:.1f} times as long in place"
+    for finding in filter(None, (cycles, in_place)):
+        found.fail(finding, _DISTURBED)
 
 
 def _has_rate_of(curve: Curve, machine: Machine) -> bool:
@@ -276,9 +337,11 @@ def _remove_causes(found: Analysis, others: Sequence[Analysis]) -> None:
             witness = witness or other.curve
             found.remarks.append(f"the table at line {other.curve.line} is too fast for {fault.rate_of}")
     if witness and not found.faults:
-        found.causes.append(
+        found.causes = [cause for cause in found.causes if cause != SLOW_PART]
+        found.causes.insert(
+            found.evident,
             f"the same hosts are faster in the {witness.collective} at line {witness.line}, so suspect this test's "
-            "settings, congestion between switches, or a disturbance; repeat it"
+            "settings, congestion between switches, or a disturbance; repeat it",
         )
 
 

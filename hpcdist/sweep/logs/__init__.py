@@ -46,6 +46,7 @@ def read(path: Path) -> list[Curve]:
     for curve in curves:
         sizes = grouped((point for point in curve.points if point.usable), lambda point: point.size)
         curve.points = [Point(size, median(point.seconds for point in sizes[size])) for size in sorted(sizes)]
+        curve.cycles = {size: [point.seconds for point in each] for size, each in sizes.items() if len(each) > 1}
     unread = [curve.line for curve in curves if curve.end and not (curve.points or curve.failed or curve.wrong)]
     if not (curves := [curve for curve in curves if curve.points or curve.failed or curve.wrong]):
         raise TextFileError(

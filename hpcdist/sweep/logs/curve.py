@@ -67,6 +67,9 @@ class Curve:
         start: The first line of the run, if that precedes `line`.
         end: The line that shows that the run has ended.
         debug: What NCCL has reported.
+        cycles: All times of each size that was measured repeatedly, in their order. `points` has their median.
+        in_place: The median time of each size in place, if the log has that too.
+        failed_check: The line in which the benchmark reports a bandwidth below the minimum that it was given.
     """
 
     tool: str
@@ -91,6 +94,9 @@ class Curve:
     start: int = 0
     end: int = 0
     debug: DebugOutput = field(default_factory=DebugOutput)
+    cycles: dict[int, list[float]] = field(default_factory=dict)
+    in_place: dict[int, float] = field(default_factory=dict)
+    failed_check: str = ""
 
     @property
     def failed(self) -> bool:

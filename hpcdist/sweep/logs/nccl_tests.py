@@ -11,11 +11,12 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any, NamedTuple
 
 from hpcdist.sweep.logs.curve import NCCL_TESTS, NO_ROWS, NUMBER, Curve, Line, Point, quoted
 from hpcdist.sweep.logs.nccl_debug import MESSAGE, DebugOutput
+from hpcdist.sweep.record import grouped
 from hpcdist.util.sizes import format_bytes
 
 _PROGRAM = re.compile(
@@ -31,6 +32,9 @@ _SIZES = re.compile(r"maxBytes\s+(\d{1,18})\s+step:\s+(\d{1,18})\((factor|bytes)
 _LABEL = re.compile(r"\[[\w.@:,\[\]-]+\]<std(?:out|err)>:|\[\d+\]:?|(?<=\s)\d+:(?=\s)")  # repeated after each flush
 _ASSIGNMENT = re.compile(r"\b(NCCL_\w+)=[\"']?([\w^:;=.,/-]*\w)")
 _COMMAND = re.compile(r"^[\s+$]*(?:export\s|env\s|NCCL_\w+=)|(?:^|\s)(?:-x|-e|-genv|--env|--export|mpirun|srun)\b")
+_TUNING = re.compile(
+    r"(?i)\s\S+\s+(RING|TREE|NVLS\w*|COLLNET\w*|PAT|N/A)\s+(SIMPLE|LL|LL128|N/A)(\s+\S+){5}\s*$"
+)  # -U 1
 _TIMESTAMP = re.compile(r"\s\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d\s*$")
 _FOOTER = re.compile(r"(Out of bounds values|Avg bus bandwidth)\s*:\s*(\d{1,18}\.?\d*)")
 _ELEMENT = {"double": 8, "float": 4, "half": 2, "bfloat16": 2, "f8e4m3": 1, "f8e5m2": 1} | {
@@ -79,6 +83,7 @@ class _Run:
     damaged: list[int] = field(default_factory=list)
     out_of_bounds: int | None = None
     mean_busbw: str = ""
+    failed_check: str = ""
 
     def point(self, row: _Row) -> Point:
         """Return the out-of-place measurement of a row, or the in-place one if there is no other."""
@@ -128,6 +133,7 @@ def read_text(lines: Iterable[Line]) -> Iterator[Curve]:
                 run.out_of_bounds = int(float(footer[2]))
             else:
                 run.mean_busbw = footer[2]
+                run.failed_check = quoted(number, text) if "FAILED" in text else ""
         elif "test concluded" in text and run.rows:
             run.end = run.end or number
         else:
@@ -148,6 +154,8 @@ def _add_row(run: _Run, number: int, pending: str, text: str) -> str:
     if not (found := _ROW.fullmatch(bare)) or found[3] not in _ELEMENT:
         return ""
     cells = found[5].split()
+    if len(cells) > 2 * HALVES[0] and (tuning := _TUNING.search(found[5])):
+        cells = found[5][: tuning.start()].split()
     root = cells.pop(0) if len(cells) % 2 else "-1"
     half = len(cells) // 2
     for at in (3, half + 3) if half in HALVES else ():
@@ -209,6 +217,10 @@ def _curves(run: _Run) -> Iterator[Curve]:
         curve = replace(job, line=rows[0].line, variant=variant, notes=[*job.notes])
         if moved := [row for row in rows if run.point(row).usable and row.elements]:
             curve.points = [run.point(row) for row in moved]
+            sizes = grouped(moved if not run.cpu_time else (), lambda row: row.size)
+            curve.in_place = {
+                size: 1e-6 * median(float(row.halves[-1].time) for row in each) for size, each in sizes.items()
+            }
             _complete(curve, run, max(moved, key=lambda row: row.size))
         curve.wrong = _wrong_values(run, rows, curve.collective)
         yield curve
@@ -247,6 +259,7 @@ def _job(run: _Run) -> Curve:
     curve.device = "AMD GPU" if run.rccl else "GPU"
     curve.settings = run.settings | run.debug.settings
     curve.start, curve.end, curve.unfinished = run.start, run.end, _unfinished(run)
+    curve.failed_check = run.failed_check
     if run.damaged:
         curve.notes.append(f"skipped {len(run.damaged)} damaged rows, the first near line {run.damaged[0]}")
     if run.cpu_time:

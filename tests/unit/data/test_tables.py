@@ -32,7 +32,7 @@ def read(tmp_path):
         (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
         source = importing.read(tmp_path / name, options=TableOptions(**options))
         x, y = source.parts[ALL]
-        return np.concatenate(list(blocks_of(x))), y.tolist(), source
+        return np.concatenate(list(blocks_of(x))), np.concatenate(list(blocks_of(y))).tolist(), source
 
     return read
 
@@ -123,13 +123,12 @@ def test_the_first_sample(read, text, options, first):
         ("1,234;7;0\n2,500;8;1\n", r"line 1: '1,234' in column 0: .* give --decimal"),
         (table(tail="1,2," + "9" * 30), r"line 8, column 'label': 9+ is not a class"),
         (table("a,b,label\nx,y,1"), r"line 2: 'x' in column 'a'"),
-        (table("5.1,#DIV/0!,0"), r"line 1: '#DIV/0!' in column 1"),
         (table("about 5,3.5,0"), r"line 1: 'about 5' in column 0"),
         (table("1,2"), r"line 1: 2 columns, but the table has 3"),
         (table(tail="1,2,inf"), r"line 8, column 'label': inf is not finite"),
         (table(tail="1,two,0"), r"line 8: 'two' in column 'b': .*--categorical b or --drop b"),
         (table("class,target,a", "{y},{y},{a}"), r"column 'class' and column 'target' are all named like labels"),
-        (table(tail="Total,35,3"), r"line 8: 'Total' in column 'a'"),
+        (table(tail="Mean,35,3"), r"line 8: 'Mean' in column 'a'"),
         (table(tail='1,"2,0\n3,4,1'), r"line 9: 2 columns"),
         (gzip.compress(table().encode(), mtime=0)[:-12], r"t\.csv: the gzip data is damaged"),
         (b"PAR1\0\0", r"cannot be read as a Parquet file"),
@@ -246,3 +245,47 @@ def test_random_tables_in_random_dialects_are_read_back(read, monkeypatch, seeds
         except ValueError as error:
             wrong[seed] = str(error)
     assert wrong == {}
+
+
+def test_rows_that_start_with_a_spreadsheet_error_are_samples(read):
+    x, y, source = read(table(tail="#N/A,2.5,1"))
+    assert y == [*Y, 1]
+    assert dict(zip(source.columns, x.T, strict=True))["b"][-1] == 2.5
+
+
+def test_a_row_of_totals_is_skipped_and_reported(read):
+    x, y, source = read(table(tail="Total,35,3"))
+    assert (x.tolist(), y) == (X.tolist(), Y)
+    assert any("line 8" in note and "total" in note for note in source.notes)
+
+
+def test_a_row_of_totals_under_another_name_gets_a_warning(read):
+    *_, source = read("shop,sold,label\n" + "".join(f"s{n % 2},{n + 3},{n % 2}\n" for n in range(8)) + "all,52,1\n")
+    assert any(note.startswith("warning: the last row holds the total of column 'sold'") for note in source.notes)
+
+
+@pytest.mark.parametrize(
+    ("cells", "values"),
+    [(["1.250 €", "950 €", "12,50 €"], [1250, 950, 12.5]), ([" $-   ", " ($3.50)", " $12.00 "], [0, -3.5, 12])],
+)
+def test_amounts_are_read_alike_as_features_and_as_targets(read, cells, values):
+    x, y, _ = read("cost;price\n" + "".join(f"{cell};{cell}\n" for cell in cells * 4), task="regression")
+    assert x[:3, 0].tolist() == y[:3] == values
+
+
+def test_an_underscore_does_not_join_digits(read):
+    *_, source = read("version,label\n" + "1_10,0\n11_0,1\n" * 4)
+    assert sorted(source.encoding.columns[0].categories) == ["11_0", "1_10"]
+
+
+def test_a_year_of_two_digits_is_read_as_spreadsheets_do(read):
+    x, _, source = read("born,label\n" + "1/13/62,0\n1/13/71,1\n" * 4)
+    assert (x[1, 0] - x[0, 0]) / 86_400 == pytest.approx(9 * 365.25, abs=1)
+    assert any("'1/13/62'" in note and "four digits" in note for note in source.notes)
+
+
+def test_stray_quotes_between_tabs_swallow_no_rows(read):
+    rows = [f"{n / 2}\tkind{n % 3}\t{n % 2}\n" for n in range(60)]
+    rows[5] = '2.5\t"kind\t1\n'
+    rows[40] = '20\tkind"\t0\n'
+    assert read("size\tkind\tlabel\n" + "".join(rows))[1] == [0, 1] * 30

@@ -114,7 +114,11 @@ def test_regression_on_integers_must_be_requested():
 
 @pytest.mark.parametrize(
     ("file", "advice"),
-    [("cat/1.JPG", "--data FILE.py:FUNCTION"), ("a.csv", "name one of its files"), ("a.txt", "no .npy or IDX files")],
+    [
+        ("cat/1.JPG", "--data FILE.py:FUNCTION"),
+        ("a.csv", "name one of its files"),
+        ("a.txt", "no Parquet, .npy or IDX files"),
+    ],
 )
 def test_a_folder_without_arrays_gets_advice_that_fits(file, advice):
     Path("d", file).parent.mkdir(parents=True)

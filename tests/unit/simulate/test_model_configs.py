@@ -32,6 +32,16 @@ DEEPSEEK = decoder(
     qk_rope_head_dim=64, v_head_dim=128, n_routed_experts=256, n_shared_experts=1, num_experts_per_tok=8,
     moe_intermediate_size=2048, first_k_dense_replace=3, n_group=8, topk_group=4,
 )  # fmt: skip
+KIMI = {
+    "model_type": "kimi_k2",
+    "num_attention_heads": 64,
+    "num_key_value_heads": 64,
+    "vocab_size": 163840,
+    "n_routed_experts": 384,
+    "first_k_dense_replace": 1,
+    "n_group": 1,
+    "topk_group": 1,
+}
 PUBLISHED = {
     "GPT-2": (GPT2 | {"n_inner": None}, 124.4e6),
     "GPT-2 XL": (GPT2 | {"n_layer": 48, "n_embd": 1600, "n_head": 25}, 1558e6),
@@ -51,6 +61,16 @@ PUBLISHED = {
     ),
     "GPT-OSS 120B": (GPT_OSS, 116.8e9),
     "DeepSeek-V3": (DEEPSEEK, 671e9),
+    "Gemma 2 9B": (decoder("gemma2", 42, 3584, 14336, 16, 8, 256000, head_dim=256, sliding_window=4096), 9.24e9),
+    "Phi-4": (decoder("phi3", 40, 5120, 17920, 40, 10, 100352), 14.66e9),
+    "OLMo 3 7B": (decoder("olmo3", 32, 4096, 11008, 32, 32, 100278, sliding_window=4096), 7.3e9),
+    "Kimi K2": (DEEPSEEK | KIMI, 1026.4e9),
+    "MiniMax M2": (
+        decoder(
+            "minimax_m2", 62, 3072, 1536, 48, 8, 200064, head_dim=128, num_local_experts=256, num_experts_per_tok=8
+        ),
+        228.7e9,
+    ),
 }
 
 
@@ -98,7 +118,7 @@ def test_a_sliding_window_reduces_the_attention_of_its_layers(load):
     [
         ([LLAMA], "not a Hugging Face config.json"),
         ({"hidden_size": 8}, "not a Hugging Face config.json"),
-        (LLAMA | {"model_type": "t5"}, "unknown architecture 't5'; model_type must be one of deepseek_v3, gpt2"),
+        (LLAMA | {"model_type": "t5"}, "unknown architecture 't5'; model_type must be one of deepseek_v3, gemma2"),
         (LLAMA | {"model_type": "qwen3"}, "a qwen3 configuration needs a value for head_dim"),
         (LLAMA | {"hidden_size": None}, "needs a value for hidden_size"),
         *((LLAMA | {"vocab_size": bad}, "vocab_size must be an integer") for bad in ("9", 0, 1.5, True, float("nan"))),

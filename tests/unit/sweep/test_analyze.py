@@ -56,7 +56,7 @@ def test_a_healthy_curve_is_normal(run, log):
         (nccl_log(busbw=190), "4 NICs of 8"),
         (nccl_log(busbw=2.5), "TCP sockets"),
         (nccl_log(8, 42, 20), "PCIe instead of NVLink"),
-        (nccl_log(busbw=0.1), "no common fault"),
+        (nccl_log(busbw=0.1), "the rate also allows TCP"),
         (nccl_log(latency=600), "TCP instead of RDMA"),
         (nccl_log(wrong=3), "corrupted"),
         ("a:1:2 [0] NCCL INFO Using network Socket\n" + nccl_log(busbw=10), "the log says that NCCL uses TCP"),
@@ -79,7 +79,7 @@ def test_the_same_rate_is_normal_on_a_machine_with_one_nic(run):
 
 def test_the_tables_of_a_log_are_checked_against_each_other(run):
     done, _ = run(nccl_log() + nccl_log(busbw=190, program="all_gather"))
-    assert (done.exit_code, "Likely cause: the same hosts are faster" in done.output) == (1, True)
+    assert (done.exit_code, "Possible cause: the same hosts are faster" in done.output) == (1, True)
 
 
 def test_forced_settings_in_the_log_lower_the_expectation(run):
@@ -152,3 +152,47 @@ def test_invalid_options_are_refused(run, tmp_path, options, error):
     (tmp_path / "one.toml").write_text("hosts = 1\nranks = 8")
     done, _ = run(nccl_log(), options.format(tmp_path))
     assert (done.exit_code, error in done.output) == (2, True)
+
+
+def with_rows(healthy, slow, chosen):
+    """Return the log `healthy`, with the rows of `slow` for which `chosen(number of the row, bytes)` holds."""
+    lines, others = healthy.splitlines(), slow.splitlines()
+    rows = [at for at, line in enumerate(lines) if not line.startswith("#")]
+    for number, at in enumerate(rows):
+        if chosen(number, int(lines[at].split()[0])):
+            lines[at] = others[at]
+    return "\n".join(lines) + "\n"
+
+
+def test_slow_cycles_are_not_hidden_by_the_median(run):
+    sizes = [1 << 32, 1 << 33] * 10
+    _, (found,) = run(with_rows(nccl_log(sizes=sizes), nccl_log(busbw=36, sizes=sizes), lambda row, _: row >= 12))
+    assert found["verdict"] == "not normal"
+    assert "4 of 10 cycles" in found["findings"][0]
+
+
+def test_the_sizes_of_gradient_buckets_are_judged_too(run):
+    healthy, slow = (nccl_log(8, rate, 18, sizes=[1 << n for n in range(20, 34)]) for rate in (470, 75))
+    _, (found,) = run(with_rows(healthy, slow, lambda _, size: 1 << 24 <= size <= 1 << 28))
+    assert found["verdict"] == "not normal"
+    assert "to 256 MiB it takes up to" in found["findings"][0]
+
+
+def test_the_tuning_columns_change_nothing(run):
+    lines = nccl_log().splitlines()
+    tuned = [line if line.startswith("#") else f"{line} SM RING SIMPLE N/A N/A 16 17 524288" for line in lines]
+    assert run("\n".join(tuned))[1] == run("\n".join(lines))[1]
+
+
+def test_the_benchmarks_own_check_of_the_bandwidth_counts(run):
+    lines = [f"{line} FAILED" if "Avg bus" in line else line for line in nccl_log().splitlines()]
+    done, _ = run("\n".join(lines))
+    assert done.exit_code == 1
+    assert "own check of the bandwidth has failed" in done.output
+
+
+def test_a_cause_without_evidence_is_only_possible(run):
+    done, _ = run("export NCCL_ALGO=NVLSTree\n" + nccl_log(busbw=90))
+    assert done.exit_code == 1
+    assert "Possible cause:" in done.output
+    assert "  Cause:" not in done.output

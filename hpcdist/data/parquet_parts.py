@@ -1,0 +1,30 @@
+"""Find the files of a Parquet table that Spark, Dask or pyarrow has written as a folder."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from urllib.parse import unquote
+
+NULL = "__HIVE_DEFAULT_PARTITION__"
+
+
+def parts_of(folder: Path) -> list[Path]:
+    """Return the Parquet files below `folder`, in the order of their numbers, or none if they form two splits."""
+    parts = [
+        path
+        for path in folder.rglob("*")
+        if path.suffix.lower() in (".parquet", ".parq", ".pq")
+        and path.is_file()
+        and not any(name.startswith((".", "_")) and "=" not in name for name in path.relative_to(folder).parts)
+    ]
+    names = " ".join(str(path.relative_to(folder)).lower() for path in parts)
+    if re.search(r"\btrain(?![a-z])", names) and re.search(r"\b(test|val(id(ation)?)?)(?![a-z])", names):
+        return []
+    return sorted(parts, key=lambda path: re.sub(r"\d+", lambda number: number[0].zfill(20), str(path)))
+
+
+def partition_of(folder: Path, part: Path) -> dict[str, str]:
+    """Return the columns that the folders of a part give, as `year=2024` does."""
+    pairs = (name.split("=", 1) for name in part.relative_to(folder).parts[:-1] if "=" in name)
+    return {unquote(name): "" if value == NULL else unquote(value) for name, value in pairs}

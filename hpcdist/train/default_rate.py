@@ -1,0 +1,61 @@
+"""Lower the default learning rate where a regression would diverge with it.
+
+Unlike cross-entropy, a squared error has no bounded gradient, so correlated features or an outlier can blow it up.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+from statistics import fmean
+
+from mpi4py import MPI
+
+from hpcdist.data.dataset import Dataset
+from hpcdist.errors import AgreedError
+from hpcdist.optim.choice import OPTIMIZERS
+from hpcdist.train import resume
+from hpcdist.train.config import Config
+from hpcdist.train.models import model_of
+from hpcdist.train.trainer import Trainer
+
+MODELS = ("softmax", "mlp")  # their trial takes seconds at most
+MOST_STEPS = 2000
+MOST_VALUES = 1 << 26  # features that a trial reads
+FACTORS = (1, 10, 100, 1000)
+BLOWN_UP = 10  # the factor by which the last losses exceed the first
+WINDOW = 20  # steps
+SAME_IN_TRIAL = (
+    *("model", "seed", "batch", "epochs", "steps", "optimizer", "policy", "warmup", "reference_batch", "largest_batch"),
+    *("momentum", "weight_decay", "clip", "drop_last"),
+)
+
+
+def stable_rate(config: Config, data: Dataset) -> float:
+    """Return the learning rate for a new run, after trying its first steps in this process. 0 keeps the setting."""
+    is_small = config.model in MODELS and len(data.sample_shape) == 1
+    if (
+        config.learning_rate
+        or not (is_small and data.is_regression)
+        or config.optimizer not in ("sgd", "momentum", "nesterov")
+    ):
+        return 0.0
+    trial = Config(**{name: getattr(config, name) for name in SAME_IN_TRIAL})
+    for factor in FACTORS:
+        rate = OPTIMIZERS[config.optimizer].rate / factor
+        if not _diverges(replace(trial, learning_rate=rate), data):
+            return rate if factor > 1 else 0.0
+    return 0.0
+
+
+def _diverges(config: Config, data: Dataset) -> bool:
+    execution = resume.execution(config, 1, 1, None)
+    most = min(MOST_STEPS, MOST_VALUES // (config.batch * data.sample_shape[0]))
+    losses: list[float] = []
+    with closing(Trainer(MPI.COMM_SELF, config, model_of(config, data), data, execution)) as trainer:
+        try:
+            while len(losses) < most and trainer.samples_seen < trainer.total_samples:
+                losses.append(trainer.step()[0].loss)
+        except AgreedError:
+            return True
+    return len(losses) > 1 and fmean(losses[-WINDOW:]) > BLOWN_UP * max(losses[0], 1.0)
