@@ -29,7 +29,9 @@ TARGET_SCALING, ENCODED_FORMAT = "target_scaling", 4
 # A training run whose order of sums follows racks resumes exactly only with them (facts.execution.racks).
 RACKS_FORMAT = 5
 SPLIT_FORMAT = 6  # with arrays whose pieces follow a formula
-EVEN, BLOCKS = "even", "blocks"  # the rules of a `Split`
+Rule = Literal["even", "blocks"]  # of a `Split`
+EVEN: Rule = "even"
+BLOCKS: Rule = "blocks"
 DIGESTS, WHOLE = "__digests__", "__whole__"  # in the files of such arrays: the checksums, and the virtual datasets
 IN_TABLE = "table:"  # followed by an index into `DIGESTS`, in place of a piece's digest
 STATE_DICT = "state_dict"  # the fact that maps the keys of a trained PyTorch module to the arrays
@@ -128,7 +130,7 @@ class Split(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         slot: The index of a part's first checksum in the table of its file.
     """
 
-    rule: Literal["even", "blocks"]
+    rule: Rule
     parts: Positive
     first: Natural
     stride: Positive

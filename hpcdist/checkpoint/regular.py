@@ -76,14 +76,14 @@ def find_regular(comm: MPI.Intracomm, shards: Mapping[str, Shard]) -> dict[str, 
     return regular
 
 
-def _formulas(size: int) -> list[tuple[str, int, int]]:
+def _formulas(size: int) -> list[tuple[layout.Rule, int, int]]:
     """Return each (rule, parts, stride) by which rank r may hold part r // stride % parts, the most parts first."""
     divisors = [parts for parts in range(size, 0, -1) if size % parts == 0]
     return [(rule, parts, stride) for parts in divisors for stride in (1, size // parts) for rule in (EVEN, BLOCKS)]
 
 
 def _fits(
-    formulas: list[tuple[str, int, int]], rank: int, specs: Mapping[str, ArraySpec], shards: Mapping[str, Shard]
+    formulas: list[tuple[layout.Rule, int, int]], rank: int, specs: Mapping[str, ArraySpec], shards: Mapping[str, Shard]
 ) -> NDArray[np.uint8]:
     """Return, by [array, formula], whether the formula gives this rank's elements."""
     rules, parts, strides = map(np.array, zip(*formulas, strict=True))

@@ -24,6 +24,8 @@ MOST_STEPS = 2000
 MOST_VALUES = 1 << 26  # features that a trial reads
 FACTORS = (1, 10, 100, 1000)
 BLOWN_UP = 10  # the factor by which the last losses exceed the first
+SPIKE = 100  # the factor by which one loss exceeds the first, after which the units of a model may be dead
+UNLEARNED = 0.5  # a loss that is hardly better than that of the mean of scaled targets
 WINDOW = 20  # steps
 SAME_IN_TRIAL = (
     *("model", "seed", "batch", "epochs", "steps", "optimizer", "policy", "warmup", "reference_batch", "largest_batch"),
@@ -58,4 +60,8 @@ def _diverges(config: Config, data: Dataset) -> bool:
                 losses.append(trainer.step()[0].loss)
         except AgreedError:
             return True
-    return len(losses) > 1 and fmean(losses[-WINDOW:]) > BLOWN_UP * max(losses[0], 1.0)
+    if len(losses) < 2:
+        return False
+    first = max(losses[0], 1.0)
+    last = fmean(losses[-WINDOW:])
+    return last > BLOWN_UP * first or (max(losses) > SPIKE * first and last > UNLEARNED)

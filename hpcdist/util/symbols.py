@@ -26,7 +26,7 @@ def address_for(library: str, name: str) -> int | None:
     such as the MPI stubs of a sequential solver, does not count.
     """
     process = ctypes.PyDLL(None)
-    first, own = (ctypes.cast(getattr(scope, name, None), c_void_p).value for scope in (process, ctypes.CDLL(library)))
+    first, own = (ctypes.cast(getattr(scope, name, 0), c_void_p).value for scope in (process, ctypes.CDLL(library)))
     if first is None or own in (None, first):
         return own or first
     symbol, files = _Symbol(), _loaded_files(process)
