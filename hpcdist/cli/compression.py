@@ -12,7 +12,7 @@ import click
 from hpcdist.cluster.plan import format_rate, parse_rate
 from hpcdist.errors import AgreedError
 from hpcdist.gradients.methods import METHODS
-from hpcdist.mpi.launcher import AS_HOSTS, started
+from hpcdist.launch.launcher import AS_HOSTS, started
 from hpcdist.util.cgroups import available_memory, require_memory
 from hpcdist.util.parameters import Parsed, reported
 from hpcdist.util.sampling import digits

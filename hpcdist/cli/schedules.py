@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import click
 from rich.console import Console
@@ -20,7 +19,6 @@ from hpcdist.algorithms import custom, limits
 from hpcdist.algorithms.limits import MAX_INTERLEAVED_RANKS
 from hpcdist.algorithms.mistakes import verify_guarded
 from hpcdist.algorithms.reproducible import REPRODUCIBLE, VARIANTS
-from hpcdist.compat.formats import refuse_newer
 from hpcdist.errors import ScheduleError
 from hpcdist.executor.host.interleavings import MESSAGES, check_host_programs, check_program
 from hpcdist.schedule.ir import Schedule
@@ -28,16 +26,14 @@ from hpcdist.schedule.summation_order import has_canonical_order
 from hpcdist.schedule.verify import StepError, check_form, verify
 from hpcdist.simulate import cost
 from hpcdist.simulate.interleavings import check_all_modes
-from hpcdist.sweep.record import VERSION as SWEEP_FORMAT
+from hpcdist.sweep.model_file import load_cost_model
 from hpcdist.sweep.record import bandwidths
 from hpcdist.tuning.auto import ENVIRONMENT, choose_by_cost_model, load_selection, resolve
-from hpcdist.tuning.table import FORMAT as TABLE_FORMAT
-from hpcdist.tuning.table import Selection, parse_model
-from hpcdist.util import typed_json
+from hpcdist.tuning.table import Selection
 from hpcdist.util.parameters import reported
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import BYTES, format_bytes
-from hpcdist.util.text_files import parse_json, printable, read_text
+from hpcdist.util.text_files import printable
 
 WIDEST_GRID = 24  # the table of received chunks is printed only up to this number of ranks
 MOST_RANKS = 2**17  # largest number of ranks to verify; beyond any real MPI all-reduce
@@ -395,26 +391,6 @@ def _warn_about_bandwidths(parameters: dict[str, float | None]) -> None:
             option = f"--{name.replace('_', '-')}"
             advice = f"for {value:g} bytes per second, give {1 / value:.3g}"
             click.echo(f"warning: {option} is in seconds per byte; {advice}", err=True)
-
-
-def load_cost_model(path: Path) -> tuple[cost.Model, int]:
-    """Load the cost model from a sweep result or selection table (JSON).
-
-    Returns:
-        The model, and the number of nodes that it was measured on (0 if the file does not record it).
-
-    Raises:
-        OSError: If the file cannot be read.
-        ValueError: If the file has no valid cost model.
-    """
-    found = typed_json.convert(parse_json(read_text(path), path), dict[str, Any], str(path))
-    refuse_newer(found.get("version"), SWEEP_FORMAT, str(path))
-    refuse_newer(found.get("hpcdist_selection"), TABLE_FORMAT, str(path))
-    if found.get("model") is None:
-        raise ValueError(f"{path} has no valid cost model under 'model'; measure one with hpcdist sweep --json")
-    machine = typed_json.convert(found.get("machine", {}), dict[str, Any], f"{path}: machine")
-    nodes = typed_json.convert(machine.get("ranks_per_node", []), list[int], f"{path}: machine.ranks_per_node")
-    return parse_model(found["model"], str(path)), len(nodes)
 
 
 def _describe_model(model: cost.Model) -> str:

@@ -14,7 +14,7 @@ import click
 
 from hpcdist.cluster import hosts, namespaces, plan, slurm
 from hpcdist.cluster.state import Cluster, StateError
-from hpcdist.mpi.launcher import SURVIVE, Launcher, environment, find
+from hpcdist.launch.launcher import SURVIVE, Launcher, environment, find
 from hpcdist.util.signals import handled
 
 # Open MPI MCA parameters: shared memory within a host, TCP between hosts.

@@ -11,7 +11,7 @@ from threadpoolctl import threadpool_info
 
 from hpcdist.doctor.finding import FAIL, OK, WARN, Finding, listing, plural
 from hpcdist.doctor.job import Job
-from hpcdist.mpi import launcher as launchers
+from hpcdist.launch import launcher as launchers
 from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.mpi.quirks import yields_when_idle
 from hpcdist.util.cgroups import quota

@@ -15,7 +15,7 @@ from hpcdist._version import __version__
 from hpcdist.doctor.finding import FAIL, OK, SKIP, Finding, listing, plural
 from hpcdist.doctor.job import Job
 from hpcdist.doctor.start import SRUN
-from hpcdist.mpi import launcher
+from hpcdist.launch import launcher
 from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.mpi.library import libraries
 from hpcdist.mpi.machine import library_name

@@ -17,9 +17,9 @@ from hpcdist.doctor.arithmetic import judge_sums, wrong_results
 from hpcdist.doctor.finding import FAIL, OK, WARN, Finding
 from hpcdist.doctor.job import Job
 from hpcdist.kernels.extension import COST, ENGINE, SWITCH, Loaded, cause, load, remedy
+from hpcdist.launch.launcher import maker
 from hpcdist.mpi.cvars import text_of, value_of
 from hpcdist.mpi.failures import can_revoke
-from hpcdist.mpi.launcher import maker
 from hpcdist.mpi.machine import library_name
 
 LEVELS = {
@@ -150,7 +150,7 @@ def _missing(
         return "mpi_ft_enable is set, but without --with-ft mpirun aborts the job when a rank dies", (
             "start with: mpirun --with-ft ulfm"
         )
-    if launcher and "mpi_add_procs_cutoff" not in flags:  # see mpi.launcher.SURVIVE
+    if launcher and "mpi_add_procs_cutoff" not in flags:  # see launch.launcher.SURVIVE
         return "surviving ranks can hang if a rank dies before all ranks on other hosts have sent it a message", (
             "start with: hpcdist run --survive, or mpirun --with-ft ulfm --mca mpi_add_procs_cutoff 1000000"
         )

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing, plural
 from hpcdist.doctor.job import Job
-from hpcdist.mpi import shm_cleanup
+from hpcdist.launch import shm_cleanup
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 

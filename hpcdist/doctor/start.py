@@ -16,7 +16,7 @@ import click
 
 from hpcdist.doctor.finding import WARN, Finding
 from hpcdist.errors import LaunchError
-from hpcdist.mpi.launcher import KIND, RANK_VARIABLES, maker, started
+from hpcdist.launch.launcher import KIND, RANK_VARIABLES, maker, started
 
 if TYPE_CHECKING:
     from mpi4py import MPI

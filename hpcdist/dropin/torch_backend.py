@@ -12,7 +12,7 @@ from typing import Any
 
 from hpcdist.adapters.backend import NAME
 from hpcdist.adapters.backend.entry import register
-from hpcdist.mpi.torch_variables import is_mpi_rank
+from hpcdist.launch.torch_variables import is_mpi_rank
 
 REPLACED = ("gloo", "mpi", "cpu:gloo", "cpu:mpi")
 

@@ -20,7 +20,7 @@ from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.faults.quorum import Quorum, Rules
 from hpcdist.faults.quorum_server import AbortRound, DeathNotice, Heartbeat, QuorumServer, Receipt
 from hpcdist.faults.raft.messages import Message
-from hpcdist.mpi import supervisor
+from hpcdist.launch import supervisor
 from hpcdist.util.interfaces import addresses, chosen_address, family_of
 
 Address = tuple[str, int]

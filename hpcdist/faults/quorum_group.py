@@ -29,7 +29,7 @@ from hpcdist.errors import ArgumentError
 from hpcdist.faults.membership import join
 from hpcdist.faults.quorum import Quorum, Rules
 from hpcdist.faults.retry import FaultTolerantGroup
-from hpcdist.mpi import supervisor
+from hpcdist.launch import supervisor
 from hpcdist.mpi.collective_errors import on_root
 from hpcdist.mpi.failures import survives
 from hpcdist.transport.mpi import MpiTransport, transport_of

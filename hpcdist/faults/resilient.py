@@ -19,8 +19,8 @@ from hpcdist.collectives.plan import Plan
 from hpcdist.errors import ArgumentError
 from hpcdist.faults.quorum_group import QuorumGroup
 from hpcdist.faults.retry import FaultTolerantGroup
+from hpcdist.launch.supervisor import is_supervised
 from hpcdist.mpi.failures import has_lost, is_failure, revoke, survives
-from hpcdist.mpi.supervisor import is_supervised
 from hpcdist.util import watchdog
 
 

@@ -1,1 +1,1 @@
-"""MPI runtime support: launching ranks, querying and configuring the library, and handling errors across ranks."""
+"""Support for a running rank: querying and configuring the MPI library, and handling errors across ranks."""

@@ -23,9 +23,9 @@ from typing import Any, NoReturn
 from mpi4py import MPI
 
 from hpcdist.errors import AgreedError, LaunchError
+from hpcdist.launch.restarts.reports import AGENT
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.mpi.failures import revoke_with_parent, survives
-from hpcdist.mpi.restarts.reports import AGENT
 from hpcdist.util.placement import numbered
 
 logger = logging.getLogger(__name__)
@@ -44,7 +44,7 @@ def world() -> MPI.Intracomm:
         LaunchError: If the launcher started several processes but each has a world of size 1, or if the job was started
             with `--survive` and the MPI library has no ULFM.
     """
-    from hpcdist.mpi.supervisor import is_supervised
+    from hpcdist.launch.supervisor import is_supervised
 
     check_launcher(MPI.COMM_WORLD.size, dict(os.environ))
     if is_supervised() and not survives():
@@ -91,7 +91,7 @@ def check_launcher(size: int, environment: dict[str, str]) -> None:
     Raises:
         LaunchError: If the launcher started several processes but `size` is 1, unless HPCDIST_ALLOW_SINGLETON=1.
     """
-    from hpcdist.mpi.launcher import started
+    from hpcdist.launch.launcher import started
 
     launch = started(environment)
     if size == 1 and environment.get(ALLOW) != "1" and launch and launch.processes > 1:

@@ -4,7 +4,7 @@
 - `collectives`, `pingpong`, `library`: the collectives, point-to-point tests and MPI library algorithms to measure.
 - `inputs`, `contents`, `buffers`, `paths`: test data, expected results, host and device buffers, and data paths.
 - `measure`, `limits`, `interrupt`: checking and timing, memory and time limits, and stopping on a signal.
-- `model`, `deviation`, `slow_links`: fitting the cost model, and finding slow results and slow links.
+- `model`, `model_file`, `deviation`, `slow_links`: the cost model, and finding slow results and slow links.
 - `record`, `report`, `figure`: results as JSON and CSV files, text and plots.
-- `merge`, `tune`, `export`: merging and comparing sweeps, selection tables, and tuning files for MPI libraries.
+- `merge`, `tune`, `export`: merging sweeps, selection tables, and tuning files for MPI libraries.
 """

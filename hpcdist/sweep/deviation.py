@@ -9,6 +9,7 @@ from hpcdist.sweep.record import Record, grouped, labels, segment_name
 from hpcdist.util.sizes import format_bytes
 
 SLOW = 1.5  # results above this ratio of measured to predicted time are reported
+SLOWER = 0.75  # a link is slow below this fraction of the healthy rate
 
 
 def ratio(record: Record) -> float | None:

@@ -9,7 +9,7 @@ from statistics import median
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.sweep.hosts.results import SLOWER
+from hpcdist.sweep.deviation import SLOWER
 
 NBYTES, TIMES = 1 << 20, 7  # message size, and number of round trips per pair
 MIN_NODES = 4  # minimum number of nodes for identifying a slow one

@@ -17,7 +17,7 @@ from rich.console import Console
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError, LaunchError
-from hpcdist.mpi.restarts.reports import report_cause
+from hpcdist.launch.restarts.reports import report_cause
 from hpcdist.schedule.ir import FAULT_MARK
 from hpcdist.train import config_file
 from hpcdist.train.config import (

@@ -10,8 +10,8 @@ from rich.console import Console
 
 from hpcdist.checkpoint import Fence
 from hpcdist.checkpoint.partner import PartnerCopies
+from hpcdist.launch.restarts.reports import report_step
 from hpcdist.mpi.collective_errors import on_all, on_root
-from hpcdist.mpi.restarts.reports import report_step
 from hpcdist.train import log
 from hpcdist.train.accuracy import rmse_of
 from hpcdist.train.batches import UserCodeError

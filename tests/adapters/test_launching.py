@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcdist.mpi import launcher
+from hpcdist.launch import launcher
 
 pytest.importorskip("torch")
 HERE, BIN = Path(__file__).parent, Path(sys.executable).parent

@@ -24,7 +24,7 @@ import torch
 import torch.distributed as dist
 
 from hpcdist.adapters.backend.gloo import Gloo
-from hpcdist.mpi.torch_variables import is_mpi_rank
+from hpcdist.launch.torch_variables import is_mpi_rank
 
 SECONDS = 120  # for one test; a longer one counts as a hang and ends the job
 RANK, SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])

@@ -16,7 +16,7 @@ from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW
 from hpcdist.bench.harness.peers import OPEN_MPI
 from hpcdist.bench.harness.saved import read
 from hpcdist.cluster import state
-from hpcdist.mpi.launcher import maker
+from hpcdist.launch.launcher import maker
 
 NAME = f"algorithms-{os.getpid()}"
 HPCDIST = [sys.executable, "-m", "hpcdist"]

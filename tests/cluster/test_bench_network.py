@@ -16,7 +16,7 @@ from hpcdist.bench.harness.saved import read
 from hpcdist.bench.mesh import report as mesh
 from hpcdist.bench.simulator import report as simulator
 from hpcdist.cluster import state
-from hpcdist.mpi.launcher import maker
+from hpcdist.launch.launcher import maker
 
 NAME = f"bench-{os.getpid()}"
 MISSING = missing("--net")

@@ -14,7 +14,7 @@ from hpcdist.bench.faults.report import losses
 from hpcdist.cli.main import main
 from hpcdist.faults.injection.command import run_with_faults
 from hpcdist.faults.injection.injector import ranks_of
-from hpcdist.mpi.launcher import find
+from hpcdist.launch.launcher import find
 
 pytestmark = pytest.mark.limit(300)
 

@@ -15,10 +15,10 @@ from mpi4py import MPI
 from test_blocking_calls import assert_same, numbers
 
 import hpcdist
+from hpcdist.analyze.logs.sweeps import read_results, summarized
 from hpcdist.collectives import nccl
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.sweep import command
-from hpcdist.sweep.logs.sweeps import read_results, summarized
 from hpcdist.tuning.table import Bracket, Rule, Selection
 
 pytestmark = [

@@ -18,7 +18,7 @@ from hpcdist.bench.allreduce.task import ADDRESSED, AUTO, CALL, COPY, KINDS, LIB
 from hpcdist.bench.harness.launch import CLI
 from hpcdist.bench.harness.peers import FOLDERS, NEW, OLD
 from hpcdist.bench.harness.saved import read
-from hpcdist.mpi.launcher import maker
+from hpcdist.launch.launcher import maker
 
 pytestmark = pytest.mark.soak
 

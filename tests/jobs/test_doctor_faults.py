@@ -11,7 +11,7 @@ import psutil
 import pytest
 from mpi4py import MPI
 
-from hpcdist.mpi import launcher as launch
+from hpcdist.launch import launcher as launch
 
 pytestmark = pytest.mark.long
 

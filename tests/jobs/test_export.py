@@ -12,7 +12,7 @@ import sys
 import pytest
 from mpi4py import MPI
 
-from hpcdist.mpi import launcher
+from hpcdist.launch import launcher
 
 RANKS = 5  # the algorithms give different bits on this number of ranks
 SMALL, LARGE = 160, 40960  # bytes

@@ -63,7 +63,7 @@ def test_a_program_that_runs_for_a_while_before_each_error_gets_its_restarts(tmp
 @pytest.mark.long
 def test_the_ranks_outlast_a_record_that_cannot_be_written(tmp_path):
     """The command is blocked for two host timeouts, in which the agent must still hear from it."""
-    blocked = "import time, hpcdist.mpi.restarts.attempts as a; a.SAVE_EVERY = 1\n"
+    blocked = "import time, hpcdist.launch.restarts.attempts as a; a.SAVE_EVERY = 1\n"
     blocked += "save, pauses = a.Record.save, [0, 4.5]\n"
     blocked += "a.Record.save = lambda *s, **k: (time.sleep(pauses.pop(0) if pauses else 0), save(*s, **k))\n"
     command = ["run", "-n", "1", "--restarts", "0", "--host-timeout", "2", "sleep", "6"]
@@ -76,7 +76,7 @@ def test_the_ranks_outlast_a_record_that_cannot_be_written(tmp_path):
 def test_more_hosts_than_open_files_are_refused(tmp_path):
     program = """
 import resource, types
-from hpcdist.mpi.restarts.hosts import Hosts
+from hpcdist.launch.restarts.hosts import Hosts
 resource.setrlimit(resource.RLIMIT_NOFILE, (256, 1024))
 Hosts(types.SimpleNamespace(hosts=range(512)), "", 1)
 assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] > 512

@@ -8,7 +8,7 @@ import sys
 NOT_NEEDED = {
     *("click", "psutil", "numpy.ma", "torch", "numba", "llvmlite", "msgspec"),
     *("csv", "difflib", "gzip", "subprocess", "tomllib"),
-    *("hpcdist.mpi.launcher", "hpcdist.mpi.supervisor", "hpcdist.util.parameters", "hpcdist.collectives.plan"),
+    *("hpcdist.launch.launcher", "hpcdist.launch.supervisor", "hpcdist.util.parameters", "hpcdist.collectives.plan"),
 }
 
 SCRIPT = """

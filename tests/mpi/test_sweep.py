@@ -9,11 +9,12 @@ from sweep_ranks import *  # noqa: F403
 from sweep_ranks import WORLD, after
 
 from hpcdist.algorithms import ALLREDUCE
+from hpcdist.analyze import logs
 from hpcdist.collectives.calls import plan
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.simulate import cost
-from hpcdist.sweep import inputs, logs, measure, model, paths, record
+from hpcdist.sweep import inputs, measure, model, paths, record
 from hpcdist.sweep.collectives import COLLECTIVES, PINGPONG
 from hpcdist.sweep.measure import Bench, Point
 from hpcdist.sweep.record import LIBRARY

@@ -32,7 +32,7 @@ def _create_group(request: Any, options: Any) -> Any:
 
 
 def _rendezvous(url: str, **options: Any) -> Iterator[tuple[Any, int, int]]:
-    from hpcdist.mpi.torch_variables import refuse_torchrun
+    from hpcdist.launch.torch_variables import refuse_torchrun
 
     refuse_torchrun()
     from hpcdist.adapters.backend.rendezvous import store_over_mpi

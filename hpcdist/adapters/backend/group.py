@@ -23,7 +23,7 @@ from hpcdist.adapters.backend.streams import GroupStreams
 from hpcdist.adapters.backend.tensors import check_supported
 from hpcdist.adapters.backend.waiting import seconds_of
 from hpcdist.adapters.backend.work import Work, completed, untraced
-from hpcdist.mpi.torch_variables import is_mpi_rank
+from hpcdist.launch.torch_variables import is_mpi_rank
 
 Tensors = list[torch.Tensor]
 

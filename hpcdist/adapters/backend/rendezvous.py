@@ -18,8 +18,8 @@ from hpcdist.adapters.backend.meeting import meet
 from hpcdist.adapters.backend.mpi_link import abort_on_failed_exit
 from hpcdist.adapters.backend.waiting import FOREGROUND, Wait, seconds_of
 from hpcdist.errors import LaunchError
+from hpcdist.launch.torch_variables import HOW_TO_LAUNCH
 from hpcdist.mpi.collective_errors import on_all
-from hpcdist.mpi.torch_variables import HOW_TO_LAUNCH
 from hpcdist.mpi.world import abort_on_error, check_launcher
 from hpcdist.util.interfaces import chosen_address, tcp_server
 from hpcdist.util.listener import Listener, connect

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpcdist.bench.harness.processes import output_tail
-from hpcdist.mpi.launcher import maker
+from hpcdist.launch.launcher import maker
 
 OPEN_MPI, MPICH, INTEL, GLOO = "Open MPI", "MPICH", "Intel MPI", "Gloo"
 FOLDERS = {OPEN_MPI: "openmpi", MPICH: "mpich", INTEL: "impi"}  # subdirectories of --environments

@@ -28,7 +28,7 @@ from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Cell, format_cell
 from hpcdist.parallel.pipeline.simulation import Costs, simulate
 from hpcdist.parallel.pipeline.stage import Stage
-from hpcdist.parallel.traffic import traffic
+from hpcdist.planner.traffic import traffic
 from hpcdist.simulate.placement import place
 from hpcdist.train import resume
 from hpcdist.train.config import MOE, Config

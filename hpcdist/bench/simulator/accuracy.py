@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike
 from hpcdist.bench.harness import options, page, saved
 from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.bench.simulator import published
-from hpcdist.parallel.training_step.memory import peak_memory
+from hpcdist.planner.training_step.memory import peak_memory
 from hpcdist.simulate.gpus import GIB
 from hpcdist.simulate.libraries import MPI, NCCL
 from hpcdist.util.sampling import digits

@@ -13,10 +13,10 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.parallel.language_model import MODELS, LanguageModel
-from hpcdist.parallel.training_step import ParallelDegrees, TrainingStep
-from hpcdist.parallel.training_step.compute import FITTED
-from hpcdist.parallel.training_step.placement import slots_needed
+from hpcdist.planner.language_model import MODELS, LanguageModel
+from hpcdist.planner.training_step import ParallelDegrees, TrainingStep
+from hpcdist.planner.training_step.compute import FITTED
+from hpcdist.planner.training_step.placement import slots_needed
 from hpcdist.simulate import libraries
 from hpcdist.simulate.gpus import GEMM_EFFICIENCY
 from hpcdist.simulate.mpi_library import MpiLibrary

@@ -17,8 +17,8 @@ from hpcdist.algorithms.in_network import in_network, pieces_of
 from hpcdist.bench.harness import jobs, options, page, saved
 from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.bench.harness.processes import Process
-from hpcdist.parallel.language_model import MODELS, LanguageModel
-from hpcdist.parallel.training_step import ParallelDegrees, TrainingStep
+from hpcdist.planner.language_model import MODELS, LanguageModel
+from hpcdist.planner.training_step import ParallelDegrees, TrainingStep
 from hpcdist.simulate import collective
 from hpcdist.simulate.cost import Model
 from hpcdist.simulate.network import Network

@@ -16,7 +16,7 @@ import click
 
 from hpcdist import algorithms
 from hpcdist.faults.injection.injector import KILL, STOP, Injector, inject_faults
-from hpcdist.mpi.launcher import environment, find, launch, own_memory
+from hpcdist.launch.launcher import environment, find, launch, own_memory
 from hpcdist.util import atomic_files
 from hpcdist.util.lazy_group import CONTEXT
 from hpcdist.util.parameters import Parsed, reported

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import psutil
 
-from hpcdist.mpi.processes import ranks_of
+from hpcdist.launch.processes import ranks_of
 
 KILL, STOP = "kill", "stop"
 SIGNALS = {KILL: signal.SIGKILL, STOP: signal.SIGSTOP}

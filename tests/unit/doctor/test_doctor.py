@@ -18,7 +18,7 @@ from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, WIDTH, Finding, listing
 from hpcdist.doctor.job import CheckWatchdog, RankPlacement
 from hpcdist.doctor.memory import HostMemory
 from hpcdist.kernels.extension import REBUILD, Loaded
-from hpcdist.mpi import launcher
+from hpcdist.launch import launcher
 from hpcdist.mpi import library as loaded
 from hpcdist.mpi.cvars import text_of, value_of
 

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from hpcdist import algorithms
 from hpcdist.bench.simulator import accuracy
-from hpcdist.cli.simulate import simulate
+from hpcdist.planner.commands.simulate import simulate
 from hpcdist.simulate import collective, step_costs, topology_file
 from hpcdist.simulate.mpi_library import MpiLibrary
 from hpcdist.simulate.nccl import COLLECTIVES, Forced, Nccl

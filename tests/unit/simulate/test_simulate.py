@@ -14,8 +14,8 @@ from hpcdist.algorithms.in_network import in_network
 from hpcdist.cli.main import main
 from hpcdist.cluster import plan
 from hpcdist.errors import ScheduleError
-from hpcdist.parallel.language_model import MODELS, LanguageModel
-from hpcdist.parallel.training_step import ParallelDegrees, TrainingStep
+from hpcdist.planner.language_model import MODELS, LanguageModel
+from hpcdist.planner.training_step import ParallelDegrees, TrainingStep
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Step
 from hpcdist.schedule.lower import lower

@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from hpcdist import algorithms
-from hpcdist.cli.simulate import simulate
+from hpcdist.planner.commands.simulate import simulate
 from hpcdist.simulate.collective import WARMUP_STEPS, simulated_size
 from hpcdist.simulate.message_counts import fewest_messages
 from hpcdist.simulate.workload import Workload

@@ -6,7 +6,7 @@ import re
 import msgspec
 import pytest
 
-from hpcdist.parallel.language_model import LanguageModel, model
+from hpcdist.planner.language_model import LanguageModel, model
 from hpcdist.simulate.hostlist import expand
 from hpcdist.simulate.topology_file import load, read
 

@@ -7,8 +7,8 @@ from click.testing import CliRunner
 from sweep_records import pair
 from test_sweep_merge import swept
 
+from hpcdist.analyze.compare import text, verdict
 from hpcdist.cli.main import main
-from hpcdist.sweep.merge import text, verdict
 from hpcdist.sweep.record import Record
 
 

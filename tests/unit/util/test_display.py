@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from hpcdist.mpi.launcher import TERMINAL
+from hpcdist.launch.launcher import TERMINAL
 from hpcdist.util.display import Progress
 
 

@@ -1,0 +1,66 @@
+"""Find the processes of a job that runs on this machine."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from hpcdist.launch import supervisor
+
+if TYPE_CHECKING:
+    import psutil
+
+# Variables that a launcher sets for its ranks. SLURM_PROCID is left out because a batch script has it too.
+RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "MPI_LOCALRANKID")
+
+
+def ranks_of(job: int) -> dict[int, psutil.Process]:
+    """Map each rank number to its local process under the MPI launcher with PID `job`.
+
+    A rank may run under a supervisor, a wrapper process that hides its death from the launcher. If only the supervisor
+    exists, it is returned instead.
+    """
+    import psutil  # imported late, to keep the start of `hpcdist run` short
+
+    processes: dict[int, psutil.Process] = {}
+    supervisors: dict[int, psutil.Process] = {}
+    for process in psutil.Process(job).children(recursive=True):
+        with suppress(psutil.Error):  # the process has exited
+            environment = process.environ()
+            number = next((environment[name] for name in RANK_VARIABLES if name in environment), "")
+            if number.isdecimal():
+                kind = supervisors if supervisor.__file__ in process.cmdline() else processes
+                kind.setdefault(int(number), process)  # keep the rank itself, not its child processes
+    return supervisors | processes
+
+
+def family(process: psutil.Process) -> list[psutil.Process]:
+    """Return `process` and its descendants, or an empty list if it has exited."""
+    import psutil
+
+    try:
+        return [process, *process.children(recursive=True)]
+    except psutil.Error:
+        return []
+
+
+def handles(process: psutil.Process, number: int) -> bool:
+    """Return whether `process` has installed a handler for the signal `number`."""
+    try:
+        status = Path(f"/proc/{process.pid}/status").read_bytes()
+    except OSError:  # the process has exited
+        return False
+    caught = re.search(rb"^SigCgt:\s*(\w+)", status, re.MULTILINE)
+    return bool(caught and int(caught[1], 16) >> (number - 1) & 1)
+
+
+def send(processes: list[psutil.Process], *numbers: int) -> None:
+    """Send the signals `numbers` to each of `processes` that still exists."""
+    import psutil
+
+    for process in processes:
+        with suppress(psutil.Error):
+            for number in numbers:
+                process.send_signal(number)

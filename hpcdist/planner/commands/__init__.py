@@ -1,0 +1,1 @@
+"""`hpcdist simulate` and `hpcdist place`."""

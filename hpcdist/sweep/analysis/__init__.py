@@ -1,1 +1,0 @@
-"""`hpcdist analyze`: compare a benchmark log with what its machine should achieve, and list possible causes."""
