@@ -14,11 +14,11 @@ import tempfile
 from importlib.util import find_spec
 
 import pytest
-from matrix import pytest_collection_modifyitems
+from support.matrix import pytest_collection_modifyitems
 
 __all__ = ["pytest_collection_modifyitems"]
 
-pytest.register_assert_rewrite("checkpoint_tool", "checkpoint_writers", "commands", "partner_support")
+pytest.register_assert_rewrite("checkpoint_tool", "checkpoint_writers", "support.commands", "partner_support")
 
 LIMIT = float(os.environ.get("HPCDIST_TEST_TIMEOUT", "300"))
 NEEDS = {

@@ -8,59 +8,76 @@ from hpcdist._version import __version__
 from hpcdist.compat.deprecation import show_deprecations
 from hpcdist.util.lazy_group import LazyGroup
 
-# subcommand -> (location of its click command, summary that `--help` can print without importing MPI)
-SUBCOMMANDS = {
-    "show": ("hpcdist.cli.schedules:show", "Print or draw the schedule of an algorithm."),
-    "verify": ("hpcdist.cli.schedules:verify_", "Verify that algorithms are correct for given numbers of ranks."),
-    "predict": (
-        "hpcdist.cli.schedules:predict",
-        "Predict all-reduce times with the cost model.",
-    ),
-    "run": ("hpcdist.launch.launcher:run", "Launch MPI ranks on this machine."),
-    "sweep": (
-        "hpcdist.sweep.command:sweep",
-        "Benchmark, check and tune algorithms over message sizes.",
-    ),
-    "merge": ("hpcdist.sweep.merge:merge", "Merge the sweep results of several jobs."),
-    "compare": (
-        "hpcdist.analyze.compare:compare",
-        "Compare two sweeps or benchmark logs to find performance regressions.",
-    ),
-    "export": ("hpcdist.sweep.export.command:export", "Export a sweep as a tuning file for Open MPI, MPICH or UCC."),
-    "pipeline": ("hpcdist.parallel.pipeline.command:pipeline", "Show pipeline schedules and predict their times."),
-    "compression": ("hpcdist.cli.compression:compression", "Estimate whether gradient compression saves time."),
-    "simulate": (
-        "hpcdist.planner.commands.simulate:simulate",
-        "Simulate a collective or a training step on a cluster.",
-    ),
-    "analyze": ("hpcdist.analyze.command:analyze", "Judge whether a log of nccl-tests, OSU or IMB is normal."),
-    "slow-hosts": ("hpcdist.analyze.hosts.command:slow_hosts", "Find the slow hosts, links and racks of a Slurm job."),
-    "place": ("hpcdist.planner.commands.placement:place", "Compute a topology-aware mapping of ranks to hosts."),
-    "data": ("hpcdist.data.command:data", "Create, validate and import training data sets."),
-    "train": ("hpcdist.train.command:train", "Run distributed training with checkpoints."),
-    "evaluate": ("hpcdist.train.evaluate:evaluate", "Evaluate a checkpoint on a data set."),
-    "checkpoint": (
-        "hpcdist.checkpoint.tool.command:checkpoint",
-        "List, verify, compare, convert, export and prune checkpoints.",
-    ),
-    "controller": (
-        "hpcdist.controller.command:controller",
-        "Share several MPI jobs (islands) among client programs.",
-    ),
-    "bench": ("hpcdist.bench.command:bench", "Benchmark hpcdist against other libraries and write reports."),
-    "faults": (
-        "hpcdist.faults.injection.command:faults",
-        "Inject rank failures into an all-reduce and report the outcome.",
-    ),
-    "doctor": ("hpcdist.doctor.command:doctor", "Diagnose problems in a job's set-up."),
-    "precompile": ("hpcdist.cli.precompile:precompile", "Check the C extensions, and compile the simulator."),
-    "gpu-report": ("hpcdist.doctor.gpu_report:gpu_report", "Check a GPU node, and write one report."),
-    "cluster": ("hpcdist.cli.cluster:cluster", "Manage virtual hosts with rate-limited links on this machine."),
+# topic -> subcommand -> (location of its click command, summary that `--help` can print without importing MPI)
+TOPICS = {
+    "Run the all-reduce, and train": {
+        "run": ("hpcdist.launch.launcher:run", "Launch MPI ranks on this machine."),
+        "show": ("hpcdist.cli.schedules:show", "Print or draw the schedule of an algorithm."),
+        "sweep": ("hpcdist.sweep.command:sweep", "Benchmark, check and tune algorithms over message sizes."),
+        "train": ("hpcdist.train.command:train", "Run distributed training with checkpoints."),
+        "evaluate": ("hpcdist.train.evaluate:evaluate", "Evaluate a checkpoint on a data set."),
+        "checkpoint": (
+            "hpcdist.checkpoint.tool.command:checkpoint",
+            "List, verify, compare, convert, export and prune checkpoints.",
+        ),
+        "data": ("hpcdist.data.command:data", "Create, validate and import training data sets."),
+    },
+    "Check a cluster": {
+        "doctor": ("hpcdist.doctor.command:doctor", "Diagnose problems in a job's set-up."),
+        "gpu-report": ("hpcdist.doctor.gpu_report:gpu_report", "Check a GPU node, and write one report."),
+        "analyze": ("hpcdist.analyze.command:analyze", "Judge whether a log of nccl-tests, OSU or IMB is normal."),
+        "slow-hosts": (
+            "hpcdist.analyze.hosts.command:slow_hosts",
+            "Find the slow hosts, links and racks of a Slurm job.",
+        ),
+        "compare": (
+            "hpcdist.analyze.compare:compare",
+            "Compare two sweeps or benchmark logs to find performance regressions.",
+        ),
+    },
+    "Study and tune algorithms": {
+        "verify": ("hpcdist.cli.schedules:verify_", "Verify that algorithms are correct for given numbers of ranks."),
+        "predict": ("hpcdist.cli.schedules:predict", "Predict all-reduce times with the cost model."),
+        "merge": ("hpcdist.sweep.merge:merge", "Merge the sweep results of several jobs."),
+        "export": (
+            "hpcdist.sweep.export.command:export",
+            "Export a sweep as a tuning file for Open MPI, MPICH or UCC.",
+        ),
+    },
+    "Plan a large job": {
+        "simulate": (
+            "hpcdist.planner.commands.simulate:simulate",
+            "Simulate a collective or a training step on a cluster.",
+        ),
+        "place": ("hpcdist.planner.commands.placement:place", "Compute a topology-aware mapping of ranks to hosts."),
+        "pipeline": ("hpcdist.parallel.pipeline.command:pipeline", "Show pipeline schedules and predict their times."),
+        "compression": ("hpcdist.cli.compression:compression", "Estimate whether gradient compression saves time."),
+    },
+    "Other tools": {
+        "controller": (
+            "hpcdist.controller.command:controller",
+            "Share several MPI jobs (islands) among client programs.",
+        ),
+        "faults": (
+            "hpcdist.faults.injection.command:faults",
+            "Inject rank failures into an all-reduce and report the outcome.",
+        ),
+        "cluster": ("hpcdist.cli.cluster:cluster", "Manage virtual hosts with rate-limited links on this machine."),
+        "bench": ("hpcdist.bench.command:bench", "Benchmark hpcdist against other libraries and write reports."),
+        "precompile": ("hpcdist.cli.precompile:precompile", "Check the C extensions, and compile the simulator."),
+    },
 }
+SUBCOMMANDS = {name: entry for subcommands in TOPICS.values() for name, entry in subcommands.items()}
 
 
-@click.group(cls=LazyGroup, subcommands=SUBCOMMANDS)
+@click.group(cls=LazyGroup, subcommands=SUBCOMMANDS, topics=TOPICS)
 @click.version_option(__version__, prog_name="hpcdist")
 def main() -> None:
-    """All-reduce algorithms for MPI clusters: verify, predict, measure and tune them, and train with them."""
+    """Ring, halving-doubling and binary-blocks all-reduce on CPUs and GPUs, and data-parallel training with them.
+
+    \b
+      hpcdist show ring -n 4
+      mpirun -n 4 hpcdist sweep --figure sweep
+      srun hpcdist train --model mine.py:make --data mine.h5 --device cuda --out run --resume auto
+    """  # noqa: D301 - click reads \b
     show_deprecations()

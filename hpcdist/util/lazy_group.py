@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 import importlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import click
@@ -20,13 +20,21 @@ class LazyGroup(click.Group):
     Args:
         subcommands: Maps each subcommand name to ("module:attribute" of its click command, one-line summary). The
             summary lets `--help` list the subcommands without importing them.
+        topics: Maps each heading of `--help` to the names of its subcommands. By default there is one list.
         given: Keyword arguments for `click.Group`.
     """
 
     @renamed_arguments(verbs="subcommands")
-    def __init__(self, *, subcommands: Mapping[str, tuple[str, str]], **given: Any) -> None:
+    def __init__(
+        self,
+        *,
+        subcommands: Mapping[str, tuple[str, str]],
+        topics: Mapping[str, Iterable[str]] | None = None,
+        **given: Any,
+    ) -> None:
         super().__init__(**{"context_settings": CONTEXT, **given})
         self.subcommands = subcommands
+        self.topics = topics or {"Commands": subcommands}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of all subcommands."""
@@ -64,5 +72,7 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the subcommands with their one-line summaries."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, summary) for name, (_, summary) in self.subcommands.items()])
+        width = max(map(len, self.subcommands))
+        for heading, names in self.topics.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), self.subcommands[name][1]) for name in names])

@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from pages import ROOT, commands, prepare, run
+from support.pages import ROOT, commands, prepare, run
 
 PAGE = ROOT / "docs" / "frameworks.md"
 RESULT = re.compile(r"^backend (\w+), loss (\S+)", re.MULTILINE)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from pages import HPCDIST, ROOT, blocks
+from support.pages import HPCDIST, ROOT, blocks
 
 from hpcdist.checkpoint import committed, inspect, read
 from hpcdist.data.sampler import Sampler

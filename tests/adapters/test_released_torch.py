@@ -7,7 +7,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from released import (
+from support.released import (
     ALL,
     FOURTH,
     THIRD,

@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from support.virtual_hosts import Cluster, missing
 from test_launching import BIN, DROPIN, HERE, start, torchrun
-from virtual_hosts import Cluster, missing
 
 pytest.importorskip("torch")
 

@@ -6,10 +6,10 @@ import threading
 import weakref
 from datetime import timedelta
 
-import canonical
 import pytest
 import torch
 import torch.distributed as dist
+from support import canonical
 from torch.distributed import ReduceOp
 from torch_models import COMM, LAST, RANK, SIZE
 

@@ -7,11 +7,13 @@ import pytest
 import torch
 from mpi4py import MPI
 from rich.console import Console
-from train_folders import *  # noqa: F403
-from training import alone, close, own_code, rows, train
+from support.train_folders import cache, shared
+from support.training import alone, close, own_code, rows, train
 
 from hpcdist import checkpoint
 from hpcdist.errors import AgreedError
+
+__all__ = ["cache", "shared"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 

@@ -7,14 +7,16 @@ import torch
 from click.testing import CliRunner
 from mpi4py import MPI
 from safetensors.torch import load_file
+from support.train_folders import cache, shared
+from support.training import alone, close, losses, own_code, summary, train
 from torch.nn import functional
-from train_folders import *  # noqa: F403
-from training import alone, close, losses, own_code, summary, train
 
 from hpcdist.cli.main import main
 from hpcdist.errors import AgreedError
 from hpcdist.train import evaluate
 from hpcdist.util.user_code import call_seeded
+
+__all__ = ["cache", "shared"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 

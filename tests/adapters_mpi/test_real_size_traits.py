@@ -5,8 +5,8 @@ import io
 import pytest
 from mpi4py import MPI
 from rich.console import Console
-from train_folders import shared
-from training import close, own_code, summary, train
+from support.train_folders import shared
+from support.training import close, own_code, summary, train
 
 from hpcdist import checkpoint
 from hpcdist.checkpoint import Store

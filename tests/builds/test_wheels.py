@@ -112,7 +112,7 @@ def test_the_oldest_dependencies(tmp_path):
         "-m",
         "not long and not soak",
         "-Wignore::pyparsing.warnings.PyparsingDeprecationWarning",  # from inside the old Matplotlib
-        *(ROOT / "tests/unit" / name for name in ("checkpoint", "cli", "data", "sweep", "util")),
+        *(ROOT / "tests/unit" / name for name in ("analyze", "checkpoint", "cli", "data", "sweep", "util")),
     )
 
 

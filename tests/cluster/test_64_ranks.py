@@ -11,9 +11,9 @@ import time
 from pathlib import Path
 
 import pytest
-from reports import heading
-from virtual_hosts import HPCDIST, Cluster, missing
-from waiting import eventually
+from soak.reports import heading
+from support.virtual_hosts import HPCDIST, Cluster, missing
+from support.waiting import eventually
 
 from hpcdist.checkpoint.reader import committed, inspect, read
 

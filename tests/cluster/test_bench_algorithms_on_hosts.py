@@ -8,8 +8,8 @@ import sys
 import psutil
 import pytest
 from mpi4py import MPI
-from virtual_hosts import missing
-from waiting import eventually
+from support.virtual_hosts import missing
+from support.waiting import eventually
 
 from hpcdist.bench.allreduce.record import AllreducePart
 from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW

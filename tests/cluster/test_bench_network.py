@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from mpi4py import MPI
-from virtual_hosts import missing
+from support.virtual_hosts import missing
 
 from hpcdist.bench.allreduce.record import AllreducePart
 from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW

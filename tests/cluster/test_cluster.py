@@ -9,8 +9,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from virtual_hosts import lives, members, missing
-from waiting import eventually
+from support.virtual_hosts import lives, members, missing
+from support.waiting import eventually
 
 from hpcdist.cluster import namespaces, shared_folder, state
 from hpcdist.data import teacher

@@ -1,8 +1,8 @@
 """Run the documentation's commands that require virtual hosts."""
 
 import pytest
-from pages import PAGES, check, cluster_of_pages, commands, prepare
-from virtual_hosts import missing
+from support.pages import PAGES, check, cluster_of_pages, commands, prepare
+from support.virtual_hosts import missing
 
 MISSING = missing("--net")
 pytestmark = [pytest.mark.skipif(MISSING is not None, reason=str(MISSING)), pytest.mark.limit(600)]

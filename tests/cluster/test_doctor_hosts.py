@@ -8,7 +8,7 @@ import time
 from contextlib import contextmanager
 
 import pytest
-from virtual_hosts import HPCDIST, Cluster, missing
+from support.virtual_hosts import HPCDIST, Cluster, missing
 
 from hpcdist.cluster import namespaces, state
 

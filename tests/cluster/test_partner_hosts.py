@@ -5,7 +5,7 @@ import subprocess
 import time
 
 import pytest
-from virtual_hosts import HPCDIST, Cluster, missing
+from support.virtual_hosts import HPCDIST, Cluster, missing
 
 cluster = Cluster("partner")
 MISSING = missing("--net")

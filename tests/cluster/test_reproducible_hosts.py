@@ -3,9 +3,9 @@
 import subprocess
 import sys
 
-import canonical
 import pytest
-from virtual_hosts import HPCDIST, Cluster, missing
+from support import canonical
+from support.virtual_hosts import HPCDIST, Cluster, missing
 
 pytestmark = [pytest.mark.soak, pytest.mark.limit(1200)]
 

@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from virtual_hosts import Cluster, missing
+from support.virtual_hosts import Cluster, missing
 
 cluster = Cluster("segments")
 MISSING = missing("--net")

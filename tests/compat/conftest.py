@@ -1,7 +1,7 @@
 import os
 
 import pytest
-from released import copy_files
+from support.released import copy_files
 
 
 def pytest_configure():

@@ -4,9 +4,9 @@ import json
 import shutil
 from pathlib import Path
 
-import pages
 import pytest
-from released import (
+from support import pages
+from support.released import (
     FOURTH,
     check_evaluation,
     check_export,

@@ -6,9 +6,9 @@ from pydoc_data.topics import topics
 
 import h5py
 import numpy as np
-import pages
 import pytest
-from released import (
+from support import pages
+from support.released import (
     THIRD,
     check_evaluation,
     check_prediction,

@@ -11,8 +11,8 @@ import h5py
 import numpy as np
 import pytest
 from mpi4py import MPI
-from released import FIRST, SECOND, found, hpcdist, log, summary, train
 from rich.console import Console
+from support.released import FIRST, SECOND, found, hpcdist, log, summary, train
 
 from hpcdist import checkpoint
 from hpcdist.checkpoint.layout import canonical, digest

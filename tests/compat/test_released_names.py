@@ -9,8 +9,8 @@ import warnings
 
 import click
 import pytest
-from pages import ROOT
-from released import ALL, FIRST, REMOVED, SECOND, check_api, lines, load, old_names_allowed
+from support.pages import ROOT
+from support.released import ALL, FIRST, REMOVED, SECOND, check_api, lines, load, old_names_allowed
 
 from hpcdist.cli.main import main
 from hpcdist.compat.aliases import ALIASES

@@ -5,12 +5,12 @@ import subprocess
 import sys
 
 import numpy as np
-import pages
 import pytest
 from click.testing import CliRunner
 from mpi4py import MPI
-from released import FIRST, RELEASES, SECOND, THIRD, check_out
-from training import draw_nothing
+from support import pages
+from support.released import FIRST, RELEASES, SECOND, THIRD, check_out
+from support.training import draw_nothing
 
 from hpcdist import models
 from hpcdist.cli import old_programs

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from matrix import WHOLE
+from support.matrix import WHOLE
 
 from hpcdist.bench.crash import chain, job
 from hpcdist.bench.crash.job import log

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from matrix import WHOLE
+from support.matrix import WHOLE
 
 pytestmark = pytest.mark.long
 

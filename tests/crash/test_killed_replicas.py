@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 import pytest
-from replica_trials import on_processes
+from soak.replica_trials import on_processes
 
 REFUSED = """
 import json

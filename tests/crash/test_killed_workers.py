@@ -1,7 +1,7 @@
 """Tests that kill workers during asynchronous training: the surviving workers finish, and the run can be replayed."""
 
 import pytest
-from worker_trials import trained, trial
+from soak.worker_trials import trained, trial
 
 pytestmark = pytest.mark.digits
 

@@ -22,7 +22,7 @@ import numpy as np
 import pytest
 import torch
 from click.testing import CliRunner
-from training import draw_nothing, losses, rows
+from support.training import draw_nothing, losses, rows
 
 from generated_runs import reference
 from generated_runs.cases import FILE, MOST_RANKS, draw

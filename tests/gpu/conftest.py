@@ -1,9 +1,9 @@
 """Fixtures for tests with GPU buffers on one or more ranks. They run on real GPUs, or on `cuda_emulation`."""
 
 import pytest
-from memories import on_path
-from ranks import comm, pytest_collection_finish, pytest_configure, pytest_runtest_makereport
-from train_folders import shared
+from support.memories import on_path
+from support.ranks import comm, pytest_collection_finish, pytest_configure, pytest_runtest_makereport
+from support.train_folders import shared
 
 __all__ = ["comm", "pytest_collection_finish", "pytest_configure", "pytest_runtest_makereport", "shared"]
 

@@ -1,11 +1,9 @@
-"""A fixture for star import that leaves the choice of the data path to hpcdist."""
+"""A fixture that leaves the choice of the data path to hpcdist."""
 
 import gpus
 import pytest
 
 from hpcdist.device import cuda_aware, paths
-
-__all__ = ["automatic_path"]
 
 
 @pytest.fixture(autouse=True)

@@ -8,9 +8,6 @@ from hpcdist.device.paths import PEER
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.transport.mpi import transport_of
 
-__all__ = ["transport"]  # the fixtures, for star import
-
-
 COMM = MPI.COMM_WORLD
 RANK, SIZE = COMM.rank, COMM.size
 LAST = SIZE - 1

@@ -3,15 +3,15 @@
 import logging
 import random
 
-import canonical
 import cuda_emulation
 import gpus
 import ml_dtypes
 import numpy as np
 import pytest
-from collective_cases import assert_same_error
 from gpus import cupy
 from mpi4py import MPI
+from support import canonical
+from support.collective_cases import assert_same_error
 
 import hpcdist
 from hpcdist.collectives import blocking, call_info

@@ -8,7 +8,7 @@ import sys
 
 import cuda_emulation
 import pytest
-from pages import ROOT
+from support.pages import ROOT
 
 from hpcdist.device import cuda_aware
 from hpcdist.doctor import aware

@@ -9,8 +9,8 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from buffers import bits, bits_of_numbers, special
 from gpus import cupy, slow
+from support.buffers import bits, bits_of_numbers, special
 
 from hpcdist.device import Share, accelerator_of, driver, problem_with
 from hpcdist.device.cuda import accelerator, identity

@@ -9,10 +9,9 @@ import cuda_emulation
 import gpus
 import numpy as np
 import pytest
-from buffers import bits, check, distinct, special
-from executor_support import *  # noqa: F403
-from executor_support import COMM, COUNTS, DEVICE, LAST, RANK, SIZE, fill, ops_of, peer_only
+from executor_support import COMM, COUNTS, DEVICE, LAST, RANK, SIZE, fill, ops_of, peer_only, transport
 from mpi4py import MPI
+from support.buffers import bits, check, distinct, special
 
 from hpcdist import algorithms
 from hpcdist.device.cuda import CudaAccelerator, CudaStream
@@ -25,6 +24,8 @@ from hpcdist.schedule.lower import lower
 from hpcdist.transport import TransferError
 from hpcdist.transport.cuda_ipc import IpcTransport
 from hpcdist.transport.mpi import transport_of
+
+__all__ = ["transport"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 TWO_NODES = [rank % 2 for rank in range(SIZE)]

@@ -2,7 +2,7 @@
 
 import gpus  # noqa: F401 - skips this module without a GPU
 import pytest
-from collective_cases import *  # noqa: F403
-from device_cases import *  # noqa: F403
+from support.collective_cases import *  # noqa: F403
+from support.device_cases import *  # noqa: F403
 
 pytestmark = pytest.mark.mpi

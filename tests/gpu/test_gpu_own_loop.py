@@ -1,11 +1,11 @@
 """The textbook algorithms, fused calls and `DistributedOptimizer` on CuPy arrays."""
 
-import explicit_cases
 import gpus
 import numpy as np
 import pytest
-from own_loop import MODES, Problem, assert_resumes
-from train_folders import shared
+from support import explicit_cases
+from support.own_loop import MODES, Problem, assert_resumes
+from support.train_folders import shared
 
 import hpcdist
 from hpcdist import explicit

@@ -2,7 +2,7 @@
 
 import gpus
 import pytest
-from rack_cases import ALGORITHMS, check_all_three, in_racks
+from support.rack_cases import ALGORITHMS, check_all_three, in_racks
 
 pytestmark = pytest.mark.mpi(min_size=2)
 

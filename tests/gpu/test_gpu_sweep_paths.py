@@ -6,11 +6,10 @@ import json
 import gpus
 import numpy as np
 import pytest
-import sweep_cases
-from default_path import *  # noqa: F403
+from default_path import automatic_path
 from mpi4py import MPI
-from sweep_ranks import *  # noqa: F403
-from sweep_ranks import after
+from support import sweep_cases
+from support.sweep_ranks import after, folder
 
 import hpcdist
 from hpcdist.algorithms import ALLREDUCE, SHARED
@@ -28,6 +27,8 @@ from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
 from hpcdist.tuning.table import Selection
 from hpcdist.util import typed_json
+
+__all__ = ["automatic_path", "folder"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 

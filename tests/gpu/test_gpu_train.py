@@ -2,13 +2,16 @@
 
 import gpus
 import pytest
-from train_cases import *  # noqa: F403
-from train_cases import BRIEF, COMM
-from training import close, losses, train
+from support.train_cases import *  # noqa: F403
+from support.train_cases import BRIEF, COMM
+from support.train_folders import cache
+from support.training import close, losses, train
 
 from hpcdist.checkpoint import committed, inspect
 from hpcdist.device import cuda_aware
 from hpcdist.gradients.methods import METHODS
+
+__all__ = ["cache"]  # fixtures
 
 pytestmark = [pytest.mark.mpi, pytest.mark.digits]
 

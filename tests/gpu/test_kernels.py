@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from kernel_twins import CASES
+from support.kernel_twins import CASES
 
 from hpcdist.kernels.combine import combine
 from hpcdist.kernels.device import CUDA, cupy_with_gpu

@@ -7,11 +7,11 @@ import gpus
 import numpy as np
 import pytest
 from click.testing import CliRunner
-from collective_cases import assert_same_error
 from cuda_emulation import counting
-from default_path import *  # noqa: F403
+from default_path import automatic_path
 from gpus import cupy
 from mpi4py import MPI
+from support.collective_cases import assert_same_error
 from test_blocking_calls import assert_same, numbers
 
 import hpcdist
@@ -20,6 +20,8 @@ from hpcdist.collectives import nccl
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.sweep import command
 from hpcdist.tuning.table import Bracket, Rule, Selection
+
+__all__ = ["automatic_path"]  # fixtures
 
 pytestmark = [
     pytest.mark.mpi,

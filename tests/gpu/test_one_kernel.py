@@ -6,11 +6,11 @@ import cuda_emulation
 import gpus
 import numpy as np
 import pytest
-from collective_cases import assert_same_error
 from cuda_emulation import counting
-from default_path import *  # noqa: F403
+from default_path import automatic_path
 from gpus import cupy
 from mpi4py import MPI
+from support.collective_cases import assert_same_error
 from test_blocking_calls import assert_same, numbers
 
 import hpcdist
@@ -20,6 +20,8 @@ from hpcdist.kernels.combine import combined
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.transport import mpi as transports
 from hpcdist.tuning.table import Bracket, Rule, Selection
+
+__all__ = ["automatic_path"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 sample = pytest.mark.gpu_sample

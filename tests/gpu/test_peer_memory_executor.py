@@ -9,10 +9,9 @@ import weakref
 import gpus
 import numpy as np
 import pytest
-from buffers import bits, check, distinct
-from executor_support import *  # noqa: F403
-from executor_support import COMM, COUNTS, DEVICE, LAST, RANK, SIZE, fill, ops_of, peer_only
+from executor_support import COMM, COUNTS, DEVICE, LAST, RANK, SIZE, fill, ops_of, peer_only, transport
 from mpi4py import MPI
+from support.buffers import bits, check, distinct
 
 from hpcdist import algorithms
 from hpcdist.device.cuda import CudaStream
@@ -21,6 +20,8 @@ from hpcdist.kernels.reduce import DTYPES, average, binary
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.reach import reach
+
+__all__ = ["transport"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 NODES = {

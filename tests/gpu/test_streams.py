@@ -9,7 +9,7 @@ import cuda_emulation
 import gpus
 import numpy as np
 import pytest
-from buffers import bits, distinct
+from support.buffers import bits, distinct
 
 from hpcdist import algorithms
 from hpcdist.device.cuda import CudaStream

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 
 from hpcdist import ArgumentError, HostError, controller
 from hpcdist.bench.controller.local_service import HPCDIST, running

@@ -16,7 +16,7 @@ from threading import Event
 import numpy as np
 import psutil
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 
 from hpcdist import ArgumentError, HostError, LaunchError, controller
 from hpcdist.bench.controller import service as benchmarks

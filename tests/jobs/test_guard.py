@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from commands import run_in
+from support.commands import run_in
 
 TESTS = Path(__file__).parents[1]
 COMMAND = [sys.executable, "-m", "hpcdist", "run", "-n", "2", "--"]
@@ -19,9 +19,9 @@ def run(tmp_path):
 
     def run_tests(program, limit="60"):
         (tmp_path / "mpi").mkdir()
-        for shared in ("conftest.py", "matrix.py"):
-            shutil.copy(TESTS / shared, tmp_path)
-        shutil.copy(TESTS / "ranks.py", tmp_path / "mpi" / "conftest.py")
+        shutil.copy(TESTS / "conftest.py", tmp_path)
+        shutil.copytree(TESTS / "support", tmp_path / "support")
+        shutil.copy(TESTS / "support" / "ranks.py", tmp_path / "mpi" / "conftest.py")
         (tmp_path / "mpi" / "test_it.py").write_text(BEGIN + program)
         (tmp_path / "pytest.ini").write_text("[pytest]\n")
         return run_in(tmp_path, *COMMAND, *PYTEST, HPCDIST_TEST_TIMEOUT=limit)

@@ -1,7 +1,7 @@
 """Run every command and program in the documentation as a reader would."""
 
 import pytest
-from pages import PAGES, ROOT, blocks, check, commands, prepare, programs, run
+from support.pages import PAGES, ROOT, blocks, check, commands, prepare, programs, run
 
 pytestmark = [pytest.mark.long, pytest.mark.limit(600)]
 

@@ -7,8 +7,8 @@ import sys
 
 import psutil
 import pytest
-from virtual_hosts import HPCDIST
-from waiting import eventually
+from support.virtual_hosts import HPCDIST
+from support.waiting import eventually
 
 # Rank 1 runs the attempt's statement, and rank 0 waits if there is one.
 PROGRAM = """

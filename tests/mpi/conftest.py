@@ -3,9 +3,9 @@
 import sys
 
 import pytest
-from memories import HostMemory
-from ranks import comm, pytest_collection_finish, pytest_configure, pytest_runtest_makereport
-from train_folders import shared
+from support.memories import HostMemory
+from support.ranks import comm, pytest_collection_finish, pytest_configure, pytest_runtest_makereport
+from support.train_folders import shared
 
 __all__ = ["comm", "pytest_collection_finish", "pytest_configure", "pytest_runtest_makereport", "shared"]
 

@@ -2,16 +2,13 @@
 
 import numpy as np
 import pytest
-from blocking_cases import OnlyDlpack
 from mpi4py import MPI
+from support.blocking_cases import OnlyDlpack
 
 import hpcdist
 from hpcdist.dropin import survey
 from hpcdist.dropin.communicator import Policy
 from hpcdist.dropin.report import CallReport
-
-__all__ = ["always", "by_speed", "paths"]  # the fixtures, for star import
-
 
 COMM = MPI.COMM_WORLD
 RANK, SIZE = COMM.rank, COMM.size

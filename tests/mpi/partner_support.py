@@ -15,9 +15,6 @@ from hpcdist.checkpoint import layout
 from hpcdist.checkpoint.partner import PartnerCopies, Recovery, placement
 from hpcdist.mpi.collective_errors import on_root
 
-__all__ = ["small"]  # the fixtures, for star import
-
-
 COMM = MPI.COMM_WORLD
 RANK, SIZE = COMM.rank, COMM.size
 KEY = "test"

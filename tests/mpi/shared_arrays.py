@@ -8,9 +8,6 @@ from mpi4py import MPI
 import hpcdist
 from hpcdist.kernels.extension import SWITCH
 
-__all__ = ["comm", "waiting"]  # the fixtures, for star import
-
-
 COMM = MPI.COMM_WORLD
 RANK, SIZE = COMM.rank, COMM.size
 LAST = SIZE - 1

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from mpi4py import MPI
 from rich.console import Console
-from train_folders import *  # noqa: F403
-from training import draw_nothing
+from support.train_folders import cache
+from support.training import draw_nothing
 
 from hpcdist.asynchrony.presets import PRESETS
 from hpcdist.checkpoint import committed
@@ -21,6 +21,8 @@ from hpcdist.errors import AgreedError
 from hpcdist.train import run as life_cycle
 from hpcdist.train.method import Outcome
 from hpcdist.transport.messenger import MpiMessenger
+
+__all__ = ["cache"]  # fixtures
 
 pytestmark = [
     pytest.mark.mpi,

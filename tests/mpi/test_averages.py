@@ -5,7 +5,7 @@ from fractions import Fraction
 
 import numpy as np
 import pytest
-from buffers import bits
+from support.buffers import bits
 
 import hpcdist
 from hpcdist import algorithms

@@ -13,10 +13,10 @@ import weakref
 
 import numpy as np
 import pytest
-from blocking_cases import COLLECTIVES, CONTIGUOUS, PARTED, Case, algorithms_of, draw, reduced, run, values_of
-from buffers import bits
-from matrix import WHOLE
 from mpi4py import MPI
+from support.blocking_cases import COLLECTIVES, CONTIGUOUS, PARTED, Case, algorithms_of, draw, reduced, run, values_of
+from support.buffers import bits
+from support.matrix import WHOLE
 
 import hpcdist
 from hpcdist.collectives import blocking

@@ -7,9 +7,9 @@ import time
 
 import numpy as np
 import pytest
-from buffers import bits_of_numbers, check, distinct, in_order, special
-from matrix import SELECTED, WHOLE
 from mpi4py import MPI
+from support.buffers import bits_of_numbers, check, distinct, in_order, special
+from support.matrix import SELECTED, WHOLE
 
 import hpcdist
 from hpcdist import algorithms

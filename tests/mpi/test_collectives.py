@@ -3,9 +3,9 @@
 import numpy as np
 import psutil
 import pytest
-from collective_cases import *  # noqa: F403
-from collective_cases import COMM, LAST, RANK, SIZE, assert_same_error
 from mpi4py import MPI
+from support.collective_cases import *  # noqa: F403
+from support.collective_cases import COMM, LAST, RANK, SIZE, assert_same_error
 
 import hpcdist
 from hpcdist import algorithms

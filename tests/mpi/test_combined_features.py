@@ -3,13 +3,15 @@
 import numpy as np
 import pytest
 from mpi4py import MPI
-from train_folders import *  # noqa: F403
-from training import alone, close, draw_nothing, train
+from support.train_folders import cache
+from support.training import alone, close, draw_nothing, train
 
 from hpcdist.parallel.experts.model import MixtureOfExperts
 from hpcdist.train import run as life_cycle
 from hpcdist.train.log import read
 from hpcdist.train.rebalancing import Rebalancer
+
+__all__ = ["cache"]  # fixtures
 
 pytestmark = [pytest.mark.mpi, pytest.mark.digits]
 

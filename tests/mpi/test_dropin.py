@@ -14,8 +14,6 @@ from contextlib import nullcontext
 import numpy as np
 import psutil
 import pytest
-from blocking_cases import OnlyDlpack
-from dropin_support import *  # noqa: F403
 from dropin_support import (
     CALLS,
     COMM,
@@ -25,16 +23,22 @@ from dropin_support import (
     ROOT,
     SIZE,
     N,
+    always,
     assert_same_as_library,
+    by_speed,
     data,
     discard_idle_engines,
+    paths,
 )
 from mpi4py import MPI
+from support.blocking_cases import OnlyDlpack
 
 import hpcdist
 from hpcdist.dropin import engine, specifications
 from hpcdist.dropin.communicator import Policy, WrappedComm
 from hpcdist.dropin.report import BUFFERS, FASTER, NOT_COVERED, SERVED
+
+__all__ = ["always", "by_speed", "paths"]  # fixtures
 
 pytestmark = pytest.mark.mpi(min_size=2)
 

@@ -5,14 +5,15 @@ import sys
 
 import numpy as np
 import pytest
-from dropin_support import *  # noqa: F403
-from dropin_support import CALLS, IN_PLACE, LAST, RANK, ROOT, SIZE, N, assert_same_as_library
+from dropin_support import CALLS, IN_PLACE, LAST, RANK, ROOT, SIZE, N, always, assert_same_as_library, by_speed, paths
 from mpi4py import MPI
 
 import hpcdist
 from hpcdist.dropin import engine, survey
 from hpcdist.dropin.communicator import Policy
 from hpcdist.dropin.report import FASTER, NOT_COVERED, SERVED
+
+__all__ = ["always", "by_speed", "paths"]  # fixtures
 
 pytestmark = pytest.mark.mpi(min_size=2)
 

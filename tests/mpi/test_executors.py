@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
-from buffers import bits, bits_of_numbers, distinct, special
 from mpi4py import MPI
+from support.buffers import bits, bits_of_numbers, distinct, special
 
 import hpcdist
 from hpcdist import algorithms

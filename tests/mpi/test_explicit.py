@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
-from explicit_cases import *  # noqa: F403
-from explicit_cases import COMM, assert_same_bits_as_the_engine
+from support.explicit_cases import *  # noqa: F403
+from support.explicit_cases import COMM, assert_same_bits_as_the_engine
 
 from hpcdist import ArgumentError, explicit
 from hpcdist.device.host import Host

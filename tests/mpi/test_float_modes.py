@@ -6,8 +6,8 @@ from contextlib import closing
 import ml_dtypes
 import numpy as np
 import pytest
-from float_modes import MODES, float_mode
 from mpi4py import MPI
+from support.float_modes import MODES, float_mode
 
 import hpcdist
 from hpcdist.codecs import CODECS

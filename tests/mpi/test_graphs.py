@@ -4,7 +4,7 @@ import random
 
 import numpy as np
 import pytest
-from graph_cases import check, inputs_of, mix, random_graph, random_layout
+from support.graph_cases import check, inputs_of, mix, random_graph, random_layout
 
 import hpcdist
 from hpcdist import Form, Graph, Layout

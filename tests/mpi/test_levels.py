@@ -4,9 +4,9 @@ import random
 
 import numpy as np
 import pytest
-from blocking_cases import CONTIGUOUS, draw, run
-from matrix import WHOLE
 from mpi4py import MPI
+from support.blocking_cases import CONTIGUOUS, draw, run
+from support.matrix import WHOLE
 
 import hpcdist
 from hpcdist.errors import AgreedError, ArgumentError

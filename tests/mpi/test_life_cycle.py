@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 from rich.console import Console
-from training import draw_nothing, own_code, rows, summary
+from support.training import draw_nothing, own_code, rows, summary
 
 from hpcdist.checkpoint import committed, inspect, read, saving
 from hpcdist.errors import AgreedError

@@ -11,13 +11,15 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 from rich.console import Console
-from train_folders import *  # noqa: F403
-from training import alone, close, train
+from support.train_folders import cache
+from support.training import alone, close, train
 
 from hpcdist.checkpoint import inspect, read
 from hpcdist.data import text
 from hpcdist.errors import AgreedError
 from hpcdist.parallel.mesh import Mesh
+
+__all__ = ["cache"]  # fixtures
 
 pytestmark = [pytest.mark.mpi, pytest.mark.digits]
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from buffers import check, distinct
 from mpi4py import MPI
+from support.buffers import check, distinct
 
 import hpcdist
 from hpcdist import algorithms

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 from mpi4py import MPI
-from own_loop import MODES, Problem, assert_resumes
+from support.own_loop import MODES, Problem, assert_resumes
 
 from hpcdist import AgreedError, ArgumentError, DistributedOptimizer, DistributedSampler
 from hpcdist.checkpoint import Store

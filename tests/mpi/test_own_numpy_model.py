@@ -2,10 +2,12 @@
 
 import pytest
 from mpi4py import MPI
-from train_folders import *  # noqa: F403
-from training import alone, close, losses, train
+from support.train_folders import cache
+from support.training import alone, close, losses, train
 
 from hpcdist.errors import AgreedError
+
+__all__ = ["cache"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 

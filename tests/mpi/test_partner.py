@@ -17,9 +17,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from checkpoint_files import flip
 from mpi4py import MPI
-from partner_support import *  # noqa: F403
 from partner_support import (
     COMM,
     FACTS,
@@ -36,11 +34,15 @@ from partner_support import (
     once,
     recovered,
     run,
+    small,
 )
+from support.checkpoint_files import flip
 
 from hpcdist.checkpoint.partner import PartnerCopies, contents, copies, memory, recovery
 from hpcdist.checkpoint.partner.placement import members, partners
 from hpcdist.errors import AgreedError
+
+__all__ = ["small"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 

@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 import pytest
 from numpy.typing import NDArray
-from partner_support import *  # noqa: F403
 from partner_support import (
     COMM,
     FACTS,
@@ -29,11 +28,14 @@ from partner_support import (
     once,
     recovered,
     run,
+    small,
 )
 
 from hpcdist.checkpoint import layout
 from hpcdist.checkpoint.partner import PartnerCopies, copies, memory, placement
 from hpcdist.errors import AgreedError, ArgumentError
+
+__all__ = ["small"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 

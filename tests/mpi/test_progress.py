@@ -6,9 +6,9 @@ import time
 
 import numpy as np
 import pytest
-from buffers import distinct
-from collective_cases import LAST, RANK, SIZE
 from mpi4py import MPI
+from support.buffers import distinct
+from support.collective_cases import LAST, RANK, SIZE
 
 import hpcdist
 from hpcdist.mpi.cvars import Control, value_of

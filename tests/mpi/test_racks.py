@@ -5,10 +5,10 @@ import json
 
 import numpy as np
 import pytest
-from rack_cases import ALGORITHMS, RANK, SIZE, check_all_three, in_racks
 from rich.console import Console
-from train_folders import cache  # noqa: F401
-from training import close, train
+from support.rack_cases import ALGORITHMS, RANK, SIZE, check_all_three, in_racks
+from support.train_folders import cache  # noqa: F401
+from support.training import close, train
 
 import hpcdist
 from hpcdist.checkpoint import inspect

@@ -5,17 +5,19 @@ import random
 
 import numpy as np
 import pytest
-from canonical import FLOATS, canonical, check, check_drawn, values
-from matrix import WHOLE
 from mpi4py import MPI
-from train_folders import *  # noqa: F403
-from training import die_after, rows, train
+from support.canonical import FLOATS, canonical, check, check_drawn, values
+from support.matrix import WHOLE
+from support.train_folders import cache
+from support.training import die_after, rows, train
 
 import hpcdist
 from hpcdist.checkpoint import committed, inspect, read
 from hpcdist.errors import ArgumentError
 from hpcdist.train import run as life_cycle
 from hpcdist.util.placement import OVERRIDE
+
+__all__ = ["cache"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 

@@ -3,11 +3,11 @@
 import random
 from dataclasses import replace
 
-import blocking_cases
 import numpy as np
 import pytest
-from blocking_cases import COLLECTIVES, Case
 from mpi4py import MPI
+from support import blocking_cases
+from support.blocking_cases import COLLECTIVES, Case
 
 import hpcdist
 from hpcdist.algorithms.custom import ALLOW_CODE

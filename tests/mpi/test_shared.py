@@ -6,10 +6,9 @@ import time
 
 import numpy as np
 import pytest
-from buffers import bits, bits_of_numbers, check, distinct, in_order, special
 from mpi4py import MPI
-from shared_arrays import *  # noqa: F403
-from shared_arrays import COMM, LAST, RANK, SIZE, filled
+from shared_arrays import COMM, LAST, RANK, SIZE, comm, filled, waiting
+from support.buffers import bits, bits_of_numbers, check, distinct, in_order, special
 
 import hpcdist
 from hpcdist import algorithms
@@ -17,6 +16,8 @@ from hpcdist.collectives import blocking
 from hpcdist.collectives.decide import LEAST_WITHOUT_FLAGS
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.reduce import DTYPES, OPS
+
+__all__ = ["comm", "waiting"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 FLOATS = [name for name, dtype in DTYPES.items() if dtype.kind != "i"]

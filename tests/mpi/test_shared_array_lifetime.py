@@ -6,14 +6,15 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from buffers import distinct
-from shared_arrays import *  # noqa: F403
-from shared_arrays import COMM, LAST, RANK, SIZE, filled
+from shared_arrays import COMM, LAST, RANK, SIZE, comm, filled, waiting
+from support.buffers import distinct
 
 import hpcdist
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.transport import node_memory, shared_memory
 from hpcdist.transport.mpi import transport_of
+
+__all__ = ["comm", "waiting"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 

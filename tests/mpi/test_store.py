@@ -11,8 +11,8 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 import pytest
-from checkpoint_files import same
 from mpi4py import MPI
+from support.checkpoint_files import same
 
 from hpcdist.checkpoint import DamagedCheckpoint, Store, committed, inspect, newest, part, read, saving
 from hpcdist.checkpoint.writer import claim

@@ -4,9 +4,8 @@ import json
 
 import numpy as np
 import pytest
-from sweep_cases import options
-from sweep_ranks import *  # noqa: F403
-from sweep_ranks import WORLD, after
+from support.sweep_cases import options
+from support.sweep_ranks import WORLD, after, folder
 
 from hpcdist.algorithms import ALLREDUCE
 from hpcdist.analyze import logs
@@ -21,6 +20,8 @@ from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
 from hpcdist.sweep.timing import SamplingBudget
 from hpcdist.tuning.table import Selection
+
+__all__ = ["folder"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 

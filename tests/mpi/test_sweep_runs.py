@@ -10,9 +10,8 @@ from importlib.util import find_spec
 import pytest
 from click.testing import CliRunner
 from mpi4py import MPI
-from sweep_cases import options
-from sweep_ranks import *  # noqa: F403
-from sweep_ranks import WORLD
+from support.sweep_cases import options
+from support.sweep_ranks import WORLD, folder
 
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.cvars import Control
@@ -23,6 +22,8 @@ from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
 from hpcdist.tuning.table import Selection
 from hpcdist.util.sampling import digits
+
+__all__ = ["folder"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 

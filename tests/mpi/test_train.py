@@ -13,10 +13,9 @@ from typing import Any
 import numpy as np
 import pytest
 from mpi4py import MPI
-from train_folders import *  # noqa: F403
-from train_support import *  # noqa: F403
-from train_support import COMM, execution, make_trainer
-from training import SHORT, alone, close, train
+from support.train_folders import cache
+from support.training import SHORT, alone, close, train
+from train_support import COMM, data, execution, make_trainer, whole
 
 from hpcdist.algorithms import ALLREDUCE, SHARED
 from hpcdist.checkpoint import committed, inspect, read
@@ -28,6 +27,8 @@ from hpcdist.train import run as life_cycle
 from hpcdist.train.log import Row
 from hpcdist.train.signals import StopRequest
 from hpcdist.train.trainer import Trainer
+
+__all__ = ["cache", "data", "whole"]  # fixtures
 
 pytestmark = [pytest.mark.mpi, pytest.mark.digits]
 

@@ -9,16 +9,17 @@ from typing import Any
 import h5py
 import pytest
 from rich.console import Console
-from train_folders import *  # noqa: F403
-from train_support import *  # noqa: F403
-from train_support import COMM
-from training import SHORT, die_after, rows, train
+from support.train_folders import cache
+from support.training import SHORT, die_after, rows, train
+from train_support import COMM, data, whole
 
 from hpcdist.checkpoint import committed, inspect, read
 from hpcdist.checkpoint.partner import PartnerCopies
 from hpcdist.errors import AgreedError
 from hpcdist.train import run as life_cycle
 from hpcdist.train.log import Row
+
+__all__ = ["cache", "data", "whole"]  # fixtures
 
 pytestmark = [pytest.mark.mpi, pytest.mark.digits]
 

@@ -13,9 +13,9 @@ import h5py
 import numpy as np
 import pytest
 from rich.console import Console
-from train_folders import *  # noqa: F403
+from support.train_folders import cache
+from support.training import train
 from train_support import COMM
-from training import train
 
 from hpcdist.checkpoint import committed, inspect
 from hpcdist.data import dataset
@@ -23,6 +23,8 @@ from hpcdist.data.dataset import Dataset
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_root
 from hpcdist.train import inputs
+
+__all__ = ["cache"]  # fixtures
 
 pytestmark = [pytest.mark.mpi, pytest.mark.digits]
 

@@ -6,10 +6,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from train_folders import *  # noqa: F403
-from train_support import *  # noqa: F403
-from train_support import COMM, make_trainer
-from training import rows, train
+from support.train_folders import cache
+from support.training import rows, train
+from train_support import COMM, data, make_trainer, whole
 
 from hpcdist.checkpoint import Fence, committed
 from hpcdist.checkpoint.fence import OWNER
@@ -19,6 +18,8 @@ from hpcdist.device.kinds import KINDS
 from hpcdist.errors import AgreedError
 from hpcdist.train.log import Log, Row
 from hpcdist.train.trainer import Trainer
+
+__all__ = ["cache", "data", "whole"]  # fixtures
 
 pytestmark = [pytest.mark.mpi, pytest.mark.digits]
 

@@ -12,7 +12,7 @@ import psutil
 import pytest
 from mpi4py import MPI
 from rich.console import Console
-from training import own_code, summary, train
+from support.training import own_code, summary, train
 
 from hpcdist.data import validation_cache
 from hpcdist.data.dataset import Dataset

@@ -12,10 +12,9 @@ import h5py
 import numpy as np
 import pytest
 from rich.console import Console
-from train_folders import *  # noqa: F403
-from train_support import *  # noqa: F403
-from train_support import COMM, make_trainer
-from training import die_after, train
+from support.train_folders import cache
+from support.training import die_after, train
+from train_support import COMM, data, make_trainer, whole
 
 from hpcdist.data import dataset
 from hpcdist.data.dataset import Dataset
@@ -25,6 +24,8 @@ from hpcdist.errors import AgreedError
 from hpcdist.mpi import machine
 from hpcdist.train import dry_run, evaluate
 from hpcdist.train.config import Config
+
+__all__ = ["cache", "data", "whole"]  # fixtures
 
 pytestmark = [pytest.mark.mpi, pytest.mark.digits]
 

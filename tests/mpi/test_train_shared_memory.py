@@ -7,10 +7,9 @@ from typing import Any
 
 import pytest
 from rich.console import Console
-from train_folders import *  # noqa: F403
-from train_support import *  # noqa: F403
-from train_support import COMM, execution, make_trainer
-from training import SHORT, rows, train
+from support.train_folders import cache
+from support.training import SHORT, rows, train
+from train_support import COMM, data, execution, make_trainer, whole
 
 import hpcdist
 from hpcdist.algorithms import ALLREDUCE, SHARED
@@ -22,6 +21,8 @@ from hpcdist.transport import node_memory, shared_memory
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.auto import ENVIRONMENT
 from hpcdist.tuning.table import Bracket, Rule, Selection
+
+__all__ = ["cache", "data", "whole"]  # fixtures
 
 pytestmark = [pytest.mark.mpi, pytest.mark.digits]
 

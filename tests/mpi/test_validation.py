@@ -4,15 +4,17 @@ import struct
 
 import numpy as np
 import pytest
-from checkpoint_files import steps_in
 from mpi4py import MPI
-from train_folders import *  # noqa: F403
-from training import SHORT, alone, close, die_after, draw_nothing, own_code, summary, train
+from support.checkpoint_files import steps_in
+from support.train_folders import cache
+from support.training import SHORT, alone, close, die_after, draw_nothing, own_code, summary, train
 
 from hpcdist import checkpoint
 from hpcdist.errors import AgreedError
 from hpcdist.train import evaluate
 from hpcdist.train import run as life_cycle
+
+__all__ = ["cache"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from blocking_cases import COLLECTIVES, algorithms_of
 from mpi4py import MPI
+from support.blocking_cases import COLLECTIVES, algorithms_of
 
 import hpcdist
 from hpcdist import algorithms

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from mpi4py import MPI
-from training import SHORT, summary, train
+from support.training import SHORT, summary, train
 
 from hpcdist.data.dataset import Dataset
 from hpcdist.models import MODELS
@@ -19,9 +19,6 @@ from hpcdist.train.execution import Execution
 from hpcdist.train.inputs import open_data
 from hpcdist.train.log import Row
 from hpcdist.train.trainer import Trainer
-
-__all__ = ["data", "whole"]  # the fixtures, for star import
-
 
 COMM = MPI.COMM_WORLD
 

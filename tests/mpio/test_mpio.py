@@ -14,8 +14,8 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from commands import run_in
 from state import state
+from support.commands import run_in
 
 from hpcdist.checkpoint import collective, committed, inspect, newest, read
 from hpcdist.checkpoint.layout import STATE

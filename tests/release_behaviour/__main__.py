@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path
 
 import click
-import released
 import virtual_slurm
+from support import released
 
 from release_behaviour import documented, generated
 from release_behaviour.comparison import is_corrected

@@ -2,7 +2,7 @@
 
 import re
 
-import pages
+from support import pages
 
 from release_behaviour.scenario import Scenario
 

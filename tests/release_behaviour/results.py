@@ -9,7 +9,7 @@ from decimal import Decimal
 import h5py
 import numpy as np
 import safetensors.numpy
-from pages import NUMBER
+from support.pages import NUMBER
 
 SCORE = re.compile(r"\b((?:test |validation )?(?:loss|accuracy|metric|RMSE)) (-?\d+(?:\.\d+)?(?:e[-+]?\d+)?)")
 # All numbers that these commands print are results. Other commands also print times, and may change their wording.

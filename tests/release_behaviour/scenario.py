@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 import psutil
-from pages import HPCDIST
+from support.pages import HPCDIST
 
 LIMIT = 900  # seconds after which a command counts as hung
 CLUSTER = f"release-{os.getpid()}"  # the virtual hosts on which sbatch runs

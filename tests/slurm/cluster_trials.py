@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from host_trials import MODEL, SETTINGS, Job, final_state, undisturbed
-from reports import heading, table
+from soak.reports import heading, table
 from virtual_slurm import Slurm, assert_nothing_is_left, hpcdist
 
 from hpcdist.checkpoint import committed

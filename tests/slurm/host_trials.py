@@ -16,9 +16,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
-from reports import heading, table
+from soak.reports import heading, table
+from support.waiting import eventually
 from virtual_slurm import HPCDIST, Slurm, assert_nothing_is_left, hpcdist
-from waiting import eventually
 
 from hpcdist.checkpoint import committed, inspect, read
 from hpcdist.cluster import slurm as installed

@@ -14,9 +14,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-from reports import heading, table
+from soak.reports import heading, table
+from support.waiting import eventually
 from virtual_slurm import Slurm, assert_nothing_is_left, hpcdist
-from waiting import eventually
 
 from hpcdist.cluster import namespaces, plan, state
 from hpcdist.simulate.hostlist import compress

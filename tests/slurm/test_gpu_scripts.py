@@ -9,8 +9,8 @@ import numpy as np
 import psutil
 import pytest
 from cuda_emulation import aware_library
+from support.waiting import eventually
 from virtual_slurm import NAME, Slurm, hpcdist
-from waiting import eventually
 
 from hpcdist import checkpoint
 from hpcdist.train.log import read

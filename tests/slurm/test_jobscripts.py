@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
-from virtual_hosts import members
-from waiting import eventually
+from support.virtual_hosts import members
+from support.waiting import eventually
 
 from hpcdist.train.log import TIMES
 

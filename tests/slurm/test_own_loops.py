@@ -5,8 +5,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from pages import HPCDIST, ROOT
-from waiting import eventually
+from support.pages import HPCDIST, ROOT
+from support.waiting import eventually
 
 from hpcdist.checkpoint import committed, inspect, read
 

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from released import FIRST, THIRD, check_out
+from support.released import FIRST, THIRD, check_out
 from test_gpu_scripts import SMALL, TRAIN, completed, emulated, flags_for, needs_emulation
 from test_jobscripts import with_torch
 

@@ -6,9 +6,9 @@ import subprocess
 
 import psutil
 import pytest
-from virtual_hosts import lives, members
+from support.virtual_hosts import lives, members
+from support.waiting import eventually
 from virtual_slurm import HPCDIST, NAME, Slurm, assert_nothing_is_left, hpcdist, programs
-from waiting import eventually
 
 pytestmark = pytest.mark.limit(300)
 OWN = f"{NAME}-own"

@@ -1,7 +1,7 @@
 """Run the documentation's commands that require Slurm on virtual hosts."""
 
 import pytest
-from pages import PAGES, check, cluster_of_pages, commands, prepare
+from support.pages import PAGES, check, cluster_of_pages, commands, prepare
 from virtual_slurm import MISSING
 
 pytestmark = [pytest.mark.skipif(MISSING is not None, reason=str(MISSING)), pytest.mark.limit(600)]

@@ -5,7 +5,7 @@ import json
 import pytest
 from cluster_trials import trial
 from host_trials import SCRIPT, undisturbed
-from waiting import eventually
+from support.waiting import eventually
 
 pytestmark = pytest.mark.limit(600)
 SAVES_SLOWLY = """

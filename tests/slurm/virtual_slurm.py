@@ -8,8 +8,8 @@ import time
 from pathlib import Path
 
 import psutil
-from virtual_hosts import members
-from waiting import eventually
+from support.virtual_hosts import members
+from support.waiting import eventually
 
 from hpcdist.cluster import launch, state
 from hpcdist.cluster import slurm as installed

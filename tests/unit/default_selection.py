@@ -1,10 +1,8 @@
-"""A fixture for star import that hides the selection table of the environment."""
+"""A fixture that hides the selection table of the environment."""
 
 import pytest
 
 from hpcdist.tuning.auto import ENVIRONMENT
-
-__all__ = ["no_environment"]
 
 
 @pytest.fixture(autouse=True)

@@ -4,7 +4,7 @@ import math
 
 import numpy as np
 import pytest
-from full_node import FullNode
+from soak.full_node import FullNode
 
 from hpcdist.executor.host.arguments import DONE
 

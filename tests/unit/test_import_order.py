@@ -1,7 +1,7 @@
 """MPI must be loaded before HDF5; otherwise a parallel HDF5 loads the MPI it was built with as a second library."""
 
 import pytest
-from commands import python_output
+from support.commands import python_output
 
 SHOW = "import sys; print([name for name in sys.modules if name in ('mpi4py.MPI', 'h5py')])"
 

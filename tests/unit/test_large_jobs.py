@@ -5,8 +5,8 @@ import pickle
 import pstats
 import tracemalloc
 
-import large_jobs
 import pytest
+from soak import large_jobs
 
 from hpcdist.checkpoint.layout import ArraySpec, Piece
 from hpcdist.checkpoint.part import WriterResult, assemble

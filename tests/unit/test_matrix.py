@@ -4,8 +4,8 @@ from collections import Counter
 from itertools import product
 from types import SimpleNamespace
 
-import matrix
 import pytest
+from support import matrix
 
 
 class Case:

@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from pages import PAGES, ROOT, Command, commands, form, missing, programs
+from support.pages import PAGES, ROOT, Command, commands, form, missing, programs
 
 PAGE = """\
 # A page

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from commands import python_output
+from support.commands import python_output
 
 import hpcdist
 from hpcdist.cli.main import main

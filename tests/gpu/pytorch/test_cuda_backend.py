@@ -6,12 +6,14 @@ import cuda_emulation
 import gpus
 import pytest
 from cuda_emulation import counting
-from default_path import *  # noqa: F403
+from default_path import automatic_path
 from torch_gpus import RANK, SIZE, TOTAL, WORLD, expandable_segments, late_stream, peek, slow, torch, values
 
 from hpcdist.adapters.compression import CompressionState
 from hpcdist.collectives import nccl
 from hpcdist.errors import AgreedError
+
+__all__ = ["automatic_path"]  # fixtures
 
 dist, nn = torch.distributed, torch.nn
 pytestmark = [pytest.mark.mpi, pytest.mark.gpu_sample]

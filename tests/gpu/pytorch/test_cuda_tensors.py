@@ -5,14 +5,16 @@ import warnings
 import cuda_emulation
 import gpus
 import pytest
-from collective_cases import assert_same_error
 from cuda_emulation import counting
-from default_path import *  # noqa: F403
+from default_path import automatic_path
+from support.collective_cases import assert_same_error
 from torch_gpus import RANK, SIZE, TOTAL, expandable_segments, late_stream, peek, torch, values
 
 import hpcdist
 from hpcdist.collectives import nccl
 from hpcdist.kernels.reduce import HOST_DTYPES
+
+__all__ = ["automatic_path"]  # fixtures
 
 pytestmark = [pytest.mark.mpi, pytest.mark.gpu_sample]
 

@@ -9,9 +9,9 @@ import cuda_emulation
 import gpus
 import pytest
 from cuda_emulation import counters
-from default_path import *  # noqa: F403
+from default_path import automatic_path
+from support.training import close, losses, train
 from torch_gpus import SIZE, WORLD, slow, torch, values
-from training import close, losses, train
 
 from hpcdist.adapters.torch_gpu import Uploader
 from hpcdist.adapters.torch_model import TorchModel
@@ -21,6 +21,8 @@ from hpcdist.errors import AgreedError
 from hpcdist.gradients.bucket_reducers import BucketReducer
 from hpcdist.train import evaluate
 from hpcdist.train.trainer import Trainer
+
+__all__ = ["automatic_path"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 sample = pytest.mark.gpu_sample

@@ -7,7 +7,7 @@ from itertools import combinations
 
 import numpy as np
 import pytest
-from matrix import WHOLE
+from support.matrix import WHOLE
 
 from hpcdist import ScheduleError, algorithms, verify
 from hpcdist.algorithms.binary_blocks import blocks

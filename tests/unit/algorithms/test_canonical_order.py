@@ -4,8 +4,8 @@ import random
 
 import numpy as np
 import pytest
-from canonical import COLLECTIVES, FLOATS, expected, values
 from click.testing import CliRunner
+from support.canonical import COLLECTIVES, FLOATS, expected, values
 
 from hpcdist import Rows, Schedule, Step, algorithms, verify
 from hpcdist.algorithms.reproducible import VARIANTS, build

@@ -5,7 +5,7 @@ import random
 
 import numpy as np
 import pytest
-from machines import machine, sent_by_nodes
+from support.machines import machine, sent_by_nodes
 
 from hpcdist.executor.host.interleavings import BOUNCED, MESSAGES, ZERO_COPY, check_program
 from hpcdist.schedule.hierarchy import RADIX, Hierarchy, groups_of, levels_of

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from buffers import bits, distinct, in_order, special
+from support.buffers import bits, distinct, in_order, special
 
 from hpcdist import algorithms, verify
 from hpcdist.kernels.reduce import DTYPES, OPS, PIECE, combine_in_order

@@ -4,7 +4,7 @@ import random
 
 import numpy as np
 import pytest
-from asynchronous_job import SIZE, Bowl, job
+from support.asynchronous_job import SIZE, Bowl, job
 
 from hpcdist.asynchrony.fragment import StepStats
 from hpcdist.asynchrony.log import DecisionLog

@@ -11,8 +11,8 @@ from typing import Any
 import h5py
 import numpy as np
 import pytest
-from checkpoint_files import flip
 from click.testing import CliRunner, Result
+from support.checkpoint_files import flip
 
 from hpcdist.checkpoint import layout
 from hpcdist.checkpoint.fence import OWNER, Fence
@@ -22,9 +22,6 @@ from hpcdist.checkpoint.partition import own_rows, shares
 from hpcdist.checkpoint.reader import inspect
 from hpcdist.checkpoint.writer import begin, commit
 from hpcdist.cli.main import main
-
-__all__ = ["_small_pieces"]  # the fixtures, for star import
-
 
 FACTS = {"configuration": {"lr": 0.1, "model": "mlp"}, "list": [1, 2.5, "three"]}
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from checkpoint_files import same
+from support.checkpoint_files import same
 
 from hpcdist.checkpoint import (
     Fence,
@@ -20,8 +20,6 @@ from hpcdist.checkpoint import (
 from hpcdist.checkpoint.layout import directory_name, shapes_of
 from hpcdist.checkpoint.partition import own_rows, writers_of
 from hpcdist.checkpoint.saving import BackgroundSave, SaveSpec
-
-__all__ = ["writers"]  # the fixtures, for star import
 
 FACTS = {"list": [1, 2.5, "three"]}
 

@@ -12,9 +12,8 @@ from types import SimpleNamespace
 import h5py
 import numpy as np
 import pytest
-from checkpoint_files import same
-from checkpoint_writers import *  # noqa: F403
-from checkpoint_writers import FACTS, arrays, newest_step, save, steps
+from checkpoint_writers import FACTS, arrays, newest_step, save, steps, writers
+from support.checkpoint_files import same
 
 from hpcdist.checkpoint import (
     DamagedCheckpoint,
@@ -30,6 +29,8 @@ from hpcdist.checkpoint.layout import STATE, shapes_of, shard_name
 from hpcdist.checkpoint.partition import own_rows, writers_of
 from hpcdist.checkpoint.saving import BackgroundSave, SaveSpec
 from hpcdist.checkpoint.writer import claim
+
+__all__ = ["writers"]  # fixtures
 
 
 @pytest.mark.sampled

@@ -14,8 +14,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from checkpoint_tool import *  # noqa: F403
-from checkpoint_tool import arrays, call, ended, failed, flip_row, good, own, save
+from checkpoint_tool import _small_pieces, arrays, call, ended, failed, flip_row, good, own, save
 
 from hpcdist.checkpoint import layout
 from hpcdist.checkpoint.fence import LOCK, OWNER, Fence
@@ -24,6 +23,8 @@ from hpcdist.checkpoint.part import write_index
 from hpcdist.checkpoint.reader import committed, inspect, read, read_manifest
 from hpcdist.checkpoint.tool import convert as conversion
 from hpcdist.checkpoint.writer import begin
+
+__all__ = ["_small_pieces"]  # fixtures
 
 # --- list -------------------------------------------------------------------------------------------------
 

@@ -8,11 +8,12 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from checkpoint_tool import *  # noqa: F403
-from checkpoint_tool import arrays, failed, flip_row, good, save
+from checkpoint_tool import _small_pieces, arrays, failed, flip_row, good, save
 from safetensors.numpy import load_file
 
 from hpcdist.checkpoint.tool import export as exporting
+
+__all__ = ["_small_pieces"]  # fixtures
 
 
 @pytest.mark.parametrize("writers", [1, 3])

@@ -14,10 +14,9 @@ from typing import Any
 import h5py
 import numpy as np
 import pytest
-from checkpoint_files import flip
-from checkpoint_writers import *  # noqa: F403
-from checkpoint_writers import FACTS, arrays, newest_step, save, steps
-from matrix import WHOLE
+from checkpoint_writers import FACTS, arrays, newest_step, save, steps, writers
+from support.checkpoint_files import flip
+from support.matrix import WHOLE
 
 from hpcdist.checkpoint import (
     DamagedCheckpoint,
@@ -35,6 +34,8 @@ from hpcdist.checkpoint.layout import MANIFEST, STATE, directory_name, shapes_of
 from hpcdist.checkpoint.partition import own_rows, writers_of
 from hpcdist.checkpoint.saving import BackgroundSave, SaveSpec
 from hpcdist.checkpoint.writer import claim
+
+__all__ = ["writers"]  # fixtures
 
 KILLED = 9
 

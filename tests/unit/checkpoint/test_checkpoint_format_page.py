@@ -12,11 +12,12 @@ from typing import Any
 import h5py
 import numpy as np
 import pytest
-from checkpoint_tool import *  # noqa: F403
-from checkpoint_tool import arrays, failed, flip_row, save
-from pages import ROOT
+from checkpoint_tool import _small_pieces, arrays, failed, flip_row, save
+from support.pages import ROOT
 
 from hpcdist.checkpoint.layout import MANIFEST, STATE, Manifest, digest, shard_name
+
+__all__ = ["_small_pieces"]  # fixtures
 
 FORMAT = ROOT / "docs" / "checkpoint-format.md"
 

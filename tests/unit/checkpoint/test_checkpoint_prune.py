@@ -9,11 +9,12 @@ import time
 from pathlib import Path
 
 import pytest
-from checkpoint_files import steps_in
-from checkpoint_tool import *  # noqa: F403
-from checkpoint_tool import call, ended, failed, flip_row, good, own, save
+from checkpoint_tool import _small_pieces, call, ended, failed, flip_row, good, own, save
+from support.checkpoint_files import steps_in
 
 from hpcdist.checkpoint.fence import LOCK, OWNER
+
+__all__ = ["_small_pieces"]  # fixtures
 
 
 def test_prune_keeps_the_newest(tmp_path: Path) -> None:

@@ -14,10 +14,9 @@ from typing import Any
 import h5py
 import numpy as np
 import pytest
-from checkpoint_files import flip
-from checkpoint_tool import *  # noqa: F403
-from checkpoint_tool import arrays, call, failed, flip_row, good, save
+from checkpoint_tool import _small_pieces, arrays, call, failed, flip_row, good, save
 from msgspec.structs import replace
+from support.checkpoint_files import flip
 
 from hpcdist.checkpoint import layout
 from hpcdist.checkpoint.layout import MANIFEST, STATE, directory_name, shard_name
@@ -26,6 +25,8 @@ from hpcdist.checkpoint.reader import Checkpoint, read_manifest
 from hpcdist.checkpoint.tool import command
 from hpcdist.checkpoint.tool.progress import Advance
 from hpcdist.checkpoint.tool.verify import damages
+
+__all__ = ["_small_pieces"]  # fixtures
 
 
 def rewrite(path: Path, **fields: Any) -> None:

@@ -11,8 +11,8 @@ from typing import Any
 import h5py
 import numpy as np
 import pytest
-from checkpoint_files import same
 from checkpoint_writers import FACTS, arrays, save
+from support.checkpoint_files import same
 
 from hpcdist.checkpoint import (
     committed,

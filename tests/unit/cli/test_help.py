@@ -1,5 +1,7 @@
 """Tests of the help of all subcommands."""
 
+import re
+
 import click
 
 from hpcdist.cli.main import main
@@ -17,3 +19,10 @@ def test_no_option_shows_two_defaults():
     helps = list(option_helps(click.Context(main, None, "hpcdist", **main.context_settings)))
     assert sum("[default" in text for *_, text in helps) > 100
     assert [(path, flags) for path, flags, text in helps if text.count("[default") > 1] == []
+
+
+def test_the_main_job_comes_first_and_every_subcommand_is_listed():
+    text = main.get_help(click.Context(main, None, "hpcdist", **main.context_settings))
+    listed = re.findall(r"^  ([a-z-]+)  ", text, re.MULTILINE)
+    assert listed[:4] == ["run", "show", "sweep", "train"]
+    assert sorted(listed) == sorted(main.subcommands)

@@ -4,12 +4,14 @@ import json
 
 import pytest
 from click.testing import CliRunner
-from default_selection import *  # noqa: F403
+from default_selection import no_environment
 
 from hpcdist.cli.main import main
 from hpcdist.simulate import cost
 from hpcdist.tuning.auto import ENVIRONMENT
 from hpcdist.tuning.table import Bracket, Rule, Selection
+
+__all__ = ["no_environment"]  # fixtures
 
 
 def invoke(*arguments):

@@ -3,7 +3,7 @@ import sys
 
 import pytest
 from click.testing import CliRunner
-from pages import ROOT
+from support.pages import ROOT
 
 from hpcdist.cluster import launch, namespaces, plan, state
 from hpcdist.cluster.command import cluster as command

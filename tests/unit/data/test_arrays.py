@@ -8,7 +8,7 @@ from functools import partial
 import h5py
 import numpy as np
 import pytest
-from commands import cli_output
+from support.commands import cli_output
 
 from hpcdist.data import importing, scaling, source
 from hpcdist.data.command import data

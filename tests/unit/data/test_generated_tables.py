@@ -1,7 +1,7 @@
 """Seeded tables from spreadsheets, R and pandas give their values, or a message with the option that decides."""
 
-import generated_tables
 import pytest
+from soak import generated_tables
 
 
 @pytest.mark.parametrize("seed", [*range(24), 54, 125, 130, 221])

@@ -15,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet
 import pytest
-from commands import cli_output
+from support.commands import cli_output
 
 from hpcdist.data import dialects, importing, source, table_columns, table_files
 from hpcdist.data.command import data

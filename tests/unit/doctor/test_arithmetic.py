@@ -1,7 +1,7 @@
 """The doctor's check of the C extensions' sums. tests/builds runs it on a miscompiled wheel."""
 
 import pytest
-from float_modes import MODES, float_mode
+from support.float_modes import MODES, float_mode
 
 from hpcdist.doctor.arithmetic import judge_sums, wrong_results
 from hpcdist.doctor.finding import FAIL, OK, SKIP

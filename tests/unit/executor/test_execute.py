@@ -6,7 +6,7 @@ from collections import deque
 
 import numpy as np
 import pytest
-from buffers import bits, check, distinct, special
+from support.buffers import bits, check, distinct, special
 
 from hpcdist import algorithms
 from hpcdist.executor.averaged import Averaged, accumulator_format

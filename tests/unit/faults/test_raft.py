@@ -3,9 +3,9 @@
 from pathlib import Path
 
 import pytest
-from raft_network import fuzz
-from raft_properties import Broken
-from raft_transcript import play
+from support.raft_network import fuzz
+from support.raft_properties import Broken
+from support.raft_transcript import play
 
 from hpcdist.faults.raft import core
 from hpcdist.faults.raft.log import Log

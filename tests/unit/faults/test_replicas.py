@@ -4,9 +4,9 @@ import random
 
 import numpy as np
 import pytest
-from buffers import check, distinct
-from replica_network import SeededWorld
-from replica_trials import contributions, draw, on_threads, plain
+from soak.replica_trials import contributions, draw, on_threads, plain
+from support.buffers import check, distinct
+from support.replica_network import SeededWorld
 
 from hpcdist import algorithms
 from hpcdist.errors import AgreedError, ArgumentError

@@ -5,8 +5,8 @@ from itertools import islice
 
 import numpy as np
 import pytest
-from matrix import WHOLE
-from mortal_threads import run
+from support.matrix import WHOLE
+from support.mortal_threads import run
 
 from hpcdist import algorithms
 from hpcdist.faults.retry import ResilientPlan

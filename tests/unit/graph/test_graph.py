@@ -9,8 +9,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from graph_cases import inputs_of, mix, play_graph, programs_of, random_graph, run_on_threads
-from matrix import WHOLE
+from support.graph_cases import inputs_of, mix, play_graph, programs_of, random_graph, run_on_threads
+from support.matrix import WHOLE
 
 from hpcdist.errors import GraphError, ScheduleError
 from hpcdist.executor.bound_graph import BoundGraph

@@ -5,8 +5,8 @@ from collections import Counter
 
 import numpy as np
 import pytest
-from graph_cases import play_graph, programs_of, random_layout
-from matrix import WHOLE
+from support.graph_cases import play_graph, programs_of, random_layout
+from support.matrix import WHOLE
 
 from hpcdist import algorithms
 from hpcdist.errors import GraphError

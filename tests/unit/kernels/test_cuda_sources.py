@@ -9,9 +9,9 @@ import sys
 
 import numpy as np
 import pytest
-from buffers import bits, special
 from cuda_on_host import COMPILER, Host
-from kernel_twins import CASES, KERNELS, floats, host
+from support.buffers import bits, special
+from support.kernel_twins import CASES, KERNELS, floats, host
 
 from hpcdist.bench import kernels
 from hpcdist.compat import quantise

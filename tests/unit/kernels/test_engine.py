@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from one_process import OneNode, aligned
+from support.one_process import OneNode, aligned
 
 from hpcdist import algorithms
 from hpcdist.executor.host import arguments as host_arguments

@@ -5,7 +5,7 @@ from fractions import Fraction
 
 import numpy as np
 import pytest
-from buffers import bits, distinct, special
+from support.buffers import bits, distinct, special
 
 from hpcdist.kernels.average import joined, split_up
 from hpcdist.kernels.reduce import DTYPES, OPS, average, binary, combination

@@ -5,7 +5,7 @@ from collections import Counter
 
 import numpy as np
 import pytest
-from graph_cases import play_graph, programs_of
+from support.graph_cases import play_graph, programs_of
 
 from hpcdist.bench.experts.placements import busiest
 from hpcdist.graph.transition import transition

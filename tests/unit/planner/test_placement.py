@@ -5,7 +5,7 @@ from itertools import combinations
 import numpy as np
 import pytest
 from click.testing import CliRunner
-from matrix import WHOLE
+from support.matrix import WHOLE
 
 from hpcdist.planner.commands.placement import place as command
 from hpcdist.planner.traffic import traffic

@@ -4,7 +4,7 @@ from dataclasses import replace
 from itertools import pairwise
 
 import pytest
-from matrix import WHOLE
+from support.matrix import WHOLE
 
 from hpcdist import algorithms, verify
 from hpcdist.errors import ScheduleError

@@ -5,7 +5,7 @@ from itertools import pairwise
 from math import log2
 
 import pytest
-from graph_cases import mix, programs_of, random_graph
+from support.graph_cases import mix, programs_of, random_graph
 
 from hpcdist import algorithms
 from hpcdist.errors import ScheduleError

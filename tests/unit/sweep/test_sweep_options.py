@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from click.testing import CliRunner
-from sweep_cases import options
+from support.sweep_cases import options
 
 from hpcdist.algorithms import ALLREDUCE, SHARED
 from hpcdist.sweep import limits

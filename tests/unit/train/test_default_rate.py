@@ -4,9 +4,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from train_commands import *  # noqa: F403
-from train_commands import hpcdist
-from training import summary
+from support.training import summary
+from train_commands import folder, hpcdist
+
+__all__ = ["folder"]  # fixtures
 
 
 @pytest.mark.parametrize("correlated", [0, 24])

@@ -8,12 +8,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from train_commands import *  # noqa: F403
-from train_commands import hpcdist
-from training import rows, summary
+from support.training import rows, summary
+from train_commands import folder, hpcdist
 
 from hpcdist.checkpoint import committed, inspect
 from hpcdist.train import resume
+
+__all__ = ["folder"]  # fixtures
 
 FIRST = "--data tiny.npz --model softmax --optimizer adam --batch 16 --epochs 1"
 

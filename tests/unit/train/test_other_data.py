@@ -7,8 +7,8 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
+from support.training import summary
 from train_commands import folder, hpcdist  # noqa: F401
-from training import summary
 
 from hpcdist.data import importing, labels
 

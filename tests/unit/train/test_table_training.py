@@ -10,13 +10,14 @@ import h5py
 import numpy as np
 import pytest
 from mpi4py import MPI
-from train_commands import *  # noqa: F403
-from train_commands import hpcdist
+from train_commands import folder, hpcdist
 
 from hpcdist import checkpoint
 from hpcdist.data.dataset import store
 from hpcdist.train.config import Config
 from hpcdist.train.inputs import data_metadata, open_data, open_for_evaluation
+
+__all__ = ["folder"]  # fixtures
 
 COMM = MPI.COMM_SELF
 

@@ -7,15 +7,16 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from pages import ROOT
-from train_commands import *  # noqa: F403
-from train_commands import hpcdist
-from training import summary
+from support.pages import ROOT
+from support.training import summary
+from train_commands import folder, hpcdist
 
 from hpcdist import checkpoint
 from hpcdist.checkpoint.layout import canonical, digest
 from hpcdist.train import config_file
 from hpcdist.train.config import ConfigError
+
+__all__ = ["folder"]  # fixtures
 
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 RELEASED = ROOT / "tests" / "compat" / "releases" / "89905e5"

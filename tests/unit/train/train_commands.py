@@ -1,12 +1,10 @@
 """Run `hpcdist train` and related commands in an empty working directory."""
 
 import pytest
-from commands import cli_output
-from training import draw_nothing
+from support.commands import cli_output
+from support.training import draw_nothing
 
 from hpcdist.cli.main import main
-
-__all__ = ["folder"]  # the fixtures, for star import
 
 
 @pytest.fixture(autouse=True)

@@ -3,12 +3,14 @@
 import json
 
 import pytest
-from default_selection import *  # noqa: F403
+from default_selection import no_environment
 
 from hpcdist.algorithms import ALLREDUCE, allreduce
 from hpcdist.simulate import cost
 from hpcdist.tuning.auto import ENVIRONMENT, TABLE_ONLY, choose_by_cost_model, load_selection, resolve
 from hpcdist.tuning.table import Bracket, Rule, Selection
+
+__all__ = ["no_environment"]  # fixtures
 
 MODEL = cost.Model(1e-6, 1e-10, 1e-11)
 RULE = Rule(4, 2, "float32", (Bracket(1024, "tree", 0), Bracket(4096, "direct", 512), Bracket(None, "ring", 65536)))

@@ -1,6 +1,6 @@
 """Delay, pause and kill workers of asynchronous training runs at seeded random times, then replay each run.
 
-    python tests/worker_trials.py --runs 62 --out results/asynchrony
+    PYTHONPATH=tests python -m soak.worker_trials --runs 62 --out results/asynchrony
 
 Each run uses one preset and real processes, five of which are killed with SIGKILL. Stragglers never time out, so an
 undetected failure shows up as a hang. The surviving ranks must complete the run, and replaying its log on fewer ranks
@@ -20,11 +20,11 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
-from reports import heading, table
 
 from hpcdist.asynchrony.presets import PRESETS
 from hpcdist.faults.injection.command import launch_command
 from hpcdist.faults.injection.injector import ranks_of
+from soak.reports import heading, table
 
 TRAIN = [sys.executable, "-m", "hpcdist", "train"]
 LIMIT = 240  # time limit per run, in seconds

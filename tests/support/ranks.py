@@ -21,7 +21,7 @@ PRIVATE = WORLD.Dup()  # not used by any test
 GRACE = 5.0  # seconds that a failing rank waits for the other ranks
 OUTCOMES = ("passed", "skipped", "failed")
 
-pytest.register_assert_rewrite("collective_cases")
+pytest.register_assert_rewrite("support.collective_cases")
 
 
 @pytest.fixture

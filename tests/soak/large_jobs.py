@@ -1,6 +1,8 @@
 """Run one rank's real code as if it were part of a large job, and report its CPU time and peak memory.
 
-Only the communicator and the reading of checkpoint data are replaced. Usage: large_jobs.py --out FOLDER
+Only the communicator and the reading of checkpoint data are replaced.
+
+Usage: PYTHONPATH=tests python -m soak.large_jobs --out FOLDER
 """
 
 import json
@@ -216,7 +218,7 @@ def main(out, only):
         run()
         print(json.dumps([time.process_time() - began, peak_mib()]))
         return
-    from reports import heading, table  # imported late, to keep it out of the measured processes
+    from soak.reports import heading, table  # imported late, to keep it out of the measured processes
 
     rows = []
     for case in CASES:

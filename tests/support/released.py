@@ -13,15 +13,15 @@ import sys
 from pathlib import Path
 
 import numpy as np
-import pages
 import pytest
 from click.testing import CliRunner
 from release_behaviour.comparison import Comparison
 from release_behaviour.results import read_files
 
 from hpcdist.cli.main import main
+from support import pages
 
-RELEASES = Path(__file__).parent / "compat" / "releases"
+RELEASES = Path(__file__).parents[1] / "compat" / "releases"
 FIRST, SECOND, THIRD, FOURTH = ALL = ("ccea8a9", "89905e5", "1e1522c", "f32bfe4")
 REMOVED = set((RELEASES / "removed.txt").read_text().split())
 OPTIONAL = ("torch", "numba", "simgrid", "harness", "google")  # what some modules need and may not find
@@ -166,9 +166,9 @@ def log(run):
 def train(**settings):
     """Train on one rank in this process."""
     from mpi4py import MPI  # imported late: it initializes MPI, which the Slurm tests must not do
-    from training import draw_nothing
 
     from hpcdist.train import run as life_cycle
+    from support.training import draw_nothing
 
     with pytest.MonkeyPatch.context() as patch:
         draw_nothing(patch)

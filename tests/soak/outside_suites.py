@@ -1,6 +1,6 @@
 """Run other projects' tests with and without the drop-in, and compare the outcome of every test on every rank.
 
-    python tests/outside_suites.py [mpi4py] [pylops-mpi] [heat] [--ranks 2 3] [--logs DIR] [--source DIR]
+    python tests/soak/outside_suites.py [mpi4py] [pylops-mpi] [heat] [--ranks 2 3] [--logs DIR] [--source DIR]
 
 The tests come from the source packages of the installed versions, which pip downloads into a temporary directory.
 A test may fail, provided that it fails in the same way without the drop-in. A job that hangs or crashes is an error.

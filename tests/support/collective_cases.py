@@ -8,8 +8,6 @@ import weakref
 
 import numpy as np
 import pytest
-from buffers import bits, check, distinct, special
-from matrix import WHOLE
 from mpi4py import MPI
 
 import hpcdist
@@ -19,6 +17,8 @@ from hpcdist.collectives.plan_cache import CACHED_PLANS
 from hpcdist.device.paths import HOST
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.kernels.reduce import DTYPES, OPS
+from support.buffers import bits, check, distinct, special
+from support.matrix import WHOLE
 
 COMM = MPI.COMM_WORLD
 RANK, SIZE = COMM.rank, COMM.size

@@ -1,6 +1,6 @@
 """Run any number of seeded fault-injection trials of Raft and replicated all-reduce.
 
-    python tests/replica_trials.py --servers 10000 --threads 1000 --processes 100 --out results/replicas
+    PYTHONPATH=tests python -m soak.replica_trials --servers 10000 --threads 1000 --processes 100 --out results/replicas
 
 Raft servers run on a simulated faulty network (`raft_network`). Replica groups lose up to as many ranks as they can
 tolerate. Each trial samples an algorithm, the groups, which ranks fail at which send, and whether logs hold data or
@@ -25,10 +25,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-from buffers import distinct
-from reports import heading
+from support.buffers import distinct
 
 from hpcdist import algorithms
+from soak.reports import heading
 
 NAMES = [name for name in algorithms.ALLREDUCE if name != "hierarchical"]
 SUMS = 2  # all-reduces per trial
@@ -97,7 +97,7 @@ def check(trial: Trial, found: dict[int, list[str]], count: int) -> str:
 
 def on_threads(seed: int) -> tuple[int, str]:
     """Run a trial with one thread per rank. Return (number of failed ranks, error message or "")."""
-    from replica_network import on_threads as run
+    from support.replica_network import on_threads as run
 
     trial = draw(seed)
     schedule = algorithms.allreduce(trial.algorithm, len(trial.groups))
@@ -118,6 +118,7 @@ def on_processes(seed: int) -> tuple[int, str]:
     trial = draw_for_processes(seed)
     size = sum(map(len, trial.groups))
     command = [sys.executable, "-m", "hpcdist", "run", "-n", str(size), "--survive", "--", sys.executable, __file__]
+    command = ["env", f"PYTHONPATH={Path(__file__).resolve().parents[1]}", *command]
     try:
         done = subprocess.run([*command, "--here", str(seed)], capture_output=True, text=True, timeout=600, check=False)
     except subprocess.TimeoutExpired:
@@ -131,7 +132,7 @@ def on_processes(seed: int) -> tuple[int, str]:
 def rank_main(seed: int) -> None:
     """Run one rank of a process trial."""
     from mpi4py import MPI
-    from replica_network import Mortal
+    from support.replica_network import Mortal
 
     import hpcdist
 
@@ -153,8 +154,8 @@ def rank_main(seed: int) -> None:
 
 def on_servers(seed: int) -> tuple[int, str]:
     """Run a Raft trial. Return (number of elected leaders, error message or "")."""
-    from raft_network import fuzz
-    from raft_properties import Broken
+    from support.raft_network import fuzz
+    from support.raft_properties import Broken
 
     try:
         return len(fuzz(seed).properties.leaders), ""

@@ -9,10 +9,9 @@ import random
 from dataclasses import replace
 from itertools import count
 
-from raft_properties import Broken, Properties
-
 from hpcdist.faults.raft import core
 from hpcdist.faults.raft.messages import Campaign, Compact, Message, Propose, Tick
+from support.raft_properties import Broken, Properties
 
 DELAY = 0.01  # typical message latency, in seconds
 THREE, FIVE = (core.Group(tuple(range(size)), heartbeat=0.25) for size in (3, 5))

@@ -3,7 +3,7 @@
 An import must give the values, or a warning or an error that names the deciding option. With that option it must give
 the values.
 
-    cd tests && python -m generated_tables FIRST COUNT
+    PYTHONPATH=tests python -m soak.generated_tables FIRST COUNT
 """
 
 import csv

@@ -1,4 +1,4 @@
-"""Directory fixtures for training tests, for star import: `shared` for output, `cache` for the digits dataset."""
+"""Directory fixtures for training tests: `shared` for output, `cache` for the digits dataset."""
 
 from __future__ import annotations
 
@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 from mpi4py import MPI
-
-__all__ = ["cache", "shared"]
 
 
 @contextmanager

@@ -5,9 +5,6 @@ from pathlib import Path
 import pytest
 from mpi4py import MPI
 
-__all__ = ["folder"]  # the fixtures, for star import
-
-
 WORLD = MPI.COMM_WORLD
 
 

@@ -7,9 +7,6 @@ from fractions import Fraction
 
 import numpy as np
 import pytest
-from buffers import bits, bits_of_numbers, check, distinct
-from collective_cases import COMM, LAST, RANK, SIZE, assert_same_bits, assert_same_error
-from matrix import WHOLE
 
 import hpcdist
 from hpcdist import algorithms
@@ -20,6 +17,9 @@ from hpcdist.errors import AgreedError
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.mpi.library import libraries
 from hpcdist.tuning.table import Bracket, Rule, Selection
+from support.buffers import bits, bits_of_numbers, check, distinct
+from support.collective_cases import COMM, LAST, RANK, SIZE, assert_same_bits, assert_same_error
+from support.matrix import WHOLE
 
 NEVER_DIRECT = {STAGED: "staged through host memory", AWARE: "this MPI is CUDA-aware (HPCDIST_CUDA_AWARE=1)"}
 

@@ -1,6 +1,6 @@
 """Run the programs of all ranks of a full node in this process: count their cache lines, and time one rank.
 
-Usage: full_node.py --out FOLDER
+Usage: PYTHONPATH=tests python -m soak.full_node --out FOLDER
 """
 
 import os
@@ -11,9 +11,8 @@ from pathlib import Path
 
 import click
 import numpy as np
-from machines import CACHE, machine, sent_by_nodes
-from one_process import OneNode, aligned
-from reports import heading, table
+from support.machines import CACHE, machine, sent_by_nodes
+from support.one_process import OneNode, aligned
 
 from hpcdist.device.buffers import address_of
 from hpcdist.executor.host.arguments import DONE, Elements, TypedProgram
@@ -24,6 +23,7 @@ from hpcdist.schedule.stages import Sizes, lower_unbound
 from hpcdist.schedule.unbound import CACHE_LINE, Action
 from hpcdist.tuning import levels
 from hpcdist.util.sizes import format_bytes
+from soak.reports import heading, table
 
 FLOATS = Elements(4, np.dtype(np.float32), "sum")
 

@@ -1,6 +1,6 @@
 """Mutation testing of the engine: inject small, randomly drawn faults and check that a test detects each.
 
-    python tests/mutants.py --out results/mutants
+    PYTHONPATH=tests python -m soak.mutants --out results/mutants
 
 A site is an operator, a constant, a condition or a statement, in C or in Python. The same number of sites is drawn from
 each part of the engine. Each mutant runs against the engine's tests in `make test` until one fails, crashes or hangs.
@@ -29,7 +29,7 @@ from pathlib import Path
 
 import numpy as np
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 LIMIT = 900  # seconds for one run of pytest; a single test has 60
 
 # A suite is a number of ranks, or 0 for no launcher, and test files.

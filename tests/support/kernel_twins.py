@@ -5,7 +5,6 @@ tests/unit. Results must be bitwise identical to the reference, and the memory a
 """
 
 import numpy as np
-from buffers import bits, bits_of_numbers, distinct, special
 
 from hpcdist.codecs import codec_of
 from hpcdist.codecs.signs import BLOCK
@@ -14,6 +13,7 @@ from hpcdist.kernels.reduce import DTYPES
 from hpcdist.kernels.segments import TILE, Segments
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
+from support.buffers import bits, bits_of_numbers, distinct, special
 
 SUBJECTS = (average, bucket, combine, digits, lars, sgd, sparse, unscale, update)
 KERNELS = {subject.__name__.rpartition(".")[2]: subject.KERNELS for subject in SUBJECTS}

@@ -1,6 +1,6 @@
 """Fuzz the collectives on 1 to 9 ranks with random counts, dtypes, operators, algorithms, layouts and topologies.
 
-    python tests/random_calls.py --seconds 30 --seed 1 --out results/random-calls
+    PYTHONPATH=tests python -m soak.random_calls --seconds 30 --seed 1 --out results/random-calls
 
 One call in four is an all-reduce with rounding errors, as a plan or a blocking call, also on shared arrays. The others
 are the blocking calls of `blocking_cases`, through shared memory or as if on two nodes. Every element on every rank is
@@ -18,7 +18,7 @@ import sys
 import time
 from pathlib import Path
 
-from reports import heading, table
+from soak.reports import heading, table
 
 RANKS = range(1, 10)
 PRIME = 997
@@ -50,7 +50,7 @@ def draw(luck: random.Random, size: int) -> dict:
 def compare(result, few, op: str) -> None:
     """Check the first `PRIME` elements against exact arithmetic, and the rest against those, up to rounding."""
     import numpy as np
-    from buffers import ROUNDING, check
+    from support.buffers import ROUNDING, check
 
     check(result[:PRIME], few, op)
     again = np.arange(result.size) % PRIME
@@ -66,7 +66,7 @@ def compare(result, few, op: str) -> None:
 def run(comm, call: dict) -> str:
     """Make the call. Return "" on success, "refused" for rejected arguments, or this rank's error message."""
     import numpy as np
-    from buffers import distinct
+    from support.buffers import distinct
 
     import hpcdist
 
@@ -112,7 +112,7 @@ def run(comm, call: dict) -> str:
 
 def run_blocking(comm, case) -> str:
     """Run a case of `blocking_cases` as drawn, on plain arrays and as a plan. Return "" or this rank's error."""
-    import blocking_cases
+    from support import blocking_cases
 
     try:
         blocking_cases.run(comm, case)
@@ -125,8 +125,8 @@ def run_blocking(comm, case) -> str:
 
 def ranks(seed: int, seconds: float) -> None:
     """Make random calls for `seconds` seconds, then print a JSON summary on rank 0."""
-    import blocking_cases
     from mpi4py import MPI
+    from support import blocking_cases
 
     import hpcdist
     from hpcdist.transport.mpi import transport_of

@@ -11,10 +11,9 @@ Each step prints the messages that it sends. HPCDIST_REWRITE=1 writes the actual
 
 import os
 
-from raft_properties import Properties
-
 from hpcdist.faults.raft import core
 from hpcdist.faults.raft.messages import Campaign, Compact, Propose, Tick
+from support.raft_properties import Properties
 
 
 class Conversation:

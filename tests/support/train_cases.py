@@ -16,8 +16,6 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 from rich.console import Console
-from train_folders import *  # noqa: F403
-from training import SHORT, close, die_after, train
 
 from hpcdist.checkpoint import Store, committed, inspect, read
 from hpcdist.checkpoint.partner import PartnerCopies
@@ -30,6 +28,7 @@ from hpcdist.train.config import Config
 from hpcdist.train.execution import Execution
 from hpcdist.train.inputs import open_data
 from hpcdist.train.trainer import Trainer
+from support.training import SHORT, close, die_after, train
 
 COMM = MPI.COMM_WORLD
 BRIEF: dict[str, Any] = {"epochs": 1, "checkpoint_every": 5, "keep": 99}  # 15 steps

@@ -1,0 +1,143 @@
+# The Python environments and the system packages that the other targets need.
+
+TORCH  ?= .venv-torch
+BENCH  ?= .venv-bench
+MPIO   ?= .venv-mpio
+MPICH  ?= .venv-mpich
+CUPY   ?= .venv-cupy
+OUTSIDE ?= .venv-outside
+AWARE  ?= .venv-cuda-aware
+BUILDS ?= .venv-builds
+RELEASES ?= .venv-releases
+ENVIRONMENTS := $(VENV) $(TORCH) $(BENCH) $(MPIO) $(MPICH) $(CUPY) $(OUTSIDE) $(AWARE) $(BUILDS) $(RELEASES)
+FASHION := /usr/share/datasets/fashion-mnist
+SLURM := slurm-wlm slurmctld slurmd slurm-client munge libpmi2-0 libpmix-dev
+
+# $(call debian,PROGRAMS,PACKAGES): as root, install the packages if one of the programs or files is missing.
+define debian
+@for program in $(1); do PATH="$$PATH:/usr/sbin:/sbin" command -v $$program >/dev/null || \
+	    [ -e $$program ] || missing=yes; done; \
+	if [ "$$missing" ] && [ "$$(id -u)" = 0 ]; then \
+	    apt-get update && apt-get install -y --no-install-recommends $(2); fi
+endef
+
+# All environments share the C extensions in kernels/. The first one to be installed after a change compiles them.
+PROJECT := setup.cfg pyproject.toml setup.py $(wildcard kernels/*/*.[ch])
+
+# Install what compiling needs, if possible. Without it, hpcdist runs as plain Python.
+sysconfig = $(shell $(PYTHON) -c 'import sysconfig; print(sysconfig.$(1))')
+define compiler
+-$(call debian,gcc /usr/include/stdio.h,gcc libc6-dev)
+-$(call debian,$(call sysconfig,get_path("include"))/Python.h,python$(call sysconfig,get_python_version())-dev)
+endef
+
+# $(call environment,EXTRAS,MORE,FIRST): create the virtual environment in which the target is the stamp file. It gets
+# the packages FIRST with TORCH_OPTIONS, and then hpcdist with EXTRAS and the packages MORE. --no-compile saves half a
+# minute: Python compiles only the files that are imported.
+define environment
+$(compiler)
+@$(PYTHON) -m venv $(@D)
+$(if $(3),$(@D)/bin/python $(PIP) --no-compile $(TORCH_OPTIONS) $(3))
+@$(@D)/bin/python $(PIP) --no-compile --editable '.[$(subst $(space),$(comma),$(strip $(1)))]' $(2)
+@touch $@
+endef
+
+# mpi4py finds the MPI library at run time, so one wheel serves Open MPI, MPICH and a cluster's own.
+space := $() $()
+comma := ,
+$(STAMP): $(PROJECT)
+	@echo "== Installing into $(VENV)"
+	$(call environment,digits test $(filter-out none,$(MPI)))
+
+$(VENV)/.installed-lint: setup.cfg | $(STAMP)
+	$(BIN)/python $(PIP) --no-compile --editable '.[lint,docs]'
+	touch $@
+
+# PyTorch has its own environment because of its size. Where the default package index has only the CUDA build, set
+# TORCH_OPTIONS to the pip options that select the CPU build.
+TORCH_OPTIONS ?=
+$(TORCH)/.installed: $(PROJECT)
+	$(call environment,openmpi test,expecttest,torch==2.13.0)
+
+# A release from git history. It gets the library versions of $(TORCH), so that only hpcdist differs.
+$(RELEASES)/%/.installed: $(TORCH)/.installed
+	@git cat-file -e '$*^{commit}' 2>/dev/null || \
+	    { echo "The release $* is not in the git history here. Use a full clone, or git fetch --unshallow." >&2; exit 1; }
+	$(PYTHON) -m venv $(@D)
+	git archive --prefix=source/ $* | tar -x -C $(@D)
+	$(TORCH)/bin/python -m pip freeze --exclude hpcdist > $(@D)/libraries.txt
+	$(@D)/bin/python $(PIP) --no-compile --constraint $(@D)/libraries.txt $(TORCH_OPTIONS) torch
+	$(@D)/bin/python $(PIP) --no-compile --constraint $(@D)/libraries.txt '$(abspath $(@D))/source[openmpi,test]'
+	touch $@
+
+# The real CuPy and NVRTC on an emulation of CUDA. The emulation supports what these versions call and generate.
+CUPY_PINS := cupy-cuda13x==14.2.0 nvidia-cuda-nvrtc==13.0.88 nvidia-cuda-runtime==13.0.96 nvidia-cuda-crt==13.0.88 \
+    nvidia-nccl-cu13==2.30.7 'Cython>=3.1,<4'
+$(CUPY)/.installed: $(PROJECT)
+	$(call debian,g++ nm,g++ binutils)
+	$(call environment,openmpi digits test,$(CUPY_PINS))
+
+$(CUPY)/.emulated: setup.cfg tests/cuda_emulation/build.py $(wildcard tests/cuda_emulation/*/*.*) | $(CUPY)/.installed
+	$(CUPY)/bin/python tests/cuda_emulation/build.py
+	touch $@
+
+# PyTorch's CUDA build in the same environment. --no-deps leaves out 4 GB of NVIDIA's libraries.
+TORCH_CUDA_PINS := torch==2.14.1 filelock typing-extensions sympy mpmath networkx jinja2 markupsafe fsspec
+$(CUPY)/.torch: tests/cuda_emulation/build_torch.py $(CUPY)/.emulated
+	$(CUPY)/bin/python $(PIP) --no-compile --no-deps $(TORCH_CUDA_PINS)
+	$(CUPY)/bin/python tests/cuda_emulation/build_torch.py
+	touch $@
+
+# $(call conda,PACKAGES): create the environment in which the target is the stamp file.
+define conda
+@command -v micromamba >/dev/null || { echo "micromamba is needed to install $(1)" >&2; exit 1; }
+micromamba create --quiet --yes --prefix $(abspath $(@D)) --channel conda-forge $(1)
+touch $@
+endef
+
+# conda-forge builds Open MPI with CUDA, unlike the wheel.
+$(AWARE)/.installed:
+	$(call conda,openmpi=5.0.11)
+
+# The tools of tests/builds. Each test has its own environment, which uv fills in seconds.
+TOOLS_newest := python=3.14 uv
+TOOLS_oldest := python=3.11
+TOOLS_icx    := dpcpp_impl_linux-64=2025.3.2
+$(BUILDS)/%/.installed:
+	$(call conda,$(TOOLS_$*))
+
+# Third-party users of mpi4py, for the drop-in. Heat needs an older PyTorch, and PyLops-MPI's FFTs are built against FFTW.
+OUTSIDE_PINS := mpi4py==4.1.2 heat==1.8.0 pylops-mpi==0.8.0 pylops==2.9.0 pyproximal==0.13.0 mpi4py-fft==2.0.6 pySDC==5.9
+$(OUTSIDE)/.installed: $(PROJECT)
+	$(call debian,/usr/include/fftw3.h,libfftw3-dev)
+	$(call environment,openmpi,pytest pytest-mpi $(OUTSIDE_PINS),torch==2.11.0 torchvision==0.26.0)
+
+# MPICH has no ULFM, so it exercises the other way of tolerating rank failures.
+$(MPICH)/.installed: $(PROJECT)
+	$(call environment,mpich test)
+
+# The h5py wheel has no MPI support, so this one is built against Debian's parallel HDF5. The build is not isolated, so
+# that mpi4py can stay a wheel, and bypasses pip's cache, which would mix it up with other builds of h5py.
+HDF5_DEV   := libhdf5-openmpi-dev libopenmpi-dev openmpi-bin hdf5-tools pkg-config gcc libc6-dev
+HDF5_BUILD := HDF5_MPI=ON HDF5_PKGCONFIG_NAME=hdf5-openmpi H5PY_SETUP_REQUIRES=0 CC=mpicc.openmpi CFLAGS="-O0 -g0"
+$(MPIO)/.installed: $(PROJECT)
+	$(compiler)
+	$(call debian,mpicc.openmpi h5pcc.openmpi h5dump pkg-config gcc,$(HDF5_DEV))
+	pkg-config --exists hdf5-openmpi || { echo "HDF5 for Open MPI is missing; as root: apt-get install $(HDF5_DEV)" >&2; exit 1; }
+	$(PYTHON) -m venv $(MPIO)
+	$(MPIO)/bin/python $(PIP) 'Cython>=3,<4' 'numpy>=2' 'setuptools>=77' packaging pkgconfig wheel mpi4py
+	$(MPIO)/bin/python -c 'import h5py' 2>/dev/null || \
+	    $(HDF5_BUILD) $(MPIO)/bin/python $(PIP) --no-cache-dir --no-build-isolation --no-deps --no-binary=h5py h5py
+	$(MPIO)/bin/python $(PIP) --no-compile --editable '.[openmpi,test]'
+	$(MPIO)/bin/python -c 'import h5py; exit(not h5py.get_config().mpi and "this h5py has no MPI: remove $(MPIO)")'
+	touch $@
+
+$(FASHION):
+	apt-get update && apt-get install -y --no-install-recommends dataset-fashion-mnist
+
+.PHONY: test-environment parallel-hdf5 extensions
+test-environment: $(STAMP)
+parallel-hdf5: $(MPIO)/.installed
+
+extensions: $(STAMP)
+	HPCDIST_COMPILED=1 $(BIN)/python $(PIP) --no-compile --no-deps --editable .

@@ -1,0 +1,74 @@
+# Long seeded runs. Most write a report to results/.
+
+SEED ?= 1
+RELEASE ?= f32bfe4
+SOAK = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
+
+.PHONY: soak generated-runs large-jobs mutants outside-suites random-calls crash-report replica-trials fault-report worker-trials island-kills
+soak: test-soak builds-soak native-soak torch-soak generated-runs cupy-soak torch-cuda-soak outside-suites random-calls crash-report replica-trials fault-report \
+    worker-trials island-kills large-jobs generated-programs host-trials cluster-trials slow-host-trials release-behaviour
+	$(MAKE) --no-print-directory release-behaviour RELEASE=1e1522c
+
+RUNS ?= 500
+generated-runs: $(TORCH)/.installed
+	cd tests && $(abspath $(TORCH))/bin/hpcdist run -n 4 -- python -m generated_runs $$(($(SEED) * $(RUNS))) $(RUNS)
+
+# Each library runs PROGRAMS programs, on its own seeds.
+PROGRAMS ?= 1000
+.PHONY: generated-programs
+generated-programs: $(STAMP) $(MPICH)/.installed
+	cd tests && $(abspath $(BIN))/python -m generated_programs $$(((2 * $(SEED) - 2) * $(PROGRAMS))) $(PROGRAMS)
+	cd tests && $(abspath $(MPICH))/bin/python -m generated_programs $$(((2 * $(SEED) - 1) * $(PROGRAMS))) $(PROGRAMS)
+
+# OPTIONS=--help lists the options that select parts and seeds.
+OPTIONS ?=
+.PHONY: release-behaviour
+release-behaviour: $(RELEASES)/$(RELEASE)/.installed
+	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
+	PYTHONPATH=tests:tests/slurm $(TORCH)/bin/python -m release_behaviour $(RELEASES)/$(RELEASE) $(OPTIONS)
+
+large-jobs: compiled-code
+	$(SOAK) soak.large_jobs --out results/large-jobs
+	$(SOAK) soak.full_node --out results/large-jobs
+	LARGE_JOBS_REPORT=results/large-jobs $(BIN)/python -m pytest -q tests/cluster/test_64_ranks.py
+
+mutants: $(STAMP)
+	$(SOAK) soak.mutants --seed $(SEED) --out results/mutants
+
+outside-suites: $(OUTSIDE)/.installed
+	$(OUTSIDE)/bin/python tests/soak/outside_suites.py --ranks 2 3
+
+random-calls: $(STAMP)
+	$(SOAK) soak.random_calls --seconds 60 --seed $(SEED) --out results/random-calls
+
+crash-report: $(STAMP)
+	$(HPCDIST) bench crash --trials 300 --each-setting 6 --seed 0
+
+TRIALS ?= 30
+.PHONY: host-trials
+host-trials: $(STAMP)
+	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
+	PYTHONPATH=tests $(BIN)/python tests/slurm/host_trials.py --trials $(TRIALS) --out results/restarts
+
+.PHONY: cluster-trials
+cluster-trials: $(STAMP)
+	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
+	PYTHONPATH=tests $(BIN)/python tests/slurm/cluster_trials.py --trials $(TRIALS) --out results/restarts
+
+.PHONY: slow-host-trials
+slow-host-trials: $(STAMP)
+	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
+	PYTHONPATH=tests $(BIN)/python tests/slurm/slow_host_trials.py --trials $(TRIALS) --out results/slow-hosts
+
+replica-trials: $(STAMP)
+	$(SOAK) soak.replica_trials --servers 10000 --threads 1000 --processes 100 --seed $(SEED) --out results/replicas
+
+fault-report: $(STAMP)
+	$(HPCDIST) bench faults
+	$(HPCDIST) bench crash --trials 1 --each-setting 50 --only shadow
+
+worker-trials: $(STAMP)
+	$(SOAK) soak.worker_trials --runs 62 --seed $(SEED) --out results/asynchrony
+
+island-kills: $(STAMP)
+	$(HPCDIST) bench controller --only kills --kills 100

@@ -1,0 +1,160 @@
+# The test suites, each with the longer form that is part of `make soak`.
+
+# Multi-rank tests run on 3 ranks, and those marked every_size on the other SIZES too, or on MORE_SIZES in test-long.
+# MATRIX=full runs every combination on every size. TESTS replaces a target's own pytest arguments.
+MATRIX       ?=
+TESTS        ?=
+MORE_SIZES   := 5 8
+SIZES        ?= 1 2 3 4 $(if $(filter full,$(MATRIX)),$(MORE_SIZES))
+WHOLE_ON     := $(if $(filter full,$(MATRIX)),$(SIZES),3)
+MARKS        ?= $(if $(TESTS)$(filter full,$(MATRIX)),,-m "not long and not soak")
+LOCAL        := tests/crash tests/jobs tests/compat tests/unit
+export HPCDIST_TEST_MATRIX := $(MATRIX)
+
+on_ranks = HPCDIST_TEST_MATRIX=$$(echo " $(WHOLE_ON) " | grep -q " $$n " && echo $(MATRIX) || echo every_size:$$n) \
+    timeout -k 10 900 $(HPCDIST) run -n $$n -- python -m pytest -q --durations=8 --color=no -p no:cacheprovider \
+    --with-mpi $(MARKS) $(or $(TESTS),$(1))
+
+# Three workers for two cores, because many tests wait for jobs that they have started.
+WORKERS ?= $(shell echo $$(($$(nproc) * 3 / 2)))
+in_parallel = $(BIN)/python -m pytest -q --durations=15 --numprocesses $(or $(2),$(WORKERS)) --dist worksteal \
+    $(or $(TESTS),$(1))
+
+.PHONY: compiled-code test-local test-unit test-jobs test-mpi test-cupy test-cuda-aware cupy-soak test-long test-soak test-full test-gpu \
+        test-cluster test-slurm test-mpio test-mpich test-torch torch-soak test-torch-cuda torch-cuda-soak test-native native-soak
+compiled-code: $(STAMP)
+	$(HPCDIST) precompile
+
+test-local: $(STAMP)
+	$(call in_parallel,$(MARKS) $(LOCAL))
+
+test-unit: $(STAMP)
+	$(call in_parallel,tests/unit)
+
+test-jobs: $(STAMP)
+	$(call in_parallel,tests/crash tests/jobs)
+
+test-mpi: $(STAMP)
+	set -e; for n in $(SIZES); do echo "== tests/mpi on $$n ranks"; $(call on_ranks,tests/mpi); done
+
+test-long: $(STAMP)
+	$(MAKE) --no-print-directory test-local test-mpi MARKS='-m "long and not soak"' SIZES=3
+	$(MAKE) --no-print-directory test-mpi SIZES='$(MORE_SIZES)'
+
+test-soak: export HPCDIST_MPICH_VENV := $(abspath $(MPICH))
+test-soak: export HPCDIST_TORCH_VENV := $(abspath $(TORCH))
+test-soak: $(STAMP) $(MPICH)/.installed $(TORCH)/.installed $(FASHION)
+	$(BIN)/python $(PIP) --no-compile --editable '.[test-jupyter]'
+	$(MAKE) --no-print-directory test-local test-mpi MARKS='-m soak' SIZES=3
+	$(MAKE) --no-print-directory test-mpi SIZES=9 TESTS=tests/mpi/test_explicit.py
+	$(MAKE) --no-print-directory test-cluster TESTS='-m soak tests/cluster --ignore tests/cluster/test_64_ranks.py'
+	$(MAKE) --no-print-directory test-slurm TESTS='-m soak tests/slurm'
+
+# These run in one process, because the tests share their object files.
+test-native: $(STAMP)
+	$(BIN)/python -m pytest -q --durations=5 $(or $(TESTS),-m "not soak" tests/native)
+
+native-soak: $(STAMP)
+	$(call debian,aarch64-linux-gnu-gcc /usr/aarch64-linux-gnu/include/stdio.h qemu-aarch64,\
+	    gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user)
+	$(MAKE) --no-print-directory test-native TESTS='-m soak tests/native'
+
+test-full: $(STAMP)
+	$(MAKE) --no-print-directory test MATRIX=full
+
+# $(call emulated,RANKS,MARKS,MODES,FOLDER): run GPU tests with device memory that crashes MPI (0) or that it can read (1).
+WITHOUT_TORCH := tests/gpu --ignore tests/gpu/pytorch
+GPU_TESTS = python -m pytest -q --durations=5 --color=no -p no:cacheprovider
+emulated = for aware in $(3); do echo "== tests/gpu on $(1) ranks, EMULATED_CUDA_AWARE_MPI=$$aware"; \
+    EMULATED_CUDA_AWARE_MPI=$$aware EMULATION_SEED=$(SEED) timeout -k 10 7200 $(CUPY)/bin/hpcdist run -n $(1) -- \
+    $(GPU_TESTS) --with-mpi -m "$(2)" $(or $(TESTS),$(4),$(WITHOUT_TORCH)); done
+
+test-cupy: $(CUPY)/.emulated
+	set -e; $(call emulated,2,gpu_sample,0)
+
+# With AWARE_PML=ob1, Open MPI's own CUDA support moves the data. With ucx, UCX's does.
+AWARE_PML   ?= ob1
+AWARE_SIZES ?= 2
+AWARE_MARKS ?= gpu_sample
+AWARE_MPI = MPI4PY_LIBMPI=$(abspath $(AWARE))/lib/libmpi.so.40 LD_LIBRARY_PATH=$(abspath $(CUPY))/cuda-emulation \
+    OMPI_MCA_opal_cuda_support=true OMPI_MCA_pml=$(AWARE_PML) OMPI_MCA_btl=self,smcuda,sm,tcp OMPI_MCA_coll=^ucc \
+    OMPI_MCA_opal_common_ucx_tls=any OMPI_MCA_opal_common_ucx_devices=any \
+    OMPI_MCA_osc=^ucx EMULATION_SEED=$(SEED)
+test-cuda-aware: $(CUPY)/.emulated $(AWARE)/.installed
+	set -e; for n in $(AWARE_SIZES); do echo "== tests/gpu on $$n ranks, with a CUDA-aware MPI"; \
+	    $(AWARE_MPI) timeout -k 10 7200 $(CUPY)/bin/hpcdist run -n $$n -- \
+	    $(GPU_TESTS) --with-mpi -m "$(AWARE_MARKS)" $(or $(TESTS),$(WITHOUT_TORCH)); done
+
+test-torch-cuda: $(CUPY)/.torch
+	set -e; $(call emulated,2,gpu_sample,0,tests/gpu/pytorch)
+
+torch-cuda-soak: $(CUPY)/.torch $(AWARE)/.installed $(FASHION)
+	$(CUPY)/bin/$(GPU_TESTS) -m "not mpi" tests/gpu/pytorch
+	set -e; for n in 2 3; do $(call emulated,$$n,mpi,0,tests/gpu/pytorch); done
+	$(MAKE) --no-print-directory test-cuda-aware AWARE_MARKS=mpi TESTS=tests/gpu/pytorch
+	cd tests && $(abspath $(CUPY))/bin/hpcdist run -n 4 -- python -m generated_runs $$(($(SEED) * 150)) 150 cuda
+	HPCDIST_AWARE_MPI='$(AWARE_MPI)' $(MAKE) --no-print-directory test-slurm TESTS='-k resnet tests/slurm'
+
+cupy-soak: export HPCDIST_TEST_MATRIX := full
+cupy-soak: $(CUPY)/.emulated
+	$(CUPY)/bin/$(GPU_TESTS) -m "not mpi" $(WITHOUT_TORCH)
+	set -e; for n in 1 2 3 4; do $(call emulated,$$n,mpi,0 1); done
+	$(MAKE) --no-print-directory test-cuda-aware AWARE_SIZES='1 2 3 4' AWARE_MARKS=mpi \
+	    TESTS='tests/gpu/test_aware_library.py tests/gpu/test_blocking_calls.py tests/gpu/test_gpu_own_loop.py tests/gpu/test_gpu_train.py tests/gpu/test_model_parallel.py'
+	$(MAKE) --no-print-directory test-cuda-aware AWARE_PML=ucx
+	$(call debian,tc,iproute2)
+	HPCDIST_AWARE_MPI='$(AWARE_MPI)' $(CUPY)/bin/$(GPU_TESTS) tests/cluster/test_gpu_hosts.py
+	HPCDIST_AWARE_MPI='$(AWARE_MPI)' $(MAKE) --no-print-directory test-slurm TESTS='-k cuda_aware tests/slurm'
+
+test-gpu: $(STAMP)
+	$(BIN)/python -m pytest -q tests/gpu
+	set -e; for n in $(SIZES); do echo "== tests/gpu on $$n ranks"; \
+	    timeout -k 10 1800 $(HPCDIST) run -n $$n -- python -m pytest -q --color=no -p no:cacheprovider --with-mpi -m mpi tests/gpu; done
+
+# Without the rights or the tools to create virtual hosts, these tests are skipped with the reason.
+test-cluster: $(STAMP)
+	$(call debian,tc sshfs socat /usr/lib/openssh/sftp-server,iproute2 sshfs socat openssh-sftp-server)
+	$(call in_parallel,-m "not soak" tests/cluster,2)
+
+test-slurm: $(STAMP) $(CUPY)/.emulated
+	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
+	HPCDIST_CUPY_VENV=$(abspath $(CUPY)) $(call in_parallel,-m "not soak" tests/slurm)
+
+test-mpio: $(MPIO)/.installed $(STAMP)
+	HPCDIST_SERIAL_PYTHON=$(abspath $(BIN)/python) $(MPIO)/bin/python -m pytest -q $(or $(TESTS),tests/mpio)
+
+test-mpich: $(MPICH)/.installed
+	$(MPICH)/bin/python -m pytest -q $(or $(TESTS),$(MARKS) tests/crash/test_lost_ranks.py)
+	$(if $(TESTS),,$(MPICH)/bin/python -m pytest -q tests/jobs/test_generated_programs.py)
+
+TORCH_SIZES ?= 2
+TORCH_NODES ?= 2
+WITHOUT_MPI ?= tests/adapters_mpi/test_backend_calls.py
+test-torch: $(TORCH)/.installed
+	set -e; for n in $(TORCH_SIZES); do echo "== tests/adapters_mpi on $$n ranks"; \
+	    timeout -k 10 900 $(TORCH)/bin/hpcdist run -n $$n -- python -m pytest -q --color=no -p no:cacheprovider \
+	    --with-mpi $(MARKS) tests/adapters_mpi; done
+	set -e; for size in $(TORCH_NODES); do echo "== tests/adapters_mpi as without MPI, on nodes of $$size ranks"; \
+	    HPCDIST_TEST_NODE_SIZE=$$size timeout -k 10 900 $(TORCH)/bin/hpcdist run -n 3 -- python -m pytest -q --color=no \
+	    -p no:cacheprovider --with-mpi $(MARKS) $(WITHOUT_MPI); done
+	$(TORCH)/bin/python -m pytest -q --durations=5 --numprocesses 2 $(MARKS) tests/adapters
+	$(TORCH)/bin/python -m pytest -q tests/jobs/test_pages.py -k torch_programs
+
+# More rank counts, the compiler, PyTorch's own suite, Fashion-MNIST, and a Hugging Face model, which is downloaded.
+torch-soak: $(TORCH)/.installed $(FASHION)
+	$(TORCH)/bin/python $(PIP) --no-compile transformers accelerate lightning deepspeed peft
+	$(MAKE) --no-print-directory test-torch TORCH_SIZES="1 3 4" TORCH_NODES="1 2 3" MARKS= \
+	    WITHOUT_MPI="$(wildcard tests/adapters_mpi/test_backend_*.py) tests/adapters_mpi/test_compression_hook.py"
+
+.PHONY: clang test-builds builds-soak
+clang:
+	$(call debian,clang objdump,clang binutils)
+
+test-builds builds-soak: export HPCDIST_BUILD_TOOLS := $(abspath $(BUILDS))
+test-builds: $(STAMP)
+	$(MAKE) --no-print-directory --jobs=2 clang $(BUILDS)/newest/.installed
+	$(BIN)/python -m pytest -q -m "not soak" tests/builds
+
+SOAK_TOOLS := newest oldest $(if $(filter x86_64,$(shell uname -m)),icx)
+builds-soak: $(STAMP) $(FASHION) $(SOAK_TOOLS:%=$(BUILDS)/%/.installed)
+	$(BIN)/python -m pytest -q --durations=10 $(or $(TESTS),-m soak tests/builds)

@@ -1,0 +1,1 @@
+"""Fixtures, reference implementations and cases that several test folders share."""
