@@ -37,51 +37,60 @@ plugins:
             show_source: false
 nav:
   - Overview: index.md
-  - Collectives:
+  - Start:
+      - tutorial.md
+      - three-algorithms.md
       - concepts.md
+  - All-reduce:
       - collectives.md
-      - dropin.md
-      - algorithms.md
-      - reproducibility.md
-      - tuning.md
       - gpu.md
-      - graphs.md
-      - simulator.md
-      - analyze.md
-      - slow-hosts.md
-      - accuracy.md
+      - tuning.md
   - Training:
       - training.md
       - own-models.md
-      - large-models.md
-      - own-loop.md
       - data.md
-      - feature-combinations.md
+      - large-models.md
+      - pytorch-gpu.md
+      - own-loop.md
+      - pytorch.md
       - checkpoints.md
-      - checkpoint-format.md
+  - Clusters:
+      - slurm.md
+      - jobscripts.md
+      - fault-tolerance.md
+      - troubleshooting.md
+  - More ways to train:
+      - frameworks.md
+      - pytorch-adapters.md
+      - reproducibility.md
       - compression.md
       - pipelines.md
       - experts.md
       - asynchronous-training.md
-      - pytorch.md
-      - pytorch-gpu.md
-      - frameworks.md
-      - pytorch-adapters.md
-  - Runtimes:
-      - fault-tolerance.md
-      - replication.md
-      - controller.md
-  - Clusters:
-      - slurm.md
-      - troubleshooting.md
-      - administrators.md
+  - Other tools:
+      - dropin.md
+      - analyze.md
+      - slow-hosts.md
+      - simulator.md
       - virtual-hosts.md
+      - controller.md
+      - graphs.md
+      - replication.md
   - Reference:
       - command-line.md
+      - algorithms.md
+      - feature-combinations.md
+      - formats.md
+      - checkpoint-format.md
       - limitations.md
-      - results.md
-      - benchmarks.md
+      - size-limits.md
+      - administrators.md
       - public-api.md
       - upgrading.md
+  - Measurements:
+      - results.md
+      - benchmarks.md
+      - accuracy.md
+  - Development:
       - architecture.md
       - contributing.md

@@ -26,7 +26,8 @@ def api_page(module: str) -> str:
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
-    """Generate the API pages, and copy results/ to reports/."""
+    """Generate the API pages, and copy results/ to reports/ and the index of the job scripts."""
+    files.append(File.generated(config, "jobscripts.md", abs_src_path=str(DOCS.parent / "jobscripts" / "README.md")))
     for module in MODULES:
         files.append(File.generated(config, f"api/{module}.md", content=api_page(module)))
     for path in sorted(RESULTS.rglob("*.*")):
@@ -35,5 +36,5 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
 
 def on_page_markdown(markdown: str, **_: object) -> str:
     """Point links at the copied reports, and drop the word by which a console block tells the tests where to run."""
-    markdown = markdown.replace("](../results/", "](reports/")
+    markdown = markdown.replace("](../results/", "](reports/").replace("](../jobscripts/README.md", "](jobscripts.md")
     return re.sub(r"^```console \w+$", "```console", markdown, flags=re.MULTILINE)

@@ -68,8 +68,8 @@ def plan(
         out: Array for the result, with the shape, dtype and memory kind of `buffer`, which is then left unchanged.
             If None, the collective runs in place.
         algorithm: "auto", a name from `hpcdist.algorithms.ALLREDUCE`, "hierarchical:INNER+OUTER", "shared" or
-            "shared:OUTER". "shared" accepts any host array if all ranks are on one node; otherwise the shared
-            algorithms need arrays from `empty`, or device memory on the "peer" path. A custom algorithm is a
+            "shared:OUTER". "shared" accepts any host array, and device memory on the "peer" path.
+            A custom algorithm is a
             registered name, "FILE.py:FUNCTION", or a `Schedule` for this number of ranks, and is verified before use.
             With "reproducible", the bits of an element depend only on the ranks' values. "one_kernel" is for the GPUs
             of one node, and only enqueues its kernel on the current stream. "mpi" and "nccl" are those libraries' own
@@ -306,7 +306,7 @@ def bcast(comm: MPI.Intracomm, buffer: Any, root: int = 0, *, out: Any = None, a
         buffer: The data, on the root. On other ranks it receives the data, or is ignored if `out` is given.
         root: Rank that sends the data.
         out: Array for the result. The count and dtype must be the same on all ranks.
-        algorithm: "auto", "shared", "tree", "ring" or "direct".
+        algorithm: "auto", "shared", "tree", "ring", "circulant" or "direct".
 
     Returns:
         `out` if given, otherwise `buffer`.
@@ -336,7 +336,7 @@ def reduce(
         op: The operator; see `allreduce`.
         root: Rank that receives the result.
         out: Array for the result; used only on the root. If None, the root's `buffer` is overwritten.
-        algorithm: "auto", "shared", "tree", "ring", "direct" or "reproducible".
+        algorithm: "auto", "shared", "tree", "ring", "circulant", "direct" or "reproducible".
 
     Returns:
         `out` if given, otherwise `buffer`.

@@ -1,4 +1,4 @@
-"""The stored decisions of a table's import: how each column becomes features. docs/data.md specifies their JSON."""
+"""The stored decisions of a table's import: how each column becomes features. docs/formats.md specifies their JSON."""
 
 from __future__ import annotations
 

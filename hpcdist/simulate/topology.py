@@ -259,7 +259,7 @@ _NVL72 = _GPU_HOST | gpu_defaults("gb200") | {"ranks": 4, "nics": 4, "domain": 1
 _CARDS = _GPU_HOST | {"nics": 2, "nic": 25e9, "rails": False}
 _PCIE_5 = 35e9  # B/s that a ring achieves between cards; generation 4 has half of the rate
 
-# docs/analyze.md lists the sources.
+# docs/simulator.md lists the sources.
 PRESETS: dict[str, dict[str, Any]] = {
     "h100": _GPU_HOST | gpu_defaults("h100"),
     "h200": _GPU_HOST | gpu_defaults("h200"),

@@ -79,6 +79,8 @@ bench-checkpoints: $(STAMP) $(TORCH)/.installed
 
 .PHONY: figures
 figures: $(STAMP)
+	$(HPCDIST) show ring -n 4 --figure results/figures/ring-4.png
+	$(HPCDIST) show halving_doubling -n 4 --figure results/figures/halving_doubling-4.png
 	$(HPCDIST) show binary_blocks -n 6 --figure results/figures/binary_blocks-6.png
 	$(HPCDIST) run -n 7 -- hpcdist sweep --min-bytes 8 --max-bytes 4MiB --step-factor 8 --json results/sweep-7-ranks/sweep.json \
 	    --csv results/sweep-7-ranks/sweep.csv --figure results/sweep-7-ranks/sweep

@@ -86,3 +86,8 @@ def test_relative_links_point_to_existing_files(page):
     links = re.findall(r"\]\(([^)#\s]+)[^)]*\)", page.read_text())
     missing = [link for link in links if "://" not in link and not (page.parent / link).exists()]
     assert not missing
+
+
+def test_the_index_of_the_job_scripts_is_complete():
+    listed = set(re.findall(r"`([\w-]+\.(?:py|sbatch))`", (ROOT / "jobscripts" / "README.md").read_text()))
+    assert listed == {path.name for pattern in ("*.py", "*.sbatch") for path in (ROOT / "jobscripts").glob(pattern)}
