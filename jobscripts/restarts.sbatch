@@ -42,6 +42,14 @@ export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # srun does not inherit --cp
 export SLURM_EXPORT_ENV=ALL # after sbatch --export=NAME=VALUE, srun would pass on no other variable
 
 out=${OUT:-restarts-$SLURM_JOB_ID}
+previous=
+for argument in "$@"; do # --out among the options counts as OUT
+    case ${PROGRAM:-}$previous,$argument in
+        --out,*) out=$argument ;;
+        *,--out=*) [ -n "${PROGRAM:-}" ] || out=${argument#*=} ;;
+    esac
+    previous=$argument
+done
 per_host=${SLURM_NTASKS_PER_NODE:-1}
 hosts=$((SLURM_JOB_NUM_NODES - ${SPARES:-(SLURM_JOB_NUM_NODES > 1)}))
 if [ "$hosts" -lt 1 ]; then

@@ -42,6 +42,14 @@ export SLURM_PMIX_FENCE=${SLURM_PMIX_FENCE:-ring}
 # Launcher; override it with LAUNCH. -K terminates the step as soon as one rank fails.
 read -ra launch <<<"${LAUNCH:-srun -K --mpi=pmix}"
 out=${OUT:-resume-$SLURM_JOB_ID}
+previous=
+for argument in "$@"; do # --out among the options counts as OUT
+    case $previous,$argument in
+        --out,*) out=$argument ;;
+        *,--out=*) out=${argument#*=} ;;
+    esac
+    previous=$argument
+done
 
 mkdir -p "$out"
 rm -f "$out/summary.json" "$out/stopped.json" # remove the status files of an earlier run
@@ -80,7 +88,7 @@ requeue() {
         echo "$(date +%FT%T) no progress in $idle starts; not requeueing the job" >&2
         exit 1
     fi
-    echo "$idle $(($1 > before ? $1 : before))" >"$out/.progress"
+    echo "$idle $(($1 > before ? $1 : before))" >"$out/.progress" || true # the storage may be failing
     # In a job array, SLURM_JOB_ID may be the ID of the whole array, which would requeue every task.
     job=${SLURM_ARRAY_JOB_ID:+${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID}
     job=${job:-$SLURM_JOB_ID}
@@ -95,6 +103,10 @@ if [ -e "$out/summary.json" ]; then
 fi
 if [ -e "$out/stopped.json" ]; then
     requeue "$(($(wc -l <"$out/log.csv") - 1))" "stopped with a checkpoint"
+    exit 85
+fi
+if [ "$asked" = yes ]; then # the last save has failed, so the next start resumes from the one before
+    requeue "$(($(wc -l <"$out/log.csv" || true) - 1))" "stopped without a new checkpoint"
     exit 85
 fi
 echo "$(date +%FT%T) failed with code $code and without $out/summary.json; see the messages above" >&2

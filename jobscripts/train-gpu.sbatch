@@ -73,6 +73,14 @@ export SLURM_PMIX_FENCE=${SLURM_PMIX_FENCE:-ring}
 # Launcher; override it with LAUNCH. -K terminates the step as soon as one rank fails.
 read -ra launch <<<"${LAUNCH:-srun -K --mpi=pmix --cpu-bind=cores}"
 out=${OUT:-train-gpu-$SLURM_JOB_ID}
+previous=
+for argument in "$@"; do # --out among the options counts as OUT
+    case ${PROGRAM:-}$previous,$argument in
+        --out,*) out=$argument ;;
+        *,--out=*) [ -n "${PROGRAM:-}" ] || out=${argument#*=} ;;
+    esac
+    previous=$argument
+done
 program=(hpcdist train --device cuda --out "$out" --resume auto --fallback checkpoint-every=500)
 if [ -n "${PROGRAM:-}" ]; then
     read -ra program <<<"$PROGRAM"

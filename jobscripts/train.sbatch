@@ -41,6 +41,14 @@ export SLURM_PMIX_FENCE=${SLURM_PMIX_FENCE:-ring}
 # Launcher; override it with LAUNCH. -K terminates the step as soon as one rank fails.
 read -ra launch <<<"${LAUNCH:-srun -K --mpi=pmix}"
 out=${OUT:-train-$SLURM_JOB_ID}
+previous=
+for argument in "$@"; do # --out among the options counts as OUT
+    case $previous,$argument in
+        --out,*) out=$argument ;;
+        *,--out=*) out=${argument#*=} ;;
+    esac
+    previous=$argument
+done
 
 mkdir -p "$out"
 rm -f "$out/summary.json" # remove the success marker of an earlier run

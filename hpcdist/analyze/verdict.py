@@ -178,7 +178,11 @@ def _bandwidth(found: Analysis, machine: Machine, given: Given, tolerance: Toler
     reached = any(each.size / each.seconds >= point.size / tolerance.limit(expected) for each, _ in large)
     if excess[-1] <= 1 or (reached and median(excess) <= 1):
         found.findings.append(summary)
-        if curve.nccl and point.seconds > expected.seconds + expected.transfer:
+        if excess[-1] > UNSTEADY:
+            found.doubt(
+                f"only {size} is that slow; repeat the test with larger sizes, to tell a limit from a disturbance"
+            )
+        elif curve.nccl and point.seconds > expected.seconds + expected.transfer:
             found.doubt(too_small)  # a high latency and half of the bandwidth explain this time equally well
         elif expected.limit == nccl.PEER_CHANNELS:
             found.remarks.append("NCCL gives one peer too few channels to fill a NIC; test the NICs with all_gather")

@@ -38,12 +38,14 @@ class Dates:
         day_first: Whether 01/02/2024 is read as a day in February.
         example: A cell that would be another date in the other order, or "".
         is_proven: Whether a cell was valid only in this order.
+        year_first: A cell such as 24/03/01, if the dates lie much closer together when its first number is the year.
         short_year: A cell whose year of two digits could be in either century, or "".
     """
 
     def __init__(self, day_first: bool, as_spreadsheets: bool = True) -> None:
         self.day_first, self.example, self.is_proven = day_first, "", False
         self.short_year = ""
+        self.year_first = ""
         self._as_spreadsheets = as_spreadsheets
 
     def parse(self, cells: pa.Array) -> NDArray[np.float64]:
@@ -63,11 +65,18 @@ class Dates:
                 break
             if form in _AMBIGUOUS[self.day_first] and not self.is_proven:
                 self._compare_orders(rest, seconds[pending], form)
+            if "%y" in form and form in _AMBIGUOUS[self.day_first]:
+                self._compare_with_year_first(rest, seconds[pending], form)
             if "%y" in form and self._as_spreadsheets and (late := pending[seconds[pending] >= PIVOT]).size:
                 seconds[late] -= CENTURY
                 self.short_year = self.short_year or texts[late[0]].as_py()
             pending = pending[np.isnan(seconds[pending])]
         return seconds[coded.indices.fill_null(len(texts)).to_numpy()]
+
+    def _compare_with_year_first(self, texts: pa.Array, seconds: NDArray, form: str) -> None:
+        other = _strptime(texts, form[2].join(("%y", "%m", "%d")) + form[len("%d/%m/%y") :])
+        if not np.isnan(other).any() and 2 * np.ptp(other) < np.nanmax(seconds) - np.nanmin(seconds):
+            self.year_first = self.year_first or texts[0].as_py()
 
     def _compare_orders(self, texts: pa.Array, seconds: NDArray, form: str) -> None:
         swapped = _strptime(texts, _AMBIGUOUS[not self.day_first][_AMBIGUOUS[self.day_first].index(form)])

@@ -146,8 +146,18 @@ def detect(path: Path, options: TableOptions) -> tuple[Dialect, list[Row]]:
     dialect = max([*others, *filter(None, [guess])], key=lambda each: _score(each, path, sniffed, is_numeric))
     if not (separator or options.plain):
         dialect = next((each for each in others if _is_better_for_text(each, dialect, path, sniffed)), dialect)
+    if dialect.separator == " " and not separator and options.is_corrected and " " not in content[0].strip():
+        dialect = next((each for each in others if _splits_evenly(each, path, content[:1] + sniffed)), dialect)
     dialect = replace(dialect, stray_quotes=dialect.separator == "\t" and options.is_corrected)
     return dialect, list(dialect.split(path, sample))
+
+
+def _splits_evenly(dialect: Dialect, path: Path, lines: list[str]) -> bool:
+    try:
+        widths = {len(cells) for _, cells in dialect.split(path, lines)}
+    except DataError:
+        return False
+    return len(widths) == 1 and widths != {1}
 
 
 def _is_better_for_text(rival: Dialect, best: Dialect, path: Path, lines: list[str]) -> bool:

@@ -6,11 +6,20 @@ import re
 from pathlib import Path
 from urllib.parse import unquote
 
+from hpcdist.data.dataset import DataError
+
 NULL = "__HIVE_DEFAULT_PARTITION__"
+LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi", "metadata/*.metadata.json": "Iceberg"}
 
 
 def parts_of(folder: Path) -> list[Path]:
-    """Return the Parquet files below `folder`, in the order of their numbers, or none if they form two splits."""
+    """Return the Parquet files below `folder`, in the order of their numbers, or none if they form two splits.
+
+    Raises:
+        DataError: A log decides which of the files belong to the table.
+    """
+    if kind := next((kind for pattern, kind in LOGS.items() if any(folder.glob(pattern))), None):
+        raise DataError(f"{folder} is a table of {kind}, whose files may hold deleted rows; write it as plain Parquet")
     parts = [
         path
         for path in folder.rglob("*")

@@ -289,6 +289,11 @@ class ColumnReader:
 
     def _date_notes(self) -> Iterator[str]:
         dates = self._dates
+        if dates.year_first:
+            yield (
+                f"warning: {dates.year_first!r} in {self._what} is read with the year last; if the year is first, "
+                "write it with four digits"
+            )
         if dates.short_year:
             yield (
                 f"warning: {dates.short_year!r} in {self._what} is read as before 2000, as spreadsheets read the "

@@ -31,7 +31,7 @@ PER_THREAD = 1 << 20  # bytes of those that one of pyarrow's threads parses; the
 CELLS = 1 << 18  # of a Parquet file that are read at a time
 BATCH_NBYTES = 8 << 20  # the same in bytes, for long texts
 PARQUET = b"PAR1"
-PANDAS_INDEX = "__index_level_"
+PANDAS_INDEX = "__index_level_", "__null_dask_index__"
 
 
 @dataclass(frozen=True)

@@ -145,7 +145,17 @@ def detect(path: Path, rows: list[Row], options: TableOptions) -> tuple[TableLay
     layout.numbers = replace(layout.numbers, underscores=not options.is_corrected)
     if layout.numbers.decimal == ",":
         layout.notes.append("numbers have a decimal comma (--decimal)")
+    elif (
+        layout.numbers.certain
+        and not options.decimal
+        and any(map(_has_commas, (columns[at] for at in layout.features)))
+    ):
+        layout.notes.append("numbers have a decimal point, so their commas separate thousands (--decimal)")
     return layout, columns
+
+
+def _has_commas(cells: list[str]) -> bool:
+    return any("," in cell and is_amount(cell) for cell in cells[:100])
 
 
 def _may_have_totals(layout: TableLayout, body: list[list[str]], options: TableOptions) -> bool:

@@ -23,7 +23,7 @@ from typing import Any, NoReturn
 from mpi4py import MPI
 
 from hpcdist.errors import AgreedError, LaunchError
-from hpcdist.launch.restarts.reports import AGENT
+from hpcdist.launch.restarts.reports import AGENT, EXITED, send
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.util.placement import numbered
@@ -126,6 +126,7 @@ def _abort(kind: type[BaseException], error: BaseException, trace: TracebackType
 def abort_job(code: int) -> None:
     """End all ranks. Under `hpcdist run --restarts` it is enough to exit, which also tells it the rank and the code."""
     if AGENT in os.environ:
+        send(EXITED, code)  # now, because a peer that loses its connection may end the step before the parent reports
         os._exit(code)
     wait_until_read((1, 2), DRAIN_TIMEOUT)  # MPICH's launcher drops the output that it has not read before the abort
     MPI.COMM_WORLD.Abort(code)

@@ -10,6 +10,7 @@ from dataclasses import replace
 from statistics import fmean
 
 from mpi4py import MPI
+from threadpoolctl import threadpool_limits
 
 from hpcdist.data.dataset import Dataset
 from hpcdist.errors import AgreedError
@@ -54,7 +55,8 @@ def _diverges(config: Config, data: Dataset) -> bool:
     execution = resume.execution(config, 1, 1, None)
     most = min(MOST_STEPS, MOST_VALUES // (config.batch * data.sample_shape[0]))
     losses: list[float] = []
-    with closing(Trainer(MPI.COMM_SELF, config, model_of(config, data), data, execution)) as trainer:
+    trainer = Trainer(MPI.COMM_SELF, config, model_of(config, data), data, execution)
+    with closing(trainer), threadpool_limits(1):  # threads only slow down so small a model
         try:
             while len(losses) < most and trainer.samples_seen < trainer.total_samples:
                 losses.append(trainer.step()[0].loss)

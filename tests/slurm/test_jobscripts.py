@@ -243,3 +243,24 @@ def test_each_rank_sees_all_gpus_of_its_node_with_its_own_listed_first(slurm, la
     complete(slurm, job)
     for path in (slurm.folder / "told-n1", slurm.folder / "told-n2"):
         assert sorted(path.read_text().splitlines()) == ["hello 0,1 card0", "hello 1,0 card1"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", ["train.sbatch", "resume.sbatch", "restarts.sbatch"])
+def test_out_among_the_options_counts_as_the_scripts_folder(slurm, name):
+    complete(slurm, submit(slurm, name, "--nodes=1", arguments=[*TRAIN, "--steps", "5", "--out", f"own-{name}"]))
+    assert (slurm.folder / f"own-{name}" / "summary.json").exists()
+
+
+@pytest.mark.soak
+def test_a_job_is_requeued_at_the_time_limit_although_its_save_fails(slurm):
+    job = submit(
+        slurm, "resume.sbatch", "--nodes=1", arguments=[*TRAIN, "--epochs", "100000", "--checkpoint-every", "0"]
+    )
+    folder = slurm.folder / f"resume-{job}"
+    eventually(lambda: steps(folder) > 30, 90, lambda: slurm.story(job))
+    (folder / "checkpoints").rename(folder / "away")
+    (folder / "checkpoints").touch()
+    slurm.exec("scancel", "--batch", "--signal=USR1", job)
+    eventually(lambda: slurm.show(job)["Restarts"] == "1", 90, lambda: slurm.story(job))
+    assert "stopped without a new checkpoint" in (slurm.folder / f"resume-{job}.out").read_text()

@@ -164,8 +164,11 @@ def misread(source, columns, label):
         return f"{len(y)} rows instead of {len(label.values)}"
     if label.kind == "category":
         is_right = [source.names[each] for each in y] == label.values
+    elif source.names:  # few numbers are classes, which keep their spelling
+        pairs = set(zip(y, label.values, strict=True))
+        is_right = len(pairs) == len(set(y)) == len(set(label.values)) and not any(value % 1 for _, value in pairs)
     else:
-        is_right = np.allclose([float(source.names[each]) for each in y] if source.names else y, label.values)
+        is_right = np.allclose(y, label.values)
     if not is_right:
         return f"the labels are {y[:5]} of {source.names[:5]}, not {label.values[:5]}"
     found = {each.name: each for each in source.encoding.columns}

@@ -28,6 +28,7 @@ class HostReport:
         found: The indices of the RDMA devices that NCCL found.
         gbit: The rate of each device in Gbit/s, where it is logged.
         used: The indices of the devices that carry a connection.
+        connections: The number of lines that show one.
         direct: Those of `used` that carry a connection with GPUDirect RDMA.
         sockets: The line that shows the use of TCP sockets.
         no_gpu_direct: The line that reports GPUDirect RDMA as disabled.
@@ -39,6 +40,7 @@ class HostReport:
     found: set[int] = field(default_factory=set)
     gbit: dict[int, float] = field(default_factory=dict)
     used: set[int] = field(default_factory=set)
+    connections: int = 0
     direct: set[int] = field(default_factory=set)
     sockets: str = ""
     no_gpu_direct: str = ""
@@ -47,7 +49,8 @@ class HostReport:
     @property
     def nics(self) -> int:
         """The number of NICs in use, or else of those that NCCL found; 0 if the log shows neither."""
-        return len(self.used or self.found)
+        is_excerpt = self.connections == len(self.used) < len(self.found)  # a device in use has several connections
+        return len(self.found if is_excerpt else self.used or self.found)
 
     @property
     def slowest_gbit(self) -> float:
@@ -80,6 +83,7 @@ class DebugOutput:
         elif connection := _CONNECTION.search(text):
             transport = connection[1]
             host.used.add(int(connection[2]))
+            host.connections += 1
             if "/GDRDMA" in connection[3]:
                 host.direct.add(int(connection[2]))
         elif speed := _SPEED.search(text):

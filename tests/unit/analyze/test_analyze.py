@@ -196,3 +196,10 @@ def test_a_cause_without_evidence_is_only_possible(run):
     assert done.exit_code == 1
     assert "Possible cause:" in done.output
     assert "  Cause:" not in done.output
+
+
+def test_a_collapse_at_the_largest_size_is_not_blamed_on_small_sizes(run):
+    healthy, slow = (nccl_log(8, rate, 18, sizes=[1 << n for n in range(28, 34)]) for rate in (470, 90))
+    _, (found,) = run(with_rows(healthy, slow, lambda _, size: size == 1 << 33))
+    assert found["verdict"] == "undecided"
+    assert "only 8 GiB is that slow" in found["findings"][0]

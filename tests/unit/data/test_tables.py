@@ -289,3 +289,19 @@ def test_stray_quotes_between_tabs_swallow_no_rows(read):
     rows[5] = '2.5\t"kind\t1\n'
     rows[40] = '20\tkind"\t0\n'
     assert read("size\tkind\tlabel\n" + "".join(rows))[1] == [0, 1] * 30
+
+
+def test_dates_that_may_start_with_the_year_get_a_warning(read):
+    *_, source = read("day,label\n" + "".join(f"24/{1 + n % 3:02}/{1 + n:02},{n % 2}\n" for n in range(25)))
+    assert any("if the year is first" in note for note in source.notes)
+
+
+def test_a_header_without_spaces_shows_that_spaces_separate_nothing(read):
+    *_, source = read("a,weight\n" + "".join(f"{n * 7 % 5},{100 + n % 2} kg\n" for n in range(60)), label="weight")
+    assert list(source.names) == ["100 kg", "101 kg"]
+
+
+def test_a_folder_whose_log_decides_on_its_parts_is_refused(tmp_path):
+    (tmp_path / "_delta_log").mkdir()
+    with pytest.raises(ValueError, match="a table of Delta Lake"):
+        importing.read(tmp_path)
