@@ -137,11 +137,11 @@ def test_a_kernel_whose_peer_never_comes_fails_its_stream(comm, monkeypatch, how
         plan = hpcdist.plan(comm, x, algorithm=ONE)
     if RANK == 0:
         with gpus.new_stream():
-            plan.start()
+            plan()
             if how == "was aborted":
                 plan.bound.group.abort()
             with pytest.raises(TimeoutError, match=f"{how}.* waited for rank 1"):
-                plan.wait()
+                plan.bound.group.wait()
             with pytest.raises(cupy.cuda.runtime.CUDARuntimeError):
                 x.get()
     comm.Barrier()

@@ -44,7 +44,7 @@ static bool descriptor_fails(int descriptor, bool writes) {
 }
 
 static int open_file(const char *path, int flags, va_list rest) {
-    mode_t mode = va_arg(rest, mode_t);
+    mode_t mode = (flags & O_CREAT) || (flags & O_TMPFILE) == O_TMPFILE ? va_arg(rest, mode_t) : 0;
     bool is_plain_read = (flags & O_ACCMODE) == O_RDONLY;
     if ((is_plain_read || flags & O_TRUNC || flags & O_EXCL) && fails(path, !is_plain_read)) {
         return -1;

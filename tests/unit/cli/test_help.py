@@ -23,6 +23,6 @@ def test_no_option_shows_two_defaults():
 
 def test_the_main_job_comes_first_and_every_subcommand_is_listed():
     text = main.get_help(click.Context(main, None, "hpcdist", **main.context_settings))
-    listed = re.findall(r"^  ([a-z-]+)  ", text, re.MULTILINE)
+    listed = re.findall(r"^  ([a-z][a-z-]+)  ", text, re.MULTILINE)
     assert listed[:4] == ["run", "show", "sweep", "train"]
     assert sorted(listed) == sorted(main.subcommands)
