@@ -168,7 +168,7 @@ def _known_or_first(collective: str, algorithm: str) -> str:
     first = next(iter(known))
     warnings.warn(
         f"{collective} has no algorithm {algorithm!r}, so {first!r} is used; choose from {AUTO}, {', '.join(known)}",
-        stacklevel=5,
+        stacklevel=6,
     )
     return first
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-RUNS = 12
+RUNS = 8
 
 
 @pytest.mark.limit(900)

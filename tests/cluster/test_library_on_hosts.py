@@ -40,6 +40,7 @@ def bits(**variables):
     return re.search(r"BITS (\d+)", done.stdout)[1]
 
 
+@pytest.mark.soak
 def test_each_library_algorithm_runs_and_the_exported_tuning_file_takes_effect(tmp_path):
     sweep = tmp_path / "sweep.json"
     # The sweep itself fails if the library reduces in the same order for every selected algorithm.

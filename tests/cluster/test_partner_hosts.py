@@ -142,6 +142,7 @@ def test_state_is_restored_from_other_hosts_after_a_host_is_lost(four, tmp_path)
     assert [path.name for path in tmp_path.iterdir()] == ["log"]  # no file system was needed
 
 
+@pytest.mark.soak
 def test_state_survives_successive_host_losses(four, tmp_path):
     """Each lost host is replaced, and its shard has two copies again before the next host is lost."""
     log = tmp_path / "log"
@@ -155,6 +156,7 @@ def test_state_survives_successive_host_losses(four, tmp_path):
     assert len(lines(log, "from the beginning")) == 1
 
 
+@pytest.mark.soak
 def test_missing_shards_are_reported_when_both_partners_are_lost(four, tmp_path):
     log = tmp_path / "log"
     said = run_until(log, 4, 3, "n4", "n3")  # these hosts are not partners

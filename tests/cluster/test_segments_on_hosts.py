@@ -5,6 +5,8 @@ import sys
 import pytest
 from support.virtual_hosts import Cluster, missing
 
+from hpcdist.schedule.segments import segments_per_round
+
 cluster = Cluster("segments")
 MISSING = missing("--net")
 pytestmark = [
@@ -26,7 +28,7 @@ plan()
 assert (numbers == np.arange(1 << 20) * 6).all()
 stage, starts = plan.bound.program.code.stages[0], near_equal(numbers.size, 3)
 sent = [(each.extent.unit, each.units) for each in stage.instructions if each.action is Action.SEND]
-largest = max(8 * (stage.offset(unit + units, starts) - stage.offset(unit, starts)) for unit, units in sent)
+largest = max(8 * stage.elements(unit, units, starts) for unit, units in sent)
 print("CUT", comm.rank, plan.segment_nbytes, largest, flush=True)
 """
 DEFAULT, PIECE = 4 << 20, 60 << 10
@@ -50,7 +52,8 @@ def cut(asked=-1, ppn=2, **variables):
 
 def test_only_messages_between_hosts_are_segmented_to_the_eager_limit():
     # rank 0 sends to rank 1 on its own host, which sends to rank 2 on the other, which sends to rank 0
-    assert cut() == [(PIECE, THIRD), (PIECE, PIECE), (PIECE, PIECE)]
+    in_a_round = segments_per_round(RANKS, PIECE) * PIECE
+    assert cut() == [(PIECE, in_a_round), (PIECE, PIECE), (PIECE, PIECE)]
 
 
 def test_eager_limit_is_read_from_the_library():

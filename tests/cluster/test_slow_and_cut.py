@@ -119,6 +119,7 @@ controller.run(main)
 """
 
 
+@pytest.mark.soak
 def test_client_continues_after_an_island_is_cut_off(tmp_path):
     (tmp_path / "islands.py").write_text(ISLANDS)
 

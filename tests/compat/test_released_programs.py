@@ -25,6 +25,7 @@ from hpcdist.train.trainer import Trainer
 RUN = f"{sys.executable} -m hpcdist run -n 1"
 
 
+@pytest.mark.sampled
 @pytest.mark.long
 @pytest.mark.limit(600)
 @pytest.mark.parametrize("release", [FIRST, SECOND, THIRD])

@@ -18,7 +18,7 @@ def test_surviving_workers_finish_and_the_run_can_be_replayed(tmp_path, seed):
     assert killed
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_losing_the_only_server_aborts_with_one_message_and_the_run_can_resume(tmp_path):
     options = ["--preset", "server", "--epochs", "4", "--checkpoint-every", "20"]
     code, said, _ = trained(tmp_path, 4, {0: 400}, *options)
@@ -29,7 +29,7 @@ def test_losing_the_only_server_aborts_with_one_message_and_the_run_can_resume(t
     assert "resumed from" in said
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_run_can_resume_after_all_workers_are_killed(tmp_path):
     options = ["--preset", "local-sgd", "--epochs", "4"]
     code, said, _ = trained(tmp_path, 3, {1: 30, 2: 31}, *options)

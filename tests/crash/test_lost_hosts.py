@@ -66,6 +66,7 @@ controller.run(main, islands=2)
 '''
 
 
+@pytest.mark.sampled
 @pytest.mark.limit(300)
 @pytest.mark.parametrize(
     "seed",

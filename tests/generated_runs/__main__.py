@@ -149,7 +149,7 @@ def check_training(case, config):
     found = exported(case, config, "whole/checkpoints")[0].state_dict()
     if reference.renorms_padding(case.task):  # an evaluation does so only if a rank's part of a batch is padded
         for state in (found, module.state_dict()):
-            next(iter(state.values()))[0] = 0
+            next(each for each in state.values() if each.ndim == 2)[0] = 0  # the embedding
     torch.testing.assert_close(found, module.state_dict(), rtol=rel, atol=rel)
 
 

@@ -123,7 +123,7 @@ def test_ctrl_c_interrupts_the_function_and_keeps_the_client_and_its_arrays(file
         assert F.double.on(second)(F.double.on(first)(x)).get().tolist() == [4, 8]
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_ctrl_c_frees_a_client_whose_queue_is_full(file):
     with controller.connect(file) as client:
         first, _ = slices(client)
@@ -137,7 +137,7 @@ def test_ctrl_c_frees_a_client_whose_queue_is_full(file):
         assert doubles(client, first)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_ctrl_c_spares_the_function_of_another_client_until_that_dies(file):
     with controller.connect(file) as client:
         owner = client.new_client()
@@ -156,7 +156,7 @@ def test_ctrl_c_spares_the_function_of_another_client_until_that_dies(file):
         eventually(lambda: len(status(file)["clients"]) == 1 and sum(each.devices for each in client.islands()) == 3)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_a_waiting_client_reports_the_function_by_name_and_line(file, monkeypatch, caplog):
     monkeypatch.setenv("HPCDIST_TIMEOUT", "0.2")
     with controller.connect(file) as client:

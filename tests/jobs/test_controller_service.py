@@ -157,7 +157,7 @@ def test_status_lists_the_clients_and_a_second_service_is_refused(file):
     assert "is running; stop it" in run(file, *HPCDIST, "controller", "start", "--file", file).stderr
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_a_waiting_client_learns_that_the_service_has_stopped(tmp_path):
     with running(tmp_path, (1,)) as file:
         client = controller.connect(file)
@@ -218,6 +218,7 @@ def keep_computing(file, weight, stop):
         return runs
 
 
+@pytest.mark.soak
 @pytest.mark.limit(600)
 @pytest.mark.parametrize("kills", [3, pytest.param(30, marks=pytest.mark.soak)])
 def test_killing_a_client_frees_its_memory_and_does_not_disturb_the_others(client, file, kills):
@@ -260,7 +261,7 @@ def losses_of(file, folder, way, *options):
     return np.loadtxt(folder / "losses", ndmin=1)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_each_way_of_training_continues_from_the_checkpoint_of_another(file, tmp_path):
     exact = ("--dtype", "float64")
     expected = losses_of(file, tmp_path, "spmd", "--steps=6", *exact)

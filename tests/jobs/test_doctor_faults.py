@@ -74,6 +74,7 @@ def test_healthy_job_passes_and_leaves_no_files(tmp_path):
     assert sorted(os.listdir(tmp_path)) == ["found.json", "mine"]
 
 
+@pytest.mark.soak
 def test_checkpoint_directory_created_for_the_checks_is_removed(tmp_path):
     code, found, _ = doctor(2, tmp_path, "--checkpoint-dir", tmp_path / "new" / "run")
     assert code == 0
@@ -81,6 +82,7 @@ def test_checkpoint_directory_created_for_the_checks_is_removed(tmp_path):
     assert not (tmp_path / "new").exists()
 
 
+@pytest.mark.soak
 def test_json_on_stdout_is_the_only_output(tmp_path):
     done = run([*COMMAND, "run", "-n", "2", "--", *DOCTOR, "--no-network", "--json", "-"], tmp_path)
     assert json.loads(done.stdout)["ranks"] == 2
@@ -147,6 +149,7 @@ print(launch.judge_libraries([library.libraries()]))
 # --- no ULFM ---
 
 
+@pytest.mark.sampled
 @open_mpi
 @pytest.mark.parametrize(
     ("options", "variables", "level", "words"),
@@ -185,6 +188,7 @@ except MPI.Exception:
 """
 
 
+@pytest.mark.sampled
 @open_mpi
 @pytest.mark.parametrize(
     ("options", "variables", "lives"),
@@ -202,6 +206,7 @@ def test_ranks_survive_a_failure_only_if_mpirun_enables_ulfm(options, variables,
 # --- oversubscription ---
 
 
+@pytest.mark.soak
 def test_oversubscription_gives_a_warning_with_advice(tmp_path):
     ranks = 2 * CORES + 1
     code, found, _ = doctor(ranks, tmp_path)
@@ -222,6 +227,7 @@ def test_oversubscription_with_busy_waiting_fails(tmp_path):
     assert "mpi_yield_when_idle 1" in found["todo"] or "POLLS_BEFORE_YIELD" in found["todo"]
 
 
+@pytest.mark.soak
 def test_threads_of_all_ranks_are_counted(tmp_path):
     code, found, _ = doctor(2, tmp_path, OMP_NUM_THREADS=str(CORES + 1))
     assert code == 0
@@ -297,6 +303,7 @@ run_checks(job, [Check(name, globals()[name]) for name in names], tell, alone=Fa
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("check", "words"),
     [
@@ -332,6 +339,7 @@ def rank(process):
     return next((variables[name] for name in launch.RANK_VARIABLES if name in variables), None)
 
 
+@pytest.mark.soak
 def test_stopped_rank_does_not_hang_the_doctor(tmp_path):
     """Stop rank 1 as soon as its checks have begun, to simulate a stalled host."""
     options = ["--timeout", "6", "--json", "found.json", "--no-network"]
@@ -359,6 +367,7 @@ def test_stopped_rank_does_not_hang_the_doctor(tmp_path):
 # --- a child of a rank ---
 
 
+@pytest.mark.soak
 def test_child_process_of_a_rank_runs_as_a_separate_mpi_job(tmp_path):
     program = "from mpi4py import MPI\nfrom hpcdist.doctor import aware\nprint(aware.run(aware.HOST).aware)"
     done = run([*COMMAND, "run", "-n", "2", "--", sys.executable, "-c", program], tmp_path)

@@ -24,6 +24,7 @@ def check(program, *launcher):
     assert (done.returncode, done.stdout.count("right"), done.stderr) == (0, 2, ""), done.stderr
 
 
+@pytest.mark.sampled
 @pytest.mark.compiled
 @pytest.mark.parametrize("is_first", [True, False], ids=["first call", "later call"])
 @pytest.mark.parametrize("is_own", [True, False], ids=["hpcdist", "drop-in"])

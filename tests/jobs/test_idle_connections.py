@@ -19,7 +19,7 @@ def diagnosis_ports(job):
     return [end.laddr.port for end in ends if end.laddr.ip == "127.0.0.1"]
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.limit(300)
 def test_training_goes_on_while_its_port_has_1500_idle_connections(tmp_path, monkeypatch):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -6,11 +6,16 @@ from support.pages import PAGES, ROOT, blocks, check, commands, prepare, program
 pytestmark = [pytest.mark.long, pytest.mark.limit(600)]
 
 TESTED_ELSEWHERE = ("checkpoint-format.md",)  # its examples need a checkpoint: see test_checkpoint_format_page.py
+SIDE_TOOLS = (
+    *("analyze", "asynchronous-training", "controller", "experts", "graphs", "pipelines", "replication"),
+    *("reproducibility", "simulator"),
+)
 
 
 def _with(found):
     pages = [page for page in PAGES if page.name not in TESTED_ELSEWHERE and found(page)]
-    return pytest.mark.parametrize("page", pages, ids=_name)
+    cases = [pytest.param(page, marks=[pytest.mark.sampled] if page.stem in SIDE_TOOLS else []) for page in pages]
+    return pytest.mark.parametrize("page", cases, ids=_name)
 
 
 def _name(page):
@@ -36,6 +41,7 @@ def test_snippets_run_on_two_ranks(page, tmp_path):
     run("hpcdist run -n 2 -- python snippets.py", tmp_path)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "name", sorted(path.name for path in (ROOT / "jobscripts").glob("*.py") if "torch" not in path.name)
 )

@@ -99,6 +99,7 @@ def test_every_algorithm_serves_the_edges_of_its_size_classes(comm, medium, coll
             run(comm, case.again(unequal=collective in PARTED))
 
 
+@pytest.mark.paired(times=2)
 @pytest.mark.parametrize("dtype", HOST_DTYPES.values(), ids=HOST_DTYPES)
 def test_every_operator_of_a_dtype_is_exact(comm, medium, dtype):
     for op in ops_for(dtype):
@@ -419,7 +420,7 @@ def test_invalid_call_on_one_rank_raises_on_all_although_valid_ones_are_known(co
 
 
 def test_rank_that_cannot_allocate_scratch_memory_raises_on_all(comm, monkeypatch):
-    def exhausted(*_):
+    def exhausted(*_, **__):
         raise MemoryError("no scratch memory")
 
     hpcdist.allreduce(comm, np.zeros(7, np.int64))

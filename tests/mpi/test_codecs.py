@@ -7,15 +7,15 @@ import pytest
 
 import hpcdist
 from hpcdist.algorithms import ALLREDUCE
+from hpcdist.algorithms.table import Trait, has_trait
 from hpcdist.cli.compression import compression
 from hpcdist.codecs import CODECS
-from hpcdist.collectives.signature import REDUNDANT
 from hpcdist.errors import ArgumentError
 from hpcdist.gradients import trial
 from hpcdist.gradients.methods import METHODS
 
 pytestmark = pytest.mark.mpi
-HOPS = [name for name in ALLREDUCE if name not in REDUNDANT and name != "shared"]
+HOPS = [name for name in ALLREDUCE if not has_trait(name, Trait.REDUNDANT) and name != "shared"]
 
 
 def given(rank, run, count=3000):

@@ -14,6 +14,7 @@ from hpcdist.collectives.decide import LARGEST_MESSAGE
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.soak
 @pytest.mark.every_size
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.limit(300)
@@ -209,7 +210,7 @@ def test_invalid_out_buffer_is_rejected_on_all_ranks(out, said):
     ("keywords", "said"),
     [
         ({"op": "mean"}, "there is no operation 'mean'; choose from sum, avg, max, min, prod"),
-        ({"algorithm": "rong"}, "no all-reduce algorithm called 'rong'; choose from ring"),
+        ({"algorithm": "rong"}, "no all-reduce algorithm called 'rong'; choose from auto, ring"),
         ({"algorithm": "hierarchical:ring+rong"}, "called 'rong'"),
         ({"op": ["sum"]}, "there is no operation"),
         ({"segment_nbytes": -1}, "segment_nbytes must be a number of bytes (0: whole messages), not -1"),

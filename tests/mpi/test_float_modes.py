@@ -73,6 +73,7 @@ def test_global_sum_stays_exact(comm, dtype):
             assert total == expected
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("codec", ["", *CODECS])
 def test_plans_and_codecs_keep_their_bits(comm, codec):
     results = set()

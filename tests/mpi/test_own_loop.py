@@ -29,6 +29,7 @@ def test_momentum_matches_a_plain_loop_in_one_process():
     np.testing.assert_allclose(PROBLEM.train(COMM, "momentum", bucket_bytes=1), expected, atol=1e-5)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shard", [False, True])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_every_optimizer_gives_the_result_of_one_rank(optimizer, shard):

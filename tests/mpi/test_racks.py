@@ -26,6 +26,7 @@ def test_the_three_collectives_are_right(monkeypatch, algorithm, per_node):
     comm.Free()
 
 
+@pytest.mark.sampled
 @pytest.mark.every_size
 @pytest.mark.parametrize("collective", ["allreduce", "reduce_scatter"])
 @pytest.mark.parametrize("algorithm", ["ring", "halving_doubling", "binary_blocks", "racks:ring+2", "shared:ring"])

@@ -43,6 +43,7 @@ def steps(folder):
     return len(path.read_text().splitlines()) if path.exists() else 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("launch", ["srun -K --mpi=pmix", "mpirun"])
 def test_a_sweep_over_numbers_of_nodes_is_merged_into_one_report(slurm, launch):
     job = submit(slurm, "sweep.sbatch", arguments=SMALL, env={"LAUNCH": launch})
@@ -161,6 +162,7 @@ def test_wrong_launcher_fails_the_job_with_advice(slurm):
     assert "srun --mpi=pmix" in (slurm.folder / f"train-{job}.out").read_text()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("launch", ["srun -K --mpi=pmix", "mpirun"])
 def test_training_requeued_twice_matches_the_losses_of_an_uninterrupted_run(slurm, launch):
     arguments = [*TRAIN, "--epochs", "150"]
@@ -212,6 +214,7 @@ def _is_first_training_rank(process):
     return False
 
 
+@pytest.mark.soak
 def test_training_resumes_on_other_hosts_after_a_host_failure(slurm):
     arguments = [*TRAIN, "--epochs", "60", "--checkpoint-every", "50"]
     job = submit(slurm, "resume.sbatch", *TWO, arguments=arguments)

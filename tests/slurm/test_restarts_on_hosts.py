@@ -29,6 +29,7 @@ def environment(variable):
     return os.environ[variable]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("seed", "ranks"), [(1, [5, 5]), (5, [6, 5, 6])], ids=["cut, with a spare", "killed and healed"]
 )

@@ -17,7 +17,7 @@ long, soak = pytest.mark.long, pytest.mark.soak
     ("ranks", "nbytes"),
     [
         (128, 64 * KIB),
-        pytest.param(192, 64 * KIB, marks=long),
+        pytest.param(192, 64 * KIB, marks=soak),
         *(pytest.param(ranks, nbytes, marks=soak) for ranks in (128, 192) for nbytes in (256 * KIB, 1024 * KIB)),
     ],
 )
@@ -34,6 +34,7 @@ def test_all_reduce_crosses_each_boundary_about_once_per_direction(ranks, nbytes
     assert node.flag_reads() <= 7 * math.log2(ranks)
 
 
+@pytest.mark.sampled
 @long
 @pytest.mark.compiled
 @pytest.mark.parametrize("collective", ["allreduce", "reduce", "bcast", "reduce_scatter", "allgather"])

@@ -31,6 +31,7 @@ def cost(run):
         tracemalloc.stop()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("case", "per_node"),
     [

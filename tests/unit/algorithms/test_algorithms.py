@@ -125,7 +125,7 @@ def test_logarithmic_algorithms_are_verified_at_large_sizes(name, size):
     verify(algorithms.allreduce(name, size))
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("name", ["binary_blocks", "recursive_doubling"] if WHOLE else ["binary_blocks"])
 def test_a_world_of_4096_is_verified(name):
     verify(algorithms.allreduce(name, 4096))

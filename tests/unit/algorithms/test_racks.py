@@ -42,6 +42,7 @@ def chosen(collective, nodes, racks, nbytes, algorithm="auto"):
     return decide(CallInfo(signature, nodes, nodes, None, True, "no", alone, nics=0, racks=racks), None)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("collective", COLLECTIVES)
 @pytest.mark.parametrize("seed", [pytest.param(s, marks=[pytest.mark.soak] * (s % 4 in (1, 2))) for s in range(24)])
 def test_schedules_are_right_for_unequal_racks_in_any_order(collective, seed):

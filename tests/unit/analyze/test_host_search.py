@@ -82,6 +82,7 @@ def assert_found(cluster, wanted, knows_racks, seed):
     assert (named(diagnosis), diagnosis.undecided, diagnosis.unconfirmed) == (wanted, [], []), f"seed {seed}"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("knows_racks", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 def test_plants_on_12_hosts_in_two_racks_are_named(kind, knows_racks):

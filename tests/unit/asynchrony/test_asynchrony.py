@@ -66,7 +66,7 @@ def test_worker_failures_block_no_rank_and_replay_exactly(first):
         see(seed)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.limit(900)
 def test_worker_failures_over_many_seeds():
     for seed in range(1000, 1100):
@@ -147,6 +147,7 @@ def test_invalid_decision_log_is_rejected():
         DecisionLog(['{"part": 0}'])
 
 
+@pytest.mark.soak
 def test_local_steps_and_quantization_reduce_the_bytes_sent():
     def sent(preset, changes="", codec=""):
         """Return a short and a long run; their difference excludes the initial parameter transfer."""

@@ -309,6 +309,7 @@ def test_hosts_report_and_stop_when_the_controller_dies(islands, monkeypatch):
     assert sorted(said) == [f"rank {rank} lost its connection to the controller and is stopping." for rank in (1, 2)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "seed",
     [

@@ -20,6 +20,7 @@ def test_transcript_matches_the_recording(path):
     assert now == written, "if it should be so now, let HPCDIST_REWRITE=1 write it down"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "first", [0, 50, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(100, 300, 50))]
 )

@@ -62,6 +62,7 @@ def test_rank_failure_in_sampled_steps_is_tolerated(name):
         see(size, name, lost, step, second=(lost + 1 + step % (size - 1)) % size)
 
 
+@pytest.mark.sampled
 @pytest.mark.long
 @pytest.mark.limit(1200)
 @pytest.mark.parametrize("size", range(3, 9))

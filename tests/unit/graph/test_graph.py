@@ -130,7 +130,7 @@ def test_random_graphs_run_in_any_legal_order():
     check_random_graphs(range(10), 10)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.limit(600)
 def test_random_graphs_run_in_many_legal_orders():
     check_random_graphs(range(100, 120), 500 if WHOLE else 50)

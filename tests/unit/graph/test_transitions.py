@@ -48,7 +48,7 @@ def test_random_transitions_use_the_minimum_number_of_rounds():
     check_random_pairs(range(30))
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.limit(600)
 def test_many_random_transitions():
     check_random_pairs([*range(30, 80), *range(1000, 3000 if WHOLE else 1300)])

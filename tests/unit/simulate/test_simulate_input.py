@@ -34,6 +34,7 @@ def invoke(arguments):
     return CliRunner().invoke(simulate, shlex.split(arguments))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", [*algorithms.ALLREDUCE, *WITH_PARAMETERS])
 @pytest.mark.parametrize(("ranks", "per_host"), [(5, 1), (16, 4), (23, 6), (40, 40)])
 def test_the_estimate_is_a_close_lower_bound(name, ranks, per_host):
