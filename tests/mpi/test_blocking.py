@@ -89,6 +89,7 @@ def test_random_calls_give_no_wrong_element(comm, medium):
         run(comm, case.again(layouts=CONTIGUOUS, planned=True))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("collective", COLLECTIVES)
 def test_every_algorithm_serves_the_edges_of_its_size_classes(comm, medium, collective):
     names = ["auto", *algorithms_of(collective, SIZE) * (medium == "two nodes")]
@@ -121,6 +122,7 @@ def test_plans_support_the_host_only_dtypes_and_operators(comm, medium, dtype):
             np.testing.assert_array_equal(buffer, reduced(values, op))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("dtype", ["float32", "complex64", "complex128"])
 def test_rounded_results_have_the_same_bits_on_all_ranks(comm, medium, dtype):
     for count in (1, 3, 257, 9001):
@@ -332,6 +334,7 @@ def test_waiting_rank_keeps_driving_mpi_for_a_blocked_sender(comm, medium):
 # --- errors ---
 
 
+@pytest.mark.sampled
 @several_ranks
 @pytest.mark.parametrize("known", [False, True], ids=["first", "known"])
 @pytest.mark.parametrize("counts", [(10, 11), (10, 0), (10, 3000), (100_000, 10), (100_000, 100_001)], ids=str)

@@ -51,6 +51,7 @@ def test_subnormals_are_added_in_the_vector_loop_and_its_tail(comm, dtype):
     assert units.tolist() == [3 * SIZE] * 67
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("op", ["sum", "avg", "prod", "max"])
 @pytest.mark.parametrize("dtype", FLOATS, ids=str)
 def test_reductions_keep_their_bits(comm, dtype, op):

@@ -52,7 +52,7 @@ def test_pipeline_schedule_does_not_change_the_losses(shared: Path, schedule: st
     assert close(log, alone(shared, **settings), ROUNDING)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_embedding_tied_across_stages_matches_a_single_rank(shared: Path) -> None:
     if COMM.rank == 0:
         text.make(shared / "text.h5", "A sample is some characters in a row. " * 200)

@@ -115,6 +115,7 @@ def test_a_dead_worker_ends_the_run_with_a_checkpoint(shared, own):
     assert train(shared / "run", **own("crashing", resume="auto")) == train(shared / "whole", **own("crashing"))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("workers", [0, 2])
 def test_unreadable_samples_are_retried_and_skipped_up_to_the_limit(shared, own, workers):
     with pytest.raises(AgreedError, match=r"truncated \(--skip-unreadable N"):

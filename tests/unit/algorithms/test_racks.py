@@ -58,6 +58,7 @@ def test_schedules_are_right_for_unequal_racks_in_any_order(collective, seed):
             check_program(schedule, nodes, mode, 211, seed)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("sizes", [(4, 3), (3, 3, 1), (3, 2, 2), (6, 1), (4, 4, 4, 4), (7, 5, 2)], ids=str)
 @pytest.mark.parametrize("per_node", [(1,), (2, 3)], ids=["one rank per node", "several"])
 def test_auto_sends_the_least_through_the_uplinks_and_costs_little_with_full_bandwidth(sizes, per_node):

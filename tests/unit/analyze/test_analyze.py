@@ -47,6 +47,7 @@ def test_a_healthy_curve_is_normal(run, log):
     assert found["points"][-1]["busbw"] == pytest.approx(found["points"][-1]["expected_busbw"], rel=0.25)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("log", "cause"),
     [

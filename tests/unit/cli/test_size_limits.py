@@ -17,6 +17,7 @@ def four_gigabytes(monkeypatch):
     monkeypatch.setattr(cgroups, "allocatable_memory", lambda: 4 << 30)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("command", "message"),
     [

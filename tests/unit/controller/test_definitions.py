@@ -121,6 +121,7 @@ CHANGES = {  # a cell, an expression that is 1 after it, and a cell that makes t
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", CHANGES)
 def test_a_change_causes_one_new_trace(notebook, kind):
     cell, expression, change = CHANGES[kind]

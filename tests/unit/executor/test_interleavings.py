@@ -34,6 +34,7 @@ def draw_topology(luck, size):
     return luck.choice([[0] * size, [rank // 3 for rank in range(size)], [luck.randrange(2) for _ in range(size)]])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("mode", [MESSAGES, BOUNCED, ZERO_COPY])
 @pytest.mark.parametrize("name", [*algorithms.ALLREDUCE, "shared", "shared:ring", "one_shot", "two_shot:2"])
 def test_every_allreduce_is_right_in_every_mode(name, mode):
@@ -45,6 +46,7 @@ def test_every_allreduce_is_right_in_every_mode(name, mode):
         check_program(schedule, topology, mode, count, luck.randrange(99), luck.random() < 0.5, luck.random() < 0.5)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("collective", "name"), OTHERS)
 def test_every_other_collective_is_right_in_every_mode(collective, name):
     luck = random.Random(collective + name)

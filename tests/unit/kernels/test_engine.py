@@ -65,6 +65,7 @@ def results(schedule, inputs, op, compiled, shifts, seed=0):
     return np.array(sources if seed % 2 else targets)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("dtype", HOST_DTYPES.values(), ids=HOST_DTYPES)
 def test_random_reductions_give_the_bits_of_the_reference(dtype):
     luck, numbers = random.Random(dtype.name), np.random.default_rng(0)
