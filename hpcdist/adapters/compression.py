@@ -81,7 +81,7 @@ class CompressionState:
         buckets = buckets_of(layers, flat.itemsize * methods.compression_ratio(codec, comm.size), bucket_bytes)
         how, calls = ({}, comm) if mpi is None else ({"algorithm": group.engine.collectives.algorithm}, None)
         self._reducer = Reducer(comm, flat, buckets, [how], method=methods.method_of(codec, warmup), calls=calls)
-        self._reducer.remember()
+        self._reducer.enable_rollback()
         codec_state.gather(self._reducer, 0)  # gives each rank its own random numbers for stochastic rounding
         self._pending: list[tuple[Any, Future]] = []
         self._is_finite = True
@@ -89,7 +89,7 @@ class CompressionState:
     def _reduce(self, bucket: Any) -> Future:
         """Start compressing one of DDP's buckets. The call for the last one waits, and completes all futures."""
         if bucket.index() == 0:
-            for each in self._reducer.sums:
+            for each in self._reducer.bucket_reducers:
                 each.prepare(self.step, self._momentum)
         if all(id(each) in self._places for each in bucket.parameters()):
             future: Future = Future()
@@ -116,7 +116,7 @@ class CompressionState:
         if is_finite:
             self.step += 1
         else:
-            self._reducer.forget()
+            self._reducer.roll_back()
             self._reducer.gradient.fill(np.nan)
         for bucket, future in pending:
             for parameter, gradient in zip(bucket.parameters(), _gradients_of(bucket), strict=True):
@@ -143,7 +143,7 @@ class CompressionState:
             if state.get(key) != own:
                 raise ArgumentError(f"the saved state has {key} {state.get(key)!r:.200}, but this one has {own!r:.200}")
         self.step = int(state["step"])
-        for each in self._reducer.sums:
+        for each in self._reducer.bucket_reducers:
             each.prepare(self.step, self._momentum)
         codec_state.restore(self._reducer, self.step, {name: each.numpy() for name, each in state["arrays"].items()})
 

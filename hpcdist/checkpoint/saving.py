@@ -71,18 +71,18 @@ class SaveSpec:
         return sum(math.prod(shape) * np.dtype(dtype).itemsize for shape, dtype in self.shapes.values())
 
 
-def conclude(order: SaveSpec, parts: Sequence[WriterResult]) -> Path:
+def conclude(spec: SaveSpec, parts: Sequence[WriterResult]) -> Path:
     """Commit a checkpoint, prune old checkpoints, and return the new path. Call on rank 0 only.
 
     `parts` holds the file sizes and checksums from every rank that wrote a shard.
     """
-    listed = {name: spec for name, spec in order.shapes.items() if name not in order.regular}
-    manifest = assemble(order.step, order.fence.token, order.metadata, listed, parts)
+    listed = {name: shape for name, shape in spec.shapes.items() if name not in spec.regular}
+    manifest = assemble(spec.step, spec.fence.token, spec.metadata, listed, parts)
     if STATE not in manifest.files:
-        manifest.files[STATE] = patiently(lambda: write_index(order.draft, manifest.arrays, links_to(order.regular)))
-    manifest.arrays.update({name: each.entry for name, each in order.regular.items()})
-    path = commit(order.fence, order.draft, manifest)
-    prune(order.fence, order.keep)
+        manifest.files[STATE] = patiently(lambda: write_index(spec.draft, manifest.arrays, links_to(spec.regular)))
+    manifest.arrays.update({name: each.entry for name, each in spec.regular.items()})
+    path = commit(spec.fence, spec.draft, manifest)
+    prune(spec.fence, spec.keep)
     return path
 
 
@@ -94,8 +94,8 @@ class BackgroundSave:
         error: The exception raised in the thread, or None.
     """
 
-    def __init__(self, order: SaveSpec, rank: int, previous: PreviousCheckpoint | None = None) -> None:
-        self.order, self.rank, self.previous = order, rank, previous
+    def __init__(self, spec: SaveSpec, rank: int, previous: PreviousCheckpoint | None = None) -> None:
+        self.spec, self.rank, self.previous = spec, rank, previous
         self.part: WriterResult | None = None
         self.error: Exception | None = None
         self._path: Path | None = None
@@ -116,7 +116,7 @@ class BackgroundSave:
             own = self._write()
             self._written.set()
             if self.rank == 0:
-                self._path = conclude(self.order, [*own, *self._others()])
+                self._path = conclude(self.spec, [*own, *self._others()])
         except Cancelled:
             pass
         except Exception as error:
@@ -127,19 +127,17 @@ class BackgroundSave:
 
     def _write(self) -> list[WriterResult]:
         """Write this rank's checkpoint shard, if it has one, and report completion to rank 0 with a marker file."""
-        order, writer = self.order, self.order.writer(self.rank)
-        rows = {name: values for name, values in self._rows.items() if name not in order.regular}
-        regular = {name: values for name, values in self._rows.items() if name in order.regular}
+        spec, writer = self.spec, self.spec.writer(self.rank)
+        rows = {name: values for name, values in self._rows.items() if name not in spec.regular}
+        regular = {name: values for name, values in self._rows.items() if name in spec.regular}
         if writer is None and not regular:
             return []
         part = WriterResult({}, {})
         if writer:
-            how = order.compression, self.previous, order.rate, writer.sharded
-            part = patiently(partial(write_part, order.draft, writer.file, rows, writer.share, *how))
+            how = spec.compression, self.previous, spec.rate, writer.sharded
+            part = patiently(partial(write_part, spec.draft, writer.file, rows, writer.share, *how))
         if regular:
-            write = partial(
-                write_regular, order.draft, self.rank, order.regular, regular, order.compression, order.rate
-            )
+            write = partial(write_regular, spec.draft, self.rank, spec.regular, regular, spec.compression, spec.rate)
             more = patiently(write)
             part = replace(part, files={**part.files, **more.files}, tables=more.tables)
         self.part = part
@@ -147,24 +145,24 @@ class BackgroundSave:
             raise Cancelled
         if self.rank != 0:
             text = msgspec.json.encode(part).decode()
-            patiently(partial(write_text, marker_path(order.draft, self.rank), text, parents=False))
+            patiently(partial(write_text, marker_path(spec.draft, self.rank), text, parents=False))
         return [part]
 
     def _others(self) -> Iterator[WriterResult]:
         """Wait until each other writing rank has finished its shard, and yield its file sizes and checksums."""
-        ranks = {*(each.rank for each in self.order.writers), *writers_of_regular(self.order.regular)} - {0}
-        markers = {rank: marker_path(self.order.draft, rank) for rank in sorted(ranks)}
+        ranks = {*(each.rank for each in self.spec.writers), *writers_of_regular(self.spec.regular)} - {0}
+        markers = {rank: marker_path(self.spec.draft, rank) for rank in sorted(ranks)}
         names = {path.name for path in markers.values()}
         for poll in itertools.count(1):
             began = time.monotonic()
             # List the directory: NFS would remember for up to a minute that a name was missing.
-            if self._reported or names.issubset(patiently(partial(os.listdir, self.order.draft))):
+            if self._reported or names.issubset(patiently(partial(os.listdir, self.spec.draft))):
                 break
             pause = min(MAX_POLL_INTERVAL, MIN_POLL_INTERVAL * 2 ** min(poll, 10))
             if self._cancelled.wait(pause + min(time.monotonic() - began, 1.0)):  # a long listing loads the server
                 raise Cancelled
             if poll % FENCE_EVERY == 0:
-                self.order.fence.run(tuple)  # a new owner deletes the draft, so the markers would never come
+                self.spec.fence.run(tuple)  # a new owner deletes the draft, so the markers would never come
         for rank, path in markers.items():
             reported = self._reported[rank] if self._reported else None
             yield reported or typed_json.decode(patiently(path.read_bytes), WriterResult, str(path))
@@ -176,7 +174,7 @@ class BackgroundSave:
         A takeover deletes unfinished checkpoints, so it is the root cause of the write errors that follow.
         """
         try:
-            with self.order.fence.held():
+            with self.spec.fence.held():
                 return error
         except FencedOut as fenced:
             return fenced
@@ -207,7 +205,7 @@ class BackgroundSave:
         self._thread.join()
         if self.error or not self._path:
             raise self.error or RuntimeError("nothing was committed")
-        return self._path, self._ended - self.order.began
+        return self._path, self._ended - self.spec.began
 
     def cancel(self) -> None:
         """Prevent this checkpoint from being committed.
@@ -221,7 +219,7 @@ class BackgroundSave:
         self.cancel()
         if self._thread.ident is not None:  # it was started
             self._thread.join()
-        shutil.rmtree(self.order.draft, ignore_errors=True)
+        shutil.rmtree(self.spec.draft, ignore_errors=True)
 
 
 class Cancelled(Exception):

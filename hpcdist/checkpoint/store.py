@@ -9,7 +9,6 @@ import time
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -120,8 +119,14 @@ class Store:
         _agree_on(comm, "the Store's directory, keep, layout, writers, background, compression and compare", settings)
         self.fence: Fence = fence or on_root(comm, lambda: claim(directory))
         self.comm = revoke_with_parent(comm.Dup(), comm)
-        self.directory, self.keep, self.layout, self.compression = directory, keep, layout, compression
-        self.background, self.incremental, self.rate, self.compare = background, incremental, rate, compare
+        self.directory = directory
+        self.keep = keep
+        self.layout = layout
+        self.compression = compression
+        self.background = background
+        self.incremental = incremental
+        self.rate = rate
+        self.compare = compare
         self.writers = 1 if layout == "single" else writers
         self.last: Timing | None = None
         self._ranks = spread(topology_of(self.comm), PER_NODE if not writers else comm.size)
@@ -261,27 +266,42 @@ class Store:
             if both := sorted(sharded.shapes.keys() & arrays.keys()):
                 raise ArgumentError(f"{both[0]} is sharded on some ranks and replicated on others")
             if self.layout != "shards":
-                arrays, sharded = {**arrays, **gathered(self.comm, shards)}, ShardedWrites({}, {}, {})
+                arrays = {**arrays, **gathered(self.comm, shards)}
+                sharded = ShardedWrites({}, {}, {})
         shapes = {**shapes_of(arrays), **sharded.shapes}
         metadata, draft = on_root(self.comm, lambda: (stored_metadata(metadata), begin(self.fence, step)))
-        if together := self.layout == "collective":
+        if self.layout == "collective":
             writers = [Writer(rank, STATE, share) for rank, share in enumerate(shares_of(arrays, self.comm.size))]
         else:
             writers = with_shards(writers_of(arrays, self._ranks, self.writers), sharded.ranges)
         if sharded.regular and writers[0].file == STATE:  # the index needs that name
             writers = [replace(writers[0], file=shard_name(0, 1))]
-        how = self.keep, self.compression, self.rate, began, sharded.regular
-        order = SaveSpec(self.fence, draft, step, metadata, shapes, writers, *how)
+        spec = SaveSpec(
+            self.fence,
+            draft,
+            step,
+            metadata,
+            shapes,
+            writers,
+            keep=self.keep,
+            compression=self.compression,
+            rate=self.rate,
+            began=began,
+            regular=sharded.regular,
+        )
         in_background = self.background and not wait
         try:
-            self._write_together(order, arrays) if together else self._start_writing(
-                order, arrays, sharded.rows, in_background
-            )
+            if self.layout == "collective":
+                self._write_together(spec, arrays)
+            else:
+                self._start_writing(spec, arrays, sharded.rows, in_background)
         except AgreedError:
             saving = self._saving
             self._give_up()
-            if self.comm.rank == 0:
-                (saving.abandon if saving else partial(shutil.rmtree, draft, ignore_errors=True))()
+            if self.comm.rank == 0 and saving:
+                saving.abandon()
+            elif self.comm.rank == 0:
+                shutil.rmtree(draft, ignore_errors=True)
             raise
         except BaseException:
             self._give_up()
@@ -300,30 +320,30 @@ class Store:
         self._saving = None
 
     def _start_writing(
-        self, order: SaveSpec, arrays: Mapping[str, NDArray], sharded: Mapping[str, Joined], in_background: bool
+        self, spec: SaveSpec, arrays: Mapping[str, NDArray], sharded: Mapping[str, Joined], in_background: bool
     ) -> None:
         """Start the thread that writes this rank's checkpoint shard.
 
         The data is first copied to host buffers if the save runs in the background or the arrays are on a device.
         """
-        own = own_rows(arrays, order.share(self.comm.rank))
+        own = own_rows(arrays, spec.share(self.comm.rank))
         copied = in_background or any(map(accelerator_of, own.values()))
         rows = on_all(self.comm, lambda: (self._snapshot.take if copied else _contiguous)({**own, **sharded}))
-        comparable = self._previous if order.shapes == self._shapes else None
-        saving = self._saving = BackgroundSave(order, self.comm.rank, comparable)
+        comparable = self._previous if spec.shapes == self._shapes else None
+        saving = self._saving = BackgroundSave(spec, self.comm.rank, comparable)
         on_all(self.comm, lambda: saving.start(rows))
 
-    def _write_together(self, order: SaveSpec, arrays: Mapping[str, NDArray]) -> None:
+    def _write_together(self, spec: SaveSpec, arrays: Mapping[str, NDArray]) -> None:
         """Write one shared checkpoint file from all ranks and commit it.
 
         This blocks, because parallel HDF5 is collective.
         """
         arrays = on_all(self.comm, lambda: {name: in_host(values) for name, values in arrays.items()})
-        part = write_collective(order.draft / STATE, self.comm, arrays, order.share(self.comm.rank))
+        part = write_collective(spec.draft / STATE, self.comm, arrays, spec.share(self.comm.rank))
         parts = self.comm.gather(part)
-        on_root(self.comm, lambda: conclude(order, parts or []))
-        seconds = time.perf_counter() - order.began
-        self.last = Timing(order.nbytes, seconds, seconds)
+        on_root(self.comm, lambda: conclude(spec, parts or []))
+        seconds = time.perf_counter() - spec.began
+        self.last = Timing(spec.nbytes, seconds, seconds)
 
     @property
     def failed(self) -> bool:
@@ -341,7 +361,8 @@ class Store:
         """
         if self._saving is None:
             return None
-        saving, began = self._saving, time.perf_counter()
+        saving = self._saving
+        began = time.perf_counter()
         try:
             saving.wait_written()
             sleeping_barrier(self.comm)
@@ -359,8 +380,8 @@ class Store:
         self._saving = None
         part = saving.part if self.incremental else None
         self._previous = PreviousCheckpoint(path, part.pieces, part.files, part.heads) if part else None
-        self._shapes = saving.order.shapes
-        self.last = Timing(saving.order.nbytes, self._blocking + time.perf_counter() - began, total)
+        self._shapes = saving.spec.shapes
+        self.last = Timing(saving.spec.nbytes, self._blocking + time.perf_counter() - began, total)
         return path
 
     def close(self) -> None:
@@ -409,7 +430,8 @@ def check_arguments(keep: int, layout: str, writers: int, size: int, compression
 
 def _contiguous(rows: Mapping[str, Any]) -> Mapping[str, NDArray]:
     return {
-        name: each.array() if isinstance(each, Joined) else np.asarray(each, order="C") for name, each in rows.items()
+        name: values.array() if isinstance(values, Joined) else np.asarray(values, order="C")
+        for name, values in rows.items()
     }
 
 

@@ -54,7 +54,7 @@ class CallInfo:
         signature: The collective's arguments, on which all ranks agree.
         topology: Node number of each rank, as passed to the algorithm. The caller may override it.
         hosts: Actual node number of each rank.
-        sent_at_once: Eager limit in bytes for messages to other hosts, or None.
+        eager_limit: Eager limit in bytes for messages to other hosts, or None.
         compiled: Whether all ranks have the C engine.
         not_in_place: Reason why the ranks cannot access each other's arrays directly, or None if they can.
         not_bounced: Reason why bounce buffers cannot be used, or None if they can.
@@ -70,7 +70,7 @@ class CallInfo:
     signature: Signature
     topology: Sequence[int]
     hosts: Sequence[int]
-    sent_at_once: int | None = None
+    eager_limit: int | None = None
     compiled: bool | None = None
     not_in_place: str | None = None
     not_bounced: str | None = None
@@ -208,7 +208,7 @@ def gather(
         signature,
         topology,
         transport.topology,
-        transport.sent_at_once,
+        transport.eager_limit,
         compiled,
         not_in_place,
         not_bounced,

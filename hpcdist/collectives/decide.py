@@ -367,4 +367,4 @@ def _segments(info: CallInfo, path: str, requested: int | None) -> tuple[int, in
     if requested is not None:
         between = min(requested or LARGEST_MESSAGE, LARGEST_MESSAGE)
         return between, between if len(set(info.hosts)) == 1 else max(between, default)
-    return segment_between_hosts(info.nbytes, info.sent_at_once, info.link_rate) if path == HOST else default, default
+    return segment_between_hosts(info.nbytes, info.eager_limit, info.link_rate) if path == HOST else default, default

@@ -175,7 +175,7 @@ class SizeClasses:
         transport = self._transport
         signature = kind._replace(algorithm=without_order(kind.algorithm, transport.size)).signature(count)
         nodes, compiled = transport.topology, self._executor.compiled
-        known = transport.sent_at_once, compiled, NO_SHARED_BUFFERS, self._not_bounced
+        known = transport.eager_limit, compiled, NO_SHARED_BUFFERS, self._not_bounced
         info = CallInfo(signature, nodes, nodes, *known, domains=transport.domains, nics=transport.nics)
         info = replace(info, racks=transport.racks, link_rate=transport.link_rate)
         decision = decide(info, load_selection(self.table) if self.table and kind.uses_table else None)

@@ -9,12 +9,13 @@ from dataclasses import dataclass
 from mpi4py import MPI
 from threadpoolctl import threadpool_info
 
-from hpcdist.doctor.finding import FAIL, OK, WARN, Finding, listing, plural
+from hpcdist.doctor.finding import FAIL, OK, WARN, Finding, listing
 from hpcdist.doctor.job import Job
 from hpcdist.launch import launcher as launchers
 from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.mpi.quirks import yields_when_idle
 from hpcdist.util.cgroups import quota
+from hpcdist.util.sizes import plural
 
 
 @dataclass(frozen=True)

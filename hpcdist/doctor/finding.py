@@ -66,8 +66,3 @@ def listing(names: Iterable[object], most: int = 6) -> str:
     if len(all_names) <= most + 1:
         return ", ".join(all_names)
     return f"{', '.join(all_names[:most])} and {len(all_names) - most} more"
-
-
-def plural(count: int, noun: str) -> str:
-    """Format a count with the singular or plural noun: "1 rank", "3 ranks"."""
-    return f"{count} {noun}{'' if count == 1 else 's'}"

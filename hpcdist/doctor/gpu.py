@@ -11,11 +11,12 @@ from dataclasses import replace
 from hpcdist.device import cuda_aware, driver, local, paths
 from hpcdist.device.driver import Devices
 from hpcdist.doctor import aware
-from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing, plural
+from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing
 from hpcdist.doctor.job import Job, RankPlacement
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.mpi.library import libraries
+from hpcdist.util.sizes import plural
 
 # Allocator settings (variable -> regex) that select memory pools which CUDA IPC cannot share.
 ALLOCATORS = {

@@ -12,13 +12,14 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist._version import __version__
-from hpcdist.doctor.finding import FAIL, OK, SKIP, Finding, listing, plural
+from hpcdist.doctor.finding import FAIL, OK, SKIP, Finding, listing
 from hpcdist.doctor.job import Job
 from hpcdist.doctor.start import SRUN
 from hpcdist.launch import launcher
 from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.mpi.library import libraries
 from hpcdist.mpi.machine import library_name
+from hpcdist.util.sizes import plural
 
 
 def check(job: Job) -> list[Finding]:

@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing, plural
+from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing
 from hpcdist.doctor.job import Job
 from hpcdist.launch import shm_cleanup
 from hpcdist.util.cgroups import available_memory
-from hpcdist.util.sizes import format_bytes
+from hpcdist.util.sizes import format_bytes, plural
 
 SHM = Path("/dev/shm")
 PER_RANK = 16 << 20  # approximate bytes of shared memory that an MPI library uses per rank

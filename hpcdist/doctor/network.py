@@ -14,8 +14,9 @@ from statistics import median
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.doctor.finding import OK, SKIP, WARN, Finding, listing, plural
+from hpcdist.doctor.finding import OK, SKIP, WARN, Finding, listing
 from hpcdist.doctor.job import Job
+from hpcdist.util.sizes import plural
 
 SMALL = 8  # bytes
 FIRST, LARGEST = 1 << 18, 1 << 24  # smallest and largest message size in bytes for the bandwidth test

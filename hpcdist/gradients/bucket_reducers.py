@@ -54,13 +54,13 @@ class BucketReducer:
 
     Attributes:
         plan: The plan that carries most of the data.
-        corrects: Whether the result already includes momentum and clipping, so that the optimizer must skip both.
+        applies_momentum: Whether the result already includes momentum and clipping. The optimizer then skips both.
         norms: Per-layer gradient norms, if they cannot be computed from the result; otherwise None.
         plain: Number of initial steps without compression. Early gradients are the largest, and error feedback would
             apply their residuals too late to be useful.
     """
 
-    corrects = False
+    applies_momentum = False
     plain = 0
     norms: Floats | None = None
 
@@ -93,7 +93,7 @@ class BucketReducer:
             self._plain_plan = None
 
     @property
-    def apart(self) -> dict[str, Floats]:
+    def per_rank_state(self) -> dict[str, Floats]:
         """The compression state that differs between ranks, such as error-feedback residuals, by name.
 
         Each array has the size of the bucket. Checkpoints store only its sum over all ranks.
@@ -101,7 +101,7 @@ class BucketReducer:
         return {}
 
     @property
-    def alike(self) -> dict[str, Floats]:
+    def replicated_state(self) -> dict[str, Floats]:
         """The compression state that is identical on all ranks and persists between training steps, by name."""
         return {}
 
@@ -166,14 +166,14 @@ class BucketReducer:
 
     @property
     def _kept(self) -> list[Floats]:
-        return [*self.apart.values(), *self.alike.values()]
+        return [*self.per_rank_state.values(), *self.replicated_state.values()]
 
-    def remember(self) -> None:
-        """Enable rollback: from now on, save the compression state before each reduction, for `forget` to restore."""
+    def enable_rollback(self) -> None:
+        """From now on, save the compression state before each reduction, for `roll_back` to restore."""
         self._before = []
 
-    def forget(self) -> None:
-        """Roll the compression state back to before the last reduction. Requires an earlier call to `remember`."""
+    def roll_back(self) -> None:
+        """Restore the compression state from before the last reduction. Requires `enable_rollback`."""
         for kept, before in zip(self._kept, self._before or [], strict=True):
             kept[...] = before
 
@@ -190,7 +190,7 @@ class CodecReducer(BucketReducer):
         super().__init__(task, task.plan(task.values, codec=codec))
 
     @property
-    def apart(self) -> dict[str, Floats]:
+    def per_rank_state(self) -> dict[str, Floats]:
         """This rank's error-feedback residual."""
         return {"lost": self.plan.coded.kept} if self.plan.coded else {}
 
@@ -209,7 +209,7 @@ class DeepCompression(CodecReducer):
         clip: Maximum norm of the global gradient, or 0 for no clipping.
     """
 
-    corrects = True
+    applies_momentum = True
     WARMUP = (0.25, 0.0625, 0.015625, 0.004)  # fraction sent in each quarter of the warm-up
 
     def __init__(self, task: BucketTask, part: float, warmup: int = 0, clip: float = 0.0) -> None:
@@ -261,9 +261,9 @@ class DeepCompression(CodecReducer):
         return [self.plan, self._stats_plan]
 
     @property
-    def apart(self) -> dict[str, Floats]:
+    def per_rank_state(self) -> dict[str, Floats]:
         """This rank's error-feedback residual and velocity."""
-        return {**super().apart, "velocity": self.velocity}
+        return {**super().per_rank_state, "velocity": self.velocity}
 
 
 class MajorityVote(BucketReducer):

@@ -25,32 +25,36 @@ def gather(reducer: Reducer, step: int) -> dict[str, Floats]:
     own state is replaced by its shard of the sums, exactly as when a checkpoint is restored.
     """
     found: dict[str, Floats] = {}
-    for comm, bucket, each in zip(reducer.comms, reducer.buckets, reducer.sums, strict=True):
-        for name, values in each.apart.items():
+    for comm, bucket, each in zip(reducer.comms, reducer.buckets, reducer.bucket_reducers, strict=True):
+        for name, values in each.per_rank_state.items():
             whole = found.setdefault(name, np.zeros_like(reducer.gradient, np.float32))
             reducer.calls.allreduce(comm, values, out=whole[bucket.start : bucket.stop])
-    found |= {name: values for each in reducer.sums for name, values in each.alike.items()}
+    found |= {name: values for each in reducer.bucket_reducers for name, values in each.replicated_state.items()}
     restore(reducer, step, found)
     return found
 
 
 def restore(reducer: Reducer, step: int, found: Mapping[str, Floats]) -> None:
     """Load the compression state `found`, saved after `step` training steps, and reseed stochastic rounding."""
-    for comm, bucket, each, shift in zip(reducer.comms, reducer.buckets, reducer.sums, reducer.shifts, strict=True):
+    for comm, bucket, each, shift in zip(
+        reducer.comms, reducer.buckets, reducer.bucket_reducers, reducer.shifts, strict=True
+    ):
         shard = part(reducer.model_size, comm.rank, comm.size)
         start = max(shard.start - shift, bucket.start)
         stop = max(start, min(shard.stop - shift, bucket.stop))
-        for name, values in each.apart.items():
+        for name, values in each.per_rank_state.items():
             values[...] = 0
             values[start - bucket.start : stop - bucket.start] = like(values, found[name][start:stop])
-        for name, values in each.alike.items():
+        for name, values in each.replicated_state.items():
             values[...] = like(values, found[name])
     reseed(reducer, step)
 
 
 def reseed(reducer: Reducer, step: int) -> None:
     """Seed the stochastic rounding that follows `step` training steps."""
-    for number, (comm, bucket, each) in enumerate(zip(reducer.comms, reducer.buckets, reducer.sums, strict=True)):
+    for number, (comm, bucket, each) in enumerate(
+        zip(reducer.comms, reducer.buckets, reducer.bucket_reducers, strict=True)
+    ):
         if coded := each.plan.coded:
             # Pipeline stages that share a tied weight must round it alike, and number their buckets differently.
             coded.codec.begin(

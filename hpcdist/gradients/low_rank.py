@@ -76,12 +76,12 @@ class LowRank(BucketReducer):
         return [self.plan, self._second]
 
     @property
-    def apart(self) -> dict[str, Floats]:
+    def per_rank_state(self) -> dict[str, Floats]:
         """This rank's error-feedback residual."""
         return {"lost": self.lost}
 
     @property
-    def alike(self) -> dict[str, Floats]:
+    def replicated_state(self) -> dict[str, Floats]:
         """The right factor of each matrix, which warm-starts the next power iteration."""
         return {f"directions/{name}": right for name, right in zip(self._matrices, self._right, strict=True)}
 

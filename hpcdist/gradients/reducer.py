@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from numpy.typing import NDArray
 
 from hpcdist.algorithms import is_reproducible
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.executor.progress_thread import AUTO, BackgroundRun
 from hpcdist.gradients.bucket_reducers import BucketReducer, BucketTask, uncompressed_reducer
 from hpcdist.gradients.buckets import Bucket
@@ -56,14 +57,14 @@ class Reducer:
         how: Keyword arguments for `hpcdist.plan`: one mapping per bucket, or a single mapping for all. In sharded mode,
             the algorithm must have a reduce-scatter and an all-gather phase.
         parameters: Flat parameter buffer. Passing it selects sharded mode (as in ZeRO-1): gradients are
-            reduce-scattered, and `share` all-gathers the updated parameters.
+            reduce-scattered, and `start_allgather` all-gathers the updated parameters.
         watch: Called as `watch(plan, finished)` when a bucket starts and completes, possibly from another thread.
         comms: A communicator for each bucket, to use instead of `comm`.
         method: Factory for the bucket reducers; see `gradients.methods`. Sharded mode supports only the default.
         calls: An object with the functions `plan` and `allreduce`, if `comm` only stands in for an MPI communicator.
 
     Attributes:
-        sums: The reducer of each bucket.
+        bucket_reducers: The reducer of each bucket.
         comms: The communicator of each bucket.
         model_size: The length of the whole model's gradient. Set it if `gradient` leaves out other ranks' layers.
         shifts: For each bucket, its offset in that whole gradient minus its offset in `gradient`.
@@ -82,38 +83,43 @@ class Reducer:
         calls: Any = None,
     ) -> None:
         self.calls = calls = calls or _mpi_calls()
-        self.comm, self.gradient, self.buckets = comm, gradient, buckets
-        self.model_size, self.shifts = len(gradient), [0] * len(buckets)
-        self.comms, self.split = [*comms] or [comm] * len(buckets), parameters is not None
-        hows = [*how] * len(buckets) if len(how) == 1 else how
-        call = "reduce_scatter" if self.split else "allreduce"
-        parts = [slice(bucket.start, bucket.stop) for bucket in buckets]
-        self.sums = [
-            method(BucketTask(over, gradient[span], bucket.layers, partial(calls.plan, over, collective=call, **one)))
-            for over, span, bucket, one in zip(self.comms, parts, buckets, hows, strict=True)
-        ]
+        self.comm = comm
+        self.gradient = gradient
+        self.buckets = buckets
+        self.model_size = len(gradient)
+        self.shifts = [0] * len(buckets)
+        self.comms = [*comms] or [comm] * len(buckets)
+        self.is_sharded = parameters is not None
+        plan_options = [*how] * len(buckets) if len(how) == 1 else how
+        collective = "reduce_scatter" if self.is_sharded else "allreduce"
+        self.bucket_reducers: list[BucketReducer] = []
+        for ranks, bucket, options in zip(self.comms, buckets, plan_options, strict=True):
+            make_plan = partial(calls.plan, ranks, collective=collective, **options)
+            task = BucketTask(ranks, gradient[bucket.start : bucket.stop], bucket.layers, make_plan)
+            self.bucket_reducers.append(method(task))
         gathers: list[Plan] = []
         if parameters is not None:
-            for over, span, one in zip(self.comms, parts, hows, strict=True):
-                moving = {**one, "algorithm": AUTO} if is_reproducible(one.get("algorithm")) else one
-                gathers.append(calls.plan(over, parameters[span], collective="allgather", **moving))
+            for ranks, bucket, options in zip(self.comms, buckets, plan_options, strict=True):
+                chosen = {**options, "algorithm": AUTO} if is_reproducible(options.get("algorithm")) else options
+                shards = parameters[bucket.start : bucket.stop]
+                gathers.append(calls.plan(ranks, shards, collective="allgather", **chosen))
         self._watch = watch or _unwatched
         self._gathers = _PlanSequence(gathers[::-1], self._watch)
-        first = self.sums[0].plan
-        self._sharing = BackgroundRun(self._gathers, first.topology, first.accelerator)
+        first = self.bucket_reducers[0].plan
+        self._gathering = BackgroundRun(self._gathers, first.topology, first.accelerator)
         self._bucket_of = {layer.name: number for number, bucket in enumerate(buckets) for layer in bucket.layers}
         self._missing: list[dict[str, Layer]] = []
         self._started = 0
         self._in_flight: list[BucketReducer] = []  # started, but not yet seen to complete
         self._warned: set[str] = set()
-        self._expect()
+        self._reset()
 
     def owned(self, rank: int) -> list[tuple[int, int]]:
         """Return, for each bucket, the (start, stop) range of the gradient buffer whose sum `rank` receives.
 
         This is the rank's shard if the optimizer is sharded, and otherwise the whole bucket.
         """
-        if not self.split:
+        if not self.is_sharded:
             return [(bucket.start, bucket.stop) for bucket in self.buckets]
         size = self.comm.size
         counts = [(bucket.start, bucket.stop - bucket.start) for bucket in self.buckets]
@@ -122,13 +128,13 @@ class Reducer:
     @property
     def own_ranges(self) -> list[tuple[int, int]]:
         """`owned` for this rank, which also holds if the buckets have their own communicators."""
-        shares = [(comm.rank, comm.size) if self.split else (0, 1) for comm in self.comms]
+        shares = [(comm.rank, comm.size) if self.is_sharded else (0, 1) for comm in self.comms]
         parts = [part(bucket.stop - bucket.start, *share) for bucket, share in zip(self.buckets, shares, strict=True)]
         return [
             (bucket.start + own.start, bucket.start + own.stop) for bucket, own in zip(self.buckets, parts, strict=True)
         ]
 
-    def _expect(self) -> None:
+    def _reset(self) -> None:
         self._missing = [{layer.name: layer for layer in bucket.layers} for bucket in self.buckets]
         self._started = 0
 
@@ -156,9 +162,9 @@ class Reducer:
 
         First poll the running reductions that the progress thread does not handle.
         """
-        self._progress([each for each in self._in_flight if not each.in_background])
-        while self._started < len(self.sums) and not self._missing[self._started]:
-            following = self.sums[self._started]
+        self._progress([reducer for reducer in self._in_flight if not reducer.in_background])
+        while self._started < len(self.bucket_reducers) and not self._missing[self._started]:
+            following = self.bucket_reducers[self._started]
             self._watch(following.plan, False)
             following.start()
             self._in_flight.append(following)
@@ -177,61 +183,70 @@ class Reducer:
                     self._warned.add(name)
             missing.clear()
         self._start()
-        self.settle()  # finish all-gathers that this rank skipped, since a peer may be waiting for them
-        for each in self._in_flight:
-            each.detach_progress()  # a second polling thread would take CPU time from ranks that still compute
+        self.finish_allgather()  # finish all-gathers that this rank skipped, since a peer may be waiting for them
+        for reducer in self._in_flight:
+            reducer.detach_progress()  # a second polling thread would take CPU time from ranks that still compute
         with watchdog.waiting(lambda: _awaited(self._in_flight)):
             wait_until(lambda: self._progress(self._in_flight))
-        self._expect()
+        self._reset()
 
-    def remember(self) -> None:
-        """Save the compression state before every future step, so that `forget` can roll the step back."""
-        for each in self.sums:
-            each.remember()
+    def enable_rollback(self) -> None:
+        """Save the compression state before every future step, so that `roll_back` can roll the step back."""
+        for reducer in self.bucket_reducers:
+            reducer.enable_rollback()
 
-    def forget(self) -> None:
-        """Restore the compression state from before the last step. Requires an earlier call to `remember`."""
-        for each in self.sums:
-            each.forget()
+    def roll_back(self) -> None:
+        """Restore the compression state from before the last step. Requires an earlier call to `enable_rollback`."""
+        for reducer in self.bucket_reducers:
+            reducer.roll_back()
 
     # --- the forward pass, in sharded mode ---
 
-    def share(self) -> None:
+    def start_allgather(self) -> None:
         """Start all-gathering the updated parameter shards, in layer order. Used when the optimizer is sharded."""
-        self._sharing.start(AUTO)
+        self._gathering.start(AUTO)
 
-    def need(self, name: str) -> None:
+    def wait_for_parameters(self, name: str) -> None:
         """Block until the updated parameters of layer `name` have been all-gathered for the forward pass."""
-        place, gathers, sharing = len(self.buckets) - self._bucket_of[name], self._gathers, self._sharing
+        needed = len(self.buckets) - self._bucket_of[name]  # the buckets are gathered in reverse order
+        gathers = self._gathers
         if gathers.running:
             with watchdog.waiting(gathers.describe):
                 # sleep while the progress thread polls; polling here too would double the CPU use
                 with gathers.advanced:
-                    while gathers.complete < place and sharing.in_background:
+                    while gathers.complete < needed and self._gathering.in_background:
                         gathers.advanced.wait(FAILURE_CHECK_INTERVAL)
-                wait_until(lambda: gathers.complete >= place or sharing.test())
+                wait_until(lambda: gathers.complete >= needed or self._gathering.test())
 
-    def settle(self) -> None:
+    def finish_allgather(self) -> None:
         """Block until all parameter all-gathers have completed."""
-        self._sharing.wait()
+        self._gathering.wait()
 
-    def _progress(self, sums: Sequence[BucketReducer]) -> bool:
-        """Poll the bucket reductions in `sums`, and return whether all started reductions have now completed.
+    def _progress(self, reducers: Sequence[BucketReducer]) -> bool:
+        """Poll the reductions of `reducers`, and return whether all started reductions have now completed.
 
         Every one is polled, because another rank may be waiting for any of them.
         """
-        for done in [each for each in sums if each.test()]:
+        for done in [reducer for reducer in reducers if reducer.test()]:
             self._in_flight.remove(done)
             self._watch(done.plan, True)
         return not self._in_flight
 
     def close(self) -> None:
         """Wait for pending all-gathers and close all plans. Collective over `comm`."""
-        self.settle()
-        for each in self.sums:
-            each.close()
+        self.finish_allgather()
+        for reducer in self.bucket_reducers:
+            reducer.close()
         for plan in self._gathers.plans:
             plan.close()
+
+    sums = Renamed("bucket_reducers")
+    split = Renamed("is_sharded")
+    share = Renamed("start_allgather")
+    need = Renamed("wait_for_parameters")
+    settle = Renamed("finish_allgather")
+    remember = Renamed("enable_rollback")
+    forget = Renamed("roll_back")
 
 
 def _unwatched(plan: Plan, ends: bool) -> None:
@@ -240,7 +255,7 @@ def _unwatched(plan: Plan, ends: bool) -> None:
 
 def _awaited(runs: Sequence[BucketReducer | Plan]) -> str:
     """Describe what the first of the pending collectives `runs` is waiting for, for reports of a hang."""
-    return next((each.describe() for each in runs), "nothing")
+    return next((run.describe() for run in runs), "nothing")
 
 
 class _PlanSequence:

@@ -58,7 +58,7 @@ class Trial:
     @property
     def payload(self) -> int:
         """Bytes that this rank sends per step."""
-        return sum(each.payload for each in self.reducer.sums)
+        return sum(each.payload for each in self.reducer.bucket_reducers)
 
 
 def costs_of(comm: MPI.Intracomm, codecs: Sequence[str], nbytes: int) -> dict[str, Cost]:

@@ -20,16 +20,16 @@ class Adam(Optimizer):
     D. Kingma and J. Ba, "Adam", ICLR 2015, algorithm 1.
 
     Args:
-        *rest: Positional arguments of `Optimizer`.
+        *args: Positional arguments of `Optimizer`.
         betas: Decay rates of the running averages of the gradient and of its square.
         epsilon: Term added to the denominator for numerical stability.
-        **more: Keyword arguments of `Optimizer`.
+        **kwargs: Keyword arguments of `Optimizer`.
     """
 
-    memory = ("mean", "square")
+    buffer_names = ("mean", "square")
 
-    def __init__(self, *rest: Any, betas: tuple[float, float] = BETAS, epsilon: float = 1e-8, **more: Any) -> None:
-        super().__init__(*rest, **more)
+    def __init__(self, *args: Any, betas: tuple[float, float] = BETAS, epsilon: float = 1e-8, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self.betas, self.epsilon = betas, epsilon
 
     def _coefficients(self, layer: Layer, rate: float, momentum: float | None) -> Coefficients:
@@ -47,11 +47,11 @@ class Adam(Optimizer):
             epsilon=self.epsilon,
         )
 
-    def _change(self, w: Array, g: Array, *kept: Array, step: Coefficients) -> None:
+    def _update_block(self, weights: Array, gradient: Array, *buffers: Array, step: Coefficients) -> None:
         if step.shrink != 1:
-            w *= step.shrink
-        _update_moments(g + w * step.decay if step.decay else g, kept, step)
-        w -= _direction(kept, step) * step.rate
+            weights *= step.shrink
+        _update_moments(gradient + weights * step.decay if step.decay else gradient, buffers, step)
+        weights -= _direction(buffers, step) * step.rate
 
 
 def _update_moments(g: Array, moments: Sequence[Array], step: Coefficients) -> None:
@@ -87,8 +87,8 @@ class LAMB(Adam):
         ratios: The trust ratio of each layer in the last step, for logging.
     """
 
-    def __init__(self, *rest: Any, epsilon: float = 1e-6, **more: Any) -> None:
-        super().__init__(*rest, epsilon=epsilon, **more)
+    def __init__(self, *args: Any, epsilon: float = 1e-6, **kwargs: Any) -> None:
+        super().__init__(*args, epsilon=epsilon, **kwargs)
         self.ratios = np.ones(0, np.float32)
 
     def step(self, gradient: Array, rate: float, momentum: float | None = None, scales: Scales = UNSCALED) -> None:
@@ -97,7 +97,7 @@ class LAMB(Adam):
         steps = {layer.name: self._coefficients(layer, rate, momentum) for layer in self.layers}
 
         def moments_of(block: Block) -> list[Array]:
-            return [values[block.state] for values in self.kept.values()]
+            return [values[block.state] for values in self.buffers.values()]
 
         def update_of(block: Block) -> Array:
             step = steps[block.layer.name]
@@ -105,8 +105,8 @@ class LAMB(Adam):
             return direction + self.parameters[block.parameters] * step.decay if step.decay else direction
 
         def advance(block: Block) -> Array:
-            slope = self._scaled(gradient[block.parameters], scales)
-            _update_moments(slope, moments_of(block), steps[block.layer.name])
+            scaled = self._scaled(gradient[block.parameters], scales)
+            _update_moments(scaled, moments_of(block), steps[block.layer.name])
             return update_of(block)
 
         def apply(block: Block) -> None:
@@ -125,29 +125,30 @@ class RMSProp(Optimizer):
     T. Tieleman and G. Hinton, lecture 6.5 of "Neural Networks for Machine Learning", 2012.
 
     Args:
-        *rest: Positional arguments of `Optimizer`.
+        *args: Positional arguments of `Optimizer`.
         smoothing: Decay rate of the running average of the squared gradient.
         epsilon: Term added to the denominator for numerical stability.
         momentum: Momentum factor.
-        **more: Keyword arguments of `Optimizer`.
+        **kwargs: Keyword arguments of `Optimizer`.
     """
 
-    memory = ("square", "velocity")
+    buffer_names = ("square", "velocity")
     is_fusable = False
 
     def __init__(
-        self, *rest: Any, smoothing: float = 0.99, epsilon: float = 1e-8, momentum: float = 0.0, **more: Any
+        self, *args: Any, smoothing: float = 0.99, epsilon: float = 1e-8, momentum: float = 0.0, **kwargs: Any
     ) -> None:
-        super().__init__(*rest, **more)
+        super().__init__(*args, **kwargs)
         self.smoothing, self.epsilon, self.momentum = smoothing, epsilon, momentum
 
     def _coefficients(self, layer: Layer, rate: float, momentum: float | None) -> Coefficients:
         return Coefficients(Rule.MOMENTUM, rate, self._decay_of(layer), self.momentum if momentum is None else momentum)
 
-    def _change(self, w: Array, g: Array, *kept: Array, step: Coefficients) -> None:
-        s, v = kept
-        slope = g + w * step.decay if step.decay else g
-        s += (slope * slope - s) * (1 - self.smoothing)
-        v *= step.momentum
-        v += slope / (np.sqrt(s) + self.epsilon)
-        w -= v * step.rate
+    def _update_block(self, weights: Array, gradient: Array, *buffers: Array, step: Coefficients) -> None:
+        square, velocity = buffers
+        if step.decay:
+            gradient = gradient + weights * step.decay
+        square += (gradient * gradient - square) * (1 - self.smoothing)
+        velocity *= step.momentum
+        velocity += gradient / (np.sqrt(square) + self.epsilon)
+        weights -= velocity * step.rate

@@ -16,6 +16,7 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 
 import numpy as np
 
+from hpcdist.compat.deprecation import Renamed
 from hpcdist.device import accelerator_of
 from hpcdist.device.transfers import on_host
 from hpcdist.kernels import update
@@ -57,11 +58,12 @@ class Optimizer(ABC):
         threads: The number of threads for host arrays. It does not affect the results.
 
     Attributes:
+        buffers: The per-parameter state, such as the velocity, by name.
         missed: The number of steps that have left out each layer, by name.
     """
 
-    memory: ClassVar[tuple[str, ...]] = ()  # names of the per-parameter state arrays
-    is_fusable = True  # whether `hpcdist.kernels.update` has the rule of `_change`
+    buffer_names: ClassVar[tuple[str, ...]] = ()
+    is_fusable = True  # whether `hpcdist.kernels.update` has the rule of `_update_block`
 
     def __init__(
         self,
@@ -75,8 +77,11 @@ class Optimizer(ABC):
         threads: int = 1,
     ) -> None:
         self._is_exact = exact
-        self.parameters, self.weight_decay, self._total = parameters, weight_decay, total
-        self.layers, self._count = layers if ranges is None else owned(layers, ranges), len(layers)
+        self.parameters = parameters
+        self.weight_decay = weight_decay
+        self._total = total
+        self.layers = layers if ranges is None else owned(layers, ranges)
+        self._count = len(layers)
         self.steps = np.zeros(1, np.int64)
         self.missed = Counter[str]()
         count = sum(layer.stop - layer.start for layer in self.layers)
@@ -86,7 +91,7 @@ class Optimizer(ABC):
         self._threads = max(1, min(threads, count // PER_THREAD)) if self._is_on_host else 1
         self._pool = ThreadPoolExecutor(self._threads, "hpcdist optimizer") if self._threads > 1 else None
         # Unlike zeros_like, zeros takes no memory until the first step writes to it.
-        self.kept = {name: np.zeros(count, parameters.dtype, like=parameters) for name in self.memory}
+        self.buffers = {name: np.zeros(count, parameters.dtype, like=parameters) for name in self.buffer_names}
 
     def step(self, gradient: Array, rate: float, momentum: float | None = None, scales: Scales = UNSCALED) -> None:
         """Apply one update to the parameters.
@@ -103,9 +108,9 @@ class Optimizer(ABC):
 
         def apply(block: Block) -> None:
             weights, step = self.parameters[block.parameters], steps[block.layer.name]
-            state = [values[block.state] for values in self.kept.values()]
+            state = [values[block.state] for values in self.buffers.values()]
             if not is_fused:
-                self._change(weights, self._scaled(gradient[block.parameters], scales), *state, step=step)
+                self._update_block(weights, self._scaled(gradient[block.parameters], scales), *state, step=step)
             elif self._gpu:
                 update.update(weights, gradient[block.parameters], state, scales, step, on=self._gpu)
             else:
@@ -120,8 +125,8 @@ class Optimizer(ABC):
         """Return the scalars of the present step for one layer."""
 
     @abstractmethod
-    def _change(self, w: Array, g: Array, *kept: Array, step: Coefficients) -> None:
-        """Update the parameter block `w` and its optimizer state `kept` in place, with array operations."""
+    def _update_block(self, weights: Array, gradient: Array, *buffers: Array, step: Coefficients) -> None:
+        """Update a block of the weights and of each of the optimizer's buffers in place, with array operations."""
 
     def _decay_of(self, layer: Layer) -> float:
         return 0.0 if layer.plain else self.weight_decay
@@ -139,7 +144,7 @@ class Optimizer(ABC):
 
     def state(self) -> dict[str, Array]:
         """Return the optimizer's state arrays by name. They are not copies, so a checkpoint can be loaded into them."""
-        return {**self.kept, "steps": self.steps}
+        return {**self.buffers, "steps": self.steps}
 
     def norms(self, array: Array, scales: Scales = UNSCALED) -> Array:
         """Return the L2 norm of each layer of `array` times `scales`, [layers]. Collective if the optimizer is sharded.
@@ -154,6 +159,8 @@ class Optimizer(ABC):
             )
             return self._roots(blocks, sums)
         return self._norms_of(lambda block: self._scaled(array[block.parameters], scales))
+
+    kept = Renamed("buffers")
 
     def _norms_of(self, values_of: Callable[[Block], Array]) -> Array:
         """Return the norm of each layer of an array that `values_of` computes block by block."""

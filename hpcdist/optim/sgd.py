@@ -27,52 +27,61 @@ class Momentum(Optimizer):
     """SGD with momentum.
 
     Args:
-        *rest: Positional arguments of `Optimizer`.
+        *args: Positional arguments of `Optimizer`.
         momentum: Momentum factor; 0 for plain SGD.
         on: The device whose fused kernel applies the update. Default: the parameters' device, if it has such a kernel.
-        **more: Keyword arguments of `Optimizer`.
+        **kwargs: Keyword arguments of `Optimizer`.
     """
 
-    memory = ("velocity",)
+    buffer_names = ("velocity",)
     rule = Rule.MOMENTUM
 
-    def __init__(self, *rest: Any, momentum: float = 0.9, on: Device | None = None, **more: Any) -> None:
-        super().__init__(*rest, **more)
+    def __init__(self, *args: Any, momentum: float = 0.9, on: Device | None = None, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self.momentum = momentum
-        whole = sum(layer.stop - layer.start for layer in self.layers) == self.parameters.size
+        is_whole = sum(layer.stop - layer.start for layer in self.layers) == self.parameters.size
         in_order = [layer.number for layer in self.layers] == [*range(self._count)]  # shards may be in any order
-        self._on = (on or kernels_for(self.parameters)) if whole and in_order else None
-        if self._on:
-            self._segments = Segments([layer.stop - layer.start for layer in self.layers], on=self._on)
+        self._kernels = (on or kernels_for(self.parameters)) if is_whole and in_order else None
+        if self._kernels:
+            self._segments = Segments([layer.stop - layer.start for layer in self.layers], on=self._kernels)
             decays = [0.0 if layer.plain else self.weight_decay for layer in self.layers]
-            self._decays = self._on.put(np.array(decays, np.float32))
-            self._rates = self._on.zeros(len(decays), np.float32)
+            self._decays = self._kernels.put(np.array(decays, np.float32))
+            self._rates = self._kernels.zeros(len(decays), np.float32)
 
     @property
     def _leaves_out_layers(self) -> bool:
+        """Whether this step skips layers that have no gradient."""
         return len(self.layers) < self._count
 
     def step(self, gradient: Array, rate: float, momentum: float | None = None, scales: Scales = UNSCALED) -> None:
         """See `Optimizer.step`. On a GPU, one launch updates all layers of an optimizer that is not sharded."""
-        if not self._on or self._leaves_out_layers:
+        if not self._kernels or self._leaves_out_layers:
             super().step(gradient, rate, momentum, scales)
             return
         self.steps += 1
         self._rates[...] = rate
-        arrays = self.parameters, self.kept["velocity"], gradient
-        momentum = self.momentum if momentum is None else momentum
-        sgd_update(*arrays, self._segments, self._rates, self._decays, momentum, scales=scales, on=self._on)
+        sgd_update(
+            self.parameters,
+            self.buffers["velocity"],
+            gradient,
+            self._segments,
+            self._rates,
+            self._decays,
+            self.momentum if momentum is None else momentum,
+            scales=scales,
+            on=self._kernels,
+        )
 
     def _coefficients(self, layer: Layer, rate: float, momentum: float | None) -> Coefficients:
         return Coefficients(self.rule, rate, self._decay_of(layer), self.momentum if momentum is None else momentum)
 
-    def _change(self, w: Array, g: Array, *kept: Array, step: Coefficients) -> None:
-        (v,) = kept
-        v *= step.momentum
-        v += g
+    def _update_block(self, weights: Array, gradient: Array, *buffers: Array, step: Coefficients) -> None:
+        (velocity,) = buffers
+        velocity *= step.momentum
+        velocity += gradient
         if step.decay:
-            v += w * step.decay
-        w -= v * step.rate
+            velocity += weights * step.decay
+        weights -= velocity * step.rate
 
 
 class Nesterov(Momentum):
@@ -80,16 +89,17 @@ class Nesterov(Momentum):
 
     rule = Rule.NESTEROV
 
-    def __init__(self, *rest: Any, **more: Any) -> None:
-        super().__init__(*rest, **more)
-        self._on = None  # there is no kernel for all layers at once
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._kernels = None  # there is no kernel for all layers at once
 
-    def _change(self, w: Array, g: Array, *kept: Array, step: Coefficients) -> None:
-        (v,) = kept
-        slope = g + w * step.decay if step.decay else g
-        v *= step.momentum
-        v += slope
-        w -= (slope + v * step.momentum) * step.rate
+    def _update_block(self, weights: Array, gradient: Array, *buffers: Array, step: Coefficients) -> None:
+        (velocity,) = buffers
+        if step.decay:
+            gradient = gradient + weights * step.decay
+        velocity *= step.momentum
+        velocity += gradient
+        weights -= (gradient + velocity * step.momentum) * step.rate
 
 
 class LARS(Momentum):
@@ -105,25 +115,25 @@ class LARS(Momentum):
     can still change.
 
     Args:
-        *rest: Positional arguments of `Optimizer`.
+        *args: Positional arguments of `Optimizer`.
         trust: The trust coefficient: the relative change of a layer in one step at learning rate 1.
-        **more: Keyword arguments of `Momentum`.
+        **kwargs: Keyword arguments of `Momentum`.
 
     Attributes:
-        slopes: Per-layer gradient norms, estimated before compression, for when gradient compression passes a modified
-            gradient to `step`. If None, the norms are computed from the gradient that `step` receives.
+        gradient_norms: Each layer's gradient norm before compression, for when `step` gets a compressed gradient. If
+            None, the norms are computed from the gradient that `step` gets.
     """
 
     rule = Rule.LARS
 
-    def __init__(self, *rest: Any, trust: float = 0.001, **more: Any) -> None:
-        super().__init__(*rest, **more)
+    def __init__(self, *args: Any, trust: float = 0.001, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self.trust = trust
-        self.slopes: Array | None = None
+        self.gradient_norms: Array | None = None
         self._ratios: Array = np.ones(0, np.float32)
-        if self._on:
-            self._plain = self._on.put(np.array([layer.plain for layer in self.layers], bool))
-            self._ratios = self._device_ratios = self._on.zeros(len(self.layers), np.float32)
+        if self._kernels:
+            self._plain = self._kernels.put(np.array([layer.plain for layer in self.layers], bool))
+            self._ratios = self._device_ratios = self._kernels.zeros(len(self.layers), np.float32)
 
     @property
     def ratios(self) -> Array:
@@ -132,15 +142,15 @@ class LARS(Momentum):
 
     def step(self, gradient: Array, rate: float, momentum: float | None = None, scales: Scales = UNSCALED) -> None:
         """See `Optimizer.step`. `rate` is the global learning rate."""
-        if not self._on or self._leaves_out_layers:
-            self._ratios = self._local(gradient, scales)
+        if not self._kernels or self._leaves_out_layers:
+            self._ratios = self._trust_ratios(gradient, scales)
             super().step(gradient, rate, momentum, scales)
             return
         self.steps += 1
         self._ratios = self._device_ratios
         lars_update(
             self.parameters,
-            self.kept["velocity"],
+            self.buffers["velocity"],
             gradient,
             self._segments,
             rate=rate,
@@ -148,23 +158,26 @@ class LARS(Momentum):
             momentum=self.momentum if momentum is None else momentum,
             decay=self.weight_decay,
             plain=self._plain,
-            norms=None if self.slopes is None else self._on.put(self.slopes),
+            norms=None if self.gradient_norms is None else self._kernels.put(self.gradient_norms),
             ratios=self._ratios,
             scales=scales,
-            on=self._on,
+            on=self._kernels,
         )
 
     def _coefficients(self, layer: Layer, rate: float, momentum: float | None) -> Coefficients:
         return super()._coefficients(layer, rate if layer.plain else rate * float(self._ratios[layer.number]), momentum)
 
-    def _change(self, w: Array, g: Array, *kept: Array, step: Coefficients) -> None:
-        (v,) = kept
-        v *= step.momentum
-        v += (g + w * step.decay if step.decay else g) * step.rate
-        w -= v
+    def _update_block(self, weights: Array, gradient: Array, *buffers: Array, step: Coefficients) -> None:
+        (velocity,) = buffers
+        if step.decay:
+            gradient = gradient + weights * step.decay
+        velocity *= step.momentum
+        velocity += gradient * step.rate
+        weights -= velocity
 
-    def _local(self, gradient: Array, scales: Scales) -> Array:
-        w = self.norms(self.parameters)
-        g = self.norms(gradient, scales) if self.slopes is None else on_host(self.slopes)
+    def _trust_ratios(self, gradient: Array, scales: Scales) -> Array:
+        weight_norms = self.norms(self.parameters)
+        gradient_norms = self.norms(gradient, scales) if self.gradient_norms is None else on_host(self.gradient_norms)
         with np.errstate(all="ignore"):
-            return np.where((w > 0) & (g > 0), self.trust * w / (g + self.weight_decay * w), 1.0)
+            ratios = self.trust * weight_norms / (gradient_norms + self.weight_decay * weight_norms)
+        return np.where((weight_norms > 0) & (gradient_norms > 0), ratios, 1.0)

@@ -72,12 +72,12 @@ class Gradients:
     @property
     def plans(self) -> list[Plan]:
         """The plan that carries each bucket."""
-        return [bucket.plan for bucket in self.reducer.sums]
+        return [bucket.plan for bucket in self.reducer.bucket_reducers]
 
     @property
     def payload(self) -> int:
         """The bytes that this rank sends per step."""
-        return sum(bucket.payload for bucket in self.reducer.sums)
+        return sum(bucket.payload for bucket in self.reducer.bucket_reducers)
 
     def require_library(self, algorithm: object) -> None:
         """Raise `ArgumentError` on all ranks if `algorithm` is "mpi" or "nccl", and a plan has had to use another."""
@@ -112,7 +112,7 @@ class Gradients:
 
     def complete_sums(self, names: Container[str]) -> None:
         """Give this rank the whole sums of some layers, even if it owns only a shard of them. Collective."""
-        if not self.reducer.split:
+        if not self.reducer.is_sharded:
             return
         for (comm, bucket, _), (start, stop) in zip(self.partition.groups, self.reducer.own_ranges, strict=True):
             for layer in bucket.layers:
@@ -174,9 +174,9 @@ class CompressedGradients(Gradients):
         self._method = method
         self._held_back: list[str] | None = None
         super().__init__(partition, local, plans, None, watch)
-        self.applies_momentum = self.reducer.sums[0].corrects
+        self.applies_momentum = self.reducer.bucket_reducers[0].applies_momentum
         if self._wide is not local:  # a step in half precision may overflow
-            self.reducer.remember()
+            self.reducer.enable_rollback()
 
     def _needs_float32(self) -> bool:
         return True
@@ -188,7 +188,7 @@ class CompressedGradients(Gradients):
         """See `Gradients.begin`."""
         super().begin(step, momentum, measures_norm)
         self._held_back = []
-        for bucket in self.reducer.sums:
+        for bucket in self.reducer.bucket_reducers:
             bucket.prepare(step, momentum)
         codec_state.reseed(self.reducer, step)
 
@@ -217,21 +217,21 @@ class CompressedGradients(Gradients):
 
     def norms_before_compression(self) -> Array:
         """See `Gradients.norms_before_compression`."""
-        if self.reducer.sums[0].norms is None:
+        if self.reducer.bucket_reducers[0].norms is None:
             return None
         norms = np.zeros_like(self._wide, shape=len(self._layers))
-        for bucket, reducer in zip(self.partition.buckets, self.reducer.sums, strict=True):
+        for bucket, reducer in zip(self.partition.buckets, self.reducer.bucket_reducers, strict=True):
             norms[bucket.layers[0].number : bucket.layers[-1].number + 1] = reducer.norms
         return norms
 
     def roll_back(self) -> None:
         """See `Gradients.roll_back`."""
-        self.reducer.forget()
+        self.reducer.roll_back()
 
     @property
     def _per_element(self) -> set[str]:
         """The names of the state that has an element for each parameter."""
-        return {name for bucket in self.reducer.sums for name in bucket.apart}
+        return {name for bucket in self.reducer.bucket_reducers for name in bucket.per_rank_state}
 
     def state_dict(self, step: int) -> Entries:
         """Return the codec's state, summed over the replicas, and leave each of them a shard of it. Collective."""

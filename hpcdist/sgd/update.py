@@ -61,7 +61,7 @@ class Updater:
         self.weights = weights
         self.gradients = gradients
         self._max_norm = max_norm
-        self.is_sharded = gradients.reducer.split or not gradients.partition.holds_all
+        self.is_sharded = gradients.reducer.is_sharded or not gradients.partition.holds_all
         options: dict[str, Any] = {"exact": exact}
         if self.is_sharded:
             options |= {"ranges": gradients.reducer.own_ranges, "total": _sum_over_shards(gradients, exact)}
@@ -77,17 +77,17 @@ class Updater:
         """
         self._momentum = momentum
         self._measures_norm = measures_norms
-        for_codec = 0.0
+        codec_momentum = 0.0
         if isinstance(self.optimizer, Momentum):
-            for_codec = self.optimizer.momentum if momentum is None else momentum
+            codec_momentum = self.optimizer.momentum if momentum is None else momentum
             if self.gradients.applies_momentum:
                 self._momentum = 0.0
-        self.gradients.begin(step, for_codec, measures_norms)
+        self.gradients.begin(step, codec_momentum, measures_norms)
         self.weights.invalidate()
 
     def wait_for_master(self, name: str) -> None:
         """Block until a layer of `weights.master` has the result of the last update."""
-        self.gradients.reducer.need(name)
+        self.gradients.reducer.wait_for_parameters(name)
 
     def wait_for(self, name: str) -> None:
         """Block until a layer of `weights.compute` has the result of the last update."""
@@ -96,7 +96,7 @@ class Updater:
 
     def settle(self) -> None:
         """Block until all of `weights.master` has the result of the last update."""
-        self.gradients.reducer.settle()
+        self.gradients.reducer.finish_allgather()
 
     def apply(self, learning_rate: float, unused: Collection[str] = ()) -> Update:
         """Update the weights from the reduced gradients, except for the `unused` layers. Collective.
@@ -104,7 +104,8 @@ class Updater:
         Raises:
             OverflowError: On all ranks, if many steps in a row overflowed and the loss scale cannot be lowered.
         """
-        gradients, loss_scale = self.gradients, self.weights.loss_scale
+        gradients = self.gradients
+        loss_scale = self.weights.loss_scale
         gradient, factor = gradients.reduced()
         scales = Scales(mean=factor)
         norm = math.nan
@@ -116,18 +117,18 @@ class Updater:
         if 0 < self._max_norm < norm < math.inf and not gradients.applies_momentum:
             scales = scales._replace(clip=self._max_norm / norm)
         if isinstance(self.optimizer, LARS):
-            self.optimizer.slopes = gradients.norms_before_compression()
+            self.optimizer.gradient_norms = gradients.norms_before_compression()
         with self.optimizer.leaving_out(unused):
             self.optimizer.step(gradient, learning_rate, self._momentum, scales)
-        if gradients.reducer.split:
-            gradients.reducer.share()
+        if gradients.reducer.is_sharded:
+            gradients.reducer.start_allgather()
         return Update(True, norm)
 
     def state_dict(self) -> Entries:
         """Return views of this rank's optimizer state, with one array or shard for each layer."""
         optimizer = self.optimizer
         entries: Entries = {}
-        for name, flat in optimizer.kept.items():
+        for name, flat in optimizer.buffers.items():
             for layer in optimizer.layers:
                 values = flat[layer.at : layer.at + layer.stop - layer.start]
                 first = layer.start - self.weights.layers[layer.name].start
@@ -145,6 +146,6 @@ def _sum_over_shards(gradients: Gradients, exact: bool) -> Callable[[np.ndarray]
     partition = gradients.partition
     holders = np.ones(len(partition.layers))
     for comm, bucket, repeats in partition.groups:
-        copies = repeats if gradients.reducer.split else repeats * comm.size
+        copies = repeats if gradients.reducer.is_sharded else repeats * comm.size
         holders[[layer.number for layer in bucket.layers]] = copies
     return lambda numbers: calls.allreduce(partition.comm, numbers if exact else numbers / holders)

@@ -166,7 +166,7 @@ def _forwarding_program(comm: MPI.Intracomm, steps: Steps, nbytes: int) -> HostR
     chunks = 2 * max(map(len, steps))
     schedule = Schedule("passing on", comm.size, chunks, [_step(to, number % 2) for number, to in enumerate(steps)])
     buffer = np.zeros(chunks * nbytes // 4, np.float32)
-    segment = (transport.sent_at_once or LARGE) // 4
+    segment = (transport.eager_limit or LARGE) // 4
     code = lower_unbound(schedule, comm.rank, Sizes(buffer.size, buffer.itemsize, [segment] * comm.size))
     program = TypedProgram(code, Elements.moved(buffer.itemsize), "a measurement")
     arguments = RunArguments(address_of(buffer), address_of(buffer), length=buffer.size)

@@ -10,7 +10,7 @@ from typing import Any
 from hpcdist.data.dataset import Dataset
 from hpcdist.optim.choice import NORMALIZING
 from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY
-from hpcdist.train.config import AUTO, CODE_SETTINGS, Config
+from hpcdist.train.config import AUTO, CODE_SETTINGS, MOE, Config
 from hpcdist.util.user_code import names_code
 
 JUMP = 1.5  # warn if resuming raises or lowers the learning rate by more than this factor
@@ -56,6 +56,12 @@ def setting_warnings(config: Config, total: int, samples: int, messages: bool = 
         yield f"--momentum {config.momentum:g} has no effect on --optimizer sgd; use --optimizer momentum"
     if config.largest_batch and config.policy not in (*GROWTHS, NOISE_SCALE_POLICY):
         yield f"--largest-batch has no effect, because --lr-schedule {config.policy} does not grow the batch"
+    if config.servers != Config.servers and not config.preset:
+        yield f"--servers {config.servers} has no effect without --preset"
+    if config.schedule != Config.schedule and config.pp == 1:
+        yield f"--schedule {config.schedule} has no effect without --pp; the learning rate follows --lr-schedule"
+    if config.model != MOE and (config.experts, config.top_k) != (Config.experts, Config.top_k):
+        yield f"--experts and --top-k have no effect without --model {MOE}"
     if config.data_workers and len(os.sched_getaffinity(0)) == 1:
         yield (
             "warning: this rank may use only one core, which its data workers share, so they can hide waiting but not "

@@ -84,8 +84,8 @@ class Migration:
         for start, stop, values in Shard(moved, (master.size,), tuple(partition.held_ranges)).parts():
             master[start:stop] = values
         updater.optimizer.steps[...] = self._optimizer.steps
-        for name, values in updater.optimizer.kept.items():
-            reshard(partition.comm, self._optimizer.kept[name], self._owned, owned, out=values)
+        for name, values in updater.optimizer.buffers.items():
+            reshard(partition.comm, self._optimizer.buffers[name], self._owned, owned, out=values)
 
 
 def _layouts(updater: Updater) -> tuple[Layout, Layout]:

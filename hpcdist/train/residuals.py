@@ -21,7 +21,7 @@ MOST_BYTES = 1 << 30  # it grows with the number of ranks, so a large job stores
 
 
 def _arrays(gradients: Gradients) -> list[np.ndarray]:
-    return [values for bucket in gradients.reducer.sums for values in bucket.apart.values()]
+    return [values for bucket in gradients.reducer.bucket_reducers for values in bucket.per_rank_state.values()]
 
 
 def snapshot(gradients: Gradients) -> dict[str, Shard]:

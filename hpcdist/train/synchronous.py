@@ -37,6 +37,7 @@ from hpcdist.train.setup import DamagedCopies, check_model_fits, check_own_model
 from hpcdist.train.trainer import Trainer
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.choice import NCCL
+from hpcdist.util.sizes import plural
 
 
 class Synchronous:
@@ -90,7 +91,7 @@ class Synchronous:
         """See `Method`."""
         trainer = self.state
         config, execution, plan = trainer.config, trainer.execution, trainer.plan
-        layout = f"{execution.ranks} ranks of {execution.threads} threads"
+        layout = f"{plural(execution.ranks, 'rank')} of {plural(execution.threads, 'thread')}"
         reasons = [f"{execution.algorithm}: {plan.why}"]
         if execution.device != CPU:
             layout += f" on {trainer.device.name}"

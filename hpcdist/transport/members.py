@@ -35,7 +35,7 @@ class Members(ABC):
         racks: The rack of each rank, or None if they are unknown or no level of their own.
         oversubscribed: Whether the ranks of this node share cores.
         any_oversubscribed: Whether those of any node do.
-        sent_at_once: The eager limit of messages between nodes, if it is known.
+        eager_limit: The eager limit of messages between nodes, if it is known.
         link_rate: With such a limit, the rate of the slowest node's link in bytes/s, if it is known.
         on_free: Functions that higher layers register to release their state when the group is freed.
         shared_pool: The `SharedMemoryPool`, created on first use.
@@ -49,7 +49,7 @@ class Members(ABC):
     racks: tuple[int, ...] | None = None
     oversubscribed: bool
     any_oversubscribed: bool
-    sent_at_once: int | None = None
+    eager_limit: int | None = None
     link_rate: float | None = None
     on_free: list[Callable[[], object]]
     shared_pool: Any = None

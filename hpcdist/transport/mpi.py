@@ -51,39 +51,12 @@ class MpiTransport(Members):
     def __init__(self, comm: MPI.Intracomm) -> None:
         comm = getattr(comm, "unwrapped", comm)  # set-up must not run through `hpcdist.wrap`
         self.comm = revoke_with_parent(comm.Dup(), comm)
-        self.rank, self.size = comm.rank, comm.size
+        self.rank = comm.rank
+        self.size = comm.size
         self.node = node_of(self.comm)
         create_pickle_locks(self.comm)
         create_pickle_locks(self.node)
-        limit = own_limit() if self.node.size < self.size else 0
-        rate = own_link_rate() if limit else None
-        self.oversubscribed = (
-            is_oversubscribed(self.node.allgather(os.sched_getaffinity(0)), self.node.size) or yields_when_idle()
-        )
-        peer, where, problem = None, Placement(), None
-        try:
-            peer = OUT_OF_BAND.peer(MPI.COMM_WORLD.rank)
-            where = placement(self.node.rank, self.node.size < self.size, MPI.COMM_WORLD.rank)
-        except ValueError as error:
-            problem = str(error)
-        me = leader_of(self.comm, self.node), limit, peer, tuple(where), rate, self.oversubscribed, problem
-        leaders, limits, peers, places, rates, oversubscribed, problems = zip(
-            *self.exchange(me, "exchange their topology"), strict=True
-        )
-        raise_together(problems)
-        OUT_OF_BAND.meet(peers)
-        # Not `supervisor.is_supervised`: importing that module is slow, and registers MPI_Finalize at exit.
-        OUT_OF_BAND.tolerates_failures = survives() or "HPCDIST_STAND_IN" in os.environ
-        self.sent_at_once = eager_limit(limits) if self.node.size < self.size else None
-        self.link_rate = min(filter(None, rates), default=None)
-        self.any_oversubscribed = any(oversubscribed)
-        self.domains, nics, parts, racks = zip(*places, strict=True)
-        self.topology, self.nics = numbered(zip(leaders, parts, strict=True)), min(nics)
-        self.racks = racks_of(self.topology, racks)
-        if any(parts):
-            self.node.Free()
-            part: Any = self.comm.Split(self.topology[self.rank], self.rank)
-            self.node = revoke_with_parent(part, self.comm)
+        self._discover_topology()
         self.on_free = []
         self.free_tags: list[int] = []
         # Device arrays that other ranks may have mapped. They must not be freed before all ranks are done with the tag.
@@ -93,6 +66,41 @@ class MpiTransport(Members):
         self._next_tag = 0
         highest = int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767)  # Open MPI sets this on COMM_WORLD only
         self._last_tag = highest // 2  # higher tags are reserved for acknowledgements
+
+    def _discover_topology(self) -> None:
+        """Learn all ranks' nodes, racks and link properties in one exchange. Collective."""
+        spans_nodes = self.node.size < self.size
+        limit = own_limit() if spans_nodes else 0
+        rate = own_link_rate() if limit else None
+        affinities = self.node.allgather(os.sched_getaffinity(0))
+        self.oversubscribed = is_oversubscribed(affinities, self.node.size) or yields_when_idle()
+        peer = None
+        place = Placement()
+        problem = None
+        try:
+            peer = OUT_OF_BAND.peer(MPI.COMM_WORLD.rank)
+            place = placement(self.node.rank, spans_nodes, MPI.COMM_WORLD.rank)
+        except ValueError as error:
+            problem = str(error)
+        own = leader_of(self.comm, self.node), limit, peer, tuple(place), rate, self.oversubscribed, problem
+        leaders, limits, peers, places, rates, oversubscribed, problems = zip(
+            *self.exchange(own, "exchange their topology"), strict=True
+        )
+        raise_together(problems)
+        OUT_OF_BAND.meet(peers)
+        # Not `supervisor.is_supervised`: importing that module is slow, and registers MPI_Finalize at exit.
+        OUT_OF_BAND.tolerates_failures = survives() or "HPCDIST_STAND_IN" in os.environ
+        self.eager_limit = eager_limit(limits) if spans_nodes else None
+        self.link_rate = min(filter(None, rates), default=None)
+        self.any_oversubscribed = any(oversubscribed)
+        self.domains, nics, parts, racks = zip(*places, strict=True)
+        self.topology = numbered(zip(leaders, parts, strict=True))
+        self.nics = min(nics)
+        self.racks = racks_of(self.topology, racks)
+        if any(parts):
+            self.node.Free()
+            part: Any = self.comm.Split(self.topology[self.rank], self.rank)
+            self.node = revoke_with_parent(part, self.comm)
 
     def send(self, memory: NDArray, peer: int, tag: int) -> Request:
         """Create a persistent send. `memory` may be a device array if MPI is CUDA-aware."""
@@ -134,7 +142,8 @@ class MpiTransport(Members):
         """See `Members.ranks_of`."""
         if other is self or not isinstance(other, MpiTransport):
             return super().ranks_of(other)
-        other_group, own = other.comm.Get_group(), self.comm.Get_group()
+        other_group = other.comm.Get_group()
+        own = self.comm.Get_group()
         ranks = other_group.Translate_ranks(None, own)
         other_group.Free()
         own.Free()
@@ -148,7 +157,8 @@ class MpiTransport(Members):
     def engine_arguments(self, tag: int) -> Library | None:
         """See `Members.engine_arguments`."""
         library = native_library()
-        comm, rank = handle_word(self.comm), self.comm.Get_rank()
+        comm = handle_word(self.comm)
+        rank = self.comm.Get_rank()
         return library and library._replace(comm=comm, rank=rank, tag=tag, unused_tag=self.answering(tag))
 
     def reference_arguments(self, tag: int) -> tuple:
@@ -247,7 +257,8 @@ class _Receive:
         self.start: Callable[[], None] = request.Start
         self.free: Callable[[], None] = request.Free
         status = MPI.Status()
-        count, byte = status.Get_count if nbytes <= LARGEST_COUNT else status.Get_elements, MPI.BYTE
+        count = status.Get_count if nbytes <= LARGEST_COUNT else status.Get_elements
+        byte = MPI.BYTE
 
         def check() -> None:
             if count(byte) != nbytes:
@@ -278,9 +289,9 @@ def native_library() -> Library | None:
     return Library(**addresses, has_int_handles=MPI._sizeof(MPI.Comm) == 4, byte=handle_word(MPI.BYTE))
 
 
-def handle_word(thing: Any) -> int:
+def handle_word(mpi_object: Any) -> int:
     """Return an MPI object's handle as a signed word. MPICH's handles are C ints and can be negative."""
-    return ctypes.c_ssize_t(MPI._handleof(thing)).value
+    return ctypes.c_ssize_t(MPI._handleof(mpi_object)).value
 
 
 def _flat(memory: NDArray) -> NDArray[np.uint8]:

@@ -51,3 +51,8 @@ def __getattr__(name: str) -> Any:
     from hpcdist.util.parameters import Parsed
 
     return globals().setdefault(name, Parsed("bytes", parse_bytes))
+
+
+def plural(count: int, noun: str) -> str:
+    """Format a count with the singular or plural noun: "1 rank", "3 ranks"."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"

@@ -79,7 +79,7 @@ if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
     os.environ["OMPI_MCA_btl_tcp_eager_limit"] = "40000"
 from mpi4py import MPI
 from hpcdist.transport.mpi import transport_of
-print("LEAST", transport_of(MPI.COMM_WORLD).sent_at_once, flush=True)
+print("LEAST", transport_of(MPI.COMM_WORLD).eager_limit, flush=True)
 """
 
 

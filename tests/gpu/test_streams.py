@@ -10,6 +10,7 @@ import gpus
 import numpy as np
 import pytest
 from support.buffers import bits, distinct
+from support.thread_transport import ThreadWorld
 
 from hpcdist import algorithms
 from hpcdist.device.cuda import CudaStream
@@ -19,7 +20,6 @@ from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower
 from hpcdist.transport import TransferError
-from hpcdist.transport.threads import ThreadWorld
 
 DEVICE = gpus.GPU
 

@@ -13,12 +13,15 @@ ENVIRONMENTS := $(VENV) $(TORCH) $(BENCH) $(MPIO) $(MPICH) $(CUPY) $(OUTSIDE) $(
 FASHION := /usr/share/datasets/fashion-mnist
 SLURM := slurm-wlm slurmctld slurmd slurm-client munge libpmi2-0 libpmix-dev
 
+# The lock makes targets that run concurrently take turns, where apt would fail.
+APT_INSTALL := flock /run/hpcdist-apt.lock sh -c 'apt-get update && apt-get install -y --no-install-recommends "$$@"' sh
+
 # $(call debian,PROGRAMS,PACKAGES): as root, install the packages if one of the programs or files is missing.
 define debian
 @for program in $(1); do PATH="$$PATH:/usr/sbin:/sbin" command -v $$program >/dev/null || \
 	    [ -e $$program ] || missing=yes; done; \
 	if [ "$$missing" ] && [ "$$(id -u)" = 0 ]; then \
-	    apt-get update && apt-get install -y --no-install-recommends $(2); fi
+	    $(APT_INSTALL) $(2); fi
 endef
 
 # All environments share the C extensions in kernels/. The first one to be installed after a change compiles them.
@@ -133,7 +136,7 @@ $(MPIO)/.installed: $(PROJECT)
 	touch $@
 
 $(FASHION):
-	apt-get update && apt-get install -y --no-install-recommends dataset-fashion-mnist
+	$(APT_INSTALL) dataset-fashion-mnist
 
 .PHONY: test-environment parallel-hdf5 extensions
 test-environment: $(STAMP)

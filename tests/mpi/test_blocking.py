@@ -49,7 +49,7 @@ def medium(request, comm, monkeypatch):
         monkeypatch.setenv(SWITCH, "0")
     if request.param == "two nodes":
         transport = transport_of(comm)
-        transport.topology, transport.sent_at_once = tuple(rank % 2 for rank in range(SIZE)), 20_000
+        transport.topology, transport.eager_limit = tuple(rank % 2 for rank in range(SIZE)), 20_000
     if request.param == "a node each":
         transport_of(comm).topology = tuple(range(SIZE))
     return request.param

@@ -34,15 +34,15 @@ def train(comm, name, split, nbytes, dtype=np.float32, steps=4):
         fresh = generator.integers(-8, 8, SIZE)
         order = [LAYERS[number] for number in generator.permutation(len(LAYERS))]
         for layer in order:  # the order differs between ranks
-            reducer.need(layer.name)
+            reducer.wait_for_parameters(layer.name)
             gradient[layer.start : layer.stop] = fresh[layer.start : layer.stop]
             reducer.ready(layer.name)
         reducer.wait()
         optimizer.step(gradient.astype(np.float32), 0.01)
         if split:
-            reducer.share()
-    reducer.settle()
-    kept = sum(array.size for array in optimizer.kept.values())
+            reducer.start_allgather()
+    reducer.finish_allgather()
+    kept = sum(array.size for array in optimizer.buffers.values())
     reducer.close()
     return parameters, kept
 
@@ -94,7 +94,7 @@ def test_observer_is_notified_of_the_start_and_end_of_each_bucket(comm, split):
         for layer in LAYERS:
             reducer.ready(layer.name)
         reducer.wait()
-        for total in reducer.sums:
+        for total in reducer.bucket_reducers:
             assert [ends for each, ends in heard if each is total.plan] == [False, True]
         heard.clear()
     reducer.close()

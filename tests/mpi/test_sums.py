@@ -31,7 +31,7 @@ def given(rank, step):
 def add(reducer, step, momentum=0.0):
     """Run one step and return the reduced gradient."""
     reducer.gradient[:] = given(reducer.comm.rank, step)
-    for each in reducer.sums:
+    for each in reducer.bucket_reducers:
         each.prepare(step, momentum)
     for layer in reversed(LAYERS):
         reducer.ready(layer.name)
@@ -63,7 +63,7 @@ def test_residuals_hold_what_the_compressed_sum_omits(comm, codec):
     for step in range(5):
         found = add(reducer, step)
         owed += sum(given(rank, step).astype(float) for rank in range(comm.size)) - found
-        lacking = sum(comm.allgather(reducer.sums[0].apart["lost"].astype(float)))
+        lacking = sum(comm.allgather(reducer.bucket_reducers[0].per_rank_state["lost"].astype(float)))
         np.testing.assert_allclose(lacking, owed, atol=1e-3)
     assert comm.size == 1 or np.abs(owed).max() > 0.1
     reducer.close()
@@ -107,7 +107,7 @@ def test_dgc_accumulates_the_momentum_of_unsent_entries(comm):
     for large in (9, 0):
         gradient[:], gradient[-32:] = 1, large
         gradient[:32] = 0 if large else 8
-        reducer.sums[0].prepare(9, 0.5)
+        reducer.bucket_reducers[0].prepare(9, 0.5)
         reducer.ready("a")
         reducer.wait()
         totals.append(gradient.copy())
@@ -119,7 +119,7 @@ def test_dgc_accumulates_the_momentum_of_unsent_entries(comm):
         assert set(totals[0][-32:]) == {9.0 * comm.size}
         assert set(totals[1][:32]) == {8.0 * comm.size}
         assert not totals[1][-32:].any()  # their momentum was cleared when they were sent
-        waits = sum(comm.allgather(reducer.sums[0].apart["lost"][500]))
+        waits = sum(comm.allgather(reducer.bucket_reducers[0].per_rank_state["lost"][500]))
         assert waits == 2.5 * comm.size
     reducer.close()
 
@@ -137,28 +137,36 @@ def test_gradients_are_uncompressed_during_warmup(comm):
     for step in range(4):
         np.testing.assert_allclose(add(reducer, step), sum(given(rank, step) for rank in range(comm.size)), atol=1e-4)
     add(reducer, 4)
-    assert comm.size == 1 or comm.allreduce(float(np.abs(reducer.sums[0].apart["lost"]).sum())) > 1
+    assert comm.size == 1 or comm.allreduce(float(np.abs(reducer.bucket_reducers[0].per_rank_state["lost"]).sum())) > 1
     reducer.close()
 
 
 @pytest.mark.parametrize("codec", ["dgc:0.01", "powersgd", "qsgd"])
 def test_codec_state_can_be_restored_and_rolled_back(comm, codec):
     reducer, other = reducer_of(comm, codec), reducer_of(comm, codec, 2000)
-    reducer.remember()
+    reducer.enable_rollback()
     for step in range(3):
         add(reducer, step, 0.5)
     state = {name: values.copy() for name, values in codec_state.gather(reducer, 3).items()}
-    for each in other.sums:
+    for each in other.bucket_reducers:
         each.prepare(3, 0.5)
     codec_state.restore(other, 3, state)
     after = {name: values.copy() for name, values in codec_state.gather(other, 3).items()}
     assert {name: values.tobytes() for name, values in after.items()} == {
         name: values.tobytes() for name, values in state.items()
     }
-    before = [values.copy() for each in reducer.sums for values in (*each.apart.values(), *each.alike.values())]
+    before = [
+        values.copy()
+        for each in reducer.bucket_reducers
+        for values in (*each.per_rank_state.values(), *each.replicated_state.values())
+    ]
     add(reducer, 3, 0.5)
-    reducer.forget()
-    now = [values for each in reducer.sums for values in (*each.apart.values(), *each.alike.values())]
+    reducer.roll_back()
+    now = [
+        values
+        for each in reducer.bucket_reducers
+        for values in (*each.per_rank_state.values(), *each.replicated_state.values())
+    ]
     assert [each.tobytes() for each in before] == [each.tobytes() for each in now]
     reducer.close()
     other.close()

@@ -133,7 +133,7 @@ def ranks(seed: int, seconds: float) -> None:
 
     comm, apart, luck = MPI.COMM_WORLD, MPI.COMM_WORLD.Dup(), random.Random(seed)
     transport_of(apart).topology = tuple(rank % 2 for rank in range(comm.size))
-    transport_of(apart).sent_at_once = 20_000
+    transport_of(apart).eager_limit = 20_000
     end, found = time.monotonic() + seconds, {"ranks": comm.size, "calls": 0, "refused": 0, "wrong": []}
     while comm.bcast(time.monotonic() < end):
         if found["calls"] % 4:

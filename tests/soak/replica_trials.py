@@ -71,10 +71,11 @@ def contributions(groups, count=COUNT, dtype="float64"):
 @cache
 def plain(algorithm: str, size: int, count: int = COUNT) -> bytes:
     """Return the bytes of the reference result, computed on `size` unreplicated ranks."""
+    from support.thread_transport import ThreadWorld
+
     from hpcdist.executor.bind import BoundProgram
     from hpcdist.schedule.chunk_map import ChunkMap
     from hpcdist.schedule.lower import lower
-    from hpcdist.transport.threads import ThreadWorld
 
     schedule, values = algorithms.allreduce(algorithm, size), distinct(size, count, "float64")
 

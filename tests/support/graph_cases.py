@@ -12,7 +12,7 @@ from hpcdist.graph.serial import run_serially
 from hpcdist.schedule.layout import Layout, Piece
 from hpcdist.schedule.program import Memory
 from hpcdist.simulate.interleavings import run_interleaved
-from hpcdist.transport.threads import ThreadWorld
+from support.thread_transport import ThreadWorld
 
 
 def random_layout(rng, length, devices, partial=True):

@@ -237,12 +237,12 @@ def fused_update(on, seed):
         optimizer = OPTIMIZERS[name].make(weights, [layer], weight_decay=float(rng.choice([0, 0.1])))
         optimizer.step(gradient[::-1].copy(), 0.1)
         memory = Memory(on, rng)
-        there = [memory.put(array) for array in (weights, *optimizer.kept.values())]
+        there = [memory.put(array) for array in (weights, *optimizer.buffers.values())]
         scales = update.Scales(*rng.random(2).tolist())
         optimizer.step(gradient, 0.1, scales=scales)
         step = optimizer._coefficients(layer, 0.1, None)
         update.update(there[0], memory.put(gradient), there[1:], scales, step, on=on)
-        for got, wanted in zip(there, (weights, *optimizer.kept.values()), strict=True):
+        for got, wanted in zip(there, (weights, *optimizer.buffers.values()), strict=True):
             same(got, wanted)
         memory.check_borders()
 

@@ -9,7 +9,7 @@ from hpcdist.executor.bind import BoundProgram
 from hpcdist.faults.retry import FaultTolerantGroup
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower
-from hpcdist.transport.threads import ThreadTransport, ThreadWorld
+from support.thread_transport import ThreadTransport, ThreadWorld
 
 
 class Died(BaseException):

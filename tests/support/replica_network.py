@@ -10,7 +10,7 @@ from functools import partial
 
 from hpcdist.faults.replication.program import ReplicatedProgram
 from hpcdist.faults.replication.replica import Replica
-from hpcdist.transport.threads import ThreadMessengers
+from support.thread_transport import ThreadMessengers
 
 PATIENCE = 200_000  # limit on scheduler turns per run
 

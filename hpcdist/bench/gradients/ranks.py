@@ -62,7 +62,7 @@ class Steps:
         """
         reducer = self.split if variant == SPLIT else self.whole
         for layer in self.layers:
-            reducer.need(layer.name)
+            reducer.wait_for_parameters(layer.name)
             compute(forward / LAYERS)
         if variant == APART:
             compute(backward)
@@ -71,8 +71,8 @@ class Steps:
                 compute(backward / LAYERS)
             reducer.ready(layer.name)
         reducer.wait()
-        if reducer.split:
-            reducer.share()
+        if reducer.is_sharded:
+            reducer.start_allgather()
 
     def sample(self, variant: str, compute: Compute, forward: float, backward: float) -> float:
         """Time a few steps after a warm-up, and return the seconds per step on the slowest rank. Collective."""
@@ -81,7 +81,7 @@ class Steps:
         for _ in range(STEPS):
             self.step(variant, compute, forward, backward)
         seconds = (time.perf_counter() - began) / STEPS
-        self.split.settle()
+        self.split.finish_allgather()
         return self.comm.allreduce(seconds, MPI.MAX)
 
     def messages(self) -> float:
@@ -98,7 +98,7 @@ class Steps:
             for start, stop in self.split.owned(comm.rank):
                 self.parameters[start:stop] = numbers[start:stop]
             self.step(variant, lambda seconds: None, 0, 0)
-            self.split.settle()
+            self.split.finish_allgather()
             sums = numbers * (comm.size * (comm.size + 1) // 2)
             for start, stop in reducer.owned(comm.rank):
                 found += int(np.count_nonzero(self.gradient[start:stop] != sums[start:stop]))

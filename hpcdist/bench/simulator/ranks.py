@@ -56,7 +56,7 @@ def work(
     The simulator's cost model is calibrated on message sizes other than those being tested.
     """
     comm, network = found.comm, plan.network(found.comm.size, rate, racks, rack_rate, lossless=lossless)
-    links = replace(topology_of(network), eager=transport_of(comm).sent_at_once or 0)
+    links = replace(topology_of(network), eager=transport_of(comm).eager_limit or 0)
     gamma = fit(comm, found.topology, FITTED).gamma
     beta = 8 / min(rate, rack_rate or rate)
     lull = beta * plan.BUCKET

@@ -136,6 +136,7 @@ ALIASES = {
     "doctor.command:Report": "doctor.command:DoctorReport",
     "doctor.command:refuse": "doctor.command:exit_if_report_unwritable",
     "doctor.cores:Share": "doctor.cores:RankCpuInfo",
+    "doctor.finding:plural": "util.sizes:plural",
     "doctor.gpu:facts_of": "doctor.gpu:path_support",
     "doctor.gpu:judge_booking": "doctor.gpu:judge_gpu_assignment",
     "doctor.hdf5:MEANT": "doctor.hdf5:VALID_LOCKING_VALUES",

@@ -40,6 +40,7 @@ from hpcdist.train.signals import StopRequest
 from hpcdist.train.state import untrained_arrays
 from hpcdist.transport.messenger import MpiMessenger
 from hpcdist.transport.mpi import transport_of
+from hpcdist.util.sizes import plural
 
 
 class Asynchronous:
@@ -101,7 +102,8 @@ class Asynchronous:
     def describe(self, start: resume.Start, explain: bool) -> tuple[list[str], list[str]]:
         """See `Method`."""
         state, roles = self.state, self._roles
-        layout = f"{roles.workers} workers on {len(roles.busy)} ranks of {state.execution.threads} threads"
+        ranks = f"{plural(len(roles.busy), 'rank')} of {plural(state.execution.threads, 'thread')}"
+        layout = f"{plural(roles.workers, 'worker')} on {ranks}"
         if roles.spares:
             layout += f", {roles.spares} spare"
         notes = [*setting_warnings(state.config, state.total_steps, state.epoch_samples)]

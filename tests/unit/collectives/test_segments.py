@@ -16,16 +16,16 @@ KIB, MIB = 1 << 10, 1 << 20
 ONE, TWO = (0, 0, 0), (0, 0, 1)
 
 
-def chosen(topology=TWO, path=HOST, nbytes=MIB, asked=None, sent_at_once=60 * KIB, gbit=0):
+def chosen(topology=TWO, path=HOST, nbytes=MIB, asked=None, eager_limit=60 * KIB, gbit=0):
     """Return the (inter-node, intra-node) segment sizes for this configuration."""
     signature = Signature("allreduce", nbytes // 4, "float32", "sum", "ring")
-    return _segments(CallInfo(signature, topology, topology, sent_at_once, link_rate=gbit * 1e9 / 8), path, asked)
+    return _segments(CallInfo(signature, topology, topology, eager_limit, link_rate=gbit * 1e9 / 8), path, asked)
 
 
 @pytest.mark.parametrize("path", [HOST, STAGED, AWARE, PEER])
 def test_default_segments_are_used_when_the_eager_limit_is_unknown(path):
-    assert chosen(path=path, sent_at_once=None) == (SEGMENTS[path],) * 2
-    assert chosen(ONE, path=path, sent_at_once=None) == (SEGMENTS[path],) * 2
+    assert chosen(path=path, eager_limit=None) == (SEGMENTS[path],) * 2
+    assert chosen(ONE, path=path, eager_limit=None) == (SEGMENTS[path],) * 2
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_default_segments_are_used_when_the_eager_limit_is_unknown(path):
         ({}, (60 * KIB, 4 * MIB)),
         ({"nbytes": MAX_EAGER_BUFFER}, (60 * KIB, 4 * MIB)),
         ({"nbytes": MAX_EAGER_BUFFER + 4}, (4 * MIB, 4 * MIB)),
-        ({"sent_at_once": 32 * MIB}, (4 * MIB, 4 * MIB)),
+        ({"eager_limit": 32 * MIB}, (4 * MIB, 4 * MIB)),
         ({"nbytes": 1 << 30, "gbit": 1}, (60 * KIB, 4 * MIB)),
         ({"nbytes": MIB // 4, "gbit": 100}, (60 * KIB, 4 * MIB)),
         ({"gbit": 10}, (4 * MIB, 4 * MIB)),
@@ -65,7 +65,7 @@ def test_default_segment_sizes_match_the_docs():
 
 
 def test_single_host_has_no_tcp_eager_limit():
-    assert transport_of(MPI.COMM_WORLD).sent_at_once is None
+    assert transport_of(MPI.COMM_WORLD).eager_limit is None
 
 
 @pytest.mark.parametrize("collective", ["allreduce", "reduce_scatter", "allgather"])

@@ -7,6 +7,7 @@ from collections import deque
 import numpy as np
 import pytest
 from support.buffers import bits, check, distinct, special
+from support.thread_transport import ThreadWorld
 
 from hpcdist import algorithms
 from hpcdist.executor.averaged import Averaged, accumulator_format
@@ -17,7 +18,6 @@ from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Rows, Schedule, Step
 from hpcdist.schedule.lower import lower
 from hpcdist.transport import TransferError
-from hpcdist.transport.threads import ThreadWorld
 
 FLOATS = [name for name, dtype in DTYPES.items() if dtype.kind != "i"]
 BUFFERED = 1 << 30

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from support.graph_cases import inputs_of, mix, play_graph, programs_of, random_graph, run_on_threads
 from support.matrix import WHOLE
+from support.thread_transport import ThreadWorld
 
 from hpcdist.errors import GraphError, ScheduleError
 from hpcdist.executor.bound_graph import BoundGraph
@@ -20,7 +21,6 @@ from hpcdist.graph.serial import run_serially
 from hpcdist.schedule.layout import Layout, Piece
 from hpcdist.transport import TransferError
 from hpcdist.transport.keyed import Key, KeyedReceive
-from hpcdist.transport.threads import ThreadWorld
 
 STAGES = Path(__file__).parents[3] / "jobscripts" / "two_stages.py"
 

@@ -182,7 +182,7 @@ def test_reference_sgd_matches_the_optimizer():
         rates, decays = np.array([rate], np.float32), np.array([1e-4], np.float32)
         parameters, velocity = sgd.updated(parameters, velocity, gradient, [500], rates, decays, 0.9)
         np.testing.assert_array_equal(bits(parameters), bits(optimizer.parameters))
-        np.testing.assert_array_equal(bits(velocity), bits(optimizer.kept["velocity"]))
+        np.testing.assert_array_equal(bits(velocity), bits(optimizer.buffers["velocity"]))
 
 
 def test_reference_lars_matches_the_paper():

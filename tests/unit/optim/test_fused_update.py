@@ -28,7 +28,7 @@ def trained(name, seed, threads=1):
         gradient = (rng.normal(size=size) * 10.0 ** rng.integers(-42, 3, size)).astype(dtype)
         with optimizer.leaving_out(["layer1"] if step == 1 else []):
             optimizer.step(gradient, rng.random(), None if step else 0.5, Scales(*rng.random(2).tolist()))
-    return [array.tobytes() for array in (parameters, *optimizer.kept.values(), optimizer.norms(gradient))]
+    return [array.tobytes() for array in (parameters, *optimizer.buffers.values(), optimizer.norms(gradient))]
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
@@ -51,4 +51,4 @@ def test_an_optimizer_makes_no_temporary_of_the_models_size(name, precision):
     optimizer.step(gradient, 0.1, scales=Scales(0.5, 0.5))
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    assert peak < (len(optimizer.kept) + 0.2) * parameters.nbytes
+    assert peak < (len(optimizer.buffers) + 0.2) * parameters.nbytes

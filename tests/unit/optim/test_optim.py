@@ -80,7 +80,7 @@ def test_fused_kernel_matches_the_array_operations_bitwise(tmp_path: Path, weigh
             each.step(gradient, rate)
         assert gradient.tobytes() == before.tobytes()
         assert fused.parameters.tobytes() == operations.parameters.tobytes()
-        assert fused.kept["velocity"].tobytes() == operations.kept["velocity"].tobytes()
+        assert fused.buffers["velocity"].tobytes() == operations.buffers["velocity"].tobytes()
 
 
 def test_fused_kernel_is_used_only_for_cuda_float32() -> None:

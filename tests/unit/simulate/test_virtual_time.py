@@ -6,6 +6,7 @@ from math import log2
 
 import pytest
 from support.graph_cases import mix, programs_of, random_graph
+from support.thread_transport import ThreadWorld
 
 from hpcdist import algorithms
 from hpcdist.errors import ScheduleError
@@ -19,7 +20,6 @@ from hpcdist.simulate import timeline
 from hpcdist.simulate.cost import Model
 from hpcdist.simulate.draw_timeline import draw
 from hpcdist.simulate.virtual_time import simulate
-from hpcdist.transport.threads import ThreadWorld
 
 MODEL = Model(alpha=1e-5, beta=1e-9, gamma=3e-10)
 EXACT = {"rel": 1e-9}

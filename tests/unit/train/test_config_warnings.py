@@ -18,6 +18,9 @@ ODD = {
     "policy": ({"warmup": 5, "policy": "steps"}, "--lr-schedule steps never applies"),
     "batch": ({"batch": 4000}, "--batch 4000 exceeds the training set of 320 samples: each step uses all 320"),
     "scaled LARS": ({"optimizer": "lars", "reference_batch": 8}, "multiplies the learning rate by 4, which is"),
+    "servers": ({"servers": 2}, "--servers 2 has no effect without --preset"),
+    "schedule": ({"schedule": "gpipe"}, "--schedule gpipe has no effect without --pp"),
+    "experts": ({"experts": 4}, "--experts and --top-k have no effect without --model moe"),
     "dp": ({"dp": 3}, "--dp 3 has no effect without --pp or --ep"),
     "selection": (
         {"selection": "t.json", "algorithm": "ring"},
