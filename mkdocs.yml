@@ -3,6 +3,8 @@ site_description: All-reduce algorithms and data-parallel training for MPI clust
 theme:
   name: readthedocs
   highlightjs: false
+extra_css:
+  - site.css
 use_directory_urls: false  # so that the site can be opened from the file system
 strict: true
 validation:
