@@ -6,6 +6,7 @@ import pickle
 import pydoc
 import random
 import re
+import sys
 import threading
 import time
 import tracemalloc
@@ -259,9 +260,11 @@ def test_calls_keep_no_array_alive_and_memory_stays_flat(comm, medium):
     try:
         calls(300 if medium == "python" else 2000)
         gc.collect()
+        # Python's attribute cache keeps up to 4096 names, and NumPy creates new ones for each use of `array.ctypes`.
+        (getattr(sys, "_clear_internal_caches", None) or sys._clear_type_cache)()
         # The watchdog's thread loads a source file the first time that it happens to find the main thread in it.
         held = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(False, linecache.__file__)])
-        assert sum(trace.size for trace in held.traces) < 20_000
+        assert sum(trace.size for trace in held.traces) < 20_000, held.statistics("lineno")[:5]
     finally:
         tracemalloc.stop()
 
