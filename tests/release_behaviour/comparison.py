@@ -12,6 +12,7 @@ VARYING = {
     *("seconds", "train_seconds", "samples_per_second", "elapsed", "left", "began", "start_up", "stepping", "goodput"),
     *("hosts", "job", "network", "path", "versions", "token", "notes", "import_notes"),
     "decisions",  # the decision log in the checkpoints of --preset differs between equal runs
+    "sent_bytes",  # includes the control messages of --preset, whose number depends on timing
     *("digest", "files"),  # checksums and sizes change with the last bit; the arrays themselves are compared
 }
 CHECKPOINT = re.compile(r"\bstep-\d+")
