@@ -14,14 +14,20 @@ from hpcdist.bench.training import report as training
 
 pytestmark = pytest.mark.soak
 
+SECTIONS = {
+    "gradients": gradients.Part,
+    "training": training.Part,
+    "experts": experts.ExpertsSection,
+    "pipelines": pipelines.PipelinesSection,
+}
+
 
 def measure(out, *command):
     """Run a benchmark on 2 ranks and return (report section, Markdown text)."""
     command = [sys.executable, "-m", "hpcdist", "bench", *command, "--ranks", "2", "--out", str(out)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    kind = {"gradients": gradients, "training": training, "experts": experts, "pipelines": pipelines}[command[4]]
-    part = read(out / f"{command[4]}.json", kind.Part).parts["2 ranks"]
+    part = read(out / f"{command[4]}.json", SECTIONS[command[4]]).parts["2 ranks"]
     assert part.missing == []
     return part, (out / f"{command[4]}.md").read_text()
 

@@ -22,7 +22,7 @@ def read_printed(command, stdout):
     for label, number in SCORE.findall(stdout):
         printed.setdefault(label, []).append(Decimal(number))
     if PRINTS_RESULTS.search(command):
-        without_times = re.sub(r"[\d.]+ [mµu]?s\b", "", stdout)
+        without_times = re.sub(r"[\d.]+ (?:[mµu]?s|\w+/s)\b", "", stdout)
         printed["numbers"] = [Decimal(match[0]) for match in NUMBER.finditer(without_times)]
     return {label: sorted(numbers) for label, numbers in printed.items()}
 

@@ -21,6 +21,7 @@ long, soak = pytest.mark.long, pytest.mark.soak
         *(pytest.param(ranks, nbytes, marks=soak) for ranks in (128, 192) for nbytes in (256 * KIB, 1024 * KIB)),
     ],
 )
+@pytest.mark.limit(1200)
 def test_all_reduce_crosses_each_boundary_about_once_per_direction(ranks, nbytes):
     node = FullNode(ranks, nbytes)
     engines = node.engines()

@@ -233,6 +233,7 @@ def random_table(seed):
 
 
 @pytest.mark.parametrize("seeds", [range(60), pytest.param(range(60, 5000), marks=pytest.mark.soak)])
+@pytest.mark.limit(1200)
 def test_random_tables_in_random_dialects_are_read_back(read, monkeypatch, seeds):
     monkeypatch.setattr(table_files, "CHARACTERS", 2000)  # several blocks per table
     wrong = {}

@@ -172,6 +172,7 @@ def test_expert_groups_are_aligned_to_nvlink_domains(tmp_path):
 
 
 @pytest.mark.soak
+@pytest.mark.limit(1200)
 def test_published_training_steps_are_reproduced():
     assert np.median([abs(run.simulate() / run.seconds - 1) for run in published.published().runs]) <= 0.15
 
