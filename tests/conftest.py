@@ -20,6 +20,9 @@ __all__ = ["pytest_collection_modifyitems"]
 
 pytest.register_assert_rewrite("checkpoint_tool", "checkpoint_writers", "support.commands", "partner_support")
 
+# Tests run concurrently, and BLAS threads that wait for each other on busy cores slow a step down a hundredfold.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
 LIMIT = float(os.environ.get("HPCDIST_TEST_TIMEOUT", "300"))
 NEEDS = {
     "digits": ("sklearn", "needs scikit-learn for the digits dataset"),
