@@ -23,8 +23,7 @@ generated-programs: $(STAMP) $(MPICH)/.installed
 # OPTIONS=--help lists the options that select parts and seeds.
 OPTIONS ?=
 .PHONY: release-behaviour
-release-behaviour: $(RELEASES)/$(RELEASE)/.installed
-	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
+release-behaviour: $(RELEASES)/$(RELEASE)/.installed slurm
 	PYTHONPATH=tests:tests/slurm $(TORCH)/bin/python -m release_behaviour $(RELEASES)/$(RELEASE) $(OPTIONS)
 
 large-jobs: compiled-code
@@ -46,18 +45,15 @@ crash-report: $(STAMP)
 
 TRIALS ?= 30
 .PHONY: host-trials
-host-trials: $(STAMP)
-	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
+host-trials: $(STAMP) slurm
 	PYTHONPATH=tests $(BIN)/python tests/slurm/host_trials.py --trials $(TRIALS) --out results/restarts
 
 .PHONY: cluster-trials
-cluster-trials: $(STAMP)
-	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
+cluster-trials: $(STAMP) slurm
 	PYTHONPATH=tests $(BIN)/python tests/slurm/cluster_trials.py --trials $(TRIALS) --out results/restarts
 
 .PHONY: slow-host-trials
-slow-host-trials: $(STAMP)
-	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
+slow-host-trials: $(STAMP) slurm
 	PYTHONPATH=tests $(BIN)/python tests/slurm/slow_host_trials.py --trials $(TRIALS) --out results/slow-hosts
 
 replica-trials: $(STAMP)

@@ -116,8 +116,7 @@ test-cluster: $(STAMP)
 	$(call debian,tc sshfs socat /usr/lib/openssh/sftp-server,iproute2 sshfs socat openssh-sftp-server)
 	$(call in_parallel,-m "not soak" tests/cluster,2)
 
-test-slurm: $(STAMP) $(CUPY)/.emulated
-	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
+test-slurm: $(STAMP) $(CUPY)/.emulated slurm
 	HPCDIST_CUPY_VENV=$(abspath $(CUPY)) $(call in_parallel,-m "not soak" tests/slurm)
 
 test-mpio: $(MPIO)/.installed $(STAMP)
@@ -146,13 +145,9 @@ torch-soak: $(TORCH)/.installed $(FASHION)
 	$(MAKE) --no-print-directory test-torch TORCH_SIZES="1 3 4" TORCH_NODES="1 2 3" MARKS= \
 	    WITHOUT_MPI="$(wildcard tests/adapters_mpi/test_backend_*.py) tests/adapters_mpi/test_compression_hook.py"
 
-.PHONY: clang test-builds builds-soak
-clang:
-	$(call debian,clang objdump,clang binutils)
-
+.PHONY: test-builds builds-soak
 test-builds builds-soak: export HPCDIST_BUILD_TOOLS := $(abspath $(BUILDS))
-test-builds: $(STAMP)
-	$(MAKE) --no-print-directory --jobs=2 clang $(BUILDS)/newest/.installed
+test-builds: $(STAMP) $(BUILDS)/newest/.installed clang
 	$(BIN)/python -m pytest -q -m "not soak" tests/builds
 
 SOAK_TOOLS := newest oldest $(if $(filter x86_64,$(shell uname -m)),icx)
