@@ -7,6 +7,8 @@ all-reduce of a bit mask as in Horovod, and then enqueue those on one stream in 
 
 from __future__ import annotations
 
+import logging
+import time
 import warnings
 from collections.abc import Hashable, Sequence
 from functools import partial
@@ -24,11 +26,16 @@ from hpcdist.device import DeviceArray, Event, Stream, accelerator_of
 from hpcdist.device.local import GpuAssignment, first_shared_gpu
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.mpi.collective_errors import format_rank_messages, on_all
+from hpcdist.mpi.world import abort_job
 from hpcdist.transport.mpi import MpiTransport, progress_mpi
 from hpcdist.tuning.choice import NCCL
+from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
 
+logger = logging.getLogger(__name__)
+
 MAX_PLANS = 4096  # bits of the mask
+FAILURE_PATIENCE = 60.0  # seconds for which a rank on which NCCL cannot start waits for the others
 
 _GROUPS: dict[MpiTransport, NcclGroup] = {}
 
@@ -65,6 +72,32 @@ def group_of(transport: MpiTransport, device: Any) -> NcclGroup:
     return _GROUPS[transport]
 
 
+def _join(comm: MPI.Intracomm, unique_id: Any) -> Any:
+    """Return this rank's NCCL communicator, once NCCL has returned on all ranks.
+
+    If NCCL fails on some ranks only, the others may wait inside it for ever, where nothing can interrupt them. A rank
+    that has failed therefore ends the job unless they return.
+    """
+    try:
+        communicator = bindings().NcclCommunicator(comm.size, unique_id, comm.rank)
+    except Exception as error:
+        all_returned = comm.Ibarrier()
+        deadline = time.monotonic() + FAILURE_PATIENCE
+        wait_until(lambda: all_returned.Test() or time.monotonic() > deadline)
+        if not all_returned.Test():
+            logger.error(
+                "NCCL did not start on rank %d (%s), and other ranks still wait inside it, so the job ends. Run with "
+                "NCCL_DEBUG=INFO to see why. To do without NCCL, choose another algorithm, or sweep with --no-library.",
+                comm.rank,
+                error,
+            )
+            abort_job(1)
+        raise
+    with watchdog.waiting(f"rank {comm.rank} of {comm.size} waits for all ranks to start NCCL"):
+        comm.Ibarrier().Wait()
+    return communicator
+
+
 class NcclGroup:
     """An NCCL communicator, and the order of its operations. The constructor is collective.
 
@@ -76,7 +109,7 @@ class NcclGroup:
         bits: The bit in the mask of each plan, by the plan's tag.
 
     Raises:
-        AgreedError: On all ranks, if NCCL cannot start on one.
+        AgreedError: On all ranks, if NCCL cannot start. If it then hangs on other ranks, the job ends instead.
     """
 
     def __init__(self, transport: MpiTransport, device: Any) -> None:
@@ -88,7 +121,7 @@ class NcclGroup:
         comm = transport.comm
         device.use()
         unique_id = comm.bcast(on_all(comm, lambda: nccl.get_unique_id() if comm.rank == 0 else None))
-        self._communicator = on_all(comm, partial(nccl.NcclCommunicator, comm.size, unique_id, comm.rank))
+        self._communicator = on_all(comm, partial(_join, comm, unique_id))
         self._stream = device.stream()
         self._comm = comm.Dup()
         self._lock = Lock()

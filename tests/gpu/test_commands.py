@@ -36,6 +36,18 @@ second.wait_event(first.record())
 print(x.get(second).max())
 """
 
+NCCL_FAILS_ON_RANK_1 = """
+import os
+import hpcdist
+hpcdist.select_gpu()
+import cupy
+from mpi4py import MPI
+from hpcdist.collectives import nccl
+nccl.FAILURE_PATIENCE = 0.5
+os.environ["EMULATED_NCCL_BROKEN"] = str(MPI.COMM_WORLD.rank)
+hpcdist.plan(MPI.COMM_WORLD, cupy.ones(4, "float32"), algorithm="nccl")
+"""
+
 
 def run(*command, **variables):
     environment = {**aware.singleton_environment(os.environ), "EMULATED_CUDA_AWARE_MPI": "0", **variables}
@@ -45,6 +57,12 @@ def run(*command, **variables):
 
 def test_emulated_stream_shows_its_work_only_to_those_that_wait_for_it():
     assert run(sys.executable, "-c", LATE).stdout.split() == ["0.0", "False", "1.0"]
+
+
+def test_a_job_ends_with_the_reason_if_nccl_starts_on_some_ranks_only():
+    done = run(*HPCDIST, "run", "-n", "2", "--", sys.executable, "-c", NCCL_FAILS_ON_RANK_1)
+    assert done.returncode == 1
+    assert "NCCL did not start on rank 1 (NCCL_ERROR_SYSTEM_ERROR" in done.stderr
 
 
 def test_first_allreduce_compiles_only_the_kernel_that_it_runs_and_touches_only_its_gpu():

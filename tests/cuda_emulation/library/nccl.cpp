@@ -9,6 +9,7 @@
 #include <algorithm>
 #include <atomic>
 #include <cstdio>
+#include <cstdlib>
 #include <cstring>
 #include <memory>
 #include <vector>
@@ -158,15 +159,20 @@ const char* ncclGetErrorString(ncclResult_t) { return "reported by the stand-in 
 const char* ncclGetLastError(ncclComm_t) { return ""; }
 
 ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
-    const int file = memfd_create("emulated NCCL clique", MFD_CLOEXEC);
     *id = {};
-    snprintf(id->internal, sizeof id->internal, "/proc/%d/fd/%d", getpid(), file);
-    return ftruncate(file, sizeof(Clique)) ? ncclSystemError : ncclSuccess;
+    strcpy(id->internal, "/tmp/emulated-nccl-XXXXXX");  // virtual hosts share /tmp, but not their process IDs
+    const int file = mkstemp(id->internal);
+    const bool is_created = file >= 0 && !ftruncate(file, sizeof(Clique));
+    close(file);
+    return is_created ? ncclSuccess : ncclSystemError;
 }
 
 ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id, int rank, ncclConfig_t*) {
     if (rank < 0 || rank >= size || size > MOST_RANKS) return ncclInvalidArgument;
-    if (setting("EMULATED_NCCL_BROKEN", 0)) return ncclSystemError;
+    if (setting("EMULATED_NCCL_BROKEN", 0)) {
+        if (rank == 0) unlink(id.internal);
+        return ncclSystemError;
+    }
     const int file = open(id.internal, O_RDWR);
     void* mapped = mmap(nullptr, sizeof(Clique), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
     close(file);
@@ -176,6 +182,7 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id,
     cudaDeviceGetPCIBusId(gpu, 16, member.device);
     gethostname(gpu + strlen(gpu), 100);
     for (member.clique->joined++; member.clique->joined < size;) usleep(200);
+    unlink(id.internal);
     for (int one = 0; one < size; one++) {
         for (int other = 0; other < one; other++) {
             if (!strcmp(member.clique->ranks[one].gpu, member.clique->ranks[other].gpu)) return ncclInvalidUsage;
