@@ -19,6 +19,17 @@ import pytest
 MATRIX, _, RANKS = os.environ.get("HPCDIST_TEST_MATRIX", "").partition(":")
 NUMBERS = ("1", "2", "4", "5", "8")
 ONCE = "tests/gpu/"  # cover each value only once here: the same cases run more often on host buffers
+# These count as `long`, so that `make test` stays short: the side tools, and a few slow files.
+LONG = (
+    *(f"tests/unit/{name}/" for name in ("analyze", "bench", "planner", "simulate")),
+    *(f"tests/unit/{name}/" for name in ("asynchrony", "controller", "faults", "graph", "parallel")),
+    *(f"tests/unit/test_{name}" for name in ("full_nodes", "large_jobs")),
+    *(f"tests/crash/test_{name}" for name in ("killed_replicas", "membership")),
+    *(f"tests/jobs/test_{name}" for name in ("controller", "dropin", "islands")),
+    *(f"tests/mpi/test_{name}" for name in ("asynchronous", "controller", "dropin", "experts", "graphs")),
+    *(f"tests/mpi/test_{name}" for name in ("combined_features", "mesh", "pipeline")),
+    *(f"tests/mpi/test_{name}" for name in ("sweep_runs", "train_reports", "validation")),
+)
 WHOLE = MATRIX == "full"
 SELECTED = MATRIX == "every_size"
 
@@ -41,6 +52,9 @@ def pytest_collection_modifyitems(config, items):
         items[:] = [item for item in items if item not in dropped]
     if SELECTED:
         return
+    for item in items:
+        if item.nodeid.startswith(LONG):
+            item.add_marker("long")
     for item, turn in _turns([item for item in items if item.get_closest_marker("sampled")], 3):
         if turn:
             item.add_marker("soak")
