@@ -334,6 +334,7 @@ for call in (lambda: combine.combine("sum", x, [x, x]), lambda: segments.Segment
 # ---- the benchmark
 
 
+@pytest.mark.sampled
 @needs_compiler
 @pytest.mark.parametrize("case", kernels.CASES, ids=lambda case: case.name)
 def test_every_case_of_the_benchmark_can_be_called(on, case):

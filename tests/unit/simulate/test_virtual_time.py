@@ -52,7 +52,7 @@ def test_closed_forms_hold_with_and_without_roles(name, size):
     assert one.seconds == pytest.approx(full.seconds, **EXACT)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_a_ring_of_thousands_of_ranks():
     size = 4096
     made = simulate(programs(algorithms.ring(size), 16 * size, [0]), MODEL, roles=[0] * size)
