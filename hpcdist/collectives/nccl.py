@@ -11,7 +11,6 @@ import logging
 import time
 import warnings
 from collections.abc import Hashable, Sequence
-from functools import partial
 from importlib import import_module
 from threading import Lock
 from typing import Any
@@ -25,7 +24,7 @@ from hpcdist.collectives.plan_executor import PlanExecutor
 from hpcdist.device import DeviceArray, Event, Stream, accelerator_of
 from hpcdist.device.local import GpuAssignment, first_shared_gpu
 from hpcdist.executor.lifecycle import Bound
-from hpcdist.mpi.collective_errors import format_rank_messages, on_all
+from hpcdist.mpi.collective_errors import Failure, agree, format_rank_messages, on_all
 from hpcdist.mpi.world import abort_job
 from hpcdist.transport.mpi import MpiTransport, progress_mpi
 from hpcdist.tuning.choice import NCCL
@@ -73,29 +72,32 @@ def group_of(transport: MpiTransport, device: Any) -> NcclGroup:
 
 
 def _join(comm: MPI.Intracomm, unique_id: Any) -> Any:
-    """Return this rank's NCCL communicator, once NCCL has returned on all ranks.
-
-    If NCCL fails on some ranks only, the others may wait inside it for ever, where nothing can interrupt them. A rank
-    that has failed therefore ends the job unless they return.
-    """
+    """Return this rank's NCCL communicator, or raise the same error on all ranks. Collective over `comm`."""
     try:
         communicator = bindings().NcclCommunicator(comm.size, unique_id, comm.rank)
     except Exception as error:
-        all_returned = comm.Ibarrier()
-        deadline = time.monotonic() + FAILURE_PATIENCE
-        wait_until(lambda: all_returned.Test() or time.monotonic() > deadline)
-        if not all_returned.Test():
-            logger.error(
-                "NCCL did not start on rank %d (%s), and other ranks still wait inside it, so the job ends. Run with "
-                "NCCL_DEBUG=INFO to see why. To do without NCCL, choose another algorithm, or sweep with --no-library.",
-                comm.rank,
-                error,
-            )
-            abort_job(1)
+        _end_job_unless_all_return(comm, error)
+        agree(comm, False, Failure.of(error))
         raise
     with watchdog.waiting(f"rank {comm.rank} of {comm.size} waits for all ranks to start NCCL"):
         comm.Ibarrier().Wait()
+    agree(comm, True, "")
     return communicator
+
+
+def _end_job_unless_all_return(comm: MPI.Intracomm, error: Exception) -> None:
+    """Wait for the other ranks after NCCL has failed on this one. Nothing can interrupt those that wait inside NCCL."""
+    all_returned = comm.Ibarrier()
+    deadline = time.monotonic() + FAILURE_PATIENCE
+    wait_until(lambda: all_returned.Test() or time.monotonic() > deadline)
+    if not all_returned.Test():
+        logger.error(
+            "NCCL did not start on rank %d (%s), and other ranks still wait inside it, so the job ends. Run with "
+            "NCCL_DEBUG=INFO to see why. To do without NCCL, choose another algorithm, or sweep with --no-library.",
+            comm.rank,
+            error,
+        )
+        abort_job(1)
 
 
 class NcclGroup:
@@ -121,7 +123,7 @@ class NcclGroup:
         comm = transport.comm
         device.use()
         unique_id = comm.bcast(on_all(comm, lambda: nccl.get_unique_id() if comm.rank == 0 else None))
-        self._communicator = on_all(comm, partial(_join, comm, unique_id))
+        self._communicator = _join(comm, unique_id)
         self._stream = device.stream()
         self._comm = comm.Dup()
         self._lock = Lock()
