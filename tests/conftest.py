@@ -20,7 +20,7 @@ __all__ = ["pytest_collection_modifyitems"]
 
 pytest.register_assert_rewrite("checkpoint_tool", "checkpoint_writers", "support.commands", "partner_support")
 
-# Tests run concurrently, and BLAS threads that wait for each other on busy cores slow a step down a hundredfold.
+# Tests run concurrently, and BLAS threads that wait for each other on busy cores make a step many times slower.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 LIMIT = float(os.environ.get("HPCDIST_TEST_TIMEOUT", "300"))

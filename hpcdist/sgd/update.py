@@ -22,7 +22,7 @@ from hpcdist.sgd.weights import Weights
 
 
 class Update(NamedTuple):
-    """What a step has done.
+    """The outcome of one step.
 
     Attributes:
         applied: False if the step was skipped, because its half-precision gradient overflowed.

@@ -2,7 +2,7 @@
 
 import math
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal
 
 import numpy as np
@@ -12,9 +12,10 @@ VARYING = {
     *("seconds", "train_seconds", "samples_per_second", "elapsed", "left", "began", "start_up", "stepping", "goodput"),
     *("hosts", "job", "network", "path", "versions", "token", "notes", "import_notes"),
     "decisions",  # the decision log in the checkpoints of --preset differs between equal runs
-    "sent_bytes",  # includes the control messages of --preset, whose number depends on timing
     *("digest", "files"),  # checksums and sizes change with the last bit; the arrays themselves are compared
 }
+# Relative tolerances of counts. The number of control messages of --preset depends on timing.
+APPROXIMATE = {"sent_bytes": 0.01}
 CHECKPOINT = re.compile(r"\bstep-\d+")
 
 
@@ -46,6 +47,8 @@ class Comparison:
                 continue
             if key not in new:
                 yield f"{place}: is gone"
+            elif key in APPROXIMATE and isinstance(value, int):
+                yield from replace(self, tolerance=APPROXIMATE[key]).differences(float(value), new[key], place)
             elif key not in VARYING or (isinstance(value, np.ndarray) and value.dtype.kind == "f"):
                 yield from self.differences(value, new[key], place)
 

@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.compat.deprecation import Renamed
 from hpcdist.transport import TransferError
 
 
@@ -35,8 +34,6 @@ class ThreadWorld:
 
     def poll(self) -> None:
         """Do nothing. Waiting ranks call this hook, and a subclass can raise from it to abort the wait."""
-
-    look = Renamed("poll")
 
     def match(self, key: tuple[int, int, int]) -> None:
         """Pair up the pending sends and receives for `key`, a (source, destination, tag) triple, and copy their data.
