@@ -134,7 +134,8 @@ def test_fsdp2_with_clipping_and_mixed_precision(compare):
 
 
 def tensor_parallel(mesh):
-    return parallelize_module(mlp(), mesh, {"0": ColwiseParallel(), "2": RowwiseParallel()})
+    """Pass the hidden layer on as a DTensor, because PyTorch takes a local tensor for one of equal shards."""
+    return parallelize_module(mlp(), mesh, {"0": ColwiseParallel(use_local_output=False), "2": RowwiseParallel()})
 
 
 def test_tensor_parallelism(compare):
