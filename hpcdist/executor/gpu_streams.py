@@ -163,7 +163,6 @@ class DeviceRunner:
             *(streams.node(number, call) for number, call in enumerate(calls[1:], 1)),
             _Work((math.inf, False, 0), streams.work, streams.end, tracked=True),
         ]
-        self._is_empty = not (program.operations or calls[0].arrays)
         self._link(program)
         self._flights: dict[Hashable, deque[_Node]] = {node.lane: deque() for node in self._nodes}
         self._startable: list[tuple[Key, _Node]] = []
@@ -210,8 +209,6 @@ class DeviceRunner:
 
     def attempt(self) -> bool:
         """Make as much progress as possible without blocking. Return whether the collective is complete."""
-        if self._is_empty:
-            return True
         self._start_all()
         while self._poll():
             self._start_all()

@@ -13,6 +13,7 @@ from executor_support import COMM, COUNTS, DEVICE, LAST, RANK, SIZE, fill, ops_o
 from mpi4py import MPI
 from support.buffers import bits, check, distinct, special
 
+import hpcdist
 from hpcdist import algorithms
 from hpcdist.device.cuda import CudaAccelerator, CudaStream
 from hpcdist.device.paths import PEER, STAGED
@@ -157,6 +158,16 @@ def test_run_waits_for_the_callers_kernels_and_is_complete_on_return(transport, 
             fill(buffer, values[RANK] * (run + 1), late=0.02 if run % SIZE == RANK else 0)
             program()
             check(gpus.peek(buffer), values * (run + 1), "sum")
+
+
+@pytest.mark.gpu_sample
+def test_result_is_complete_on_return_although_one_rank_has_nothing_to_do():
+    buffer = gpus.put(np.zeros(10))
+    with hpcdist.plan(MPI.COMM_SELF, buffer) as plan:
+        for value, call in enumerate((plan, lambda: hpcdist.allreduce(MPI.COMM_SELF, buffer)), 1):
+            fill(buffer, np.full(10, value), late=0.02)
+            call()
+            np.testing.assert_array_equal(gpus.peek(buffer), value)
 
 
 def test_run_uses_the_stream_that_is_current_when_it_starts(transport, path):

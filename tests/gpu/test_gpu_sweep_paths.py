@@ -41,6 +41,12 @@ OF_LIBRARY = (STAGED, AWARE) if gpus.IS_AWARE else (STAGED,)
 FLOAT32 = np.dtype(np.float32)
 
 
+@pytest.fixture(autouse=True)
+def without_nccl(monkeypatch):
+    """Give the same rows whether or not each rank has a GPU of its own."""
+    monkeypatch.setattr(paths, "_why_no_nccl", lambda *_: "these tests do without it")
+
+
 def options(**changes):
     """Return the options for a sweep that takes a few milliseconds."""
     usual = {"algorithms": ("ring", SHARED), "format": "wide", "device": "cuda", "path": ALL_PATHS}

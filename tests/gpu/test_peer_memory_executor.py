@@ -182,6 +182,7 @@ def test_freeing_a_shared_plan_releases_its_memory_unless_it_is_running(transpor
 
 
 @peer_only
+@pytest.mark.mpi(min_size=2)
 def test_failed_shared_run_keeps_its_memory_alive(transport, monkeypatch):
     buffer = gpus.put(np.zeros(100))
     program, kept = shared_program(transport, buffer, buffer), weakref.ref(buffer.base)
