@@ -95,7 +95,8 @@ torch-cuda-soak: $(CUPY)/.torch $(AWARE)/.installed $(FASHION)
 	cd tests && $(abspath $(CUPY))/bin/hpcdist run -n 4 -- python -m generated_runs $$(($(SEED) * 150)) 150 cuda
 	HPCDIST_AWARE_MPI='$(AWARE_MPI)' $(MAKE) --no-print-directory test-slurm TESTS='-k resnet tests/slurm'
 
-cupy-soak: export HPCDIST_TEST_MATRIX := full
+# MATRIX=paired runs only enough combinations to cover every value.
+cupy-soak: export HPCDIST_TEST_MATRIX := $(or $(MATRIX),full)
 cupy-soak: $(CUPY)/.emulated
 	$(CUPY)/bin/$(GPU_TESTS) -m "not mpi" $(WITHOUT_TORCH)
 	set -e; for n in 1 2 3 4; do $(call emulated,$$n,mpi,0 1); done
