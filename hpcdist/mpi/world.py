@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import io
 import logging
 import os
@@ -102,6 +103,16 @@ def check_launcher(size: int, environment: dict[str, str]) -> None:
             f"all the work and write the same files. To fix this, {launch.advice}. To run independent processes on "
             f"purpose, set {ALLOW}=1."
         )
+
+
+@functools.cache
+def warn_of_wrong_launcher() -> None:
+    """Log the error of `check_launcher` once, for a program that calls collectives without `world`."""
+    if MPI.COMM_WORLD.size == 1:
+        try:
+            check_launcher(1, dict(os.environ))
+        except LaunchError as error:
+            logger.warning("hpcdist: %s", error)
 
 
 def abort_on_error() -> None:

@@ -20,7 +20,7 @@ from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.large_messages import LARGEST_COUNT, as_bytes
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.mpi.quirks import create_pickle_locks, eager_limit, own_limit, own_link_rate, yields_when_idle
-from hpcdist.mpi.world import abort_job, abort_on_error, leader_of, node_of
+from hpcdist.mpi.world import abort_job, abort_on_error, leader_of, node_of, warn_of_wrong_launcher
 from hpcdist.transport import Library, Request, TransferError
 from hpcdist.transport.members import Members, is_oversubscribed
 from hpcdist.util import watchdog
@@ -320,6 +320,7 @@ def _create_transport(comm: Any) -> MpiTransport:
     if not isinstance(comm, MPI.Intracomm):
         raise TypeError(f"comm must be an mpi4py intracommunicator, not {type(comm).__name__}.")
     abort_on_error()
+    warn_of_wrong_launcher()
     with watchdog.waiting(
         f"rank {comm.rank} of {comm.size} waits for all ranks to use a communicator for the first time"
     ):
