@@ -130,8 +130,9 @@ def _check_files(settings: dict[str, Any]) -> None:
         is_path = name in ("selection", "replay") or (name == "data" and value not in BUILTIN_DATASETS)
         file = value.rpartition(":")[0] if names_code(value) else value if is_path else ""
         if file and not os.path.exists(file):
+            where = "" if os.path.isabs(file) else f" in {os.getcwd()}"
             built_in = f"; the built-in data sets are {', '.join(BUILTIN_DATASETS)}" if name == "data" else ""
-            raise ConfigError(f"{flag(name)}: {file} does not exist{built_in}")
+            raise ConfigError(f"{flag(name)}: {file} does not exist{where}{built_in}")
 
 
 def _read_config(file: Path | None) -> dict[str, Any] | ConfigError:
