@@ -302,11 +302,12 @@ def test_a_rank_that_leaves_is_noticed_before_the_timeout(monkeypatch):
     monkeypatch.setattr(waiting, "SUSPECT_AFTER", 0.01)
     group = dist.new_group()
     dist.barrier(group)
+    source = 0 if NODE_SIZE == 1 else RANK - 1  # in Gloo's ring, rank 1 waits for rank 2, which must not wait for it
     if RANK:
         with pytest.raises(
             dist.DistBackendError, match="but " if NODE_SIZE else f"but rank {RANK - 1} has closed the group"
         ):
-            dist.barrier(group) if RANK == 1 else dist.recv(torch.ones(1), RANK - 1, group=group)
+            dist.barrier(group) if RANK == 1 else dist.recv(torch.ones(1), source, group=group)
     dist.destroy_process_group(group)
 
 

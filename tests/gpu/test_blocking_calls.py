@@ -178,6 +178,7 @@ def test_repeated_allreduce_skips_validation(comm, monkeypatch):
 @sample
 @pytest.mark.mpi(min_size=2)
 def test_first_call_may_be_on_device_memory_across_unequal_nodes(comm, monkeypatch):
+    transports.transport_of(MPI.COMM_WORLD)  # so that later tests find its real nodes
     monkeypatch.setattr(transports, "node_of", lambda whole: whole.Split(int(whole.rank > 0)))
     monkeypatch.delenv(paths.ENVIRONMENT, raising=False)
     monkeypatch.setenv(cuda_aware.ENVIRONMENT, "0")

@@ -151,6 +151,7 @@ def test_a_kernel_whose_peer_never_comes_fails_its_stream(comm, monkeypatch, how
 @pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize("op", ["sum", "avg"])
 def test_several_nodes_reduce_through_peer_memory_and_share_the_network(comm, monkeypatch, op):
+    transports.transport_of(MPI.COMM_WORLD)  # so that later tests find its real nodes
     monkeypatch.setattr(transports, "node_of", lambda whole: whole.Split(2 * whole.rank // whole.size))
     for count in (1, 1001, 600_000):
         values = numbers(count, "int32").astype(np.float64) // 4 * SIZE
