@@ -54,7 +54,10 @@ class Gloo:
         except BaseException:
             self._is_abandoned = True
             raise
-        work.wait()
+        try:
+            work.wait()
+        finally:
+            del work  # in an error's traceback, it would keep the connections open after the group is destroyed
 
     def allgather(self, item: Any, ranks: Sequence[int]) -> list[Any]:
         """Return the Python object `item` of each of `ranks`, which include this one. Collective over them."""
@@ -106,6 +109,7 @@ class GlooMessage(Work):
             with watchdog.waiting(self._description):
                 self._work.wait(limit_of(timeout) if timeout < math.inf else self._limit)
         except RuntimeError as error:
+            self._work = None  # as in `Gloo.wait`
             self.complete(dist.DistBackendError(f"hpcdist: {self._description}, but {error}{diagnosis()}"))
             return
         if not self._sends:
