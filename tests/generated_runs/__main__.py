@@ -37,7 +37,7 @@ from hpcdist.train import run as life_cycle
 from hpcdist.train.config import CODE_SETTINGS, Config, ConfigError
 
 WORLD = world()
-HANG_SECONDS = 120
+HANG_SECONDS = {"cpu": 120, "cuda": 600}  # the emulation compiles each kernel at its first launch
 CODE = """
 from generated_runs.tasks import Task
 task = {task!r}
@@ -223,7 +223,7 @@ def main(first, count, device="cpu"):
     draw_nothing(pytest.MonkeyPatch())
     teams, endings = Teams(), Counter()
     for seed in range(first, first + count):
-        faulthandler.dump_traceback_later(HANG_SECONDS, exit=True)
+        faulthandler.dump_traceback_later(HANG_SECONDS[device], exit=True)
         case, began = draw(seed, device), time.monotonic()
         if WORLD.rank == 0:
             print(f"seed {seed}: ", end="", flush=True)

@@ -2,6 +2,8 @@
 
 SEED ?= 1
 RELEASE ?= f32bfe4
+# These override a target's own options, for fewer trials or only some parts. OPTIONS=--help lists them.
+OPTIONS ?=
 SOAK = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
 
 .PHONY: soak generated-runs large-jobs mutants outside-suites random-calls crash-report replica-trials fault-report worker-trials island-kills
@@ -20,8 +22,6 @@ generated-programs: $(STAMP) $(MPICH)/.installed
 	cd tests && $(abspath $(BIN))/python -m generated_programs $$(((2 * $(SEED) - 2) * $(PROGRAMS))) $(PROGRAMS)
 	cd tests && $(abspath $(MPICH))/bin/python -m generated_programs $$(((2 * $(SEED) - 1) * $(PROGRAMS))) $(PROGRAMS)
 
-# OPTIONS=--help lists the options that select parts and seeds.
-OPTIONS ?=
 .PHONY: release-behaviour
 release-behaviour: $(RELEASES)/$(RELEASE)/.installed slurm
 	PYTHONPATH=tests:tests/slurm $(TORCH)/bin/python -m release_behaviour $(RELEASES)/$(RELEASE) $(OPTIONS)
@@ -35,13 +35,13 @@ mutants: $(STAMP)
 	$(SOAK) soak.mutants --seed $(SEED) --out results/mutants
 
 outside-suites: $(OUTSIDE)/.installed
-	$(OUTSIDE)/bin/python tests/soak/outside_suites.py --ranks 2 3
+	$(OUTSIDE)/bin/python tests/soak/outside_suites.py --ranks 2 3 $(OPTIONS)
 
 random-calls: $(STAMP)
 	$(SOAK) soak.random_calls --seconds 60 --seed $(SEED) --out results/random-calls
 
 crash-report: $(STAMP)
-	$(HPCDIST) bench crash --trials 300 --each-setting 6 --seed 0
+	$(HPCDIST) bench crash --trials 300 --each-setting 6 --seed 0 $(OPTIONS)
 
 TRIALS ?= 30
 .PHONY: host-trials
@@ -57,14 +57,14 @@ slow-host-trials: $(STAMP) slurm
 	PYTHONPATH=tests $(BIN)/python tests/slurm/slow_host_trials.py --trials $(TRIALS) --out results/slow-hosts
 
 replica-trials: $(STAMP)
-	$(SOAK) soak.replica_trials --servers 10000 --threads 1000 --processes 100 --seed $(SEED) --out results/replicas
+	$(SOAK) soak.replica_trials --servers 10000 --threads 1000 --processes 100 --seed $(SEED) --out results/replicas $(OPTIONS)
 
 fault-report: $(STAMP)
 	$(HPCDIST) bench faults
-	$(HPCDIST) bench crash --trials 1 --each-setting 50 --only shadow
+	$(HPCDIST) bench crash --trials 1 --each-setting 50 --only shadow $(OPTIONS)
 
 worker-trials: $(STAMP)
-	$(SOAK) soak.worker_trials --runs 62 --seed $(SEED) --out results/asynchrony
+	$(SOAK) soak.worker_trials --runs 62 --seed $(SEED) --out results/asynchrony $(OPTIONS)
 
 island-kills: $(STAMP)
 	$(HPCDIST) bench controller --only kills --kills 100

@@ -88,11 +88,12 @@ test-cuda-aware: $(CUPY)/.emulated $(AWARE)/.installed
 test-torch-cuda: $(CUPY)/.torch
 	set -e; $(call emulated,2,gpu_sample,0,tests/gpu/pytorch)
 
+GPU_RUNS ?= 150
 torch-cuda-soak: $(CUPY)/.torch $(AWARE)/.installed $(FASHION)
 	$(CUPY)/bin/$(GPU_TESTS) -m "not mpi" tests/gpu/pytorch
 	set -e; for n in 2 3; do $(call emulated,$$n,mpi,0,tests/gpu/pytorch); done
 	$(MAKE) --no-print-directory test-cuda-aware AWARE_MARKS=mpi TESTS=tests/gpu/pytorch
-	cd tests && $(abspath $(CUPY))/bin/hpcdist run -n 4 -- python -m generated_runs $$(($(SEED) * 150)) 150 cuda
+	cd tests && $(abspath $(CUPY))/bin/hpcdist run -n 4 -- python -m generated_runs $$(($(SEED) * $(GPU_RUNS))) $(GPU_RUNS) cuda
 	HPCDIST_AWARE_MPI='$(AWARE_MPI)' $(MAKE) --no-print-directory test-slurm TESTS='-k resnet tests/slurm'
 
 # MATRIX=paired runs only enough combinations to cover every value.

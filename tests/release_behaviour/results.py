@@ -14,7 +14,7 @@ from support.pages import NUMBER
 SCORE = re.compile(r"\b((?:test |validation )?(?:loss|accuracy|metric|RMSE)) (-?\d+(?:\.\d+)?(?:e[-+]?\d+)?)")
 # All numbers that these commands print are results. Other commands also print times, and may change their wording.
 PRINTS_RESULTS = re.compile(r"^(?!.*(?:sbatch|hpcdist controller|--report)).*\b(?:python|torchrun) .*\.py")
-TIME_OR_FILE = re.compile(r'[\d.]+ (?:[mµu]?s|\w+/s)\b|File "[^"]*"')
+TIME_OR_PLACE = re.compile(r'[\d.]+ (?:[mµu]?s|\w+/s)\b|/\S+\.py"?, line \d+')
 
 
 def read_printed(command, stdout):
@@ -23,7 +23,7 @@ def read_printed(command, stdout):
     for label, number in SCORE.findall(stdout):
         printed.setdefault(label, []).append(Decimal(number))
     if PRINTS_RESULTS.search(command):
-        printed["numbers"] = [Decimal(match[0]) for match in NUMBER.finditer(TIME_OR_FILE.sub("", stdout))]
+        printed["numbers"] = [Decimal(match[0]) for match in NUMBER.finditer(TIME_OR_PLACE.sub("", stdout))]
     return {label: sorted(numbers) for label, numbers in printed.items()}
 
 
