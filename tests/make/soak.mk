@@ -61,7 +61,7 @@ replica-trials: $(STAMP)
 
 fault-report: $(STAMP)
 	$(HPCDIST) bench faults
-	$(HPCDIST) bench crash --trials 1 --each-setting 50 --only shadow $(OPTIONS)
+	$(HPCDIST) bench crash --trials 1 --each-setting 50 --only shadow --out results/faults $(OPTIONS)
 
 worker-trials: $(STAMP)
 	$(SOAK) soak.worker_trials --runs 62 --seed $(SEED) --out results/asynchrony $(OPTIONS)
