@@ -121,6 +121,7 @@ def test_a_pytorch_resnet_trains_on_two_hosts_as_on_the_cpu(slurm):
 
 
 @soak
+@pytest.mark.limit(2000)
 def test_a_pytorch_resnet_resumes_bit_for_bit_after_a_kill(slurm):
     options = "--algorithm", "binary_blocks"
     job, out = submit_resnet(slurm, "killed", *options)
