@@ -119,6 +119,7 @@ def test_controller_client_uses_islands_from_separate_slurm_jobs(slurm):
     assert {task["JobState"] for task in slurm.tasks(islands)} == {"COMPLETED"}, slurm.story(islands)
 
 
+@pytest.mark.soak
 def test_transformer_trains_through_a_service_with_islands_in_separate_slurm_jobs(slurm):
     service = submit(slurm, "program.sbatch", "--nodes=1", arguments=["hpcdist", "controller", "start"])
     flags = ["--nodes=1", "--ntasks-per-node=2", "--array=1-2", f"--dependency=after:{service}"]
