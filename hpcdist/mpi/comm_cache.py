@@ -12,6 +12,21 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+class _Attribute:
+    """Calls `on_delete(handle)` when MPI deletes it, which releases the only reference.
+
+    A keyval's `delete_fn` cannot do that. Before calling one, mpi4py asks for the communicator's topology, and MPICH
+    then searches the attributes that it has just freed, which can crash.
+    """
+
+    def __init__(self, on_delete: Callable[[int], None], handle: int) -> None:
+        self._on_delete = on_delete
+        self._handle = handle
+
+    def __del__(self) -> None:
+        self._on_delete(self._handle)
+
+
 class CommCache(dict[int, T]):
     """Values by communicator handle. An attribute's destructor drops each value when its communicator is freed.
 
@@ -28,18 +43,18 @@ class CommCache(dict[int, T]):
         """Return the value of a communicator, or None. `kernels/engine/glue.h` repeats this."""
         handle = comm.handle
         if self._is_finalizing() and handle in self and comm.Get_attr(self._keyvals[0]) is None:
-            self._drop(comm, self._keyvals[0], handle)
+            self._drop(handle)
         return self.get(handle)
 
     def store(self, comm: MPI.Comm, value: T) -> T:
         """Set the value of a communicator, and return the value."""
         if not self._keyvals:
-            self._keyvals.append(comm.Create_keyval(delete_fn=self._drop))
+            self._keyvals.append(comm.Create_keyval())
         if self.lookup(comm) is None:
-            comm.Set_attr(self._keyvals[0], comm.handle)
+            comm.Set_attr(self._keyvals[0], _Attribute(self._drop, comm.handle))
         self[comm.handle] = value
         return value
 
-    def _drop(self, _comm: MPI.Comm, _keyval: int, handle: int) -> None:
+    def _drop(self, handle: int) -> None:
         if (value := self.pop(handle, None)) is not None and self._on_free:
             self._on_free(value)
