@@ -8,13 +8,13 @@ from support.pages import ROOT, commands, prepare, run
 PAGE = ROOT / "docs" / "frameworks.md"
 RESULT = re.compile(r"^backend (\w+), loss (\S+)", re.MULTILINE)
 
-pytestmark = [pytest.mark.soak, pytest.mark.limit(600)]
+pytestmark = [pytest.mark.soak, pytest.mark.limit(1200)]
 
 
 @pytest.mark.parametrize("command", [*commands(PAGE, "frameworks")], ids=lambda command: command.text.split()[-1])
 def test_example_has_the_loss_of_gloo(command, tmp_path):
     def result_of(line):
-        return RESULT.search(run(line, tmp_path)).groups()
+        return RESULT.search(run(line, tmp_path, limit=600)).groups()  # DeepSpeed compiles at its first use
 
     prepare(PAGE, tmp_path)
     script = tmp_path / command.text.split()[-1]

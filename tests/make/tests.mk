@@ -131,6 +131,7 @@ test-mpich: $(MPICH)/.installed
 TORCH_SIZES ?= 2
 TORCH_NODES ?= 2
 WITHOUT_MPI ?= tests/adapters_mpi/test_backend_calls.py
+# With `python -m pytest`, the folder kernels/ would hide the package of that name that Transformers imports.
 test-torch: $(TORCH)/.installed
 	set -e; for n in $(TORCH_SIZES); do echo "== tests/adapters_mpi on $$n ranks"; \
 	    timeout -k 10 900 $(TORCH)/bin/hpcdist run -n $$n -- python -m pytest -q --color=no -p no:cacheprovider \
@@ -138,7 +139,7 @@ test-torch: $(TORCH)/.installed
 	set -e; for size in $(TORCH_NODES); do echo "== tests/adapters_mpi as without MPI, on nodes of $$size ranks"; \
 	    HPCDIST_TEST_NODE_SIZE=$$size timeout -k 10 900 $(TORCH)/bin/hpcdist run -n 3 -- python -m pytest -q --color=no \
 	    -p no:cacheprovider --with-mpi $(MARKS) $(WITHOUT_MPI); done
-	$(TORCH)/bin/python -m pytest -q --durations=5 --numprocesses 2 $(MARKS) tests/adapters
+	$(TORCH)/bin/pytest -q --durations=5 --numprocesses 2 $(MARKS) tests/adapters
 	$(TORCH)/bin/python -m pytest -q tests/jobs/test_pages.py -k torch_programs
 
 # More rank counts, the compiler, PyTorch's own suite, Fashion-MNIST, and a Hugging Face model, which is downloaded.

@@ -112,7 +112,7 @@ def prepare(page: Path, folder: Path) -> None:
         (folder / "snippets.py").write_text(rest)
 
 
-def run(command: str, folder: Path, environment: dict[str, str] | None = None) -> str:
+def run(command: str, folder: Path, environment: dict[str, str] | None = None, limit: float = LIMIT) -> str:
     """Run a command, assert that it succeeds, and return its stdout."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     done = subprocess.run(
@@ -121,7 +121,7 @@ def run(command: str, folder: Path, environment: dict[str, str] | None = None) -
         env={**os.environ, "PATH": path, **(environment or {})},
         capture_output=True,
         text=True,
-        timeout=LIMIT,
+        timeout=limit,
         check=False,
     )
     assert done.returncode == 0, f"{command}\nexit code {done.returncode}\n{done.stdout}{done.stderr}"
