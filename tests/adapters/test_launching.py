@@ -148,6 +148,24 @@ except dist.DistBackendError as error:
     assert "Timed out after 0.2 s" in run(2, "-c", program, succeeds=False)
 
 
+@pytest.mark.soak
+def test_an_exit_that_is_caught_after_a_timeout_does_not_abort_the_job():
+    program = """
+import contextlib, datetime, sys, torch.distributed as dist
+from mpi4py import MPI
+dist.init_process_group("hpcdist")
+dist.group.WORLD.set_timeout(datetime.timedelta(seconds=0.2))
+if dist.get_rank() == 0:
+    with contextlib.suppress(dist.DistBackendError):
+        dist.barrier()
+    with contextlib.suppress(SystemExit):
+        sys.exit(3)
+MPI.COMM_WORLD.Barrier()
+print("finished")
+"""
+    assert run(2, "-c", program).count("finished") == 2
+
+
 def test_the_timeout_applies_while_a_rank_has_not_called_init_process_group():
     program = """
 import datetime, time, torch.distributed as dist

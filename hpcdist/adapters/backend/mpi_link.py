@@ -12,6 +12,7 @@ import math
 import os
 import secrets
 import sys
+import threading
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -34,7 +35,7 @@ from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.transport.mpi import transport_of
 
 _LINKS: dict[int, MpiLink] = {}  # all that have not been freed, by token
-_FAILED_EXITS: list[object] = []  # the status of `sys.exit` after a group has failed, unless it was 0
+_FAILED_EXITS: dict[int, Any] = {}  # the status of `sys.exit` after a group has failed, unless it was 0
 
 
 class MpiLink:
@@ -189,6 +190,20 @@ def _free_closed_links(exchange: Callable[[Any, str], list[Any]]) -> int:
     return int(answers[0][0])
 
 
+class _PendingExit:
+    """Records the status of a SystemExit that holds it, until the program catches and drops that exception."""
+
+    def __init__(self, status: object) -> None:
+        _FAILED_EXITS.clear()
+        if status:
+            _FAILED_EXITS[id(self)] = status
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        # An uncaught exception is dropped when none of the program's code runs any more.
+        if not is_finalizing() and sys._getframe().f_back and threading.main_thread().is_alive():
+            _FAILED_EXITS.pop(id(self), None)
+
+
 @cache
 def abort_on_failed_exit() -> None:
     """Make a later `sys.exit` with an error end the job, because MPI_Finalize would wait for ranks that are stuck.
@@ -199,11 +214,14 @@ def abort_on_failed_exit() -> None:
 
     @wraps(original)
     def exit_process(status: Any = None, /) -> NoReturn:
-        _FAILED_EXITS[:] = [status] if status else []
-        set_abort_status(status)
-        original(status)
+        try:
+            original(status)
+        except SystemExit as request:
+            request.__dict__["_hpcdist_exit"] = _PendingExit(status)
+            raise
 
     sys.exit = exit_process
+    atexit.register(lambda: set_abort_status(next(iter(_FAILED_EXITS.values()), None)))
 
 
 @cache
