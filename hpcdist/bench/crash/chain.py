@@ -22,7 +22,6 @@ from hpcdist.bench.crash.job import (
     Job,
     JobError,
     Reference,
-    digests,
     log,
     read_output,
     resumed_from,
@@ -172,8 +171,7 @@ def examine(number: int, choice: Choice, attempt: Attempt, reference: Reference)
 def _compare(path: Path, reference: Reference, trial: Trial) -> None:
     """Record in `trial` if the checkpoint at `path` is unreadable or differs from that of the uninterrupted run."""
     try:
-        checkpoint = inspect(path)
-        if digests(checkpoint) != reference.digests.get(checkpoint.step):
+        if not reference.agrees_with(inspect(path)):
             trial.different.append(path.name)
     except (DamagedCheckpoint, FileNotFoundError) as error:
         if path.exists() or not trial.orphans:  # an orphaned rank may have just pruned an old checkpoint
@@ -265,7 +263,7 @@ class Chain:
         wrong = [f"{path.name} was found damaged" for path in directory.glob("*.damaged-*")]
         for path in found:
             try:
-                same = digests(inspect(path)) == self.reference.digests.get(inspect(path).step)
+                same = self.reference.agrees_with(inspect(path))
                 wrong += [] if same else [f"{path.name} differs from the reference run"]
             except DamagedCheckpoint as error:
                 wrong.append(str(error))

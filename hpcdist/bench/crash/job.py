@@ -140,6 +140,7 @@ class Reference:
 
     log: list[dict[str, str]]
     digests: dict[int, dict[str, str]]
+    every: int = 1  # steps between its checkpoints
 
     @property
     def steps(self) -> int:
@@ -151,10 +152,25 @@ class Reference:
         """Train without interruption in the directory `out`, and collect the log and the checkpoints' hashes.
 
         Every step is saved, because ranks that lose their launcher write a checkpoint of whichever step they are at.
+        With a codec, the bits of a run depend on its checkpoint interval, so the reference has that of the killed runs.
         """
-        job.finish(out, keep=ALL, every=1)
+        every = EVERY if "--codec" in job.settings else 1
+        job.finish(out, keep=ALL, every=every)
         found = [inspect(path) for path in committed(out / "checkpoints")]
-        return cls(log(out), {checkpoint.step: digests(checkpoint) for checkpoint in found})
+        return cls(log(out), {checkpoint.step: digests(checkpoint) for checkpoint in found}, every)
+
+    def agrees_with(self, checkpoint: Checkpoint) -> bool:
+        """Read and verify a checkpoint, and return whether it has the bits of the uninterrupted run.
+
+        A checkpoint between two of the reference has no counterpart. Only the steps that resume from it are compared.
+
+        Raises:
+            DamagedCheckpoint: The checkpoint is incomplete or corrupt.
+        """
+        found = digests(checkpoint)
+        if checkpoint.step % self.every and checkpoint.step < self.steps:
+            return True
+        return found == self.digests.get(checkpoint.step)
 
 
 RANK, WRITER, JOB, LAUNCHER = "one rank", "the writer", "the whole job", "the launcher"

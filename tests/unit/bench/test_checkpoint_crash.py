@@ -125,6 +125,19 @@ def test_checkpoint_that_differs_from_the_reference_is_detected(killed):
     assert examine(0, CHOICE, *killed).different == ["step-00000002"]
 
 
+def test_checkpoint_between_those_of_the_reference_is_not_a_mismatch(killed):
+    attempt, reference = killed
+    every_second = Reference(reference.log, {2: {"x": digest(np.zeros(9))}}, every=2)
+    assert examine(0, CHOICE, attempt, every_second).different == ["step-00000002"]
+
+
+@pytest.mark.parametrize(("settings", "every"), [((), 1), (("--codec", "topk"), job.EVERY)])
+def test_reference_with_a_codec_saves_as_often_as_the_killed_runs(tmp_path, settings, every):
+    asked = {}
+    training = SimpleNamespace(settings=settings, finish=lambda _, **options: asked.update(options))
+    assert Reference.of(training, tmp_path).every == asked["every"] == every
+
+
 def test_log_row_that_differs_from_the_reference_is_detected(killed):
     killed[1].log[1]["loss"] = "0.26"
     assert examine(0, CHOICE, *killed).log_differs
