@@ -56,7 +56,7 @@ Result continue_run(Runner *runner, Patience patience) {
         result = engine_advance(engine, patience == PATIENTLY ? BRIEFLY : patience);
     }
     bool continues = result == PENDING && (!is_small || patience == PATIENTLY);
-    bool drives = (result == PENDING && patience == NOT_AT_ALL) || is_progress_due(engine);
+    bool drives = engine->mpi.iprobe && ((result == PENDING && patience == NOT_AT_ALL) || is_progress_due(engine));
     if (continues || drives) {
         PyThreadState *thread = PyEval_SaveThread();
         result = continues ? engine_advance(engine, patience) : result;

@@ -103,8 +103,8 @@ Result drive_mpi(Engine *engine) {
 
 /* A probe costs a third of a small call. So a tight loop probes rarely, and calls that are a tick apart always. */
 bool is_progress_due(Engine *engine) {
-    return engine->mpi.iprobe && (clock_ns(CLOCK_MONOTONIC_COARSE) != engine->progress_tick ||
-                                  ++engine->runs_without_progress >= RUNS_PER_PROGRESS);
+    return clock_ns(CLOCK_MONOTONIC_COARSE) != engine->progress_tick ||
+           ++engine->runs_without_progress >= RUNS_PER_PROGRESS;
 }
 
 /* MPICH moves only one cell of a packed message per probe, so calls that are far apart probe for a while. */
