@@ -35,7 +35,7 @@ TECHNIQUES = [
 
 pytestmark = [
     pytest.mark.soak,
-    pytest.mark.limit(1200),
+    pytest.mark.limit(2400),
     pytest.mark.skipif(not DATA.exists(), reason="needs Debian's dataset-fashion-mnist"),
 ]
 

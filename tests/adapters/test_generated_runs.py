@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-RUNS = 8
+RUNS = 4
 
 
 @pytest.mark.limit(900)

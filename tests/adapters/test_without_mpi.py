@@ -26,7 +26,8 @@ def shared_files():
 
 
 @pytest.mark.limit(1500)
-@pytest.mark.parametrize("kills", [1, pytest.param(20, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("kills", [1, 20])
 def test_restarted_training_ends_with_the_weights_of_an_undisturbed_run_on_gloo(tmp_path, without_mpi, kills):
     def train(backend, kills):
         (folder := tmp_path / f"{backend}-{kills}").mkdir()

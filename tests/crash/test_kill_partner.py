@@ -115,6 +115,7 @@ def kill_everywhere(folder: Path, victim: int) -> list[Path]:
 
 
 @pytest.mark.limit(600)
+@pytest.mark.soak
 def test_rank_killed_at_any_point_of_a_save_leaves_a_complete_state(tmp_path: Path) -> None:
     of_leader, of_other = kill_everywhere(tmp_path, 0), kill_everywhere(tmp_path, 3)
     done = launched(3, RECOVER, *of_leader, *of_other)

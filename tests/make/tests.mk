@@ -1,11 +1,10 @@
 # The test suites, each with the longer form that is part of `make soak`.
 
-# Multi-rank tests run on 3 ranks, and those marked every_size on the other SIZES too, or on MORE_SIZES in test-long.
+# Multi-rank tests run on 3 ranks, and those marked every_size on the other SIZES too, on 5 in test-long and on 8 in test-soak.
 # MATRIX=full runs every combination on every size. TESTS replaces a target's own pytest arguments.
 MATRIX       ?=
 TESTS        ?=
-MORE_SIZES   := 5 8
-SIZES        ?= 1 2 3 4 $(if $(filter full,$(MATRIX)),$(MORE_SIZES))
+SIZES        ?= 1 2 3 4 $(if $(filter full,$(MATRIX)),5 8)
 WHOLE_ON     := $(if $(filter full,$(MATRIX)),$(SIZES),3)
 MARKS        ?= $(if $(TESTS)$(filter full,$(MATRIX)),,-m "not long and not soak")
 LOCAL        := tests/crash tests/jobs tests/compat tests/unit
@@ -39,13 +38,14 @@ test-mpi: $(STAMP)
 
 test-long: $(STAMP)
 	$(MAKE) --no-print-directory test-local test-mpi MARKS='-m "long and not soak"' SIZES=3
-	$(MAKE) --no-print-directory test-mpi SIZES='$(MORE_SIZES)'
+	$(MAKE) --no-print-directory test-mpi SIZES=5
 
 test-soak: export HPCDIST_MPICH_VENV := $(abspath $(MPICH))
 test-soak: export HPCDIST_TORCH_VENV := $(abspath $(TORCH))
 test-soak: $(STAMP) $(MPICH)/.installed $(TORCH)/.installed $(FASHION)
 	$(BIN)/python $(PIP) --no-compile --editable '.[test-jupyter]'
 	$(MAKE) --no-print-directory test-local test-mpi MARKS='-m soak' SIZES=3
+	$(MAKE) --no-print-directory test-mpi SIZES=8
 	$(MAKE) --no-print-directory test-mpi SIZES=9 TESTS=tests/mpi/test_explicit.py
 	$(MAKE) --no-print-directory test-cluster TESTS='-m soak tests/cluster --ignore tests/cluster/test_64_ranks.py'
 	$(MAKE) --no-print-directory test-slurm TESTS='-m soak tests/slurm'

@@ -197,6 +197,7 @@ def test_training_checkpoints_before_the_time_limit_and_resumes_in_a_new_allocat
     assert "resumed from" in (slurm.folder / f"resume-{job}.out").read_text()
 
 
+@pytest.mark.soak
 def test_training_resumes_after_preemption_by_an_urgent_job(slurm):
     arguments = [*TRAIN, "--epochs", "60"]
     job = submit(slurm, "resume.sbatch", "--nodes=4", "--exclusive", arguments=arguments)

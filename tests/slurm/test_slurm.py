@@ -129,6 +129,7 @@ def test_a_signal_reaches_the_script_of_a_job(slurm):
     assert told(slurm) == ["start 0", "heard 0"]
 
 
+@pytest.mark.soak
 def test_job_is_signalled_before_its_time_limit(slurm):
     # Slurm signals up to 30 s earlier than requested, so with 50 s the signal could arrive before the trap is set.
     job = slurm.submit(
@@ -162,6 +163,7 @@ def test_urgent_job_preempts_a_normal_job_which_is_requeued(slurm):
     assert told(slurm) == ["start 0", "heard 0", "urgent 0", "start 1"]
 
 
+@pytest.mark.soak
 def test_job_is_requeued_on_other_hosts_after_a_host_failure(slurm):
     script = slurm.write(
         "dies.sbatch", TELL, 'tell "$SLURM_JOB_NODELIST"', '[ "${SLURM_RESTART_COUNT:-0}" = 1 ] && exit 0', LINGER

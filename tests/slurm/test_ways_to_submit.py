@@ -33,7 +33,8 @@ def wait_for_requeue(slurm, job):
     eventually(lambda: slurm.show(job)["Restarts"] == "1", 60, lambda: slurm.story(job))
 
 
-@pytest.mark.parametrize("seed", [1, pytest.param(4, marks=pytest.mark.soak)], ids=["read errors", "failing host"])
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", [1, 4], ids=["read errors", "failing host"])
 def test_training_outlasts_a_seeded_fault(slurm, tmp_path_factory, seed):
     assert trial(slurm, seed, undisturbed(tmp_path_factory.mktemp("undisturbed")))[-1].endswith(", completed")
 
