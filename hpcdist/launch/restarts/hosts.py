@@ -23,6 +23,7 @@ from hpcdist.util.open_files import allow_open_files
 RETRY = 3.0  # seconds between the end of a host's agent and the start of another
 START_TIMEOUTS = 3  # host timeouts that a new agent gets for its first answer
 DRIFT = 1e-4  # seconds by which two clocks may part between two answers
+SRUN_EXIT = b": Exited with exit code "  # srun says this after the agent's own error, which tells more
 OTHER_FILES = 64  # descriptors besides one for each host
 
 
@@ -156,7 +157,8 @@ class Hosts:
             try:
                 status = Status(**json.loads(line))
             except (ValueError, TypeError):
-                host.message = line.decode(errors="replace")
+                if not (host.message and SRUN_EXIT in line):
+                    host.message = line.decode(errors="replace")
             else:
                 host.status, host.is_up, host.silence, host.failed_starts, host.message = status, True, 0.0, 0, ""
                 host.offset = min(host.offset + DRIFT, monotonic() - status.clock)
