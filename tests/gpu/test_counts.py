@@ -107,8 +107,9 @@ def test_an_event_from_a_reference_cycle_can_be_reused():
     assert all(each.done() for each in events)
 
 
-def test_closing_a_plan_returns_its_memory(comm, memory):
+def test_closing_a_plan_returns_its_memory(comm, memory, monkeypatch):
     array = gpus.put(np.ones(COUNT, np.float16))
+    monkeypatch.setattr(gpus.GPU, "_pool", cupy.cuda.MemoryPool())  # a block in use may have room for the plan
     with counting() as counted:
         plan = hpcdist.plan(comm, array, op="avg", algorithm="ring")
         plan()
