@@ -96,12 +96,13 @@ torch-cuda-soak: $(CUPY)/.torch $(AWARE)/.installed $(FASHION)
 	cd tests && $(abspath $(CUPY))/bin/hpcdist run -n 4 -- python -m generated_runs $$(($(SEED) * $(GPU_RUNS))) $(GPU_RUNS) cuda
 	HPCDIST_AWARE_MPI='$(AWARE_MPI)' $(MAKE) --no-print-directory test-slurm TESTS='-k resnet tests/slurm'
 
-# MATRIX=paired runs only enough combinations to cover every value.
+# MATRIX=paired runs only enough combinations to cover every value, and each number of ranks in one mode.
+IS_PAIRED := $(filter paired,$(MATRIX))
 cupy-soak: export HPCDIST_TEST_MATRIX := $(or $(MATRIX),full)
 cupy-soak: $(CUPY)/.emulated
 	$(CUPY)/bin/$(GPU_TESTS) -m "not mpi" $(WITHOUT_TORCH)
-	set -e; for n in 1 2 3 4; do $(call emulated,$$n,mpi,0 1); done
-	$(MAKE) --no-print-directory test-cuda-aware AWARE_SIZES='1 2 3 4' AWARE_MARKS=mpi \
+	set -e; for n in 1 2 3 4; do $(call emulated,$$n,mpi,$(if $(IS_PAIRED),$$((1 - n % 2)),0 1)); done
+	$(MAKE) --no-print-directory test-cuda-aware AWARE_SIZES='$(if $(IS_PAIRED),3,1 2 3 4)' AWARE_MARKS=mpi \
 	    TESTS='tests/gpu/test_aware_library.py tests/gpu/test_blocking_calls.py tests/gpu/test_gpu_own_loop.py tests/gpu/test_gpu_train.py tests/gpu/test_model_parallel.py'
 	$(MAKE) --no-print-directory test-cuda-aware AWARE_PML=ucx
 	$(call debian,tc,iproute2)

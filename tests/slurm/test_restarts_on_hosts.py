@@ -65,7 +65,9 @@ def test_a_requeued_job_resumes(slurm, wanted, event):
     job.heal()
     job.wait_for_steps(1)
     job.finish()
-    first, second = job.attempts()
+    first, second, *later = job.attempts()
+    # After 60 s, Slurm 22.05 repeats the kill that the dead host has missed, and the requeued job's step has that ID.
+    assert len(later) <= (event == "the script's host dies")
     assert first["cause"] == ("stopped on request" if event == "time limit" else "job ended")
     assert second["first_step"] >= 10
     assert final_state(job.out) == wanted
