@@ -1,6 +1,7 @@
 """What collectives ask of CUDA, as counted by the emulation. None of this depends on timing."""
 
 import gc
+import os
 import weakref
 
 import cuda_emulation
@@ -20,6 +21,8 @@ pytestmark = [pytest.mark.mpi, pytest.mark.gpu_sample, cuda_emulation.only]
 RANK, SIZE = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
 COUNT = 1 << 14
 COSTLY = ("allocations", "device_synchronizations", "ipc_opens", "ipc_closes", "streams", "kernels_loaded")
+PML = "OMPI_MCA_pml"
+own_mappings = pytest.mark.skipif(os.environ.get(PML) == "ucx", reason="UCX keeps its own IPC mappings")
 
 
 @pytest.fixture(autouse=True)
@@ -59,6 +62,7 @@ def test_a_thousand_calls_on_temporaries_leave_device_memory_flat(comm, memory):
     assert (counted["device_bytes"], counted["pinned_bytes"], counted["ipc_opens"], alive) == (0, 0, 0, [])
 
 
+@own_mappings
 def test_new_counts_reuse_the_workspace_and_release_returns_it(comm, memory):
     arrays = [ones(COUNT - less) for less in range(80)]
     before = counters()
@@ -107,6 +111,7 @@ def test_an_event_from_a_reference_cycle_can_be_reused():
     assert all(each.done() for each in events)
 
 
+@own_mappings
 def test_closing_a_plan_returns_its_memory(comm, memory, monkeypatch):
     array = gpus.put(np.ones(COUNT, np.float16))
     monkeypatch.setattr(gpus.GPU, "_pool", cupy.cuda.MemoryPool())  # a block in use may have room for the plan
@@ -119,6 +124,7 @@ def test_closing_a_plan_returns_its_memory(comm, memory, monkeypatch):
     assert counted["ipc_opens"] == counted["ipc_closes"]
 
 
+@own_mappings
 def test_array_of_a_dropped_plan_is_not_freed_while_another_rank_has_it_mapped(comm, memory):
     with counting() as counted:
         with cupy.cuda.using_allocator(None):
