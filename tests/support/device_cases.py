@@ -322,6 +322,7 @@ def test_bind_failure_on_one_rank_raises_on_all_ranks(comm, memory, monkeypatch)
     def fails(*arguments):
         raise MemoryError("no device memory")
 
+    hpcdist.plan(comm, memory.zeros(12), algorithm="ring").close()  # the first plan tests peer access on a stream
     with monkeypatch.context() as patch:
         if RANK == LAST:
             patch.setattr(memory.accelerator, "stream", fails)
