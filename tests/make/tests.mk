@@ -73,7 +73,7 @@ test-cupy: $(CUPY)/.emulated
 	set -e; $(call emulated,2,gpu_sample,0)
 
 # With AWARE_PML=ob1, Open MPI's own CUDA support moves the data. With ucx, UCX's does. It cannot hook the
-# emulated cudaMalloc and cudaFree, so its caches of memory types and registrations would be stale.
+# emulated cudaMalloc and cudaFree, so its caches of memory types and registrations would go stale and are off.
 AWARE_PML   ?= ob1
 AWARE_SIZES ?= 2
 AWARE_MARKS ?= gpu_sample
