@@ -56,7 +56,7 @@ Ending = tuple[int, str]  # exit code and final message
     "fallbacks",
     multiple=True,
     metavar="KEY=VALUE",
-    help="A setting in TOML that flags and --config override, as in checkpoint-every=500. For job scripts.",
+    help="For job scripts: a setting such as checkpoint-every=500 that flags, --config and a resumed run override.",
 )
 @click.option("--explain", is_flag=True, help="Print why the all-reduce algorithm was chosen.")
 @click.option("--dry-run", is_flag=True, help="Validate and print the settings, data set and model without training.")
@@ -88,6 +88,7 @@ def _train(
     from hpcdist.mpi.collective_errors import agree_on, on_root
     from hpcdist.train import run  # imported late: these initialize MPI, which --help must not do
     from hpcdist.train.dry_run import report_dry_run
+    from hpcdist.train.earlier_run import missing_settings
     from hpcdist.train.inputs import task_of_stored_config
     from hpcdist.train.setup import settings_of_all
 
@@ -97,8 +98,11 @@ def _train(
     given = {name: value for name, value in flags.items() if value is not None}
     in_file = without_replaced(in_file, given)
     settings = in_file | given
-    settings = without_replaced(config_file.parse("\n".join(fallbacks), "--fallback"), settings) | settings
-    agree_on(comm, settings_of_all(comm, settings))
+    defaults = config_file.parse("\n".join(fallbacks), "--fallback")
+    agree_on(comm, settings_of_all(comm, defaults | settings))
+    settings |= on_root(comm, lambda: missing_settings(defaults, settings))
+    if comm.rank == 0 and settings.get("resume") == AUTO and "out" in in_file:
+        _note_other_out(file, in_file["out"], settings["out"])
     on_root(comm, lambda: _check_files(settings))
     is_same_data = all(settings.get(name) == in_file.get(name) for name in ("data", "label", "task"))
     if is_same_data and (task := on_root(comm, lambda: task_of_stored_config(in_file))) != AUTO:
@@ -119,6 +123,14 @@ def _train(
         click.echo("loading the data and the model")
     outcome = run.train(comm, settings, Console(), explain, stop)
     return (0 if outcome.completed else STOPPED), final_message(outcome)
+
+
+def _note_other_out(file: Path | None, in_file: str, used: str) -> None:
+    """Print a note if `--resume auto` does not continue the run that `file` names. Job scripts always pass `--out`."""
+    if os.path.realpath(in_file) != os.path.realpath(used):
+        click.echo(
+            f"note: --out {used} overrides the out in {file}; to continue the run in {in_file}, pass it as --out"
+        )
 
 
 def _check_files(settings: dict[str, Any]) -> None:

@@ -16,11 +16,14 @@ from hpcdist.train.config import (
     BEFORE_INTRODUCTION,
     BEST,
     CHECKPOINTS,
+    CODE_SETTINGS,
     FREQUENCIES,
     LAUNCH_SETTINGS,
     Config,
     ConfigError,
     flag,
+    launch_config,
+    without_replaced,
 )
 from hpcdist.train.results import DECISIONS, FIGURE, LOG, SETTINGS, SUMMARY
 from hpcdist.train.state import IS_FINAL
@@ -116,6 +119,21 @@ class EarlierRun:
             for changed in (folder / CHECKPOINTS, folder, self.out):
                 fsync(changed)
         return f"the earlier run in {self.out} was moved to {folder}"
+
+
+def missing_settings(fallbacks: dict[str, Any], settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the `fallbacks` that `settings` leave open, with the values of the run that `--resume auto` continues.
+
+    That run's value counts only if it is not the default. It never names code to run.
+    """
+    missing = {name: value for name, value in without_replaced(fallbacks, settings).items() if name not in settings}
+    launch = launch_config(missing | settings)
+    earlier = EarlierRun.find(launch) if missing and launch.resume == AUTO else None
+    if earlier is None:
+        return missing
+    names = {*missing, *(FREQUENCIES if missing.keys() & FREQUENCIES else ())} - {*CODE_SETTINGS}
+    own = {name: value for name, value in earlier.lasting.items() if name in names and value != getattr(Config, name)}
+    return without_replaced(missing, own) | own
 
 
 def differences(before: dict[str, Any], settings: dict[str, Any]) -> dict[str, str]:

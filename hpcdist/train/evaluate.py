@@ -68,8 +68,6 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, kind: str = CPU
     if data and not names_code(data):
         unneeded |= {"collate": "", "eval_collate": "", "skip_unreadable": 0}
     config = Config.after(found.metadata["configuration"], unneeded | given)
-    if data is None:
-        on_root(comm, lambda: _require_data(config.data))
     opened, notes = open_for_evaluation(comm, config, found.metadata, data is not None)
     with opened, threadpool_limits(threads_per_rank(comm), "blas"):
         if data is None and not on_root(comm, lambda: was_trained_on(found, opened)):
@@ -95,13 +93,6 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, kind: str = CPU
     where = f"{config.model} of step {found.step} on {opened.sizes['test']} samples of {config.data}"
     last = f"{where}: {test.describe('test')}" + ("" if rmse is None else f", test RMSE {rmse:.6g}")
     return 0, "\n".join([*notes, *(each.describe(split) for split, each in scores.items()), last])
-
-
-def _require_data(data: str) -> None:
-    from hpcdist.train.inputs import BUILTIN_DATASETS
-
-    if data not in BUILTIN_DATASETS and not Path(data).exists():
-        raise FileNotFoundError(f"the model was trained on {data}, which was not found; pass its location with --data")
 
 
 def _checkpoints_at(path: Path) -> Path:

@@ -228,6 +228,8 @@ def _file_of(config: Config, stored: Mapping[str, Any] | None) -> Path:
     if config.data in BUILTIN_DATASETS:
         return BUILTIN_DATASETS[config.data].cached()
     path = Path(config.data)
+    if not path.exists():
+        raise FileNotFoundError(f"the run needs {path}, which was not found; pass its location with --data")
     if not importing.needs_import(path):
         return path
     if stored and _is_table(config.data) and (encoding := encoding_of(stored["data"])):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from hpcdist.train.trainer import Trainer
 
 Saved = Checkpoint | Recovery | SurvivorState  # a state on disk, in partner copies, or in a surviving rank's memory
 
+LISTED = 3  # the most differing arrays that an error names
 SLOWER = 1.1  # the factor of more traffic between racks that gets a note
 
 # Settings that define a run and must not change on resume.
@@ -297,13 +299,28 @@ def _without_effect(checkpoint: Saved, settings: dict[str, Any]) -> dict[str, st
     if not is_final(checkpoint.metadata) or changed.keys() & {"epochs", "steps"} or _is_longer(checkpoint, settings):
         return {}
     for name in sorted(changed.keys() & {"model", "loss", "collate"}):
-        if names_code(before[name]) and before[name].rpartition(":")[2] != settings[name].rpartition(":")[2]:
+        if names_code(before[name]) and not _may_have_moved(before[name], settings[name]):
             raise ResumeError(f"{checkpoint.path} ends a run with {changed[name]}; start a new run in another --out")
     return {
         name: text
         for name, text in changed.items()
         if name not in (*IMMUTABLE_SETTINGS, *EVALUATION_SETTINGS) and not names_code(str(before[name]))
     }
+
+
+def _may_have_moved(before: str, now: str) -> bool:
+    """Return whether two FILE.py:FUNCTION name the same function, and the old file is gone or equal to the new."""
+    old_file, _, old_function = before.rpartition(":")
+    file, _, function = now.rpartition(":")
+    try:
+        return old_function == function and filecmp.cmp(old_file, file, shallow=False)
+    except OSError:
+        return True
+
+
+def new_run_advice(config: Config) -> str:
+    """Return the end of an error message that says how to start a run that leaves the stored one alone."""
+    return "start a new run in another --out" + (" and --checkpoint-dir" if config.checkpoint_dir else "")
 
 
 def check_same_device(settings: dict[str, Any], checkpoint: Saved, config: Config) -> None:
@@ -362,8 +379,7 @@ def check_no_newer_checkpoints(config: Config, asked: Checkpoint | None) -> None
     if newer:
         raise ResumeError(
             f"{config.checkpoints} holds checkpoints of a run that went further than step {done}: "
-            f"{', '.join(newer)}; continue that run with --resume auto, use another --checkpoint-dir, or "
-            "remove them"
+            f"{', '.join(newer)}; continue that run with --resume auto, remove them, or {new_run_advice(config)}"
         )
 
 
@@ -380,7 +396,7 @@ def changes(checkpoint: Saved, config: Config) -> list[str]:
     if wrong:
         raise ResumeError(
             f"{checkpoint.path} cannot be resumed with these changes: {', '.join(wrong)}; keep the checkpoint's "
-            "settings, or start a new run in another --checkpoint-dir"
+            f"settings, or {new_run_advice(config)}"
         )
     return [f"changed since the checkpoint: {', '.join(changed.values())}"] if changed else []
 
@@ -484,9 +500,12 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes) -
             if before[name] != now[name]:
                 raise ResumeError(
                     f"{checkpoint.path} was trained with {flag(name)} {before[name]}, not {now[name]}: keep the "
-                    "original value, or start a new run in another --checkpoint-dir"
+                    f"original value, or {new_run_advice(trainer.config)}"
                 )
-        raise ResumeError(f"{checkpoint.path} holds {stored}, but these settings need the arrays {shapes}")
+        raise ResumeError(
+            f"{checkpoint.path} does not fit this model: {_differing_arrays(stored, shapes)}; restore the model and "
+            f"its settings, or {new_run_advice(trainer.config)}"
+        )
     seen = samples_before(metadata, trainer.epoch_samples)
     if seen > trainer.total_samples:
         length = "steps" if trainer.config.steps else "epochs"
@@ -500,6 +519,19 @@ def check(trainer: Trainer, checkpoint: Checkpoint | Recovery, needed: Shapes) -
             f"{checkpoint.path}: the sample order cannot be reproduced (random state {drawn}, expected "
             f"{metadata['random']}); check that the NumPy version is the same"
         )
+
+
+def _differing_arrays(stored: dict[str, tuple[Any, ...]], needed: dict[str, tuple[Any, ...]]) -> str:
+    """Describe the first few arrays whose shape or dtype differs, or that only one side has."""
+
+    def describe(kind: tuple[Any, ...] | None) -> str:
+        return f"{kind[1]} {list(kind[0])}" if kind else "absent"
+
+    names = [name for name in needed | stored if stored.get(name) != needed.get(name)]
+    texts = [
+        f"{name} is {describe(stored.get(name))} there and {describe(needed.get(name))} here" for name in names[:LISTED]
+    ]
+    return ", ".join(texts) + (f", and {len(names) - LISTED} more" if len(names) > LISTED else "")
 
 
 def placement_notes(

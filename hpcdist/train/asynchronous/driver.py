@@ -82,7 +82,7 @@ class Asynchronous:
     def check(self, start: resume.Start) -> None:
         """See `Method`."""
         if start.checkpoint:
-            problem = f"{start.checkpoint.path} was saved without --preset; use another --checkpoint-dir"
+            problem = f"{start.checkpoint.path} was saved without --preset; {resume.new_run_advice(start.config)}"
             agree(self._comm, MERGES in start.checkpoint.metadata, problem)
 
     def restore(self, saved: resume.Saved, copies: PartnerCopies | None) -> None:

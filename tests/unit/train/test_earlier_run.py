@@ -175,3 +175,100 @@ def test_note_on_other_ranks_promises_equal_results_only_if_the_split_does_not_m
     used = replace(resume.stored_execution(checkpoint), ranks=2)
     assert "match up to rounding" in resume.placement_notes(checkpoint, used, (0, 0))[0]
     assert "results will differ" in resume.placement_notes(checkpoint, used, (0, 0), True)[0]
+
+
+LINE = """
+import numpy as np
+class Model:
+    parameters = {name: np.zeros(WIDTH) for name in "ab"}
+    def loss_and_gradients(self, weights, x, y):
+        return 1.0, {name: np.ones(WIDTH) for name in "ab"}
+def data():
+    return [(x, x.sum()) for x in np.ones((40, 2))]
+"""
+OWN = "--data line.py:data --batch 8 --checkpoint-every 2 --resume auto"
+
+
+@pytest.fixture
+def own_run():
+    Path("line.py").write_text(f"WIDTH = 2{LINE}")
+    shutil.copy("line.py", "mine.py")
+    train(f"{OWN} --model mine.py:Model --epochs 1")
+
+
+@pytest.mark.usefixtures("own_run")
+def test_finished_run_is_not_reported_as_another_file_with_the_same_function():
+    Path("other.py").write_text(f"WIDTH = 2{LINE.replace('1.0', '2.0')}")
+    before = files()
+    assert "ends a run with --model 'mine.py:Model', not 'other.py:Model'" in train(f"{OWN} --model other.py:Model", 1)
+    assert files() == before
+    assert "changed since the checkpoint: model" in train(f"{OWN} --model other.py:Model --epochs 2")
+
+
+@pytest.mark.usefixtures("own_run")
+@pytest.mark.parametrize("relocate", [shutil.copy, shutil.move])
+def test_finished_run_accepts_its_file_under_another_name(relocate):
+    relocate("mine.py", "other.py")
+    assert "complete after" in train(f"{OWN} --model other.py:Model")
+
+
+@pytest.mark.usefixtures("own_run")
+def test_changed_model_is_refused_with_the_arrays_that_differ():
+    Path("wider.py").write_text(f"WIDTH = 3{LINE}")
+    output = train(f"{OWN} --model wider.py:Model --epochs 2", code=1)
+    assert "parameters/a is <f4 [2] there and <f4 [3] here" in output
+    assert ", and 1 more; " in output
+
+
+@pytest.mark.parametrize(
+    ("place", "advice", "elsewhere"),
+    [
+        ("", "--out\n", "--out new"),
+        ("--checkpoint-dir a", "--out and --checkpoint-dir\n", "--out new --checkpoint-dir b"),
+    ],
+)
+@pytest.mark.parametrize("change", ["--resume auto --seed 9", "--resume never"])
+def test_advice_of_a_refusal_starts_a_new_run(place, advice, elsewhere, change):
+    train(f"{FIRST} --checkpoint-every 2 {place}")
+    assert f"start a new run in another {advice}" in train(f"{FIRST} {place} {change}", code=1)
+    train(f"{FIRST} {change} {elsewhere}")
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_missing_data_of_the_run_is_named(has_checkpoint):
+    train(FIRST) if has_checkpoint else without_checkpoint(is_complete=False)
+    Path("tiny.npz").rename("moved.npz")
+    assert "needs tiny.npz, which was not found; pass its location with --data" in train("--resume auto", code=1)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "every", "mtbf"),
+    [
+        ("", "", 500, 0),
+        ("--checkpoint-every 2", "", 2, 0),
+        ("--checkpoint-mtbf 24", "", 0, 24),
+        ("--checkpoint-mtbf 24", "--checkpoint-every 2", 2, 0),
+        ("--checkpoint-every 2", "--checkpoint-mtbf 24", 0, 24),
+        ("--checkpoint-every 2", "--out new", 500, 0),
+    ],
+)
+def test_fallback_gives_way_to_flags_and_to_the_resumed_run(first, second, every, mtbf):
+    train(f"{FIRST} {first}")
+    train(f"{FIRST} --epochs 2 --resume auto --fallback checkpoint-every=500 {second}")
+    settings = tomllib.loads(Path("new" if "--out" in second else "run", "config.toml").read_text())
+    assert (settings["checkpoint_every"], settings["checkpoint_mtbf"]) == (every, mtbf)
+
+
+def test_fallback_takes_no_code_from_the_stored_settings():
+    without_checkpoint(is_complete=False)
+    Path("trap.py").write_text("open('executed', 'w')")
+    settings = Path("run/config.toml")
+    settings.write_text(settings.read_text().replace('"softmax"', '"trap.py:make"'))
+    train('--resume auto --fallback model="softmax"')
+    assert not Path("executed").exists()
+
+
+def test_out_that_overrides_the_one_of_a_run_to_resume_gets_a_note():
+    train(FIRST)
+    assert "to continue the run in run, pass it as --out" in train("--config run/config.toml --resume auto --out new")
+    assert "overrides" not in train("--config run/config.toml --resume auto --out ./run/")
