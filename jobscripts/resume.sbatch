@@ -5,7 +5,7 @@
 #
 # Results are written to resume-JOBID/. Two minutes before the time limit, Slurm sends USR1 to this script, which
 # forwards it to the ranks. They write a checkpoint and stopped.json, and the job is requeued under the same ID and
-# resumes from that checkpoint. The job succeeds only if resume-JOBID/summary.json exists at the end.
+# resumes from that checkpoint. The job succeeds only if it writes resume-JOBID/summary.json.
 
 #SBATCH --account=YOUR_ACCOUNT
 #SBATCH --job-name=resume
@@ -52,8 +52,7 @@ for argument in "$@"; do # --out among the options counts as OUT
 done
 
 mkdir -p "$out"
-rm -f "$out/summary.json" "$out/stopped.json" # remove the status files of an earlier run
-touch "$out/.start"
+touch "$out/.start" # older files are from an earlier start, and stay if hpcdist train refuses this one
 echo "$(date +%FT%T) job $SLURM_JOB_ID, start $((${SLURM_RESTART_COUNT:-0} + 1)) on $SLURM_JOB_NODELIST:" \
     "${launch[*]} hpcdist train $*"
 
@@ -97,11 +96,11 @@ requeue() {
 }
 
 # Judge the run by its files. A launcher may return 0 after losing ranks, or any code if ranks exit at different times.
-if [ -e "$out/summary.json" ]; then
+if [ "$out/summary.json" -nt "$out/.start" ]; then
     echo "$(date +%FT%T) complete; results are in $out"
     exit 0
 fi
-if [ -e "$out/stopped.json" ]; then
+if [ "$out/stopped.json" -nt "$out/.start" ]; then
     requeue "$(($(wc -l <"$out/log.csv") - 1))" "stopped with a checkpoint"
     exit 85
 fi
@@ -109,5 +108,14 @@ if [ "$asked" = yes ]; then # the last save has failed, so the next start resume
     requeue "$(($(wc -l <"$out/log.csv" || true) - 1))" "stopped without a new checkpoint"
     exit 85
 fi
-echo "$(date +%FT%T) failed with code $code and without $out/summary.json; see the messages above" >&2
+
+# A node that crashes ends the step long before Slurm notices, and Slurm does not requeue a job that has failed by then.
+answers() {
+    timeout 60 srun --overlap --mpi=none --ntasks-per-node=1 --nodes="$1" --ntasks="$1" "${@:2}" true
+}
+if answers 1 --nodelist="$SLURMD_NODENAME" && ! answers "$SLURM_JOB_NUM_NODES"; then
+    requeue "$(($(wc -l <"$out/log.csv" || true) - 1))" "a node does not answer"
+    exit 75
+fi
+echo "$(date +%FT%T) failed with code $code and without a new $out/summary.json; see the messages above" >&2
 exit $((code == 0 ? 1 : code))

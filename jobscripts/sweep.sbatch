@@ -57,14 +57,15 @@ out=${OUT:-sweep-${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}}
 here=$out/$nodes-nodes
 
 mkdir -p "$out"
-rm -f "$here".png "$here".svg # written last, so they mark a complete sweep
+start=$out/.start-$nodes
+touch "$start" # older files are from an earlier job
 echo "$(date +%FT%T) job $SLURM_JOB_ID on $SLURM_JOB_NODELIST: ${launch[*]} hpcdist sweep $*"
 
 code=0
 "${launch[@]}" hpcdist sweep --json "$here.json" --figure "$here" "$@" || code=$?
 
 # A launcher may return 0 after losing ranks, so also check for the last output file.
-if [ "$code" -eq 0 ] && [ ! -e "$here.png" ] && [ "$ranks" -gt 1 ]; then # a single rank produces no figure
+if [ "$code" -eq 0 ] && [ ! "$here.png" -nt "$start" ] && [ "$ranks" -gt 1 ]; then # a single rank produces no figure
     code=1
 fi
 if [ "$code" -ne 0 ]; then

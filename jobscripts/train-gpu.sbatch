@@ -6,7 +6,7 @@
 #
 # `hpcdist doctor` runs first on all ranks. It checks the GPUs, MPI and the network, and fails the job on a problem.
 # `hpcdist train --device cuda` needs CuPy: pip install 'cupy-cuda12x[ctk]'. Training succeeds only if
-# train-gpu-JOBID/summary.json exists at the end. With PROGRAM, the exit code alone decides.
+# it writes train-gpu-JOBID/summary.json. With PROGRAM, the exit code alone decides.
 
 #SBATCH --account=YOUR_ACCOUNT
 #SBATCH --job-name=train-gpu
@@ -87,7 +87,7 @@ if [ -n "${PROGRAM:-}" ]; then
 fi
 
 mkdir -p "$out"
-rm -f "$out/summary.json" # remove the success marker of an earlier run
+touch "$out/.start" # older files are from an earlier job, and stay if hpcdist train refuses this one
 "${launch[@]}" bash -c "$rank" bash hpcdist doctor --checkpoint-dir "$out"
 
 echo "$(date +%FT%T) job $SLURM_JOB_ID on $SLURM_JOB_NODELIST: ${launch[*]} ${program[*]} $*"
@@ -95,7 +95,7 @@ code=0
 "${launch[@]}" bash -c "$rank" bash "${program[@]}" "$@" || code=$?
 
 # A launcher may return 0 after losing ranks, so also check that hpcdist train wrote summary.json.
-if [ "$code" -eq 0 ] && [ -z "${PROGRAM:-}" ] && [ ! -e "$out/summary.json" ]; then
+if [ "$code" -eq 0 ] && [ -z "${PROGRAM:-}" ] && [ ! "$out/summary.json" -nt "$out/.start" ]; then
     code=1
 fi
 if [ "$code" -ne 0 ]; then

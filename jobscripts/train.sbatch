@@ -3,8 +3,8 @@
 #
 #     sbatch train.sbatch [OPTIONS OF hpcdist train]
 #
-# Results are written to train-JOBID/. The job succeeds only if summary.json exists there at the end. A checkpoint is
-# written every 500 steps, and when the time limit or scancel stops the job. `OUT=train-JOBID sbatch train.sbatch`
+# Results are written to train-JOBID/. The job succeeds only if it writes summary.json there. A checkpoint is
+# written every 500 steps, and when the time limit or scancel stops the job. The same command with OUT=train-JOBID
 # resumes from the latest checkpoint; resume.sbatch does this automatically.
 
 #SBATCH --account=YOUR_ACCOUNT
@@ -51,17 +51,17 @@ for argument in "$@"; do # --out among the options counts as OUT
 done
 
 mkdir -p "$out"
-rm -f "$out/summary.json" # remove the success marker of an earlier run
+touch "$out/.start" # older files are from an earlier job, and stay if hpcdist train refuses this one
 echo "$(date +%FT%T) job $SLURM_JOB_ID on $SLURM_JOB_NODELIST: ${launch[*]} hpcdist train $*"
 
 code=0
 "${launch[@]}" hpcdist train --out "$out" --resume auto --fallback checkpoint-every=500 --explain "$@" || code=$?
 
 # Judge the run by summary.json, because a launcher may return 0 after losing ranks.
-if [ -e "$out/summary.json" ]; then
+if [ "$out/summary.json" -nt "$out/.start" ]; then
     echo "$(date +%FT%T) complete; results are in $out"
     exit 0
 fi
-echo "$(date +%FT%T) ended with code $code and without $out/summary.json; see the messages above." \
-    "To resume from the latest checkpoint: OUT=$out sbatch train.sbatch" >&2
+echo "$(date +%FT%T) ended with code $code and without a new $out/summary.json; see the messages above." \
+    "To continue from a checkpoint, if there is one, repeat the sbatch command with OUT=$(printf %q "$out")" >&2
 exit $((code == 0 ? 1 : code))

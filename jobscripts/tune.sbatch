@@ -40,7 +40,7 @@ read -ra launch <<<"${LAUNCH:-srun -K --mpi=pmix}"
 out=${OUT:-tune-$SLURM_JOB_ID}
 
 mkdir -p "$out"
-rm -f "$out/busbw.png" # written last, so it marks a complete sweep
+touch "$out/.start" # older files are from an earlier job
 echo "$(date +%FT%T) job $SLURM_JOB_ID on $SLURM_JOB_NODELIST: ${launch[*]} hpcdist sweep $*"
 
 # Measure in-place float32 sums, as used for gradients, from 1 KiB to 64 MiB in steps of 4x.
@@ -49,7 +49,7 @@ code=0
     --json "$out/sweep.json" --figure "$out/busbw" --tune "$out/selection.json" "$@" || code=$?
 
 # A launcher may return 0 after losing ranks, so also check for the last output file.
-if [ "$code" -eq 0 ] && [ ! -e "$out/busbw.png" ]; then
+if [ "$code" -eq 0 ] && [ ! "$out/busbw.png" -nt "$out/.start" ]; then
     code=1
 fi
 if [ "$code" -ne 0 ]; then

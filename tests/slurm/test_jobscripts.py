@@ -238,6 +238,41 @@ def test_training_resumes_on_other_hosts_after_a_host_failure(slurm):
         eventually(lambda: slurm.node(victim) == "idle", 60)
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("launch", ["srun -K --mpi=pmix", "mpirun"])
+def test_training_is_requeued_if_a_crash_ends_its_step_before_slurm_notices(slurm, launch):
+    arguments = [*TRAIN, "--epochs", "100000", "--checkpoint-every", "50"]
+    job = submit(slurm, "resume.sbatch", *TWO, arguments=arguments, env={"LAUNCH": launch})
+    eventually(lambda: steps(slurm.folder / f"resume-{job}") > 120, 90, lambda: slurm.story(job))
+    victim = slurm.exec("scontrol", "show", "hostnames", slurm.show(job)["NodeList"]).stdout.split()[-1]
+    slurm.cluster("kill", victim)
+    try:
+        eventually(lambda: slurm.show(job).get("Restarts") == "1", 120, lambda: slurm.story(job))
+        log = slurm.folder / f"resume-{job}.out"
+        eventually(lambda: "resumed from" in log.read_text(), 150, lambda: slurm.story(job))
+    finally:
+        slurm.cluster("heal", victim)
+        eventually(lambda: slurm.node(victim) == "idle", 60)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("name", "arguments", "refused", "result"),
+    [
+        ("resume.sbatch", [*TRAIN, "--steps", "5"], ["--seed", "6"], "summary.json"),
+        ("train.sbatch", [*TRAIN, "--steps", "5"], ["--seed", "6"], "summary.json"),
+        ("tune.sbatch", SMALL, ["--algorithms", "none"], "busbw.png"),
+    ],
+)
+def test_a_refused_job_fails_and_keeps_the_result_of_an_earlier_one(slurm, name, arguments, refused, result):
+    complete(slurm, submit(slurm, name, *TWO, arguments=arguments, env={"OUT": "out"}))
+    before = (slurm.folder / "out" / result).read_bytes()
+    job = submit(slurm, name, *TWO, arguments=[*arguments, *refused], env={"OUT": "out"})
+    assert slurm.wait_for(job, *DONE) == "FAILED"
+    assert slurm.show(job)["Restarts"] == "0"
+    assert (slurm.folder / "out" / result).read_bytes() == before
+
+
 @pytest.mark.parametrize("launch", ["srun -K --mpi=pmix --cpu-bind=cores", "mpirun"])
 def test_each_rank_sees_all_gpus_of_its_node_with_its_own_listed_first(slurm, launch):
     flags = [*TWO, "--gpus-per-node=2", "--ntasks-per-node=2", "--cpus-per-task=1"]
