@@ -113,7 +113,7 @@ def monkeypatched_copy(path: Path) -> Iterator[dict[str, str]]:
     open_here = inputs.Dataset
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(inputs, "Dataset", lambda name, *rest: open_here(path, *rest))
-        yield {"data": "copy.h5"}
+        yield {"data": COMM.bcast(str(path))}
 
 
 @needs_several
