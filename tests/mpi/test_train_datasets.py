@@ -104,7 +104,8 @@ def test_differing_dataset_copies_are_rejected_on_all_ranks(shared: Path, wrong:
 def test_identical_per_rank_dataset_copies_are_accepted(shared: Path) -> None:
     path = data_set(shared / f"{COMM.rank % 2}-of-{COMM.rank}.h5")
     with monkeypatched_copy(path) as settings:
-        train(shared / "run", epochs=1, **settings)
+        log = train(shared / "run", epochs=1, **settings)
+    assert log == train(shared / "one-copy", epochs=1, **settings)
 
 
 @contextmanager

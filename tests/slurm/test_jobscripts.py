@@ -250,6 +250,8 @@ def test_training_is_requeued_if_a_crash_ends_its_step_before_slurm_notices(slur
         eventually(lambda: slurm.show(job).get("Restarts") == "1", 120, lambda: slurm.story(job))
         log = slurm.folder / f"resume-{job}.out"
         eventually(lambda: "resumed from" in log.read_text(), 150, lambda: slurm.story(job))
+        assert int(re.search(r"resumed from \S+ after (\d+)", log.read_text())[1]) >= 50
+        assert victim not in slurm.exec("scontrol", "show", "hostnames", slurm.show(job)["NodeList"]).stdout.split()
     finally:
         slurm.cluster("heal", victim)
         eventually(lambda: slurm.node(victim) == "idle", 60)
