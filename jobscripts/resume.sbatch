@@ -95,17 +95,21 @@ requeue() {
     scontrol requeue "$job"
 }
 
+logged_steps() {
+    echo $(($(wc -l <"$out/log.csv" || true) - 1))
+}
+
 # Judge the run by its files. A launcher may return 0 after losing ranks, or any code if ranks exit at different times.
 if [ "$out/summary.json" -nt "$out/.start" ]; then
     echo "$(date +%FT%T) complete; results are in $out"
     exit 0
 fi
 if [ "$out/stopped.json" -nt "$out/.start" ]; then
-    requeue "$(($(wc -l <"$out/log.csv") - 1))" "stopped with a checkpoint"
+    requeue "$(logged_steps)" "stopped with a checkpoint"
     exit 85
 fi
 if [ "$asked" = yes ]; then # the last save has failed, so the next start resumes from the one before
-    requeue "$(($(wc -l <"$out/log.csv" || true) - 1))" "stopped without a new checkpoint"
+    requeue "$(logged_steps)" "stopped without a new checkpoint"
     exit 85
 fi
 
@@ -114,7 +118,7 @@ answers() {
     timeout 60 srun --overlap --mpi=none --ntasks-per-node=1 --nodes="$1" --ntasks="$1" "${@:2}" true
 }
 if answers 1 --nodelist="$SLURMD_NODENAME" && ! answers "$SLURM_JOB_NUM_NODES"; then
-    requeue "$(($(wc -l <"$out/log.csv" || true) - 1))" "a node does not answer"
+    requeue "$(logged_steps)" "a node does not answer"
     exit 75
 fi
 echo "$(date +%FT%T) failed with code $code and without a new $out/summary.json; see the messages above" >&2
