@@ -10,6 +10,7 @@ from functools import cache
 from mpi4py import MPI
 
 from hpcdist.mpi.cvars import text_of, value_of
+from hpcdist.util.interfaces import matching
 
 # --- oversubscription ---
 
@@ -62,10 +63,14 @@ def own_limit() -> int:
 
 @cache
 def own_link_rate() -> float | None:
-    """Return the rate in bytes/s of the interface through which Open MPI's TCP sends, if the kernel knows it."""
-    from hpcdist.util.link_rate import link_rate  # loads psutil
+    """Return the rate in bytes/s of the fastest interface through which Open MPI's TCP sends, if it is known."""
+    from hpcdist.util.link_rate import interface_rates  # loads psutil
 
-    return link_rate((text_of("btl_tcp_if_include") or "").split(","))
+    if included := text_of("btl_tcp_if_include"):
+        names = matching(included.split(","))
+    else:
+        names = matching(["0.0.0.0/0"]) - matching((text_of("btl_tcp_if_exclude") or "").split(","))
+    return max((rate for name, rate in interface_rates().items() if name in names), default=None)
 
 
 def create_pickle_locks(comm: MPI.Intracomm) -> None:

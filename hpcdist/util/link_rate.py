@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 
 import psutil
@@ -18,21 +18,24 @@ HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence number, port
 QDISC = struct.Struct("=4xiIII")  # interface, handle, parent, reference count
 
 
-def link_rate(included: Collection[str] = ()) -> float | None:
-    """Return the rate in bytes/s of the fastest interface, or None if none reports one, as on many virtual machines.
+def interface_rates(only_shaped: bool = False) -> dict[str, float]:
+    """Return the rate in bytes/s of each interface that is up and has one. Many virtual machines report none.
 
     An interface's rate is its speed, or that of its token bucket (`tc-tbf`) if that is lower.
 
     Args:
-        included: The names or subnets of the interfaces that MPI uses. Only names narrow the choice.
+        only_shaped: Whether to ignore the speeds, which mean nothing on virtual hosts.
     """
-    speeds = {name: each.speed * 1e6 / 8 for name, each in psutil.net_if_stats().items() if each.isup and name != "lo"}
     buckets = {}
     with suppress(OSError):  # a sandbox may have no netlink
         buckets = dict(_token_buckets())
-    names = speeds.keys() & set(included) or speeds.keys()
-    rates = (min(filter(None, (speeds[name], buckets.get(name))), default=0) for name in names)
-    return max(rates, default=0) or None
+    rates = {}
+    for name, status in psutil.net_if_stats().items():
+        speed = 0 if only_shaped else status.speed * 1e6 / 8
+        limits = [limit for limit in (speed, buckets.get(name)) if limit]
+        if limits and status.isup and name != "lo":
+            rates[name] = min(limits)
+    return rates
 
 
 def _token_buckets() -> Iterator[tuple[str, int]]:

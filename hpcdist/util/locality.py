@@ -8,6 +8,7 @@ from operator import eq
 from pathlib import Path
 from typing import NamedTuple
 
+from hpcdist.util import interfaces
 from hpcdist.util.placement import SYSFS, cpus_in, read_attribute
 
 
@@ -36,14 +37,9 @@ def gpu_at(bus_id: str, sysfs: Path = SYSFS) -> PciDevice:
 
 def fastest_ports(sysfs: Path = SYSFS) -> list[PciDevice]:
     """Return the active RDMA ports of the highest rate; those of InfiniBand, if Ethernet has the same rate."""
-    speeds = {}
-    for port in sorted(sysfs.glob("class/infiniband/*/ports/*")):
-        link_layer = read_attribute(port / "link_layer")
-        if read_attribute(port / "state").endswith("ACTIVE") and link_layer in ("InfiniBand", "Ethernet"):
-            rate = float(read_attribute(port / "rate").partition(" ")[0] or 0)
-            speeds[port] = rate, link_layer == "InfiniBand"
-    fastest = [port for port, speed in speeds.items() if speed == max(speeds.values())]
-    return [_device(f"{port.parents[1].name}:{port.name}", port.parents[1] / "device", sysfs) for port in fastest]
+    with_ucx = (interfaces.INFINIBAND, interfaces.ROCE, interfaces.SOFT_ROCE, interfaces.OMNI_PATH)
+    ports = interfaces.fastest([port for port in interfaces.active_ports(sysfs) if port.fabric in with_ucx])
+    return [_device(port.ucx_name, port.folder.parents[1] / "device", sysfs) for port in ports]
 
 
 def _device(name: str, folder: Path, sysfs: Path) -> PciDevice:

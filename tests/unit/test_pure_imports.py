@@ -89,6 +89,7 @@ NEED_MPI = (
     "mpi.failures",
     "mpi.large_messages",
     "mpi.machine",
+    "mpi.network",
     "mpi.out_of_band",
     "mpi.partners",
     "mpi.quirks",
