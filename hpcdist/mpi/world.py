@@ -214,13 +214,13 @@ def exit_with_launcher(every: float = 0.5) -> None:
     threading.Thread(target=watch, name="hpcdist launcher watch", daemon=True).start()
 
 
-def sleeping_barrier(comm: MPI.Intracomm) -> None:
+def sleeping_barrier(comm: MPI.Intracomm, pause: float = PAUSE) -> None:
     """Wait for all ranks, sleeping between polls to leave the CPU to busy ranks. Collective over `comm`."""
     request = comm.Ibarrier()
     need = watchdog.Need("barrier", world_ranks_of(comm))
     with watchdog.waiting(None, need):  # no report: other ranks may be doing file I/O of unknown duration
         while not request.Test():
-            time.sleep(PAUSE)
+            time.sleep(pause)
 
 
 def topology_of(comm: MPI.Intracomm) -> tuple[int, ...]:

@@ -1,10 +1,10 @@
 """`hpcdist sweep`: check and time collective algorithms over sizes and dtypes, and compare them with the MPI library.
 
-- `command`, `options`, `run`: the command line and the main loop.
+- `command`, `options`, `run`, `study`: the command line, the main loop, and the loop over node counts.
 - `collectives`, `pingpong`, `library`: the collectives, point-to-point tests and MPI library algorithms to measure.
 - `inputs`, `contents`, `buffers`, `paths`: test data, expected results, host and device buffers, and data paths.
-- `measure`, `limits`, `interrupt`: checking and timing, memory and time limits, and stopping on a signal.
+- `measure`, `validation`, `memory`, `limits`, `interrupt`: timing, checks, memory and time limits, and signals.
 - `model`, `model_file`, `deviation`, `slow_links`: the cost model, and finding slow results and slow links.
-- `record`, `report`, `figure`: results as JSON and CSV files, text and plots.
+- `record`, `report`, `figure`, `scaling`: results as JSON and CSV files, text and plots.
 - `merge`, `tune`, `export`: merging sweeps, selection tables, and tuning files for MPI libraries.
 """

@@ -38,8 +38,8 @@ class Buffers:
         target.view(np.uint8).fill(byte)
 
     def get(self, buffer: Any, dtype: np.dtype) -> NDArray:
-        """Return the contents of `buffer` as a host array."""
-        return buffer
+        """Return the contents of `buffer` as a host array, viewed as `dtype`."""
+        return buffer.view(dtype)
 
 
 class DeviceBuffers(Buffers):

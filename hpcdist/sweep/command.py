@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from hpcdist.algorithms import check, names_code
 from hpcdist.device import Accelerator, kinds
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 FILE = click.Path(dir_okay=False, path_type=Path)
 ALL = "all"
+STUDY_DEFAULTS = {"min_bytes": 4, "max_bytes": 256 << 20, "step_factor": 4, "warmup": 1}
 
 
 def _one_of(what: str, names: Collection[str], renamed: Callable[[str], str] = str) -> Listed:
@@ -38,6 +40,12 @@ def _one_of(what: str, names: Collection[str], renamed: Callable[[str], str] = s
         return name
 
     return Listed("names", known)
+
+
+def _node_count(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise ValueError(f"a node count must be a whole number of at least 1, got {text!r}.")
+    return int(text)
 
 
 def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
@@ -188,6 +196,20 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     "Algorithms that are close to the fastest get extra timing samples.",
 )
 @click.option(
+    "--study",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="Run a scaling study: sweep several node counts of this job, and write the merged results, the selection "
+    "table and the figures into this folder. The defaults become --min-bytes 4 --max-bytes 256MiB --step-factor 4 "
+    "--warmup 1.",
+)
+@click.option(
+    "--nodes",
+    type=Listed("counts", _node_count),
+    default=(),
+    metavar="LIST",
+    help="Comma-separated node counts of --study.  [default: up to 8, then 12, 16, 24, 32, 48, ..., and all]",
+)
+@click.option(
     "--explain", is_flag=True, help='Print the all-reduce algorithm that "auto" selects at each size, and why.'
 )
 def sweep(**options: Any) -> None:
@@ -197,23 +219,32 @@ def sweep(**options: Any) -> None:
 
         hpcdist run -n 4 -- hpcdist sweep --max-bytes 1MiB --json sweep.json
 
+    A scaling study shows which algorithm wins at which size and node count:
+
+        srun --nodes=12 hpcdist sweep --study results
+
     Device buffers can be measured on several data paths. A path that the MPI library or the machine does not support
     is skipped with a note:
 
         hpcdist run -n 4 -- hpcdist sweep --device cuda --path staged,aware,peer
 
-    The exit code is 1 if any element is wrong, and 130 after Ctrl-C. The results measured before Ctrl-C are kept.
+    The exit code is 1 if any element is wrong, 130 after Ctrl-C, and 138 after SIGUSR1. Completed sizes are kept.
 
     The launcher may interfere: on Ctrl-C, Open MPI's mpirun kills the ranks, drops their last output and returns its
     own exit code. The files then contain all completed sizes, and the JSON file has "interrupted": true if rank 0 had
     time to write it.
     """
+    if options["study"]:
+        source_of = click.get_current_context().get_parameter_source
+        unset = {name: value for name, value in STUDY_DEFAULTS.items() if source_of(name) is ParameterSource.DEFAULT}
+        options.update(unset, caps_sizes="max_bytes" in unset)
     _validate(options)
     accelerator, no_device = device_or_error(options["device"])  # select the device before MPI is initialized
     from hpcdist.mpi.collective_errors import agree
     from hpcdist.mpi.world import run_on_world
     from hpcdist.sweep.options import Options  # imported late: these initialize MPI, and --help must not
     from hpcdist.sweep.run import Sweep
+    from hpcdist.sweep.study import Study
 
     asked = Options(**options)
     if all(each.nothing_to_measure for each in asked.by_collective()):
@@ -226,6 +257,8 @@ def sweep(**options: Any) -> None:
 
     def work(comm: MPI.Intracomm) -> int:
         agree(comm, no_device is None, no_device or "")
+        if asked.study:
+            return Study(comm, asked, accelerator).run()
         return Sweep(comm, asked, accelerator).run()
 
     run_on_world(work)
@@ -234,6 +267,8 @@ def sweep(**options: Any) -> None:
 @reported()
 def _validate(options: dict[str, Any]) -> None:
     """Reject invalid combinations of `hpcdist sweep` options, and fill in default values in `options`."""
+    if options["nodes"] and not options["study"]:
+        raise ValueError("--nodes selects the node counts of a scaling study: add --study FOLDER")
     if options["sizes"]:
         options["min_bytes"], options["max_bytes"] = min(options["sizes"]), max(options["sizes"])
     if options["min_bytes"] > options["max_bytes"] or options["min_bytes"] < 1:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -33,6 +36,13 @@ class Point:
         return f"{format_bytes(self.nbytes)} {self.dtype.name} {self.op}"
 
 
+class Block(NamedTuple):
+    """A short range of a buffer, and a function that generates its values."""
+
+    where: slice
+    values: Callable[[], NDArray]
+
+
 @dataclass(frozen=True)
 class ReferenceData:
     """Generates every rank's test input and expected result for one collective, buffer size, dtype and operation.
@@ -48,18 +58,16 @@ class ReferenceData:
         """Return the slice of the buffer that is the shard of `rank`."""
         return part(self.point.count, rank, self.size)
 
-    def before(self, rank: int) -> NDArray:
+    def before(self, rank: int) -> list[Block]:
         """Return the input buffer of `rank`. Elements that the rank does not contribute hold a filler byte pattern."""
         match self.point.collective:
             case "allgather" | "gather":
-                contributed = self.part(rank)
-            case "bcast" | "scatter":
-                contributed = slice(0 if rank else self.point.count)
+                own = self.part(rank)
+            case "bcast" | "scatter" if rank:
+                own = slice(0, 0)
             case _:
-                return self._of(rank)
-        buffer = self._poison()
-        buffer[contributed] = self._of(rank, contributed)
-        return buffer
+                own = slice(0, self.point.count)
+        return self._filler(0, own.start) + self._input(rank, own, own.start) + self._filler(own.stop, self.point.count)
 
     def result(self, rank: int) -> slice:
         """Return the slice of the buffer in which `rank` receives its result."""
@@ -71,39 +79,50 @@ class ReferenceData:
             case _:
                 return slice(None)
 
-    def after(self, rank: int) -> NDArray:
+    def after(self, rank: int) -> list[Block]:
         """Return the expected result of the collective on `rank`.
 
         It has the elements that `result` selects. For a ping-pong it is the filler pattern, which is what a rank that
         does not take part must still hold.
         """
-        part, every = self.part(rank), range(self.size)
+        own = self.part(rank)
+        whole = slice(0, self.point.count)
+        shards = enumerate(map(self.part, range(self.size)))
         match self.point.collective:
             case "reduce_scatter":
-                return self._reduced(part)
+                return self._reduced(own)
             case "reduce" | "gather" if rank:
-                return np.empty(0, self.point.dtype)
+                return []
             case "scatter":
-                return self._of(0, part)
+                return self._input(0, own)
             case "allgather" | "gather":
-                return np.concatenate([self._of(each, self.part(each)) for each in every])
+                return [block for peer, shard in shards for block in self._input(peer, shard, shard.start)]
             case "bcast":
-                return self._of(0)
+                return self._input(0, whole)
             case "alltoall":
-                return np.concatenate([self._of(each, part) for each in every])
+                return [block for peer, shard in shards for block in self._input(peer, own, shard.start)]
             case "pingpong":
-                return self._poison()
+                return self._filler(0, self.point.count)
             case _:
-                return self._reduced(slice(0, self.point.count))
+                return self._reduced(whole)
 
-    def _poison(self) -> NDArray:
-        return np.full(self.point.nbytes, POISON, np.uint8).view(self.point.dtype)
+    def _filler(self, start: int, stop: int) -> list[Block]:
+        return self._blocks(_poison, slice(start, stop), start)
 
-    def _of(self, rank: int, where: slice | None = None) -> NDArray:
-        """Return the input values of `rank` in the slice `where`, by default the whole buffer."""
-        start, stop = (0, self.point.count) if where is None else (where.start or 0, where.stop)
-        return numbers.inputs(rank, self.size, stop - start, self.point.dtype, self.point.op, self.seed, start)
+    def _input(self, rank: int, source: slice, offset: int = 0) -> list[Block]:
+        return self._blocks(partial(numbers.inputs, rank, self.size), source, offset)
 
-    def _reduced(self, where: slice) -> NDArray:
-        count = where.stop - where.start
-        return numbers.expected(self.size, count, self.point.dtype, self.point.op, self.seed, where.start)
+    def _reduced(self, source: slice) -> list[Block]:
+        return self._blocks(partial(numbers.expected, self.size), source, 0)
+
+    def _blocks(self, generate: Callable[..., NDArray], source: slice, offset: int) -> list[Block]:
+        """Return the blocks that hold the elements `source` of a generated buffer, placed from `offset` onwards."""
+        blocks = []
+        for low, high in numbers.blocks(source.stop - source.start):
+            values = partial(generate, high - low, self.point.dtype, self.point.op, self.seed, source.start + low)
+            blocks.append(Block(slice(offset + low, offset + high), values))
+        return blocks
+
+
+def _poison(count: int, dtype: np.dtype, *_: object) -> NDArray:
+    return np.full(count * dtype.itemsize, POISON, np.uint8).view(dtype)

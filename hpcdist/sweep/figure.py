@@ -39,13 +39,8 @@ def write(records: Sequence[Record], over_links: Path | None, over_library: Path
     Returns:
         A comment line for each requested plot that has no data and was skipped.
     """
-    in_place, notes = {record.collective for record in records if record.placement == IN_PLACE}, []
-    shown = [
-        record
-        for record in records
-        if (record.placement == IN_PLACE or record.collective not in in_place)
-        and record.algorithm != COLLECTIVES[record.collective].nonblocking
-    ]
+    shown = plotted(records)
+    notes = []
     for path, draw, found, lacking in (
         (over_links, busbw, [record for record in shown if record.busbw], "the bus bandwidth of a single rank is 0"),
         (over_library, ratios, leading(shown), "it needs results of both hpcdist and the MPI library"),
@@ -57,24 +52,41 @@ def write(records: Sequence[Record], over_links: Path | None, over_library: Path
     return notes
 
 
+def plotted(records: Sequence[Record]) -> list[Record]:
+    """Return the results that figures show: in place if the collective has any, and no nonblocking call of MPI."""
+    in_place = {record.collective for record in records if record.placement == IN_PLACE}
+    return [
+        record
+        for record in records
+        if (record.placement == IN_PLACE or record.collective not in in_place)
+        and record.algorithm != COLLECTIVES[record.collective].nonblocking
+    ]
+
+
 def busbw(records: Sequence[Record]) -> Figure:
     """Plot bus bandwidth beside latency, with one row per combination of ranks, dtype, operation and data path."""
     cases = grouped(records, _case).values()
-    grid = charts.panels(2 * len(cases), (4.6, 3.6), (2.2, 0.4))
+    grid = charts.panels(2 * len(cases), (4.6, 3.6), (2.2, 0.4), sharey="col")
     styles = _styles(records)
     for (bandwidth, latency), panel in zip(grid, cases, strict=True):
         _curves(bandwidth, latency, panel, labels(records), styles)
+    for (bandwidth, latency), panel in zip(grid, cases, strict=True):  # the rows' common scales are known now
         bandwidth.set(ylabel="bus bandwidth [GB/s]", ylim=(0, None))
-        latency.set(ylabel="latency [us]", yscale="log")
-        low, high = latency.get_ylim()
-        if high < 100 * low:  # the powers of ten alone may give a single label
-            latency.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
-        latency.yaxis.set_major_formatter(lambda value, _: f"{value:,.7g}")
+        logarithmic(latency, "latency [us]")
         for axes in (bandwidth, latency):
             charts.over_sizes(axes, [record.nbytes for record in panel])
         _set_title(bandwidth, panel[0], records)
     order = [*styles, OTHERS, FASTEST, MODEL]
     return charts.finish(grid[0, 0].figure, _title(records), lambda line: order.index(str(line.get_label())))
+
+
+def logarithmic(axes: Axes, label: str) -> None:
+    """Give `axes` a logarithmic y axis with plain numbers."""
+    axes.set(ylabel=label, yscale="log")
+    low, high = axes.get_ylim()
+    if high < 100 * low:  # the powers of ten alone may give a single label
+        axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+    axes.yaxis.set_major_formatter(lambda value, _: f"{value:,.7g}")
 
 
 def ratios(records: Sequence[Record]) -> Figure:

@@ -11,10 +11,20 @@ from hpcdist.tuning.table import parse_model
 from hpcdist.util import typed_json
 
 
+class _Network(msgspec.Struct):
+    """Schema of the "network" entry, limited to the keys that the scaling figure needs."""
+
+    transport: str = "unknown"
+    rate: Annotated[float, msgspec.Meta(ge=0)] | None = None
+    virtual: bool = False
+
+
 class _Machine(msgspec.Struct):
     """Schema of the "machine" entry in a sweep's JSON file, limited to the keys that `hpcdist merge` needs."""
 
     ranks: int
+    ranks_per_node: list[int] = []
+    network: _Network | None = None
 
 
 class _Sweep(msgspec.Struct):

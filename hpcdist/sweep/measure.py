@@ -1,8 +1,9 @@
 """Check and time all algorithms of a collective at one size, dtype and operation.
 
 A benchmark case is one algorithm with one segment size and data path, either in place or out of place. All cases use
-the same two buffers. Each case is first warmed up and checked on fresh inputs. The cases are then timed in rounds, with
-one sample per case and round, so that drift in machine speed affects all of them equally.
+the same two buffers. Each case is first checked on fresh inputs and warmed up. The cases are then timed in rounds, with
+one sample per case and round, so that drift in machine speed affects all of them equally. An open plan holds scratch
+memory, so the cases of a large size go through these steps in batches.
 
 With device buffers, each algorithm is measured on each data path, and the MPI library's time includes the staging
 copies that it needs. All times are host wall-clock times from the call until the result is ready.
@@ -11,10 +12,11 @@ copies that it needs. All times are host wall-clock times from the call until th
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field, replace
-from functools import partial
+from dataclasses import dataclass, field
+from functools import cached_property, partial
 from typing import Any, Self
 
 import numpy as np
@@ -42,8 +44,9 @@ from hpcdist.sweep.contents import POISON, Point, ReferenceData
 from hpcdist.sweep.library import ForcedAlgorithm, Library
 from hpcdist.sweep.paths import ON_HOST, Paths
 from hpcdist.sweep.pingpong import Pair, pair_of
-from hpcdist.sweep.record import CALL, FIXED, of_library
+from hpcdist.sweep.record import CALL, FIXED, grouped, of_library
 from hpcdist.sweep.timing import SamplingBudget, collector_paused, sample
+from hpcdist.sweep.validation import Expected, Mismatch, bits, expected_result, gather_mismatches, load
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.choice import LIBRARY, NCCL
 from hpcdist.util.sampling import order
@@ -52,31 +55,14 @@ MPI_OPS = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN, "prod": MPI.PROD}
 MPI_DTYPES = ("float64", "float32", "int64", "int32")
 
 
-@dataclass(frozen=True)
-class Mismatch:
-    """A failed result check: the number of wrong elements, and the first wrong element as an example."""
-
-    wrong: int
-    rank: int
-    what: str
-    index: int
-    got: Any
-    want: Any
-
-    def __str__(self) -> str:
-        return (
-            f"{self.wrong} wrong elements, the first on rank {self.rank}: "
-            f"{self.what}[{self.index}] is {self.got} and should be {self.want}"
-        )
-
-
 @dataclass
 class Case:
     """One benchmark case of a sweep: an algorithm with one segment size and data path, in place or out of place.
 
     `call` runs the collective once, and must be used inside `with chosen():`, which forces the MPI library's algorithm
     if there is one to force. `plan` is the hpcdist plan, or None for the MPI library. `result` is the slice of the
-    buffer that receives the result. `pair` is the two ranks of a ping-pong.
+    buffer that receives the result. `pair` is the two ranks of a ping-pong. `finish` waits for calls that only enqueue
+    their work. `reopen` creates the case again, after `close`.
     """
 
     algorithm: str
@@ -92,6 +78,21 @@ class Case:
     path: str = HOST
     result: slice = field(default_factory=lambda: slice(None))
     pair: Pair | None = None
+    finish: Callable[[], object] | None = None
+    reopen: Callable[[], Case] | None = None
+
+    def close(self) -> None:
+        """Release the plan and the memory that the call holds. Collective."""
+        if self.plan:
+            self.plan.close()
+        self.call = _closed
+
+    def open(self) -> None:
+        """Make a closed case callable again. Collective."""
+        assert self.reopen
+        fresh = self.reopen()
+        self.call = fresh.call
+        self.plan = fresh.plan
 
     @property
     def in_place(self) -> bool:
@@ -126,6 +127,8 @@ class Bench:
         accelerator: Device that holds the buffers, or None for host memory.
         paths: Available data paths. Each path that a plan actually uses gets its own case.
         topology: Node number of each rank, as passed to the algorithms. Default: the real topology.
+        most_open: The number of cases that may be open at once. If there are more, only `batches` opens them.
+        poll: Called by all ranks before each sample and check. It may raise on all ranks, to stop the measurement.
 
     Raises:
         AgreedError: On all ranks, if any rank cannot allocate its buffers.
@@ -143,6 +146,8 @@ class Bench:
         accelerator: Accelerator | None = None,
         paths: Paths = ON_HOST,
         topology: Sequence[int] | None = None,
+        most_open: int = sys.maxsize,
+        poll: Callable[[], object] = lambda: None,
     ):
         self.comm, self.point, self.contents = comm, point, ReferenceData(point, comm.size, seed)
         self.accelerator, self.buffers = accelerator, DeviceBuffers(accelerator) if accelerator else Buffers()
@@ -151,12 +156,16 @@ class Bench:
         )
         self.library, self.topology = library, topology
         self.cases: list[Case] = []
+        self._most_open = most_open
+        self._poll = poll
+        self._is_batched = False
+        self._input: Expected | None = None  # the contents of `source`, while it holds the test input
         try:
             for name in algorithms:
                 for segment in distinct(self._segments(name, segments), point.nbytes):
                     for path in paths.of(name):
                         for place in placements or COLLECTIVES[point.collective].placements:
-                            self._add(self.case(name, place, segment, path))
+                            self._add(partial(self.case, name, place, segment, path))
         except AgreedError:
             self.close()
             raise
@@ -168,23 +177,43 @@ class Bench:
         self.close()
 
     def close(self) -> None:
-        """Close the hpcdist plans of all benchmark cases."""
+        """Close all benchmark cases."""
         for case in self.cases:
-            if case.plan:
-                case.plan.close()
+            case.close()
+            case.reopen = None  # a reference cycle, which would keep the buffers until the next garbage collection
 
     def _segments(self, algorithm: str, asked: Sequence[int | None]) -> Sequence[int | None]:
         if self.library and algorithm.startswith(FIXED):
             return self.library.segments(algorithm, asked)
         return (None,) if of_library(algorithm) else asked
 
-    def _add(self, case: Case) -> None:
+    def _add(self, create: Callable[[], Case]) -> None:
         """Add a benchmark case unless it is a duplicate, as when the data path "auto" equals another requested path."""
-        keys = [(each.algorithm, each.segment_nbytes, each.path, each.placement) for each in (*self.cases, case)]
-        if case.plan and keys.count(keys[-1]) > 1:
-            case.plan.close()
-        else:
+        if len(self.cases) >= self._most_open:
+            self._is_batched = True
+            for earlier in self.cases:
+                earlier.close()
+        case = create()
+        case.reopen = create
+        is_duplicate = case.plan and any((case.kind, case.placement) == (old.kind, old.placement) for old in self.cases)
+        if is_duplicate or self._is_batched:
+            case.close()
+        if not is_duplicate:
             self.cases.append(case)
+
+    def batches(self, cases: Sequence[Case]) -> Iterator[Sequence[Case]]:
+        """Yield `cases` in batches. The cases of a batch are open until the next batch is requested."""
+        if not self._is_batched:
+            yield cases
+            return
+        for rivals in grouped(cases, lambda case: case.placement).values():
+            for start in range(0, len(rivals), self._most_open):
+                batch = rivals[start : start + self._most_open]
+                for case in batch:
+                    case.open()
+                yield batch
+                for case in batch:
+                    case.close()
 
     def case(self, algorithm: str, placement: str, segment_nbytes: int | None, path: str = AUTO) -> Case:
         """Create a benchmark case that runs `algorithm` on this object's buffers.
@@ -196,7 +225,7 @@ class Bench:
             call = validated_for_plan(given, transport_of(self.comm))
             return Case(algorithm, placement, LibraryRun(self.comm, call), result=result)
         if algorithm == NCCL_CALL:
-            return Case(algorithm, placement, self._nccl_call(given.buffer), path=path, result=result)
+            return self._nccl_case(given.buffer, placement, path)
         if of_library(algorithm) and algorithm != NCCL:
             return self._library_case(algorithm, placement, segment_nbytes, path)
         plan = calls.plan(
@@ -214,17 +243,13 @@ class Bench:
         segment = None if algorithm == NCCL else plan.segment_nbytes
         return Case(algorithm, placement, run, plan, segment, path=plan.path, result=result)
 
-    def _nccl_call(self, buffer: Any) -> Callable[[], None]:
-        """Return a function that calls ncclAllReduce on the current stream, as its users do, and waits for it."""
+    def _nccl_case(self, buffer: Any, placement: str, path: str) -> Case:
+        """Return ncclAllReduce as nccl-tests times it: a sample enqueues all of its calls, and then waits once."""
         assert self.accelerator
         stream = self.accelerator.current()
         enqueue = group_of(transport_of(self.comm), self.accelerator).enqueue
-
-        def call() -> None:
-            enqueue(self.point.op, buffer, self.target, stream)
-            stream.record().wait()
-
-        return call
+        call = partial(enqueue, self.point.op, buffer, self.target, stream)
+        return Case(NCCL_CALL, placement, call, path=path, finish=lambda: stream.record().wait())
 
     def _arguments(self, placement: str) -> Arguments:
         """Return the arguments of an hpcdist plan on this object's buffers."""
@@ -260,20 +285,20 @@ class Bench:
                 given, taken = (MPI.IN_PLACE, target) if in_place else (self.source, target[contents.part(0)])
                 return partial(comm.Reduce_scatter_block, given, taken, MPI_OPS[self.point.op])
             case "allgather":
-                own = MPI.IN_PLACE if in_place else _bits(self.source[contents.part(self.comm.rank)])
-                return partial(comm.Allgather, own, _bits(target))
+                own = MPI.IN_PLACE if in_place else bits(self.source[contents.part(self.comm.rank)])
+                return partial(comm.Allgather, own, bits(target))
             case "bcast":
-                return partial(comm.Bcast, _bits(target))
+                return partial(comm.Bcast, bits(target))
             case "reduce" if comm.rank:
                 return partial(comm.Reduce, target if in_place else self.source, None, MPI_OPS[self.point.op])
             case "reduce":
                 return partial(comm.Reduce, MPI.IN_PLACE if in_place else self.source, target, MPI_OPS[self.point.op])
             case "gather":
-                return partial(comm.Gather, _bits(self.source[contents.part(comm.rank)]), _bits(target))
+                return partial(comm.Gather, bits(self.source[contents.part(comm.rank)]), bits(target))
             case "scatter":
-                return partial(comm.Scatter, _bits(self.source), _bits(target[contents.part(comm.rank)]))
+                return partial(comm.Scatter, bits(self.source), bits(target[contents.part(comm.rank)]))
             case _:
-                return partial(comm.Alltoall, _bits(self.source), _bits(target))
+                return partial(comm.Alltoall, bits(self.source), bits(target))
 
     def _allreduce(self, comm: MPI.Intracomm, in_place: bool, path: str) -> Callable[[], object]:
         """Return a function that runs `MPI_Allreduce`, with any staging or synchronization for device buffers."""
@@ -291,45 +316,46 @@ class Bench:
 
     # --- correctness ---
 
-    def check(self) -> None:
-        """Run every benchmark case once on fresh test inputs, and record any wrong elements in its `bad` attribute."""
-        own, want = self.contents.before(self.comm.rank), self.contents.after(self.comm.rank)
-        kept = self.buffers.put(own)
-        for case in self.cases:
-            self.buffers.copy(self.source, kept)
-            self.buffers.copy(self.target, kept)
-            if not case.in_place:
-                self.buffers.fill(self.target, POISON)
-            with case.chosen():
-                case.call()
-            peer = case.peer_of(self.comm.rank)
-            expected = want if peer is None else self.contents.before(peer)
-            found = self._compare("result", self.target[case.result], expected)
-            if not (found or case.in_place):
-                found = self._compare("untouched input", self.source, own)
-            case.bad = gather_mismatches(self.comm, found)
+    def check(self, cases: Sequence[Case] | None = None) -> None:
+        """Run each of `cases`, by default all, once on the test input, and record wrong elements in its `bad`."""
+        for case in self.cases if cases is None else cases:
+            self._poll()
+            case.bad = gather_mismatches(self.comm, self._mismatch(case))
+            if case.bad:
+                self._input = None  # the case may have overwritten it
 
-    def _compare(self, what: str, buffer: Any, want: NDArray) -> Mismatch | None:
-        """Compare `buffer` with `want` bit for bit on this rank, and return the mismatches or None."""
-        got = self.buffers.get(buffer, self.point.dtype)
-        at = np.flatnonzero(_bits(got) != _bits(want))
-        if not at.size:
-            return None
-        return Mismatch(at.size, self.comm.rank, what, at[0].item(), got[at[0]], want[at[0]])
+    def _mismatch(self, case: Case) -> Mismatch | None:
+        rank = self.comm.rank
+        if self._input is None:
+            self._input = load(self.buffers, self.source, self.contents.before(rank))
+        if case.in_place:
+            self.buffers.copy(self.target, self.source)
+        else:
+            self.buffers.fill(self.target, POISON)
+        with case.chosen():
+            sample(self.comm, case.call, 1, case.finish)
+        peer = case.peer_of(rank)
+        expected = self._result if peer is None else Expected.of(self.contents.before(peer))
+        mismatch = expected.mismatch(self.buffers, self.target[case.result], rank, "result")
+        if mismatch or case.in_place:
+            return mismatch
+        return self._input.mismatch(self.buffers, self.source, rank, "untouched input")
+
+    @cached_property
+    def _result(self) -> Expected:
+        return expected_result(self.comm, self.contents)
 
     # --- timing ---
 
-    def warm_up(self, effort: SamplingBudget) -> None:
-        """Warm up every benchmark case, and choose how many samples and calls per sample fit the budget `effort`."""
+    def warm_up(self, effort: SamplingBudget, cases: Sequence[Case] | None = None) -> None:
+        """Warm up `cases`, by default all, and choose how many samples and calls per sample fit the budget `effort`."""
         self._clear()
-        for case in self.cases:
+        for case in self.cases if cases is None else cases:
             seconds = [self.sample(case, 1) for _ in range(effort.warmup)]
             case.samples, case.iterations = effort.divide(self.comm.allreduce(min(seconds), MPI.MAX))
 
     def rounds(self, cases: Sequence[Case] | None = None, times: int = 1) -> Iterator[int]:
         """Time the benchmark cases in rounds of one sample per case, and yield the round number after each round.
-
-        The buffers hold zeros, so repeated reductions cannot overflow.
 
         Args:
             cases: Cases to time. Default: all.
@@ -343,6 +369,12 @@ class Bench:
                     if number < times * case.samples:
                         case.times.append(self.sample(case, case.iterations))
             yield number
+
+    def time(self, cases: Sequence[Case], effort: SamplingBudget, times: int = 1) -> None:
+        """Warm up `cases`, and take `times` the samples that `effort` allows."""
+        self.warm_up(effort, cases)
+        for _ in self.rounds(cases, times):
+            pass
 
     def leaders(self, within: float) -> list[Case]:
         """Return the hpcdist benchmark cases that take at most `within` times as long as the fastest. Collective.
@@ -365,16 +397,22 @@ class Bench:
         return [case for case in planned if case.kind in ahead]
 
     def _clear(self) -> None:
-        self.buffers.fill(self.source, 0)
+        """Make sure that in-place cases reduce zeros, which cannot overflow however often they are repeated."""
         self.buffers.fill(self.target, 0)
+        # In a batch, no in-place case follows an out-of-place one, so the test input can stay for the next batch.
+        keeps_input = self._is_batched and self._input and not any(case.bad for case in self.cases)
+        if not keeps_input:
+            self.buffers.fill(self.source, 0)
+            self._input = None
 
     def sample(self, case: Case, iterations: int) -> float:
         """Time `iterations` calls of a benchmark case, and return the seconds per call on this rank.
 
         For a ping-pong, return the one-way time.
         """
+        self._poll()
         with case.chosen():
-            seconds = sample(self.comm, case.call, iterations)
+            seconds = sample(self.comm, case.call, iterations, case.finish)
         if case.pair:
             sleeping_barrier(self.comm)  # idle ranks sleep, which frees the cores for the pair
         return seconds / 2 if case.pair else seconds
@@ -384,10 +422,6 @@ class Bench:
         times = np.array(case.times)
         self.comm.Allreduce(MPI.IN_PLACE, times, MPI.MAX)
         return times
-
-
-def _bits(array: NDArray) -> NDArray:
-    return array.view(f"u{array.itemsize}")
 
 
 def distinct(segments: Sequence[int | None], nbytes: int) -> list[int | None]:
@@ -401,13 +435,8 @@ def distinct(segments: Sequence[int | None], nbytes: int) -> list[int | None]:
     return list(found.values())
 
 
-def gather_mismatches(comm: MPI.Intracomm, bad: Mismatch | None) -> Mismatch | None:
-    """Combine the failed result checks of all ranks, or return None if all passed. Collective over `comm`.
-
-    The result has the total number of wrong elements, and the first wrong element of the lowest failing rank.
-    """
-    found = [each for each in comm.allgather(bad) if each]
-    return replace(found[0], wrong=sum(each.wrong for each in found)) if found else None
+def _closed() -> None:
+    raise RuntimeError("the benchmark case is closed")
 
 
 def _start_and_wait(plan: Plan) -> None:

@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
 from hpcdist.simulate import cost
-from hpcdist.sweep import figure, report, tune
+from hpcdist.sweep import report, tune
 from hpcdist.sweep.headers import check_header
 from hpcdist.sweep.record import INVALID_FILE, VERSION, Record, point, read_json, write_csv
 from hpcdist.tuning.table import Rule, Selection
@@ -42,6 +42,12 @@ REPORT = click.Path(exists=True, dir_okay=False, path_type=Path)
     help="Plot the speed-up of hpcdist over the MPI library to this .png or .svg file. Without either suffix, "
     "both are written.",
 )
+@click.option(
+    "--scaling",
+    type=FILE,
+    help="Plot bandwidth and latency against nodes, and the fastest algorithm by size and node count, to this .png or "
+    ".svg file. Without either suffix, both are written.",
+)
 @click.option("--tune", "table", type=FILE, help='Write a selection table for algorithm="auto" to this file.')
 @reported(OSError, ValueError)
 def merge(
@@ -50,6 +56,7 @@ def merge(
     csv: Path | None,
     figure_: Path | None,
     ratios: Path | None,
+    scaling: Path | None,
     table: Path | None,
 ) -> None:
     """Merge the files that several sweeps wrote with --json.
@@ -63,20 +70,41 @@ def merge(
     for head in heads:
         remark = ", interrupted: the results are incomplete" if head["interrupted"] else ""
         click.echo(printable(f"{head['file']}: {head['machine']['ranks']} ranks, {head['start_time']}{remark}"))
-    for line in report.fastest_summary(records):
-        click.echo(printable(line))
-    if json_:
-        _write_json(json_, heads, records, owners)
-    if csv:
-        write_csv(csv, records)
-    if table:
-        rules = tune.rules(_with_paths(heads, records, owners))
-        _write_table(table, heads, rules)
-        for line in report.format_rules(rules):
-            click.echo(printable(line))
-    for line in figure.write(records, figure_, ratios):
+    outputs = Outputs(json_, csv, table, figure_, ratios, scaling)
+    rules = outputs.write_tables(heads, records, owners)
+    for line in (*report.fastest_summary(records), *report.format_rules(rules), *outputs.draw(heads, records)):
         click.echo(printable(line))
     sys.exit(int(any(record.wrong for record in records)))
+
+
+class Outputs(NamedTuple):
+    """The files for merged results. The methods take the results of `collect`, and skip the files that are None."""
+
+    json: Path | None = None
+    csv: Path | None = None
+    table: Path | None = None
+    figure: Path | None = None
+    ratios: Path | None = None
+    scaling: Path | None = None
+
+    def write_tables(self, heads: list[dict[str, Any]], records: list[Record], owners: list[int]) -> Sequence[Rule]:
+        """Write the JSON file, the CSV file and the selection table, and return the rules that were written."""
+        if self.json:
+            _write_json(self.json, heads, records, owners)
+        if self.csv:
+            write_csv(self.csv, records)
+        if not self.table:
+            return ()
+        rules = tune.rules(_with_paths(heads, records, owners))
+        _write_table(self.table, heads, rules)
+        return rules
+
+    def draw(self, heads: list[dict[str, Any]], records: list[Record]) -> list[str]:
+        """Write the figures, and return a comment line for each one that has no data."""
+        from hpcdist.sweep import figure, scaling  # in a study, only rank 0 needs Matplotlib
+
+        notes = scaling.write(records, heads[-1], self.scaling) if self.scaling else []
+        return notes + figure.write(records, self.figure, self.ratios)
 
 
 def collect(paths: tuple[Path, ...]) -> tuple[list[dict[str, Any]], list[Record], list[int]]:

@@ -13,6 +13,7 @@ import numpy as np
 
 from hpcdist.algorithms import ONE_KERNEL, SHARED, SPARING, layered, names_code
 from hpcdist.algorithms.custom import absolute
+from hpcdist.algorithms.table import family_of
 from hpcdist.collectives.signature import Signature, schedule_of
 from hpcdist.device.host import CPU
 from hpcdist.device.paths import AUTO
@@ -63,6 +64,9 @@ class Options:
     sizes: tuple[int, ...] = ()  # in place of the range from min_bytes to max_bytes
     racks: int = 1  # above 1, the algorithms treat this many blocks of consecutive ranks as nodes
     parts: int = 1  # number of equal-length shards in a buffer
+    study: Path | None = None
+    nodes: tuple[int, ...] = ()  # the node counts of a study, if the user has named them
+    caps_sizes: bool = False  # whether sizes that do not fit in memory are skipped, because the user has named none
 
     def by_collective(self) -> list[Options]:
         """Return the options of each collective to measure. The members that depend on the collective need these."""
@@ -129,10 +133,20 @@ class Options:
         if self.library:
             names.append(self.what.library)
         if self.library and self.device != CPU:
-            names += OF_NCCL if self.tune else [NCCL_CALL]
-        elif self.library and self.tune and self.collective != PINGPONG:
+            names += OF_NCCL if self.tunes else [NCCL_CALL]
+        elif self.library and self.tunes and self.collective != PINGPONG:
             names.append(self.what.nonblocking)
         return tuple(dict.fromkeys(names))
+
+    @property
+    def tunes(self) -> bool:
+        """Whether a selection table is built from the results."""
+        return bool(self.tune or self.study)
+
+    @property
+    def with_messages(self) -> list[str]:
+        """The hpcdist algorithms to measure that send all their data as messages."""
+        return [name for name in self.names if not of_library(name) and family_of(name).name != SHARED]
 
     @property
     def segments(self) -> tuple[int | None, ...]:
@@ -161,6 +175,8 @@ class Options:
         while not self.sizes and nbytes <= self.max_bytes:
             sizes.append(nbytes)
             nbytes *= self.step_factor
+        if self.study:
+            sizes.append(self.max_bytes)
         return dict.fromkeys(self.parts * max(1, size // (self.parts * dtype.itemsize)) for size in sizes)
 
     @property

@@ -159,6 +159,28 @@ def format_rules(rules: Sequence[Rule]) -> Iterator[str]:
             yield f"#   {sizes:<16}  {bracket.algorithm}, segments: {segment_name(bracket.segment_nbytes)}"
 
 
+LIVE_ROW = "# {:>12}  {:>8}  {:>4}  {:<28}  {:>9}  {:>9}  {:>8}  {:>5}"
+LIVE_HEADER = (
+    "#",
+    "# Each result as it is measured; the tables follow at the end",
+    LIVE_ROW.format("bytes", "dtype", "op", "algorithm", "out (us)", "in (us)", "bus GB/s", "wrong"),
+)
+
+
+def live_rows(records: Sequence[Record], with_collective: bool) -> Iterator[str]:
+    """Yield a "#" line for each algorithm at one size: its time out of place and in place, and the higher busbw."""
+    names = labels(records)
+    for (name, path), pair in grouped(records, lambda r: (names[r.algorithm, r.segment_nbytes], r.path)).items():
+        first = pair[0]
+        label = name if path == HOST else f"{name}, {path}"
+        if with_collective:
+            label = f"{first.collective} {label}"
+        times = dict.fromkeys((OUT_OF_PLACE, IN_PLACE), "-") | {r.placement: digits(r.time_us_p50) for r in pair}
+        busbw = digits(max(record.busbw for record in pair))
+        wrong = "N/A" if first.wrong is None else sum(record.wrong or 0 for record in pair)
+        yield LIVE_ROW.format(first.nbytes, first.dtype, first.op, label, *times.values(), busbw, wrong)
+
+
 def nccl(records: Sequence[Record]) -> Iterator[str]:
     """Yield one nccl-tests table for each algorithm, segment size, data path, dtype and operation."""
     blocks = grouped(records, lambda r: (r.algorithm, r.segment_nbytes, r.memory, r.path, r.dtype, r.op, r.collective))

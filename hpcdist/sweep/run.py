@@ -5,10 +5,11 @@ from __future__ import annotations
 import shlex
 import sys
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, nullcontext, suppress
 from itertools import chain, groupby
 from pathlib import Path
+from time import monotonic
 from typing import Any
 
 import click
@@ -19,16 +20,19 @@ from hpcdist.algorithms import ONE_KERNEL, SHARED, SPARING
 from hpcdist.collectives.call_info import agreed_on_engine, engine_here, is_shared
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import HOST, PEER
+from hpcdist.errors import AgreedError
 from hpcdist.executor.gpu_streams import DeviceRunner
 from hpcdist.executor.python import PythonRunner
 from hpcdist.kernels.extension import COST, remedy
 from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import agree, format_ranks
+from hpcdist.mpi.network import Observation
+from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.simulate import cost
-from hpcdist.sweep import deviation, library, limits, model, paths, pingpong, record, report, tune
+from hpcdist.sweep import deviation, library, limits, memory, model, paths, pingpong, record, report, tune
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, OF_NCCL, PINGPONG
 from hpcdist.sweep.contents import Point
-from hpcdist.sweep.interrupt import Interrupt
+from hpcdist.sweep.interrupt import Interrupt, StoppedError
 from hpcdist.sweep.measure import Bench, Case, skip_reason
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.slow_links import slow_ranks
@@ -39,16 +43,31 @@ from hpcdist.tuning.choice import NCCL
 from hpcdist.tuning.table import Choice, Selection
 from hpcdist.util.display import Progress
 from hpcdist.util.sampling import now
+from hpcdist.util.sizes import format_bytes
 
 CONTENDER_FACTOR = 1.3  # with --tune, cases within this factor of the fastest time get extra samples
 EXTRA_SAMPLES_FACTOR = 3  # the extra samples, as a multiple of the regular number
+LONG_CALL = 0.1  # seconds; calls that take longer than this and than --time-limit get no extra samples
+REDRAW = 15.0  # the least seconds between two versions of the figures
+DRAWING_SHARE = 0.1  # the most of its time that a sweep spends on figures that it will replace
 
 
 class Sweep:
-    """One run of `hpcdist sweep`. All ranks call every method; only rank 0 prints and writes files."""
+    """One run of `hpcdist sweep`. All ranks call every method; only rank 0 prints and writes files.
 
-    def __init__(self, comm: MPI.Intracomm, options: Options, accelerator: Accelerator | None = None):
+    Rank 0 calls `on_save` with False after it has written its tables, and with True when figures are due.
+    """
+
+    def __init__(
+        self,
+        comm: MPI.Intracomm,
+        options: Options,
+        accelerator: Accelerator | None = None,
+        on_save: Callable[[bool], object] = lambda with_figures: None,
+    ):
         self.comm, self.accelerator = comm, accelerator
+        self._on_save = on_save
+        self._next_drawing = monotonic() + REDRAW
         racks = tuple(rank * min(options.racks, comm.size) // comm.size for rank in range(comm.size))
         self.topology = racks if options.racks > 1 else transport_of(comm).topology
         asked = {each.collective: each for each in options.by_collective()}
@@ -73,36 +92,78 @@ class Sweep:
         self.runs: dict[tuple, list[record.Record]] = defaultdict(list)  # per case, one record for each run
         tries_nccl = any(name in OF_NCCL for each in options.by_collective() for name in each.names)
         self.paths = paths.find(comm, accelerator, options.path, tries_nccl) if accelerator else paths.on_host(comm)
+        self._footprints = {
+            name: memory.Footprint(comm.rank, self.topology, each, [*self.paths.taken.values()])
+            for name, each in self.by_collective.items()
+        }
+        self._observation = Observation(comm)
         self.model = model.fit(comm, self.topology)
         self.check_us = 1e6 * check_seconds(comm) if options.library and not accelerator else None
         self.report = record.Report(
             start_time=now(),
             command=["hpcdist", *sys.argv[1:]],
-            machine={**machine.describe(comm, self.topology, accelerator), "executor": executor},
+            machine={
+                **machine.describe(comm, self.topology, accelerator),
+                "executor": executor,
+                "network": self._observation.network.to_json(),
+            },
             config=options.as_json(),
             model=self.model.as_dict(),
         )
 
-    def run(self) -> int:
+    def run(self, outer: Interrupt | None = None) -> int:
         """Measure every size, dtype and operation, write the requested outputs and return the process exit code.
+
+        A signal that `outer` has caught stops the sweep too.
 
         Raises:
             AgreedError: On all ranks, before anything is measured, if an output file cannot be written or a node has
-                too little memory for the largest size.
+                too little memory for the largest size. A later one is raised after the outputs have been written.
         """
         problem = self.options.problem_with_files() if self.comm.rank == 0 else None
         agree(self.comm, problem is None, problem or "")
-        for options in self.by_collective.values():
-            limits.check(self.comm, self.topology, options)
+        points = self._points_that_fit()
         closed = closing(self.library) if self.library else nullcontext()
-        with closed, Interrupt(self.comm, self._mark_interrupted) as interrupt:
+        with closed, Interrupt(self.comm, self._mark_interrupted, outer) as interrupt:
             self._echo([*report.head(self.report), *self._notes()])
-            self._measure(interrupt)
-            self._print()
-            self._save()
-            self._draw()
-            self._print_summary()
+            try:
+                self._measure(points * self.options.repeat, interrupt)
+            except StoppedError:
+                self.report.interrupted = True
+            except AgreedError:
+                self.report.interrupted = True
+                if self.report.results:
+                    self._finish()
+                raise
+            self._finish()
         return interrupt.exit_code or int(any(row.wrong for row in self.report.results))
+
+    def _points_that_fit(self) -> list[Point]:
+        """Check the memory for all points. Of a study's default sizes, return only those that fit."""
+        points = [point for options in self.by_collective.values() for point in options.points()]
+        while True:
+            largest = max(point.nbytes for point in points)
+            peaks = [self._footprints[point.collective].peak(point) for point in points]
+            need = memory.Memory(max(peak.host for peak in peaks), max(peak.device for peak in peaks))
+            try:
+                memory.check(self.comm, transport_of(self.comm).topology, need, largest, self.accelerator)
+            except AgreedError:
+                points = [point for point in points if point.nbytes < largest]
+                if not (points and self.options.caps_sizes):
+                    raise
+                note = f"{format_bytes(largest)} is skipped: it does not fit in memory"
+                self.notes.append(note)
+                self.report.left_out.append(note)
+            else:
+                return points
+
+    def _finish(self) -> None:
+        self.report.machine["network"] = self._observation.describe().to_json()
+        self._print()
+        self._save()
+        self._echo(self._draw())
+        self._print_summary()
+        sleeping_barrier(self.comm)  # the launcher may kill rank 0 when another rank exits with an error
 
     def _names(self, collective: str) -> tuple[str, ...]:
         """The names to measure: hpcdist algorithms, the MPI call and its forced algorithms, or ping-pong pairs."""
@@ -112,26 +173,28 @@ class Sweep:
 
     # --- measure ---
 
-    def _measure(self, interrupt: Interrupt) -> None:
-        """Measure every size, dtype and operation. On SIGINT or SIGTERM, stop and keep the completed measurements."""
-        points = [point for each in self.by_collective.values() for point in each.points()] * self.options.repeat
+    def _measure(self, points: list[Point], interrupt: Interrupt) -> None:
+        """Measure `points`, and print and save the results of each at once."""
         with Progress(self.comm.rank, [self._seconds(point) for point in points]) as progress:
             for number, point in enumerate(points):
                 progress.show(number, str(point))
                 results = self._point(point, interrupt)
-                if interrupt.agreed():
-                    self.report.interrupted = True
-                    return
                 for each in results:
                     self.runs[record.point(each)].append(each)
                 self.report.results = [record.Record.of_runs(runs) for runs in self.runs.values()]
-                self._save()
                 self._stream(point, results, first=number == 0 or points[number - 1].collective != point.collective)
+                self._save()
+                if results and monotonic() >= self._next_drawing and number + 1 < len(points):
+                    self._draw()
+                sleeping_barrier(self.comm)
 
     def _point(self, point: Point, interrupt: Interrupt) -> list[record.Record]:
         """Check and time all applicable algorithms at the size, dtype and operation given by `point`."""
         names = self._names(point.collective)
         names = tuple(name for name in names if not skip_reason(name, point) and self._in_time(name, point))
+        if not names:
+            return []
+        effort = self.options.effort.beyond_bursts(point.nbytes, self.model)
         with Bench(
             self.comm,
             point,
@@ -142,14 +205,16 @@ class Sweep:
             accelerator=self.accelerator,
             paths=self.paths,
             topology=self.topology if self.options.racks > 1 else None,
+            most_open=self.comm.allreduce(self._footprints[point.collective].most_open(point), MPI.MIN),
+            poll=interrupt.poll,
         ) as bench:
-            bench.warm_up(self.options.effort.beyond_bursts(point.nbytes, self.model))
-            if self.options.check:
-                bench.check()
-                self._report_wrong(bench)
-            for _ in chain(bench.rounds(), self._run_off(bench)):
-                if interrupt.agreed():
-                    return []
+            for batch in bench.batches(bench.cases):
+                if self.options.check:
+                    bench.check(batch)
+                    self._report_wrong(bench, batch)
+                bench.time(batch, effort)
+            for batch in bench.batches(self._run_off(bench)):
+                bench.time(batch, effort, EXTRA_SAMPLES_FACTOR)
             return [self._record(point, case, bench.seconds(case)) for case in bench.cases]
 
     def _least(self, point: Point) -> float:
@@ -176,10 +241,13 @@ class Sweep:
             self._echo(report.comment(f"note: {note}"))
         return problem is None
 
-    def _run_off(self, bench: Bench) -> Iterator[int]:
-        """With --tune, take extra samples of the fastest algorithms, so that noise does not decide the winner."""
-        if self.options.tune:
-            yield from bench.rounds(bench.leaders(CONTENDER_FACTOR), EXTRA_SAMPLES_FACTOR)
+    def _run_off(self, bench: Bench) -> list[Case]:
+        """Return the cases that get extra samples, so that noise does not decide the winner of a selection table."""
+        if not self.options.tunes:
+            return []
+        leaders = bench.leaders(CONTENDER_FACTOR)
+        fastest = min((bench.seconds(case).min() for case in leaders), default=0.0)
+        return leaders if fastest <= max(LONG_CALL, self.options.time_limit) else []
 
     def _record(self, point: Point, case: Case, seconds: np.ndarray) -> record.Record:
         times, ranks = record.statistics(seconds), case.pair or range(self.comm.size)
@@ -242,18 +310,21 @@ class Sweep:
         """Return the lines that open the results of a collective, if several are measured."""
         return ["#", report.busbw_line(collective, self.comm.size)] if len(self.by_collective) > 1 else []
 
-    def _report_wrong(self, bench: Bench) -> None:
-        for case in bench.cases:
+    def _report_wrong(self, bench: Bench, cases: Iterable[Case]) -> None:
+        for case in cases:
             if case.bad:
                 path = f", path {case.path}" if self.accelerator else ""
                 name = self._qualified(bench.point.collective, case.algorithm)
                 self._echo([f"{name}, {bench.point}, {case.placement}{path}: {case.bad}"], err=True)
 
     def _stream(self, point: Point, results: list[record.Record], first: bool) -> None:
-        """Print new results at once if --format is wide. With the nccl format or --repeat, they print at the end."""
+        """Print new results at once: as comments, unless they are the final rows of the wide table."""
         if self.options.format == "wide" and self.options.repeat == 1:
             self._echo([*self._heading(point.collective), *report.WIDE_HEADER] if first else ())
             self._echo(map(report.wide_row, results))
+        else:
+            self._echo(report.LIVE_HEADER if first else ())
+            self._echo(report.live_rows(results, with_collective=len(self.by_collective) > 1))
 
     def _print(self) -> None:
         for collective, results in record.grouped(self.report.results, lambda row: row.collective).items():
@@ -276,11 +347,15 @@ class Sweep:
         This must be the sweep's last output, so that scripts can extract it.
         """
         self._echo(report.fastest_summary(self.report.results))
-        if self.options.tune:
+        if self.options.tunes:
             self._echo(report.format_rules(tune.rules(self.report.results)))
 
     def _notes(self) -> Iterator[str]:
         """Yield the notes that precede the results, such as the reasons for skipping algorithms and paths."""
+        network = self._observation.network
+        yield from report.comment(f"network: {network}")
+        if network.warning:
+            yield from report.comment(f"warning: {network.warning}")
         for note in self.notes:
             yield from report.comment(f"note: {note}")
         skipped = (note for options in self.by_collective.values() for note in self._skipped(options))
@@ -300,7 +375,7 @@ class Sweep:
 
     def _explanations(self) -> Iterator[str]:
         """Yield the all-reduce that "auto" chooses at each size, by the table from --tune or else by default."""
-        table = self._selection() if self.options.tune else None
+        table = self._selection() if self.options.tunes else None
         for path in dict.fromkeys(self.paths.taken.values()):
             choices = [(self._choice(table, point, path), point) for point in self.by_collective[ALLREDUCE].points()]
             for choice, same in groupby(choices, key=lambda pair: pair[0]):
@@ -335,6 +410,7 @@ class Sweep:
             record.write_csv(options.csv, self.report.results)
         if options.tune:
             self._selection().write(options.tune)
+        self._on_save(False)
 
     def _write_json(self, path: Path) -> None:
         """Write the JSON results. If a signal arrives meanwhile, write them again to mark them as interrupted."""
@@ -360,15 +436,21 @@ class Sweep:
             tune.rules(tune.with_paths(self.report.results, self.report.config)),
             self.model,
             provenance,
-            str(self.options.tune),
+            str(self.options.tune or "the study's table"),
         )
 
-    def _draw(self) -> None:
+    def _draw(self) -> list[str]:
+        """Write the figures, and return the notes on those that have no data."""
         files = self.options.figure, self.options.ratios
-        if self.comm.rank == 0 and any(files) and self.report.results:
-            from hpcdist.sweep import figure  # matplotlib takes longer to import than a small sweep to run
+        if self.comm.rank or not (any(files) and self.report.results):
+            return []
+        began = monotonic()
+        from hpcdist.sweep import figure  # matplotlib takes longer to import than a small sweep to run
 
-            self._echo(figure.write(self.report.results, *files))
+        self._on_save(True)
+        notes = figure.write(self.report.results, *files)
+        self._next_drawing = monotonic() + max(REDRAW, (monotonic() - began) / DRAWING_SHARE)
+        return notes
 
 
 def executor_of(comm: MPI.Intracomm, accelerator: Accelerator | None) -> str:

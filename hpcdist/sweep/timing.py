@@ -69,12 +69,16 @@ class SamplingBudget:
         return replace(self, least=BURSTS * model.burst * model.beta * beyond)
 
 
-def sample(comm: MPI.Intracomm, call: Callable[[], object], iterations: int) -> float:
-    """Run a barrier and `iterations` back-to-back calls, and return the seconds per call on this rank. Collective."""
+def sample(
+    comm: MPI.Intracomm, call: Callable[[], object], iterations: int, finish: Callable[[], object] | None = None
+) -> float:
+    """Run a barrier, `iterations` back-to-back calls and `finish`. Return this rank's seconds per call. Collective."""
     comm.Barrier()
     start = perf_counter()
     for _ in range(iterations):
         call()
+    if finish:
+        finish()
     return (perf_counter() - start) / iterations
 
 

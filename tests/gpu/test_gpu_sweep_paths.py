@@ -20,8 +20,7 @@ from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.reduce import DTYPES, OPS
-from hpcdist.sweep import inputs, measure, paths
-from hpcdist.sweep import limits as room
+from hpcdist.sweep import inputs, measure, memory, paths
 from hpcdist.sweep.measure import Bench, Point, SamplingBudget
 from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
@@ -182,14 +181,28 @@ def test_allocation_failure_on_one_rank_raises_on_all_ranks(monkeypatch):
         Bench(WORLD, Point(10, FLOAT32, "sum"), ["ring"], accelerator=DEVICE)
 
 
-@pytest.mark.parametrize(
-    ("asked", "buffers", "inboxes"),
-    [((PEER,), 5, 0), ((STAGED, PEER), 5, 2), ((AUTO,), 5, 0)],
-)
-def test_host_memory_is_needed_for_copies_and_staging(asked, buffers, inboxes):
-    changes = {"algorithms": ("recursive_doubling", SHARED), "max_bytes": 1 << 20, "path": asked}
-    on_host = room.needed(0, (0, 0), options(**changes, device="cpu"))
-    assert room.needed(0, (0, 0), options(**changes)) == (buffers << 20, inboxes * on_host[1])
+def test_a_gpu_that_is_too_small_is_found_before_measuring(monkeypatch):
+    real = type(DEVICE).empty
+
+    def limited(self, count, dtype):
+        if WORLD.rank == WORLD.size - 1 and count * np.dtype(dtype).itemsize > 1 << 20:
+            raise MemoryError
+        return real(self, count, dtype)
+
+    monkeypatch.setattr(type(DEVICE), "empty", limited)
+    with pytest.raises(AgreedError, match=r"--max-bytes 1 MiB needs up to .* on this rank's GPU"):
+        Sweep(WORLD, options(sizes=(8, 1 << 20)), DEVICE).run()
+
+
+def test_batches_stay_within_the_checked_device_memory(monkeypatch):
+    monkeypatch.setattr(memory, "OPEN_SCRATCH", 1)
+    sweep = Sweep(WORLD, options(algorithms=("ring", "tree", SHARED), sizes=(1 << 20,), samples=1), DEVICE)
+    real = measure.sample
+    used = []
+    monkeypatch.setattr(measure, "sample", lambda *given: used.append(DEVICE._pool.used_bytes()) or real(*given))
+    before = DEVICE._pool.used_bytes()
+    assert sweep.run() == 0
+    assert max(used) - before <= sweep._footprints["allreduce"].peak(*sweep.options.points()).device
 
 
 # --- output ---

@@ -174,8 +174,8 @@ def test_unwritable_output_file_raises_on_all_ranks_before_measuring(folder):
 
 
 def test_size_beyond_available_memory_is_rejected_before_measuring():
-    with pytest.raises(AgreedError, match=rf"--max-bytes 100 TiB needs at least .* TiB .* {WORLD.size} rank"):
-        Sweep(WORLD, options(max_bytes=100 << 40)).run()
+    with pytest.raises(AgreedError, match=rf"--max-bytes 128 TiB needs up to .* TiB .* {WORLD.size} rank"):
+        Sweep(WORLD, options(max_bytes=128 << 40)).run()
 
 
 def test_bfloat16_sweep_skips_the_mpi_library(capsys, folder):

@@ -19,6 +19,7 @@ from hpcdist.util.storage import patiently
 
 IDLE_STARTS = 3
 USEFUL_SECONDS = 300  # a program without a record counts as making progress if it has run for this long
+CUT_SHORT = 128 + signal.SIGUSR1  # the exit code of a sweep at a time limit; a requeue would only start it over
 PROGRESS = "progress"  # the note with the starts in a row without progress, and the most progress so far
 
 
@@ -86,6 +87,8 @@ def _of_step(request: Request, ending: Ending) -> Verdict:
     if recorded == "complete" or (ending.code == 0 and state.read(notes.EXITED) == "0"):
         has_results = request.is_trainer or request.name
         return Verdict(0, f"complete; results are in {request.out}" if has_results else "complete")
+    if ending.was_asked and str(CUT_SHORT) in (state.read(notes.FAILED) or "").split():
+        return Verdict(CUT_SHORT, "stopped before the time limit, with the results so far")
     if ending.was_asked:  # the last save has failed, so the next start resumes from the one before
         return Verdict(STOPPED, "stopped without a new checkpoint", requeues=True)
     code = int((state.read(notes.FAILED) or str(ending.code)).split()[0])  # several ranks may have written it

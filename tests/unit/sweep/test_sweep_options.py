@@ -1,13 +1,11 @@
 """Validation of a sweep's options, and the estimate of its memory."""
 
-from dataclasses import replace
-
 import pytest
 from click.testing import CliRunner
 from support.sweep_cases import options
 
 from hpcdist.algorithms import ALLREDUCE, SHARED
-from hpcdist.sweep import limits
+from hpcdist.sweep import memory
 from hpcdist.sweep.collectives import COLLECTIVES
 from hpcdist.sweep.command import sweep
 from hpcdist.sweep.record import LIBRARY
@@ -40,6 +38,8 @@ from hpcdist.sweep.record import LIBRARY
         (["--collective", "allgather", "--explain"], "--explain requires allreduce in --collective"),
         (["--collective", "allgather", "--library-algorithms"], "require --collective allreduce, got allgather"),
         (["--collective", "allgather", "--algorithms", "tree"], "unknown allgather algorithm 'tree'; choose from ring"),
+        (["--nodes", "2,3"], "add --study FOLDER"),
+        (["--study", "a", "--nodes", "2,0"], "a whole number of at least 1, got '0'"),
         (["--json", "a", "--tune", "./a"], "a is used for two outputs"),
         (["--figure", "a", "--csv", "a.svg"], "a.svg is used for two outputs"),
     ],
@@ -50,14 +50,19 @@ def test_bad_arguments_exit_with_2_and_say_what_is_allowed(arguments, message):
     assert message in result.output
 
 
-@pytest.mark.parametrize("size", [1, 2, 4])
-def test_the_memory_needed_is_that_of_buffers_and_inboxes(size):
-    asked = options(algorithms=("recursive_doubling",), max_bytes=1 << 20, check=False)
-    buffers, inboxes = limits.needed(0, (0,) * size, asked)
-    assert buffers == 2 << 20
-    assert inboxes == {1: 0, 2: 2 << 20, 4: 4 << 20}[size]
-    several = replace(asked, segment_bytes=(4096, 65536))
-    assert limits.needed(0, (0,) * size, several) == (buffers, 2 * inboxes)
+@pytest.mark.parametrize("topology", [(0,), (0, 1, 2, 3, 4, 5, 6), (0, 0, 1, 1, 2, 2)])
+@pytest.mark.parametrize(
+    ("collective", "paths"),
+    [*((name, ["host"]) for name in COLLECTIVES), ("allreduce", ["staged", "aware", "peer"])],
+)
+def test_all_algorithms_need_at_most_five_buffers(collective, paths, topology):
+    names = COLLECTIVES[collective].algorithms
+    asked = options(collective=collective, algorithms=names, sizes=(8 << 30,), segment_bytes=(0, 1 << 20))
+    asked = asked.sensible(topology)
+    (point,) = asked.points()
+    for rank in range(len(topology)):
+        peak = memory.Footprint(rank, topology, asked, paths).peak(point)
+        assert 2 * point.nbytes <= max(peak) <= 5 * point.nbytes + memory.OVERHEAD
 
 
 def test_the_algorithms_for_racks_are_added_to_all_others():

@@ -1,0 +1,124 @@
+"""Scaling studies, with each rank as a node: their outputs, and what remains after a stop or an error."""
+
+import json
+import os
+import signal
+
+import pytest
+from support.sweep_cases import options
+from support.sweep_ranks import WORLD, folder
+
+from hpcdist.errors import AgreedError
+from hpcdist.simulate import cost
+from hpcdist.sweep import figure, model, run, scaling
+from hpcdist.sweep.run import Sweep
+from hpcdist.sweep.study import Study, node_counts
+
+__all__ = ["folder"]  # fixtures
+
+pytestmark = pytest.mark.mpi(min_size=3)
+
+COUNTS = range(2, WORLD.size + 1)
+
+
+@pytest.fixture
+def comm(monkeypatch):
+    monkeypatch.setenv("HPCDIST_TOPOLOGY", "node=1")
+    monkeypatch.setattr(model, "fit", lambda *_: cost.DEFAULT)
+    comm = WORLD.Dup()
+    yield comm
+    comm.Free()
+
+
+@pytest.fixture(autouse=True)
+def drawn(monkeypatch):
+    """Return the (nodes, bytes) of each version of the scaling figure, without drawing it."""
+    versions = []
+    monkeypatch.setattr(figure, "write", lambda *_: [])
+    monkeypatch.setattr(scaling, "write", lambda rows, *_: versions.append({(r.nodes, r.nbytes) for r in rows}) or [])
+    return versions
+
+
+def measured(path):
+    return {(row["nodes"], row["nbytes"]) for row in json.loads(path.read_text())["results"]}
+
+
+def at_second_size(monkeypatch, ranks, action):
+    real = Sweep._point
+
+    def point(sweep, point, interrupt):
+        if (sweep.comm.size, point.nbytes) == (ranks, 32):
+            action()
+        return real(sweep, point, interrupt)
+
+    monkeypatch.setattr(Sweep, "_point", point)
+
+
+def test_default_node_counts_end_at_the_allocation():
+    assert node_counts(1, 2) == [1]
+    assert node_counts(7, 2) == [2, 3, 4, 5, 6, 7]
+    assert node_counts(40, 1) == [*range(1, 9), 12, 16, 24, 32, 40]
+
+
+def test_a_study_merges_every_node_count_up_to_the_largest_size(comm, folder, drawn):
+    assert Study(comm, options(study=folder, max_bytes=64, json=folder / "mine.json")).run() == 0
+    wanted = {(nodes, nbytes) for nodes in COUNTS for nbytes in (8, 32, 64)}
+    assert measured(folder / "sweep.json") == measured(folder / "mine.json") == wanted
+    assert measured(folder / "2-nodes.json") == {(2, 8), (2, 32), (2, 64)}
+    assert [rule["nodes"] for rule in json.loads((folder / "selection.json").read_text())["rules"]] == [*COUNTS]
+    assert drawn[-1:] == ([wanted] if WORLD.rank == 0 else [])
+
+
+@pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
+def test_a_stopped_study_has_its_outputs_and_can_be_finished(comm, folder, drawn, number, monkeypatch, capsys):
+    with monkeypatch.context() as patch:
+        at_second_size(patch, 2, lambda: [os.kill(os.getpid(), each) for each in (signal.SIGUSR1, number)])
+        assert Study(comm, options(study=folder, max_bytes=32)).run() == 128 + signal.SIGUSR1
+    wanted = {(nodes, nbytes) for nodes in COUNTS for nbytes in (8, 32)}
+    assert measured(folder / "sweep.json") == wanted - {(2, 32)}
+    if WORLD.rank == 0:
+        assert drawn[-1] == wanted - {(2, 32)}
+        assert "same folder and --nodes 2\n" in capsys.readouterr().out
+    assert Study(comm, options(study=folder, max_bytes=32, nodes=(2,))).run() == 0
+    assert measured(folder / "sweep.json") == wanted
+
+
+def test_a_kill_would_find_rows_tables_and_figures_of_the_sizes_before(comm, folder, drawn, monkeypatch, capsys):
+    seen = []
+    monkeypatch.setattr(run, "REDRAW", 0)
+    at_second_size(
+        monkeypatch, 2, lambda: seen.append((capsys.readouterr().out, measured(folder / "sweep.json"), [*drawn]))
+    )
+    assert Study(comm, options(study=folder, max_bytes=32, nodes=(2,))).run() == 0
+    if WORLD.rank == 0:
+        ((text, saved, figures),) = seen
+        assert all(line.startswith("#") for line in text.splitlines())
+        assert ["#", "8", "float32", "sum", "ring"] in [line.split()[:5] for line in text.splitlines()]
+        assert [saved] == figures == [{(2, 8)}]
+
+
+def test_an_error_reaches_the_idle_ranks_after_the_outputs_are_written(comm, folder, drawn, monkeypatch):
+    def fail():
+        raise AgreedError("out of memory")
+
+    at_second_size(monkeypatch, 2, fail)
+    with pytest.raises(AgreedError, match="on 2 nodes: out of memory"):
+        Study(comm, options(study=folder, nodes=(2,))).run()
+    assert json.loads((folder / "sweep.json").read_text())["interrupted"]
+    assert drawn[-1:] == ([{(2, 8)}] if WORLD.rank == 0 else [])
+
+
+def test_an_algorithm_that_needs_more_nodes_is_skipped_on_fewer(comm, folder, capsys):
+    assert Study(comm, options(study=folder, algorithms=("ring", "sparing:2"), max_bytes=8, nodes=(2, 3))).run() == 0
+    rows = json.loads((folder / "sweep.json").read_text())["results"]
+    assert {row["nodes"] for row in rows if row["algorithm"] == "sparing:2"} == {3}
+    assert ("sparing:2 is skipped on 2 nodes" in capsys.readouterr().out) == (WORLD.rank == 0)
+
+
+def test_bad_node_counts_and_foreign_files_are_refused_before_measuring(comm, folder):
+    with pytest.raises(AgreedError, match=f"--nodes must be at most the job's {WORLD.size} nodes, got 99"):
+        Study(comm, options(study=folder, nodes=(2, 99))).run()
+    if WORLD.rank == 0:
+        (folder / "9-nodes.json").write_text("{}")
+    with pytest.raises(AgreedError, match=r"9-nodes\.json: .* move that file away"):
+        Study(comm, options(study=folder)).run()
