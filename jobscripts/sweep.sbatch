@@ -1,41 +1,43 @@
 #!/bin/bash
-# Validate and time every all-reduce algorithm at several node counts, and merge the results into one report.
+# A scaling study: validate and time every all-reduce algorithm by size and node count.
 #
 #     sbatch sweep.sbatch [OPTIONS OF hpcdist sweep]
-#     sbatch --nodes=16 --array=2,4,8,16%1 --ntasks-per-node=4 sweep.sbatch
+#     sbatch --nodes=16 --ntasks-per-node=4 sweep.sbatch
 #
-# This is a job array. Every task is allocated --nodes nodes, and its array index is the number of nodes it uses.
-# %1 runs one task at a time, so that the measurements do not interfere. Output in sweep-JOBID/:
-#   N-nodes.json, .png, .svg                     results of each task
-#   sweep.json, sweep.csv, busbw.png, busbw.svg  merged results of all tasks
+# The job measures node counts up to its own, and sizes up to 256 MiB. With --array=2,4%1, each task measures only the
+# count of its index. Output in OUT or sweep-JOBID/, also after a time limit:
+#   scaling.png, .svg                            bandwidth and latency over nodes, and the winner by size and nodes
 #   selection.json                               table for algorithm="auto": export HPCDIST_SELECTION=.../selection.json
-# A task succeeds only if every element of every result was correct.
+#   sweep.json, sweep.csv, busbw.png, busbw.svg  all results
+#   N-nodes.json, .png, .svg                     results of each node count
+# The job succeeds only if it has finished, and every element of every result was correct.
 
 #SBATCH --account=YOUR_ACCOUNT
 #SBATCH --job-name=sweep
 #SBATCH --nodes=4
-#SBATCH --array=2,4%1
-#SBATCH --ntasks-per-node=1
 #SBATCH --cpus-per-task=1
 #SBATCH --exclusive
 #SBATCH --time=00:30:00
-#SBATCH --output=%x-%A_%a.out
+#SBATCH --signal=B:USR1@30
+#SBATCH --output=%x-%j.out
 
+trap '' USR1 # it would kill the script
 set -euo pipefail
 # Python environment: HPCDIST_VENV=/path/to/venv, or the one that was active when sbatch was called.
 [ -z "${HPCDIST_VENV:-}" ] || source "$HPCDIST_VENV/bin/activate"
-job() (
-    ! command -v hpcdist >/dev/null || exec hpcdist job "$@"
-    # hpcdist is only in a container.
-    read -ra launch <<<"${LAUNCH:?hpcdist is not in PATH: set HPCDIST_VENV, or end LAUNCH with the command of a container}"
-    plan=$(env -0 | SLURM_EXPORT_ENV=ALL "${launch[@]}" hpcdist job --role plan "$@" | sed -n 's/^[ 0-9:]*hpcdist-host: //p')
-    eval "${plan:?}"
-)
 
-nodes=${SLURM_ARRAY_TASK_ID:-$SLURM_JOB_NUM_NODES}
 out=${OUT:-sweep-${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}}
-job --name "$out" --nodes "$nodes" --devices unchanged -- \
-    hpcdist sweep --json "$out/$nodes-nodes.json" --figure "$out/$nodes-nodes" "$@"
-# The last task to finish writes the complete report.
-job --once -- hpcdist merge "$out"/*-nodes.json --json "$out/sweep.json" --csv "$out/sweep.csv" --figure "$out/busbw" \
-    --tune "$out/selection.json"
+index=${SLURM_ARRAY_TASK_ID:-}
+log=${SLURM_JOB_NAME:-}-$SLURM_JOB_ID.out
+if [ -n "$index" ] && [ -e "$log" ]; then
+    ln -sf "$log" "$SLURM_JOB_NAME-${SLURM_ARRAY_JOB_ID}_$index.out" || true
+fi
+job=(--name "$out" ${index:+--nodes "$index"} --devices unchanged --
+    hpcdist sweep --study "$out" ${index:+--nodes "$index"} "$@")
+! command -v hpcdist >/dev/null || exec hpcdist job "${job[@]}"
+
+# hpcdist is only in a container.
+trap 'export asked=yes' USR1
+read -ra launch <<<"${LAUNCH:?hpcdist is not in PATH: set HPCDIST_VENV, or end LAUNCH with the command of a container}"
+plan=$(env -0 | SLURM_EXPORT_ENV=ALL "${launch[@]}" hpcdist job --role plan "${job[@]}" | sed -n 's/^[ 0-9:]*hpcdist-host: //p')
+eval "${plan:?}"

@@ -69,7 +69,7 @@ def test_gpu_sweep_covers_every_available_path_and_merges_one_report(cluster, gp
     assert ours == {(gpus, 1, "staged"), (gpus, 1, "peer"), (2 * gpus, 2, "staged")}
     rules = json.loads((out / "selection.json").read_text())["rules"]
     assert {(rule["nodes"], rule["path"]) for rule in rules} == {(1, "staged"), (1, "peer"), (2, "staged")}
-    assert "path peer is skipped: " in (cluster.folder / f"sweep-gpu-{job}_2.out").read_text()
+    assert "path peer is skipped: " in (cluster.folder / f"sweep-gpu-{job}.out").read_text()
 
 
 @pytest.mark.parametrize("gpus", [2, pytest.param(4, marks=soak)])

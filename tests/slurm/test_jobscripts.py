@@ -43,19 +43,42 @@ def steps(folder):
     return len(path.read_text().splitlines()) if path.exists() else 0
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("launch", ["srun -K --mpi=pmix", "mpirun"])
-def test_a_sweep_over_numbers_of_nodes_is_merged_into_one_report(slurm, launch):
-    job = submit(slurm, "sweep.sbatch", arguments=SMALL, env={"LAUNCH": launch})
+STUDY = {"sweep.json", "sweep.csv", "selection.json", "busbw.png", "busbw.svg", "scaling.png", "scaling.svg"}
+
+
+@pytest.mark.parametrize(
+    ("launch", "flag", "counts"),
+    [
+        ("", "--nodes=3", [2, 3]),
+        pytest.param("mpirun", "--nodes=4", [2, 3, 4], marks=pytest.mark.soak),
+        pytest.param("mpirun", "--array=2,4%1", [2, 4], marks=pytest.mark.soak),
+        pytest.param("srun -K --mpi=pmix", "--array=2,4%1", [2, 4], marks=pytest.mark.soak),
+    ],
+)
+def test_a_sweep_over_numbers_of_nodes_is_merged_into_one_report(slurm, launch, flag, counts):
+    job = submit(slurm, "sweep.sbatch", flag, arguments=[*SMALL, "--algorithms", "ring"], env={"LAUNCH": launch})
     eventually(lambda: all(task["JobState"] in DONE for task in slurm.tasks(job)), 150)
     assert {task["JobState"] for task in slurm.tasks(job)} == {"COMPLETED"}, slurm.story(job)
     out = slurm.folder / f"sweep-{job}"
     report = json.loads((out / "sweep.json").read_text())
-    assert {(row["ranks"], row["nodes"]) for row in report["results"]} == {(2, 2), (4, 4)}
+    assert {(row["ranks"], row["nodes"]) for row in report["results"]} == {(count, count) for count in counts}
     assert not any(row["wrong"] for row in report["results"])
+    assert {sweep["machine"]["network"]["transport"] for sweep in report["sweeps"]} == {"TCP"}
     rules = json.loads((out / "selection.json").read_text())["rules"]
-    assert [(rule["size"], rule["nodes"]) for rule in rules] == [(2, 2), (4, 4)]
-    assert {"sweep.csv", "busbw.png", "busbw.svg", "2-nodes.png", "4-nodes.json"} <= {p.name for p in out.iterdir()}
+    assert [(rule["size"], rule["nodes"]) for rule in rules] == [(count, count) for count in counts]
+    assert {*STUDY, "2-nodes.png", "2-nodes.json"} <= {path.name for path in out.iterdir()}
+    assert "virtual hosts" in (out / "scaling.svg").read_text()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("launch", ["", "mpirun"])
+def test_a_time_limit_leaves_all_outputs_of_a_study(slurm, launch):
+    job = submit(slurm, "sweep.sbatch", "--nodes=3", "--time=2", arguments=["--repeat", "99"], env={"LAUNCH": launch})
+    slurm.wait_for(job, *DONE, seconds=240)
+    log = (slurm.folder / f"sweep-{job}.out").read_text()
+    for words in ("# Algorithm: ring", "same folder and --nodes 3,2", "stopped before the time limit"):
+        assert words in log
+    assert {path.name for path in (slurm.folder / f"sweep-{job}").iterdir()} >= STUDY
 
 
 def test_a_sweep_on_more_nodes_than_the_job_has_is_refused(slurm):
