@@ -88,5 +88,12 @@ figures: $(STAMP)
 	$(HPCDIST) show ring -n 4 --figure results/figures/ring-4.png
 	$(HPCDIST) show halving_doubling -n 4 --figure results/figures/halving_doubling-4.png
 	$(HPCDIST) show binary_blocks -n 6 --figure results/figures/binary_blocks-6.png
-	$(HPCDIST) run -n 7 -- hpcdist sweep --min-bytes 8 --max-bytes 4MiB --step-factor 8 --json results/sweep-7-ranks/sweep.json \
-	    --csv results/sweep-7-ranks/sweep.csv --figure results/sweep-7-ranks/sweep
+
+.PHONY: bench-scaling
+bench-scaling: $(STAMP) slurm
+	rm -rf build/scaling && mkdir -p build/scaling results/scaling
+	$(HPCDIST) cluster up --name scaling --hosts 7 --rate 1gbit --lossless --slurm
+	trap '$(HPCDIST) cluster down --name scaling' EXIT; \
+	    $(HPCDIST) cluster exec --name scaling -- env OUT=build/scaling HPCDIST_VENV=$(abspath $(BIN)/..) \
+	    sbatch --wait --nodes=7 --output=build/scaling/log jobscripts/sweep.sbatch --max-bytes 25MiB
+	cd build/scaling && cp scaling.png sweep.csv selection.json 7-nodes.json ../../results/scaling/

@@ -14,7 +14,7 @@ from hpcdist.analyze.logs.sweeps import summarized
 from hpcdist.sweep import report
 from hpcdist.sweep.record import Report, read_json
 
-SWEEP = Path(__file__).parents[3] / "results" / "sweep-7-ranks" / "sweep.json"
+SWEEP = Path(__file__).parents[3] / "results" / "scaling" / "7-nodes.json"
 
 
 @pytest.fixture
@@ -159,7 +159,14 @@ def test_a_sweeps_printed_output_agrees_with_its_json(read, table):
     start = report.head(
         Report(**{name: head[name] for name in ("start_time", "command", "machine", "config", "model")})
     )
-    printed, stored = read("\n".join([*start, *table(records), *report.foot(records)])), logs.read(SWEEP)
+    printed, stored = (
+        read(
+            "\n".join(
+                [*start, *report.LIVE_HEADER, *report.live_rows(records, False), *table(records), *report.foot(records)]
+            )
+        ),
+        logs.read(SWEEP),
+    )
     assert [each.title for each in printed] == [each.title for each in stored]
     for one, other in zip(printed, stored, strict=True):
         assert dict(one.points) == pytest.approx(dict(other.points), rel=0.01)
