@@ -13,7 +13,8 @@ from typing import NamedTuple
 from hpcdist.analyze.logs.curve import Curve
 from hpcdist.analyze.machine import GBIT, Machine, with_nics
 from hpcdist.simulate.gpus import GPUS
-from hpcdist.simulate.nccl import NVLINK_RATE
+from hpcdist.simulate.nccl import EXCHANGE, NVLINK_RATE, OWN_NIC, P2P_EFFICIENCY, SHARED_NIC, SHARED_NIC_P2P
+from hpcdist.simulate.step_costs import Prediction
 from hpcdist.simulate.topology import Topology
 
 MATCH = math.log(1.4)  # a fault explains a measurement if their times are within this factor
@@ -23,6 +24,7 @@ FASTEST_TCP = 3.0  # over `TCP_RATE`, with many sockets
 TCP_RATE = 3e9  # B/s that NCCL or MPI typically reach over sockets, on any fast NIC
 THROUGH_HOST = 1 / 3  # fraction of the PCIe rate that is typically left when GPUs copy through host memory
 SLOW_PART = "a single slow host or link, which limits all ranks; test smaller sets of hosts, as slow-hosts does"
+UNCACHED = 16 << 20  # bytes, from which caches and buffers cannot make a size faster than its links
 PCIE_4 = 24e9
 FEWER_NICS, SLOWER_NICS, SOCKETS, NO_GPU_DIRECT, IN_HOST = "fewer NICs", "slower NICs", "sockets", "no GDR", "in host"
 
@@ -64,6 +66,36 @@ def matching_faults(curve: Curve, machine: Machine, ruled_out: Callable[[Fault],
     closest = sorted(best.values(), key=itemgetter(0))
     listed = [*closest[:MOST_CAUSES], *(pair for pair in closest[MOST_CAUSES:] if pair[1].headroom)]
     return [fault for _, fault in (*listed, *sorted(allowed, key=itemgetter(0)))]
+
+
+def is_too_fast(curve: Curve, machine: Machine, fault: Fault) -> bool:
+    """Return whether any time of a large size is shorter than the busiest link of the faulty machine would need."""
+    large = [point for point in curve.points if curve.nbytes(point) >= UNCACHED] or curve.points[-1:]
+    only_links = replace(fault.topology, copying=0.0, reducing=0.0)
+    for point, expected in zip(large, machine.expect(replace(curve, points=large), only_links), strict=True):
+        least = expected.transfer * _efficiency(curve, machine, expected) / max(1.0, fault.headroom)
+        times = point.seconds, curve.in_place.get(point.size), *curve.cycles.get(point.size, ())
+        if min(filter(None, times)) < least:
+            return True
+    return False
+
+
+def _efficiency(curve: Curve, machine: Machine, expected: Prediction) -> float:
+    """Return the fraction of the busiest link's line rate that a prediction assumes."""
+    if not curve.nccl:
+        return 1.0
+    is_shared = machine.through_cpu and expected.limit.startswith("NIC")
+    if expected.name == EXCHANGE:
+        return P2P_EFFICIENCY * (SHARED_NIC_P2P if is_shared else OWN_NIC)
+    return SHARED_NIC if is_shared else OWN_NIC
+
+
+def over_sockets(curve: Curve, topology: Topology) -> Fault:
+    """Return the fault that messages between hosts use TCP."""
+    check = "check that the RDMA driver or network plugin is loaded; " + (
+        "NCCL_DEBUG=INFO names the transport" if curve.nccl else "compare with ib_write_bw"
+    )
+    return Fault("TCP sockets instead of RDMA", check, with_nics(topology, 1, TCP_RATE), SOCKETS, FASTEST_TCP)
 
 
 def other_causes(curve: Curve, machine: Machine) -> list[str]:
@@ -118,7 +150,4 @@ def _network_faults(curve: Curve, topology: Topology) -> Iterator[Fault]:
         check = "check the nvidia-peermem module or DMA-BUF, and with `lspci -vvv` that PCIe ACS is off"
         yield Fault("transfers without GPUDirect RDMA", check, with_nics(topology, nics, staged), NO_GPU_DIRECT, 1.0)
     if rate > TCP_RATE:
-        check = "check that the RDMA driver or network plugin is loaded; " + (
-            "NCCL_DEBUG=INFO names the transport" if curve.nccl else "compare with ib_write_bw"
-        )
-        yield Fault("TCP sockets instead of RDMA", check, with_nics(topology, 1, TCP_RATE), SOCKETS, FASTEST_TCP)
+        yield over_sockets(curve, topology)

@@ -9,7 +9,7 @@ from statistics import median
 from typing import NamedTuple
 
 from hpcdist.analyze import designs, evidence
-from hpcdist.analyze.causes import SLOW_PART, Fault, matching_faults, other_causes
+from hpcdist.analyze.causes import SLOW_PART, SOCKETS, Fault, is_too_fast, matching_faults, other_causes, over_sockets
 from hpcdist.analyze.logs.curve import Curve
 from hpcdist.analyze.machine import Given, Machine, NoModelError, UndecidedError, machine_of
 from hpcdist.simulate import nccl
@@ -29,7 +29,6 @@ SAME_RATE = 1.15  # a table has the rate of another algorithm or design if their
 MOST_WARNINGS = 2
 NOTABLE_LATENCY = 1.5
 CLIFF = 4.0  # a size is an outlier if a larger one is this many times faster
-TOO_FAST = 0.8  # a table that takes less than this share of the time that a fault allows rules the fault out
 MOST_WITNESSES = 16  # tables that are simulated with each fault
 BUCKETS = 16 << 20  # bytes, from which healthy machines stay within 1.5 of the model
 SLOW_SIZE = 1.8  # times the tolerance; smaller sizes than the largest are predicted less well
@@ -67,7 +66,7 @@ class Analysis:
         remarks: Observations that do not change the verdict.
         machine: The machine, if it is known.
         expected: The prediction for each point, if the machine is known.
-        faults: The simulated faults that explain the bandwidth.
+        faults: The simulated faults that explain the times.
     """
 
     curve: Curve
@@ -196,10 +195,14 @@ def _bandwidth(found: Analysis, machine: Machine, given: Given, tolerance: Toler
         if _is_ring(found, machine) or (not given.topology and _is_small_board(found, machine, given)):
             return
         found.findings.clear()
-    found.faults = matching_faults(largest, machine, partial(evidence.rules_out, curve))
+    found.faults = matching_faults(largest, machine, partial(_is_ruled_out, curve, machine))
     found.fail(summary, *map(str, found.faults), *other_causes(curve, machine))
     if machine.network_assumed:
         found.remarks.append("if the hosts have fewer or slower NICs by design, give --nics and --nic-gbit")
+
+
+def _is_ruled_out(curve: Curve, machine: Machine, fault: Fault) -> bool:
+    return evidence.rules_out(curve, fault) or is_too_fast(curve, machine, fault)
 
 
 def _smaller_sizes(found: Analysis, machine: Machine, tolerance: Tolerance) -> None:
@@ -292,8 +295,12 @@ def _latency(found: Analysis, machine: Machine) -> None:
     summary = f"small sizes take {digits(seconds * 1e6)} us, {ratio:.1f} times as long as expected"
     any_network = found.curve.nccl and machine.uses_network and not evidence.on_infiniband(found.curve)
     if ratio > (SLOW_NETWORK if any_network else SLOW_LATENCY):
-        cause = "ranks share cores or are not bound to them"
-        found.fail(summary, cause + ", or messages use TCP instead of RDMA" * machine.uses_network)
+        found.fail(summary, "ranks share cores or are not bound to them")
+        if machine.uses_network and all(fault.kind != SOCKETS for fault in found.faults):
+            sockets = over_sockets(found.curve, machine.topology)._replace(matches=False)
+            if not _is_ruled_out(found.curve, machine, sockets):
+                found.faults.append(sockets)
+                found.causes.append(str(sockets))
     elif ratio > NOTABLE_LATENCY:
         usual = "on networks such as EFA and RoCE" if machine.uses_network else "if one thread drives several GPUs"
         found.remarks.append(summary + f", which is usual {usual}" * found.curve.nccl)
@@ -350,6 +357,4 @@ def _remove_causes(found: Analysis, others: Sequence[Analysis]) -> None:
 
 
 def _is_too_fast(other: Analysis, fault: Fault) -> bool:
-    largest = replace(other.curve, points=other.curve.points[-1:])
-    allowed = other.machine.expect(largest, fault.topology)[0].seconds if other.machine else 0.0
-    return largest.points[0].seconds < TOO_FAST * allowed
+    return other.machine is not None and is_too_fast(other.curve, other.machine, fault)

@@ -58,7 +58,7 @@ def test_a_healthy_curve_is_normal(run, log):
         (nccl_log(busbw=2.5), "TCP sockets"),
         (nccl_log(8, 42, 20), "PCIe instead of NVLink"),
         (nccl_log(busbw=0.1), "the rate also allows TCP"),
-        (nccl_log(latency=600), "TCP instead of RDMA"),
+        (nccl_log(latency=600), "ranks share cores"),
         (nccl_log(wrong=3), "corrupted"),
         ("a:1:2 [0] NCCL INFO Using network Socket\n" + nccl_log(busbw=10), "the log says that NCCL uses TCP"),
     ],
@@ -68,6 +68,24 @@ def test_a_fault_is_named(run, log, cause):
     done, (found,) = run(log)
     assert (done.exit_code, found["verdict"]) == (1, "not normal")
     assert cause in found["causes"][0]
+
+
+@pytest.mark.parametrize(
+    ("allowing", "too_fast", "options", "causes"),
+    [
+        (nccl_log(busbw=198), nccl_log(busbw=203), "--algorithm ring", ["4 NICs of 8", "at 200 instead"]),
+        (nccl_log(32, 49, 40, "all_gather"), nccl_log(32, 52, 40, "all_gather"), "", ["1 NIC of 8"]),
+        (nccl_log(8, 42, 20), nccl_log(8, 66, 20), "", ["PCIe instead"]),
+        (nccl_log(8, 180, 20, "all_gather"), nccl_log(8, 235, 20, "all_gather"), "", ["half of the NVLinks"]),
+        (nccl_log(latency=600, sizes=SIZES[:2]), nccl_log(latency=600), "", ["TCP"]),
+    ],
+    ids=range(5),
+)
+def test_no_cause_is_named_that_could_not_carry_the_measured_rate(run, allowing, too_fast, options, causes):
+    for log in (allowing, too_fast):
+        _, (found,) = run(log, options)
+        assert found["verdict"] == "not normal"
+        assert [cause in " ".join(found["causes"]) for cause in causes] == [log is allowing] * len(causes)
 
 
 def test_the_same_rate_is_normal_on_a_machine_with_one_nic(run):
