@@ -15,6 +15,7 @@ from hpcdist.launch import launcher as launchers
 from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.mpi.quirks import yields_when_idle
 from hpcdist.util.cgroups import quota
+from hpcdist.util.placement import physical_cores
 from hpcdist.util.sizes import plural
 
 
@@ -23,11 +24,12 @@ class RankCpuInfo:
     """The CPU resources and threading settings of one rank.
 
     Attributes:
-        cores: IDs of the cores in the rank's affinity mask.
+        cores: IDs of the CPUs (hardware threads) in the rank's affinity mask.
         threads: Number of threads that BLAS or OpenMP will start.
         yields: Whether MPI yields the CPU while waiting, instead of busy-polling.
         quota: CPU quota of the rank's cgroup in CPU-seconds per second, or None if unlimited.
-        installed: Total number of cores on the host.
+        installed: Total number of CPUs on the host.
+        physical: The physical cores of those in its mask. Default: one for each.
     """
 
     cores: frozenset[int]
@@ -35,6 +37,7 @@ class RankCpuInfo:
     yields: bool = False
     quota: float | None = None
     installed: int = 0
+    physical: frozenset[int] = frozenset()
 
 
 def check(job: Job) -> list[Finding]:
@@ -49,7 +52,8 @@ def _local_share() -> RankCpuInfo:
     asked = os.environ.get("OMP_NUM_THREADS", "").split(",")[0]  # a list has one number per level of nesting
     if asked.isdigit():
         threads = max(threads, int(asked))
-    return RankCpuInfo(frozenset(os.sched_getaffinity(0)), threads, yields_when_idle(), quota(), os.cpu_count() or 0)
+    cpus = frozenset(os.sched_getaffinity(0))
+    return RankCpuInfo(cpus, threads, yields_when_idle(), quota(), os.cpu_count() or 0, physical_cores(cpus))
 
 
 def judge(hosts: dict[str, dict[int, RankCpuInfo]]) -> list[Finding]:
@@ -63,7 +67,7 @@ def judge(hosts: dict[str, dict[int, RankCpuInfo]]) -> list[Finding]:
     ]
     found = [_oversubscribed(oversubscribed)] if oversubscribed else []
     found += [_pinned(shared)] if shared else []
-    return [*found, *_threads(hosts), *_quotas(hosts)] or [_ok_finding(hosts)]
+    return [*found, *_hardware_threads(hosts), *_threads(hosts), *_quotas(hosts)] or [_ok_finding(hosts)]
 
 
 def _usable(ranks: dict[int, RankCpuInfo]) -> frozenset[int]:
@@ -71,9 +75,14 @@ def _usable(ranks: dict[int, RankCpuInfo]) -> frozenset[int]:
     return frozenset().union(*(share.cores for share in ranks.values()))
 
 
+def _count_cores(ranks: dict[int, RankCpuInfo]) -> int:
+    """Return the number of physical cores that a host's ranks may use."""
+    return len(frozenset().union(*(share.physical or share.cores for share in ranks.values())))
+
+
 def _ok_finding(hosts: dict[str, dict[int, RankCpuInfo]]) -> Finding:
-    per_rank = sorted({len(share.cores) for ranks in hosts.values() for share in ranks.values()})
-    cores = sorted({len(_usable(ranks)) for ranks in hosts.values()})
+    per_rank = sorted({len(share.physical or share.cores) for ranks in hosts.values() for share in ranks.values()})
+    cores = sorted({_count_cores(ranks) for ranks in hosts.values()})
     return Finding(OK, "cores", f"{_range(cores)} per host, each rank may use {_range(per_rank)}")
 
 
@@ -104,7 +113,8 @@ def _oversubscribed(hosts: Sequence[tuple[str, dict[int, RankCpuInfo]]]) -> Find
 def _describe_host(name: str, ranks: dict[int, RankCpuInfo]) -> str:
     cores, installed = len(_usable(ranks)), max(share.installed for share in ranks.values())
     of_how_many = f" (of its {installed})" if installed > cores else ""
-    return f"{name}: {plural(len(ranks), 'rank')} on {plural(cores, 'core')}{of_how_many}"
+    unit = "core" if cores == _count_cores(ranks) else "hardware thread"
+    return f"{name}: {plural(len(ranks), 'rank')} on {plural(cores, unit)}{of_how_many}"
 
 
 def _shared(name: str, ranks: dict[int, RankCpuInfo]) -> Iterator[str]:
@@ -126,13 +136,30 @@ def _pinned(texts: Sequence[str]) -> Finding:
     )
 
 
+def _hardware_threads(hosts: dict[str, dict[int, RankCpuInfo]]) -> Iterator[Finding]:
+    """Yield a warning if any host has a hardware thread for each rank, but not a core."""
+    texts = [
+        f"{name}: {plural(len(ranks), 'rank')} on {plural(_count_cores(ranks), 'core')}"
+        for name, ranks in hosts.items()
+        if _count_cores(ranks) < len(ranks) <= len(_usable(ranks))
+    ]
+    if texts:
+        yield Finding(
+            WARN,
+            "cores",
+            f"ranks run on hardware threads of the same core. {listing(texts, 3)}",
+            "such ranks share the core's arithmetic units, so a polling rank slows down a computing one",
+            "start at most one rank per core (srun --hint=nomultithread, mpirun --bind-to core)",
+        )
+
+
 def _threads(hosts: dict[str, dict[int, RankCpuInfo]]) -> Iterator[Finding]:
     """Yield a warning if the ranks on any host start more compute threads than they have cores."""
     many = {name: sum(share.threads for share in ranks.values()) for name, ranks in hosts.items()}
     texts = [
-        f"{name}: {many[name]} threads from {plural(len(ranks), 'rank')} on {plural(len(_usable(ranks)), 'core')}"
+        f"{name}: {many[name]} threads from {plural(len(ranks), 'rank')} on {plural(_count_cores(ranks), 'core')}"
         for name, ranks in hosts.items()
-        if many[name] > max(len(ranks), len(_usable(ranks)))
+        if many[name] > max(len(ranks), _count_cores(ranks))
     ]
     if texts:
         yield Finding(

@@ -18,9 +18,10 @@ from hpcdist.doctor.finding import FAIL, OK, WARN, Finding
 from hpcdist.doctor.job import Job
 from hpcdist.kernels.extension import COST, ENGINE, SWITCH, Loaded, cause, load, remedy
 from hpcdist.launch.launcher import maker
-from hpcdist.mpi.cvars import text_of, value_of
+from hpcdist.mpi.cvars import value_of
 from hpcdist.mpi.failures import can_revoke
 from hpcdist.mpi.machine import library_name
+from hpcdist.mpi.network import transport_settings
 
 LEVELS = {
     MPI.THREAD_SINGLE: "SINGLE",
@@ -29,17 +30,13 @@ LEVELS = {
     MPI.THREAD_MULTIPLE: "MULTIPLE",
 }
 
-# Open MPI parameters and environment variables that select the transport.
-OPEN_MPI = ("pml", "btl", "mtl")
-VARIABLES = ("FI_PROVIDER", "UCX_TLS", "UCX_NET_DEVICES", "I_MPI_FABRICS", "MPICH_CH4_NETMOD", "MPIR_CVAR_CH4_NETMOD")
-
 
 def check(job: Job) -> list[Finding]:
     """Check the MPI library's version, thread level, transports and fault tolerance. Collective over `job.comm`.
 
     Only rank 0 is queried about the library, on the assumption that all ranks use the same one.
     """
-    thread, chosen = job.ask_rank_0("query the MPI library", lambda: (MPI.Query_thread(), transports()))
+    thread, chosen = job.ask_rank_0("query the MPI library", lambda: (MPI.Query_thread(), transport_settings()))
     revoke, enabled, launcher = job.ask_rank_0(
         "revoke a test communicator", lambda: (can_revoke(), value_of("mpi_ft_enable"), launcher_command())
     )
@@ -85,17 +82,11 @@ def judge_threads(level: int, environment: Mapping[str, str]) -> Finding:
     )
 
 
-def transports() -> dict[str, str]:
-    """Return the MPI transport settings that are explicitly set, keyed by parameter or variable name."""
-    chosen = {name: value for name in OPEN_MPI if (value := text_of(name))}
-    return chosen | {name: os.environ[name] for name in VARIABLES if name in os.environ}
-
-
 def judge_transports(chosen: Mapping[str, str]) -> Finding:
-    """Report the requested transport settings. MPI libraries do not expose the transport actually in use."""
+    """Report the requested transport settings. The network check observes the transport in use."""
     if chosen:
         return Finding(OK, "transports", "requested: " + ", ".join(f"{name}={value}" for name, value in chosen.items()))
-    return Finding(OK, "transports", "selected by the MPI library; see the latency and bandwidth below")
+    return Finding(OK, "transports", "selected by the MPI library; see the network check below")
 
 
 def launcher_command() -> Sequence[str] | None:

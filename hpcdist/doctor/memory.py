@@ -12,12 +12,12 @@ from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing
 from hpcdist.doctor.job import Job
 from hpcdist.launch import shm_cleanup
 from hpcdist.util.cgroups import available_memory
+from hpcdist.util.interfaces import active_ports
 from hpcdist.util.sizes import format_bytes, plural
 
 SHM = Path("/dev/shm")
 PER_RANK = 16 << 20  # approximate bytes of shared memory that an MPI library uses per rank
 MAX_STALE_FILES = 20  # stale files tolerated; this many collide with about one job in 3000
-INFINIBAND = Path("/sys/class/infiniband")
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class HostMemory:
     Attributes:
         shm: Free bytes in /dev/shm, or None if it is missing or not writable.
         available: Bytes of memory available to the job.
-        devices: Names of InfiniBand and other RDMA devices.
+        devices: Names of InfiniBand and other RDMA devices that have an active port.
         lockable: Locked-memory limit (RLIMIT_MEMLOCK) in bytes, or None if unlimited.
         leftovers: Number of shared-memory files left behind by killed Open MPI ranks.
     """
@@ -53,7 +53,7 @@ def local_memory() -> HostMemory:
     if os.access(SHM, os.W_OK):
         stat = os.statvfs(SHM)
         shm = stat.f_bavail * stat.f_frsize
-    devices = tuple(sorted(os.listdir(INFINIBAND))) if INFINIBAND.is_dir() else ()
+    devices = tuple(sorted({port.device for port in active_ports()}))
     soft, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     lockable = None if soft == resource.RLIM_INFINITY else soft
     return HostMemory(shm, available_memory(), devices, lockable, shm_cleanup.killed())
@@ -107,7 +107,7 @@ def judge_locked(hosts: Mapping[str, HostMemory]) -> Finding:
     """Warn if a host with InfiniBand limits locked memory to less than half of its available memory."""
     fast = {name: memory for name, memory in hosts.items() if memory.devices}
     if not fast:
-        return Finding(SKIP, "locked memory", f"no InfiniBand devices in {INFINIBAND}")
+        return Finding(SKIP, "locked memory", "no active InfiniBand or other RDMA port")
     limits = {name: memory.lockable for name, memory in fast.items() if memory.lockable is not None}
     small = [f"{name}: {format_bytes(limit)}" for name, limit in limits.items() if limit < fast[name].available // 2]
     if small:
@@ -115,9 +115,9 @@ def judge_locked(hosts: Mapping[str, HostMemory]) -> Finding:
             WARN,
             "locked memory",
             f"low memlock limit on {listing(small)}",
-            "InfiniBand transfers need locked (pinned) pages; at the limit, MPI falls back to TCP or aborts",
+            "RDMA needs locked (pinned) pages; a job that reaches the limit can hang, or MPI may not start with RDMA",
             "set ulimit -l unlimited on the hosts: LimitMEMLOCK=infinity for slurmd, and "
             "PropagateResourceLimitsExcept=MEMLOCK in slurm.conf, so that the login node's limit is not inherited",
         )
-    devices = listing(device for memory in fast.values() for device in memory.devices)
+    devices = listing(sorted({device for memory in fast.values() for device in memory.devices}))
     return Finding(OK, "locked memory", f"sufficient on {plural(len(fast), 'host')} with {devices}")

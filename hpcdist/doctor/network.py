@@ -1,4 +1,4 @@
-"""Network checks: latency and bandwidth within and between hosts, and detection of slow hosts and links.
+"""Network checks: the transport in use, latency and bandwidth within and between hosts, and slow hosts and links.
 
 Each link is measured by ping-pong between two ranks. Small jobs measure all host pairs; large jobs measure a sample.
 """
@@ -13,14 +13,17 @@ from statistics import median
 
 import numpy as np
 from mpi4py import MPI
+from numpy.typing import NDArray
 
 from hpcdist.doctor.finding import OK, SKIP, WARN, Finding, listing
 from hpcdist.doctor.job import Job
+from hpcdist.mpi.network import UNKNOWN, Network, Observation
 from hpcdist.util.sizes import plural
 
 SMALL = 8  # bytes
 FIRST, LARGEST = 1 << 18, 1 << 24  # smallest and largest message size in bytes for the bandwidth test
 BATCH, BATCHES = 10, 20  # round trips per latency batch, and the maximum number of batches
+TRIPS = 3  # the most timed round trips of the largest message
 LONG = 0.15  # seconds; budget for the latency test, and the round-trip time at which messages stop growing
 
 
@@ -48,28 +51,35 @@ def measure(job: Job, peer: int | None) -> Link | None:
 
 def _latency(comm: MPI.Intracomm, peer: int) -> float:
     """Return the median one-way latency in seconds, after a warm-up that establishes the connection."""
-    _exchange(comm, peer, SMALL, 2)
-    batches = [_exchange(comm, peer, SMALL, BATCH)]
+    message = np.ones(SMALL, np.uint8)
+    _exchange(comm, peer, message, 2)
+    batches = [_exchange(comm, peer, message, BATCH)]
     while len(batches) < BATCHES and sum(batches) < LONG:
-        batches.append(_exchange(comm, peer, SMALL, BATCH))
+        batches.append(_exchange(comm, peer, message, BATCH))
     return median(batches) / (2 * BATCH)
 
 
 def _bandwidth(comm: MPI.Intracomm, peer: int) -> float:
-    """Return the bandwidth to `peer` in bytes/s, from messages that grow to 16 MiB or a round trip of 0.15 s."""
-    nbytes, seconds = FIRST, _exchange(comm, peer, FIRST, 1)
-    while nbytes < LARGEST and seconds < LONG:
-        nbytes *= 2
-        seconds = _exchange(comm, peer, nbytes, 1)
-    return 2 * nbytes / seconds
+    """Return the best bandwidth to `peer` in bytes/s, for a message of 16 MiB or a round trip of 0.15 s.
+
+    The trips that find the size do not count: RDMA registers memory when it is first sent.
+    """
+    buffer = np.ones(LARGEST, np.uint8)
+    message = buffer[:FIRST]
+    while _exchange(comm, peer, message, 1) < LONG and message.size < LARGEST:
+        message = buffer[: 2 * message.size]
+    trips = [_exchange(comm, peer, message, 1)]
+    while len(trips) < TRIPS and sum(trips) < LONG:
+        trips.append(_exchange(comm, peer, message, 1))
+    return 2 * message.size / min(trips)
 
 
-def _exchange(comm: MPI.Intracomm, peer: int, nbytes: int, turns: int) -> float:
-    """Return the seconds for `turns` round trips of `nbytes` bytes with rank `peer`.
+def _exchange(comm: MPI.Intracomm, peer: int, message: NDArray[np.uint8], turns: int) -> float:
+    """Return the seconds for `turns` round trips of `message` with rank `peer`.
 
     Both ranks return the lower rank's measurement, so that they agree on when to stop measuring.
     """
-    message, leads = np.zeros(nbytes, np.uint8), comm.rank < peer
+    leads = comm.rank < peer
     comm.sendrecv(None, peer, source=peer)  # synchronize before timing
     start = time.perf_counter()
     for _ in range(turns):
@@ -179,6 +189,7 @@ def _between(job: Job, give_up: float) -> list[Finding]:
     hosts = len(job.names)
     if hosts == 1:
         return [Finding(SKIP, "between hosts", "one host only")]
+    network = job.ask("probe the network", lambda: Observation(job.comm).network)[0]
     rounds, description = plan(hosts)
     links: Links = {}
     for done, pairs in enumerate(rounds):
@@ -186,7 +197,7 @@ def _between(job: Job, give_up: float) -> list[Finding]:
             description += f"; only {done} of {len(rounds)} rounds fit in the time budget (--network-seconds)"
             break
         links |= _round(job, pairs)
-    return judge_between(links, description)
+    return [judge_network(network), *judge_between(links, description)]
 
 
 def _round(job: Job, pairs: Sequence[tuple[int, int]]) -> Links:
@@ -199,6 +210,15 @@ def _round(job: Job, pairs: Sequence[tuple[int, int]]) -> Links:
 
 
 # --- Evaluation ---
+
+
+def judge_network(network: Network) -> Finding:
+    """Report the transport and the ports that MPI uses between hosts, and warn about idle RDMA ports."""
+    name = "network in use"
+    if network.idle_ports:
+        why = "TCP has several times the latency of RDMA, and its copies through the kernel limit the bandwidth"
+        return Finding(WARN, name, f"{network}. {network.problem}", why, network.remedy)
+    return Finding(SKIP if network.transport == UNKNOWN else OK, name, str(network))
 
 
 def judge_inside(links: Mapping[str, Link]) -> Finding:

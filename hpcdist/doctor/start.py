@@ -46,7 +46,7 @@ def start(timeout: float) -> tuple[MPI.Intracomm, str | None]:
     if found and is_first(os.environ):
         click.echo(str(found), err=True)
         sys.stderr.flush()
-    MPI.Init_thread()
+    _initialize()
     from hpcdist.mpi.world import world
 
     try:
@@ -55,6 +55,18 @@ def start(timeout: float) -> tuple[MPI.Intracomm, str | None]:
         return MPI.COMM_WORLD, str(error)
     finally:
         faulthandler.cancel_dump_traceback_later()
+
+
+def _initialize() -> None:
+    """Initialize MPI as importing `mpi4py.MPI` would. The thread level can decide which transport MPI selects."""
+    from mpi4py import MPI, rc  # that import has copied the MPI4PY_RC_ variables into `rc`
+
+    if MPI.Is_initialized():  # by MPI4PY_RC_INITIALIZE
+        return
+    if rc.threads in (False, "no"):
+        MPI.Init()
+    else:
+        MPI.Init_thread(getattr(MPI, f"THREAD_{rc.thread_level}".upper(), MPI.THREAD_MULTIPLE))
 
 
 def launcher_mismatch_warning(environment: Mapping[str, str], library: str) -> Finding | None:

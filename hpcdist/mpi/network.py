@@ -19,7 +19,7 @@ from mpi4py import MPI
 
 from hpcdist.mpi.collective_errors import waiting_for_all
 from hpcdist.mpi.cvars import text_of
-from hpcdist.mpi.failures import revoke_with_parent
+from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.world import topology_of
 from hpcdist.util import interfaces
 from hpcdist.util.interfaces import Port, Readings, Traffic
@@ -60,6 +60,7 @@ class Network:
         virtual: Whether several nodes run on one kernel, as those of `hpcdist cluster` do.
         idle_ports: The fabric of each active RDMA port of the nodes that use TCP.
         hosts_without_rdma: With idle ports, the hosts that have no active one.
+        fault_tolerant: Whether the job tolerates failures, which restricts Open MPI's transports.
         settings: Rank 0's settings that select a transport.
         counters: The traffic of each interface and port, summed over the nodes. It includes that of other processes.
     """
@@ -70,6 +71,7 @@ class Network:
     virtual: bool = False
     idle_ports: dict[str, str] = field(default_factory=dict)
     hosts_without_rdma: list[str] = field(default_factory=list)
+    fault_tolerant: bool = False
     settings: dict[str, str] = field(default_factory=dict)
     counters: Traffic = field(default_factory=dict)
 
@@ -102,6 +104,8 @@ class Network:
         if hosts := self.hosts_without_rdma:
             more = f" and {len(hosts) - 4} more" if len(hosts) > 4 else ""
             return f"no RDMA port is active on {', '.join(hosts[:4])}{more}: check `rdma link` there, or use --exclude"
+        if self.fault_tolerant:
+            return "Open MPI's fault tolerance excludes UCX: for RDMA, launch without --survive and use checkpoints"
         libraries = dict.fromkeys(REMEDIES.get(fabric, _WITH_UCX) for fabric in self.idle_ports.values())
         remedy = f"use {'; or '.join(libraries)}"
         if settings := " ".join(f"{name}={value}" for name, value in self.settings.items()):
@@ -148,6 +152,22 @@ def transport_settings() -> dict[str, str]:
     """Return the MPI transport settings that are explicitly set, keyed by parameter or variable name."""
     chosen = {name: value for name in OPEN_MPI if (value := text_of(name))}
     return chosen | {name: os.environ[name] for name in VARIABLES if name in os.environ}
+
+
+def count_ports(node: MPI.Intracomm) -> int:
+    """Return the number of ports that the ranks of a node use, unless `uses_tcp`. Collective over them.
+
+    No counter is read: other traffic must not change the algorithms, and with them the rounding of sums.
+    """
+    requests = node.gather(interfaces.requested_ports())
+    ports = interfaces.permitted(interfaces.active_ports(), requests) if requests else []
+    return node.bcast(len(interfaces.fastest(ports)))
+
+
+def uses_tcp(comm: MPI.Intracomm, nodes: Sequence[int]) -> bool:
+    """Return whether any rank receives the `probe` by TCP. Collective."""
+    with waiting_for_all(comm, "probe the network"):
+        return any(comm.allgather(bool(probe(comm, nodes))))
 
 
 def probe(comm: MPI.Intracomm, nodes: Sequence[int]) -> set[str]:
@@ -217,9 +237,12 @@ def _observe(parent: MPI.Intracomm, nodes: Sequence[int]) -> Network:
         addresses, requests = zip(*(probes[rank] for rank in range(comm.size) if nodes[rank] == node), strict=True)
         report = _report(set().union(*addresses), requests, before, virtual)
     reports = [report for report in comm.gather(report) or () if report]
-    network = comm.bcast(replace(combine(reports), virtual=virtual, settings=transport_settings()) if reports else None)
+    network = None
+    if comm.rank == 0:
+        network = replace(combine(reports), virtual=virtual, fault_tolerant=survives(), settings=transport_settings())
+    shared: Network = comm.bcast(network)
     comm.Free()
-    return network
+    return shared
 
 
 def _report(addresses: set[str], requests: Sequence[str], before: Readings, virtual: bool) -> NodeReport:

@@ -9,15 +9,16 @@ from mpi4py import MPI
 from threadpoolctl import threadpool_info
 
 from hpcdist.mpi.world import node_of
+from hpcdist.util.placement import physical_cores
 
 
 def threads_per_rank(comm: MPI.Intracomm) -> int:
     """Return the number of BLAS threads per rank: the smallest share of cores of any rank. Collective over `comm`.
 
     A core in the affinity mask of k ranks counts 1/k for each of them, which handles both bound and unbound ranks. The
-    result is at least 1 and at most the BLAS library's current thread count.
+    result is at least 1 and at most the BLAS library's current thread count. Hardware threads are not cores.
     """
-    mine = os.sched_getaffinity(0)
+    mine = physical_cores(os.sched_getaffinity(0))
     node = node_of(comm)
     users = Counter(core for cores in node.allgather(mine) for core in cores)
     node.Free()

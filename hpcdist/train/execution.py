@@ -73,7 +73,11 @@ class Execution:
         is_mesh = any(plan.schedule.size != self.ranks for plan in buckets)  # then other ranks may have other plans
         if is_mesh or any(has_trait(algorithm, Trait.USES_RACKS) for algorithm, _ in plans):
             decided = replace(decided, racks=self.racks if self.topology and is_mesh else levels.racks)
-        return replace(decided, domains=levels.domains, nics=levels.nics) if decided.uses_shared_memory else decided
+        if decided.uses_shared_memory:
+            decided = replace(decided, domains=levels.domains, nics=levels.nics)
+        if is_mesh:
+            decided = replace(decided, nics=self.nics if decided.topology == self.topology else levels.nics)
+        return decided
 
     def plan_options(self, config: Config, partition: Partition) -> list[dict[str, Any]]:
         """Return the arguments of `hpcdist.plan` for each bucket, or one set for all."""
@@ -83,7 +87,7 @@ class Execution:
                 {
                     "algorithm": _algorithm_in_mesh(config, group.repeats),
                     "segment_nbytes": config.segment_nbytes,
-                    "topology": self._with_stored_racks(group.comm, partition.comm) if self.topology else None,
+                    "topology": self._with_stored_network(group.comm, partition.comm) if self.topology else None,
                     **common,
                 }
                 for group in partition.groups
@@ -97,12 +101,16 @@ class Execution:
             for algorithm, segment in plans
         ]
 
-    def _with_stored_racks(self, group: MPI.Intracomm, comm: MPI.Intracomm) -> Hierarchy:
-        """Return the present nodes of some of the ranks of `comm`, in the racks of this execution. Collective."""
-        transport, racks = transport_of(group), None
-        if self.racks and (ranks := transport_of(comm).ranks_of(transport)):
+    def _with_stored_network(self, group: MPI.Intracomm, comm: MPI.Intracomm) -> Hierarchy:
+        """Return the present nodes of some of the ranks of `comm`, with this execution's racks and NICs. Collective."""
+        whole = transport_of(comm)
+        transport = transport_of(group)
+        racks = None
+        if self.racks and (ranks := whole.ranks_of(transport)):
             racks = racks_of(transport.topology, [str(self.racks[rank]) for rank in ranks])
-        return hierarchy_of(transport.topology, transport.domains, transport.nics, racks)
+        has_nics = self.uses_shared_memory or self.nics != 1  # otherwise, older checkpoints hold 1 for any number
+        keeps_nics = has_nics and max(transport.topology) > 0 and self.topology == whole.topology
+        return hierarchy_of(transport.topology, transport.domains, self.nics if keeps_nics else transport.nics, racks)
 
 
 def _algorithm_in_mesh(config: Config, repeats: int) -> str:

@@ -14,6 +14,7 @@ from hpcdist.checkpoint import Fence
 from hpcdist.checkpoint.visibility import Visibility
 from hpcdist.launch.restarts.reports import report_step
 from hpcdist.mpi.collective_errors import on_all, on_root
+from hpcdist.mpi.network import Observation
 from hpcdist.train.method import Outcome, RunState
 from hpcdist.train.output import log
 from hpcdist.train.output.log import Row, Scores
@@ -27,7 +28,6 @@ from hpcdist.train.settings.config_warnings import outcome_warnings
 from hpcdist.train.setup import open_store
 from hpcdist.train.step.accuracy import rmse_of
 from hpcdist.train.step.batches import UserCodeError
-from hpcdist.util import interfaces
 from hpcdist.util.stop_request import StopRequest
 
 if TYPE_CHECKING:
@@ -51,6 +51,7 @@ class Reporter:
         copies: The store of in-memory checkpoints, if there is one.
         console: Shows the progress.
         stop: This rank's stop request.
+        observation: The network of all ranks of the run.
     """
 
     def __init__(
@@ -63,13 +64,14 @@ class Reporter:
         copies: PartnerCopies | None,
         console: Console,
         stop: StopRequest,
+        observation: Observation,
     ) -> None:
         comm, config = state.comm, state.config
         self._state = state
         self._start = start
         self._copies = copies
         self._stop = stop
-        self._traffic = interfaces.traffic()
+        self._observation = observation
         self._step = start.finished.result.steps if start.finished else state.completed_steps  # of the newest row
         self._scores: dict[str, Scores] = {}  # of the latest evaluation
         self._is_interrupted = False
@@ -85,6 +87,8 @@ class Reporter:
         self._saver = (ShadowSaver if has_shadow else Saver)(state, self._store, copies, self._results)
         if self._best.warning:
             self.note(self._best.warning)
+        if observation.network.warning:
+            self.note(f"warning: {observation.network.warning}")
 
     def _unlogged_row(self) -> Row | None:
         """Return the row of the restored step if the log lacks it, or lacks its evaluation."""
@@ -214,7 +218,7 @@ class Reporter:
             best = [self._best.describe()] if self._best.record else []
             for note in (*best, *warnings, *notes):
                 results.note(note)
-        numbers = {**asdict(outcome), "best": self._best.record, **entries, "network": interfaces.since(self._traffic)}
+        numbers = {**asdict(outcome), "best": self._best.record, **entries, **self._network_entries()}
         if finished:
             result = finished.result
         else:
@@ -226,6 +230,12 @@ class Reporter:
         if self._copies:  # deleted last, because they may be the only saved state until the summary is written
             self._copies.forget()
         return outcome
+
+    def _network_entries(self) -> dict[str, Any]:
+        """Return the summary's entries. Only this host's counters are read, because other ranks may have failed."""
+        description = self._observation.network.to_json()
+        del description["counters"]
+        return {"network": self._observation.node_traffic(), "network_in_use": description}
 
     def _stored_scores(self, finished: Finished) -> Scores:
         """Return a finished run's scores. They get a new metric only if the model still has the stored loss."""

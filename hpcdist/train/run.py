@@ -24,6 +24,7 @@ from hpcdist.checkpoint.writer import claim, make_room
 from hpcdist.data.dataset import Dataset, as_note
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all, on_root, plain_message
+from hpcdist.mpi.network import Observation
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.optim.policy import NOISE_SCALE_POLICY
 from hpcdist.train import setup
@@ -267,8 +268,11 @@ class Launch:
         run.record = on_all(
             run.comm, lambda: None if run.comm.rank else open_record(self.command, run.start, state, fence)
         )
+        observation = Observation(run.comm)
         run.method.connect(
-            lambda: Reporter(state, run.start, settings, fence, run.record, run.copies, self.console, self.stop)
+            lambda: Reporter(
+                state, run.start, settings, fence, run.record, run.copies, self.console, self.stop, observation
+            )
         )
 
 

@@ -31,7 +31,7 @@ class Members(ABC):
     Attributes:
         topology: The node of each rank.
         domains: Each rank's socket, NUMA node and L3 cache; see `Placement`.
-        nics: The least number of NICs of a node.
+        nics: The least number of RDMA ports that a node uses, or 0 over TCP.
         racks: The rack of each rank, or None if they are unknown or no level of their own.
         oversubscribed: Whether the ranks of this node share cores.
         any_oversubscribed: Whether those of any node do.
@@ -140,7 +140,7 @@ class NodeMembers(Members):
         self.rank, self.size, self._allgather, self.on_free = rank, size, allgather, []
         where, problem = Placement(), None
         try:
-            where = placement(rank, has_network=False)
+            where = placement(rank)
         except ValueError as error:
             problem = str(error)
         me = os.sched_getaffinity(0), where.domains, problem

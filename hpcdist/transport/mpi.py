@@ -17,6 +17,7 @@ from hpcdist.mpi.collective_errors import raise_together, waiting_for_all
 from hpcdist.mpi.comm_cache import CommCache, world_ranks_of
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.large_messages import LARGEST_COUNT, as_bytes
+from hpcdist.mpi.network import count_ports, uses_tcp
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.mpi.quirks import create_pickle_locks, eager_limit, own_limit, own_link_rate, yields_when_idle
 from hpcdist.mpi.world import guard, leader_of, node_of
@@ -66,10 +67,11 @@ class MpiTransport(Members):
         self._last_tag = highest // 2  # higher tags are reserved for acknowledgements
 
     def _discover_topology(self) -> None:
-        """Learn all ranks' nodes, racks and link properties in one exchange. Collective."""
+        """Learn all ranks' nodes, racks and link properties. Collective."""
         spans_nodes = self.node.size < self.size
         limit = own_limit() if spans_nodes else 0
         rate = own_link_rate() if limit else None
+        ports = count_ports(self.node) if spans_nodes else 1
         affinities = self.node.allgather(os.sched_getaffinity(0))
         self.oversubscribed = is_oversubscribed(affinities, self.node.size) or yields_when_idle()
         peer = None
@@ -77,11 +79,11 @@ class MpiTransport(Members):
         problem = None
         try:
             peer = OUT_OF_BAND.peer(MPI.COMM_WORLD.rank)
-            place = placement(self.node.rank, spans_nodes, MPI.COMM_WORLD.rank)
+            place = placement(self.node.rank, MPI.COMM_WORLD.rank)
         except ValueError as error:
             problem = str(error)
-        own = leader_of(self.comm, self.node), limit, peer, tuple(place), rate, self.oversubscribed, problem
-        leaders, limits, peers, places, rates, oversubscribed, problems = zip(
+        own = leader_of(self.comm, self.node), limit, peer, tuple(place), rate, ports, self.oversubscribed, problem
+        leaders, limits, peers, places, rates, port_counts, oversubscribed, problems = zip(
             *self.exchange(own, "exchange their topology"), strict=True
         )
         raise_together(problems)
@@ -91,9 +93,12 @@ class MpiTransport(Members):
         self.eager_limit = eager_limit(limits) if spans_nodes else None
         self.link_rate = min(filter(None, rates), default=None)
         self.any_oversubscribed = any(oversubscribed)
-        self.domains, nics, parts, racks = zip(*places, strict=True)
+        self.domains, given_nics, parts, racks = zip(*places, strict=True)
         self.topology = numbered(zip(leaders, parts, strict=True))
-        self.nics = min(nics)
+        used_nics = min(port_counts)
+        if spans_nodes and used_nics and uses_tcp(self.comm, leaders):
+            used_nics = 0
+        self.nics = min(used_nics if given is None else given for given in given_nics)
         self.racks = racks_of(self.topology, racks)
         if any(parts):
             self.node.Free()

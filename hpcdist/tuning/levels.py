@@ -220,7 +220,7 @@ def choose(
         root: The root, if the collective has one.
         has_counts: Whether the chunks may differ in size.
         outer: For an all-reduce, a reduce-scatter or an all-gather, the algorithm between the nodes. Default: the best.
-        model: Describes the network. Default: 100 Gbit/s if the nodes have RDMA NICs, and otherwise `TCP`.
+        model: Describes the network. Default: 100 Gbit/s if the nodes use RDMA, and otherwise `TCP`.
     """
     model = model or network_of(hierarchy)
     costs = _costs(collective, hierarchy, has_counts and collective == "alltoall", outer)

@@ -1,4 +1,4 @@
-"""Find the socket, NUMA node and L3 cache in which this process runs, and the NICs and the rack of its node."""
+"""Find the socket, NUMA node and L3 cache in which this process runs, and the rack of its node."""
 
 from __future__ import annotations
 
@@ -23,31 +23,29 @@ class Placement(NamedTuple):
 
     Attributes:
         domains: The numbers of its socket, NUMA node and L3 cache. One that it is not bound to is `UNKNOWN`.
-        nics: The host's number of RDMA ports. With none, messages pass through the kernel's TCP.
+        nics: The number of RDMA ports that `OVERRIDE` gives its node, or None.
         part: The node that `OVERRIDE` puts it on, among those into which it divides the host.
         rack: The name of its rack, or "" if that is unknown.
     """
 
     domains: tuple[int, ...] = ()
-    nics: int = 1
+    nics: int | None = None
     part: int = 0
     rack: str = ""
 
 
-def placement(index: int, has_network: bool, rank: int = 0) -> Placement:
+def placement(index: int, rank: int = 0) -> Placement:
     """Return the placement of this process.
 
     Args:
         index: Its rank on its host.
-        has_network: Whether to count the NICs.
         rank: Its rank in the job.
 
     Raises:
         ValueError: If HPCDIST_TOPOLOGY is invalid.
     """
-    nics = count_nics() if has_network else 1
     if not (text := os.environ.get(OVERRIDE)):
-        return Placement(domains_of(os.sched_getaffinity(0)), nics, rack=rack_in(os.environ))
+        return Placement(domains_of(os.sched_getaffinity(0)), rack=rack_in(os.environ))
     sizes = dict(item.strip().partition("=")[::2] for item in text.split(","))
     if not all(key in LEAST and size.isdecimal() and int(size) >= LEAST[key] for key, size in sizes.items()):
         raise ValueError(
@@ -58,7 +56,7 @@ def placement(index: int, has_network: bool, rank: int = 0) -> Placement:
     socket, cache = (index // int(sizes[key]) if key in sizes else UNKNOWN for key in ("socket", "cache"))
     rack = str(rank // int(sizes["rack"])) if "rack" in sizes else rack_in(os.environ)
     domains = domains_of(os.sched_getaffinity(0)) if sizes.keys() == {"rack"} else (socket, UNKNOWN, cache)
-    return Placement(domains, int(sizes.get("nics", nics)), part, rack)
+    return Placement(domains, int(sizes["nics"]) if "nics" in sizes else None, part, rack)
 
 
 def rack_in(environment: Mapping[str, str]) -> str:
@@ -86,10 +84,10 @@ def domains_of(cpus: Set[int], sysfs: Path = SYSFS) -> tuple[int, ...]:
     return tuple(min(group) if cpus <= group else UNKNOWN for group in members)
 
 
-def count_nics(sysfs: Path = SYSFS) -> int:
-    """Return the number of active InfiniBand, RoCE, Omni-Path and Slingshot ports."""
-    active = sum(read_attribute(state).endswith("ACTIVE") for state in sysfs.glob("class/infiniband/*/ports/*/state"))
-    return max(active, len([*sysfs.glob("class/cxi/*")]))
+def physical_cores(cpus: Iterable[int], sysfs: Path = SYSFS) -> frozenset[int]:
+    """Return the cores of which `cpus` are hardware threads, each as its lowest CPU."""
+    siblings = "devices/system/cpu/cpu{}/topology/thread_siblings_list"
+    return frozenset(min(cpus_in([sysfs / siblings.format(cpu)]), default=cpu) for cpu in cpus)
 
 
 @renamed_arguments(leaders="keys")

@@ -265,6 +265,14 @@ def test_small_or_missing_shared_memory_is_reported():
     assert memory.judge_shm({"n1": HostMemory(8 << 30, 1)}, {"n1": 2}).level == OK
 
 
+def test_hardware_threads_do_not_count_as_cores():
+    cpus, physical = frozenset(range(4)), frozenset({0, 1})
+    (found,) = cores.judge(host(*[RankCpuInfo(cpus, physical=physical)] * 4))
+    assert (found.level, "4 ranks on 2 cores" in found.found) == (WARN, True)
+    (found,) = cores.judge(host(RankCpuInfo(cpus, threads=4, physical=physical)))
+    assert "4 threads from 1 rank on 2 cores" in found.found
+
+
 def test_low_memlock_limit_warns_only_with_infiniband():
     gib = 1 << 30
     assert memory.judge_locked({"n1": HostMemory(0, gib, (), 65536)}).level == SKIP

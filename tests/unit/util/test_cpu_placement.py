@@ -7,8 +7,8 @@ from hpcdist.util.placement import (
     RACK,
     UNKNOWN,
     Placement,
-    count_nics,
     domains_of,
+    physical_cores,
     placement,
     rack_in,
     racks_of,
@@ -54,23 +54,22 @@ def test_domains_are_those_that_contain_all_allowed_cpus(sysfs, cpus, domains):
     assert domains_of(cpus, sysfs) == domains
 
 
-def test_only_active_ports_count(tmp_path):
-    assert count_nics(tmp_path) == 0
-    for number, state in enumerate(["4: ACTIVE", "1: DOWN", "4: ACTIVE"]):
-        write(tmp_path / f"class/infiniband/mlx5_{number}/ports/1/state", state)
-    assert count_nics(tmp_path) == 2
+def test_hardware_threads_are_not_cores(tmp_path):
+    for cpu in range(4):
+        write(tmp_path / f"devices/system/cpu/cpu{cpu}/topology/thread_siblings_list", f"{cpu % 2},{cpu % 2 + 2}")
+    assert [physical_cores(cpus, tmp_path) for cpus in ({0, 2}, {2, 3}, {8, 9})] == [{0}, {0, 1}, {8, 9}]
 
 
 def test_override_counts_ranks(monkeypatch):
     monkeypatch.setenv(OVERRIDE, "cache=2, socket=4,node=8,nics=3")
-    assert placement(14, False) == Placement((1, UNKNOWN, 3), 3, 1)
+    assert placement(14) == Placement((1, UNKNOWN, 3), 3, 1)
 
 
 @pytest.mark.parametrize("text", ["8,64", "cache=0", "cache=-1", "l3=8", "cache=8,", "cache=1.5"])
 def test_invalid_override_is_refused(monkeypatch, text):
     monkeypatch.setenv(OVERRIDE, text)
     with pytest.raises(ValueError, match=f"{OVERRIDE} must give the ranks per cache"):
-        placement(0, False)
+        placement(0)
 
 
 @pytest.mark.parametrize(
@@ -96,6 +95,6 @@ def test_racks_are_a_level_only_if_all_are_known_and_group_the_nodes():
 
 
 def test_racks_of_consecutive_ranks_leave_the_other_levels_alone(monkeypatch):
-    usual = placement(1, True)
+    usual = placement(1)
     monkeypatch.setenv(OVERRIDE, "rack=4")
-    assert placement(1, True, rank=9) == usual._replace(rack="2")
+    assert placement(1, rank=9) == usual._replace(rack="2")
