@@ -80,7 +80,8 @@ def _exchange(comm: MPI.Intracomm, peer: int, message: NDArray[np.uint8], turns:
     Both ranks return the lower rank's measurement, so that they agree on when to stop measuring.
     """
     leads = comm.rank < peer
-    comm.sendrecv(None, peer, source=peer)  # synchronize before timing
+    seconds = np.zeros(1)  # not a Python object, because MPI_Mprobe can fail over libfabric
+    comm.Sendrecv_replace(seconds, peer, source=peer)  # synchronize before timing
     start = time.perf_counter()
     for _ in range(turns):
         if leads:
@@ -89,8 +90,9 @@ def _exchange(comm: MPI.Intracomm, peer: int, message: NDArray[np.uint8], turns:
         if not leads:
             comm.Send(message, peer)
     own = time.perf_counter() - start
-    other = comm.sendrecv(own, peer, source=peer)
-    return own if leads else other
+    seconds[0] = own
+    comm.Sendrecv_replace(seconds, peer, source=peer)
+    return own if leads else float(seconds[0])
 
 
 def format_time(seconds: float) -> str:

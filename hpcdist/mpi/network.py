@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
 from mpi4py import MPI
 
 from hpcdist.mpi.collective_errors import waiting_for_all
@@ -186,18 +187,27 @@ def probe(comm: MPI.Intracomm, nodes: Sequence[int]) -> set[str]:
     source = ring[position - 1]
     target = ring[(position + 1) % len(ring)]
     before = received_bytes()
-    comm.sendrecv(None, source, source=target)  # the probe must not arrive before that reading
+    _shift(comm, [], source, target)  # the probe must not arrive before that reading
     comm.Sendrecv(bytearray(PROBE_NBYTES), target, recvbuf=bytearray(PROBE_NBYTES), source=source)
-    comm.sendrecv(None, source, source=target)  # a buffered send may not have opened its connections yet
+    _shift(comm, [], source, target)  # a buffered send may not have opened its connections yet
     after = received_bytes()
-    of_source = comm.sendrecv({(end.remote_port, end.local_port) for end in after}, target, source=source)
+    of_source = set(_shift(comm, [end.remote_port << 16 | end.local_port for end in after], target, source))
     arrived: Counter[str] = Counter()
     for end, nbytes in after.items():
-        if (end.local_port, end.remote_port) in of_source:
+        if (end.local_port << 16 | end.remote_port) in of_source:
             arrived[end.local_address] += nbytes - before.get(end, 0)
     if arrived.total() < PROBE_NBYTES // 2:
         return set()
     return {address for address, nbytes in arrived.items() if nbytes >= arrived.total() / (8 * len(arrived))}
+
+
+def _shift(comm: MPI.Intracomm, numbers: list[int], target: int, source: int) -> list[int]:
+    """Send `numbers`, and return those of `source`. `comm.sendrecv` needs MPI_Mprobe, which can fail over libfabric."""
+    count = np.array([len(numbers)])
+    comm.Sendrecv_replace(count, target, source=source)
+    received = np.empty(count[0], np.int64)
+    comm.Sendrecv(np.array(numbers, np.int64), target, recvbuf=received, source=source)
+    return received.tolist()
 
 
 def _ring_of(rank: int, nodes: Sequence[int]) -> list[int]:

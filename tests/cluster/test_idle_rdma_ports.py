@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from support.rdma_ports import add_port, write_files
+from support.rdma_ports import add_port
 from support.virtual_hosts import HPCDIST, Cluster, missing
 
 cluster = Cluster("ports")
@@ -40,7 +40,8 @@ def run(folder, ranks, *command):
     """Run a job whose hosts have two InfiniBand ports, and return its output."""
     for device in ("mlx5_0", "mlx5_1"):
         add_port(folder, device)
-    write_files(folder / "class/net/eth0", {"type": 1})  # UCX looks for interfaces here
+    (folder / "class/net").mkdir()
+    (folder / "class/net/eth0").symlink_to(folder)  # UCX takes the links here for the interfaces
     with_ports = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /sys/class && exec "$@"', folder / "class"]
     return cluster("run", "-n", ranks, "--", *with_ports, *command).stdout
 
