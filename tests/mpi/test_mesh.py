@@ -18,6 +18,7 @@ from hpcdist.checkpoint import inspect, read
 from hpcdist.data import text
 from hpcdist.errors import AgreedError
 from hpcdist.parallel.mesh import Mesh
+from hpcdist.train.execution import Execution
 
 __all__ = ["cache"]  # fixtures
 
@@ -136,3 +137,27 @@ def test_ranks_are_ordered_by_expert_then_stage_then_replica() -> None:
         (1, 0, 0),
     ]
     assert [each.samples for each in places[::3]] == [(0, 6), (0, 6), (3, 6), (3, 6)]
+
+
+@pytest.mark.soak
+@pytest.mark.ranks(4)
+def test_a_resumed_mesh_plans_for_the_network_of_its_first_launch(shared, monkeypatch):
+    decided, planned_nics = Execution.decided, set()
+
+    def record(execution, buckets, *others):
+        planned_nics.update(plan.collective.decision.nics for plan in buckets if plan.schedule.size > 1)
+        return decided(execution, buckets, *others)
+
+    def run(out, nics, **settings):
+        monkeypatch.setenv("HPCDIST_TOPOLOGY", f"node=1,nics={nics}")
+        comm = MPI.COMM_WORLD.Dup()
+        log = train(shared / out, comm, pp=2, checkpoint_every=2, **MOE, **settings)
+        comm.Free()
+        return log, json.loads((shared / out / "summary.json").read_text())["execution"]
+
+    monkeypatch.setattr(Execution, "decided", record)
+    whole, execution = run("whole", 4)
+    checkpoint = min((shared / "whole/checkpoints").glob("step-*"))
+    resumed, kept = run("resumed", 0, resume=str(checkpoint))
+    assert (resumed, kept) == (whole[-len(resumed) :], execution)
+    assert planned_nics == {4}
