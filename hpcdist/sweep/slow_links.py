@@ -51,12 +51,14 @@ def _seconds(comm: MPI.Intracomm, peer: int) -> float:
     The two messages are sent one after the other, because simultaneous ones may be serialized unpredictably.
     """
     message, taken = np.zeros(NBYTES, np.uint8), []
+    seconds = np.zeros(1)  # not a Python object, because MPI_Mprobe can fail over libfabric
     for _ in range(TIMES):
-        comm.sendrecv(None, peer, source=peer)  # wait until both ranks are ready
+        comm.Sendrecv_replace(seconds, peer, source=peer)  # wait until both ranks are ready
         began = time.perf_counter()
         for sender in sorted((comm.rank, peer)):
             (comm.Send if sender == comm.rank else comm.Recv)(message, peer)
         taken.append(time.perf_counter() - began)
     own = median(taken)
-    other = comm.sendrecv(own, peer, source=peer)
-    return own if comm.rank < peer else other
+    seconds[0] = own
+    comm.Sendrecv_replace(seconds, peer, source=peer)
+    return own if comm.rank < peer else float(seconds[0])
