@@ -28,7 +28,7 @@ from hpcdist.simulate import cost
 from hpcdist.simulate.interleavings import check_all_modes
 from hpcdist.sweep.model_file import load_cost_model
 from hpcdist.sweep.record import bandwidths
-from hpcdist.tuning.auto import ENVIRONMENT, choose_by_cost_model, load_selection, resolve
+from hpcdist.tuning.auto import ENVIRONMENT, choose_by_cost_model, load_selection
 from hpcdist.tuning.table import Selection
 from hpcdist.util.parameters import reported
 from hpcdist.util.sampling import digits
@@ -410,10 +410,11 @@ def _explain(ranks: int, nbytes: int, nodes: tuple[int, ...], table: Selection |
     if table is None:
         choice = choose_by_cost_model(ranks, nodes, nbytes, model)
     else:
-        choice = resolve(load_selection(table), ranks, nodes, "float32", nbytes)
+        from hpcdist.collectives.preview import resolve
+
+        choice = resolve(load_selection(table), ranks, nodes, "float32", nbytes, bounced=len(set(nodes)) < ranks)
     ignored = table is None and ENVIRONMENT in os.environ
     asked = table.path if table else "ignored, because cost parameters were given" if ignored else "none"
     click.echo(printable(f"auto: {choice.algorithm}, because {choice.why} (table: {asked})"))
-    has_rule = table is not None and table.choose(ranks, len(set(nodes)), "float32", nbytes) is not None
-    if len(set(nodes)) < ranks and not has_rule:
+    if len(set(nodes)) < ranks and table is None:
         click.echo("ranks share a node, so auto uses shared if the C extension loads")

@@ -65,6 +65,8 @@ class CallInfo:
         not_nccl: Reason why this plan cannot use NCCL, whatever its arguments, or None.
         racks: The rack of each rank, if racks are a level and `topology` does not differ from `hosts`.
         link_rate: The rate of the links between hosts in bytes/s, or None.
+        tolerates_failures: Whether the job continues after a rank has failed.
+        has_shared_arrays: Whether any rank's result buffer comes from `hpcdist.empty`.
     """
 
     signature: Signature
@@ -81,18 +83,13 @@ class CallInfo:
     not_nccl: str | None = "it was not looked for"
     racks: tuple[int, ...] | None = None
     link_rate: float | None = None
+    tolerates_failures: bool = False
+    has_shared_arrays: bool = False
 
     @property
     def hierarchy(self) -> Hierarchy:
         """The levels of `topology`."""
         return hierarchy_of(tuple(self.topology), self.domains, self.nics, self.racks)
-
-    @property
-    def asks_for_memory(self) -> bool:
-        """Whether the call may use shared memory: an all-reduce with algorithm "auto" or "shared"."""
-        return self.signature.call == "allreduce" and (
-            self.signature.algorithm == AUTO or is_shared(self.signature.algorithm)
-        )
 
     @property
     def nbytes(self) -> int:
@@ -218,6 +215,8 @@ def gather(
         transport.nics,
         racks=transport.racks if is_real else None,
         link_rate=transport.link_rate,
+        tolerates_failures=transport.tolerates_failures,
+        has_shared_arrays=any(answer.places and answer.places[0] for answer in answers),
     )
     selection, gpus = answers[0].table, [answer.gpu for answer in answers if answer.gpu]
     if gpus and (signature.algorithm == NCCL or (selection and selection.names(NCCL))):  # loading NCCL takes time

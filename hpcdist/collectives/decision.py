@@ -9,7 +9,9 @@ from hpcdist.algorithms import multilevel
 from hpcdist.collectives.signature import Signature
 from hpcdist.device.paths import HOST, PEER
 from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
+from hpcdist.simulate.cost import Model
 from hpcdist.tuning import levels
+from hpcdist.tuning.choice import Source
 
 
 @dataclass(frozen=True)
@@ -32,8 +34,10 @@ class Decision:
         by_levels: The schedule and its predicted time, if the cost model has chosen one for shared memory.
         refusal: Why the algorithm that the caller or a table has named is not used, or "".
         racks: As in `CallInfo`.
-        is_explicit: Whether the caller has named the algorithm.
+        source: The origin of the choice.
         node_path: Data path between the ranks of a node.
+        model: The cost model of a selection table, if the choice has used it.
+        unused: The parts of `why` about a request or a rule that was passed over, or about a table without a rule.
     """
 
     signature: Signature
@@ -50,8 +54,15 @@ class Decision:
     by_levels: levels.Prediction | None = None
     refusal: str = ""
     racks: tuple[int, ...] | None = None
-    is_explicit: bool = False
+    source: Source = Source.DEFAULT
     node_path: str = HOST
+    model: Model | None = None
+    unused: tuple[str, ...] = ()
+
+    @property
+    def is_explicit(self) -> bool:
+        """Whether the caller has named the algorithm."""
+        return self.source is Source.REQUEST
 
     @property
     def maps_peer_memory(self) -> bool:

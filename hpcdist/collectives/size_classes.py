@@ -12,10 +12,11 @@ from hpcdist import algorithms
 from hpcdist.algorithms.custom import is_custom
 from hpcdist.algorithms.reproducible import EXCHANGE
 from hpcdist.collectives.call_info import CallInfo, without_order
-from hpcdist.collectives.decide import decide, model_of
+from hpcdist.collectives.decide import decide
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.programs import Format, chosen_schedule, identity_of, lowered, sizes_for
 from hpcdist.collectives.signature import REDUCING, Signature, problem_of_options
+from hpcdist.collectives.situation import busy_nics
 from hpcdist.device.paths import AUTO
 from hpcdist.errors import ArgumentError
 from hpcdist.executor.averaged import AccumulatorFormat
@@ -28,7 +29,7 @@ from hpcdist.schedule.unbound import UnboundProgram
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
 from hpcdist.tuning import levels
 from hpcdist.tuning.auto import load_selection
-from hpcdist.tuning.choice import LIBRARY
+from hpcdist.tuning.choice import LIBRARY, Source
 
 if TYPE_CHECKING:
     from hpcdist.tuning.table import Selection
@@ -162,8 +163,12 @@ class SizeClasses:
         above = max(SMALLEST_CLASS, 1 << (nbytes - 1).bit_length())
         ends = [above, above // 2 if above > SMALLEST_CLASS else -1]
         if kind.uses_table and self.table:
-            case = self._transport.size, len(set(self._transport.topology)), kind.dtype.name
-            ends += self.table.limits(*case, collective=kind.collective)
+            size = self._transport.size
+            nodes = len(set(self._transport.topology))
+            ends += self.table.limits(size, nodes, kind.dtype.name, collective=kind.collective)
+            if 1 < nodes < size and not self.table.choose(size, nodes, kind.dtype.name, 0, collective=kind.collective):
+                between = self.table.limits(nodes, nodes, kind.dtype.name, collective=kind.collective)
+                ends += [limit * busy_nics(size, nodes, self._transport.nics) for limit in between]
         return max(end for end in ends if end < nbytes) // unit_nbytes + 1, min(
             end for end in ends if end >= nbytes
         ) // unit_nbytes
@@ -177,8 +182,14 @@ class SizeClasses:
         nodes, compiled = transport.topology, self._executor.compiled
         known = transport.eager_limit, compiled, NO_SHARED_BUFFERS, self._not_bounced
         info = CallInfo(signature, nodes, nodes, *known, domains=transport.domains, nics=transport.nics)
-        info = replace(info, racks=transport.racks, link_rate=transport.link_rate)
+        info = replace(
+            info, racks=transport.racks, link_rate=transport.link_rate, tolerates_failures=transport.tolerates_failures
+        )
         decision = decide(info, load_selection(self.table) if self.table and kind.uses_table else None)
+        if self.table and kind.uses_table:
+            from hpcdist.collectives.table_checks import log_unused
+
+            log_unused(transport.rank, self.table, decision)
         if decision.signature.algorithm == LIBRARY:
             return self.bare_check(LIBRARY, identity), None
         if kind.uses_table and is_custom(decision.signature.algorithm):  # its definition may differ between ranks
@@ -212,10 +223,6 @@ class SizeClasses:
             if self._transport.any_oversubscribed and signature.algorithm == AUTO:
                 return True  # each further wait would cost a round of the scheduler
             is_allowed = signature.algorithm in (AUTO, algorithms.SHARED, f"{algorithms.SHARED}:{CHECK_PATTERN}")
-            return (
-                is_allowed and levels.riding_seconds(decision.hierarchy, nbytes, model_of(self.table)) <= chosen.seconds
-            )
-        case = size, len(decision.hierarchy.sizes), signature.dtype, nbytes
-        choice = self.table and self.table.choose(*case, collective=signature.call)
-        is_small = signature.algorithm == AUTO and nbytes <= RIDING and not (choice and choice.algorithm != LIBRARY)
+            return is_allowed and levels.riding_seconds(decision.hierarchy, nbytes, decision.model) <= chosen.seconds
+        is_small = signature.algorithm == AUTO and nbytes <= RIDING and decision.source is not Source.EXACT_RULE
         return (is_small and bool(self._not_bounced)) or (decision.signature.algorithm, nodes) == (CHECK_PATTERN, size)

@@ -61,6 +61,10 @@ class Engine:
 
     def _by_table(self, defaults: Sizes) -> Sizes:
         """Return the sizes for which the selection table names an algorithm of hpcdist, or else has no rule."""
+        from hpcdist.collectives.table_checks import log_unfit
+
+        assert self._calls.programs.table
+        log_unfit(self._calls.transport, self._calls.programs.table)
         return Sizes(
             {method.name: tuple(map(partial(self._mask, method), DTYPES, defaults[method.name])) for method in SIZED}
         )

@@ -22,9 +22,10 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives.call_info import FAULT_TOLERANT_JOB, CallInfo, engine_here
-from hpcdist.collectives.decide import agree_on_custom_algorithms, decide
+from hpcdist.collectives.decide import decide
 from hpcdist.collectives.plan import Collective, Plan
 from hpcdist.collectives.signature import problem_of, signature_of
+from hpcdist.collectives.table_checks import agree_on_custom_algorithms, log_unused
 from hpcdist.errors import ArgumentError
 from hpcdist.faults.membership import join
 from hpcdist.faults.quorum import Quorum, Rules
@@ -124,8 +125,13 @@ class QuorumGroup(FaultTolerantGroup):
         if problem := problem_of(signature, transport, memory, None):
             raise ArgumentError(problem)
         nodes, (compiled, _) = transport.topology, engine_here(transport)  # both engines send the same messages
-        info = CallInfo(signature, nodes, nodes, None, compiled, FAULT_TOLERANT_JOB, FAULT_TOLERANT_JOB)
-        return _IsolatedAllReduce(Plan(Collective(transport, decide(info, self._table)), memory, None), memory, buffer)
+        info = CallInfo(
+            signature, nodes, nodes, None, compiled, FAULT_TOLERANT_JOB, FAULT_TOLERANT_JOB, tolerates_failures=True
+        )
+        decision = decide(info, self._table)
+        if self._table and algorithm == "auto":
+            log_unused(transport.rank, self._table, decision)
+        return _IsolatedAllReduce(Plan(Collective(transport, decision), memory, None), memory, buffer)
 
     def _check_aborted(self) -> None:
         """Raise `RoundAbortedError` if a rank failure has aborted the current all-reduce. Polled during every wait."""

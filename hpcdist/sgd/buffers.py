@@ -4,28 +4,52 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
+import numpy as np
 from mpi4py import MPI
 from numpy.typing import DTypeLike
 
 from hpcdist.collectives import calls
-from hpcdist.collectives.call_info import is_shared
+from hpcdist.collectives.call_info import gather, is_shared
+from hpcdist.collectives.decide import decide_together
+from hpcdist.collectives.signature import signature_of
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import Device
 from hpcdist.device.paths import AUTO
 from hpcdist.errors import AgreedError
+from hpcdist.gradients.buckets import Bucket
 from hpcdist.mpi.failures import survives
 from hpcdist.transport.mpi import transport_of
 from hpcdist.transport.shared_memory import pool_of
 from hpcdist.tuning.auto import ENVIRONMENT
+from hpcdist.tuning.choice import Source
 
 
-def uses_shared_memory(comm: MPI.Intracomm, device: Device, algorithm: str, selection: str = "") -> bool:
-    """Return whether shared host memory was asked for, or `auto` may choose it for want of a table. Collective."""
-    has_table = bool(selection or os.environ.get(ENVIRONMENT))
-    is_wanted = is_shared(algorithm) or (algorithm == AUTO and comm.size > 1 and not has_table)
-    return bool(comm.bcast(is_wanted and device.kind == CPU and not survives()))  # rank 0's table is the one in force
+def uses_shared_memory(comm: MPI.Intracomm, device: Device, algorithm: str) -> bool:
+    """Return whether shared host memory was asked for, or `auto` may choose it. Collective."""
+    is_wanted = is_shared(algorithm) or (algorithm == AUTO and comm.size > 1)
+    return bool(comm.bcast(is_wanted and device.kind == CPU and not survives()))
+
+
+def table_selects_messages(
+    comm: MPI.Intracomm, buckets: Sequence[Bucket], dtype: DTypeLike, selection: str = ""
+) -> bool:
+    """Return whether rank 0's table takes a bucket out of shared memory, so that gradients stay private. Collective."""
+    if not comm.bcast(bool(selection or os.environ.get(ENVIRONMENT))):
+        return False
+    transport = transport_of(comm)
+    private = np.empty(0, dtype)
+    signature = signature_of("allreduce", private, "sum", AUTO)
+    info, table, _ = gather(transport, signature, None, private, None, selection or None)
+    # On one node, only a measurement on these very ranks is worth the copies.
+    binding = Source.EXACT_RULE if len(set(transport.topology)) == 1 else Source.RULES
+    for count in sorted({bucket.stop - bucket.start for bucket in buckets}):
+        decision = decide_together(transport, replace(info, signature=replace(signature, count=count)), table)
+        if decision.source in binding and not is_shared(decision.signature.algorithm):
+            return True
+    return False
 
 
 def allocate_buffers(

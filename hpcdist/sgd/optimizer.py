@@ -32,7 +32,7 @@ from hpcdist.optim.layers import ALIGNMENT, is_on_gpu, layers_of
 from hpcdist.optim.policy import Policy
 from hpcdist.sgd import tree
 from hpcdist.sgd.arguments import Settings, checked_arrays
-from hpcdist.sgd.buffers import allocate_buffers, uses_shared_memory
+from hpcdist.sgd.buffers import allocate_buffers, table_selects_messages, uses_shared_memory
 from hpcdist.sgd.entries import problem_with_entries
 from hpcdist.sgd.gradients import CompressedGradients, Gradients
 from hpcdist.sgd.packing import Packer
@@ -188,13 +188,16 @@ class DistributedOptimizer:
         layers = [*weights.layers.values()]
         device = accelerator_of(weights.master) or Host()
         algorithm = settings.algorithm
+        itemsize = weights.dtype.itemsize * methods.compression_ratio(settings.codec, comm.size)
+        nbytes = bucket_bytes_for(algorithm, settings.bucket_bytes, weights.master.size * weights.dtype.itemsize)
+        all_buckets = buckets.buckets_of(layers, itemsize, nbytes)
         shared = not (settings.codec or settings.shard) and uses_shared_memory(comm, device, algorithm)
+        if shared and not is_shared(algorithm):
+            shared = not table_selects_messages(comm, all_buckets, weights.dtype)
         wanted = [(weights.master.size, weights.dtype)]
         (local,), note = allocate_buffers(comm, device, wanted, shared, is_shared(algorithm))
         self._warn(note)
-        itemsize = local.itemsize * methods.compression_ratio(settings.codec, comm.size)
-        nbytes = bucket_bytes_for(algorithm, settings.bucket_bytes, local.nbytes)
-        groups = [Group(comm, bucket) for bucket in buckets.buckets_of(layers, itemsize, nbytes)]
+        groups = [Group(comm, bucket) for bucket in all_buckets]
         partition = Partition(comm, layers, groups)
         plans = [{"algorithm": algorithm}]
         if settings.codec:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
@@ -151,6 +151,38 @@ def count(schedule: Schedule) -> Counts:
         columns[3] += times * _total(rows.dst, rows.count, size)
         columns[4] += times * _total(rows.dst, rows.count * rows.reduce, size)
     return Counts(len(schedule.steps), *columns)
+
+
+class Traffic(NamedTuple):
+    """What crosses between groups of ranks: the busiest rank's messages, and the busiest link's array sizes."""
+
+    messages: int
+    sent: float
+
+    def seconds(self, nbytes: int, model: Model) -> float:
+        """Return the time of this traffic for an array of `nbytes`, if nothing overlaps or waits."""
+        return self.messages * model.alpha + self.sent * nbytes * model.beta
+
+
+def traffic(schedule: Schedule, group_of: Sequence[int]) -> Traffic:
+    """Count what crosses between groups, such as nodes, given the group of each rank. The busier direction counts.
+
+    Raises:
+        ValueError: If the schedule has more than about `MAX_TRANSFERS` transfers to analyse.
+    """
+    size = schedule.size
+    group = np.unique(group_of, return_inverse=True)[1]
+    steps = _by_pattern(schedule)
+    _check_size(schedule, len(steps))
+    messages = np.zeros((2, size), np.int64)
+    chunks = np.zeros((2, size), np.int64)
+    for step, times in steps:
+        rows = step.rows()
+        rows = rows.select(group[rows.src] != group[rows.dst])
+        for direction, ranks in enumerate((rows.src, rows.dst)):
+            messages[direction] += times * np.bincount(ranks, minlength=size)
+            chunks[direction] += times * _total(group[ranks], rows.count, size)
+    return Traffic(int(messages.max()), int(chunks.max()) / schedule.chunks)
 
 
 def _by_pattern(schedule: Schedule) -> list[tuple[Step, int]]:

@@ -16,10 +16,11 @@ import click
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.algorithms import ONE_KERNEL, SHARED, SPARING
+from hpcdist.algorithms import SPARING
 from hpcdist.collectives.call_info import agreed_on_engine, engine_here, is_shared
+from hpcdist.collectives.preview import resolve
 from hpcdist.device import Accelerator
-from hpcdist.device.paths import HOST, PEER
+from hpcdist.device.paths import HOST
 from hpcdist.errors import AgreedError
 from hpcdist.executor.gpu_streams import DeviceRunner
 from hpcdist.executor.python import PythonRunner
@@ -38,8 +39,6 @@ from hpcdist.sweep.options import Options
 from hpcdist.sweep.slow_links import slow_ranks
 from hpcdist.sweep.timing import check_seconds
 from hpcdist.transport.mpi import transport_of
-from hpcdist.tuning.auto import resolve
-from hpcdist.tuning.choice import NCCL
 from hpcdist.tuning.table import Choice, Selection
 from hpcdist.util.display import Progress
 from hpcdist.util.sampling import now
@@ -386,11 +385,7 @@ class Sweep:
     def _choice(self, table: Selection | None, point: Point, path: str) -> Choice:
         memory = HOST if self.accelerator is None else self.accelerator.kind
         what = (point.dtype.name, point.nbytes, memory, path)
-        choice = resolve(table, self.comm.size, self.topology, *what, bounced=not self.paths.not_shared)
-        if path == PEER and self.comm.size > 1 and choice.algorithm not in (ONE_KERNEL, NCCL):
-            why = f"all ranks can access each other's buffers on the {path} path, and no table selects another way"
-            return Choice(SHARED, None, why)
-        return choice
+        return resolve(table, self.comm.size, self.topology, *what, bounced=not self.paths.not_shared)
 
     def _echo(self, lines: Iterable[str], err: bool = False) -> None:
         if self.comm.rank == 0:

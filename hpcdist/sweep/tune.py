@@ -1,7 +1,7 @@
-"""Build a selection table from sweep results: the fastest algorithm and segment size for each range of sizes.
+"""Build a selection table from sweep results: the algorithm and segment size for each range of sizes.
 
-The winner at the largest measured size also covers all larger sizes. Rank and node counts that were not measured get
-no rule; for those, "auto" uses a nearby rule or the fitted cost model.
+A rule keeps the algorithm that "auto" chooses without a table, unless another was clearly faster, and it ends at the
+largest measured size. A sweep that leaves that algorithm out gets the fastest of those that it has measured.
 """
 
 from __future__ import annotations
@@ -13,22 +13,27 @@ from dataclasses import replace
 from statistics import geometric_mean
 from typing import Any
 
-from hpcdist.device.paths import HOST
-from hpcdist.sweep.collectives import COLLECTIVES, PINGPONG
+from hpcdist.algorithms import SHARED
+from hpcdist.collectives.size_classes import CHECK_PATTERN, MAX_RIDING, RIDING
+from hpcdist.device.paths import HOST, PEER
+from hpcdist.simulate.cost import DEFAULT
+from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG
 from hpcdist.sweep.record import Record, grouped, of_library
+from hpcdist.tuning.auto import choose_by_cost_model, choose_messages
 from hpcdist.tuning.choice import LIBRARY, NCCL
 from hpcdist.tuning.table import Bracket, Rule
 from hpcdist.util import typed_json
 
 MARGIN = 1.05  # switch algorithms only for a speed-up above this factor; smaller differences are noise
 LIBRARY_MARGIN = 1.1  # the least speed-up for which a table selects the MPI library or NCCL
+CLEAR_GAIN = 1.1  # the least speed-up for which a table departs from the choice without a table
 PATHS_KEY = "algorithm_paths"  # in a sweep's "config": each FILE.py:FUNCTION, with FILE as an absolute path
 
 Case = tuple[str, int | None]  # (algorithm, segment size in bytes)
 
 
 def rules(records: Sequence[Record]) -> tuple[Rule, ...]:
-    """Build the rules of a selection table, which name the fastest algorithm for each range of sizes.
+    """Build the rules of a selection table, which name an algorithm for each range of sizes.
 
     There is one rule per collective, rank count, node count, dtype, memory kind and data path for which an hpcdist
     algorithm was measured. Algorithms that produced a wrong result are excluded.
@@ -39,10 +44,74 @@ def rules(records: Sequence[Record]) -> tuple[Rule, ...]:
     found = []
     for key in sorted(groups, key=lambda key: ([*COLLECTIVES].index(key[5]), key[3] != HOST, key)):
         size, nodes, dtype, memory, path, collective = key
-        times = {n: _candidates(rows, collective not in faulty) for n, rows in _by_size(groups[key])}
-        if times := {nbytes: each for nbytes, each in times.items() if each}:
-            found.append(Rule(size, nodes, dtype, _brackets(times), memory, path, collective))
+        if choose := _rule_brackets(groups[key], with_library=collective not in faulty):
+            found.append(Rule(size, nodes, dtype, choose, memory, path, collective))
     return tuple(found)
+
+
+def usual_algorithm(collective: str, ranks: int, nodes: int, nbytes: int, path: str = HOST) -> str:
+    """Return the algorithm that a call runs without a table and without racks. Tuning should measure it."""
+    if nodes < ranks and (nodes > 1 or path in (HOST, PEER)):
+        return SHARED
+    topology = [rank * nodes // ranks for rank in range(ranks)]
+    if collective != ALLREDUCE:
+        return choose_messages(collective, topology, nbytes).algorithm
+    if path == HOST and nbytes <= RIDING:
+        return CHECK_PATTERN
+    return choose_by_cost_model(ranks, topology, nbytes, DEFAULT).algorithm
+
+
+def _rule_brackets(records: Sequence[Record], with_library: bool) -> tuple[Bracket, ...]:
+    """Return the size ranges of the rule for `records`, which have the same collective, ranks, dtype and path."""
+    first = records[0]
+    check_us = _check_us(records)
+    times = {}
+    eligible = {}
+    measured = {record.algorithm for record in records}
+    is_compared = False
+    for nbytes, rows in _by_size(records):
+        candidates = _candidates(rows, with_library)
+        if not candidates:
+            continue
+        usual = usual_algorithm(first.collective, first.ranks, first.nodes, nbytes, first.path)
+        times[nbytes] = eligible[nbytes] = candidates
+        if usual in measured:
+            handicap = check_us if usual == CHECK_PATTERN and nbytes <= MAX_RIDING else 0.0
+            eligible[nbytes] = _clear_gains(rows, candidates, usual, handicap)
+            is_compared = True
+    if not times:
+        return ()
+    *smaller, last = _brackets(times, _winners(eligible, ("", None)))
+    holds_for_larger = first.nodes == 1 and last.algorithm == SHARED  # as it would without a rule
+    end = max(times) if is_compared and not holds_for_larger else None
+    return (*smaller, Bracket(end, last.algorithm, last.segment_nbytes))
+
+
+def _check_us(records: Sequence[Record]) -> float:
+    """Return the time [us] of a blocking call's same-call check, which small data shares only in its own pattern."""
+    in_pattern = (record for record in records if record.algorithm == CHECK_PATTERN and record.path == HOST)
+    return min((record.time_us_p50 for record in in_pattern), default=0.0)
+
+
+def _clear_gains(records: Sequence[Record], times: dict[Case, float], usual: str, handicap: float) -> dict[Case, float]:
+    """Return the `times` of the algorithm `usual`, and those that beat it by `CLEAR_GAIN` and by its noise.
+
+    Args:
+        records: The records of one buffer size.
+        times: Their candidates.
+        usual: The algorithm without a table. If it was skipped at this size, nothing can be said to beat it.
+        handicap: The time [us] that hpcdist's other algorithms take in addition in a blocking call.
+    """
+    kept = {case: us for case, us in times.items() if case[0] == usual}
+    if not kept:
+        return {(usual, None): min(times.values())}
+    noise = geometric_mean(r.time_us_p50 / (r.run_us_min or r.time_us_min) for r in records if r.algorithm == usual)
+    limit = min(kept.values()) / max(CLEAR_GAIN, noise)
+    for case, us in times.items():
+        in_a_call = us / LIBRARY_MARGIN if case[0] in (LIBRARY, NCCL) else us + handicap  # a library has both already
+        if in_a_call <= limit:
+            kept[case] = us
+    return kept
 
 
 def with_paths(records: Sequence[Record], config: Mapping[str, Any], where: str = "config") -> list[Record]:
@@ -90,15 +159,15 @@ def brackets(records: Sequence[Record], before: Case = ("", None)) -> tuple[Brac
     A range ends where the next range's algorithm becomes faster, and the last range is unbounded. `before` is an
     (algorithm, segment size) that is preferred at the smallest size unless another is faster by the factor `MARGIN`.
     """
-    return _brackets({nbytes: times_of(found) for nbytes, found in _by_size(records)}, before)
+    times = {nbytes: times_of(found) for nbytes, found in _by_size(records)}
+    return _brackets(times, _winners(times, before))
 
 
 def _by_size(records: Sequence[Record]) -> list[tuple[int, list[Record]]]:
     return sorted(grouped(records, lambda r: r.nbytes).items())
 
 
-def _brackets(times: Mapping[int, Mapping[Case, float]], before: Case = ("", None)) -> tuple[Bracket, ...]:
-    best = _winners(times, before)
+def _brackets(times: Mapping[int, Mapping[Case, float]], best: Mapping[int, Case]) -> tuple[Bracket, ...]:
     sizes = list(best)
     found: list[Bracket] = []
     for size, larger in zip(sizes, [*sizes[1:], None], strict=True):
@@ -131,6 +200,8 @@ def crossover(times: Mapping[int, Mapping[Case, float]], size: int, larger: int,
     if not {first, second} <= small.keys() & large.keys():
         return math.isqrt(size * larger)
     lead, lag = math.log(small[second] / small[first]), math.log(large[first] / large[second])
+    if lag <= 0:  # the times do not cross; `first` has only lost its clear lead
+        return math.isqrt(size * larger)
     share = max(0.0, lead) / (max(0.0, lead) + lag)
     return min(larger - 1, round(size * (larger / size) ** share))
 

@@ -1,8 +1,4 @@
-"""Choose the algorithm for `algorithm="auto"`.
-
-A matching rule of a selection table comes first. Otherwise the choice is the shared-memory algorithm if it is
-available, or else the algorithm with the lowest predicted time.
-"""
+"""Load a selection table, and rank the algorithms that send messages by their predicted time."""
 
 from __future__ import annotations
 
@@ -23,7 +19,6 @@ from hpcdist.algorithms import (
     MULTI_RING,
     MULTI_TREE,
     PIPELINED,
-    SHARED,
     allreduce,
     for_collective,
     is_allowed,
@@ -31,12 +26,10 @@ from hpcdist.algorithms import (
 )
 from hpcdist.algorithms.custom import ALLOW_CODE, is_defined, verified
 from hpcdist.algorithms.multi_channel import MAX_CHANNELS
-from hpcdist.algorithms.table import family_of
-from hpcdist.device.paths import HOST, PEER
 from hpcdist.errors import ArgumentError
 from hpcdist.schedule.ir import Schedule
 from hpcdist.simulate import cost
-from hpcdist.tuning.choice import Choice, format_memory, format_nodes
+from hpcdist.tuning.choice import Choice
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.storage import exists
 from hpcdist.util.text_files import printable
@@ -47,7 +40,6 @@ if TYPE_CHECKING:
 Places = tuple[int, ...] | None  # the node of each rank, or None for one rank per node
 
 ENVIRONMENT = "HPCDIST_SELECTION"
-BOUNCED = "the ranks of a node can use shared-memory bounce buffers"
 SHORT_BLOCK = 1 << 15  # bytes per peer, up to which an all-to-all sends to all peers at once; more would congest
 
 # Only a selection table may choose these. The cost model favours them for many large buffers, but circulant measured
@@ -88,56 +80,15 @@ def load_selection(table: Selection | str | os.PathLike[str] | None) -> Selectio
     return Selection.load(path) if path else None
 
 
-def resolve(
-    selection: Selection | None,
-    size: int,
-    topology: Sequence[int],
-    dtype: str,
-    nbytes: int,
-    memory: str = HOST,
-    path: str = HOST,
-    bounced: bool = False,
-    nics: int = 1,
-) -> Choice:
-    """Choose the all-reduce algorithm for "auto". Ranks with the same table and arguments get the same result.
-
-    Args:
-        selection: The selection table, or None to use the default cost model.
-        size: Number of ranks.
-        topology: Node number of each rank.
-        dtype: Name of the element type.
-        nbytes: Buffer size in bytes.
-        memory: "host", or the kind of device that holds the buffer.
-        path: Data path: "host", or for GPU buffers "staged", "aware" or "peer".
-        bounced: Whether the algorithm "shared" is available for the buffer.
-        nics: The number of NICs of a node.
-
-    Returns:
-        The algorithm, the segment size and the reason for the choice.
-
-    Raises:
-        ArgumentError: If the table selects a FILE.py:FUNCTION algorithm that the user has not allowed, or a custom
-            algorithm that fails its verification.
-    """
-    if selection is None:
-        return _without_rule(size, topology, nbytes, cost.DEFAULT, bounced, nics)
-    nodes = len(set(topology))
-    choice = selection.choose(size, nodes, dtype, nbytes, memory, path)
-    if choice and choice.algorithm in selection.blocked:
-        raise ArgumentError(printable(_blocked_message(selection.path, choice.algorithm)))
-    if choice and is_defined(choice.algorithm):
+def require_runnable(table: Selection, name: str, topology: Sequence[int]) -> None:
+    """Raise `ArgumentError` if `name` is a custom algorithm that is not allowed, or that fails its verification."""
+    if name in table.blocked:
+        raise ArgumentError(printable(_blocked_message(table.path, name)))
+    if is_defined(name):
         try:
-            verified(choice.algorithm, size, topology)
+            verified(name, len(topology), topology)
         except ValueError as error:
-            raise ArgumentError(f"{selection.path} selects an algorithm that cannot run: {error}") from error
-    if choice and (family_of(choice.algorithm).name != SHARED or bounced or path == PEER):
-        return choice
-    other = _without_rule(size, topology, nbytes, selection.model or cost.DEFAULT, bounced, nics)
-    case = f"{size} ranks on {format_nodes(nodes)} and {dtype}{format_memory(memory, path)}"
-    missing = f"{selection.path} has no rule for {case}"
-    if choice:
-        missing = f"{selection.path} selects {choice.algorithm}, which needs bounce buffers"
-    return Choice(other.algorithm, other.segment_nbytes, f"{missing}; {other.why}")
+            raise ArgumentError(f"{table.path} selects an algorithm that cannot run: {error}") from error
 
 
 def _blocked_message(table: str, name: str) -> str:
@@ -145,14 +96,6 @@ def _blocked_message(table: str, name: str) -> str:
         f"{table} selects the algorithm {name}, but a table cannot run Python code on its own; if you trust that "
         f"file, set {ALLOW_CODE}={shlex.quote(name)} or call hpcdist.algorithms.allow({name!r})"
     )
-
-
-def _without_rule(
-    size: int, topology: Sequence[int], nbytes: int, model: cost.Model, bounced: bool, nics: int
-) -> Choice:
-    if bounced:
-        return Choice(SHARED, None, BOUNCED)
-    return choose_by_cost_model(size, topology, nbytes, model, nics)
 
 
 def choose_by_cost_model(

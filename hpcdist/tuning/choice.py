@@ -6,13 +6,29 @@ This is separate from `table`, so that a program without a selection table does 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from enum import Flag, auto
 
 from hpcdist.algorithms import table
 from hpcdist.device.paths import HOST
+from hpcdist.simulate.cost import Model
 
 LIBRARY = table.LIBRARY
 NCCL = table.NCCL
 LIBRARIES = (LIBRARY, NCCL)
+
+
+class Source(Flag):
+    """The origin of a choice."""
+
+    REQUEST = auto()  # the caller has named the algorithm
+    EXACT_RULE = auto()  # a table's rule for these numbers of ranks and nodes
+    NEARBY_RULE = auto()  # its rule for other numbers
+    RULE_FOR_NODES = auto()  # its rule for one rank on each of these nodes
+    FITTED_MODEL = auto()  # its cost model
+    DEFAULT = auto()
+
+    RULES = EXACT_RULE | NEARBY_RULE | RULE_FOR_NODES
+    EXTRAPOLATED = NEARBY_RULE | RULE_FOR_NODES | FITTED_MODEL
 
 
 @dataclass(frozen=True)
@@ -22,7 +38,8 @@ class Choice:
     algorithm: str
     segment_nbytes: int | None
     why: str
-    is_ruled: bool = field(default=False, compare=False)  # whether a rule of a selection table has made it
+    source: Source = field(default=Source.DEFAULT, compare=False)
+    model: Model | None = field(default=None, compare=False)  # a table's model, for what `algorithm` leaves open
 
 
 def format_nodes(number: int) -> str:

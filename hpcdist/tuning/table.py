@@ -10,12 +10,12 @@ by the environment variable HPCDIST_SELECTION:
      "model": {"alpha": 1.2e-06, "beta": 2e-10, "gamma": 1e-10},
      "provenance": {"command": "hpcdist sweep --tune FILE", "machine": {}, "date": "2026-01-31"}}
 
-A rule applies to `size` ranks on `nodes` nodes, and to nearby counts that have no rule of their own. Its first entry
-with nbytes <= max_bytes is used, and null means no limit. The algorithm "mpi" is the MPI library's own collective,
-and "nccl" is NCCL's all-reduce.
+A rule applies to `size` ranks on `nodes` nodes. `collectives.decide` may carry it to nearby counts at the same level.
+Its first entry with nbytes <= max_bytes is used, and null means no limit. The algorithm "mpi" is the MPI library's own
+collective, and "nccl" is NCCL's all-reduce.
 "collective" defaults to "allreduce". The optional keys "memory" ("host" or a device kind such as "cuda") and "path"
 ("host", "staged", "aware" or "peer") both default to "host". If no rule applies, "auto" chooses as without a table,
-but uses the table's cost model if it has one.
+but uses the table's cost model if that was fitted at the same level.
 
 A table is data: an algorithm FILE.py:FUNCTION in it is executed only if the user has allowed that file and
 function. A sweep writes FILE as an absolute path. A relative one is looked up in the working directory, and then in the
@@ -42,7 +42,7 @@ from hpcdist.compat.formats import NewerFormatError, refuse_newer
 from hpcdist.device.paths import AWARE, HOST, PEER, STAGED, current_name
 from hpcdist.kernels.reduce import DTYPES, HOST_DTYPES
 from hpcdist.simulate import cost
-from hpcdist.tuning.choice import LIBRARIES, LIBRARY, NCCL, Choice, format_memory, format_nodes
+from hpcdist.tuning.choice import LIBRARIES, LIBRARY, NCCL, Choice, Source, format_memory, format_nodes
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import parse_json, read_text
@@ -64,11 +64,6 @@ def is_built_in(algorithm: str) -> bool:
 def _algorithms_of(collective: str) -> tuple[str, ...]:
     """Return the algorithms of a collective other than all-reduce, or their families if they have parameters."""
     return (*BY_COLLECTIVE[collective], SHARED, LIBRARY) if collective in BY_COLLECTIVE else names(Trait.SHARDS)
-
-
-def _carries_over(collective: str, algorithm: str) -> bool:
-    """Return whether an algorithm that was chosen for some number of ranks can run on any other."""
-    return collective != ALLREDUCE or Trait.ANY_RANKS in family_of(algorithm).traits
 
 
 class Bracket(msgspec.Struct, frozen=True):
@@ -104,8 +99,10 @@ class Rule(msgspec.Struct, frozen=True):
     def distance(self, size: int, nodes: int) -> Fraction | None:
         """Return the product of the factors by which ranks and nodes differ from the rule's, or None if too far.
 
-        One rank is never near several ranks, nor one node near several nodes.
+        One rank, one node, one rank per node and several ranks per node are levels that are never near each other.
         """
+        if (self.size == self.nodes) != (size == nodes):
+            return None
         product = Fraction(1)
         for low, high in (sorted((self.size, size)), sorted((self.nodes, nodes))):
             if low != high:
@@ -113,6 +110,12 @@ class Rule(msgspec.Struct, frozen=True):
                     return None
                 product *= Fraction(high, low)
         return product
+
+    def carries_over(self, algorithm: str, size: int) -> bool:
+        """Return whether one of this rule's algorithms is a candidate for another number of ranks."""
+        if algorithm == LIBRARY and self.nodes > 1:  # libraries fold the ranks beyond a power of two onto the others
+            return self.size.bit_count() > 1 or size.bit_count() == 1
+        return self.collective != ALLREDUCE or Trait.ANY_RANKS in family_of(algorithm).traits
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (field name, error message) for each invalid value of this rule that type validation misses."""
@@ -222,13 +225,35 @@ class Selection:
         """
         for rule in self._rules_for(collective, size, nodes, dtype, memory, path):
             bracket = next((choice for choice in rule.choose if nbytes <= choice.bound), None)
-            is_exact = (rule.size, rule.nodes) == (size, nodes)
-            if bracket and (is_exact or _carries_over(collective, bracket.algorithm)):
-                nearest = "" if is_exact else f", the nearest usable rule to {size} ranks on {format_nodes(nodes)}"
-                return Choice(
-                    bracket.algorithm, bracket.segment_nbytes, self._why(rule, bracket, dtype) + nearest, is_ruled=True
-                )
+            if bracket is None:
+                continue
+            why = self._why(rule, bracket, dtype)
+            if (rule.size, rule.nodes) == (size, nodes):
+                return Choice(bracket.algorithm, bracket.segment_nbytes, why, Source.EXACT_RULE, self.model)
+            if rule.carries_over(bracket.algorithm, size):
+                why += f", the nearest usable rule to {size} ranks on {format_nodes(nodes)}"
+                return Choice(bracket.algorithm, bracket.segment_nbytes, why, Source.NEARBY_RULE)
         return None
+
+    def why_none(self, size: int, nodes: int, dtype: str, memory: str, path: str, collective: str) -> str:
+        """Return the note for a call for which `choose` has no answer."""
+        what = "" if collective == ALLREDUCE else f"{collective} on "
+        case = f"{what}{size} ranks on {format_nodes(nodes)} and {dtype}{format_memory(memory, path)}"
+        rules = self._rules_for(collective, size, nodes, dtype, memory, path)
+        if ends := [rule.choose[-1].bound for rule in rules if (rule.size, rule.nodes) == (size, nodes)]:
+            case += f" above {format_bytes(max(ends))}"
+        return f"{self.path} has no rule for {case}"
+
+    def model_for(self, nodes: int) -> cost.Model | None:
+        """Return the cost model, unless it was fitted only within a node and is needed between nodes, or the reverse.
+
+        The model is that of the sweep with the most ranks.
+        """
+        if not self.rules:
+            return self.model
+        fitted = max(self.rules, key=lambda rule: (rule.size, rule.nodes))
+        has_level = fitted.nodes > 1 if nodes > 1 else fitted.size > fitted.nodes
+        return self.model if has_level else None
 
     def names(self, algorithm: str) -> bool:
         """Return whether any rule selects `algorithm`."""

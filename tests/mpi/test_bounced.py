@@ -13,7 +13,7 @@ from support.matrix import SELECTED, WHOLE
 
 import hpcdist
 from hpcdist import algorithms
-from hpcdist.collectives.decide import SMALL
+from hpcdist.collectives.situation import SMALL
 from hpcdist.errors import ArgumentError
 from hpcdist.executor.host.banks import BANK_NBYTES, bank_nbytes_for, buffer_nbytes
 from hpcdist.kernels.extension import SWITCH
@@ -277,7 +277,9 @@ def test_table_that_selects_unavailable_bounce_buffers_falls_back_to_the_cost_mo
     monkeypatch.setenv(SWITCH, "0")
     plan = hpcdist.plan(comm, np.zeros(5000), selection=table(name))
     assert plan.algorithm in algorithms.ALLREDUCE
-    assert f"a table selects {name}, which needs bounce buffers; lowest predicted time" in plan.why
+    assert plan.why.startswith(f"{name} is not used although a table selects it")
+    assert "bounce buffers are unavailable" in plan.why
+    assert "lowest predicted time" in plan.why
 
 
 # --- the watchdog ---

@@ -14,7 +14,7 @@ from hpcdist.algorithms.custom import ALLOW_CODE
 from hpcdist.collectives import library, library_limits
 from hpcdist.collectives.arguments import Arguments, validated
 from hpcdist.collectives.blocking import calls_of
-from hpcdist.collectives.call_info import FAULT_TOLERANT_JOB, CallInfo
+from hpcdist.collectives.call_info import CallInfo
 from hpcdist.collectives.decide import decide
 from hpcdist.collectives.signature import Signature
 from hpcdist.device.paths import PathSupport
@@ -141,7 +141,7 @@ def test_plans_take_a_bounded_number_of_communicators(comm, monkeypatch):
         ({"op": "avg"}, {}, "result for avg of float32"),
         ({"codec": "blockwise8"}, {}, "cannot apply a codec"),
         ({"count": 1 << 31}, {}, "at most 2147483647 elements"),
-        ({}, {"not_bounced": FAULT_TOLERANT_JOB}, "fault-tolerant job"),
+        ({}, {"tolerates_failures": True}, "fault-tolerant job"),
         ({"memory": "cuda"}, {"device": PathSupport(2, None, None, False, "")}, "CUDA-aware"),
     ],
 )

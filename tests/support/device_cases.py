@@ -178,12 +178,10 @@ def test_default_segment_size_depends_on_the_path(comm, memory):
 
 
 def test_tuning_table_lookup_matches_memory_kind_and_path(comm, memory):
-    if memory.path == PEER:
-        pytest.skip("the peer path uses the shared algorithm regardless of the tuning table")
     rules = [
         Rule(SIZE, 1, "int64", (Bracket(None, name, nbytes),), memory=kind, path=path)
         for name, nbytes, kind, path in (
-            ("direct", 1024, memory.accelerator.kind, PEER),
+            ("direct", 1024, memory.accelerator.kind, "staged" if memory.path == PEER else PEER),
             ("tree", 4096, memory.accelerator.kind, memory.path),
             ("ring", 2048, "host", "host"),
         )

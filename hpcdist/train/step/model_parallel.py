@@ -30,6 +30,7 @@ from hpcdist.parallel.pipeline.schedules import make
 from hpcdist.parallel.pipeline.stage import parts_of, stages_of
 from hpcdist.sgd.partition import Group
 from hpcdist.simulate.timeline import COMPUTES
+from hpcdist.train.execution import Execution
 from hpcdist.train.models import model_of
 from hpcdist.train.settings.config import Config, ConfigError, blaming
 from hpcdist.train.step.accuracy import Pass
@@ -93,7 +94,7 @@ class ModelParallel(DataParallel):
         self.model.elsewhere = self.model.shapes.keys() - self._held()
 
     def allocate(
-        self, device: Device, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]
+        self, device: Device, execution: Execution, layers: Sequence[Layer], wanted: Sequence[tuple[int, DTypeLike]]
     ) -> tuple[list[Any], str]:
         """Allocate private buffers, whose pages cost nothing in host memory until they are written."""
         return [device.put(np.zeros(*each)) for each in wanted], ""

@@ -9,7 +9,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import DTypeLike
 
-from hpcdist.collectives.decide import is_shared
+from hpcdist.collectives.call_info import is_shared
 from hpcdist.data.prefetch import Prefetcher
 from hpcdist.device.kinds import Device
 from hpcdist.gradients.buckets import buckets_of
@@ -17,8 +17,9 @@ from hpcdist.gradients.methods import compression_ratio
 from hpcdist.models.layers import Arrays, NameCallback
 from hpcdist.models.model import Model, Tally, ignore_name, views
 from hpcdist.optim.layers import Layer, layers_of
-from hpcdist.sgd.buffers import allocate_buffers, uses_shared_memory
+from hpcdist.sgd.buffers import allocate_buffers, table_selects_messages, uses_shared_memory
 from hpcdist.sgd.partition import Group, Partition, bucket_bytes_for
+from hpcdist.train.execution import Execution
 from hpcdist.train.settings.config import Config
 from hpcdist.train.step.accuracy import Pass, whole_model_pass
 from hpcdist.train.step.batches import MicroBatches
@@ -91,12 +92,17 @@ class DataParallel:
         return MicroBatches(loader, self.place, self.config.parts, self.model.least_batch, self.comm.rank)
 
     def allocate(
-        self, device: Device, algorithm: str, wanted: Sequence[tuple[int, DTypeLike]]
+        self, device: Device, execution: Execution, layers: Sequence[Layer], wanted: Sequence[tuple[int, DTypeLike]]
     ) -> tuple[list[Any], str]:
-        """Allocate the all-reduce buffers, and return them with any note about shared memory. Collective."""
+        """Return the all-reduce buffers, the gradient's first, and any note about shared memory. Collective."""
         config = self.config
         is_whole = not (config.codec or config.split)  # the two phases pass through bounce buffers
-        shared = is_whole and uses_shared_memory(self.comm, device, algorithm, config.selection)
+        shared = is_whole and uses_shared_memory(self.comm, device, execution.algorithm)
+        if shared and not all(is_shared(algorithm) for algorithm, _ in execution.plans):
+            dtype = np.dtype(wanted[0][1])
+            nbytes = bucket_bytes_for(config.algorithm, config.bucket_bytes, self.model.size * dtype.itemsize)
+            buckets = buckets_of(layers, dtype.itemsize, nbytes)
+            shared = not table_selects_messages(self.comm, buckets, dtype, config.selection)
         return allocate_buffers(self.comm, device, wanted, shared, required=is_shared(config.algorithm))
 
     def partition(self, layers: Sequence[Layer], itemsize: int) -> Partition:

@@ -314,7 +314,7 @@ class Trainer:
     def _allocate(self, execution: Execution, flags: int) -> list[Any]:
         """Return the buffers for the gradient and for the scalars of `Control`. Collective."""
         wanted = [(self.weights.master.size, self.weights.dtype), (SCALARS + flags, np.dtype(np.float64))]
-        buffers, note = self.strategy.allocate(self.device, execution.algorithm, wanted)
+        buffers, note = self.strategy.allocate(self.device, execution, [*self.weights.layers.values()], wanted)
         if note:
             self.notes.append(note)
         return buffers

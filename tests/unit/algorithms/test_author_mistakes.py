@@ -13,9 +13,10 @@ from click.testing import CliRunner
 from hpcdist import algorithms
 from hpcdist.algorithms import custom
 from hpcdist.cli.main import main
+from hpcdist.collectives.preview import resolve
 from hpcdist.errors import ArgumentError, ScheduleError
 from hpcdist.simulate.interleavings import check_all_modes
-from hpcdist.tuning.auto import load_selection, resolve
+from hpcdist.tuning.auto import load_selection
 from hpcdist.tuning.table import Bracket, Rule, Selection
 
 HEAD = """import sys

@@ -112,7 +112,7 @@ def test_device_path_affects_the_algorithm(device, path, algorithm):
 
 
 def test_decision_includes_its_reason():
-    decision = decide(call_info(not_in_place=PLACES), None)
+    decision = decide(call_info(not_in_place=PLACES, has_shared_arrays=True), None)
     assert "zero-copy is unavailable" in decision.why
     assert "bounce buffers" in decision.why
 

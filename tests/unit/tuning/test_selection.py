@@ -6,8 +6,9 @@ import pytest
 from default_selection import no_environment
 
 from hpcdist.algorithms import ALLREDUCE, allreduce
+from hpcdist.collectives.preview import resolve
 from hpcdist.simulate import cost
-from hpcdist.tuning.auto import ENVIRONMENT, TABLE_ONLY, choose_by_cost_model, load_selection, resolve
+from hpcdist.tuning.auto import ENVIRONMENT, TABLE_ONLY, choose_by_cost_model, load_selection
 from hpcdist.tuning.table import Bracket, Rule, Selection
 
 __all__ = ["no_environment"]  # fixtures

@@ -10,8 +10,9 @@ from click.testing import CliRunner
 from hpcdist import algorithms
 from hpcdist.algorithms import custom
 from hpcdist.cli.main import main
+from hpcdist.collectives.preview import resolve
 from hpcdist.errors import ArgumentError
-from hpcdist.tuning.auto import ENVIRONMENT, load_selection, resolve
+from hpcdist.tuning.auto import ENVIRONMENT, load_selection
 from hpcdist.tuning.table import Bracket, Rule, Selection
 
 

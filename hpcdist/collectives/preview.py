@@ -1,0 +1,66 @@
+"""Report what "auto" would choose for ranks that are only described, as `predict` and `sweep` do with --explain."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from hpcdist.collectives.call_info import CallInfo
+from hpcdist.collectives.decide import decide_in
+from hpcdist.collectives.signature import Signature
+from hpcdist.collectives.situation import Sharing, Situation
+from hpcdist.device.paths import AUTO, HOST, PEER, STAGED, PathSupport
+from hpcdist.kernels.reduce import HOST_DTYPES
+from hpcdist.tuning.choice import Choice, Source
+
+if TYPE_CHECKING:
+    from hpcdist.tuning.table import Selection
+
+
+def resolve(
+    selection: Selection | None,
+    size: int,
+    topology: Sequence[int],
+    dtype: str,
+    nbytes: int,
+    memory: str = HOST,
+    path: str = HOST,
+    bounced: bool = False,
+    nics: int = 1,
+) -> Choice:
+    """Choose the all-reduce algorithm for "auto". Ranks with the same table and arguments get the same result.
+
+    Args:
+        selection: The selection table, or None to use the default cost model.
+        size: Number of ranks.
+        topology: Node number of each rank.
+        dtype: Name of the element type.
+        nbytes: Buffer size in bytes.
+        memory: "host", or the kind of device that holds the buffer.
+        path: Data path: "host", or for GPU buffers "staged", "aware" or "peer".
+        bounced: Whether the algorithm "shared" is available for the buffer.
+        nics: The number of NICs of a node.
+
+    Returns:
+        The algorithm, the segment size and the reason for the choice.
+
+    Raises:
+        ArgumentError: If the table selects a FILE.py:FUNCTION algorithm that the user has not allowed, or a custom
+            algorithm that fails its verification.
+    """
+    count = -(-nbytes // HOST_DTYPES[dtype].itemsize)
+    signature = Signature("allreduce", count, dtype, "sum", AUTO, memory=memory)
+    device = None
+    if path != HOST:
+        device = PathSupport(len(set(topology)), None, None, path != STAGED, "assumed", is_tested=True)
+    sharing = Sharing("none is available")
+    if bounced or path == PEER:
+        sharing = Sharing(None, bounced=path == HOST)
+    nodes = topology or range(size)
+    info = CallInfo(signature, nodes, nodes, compiled=True, device=device, nics=nics, not_nccl=None)
+    situation = Situation(info, selection, path, "", sharing)
+    decision = decide_in(situation)
+    segment = None
+    if situation.rule and decision.source in Source.RULES:
+        segment = situation.rule.segment_nbytes
+    return Choice(decision.signature.algorithm, segment, decision.why, decision.source)

@@ -1,0 +1,147 @@
+"""Check that a selection table's choice does no harm and is the same on all ranks, and log the rules passed over."""
+
+from __future__ import annotations
+
+import logging
+from functools import cache
+from itertools import filterfalse
+from typing import TYPE_CHECKING
+
+from hpcdist import algorithms
+from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.programs import chosen_schedule
+from hpcdist.collectives.situation import Situation
+from hpcdist.device.paths import HOST
+from hpcdist.errors import ArgumentError
+from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
+from hpcdist.simulate import cost
+from hpcdist.tuning import levels, racks
+from hpcdist.tuning.auto import MANY_RANKS
+from hpcdist.tuning.choice import LIBRARIES, Source, format_nodes
+from hpcdist.tuning.table import ALLREDUCE, Selection, is_built_in
+from hpcdist.util.text_files import printable
+
+if TYPE_CHECKING:
+    from hpcdist.transport.members import Members
+
+logger = logging.getLogger(__name__)
+
+TOLERANCE = 1.05  # the factor of more bytes, or of more predicted time, that an unmeasured choice may cost
+ALL_PAIRS = ("direct", "pairwise", "one_shot", "two_shot")  # their transfers grow with the square of the ranks
+
+
+def harm(table: Selection, proposed: Decision, usual: Decision) -> str | None:
+    """Return why `proposed`, which `table` has not measured on these ranks, may be slower than `usual`; or None."""
+    name = proposed.signature.algorithm
+    if name in LIBRARIES or not table.rules:  # a table without rules is the user's own description of the network
+        return None
+    if _schedule_name(proposed) == _schedule_name(usual):
+        return None
+    if len(usual.topology) > MANY_RANKS and (usual.signature.call == "alltoall" or _has_all_pairs(name)):
+        return f"its messages are too many to count on more than {MANY_RANKS} ranks"
+    try:
+        return _extra_traffic(table, proposed, usual)
+    except ValueError as error:
+        return f"its traffic cannot be counted: {error}"
+
+
+def _schedule_name(decision: Decision) -> str:
+    return decision.by_levels.schedule.name if decision.by_levels else decision.signature.algorithm
+
+
+def _has_all_pairs(name: str) -> bool:
+    return any(part in ALL_PAIRS for part in name.replace("+", ":").split(":"))
+
+
+def _extra_traffic(table: Selection, proposed: Decision, usual: Decision) -> str | None:
+    """Compare what the two decisions send through the busiest link of each level."""
+    hierarchy = usual.hierarchy
+    nodes = len(hierarchy.sizes)
+    nbytes = usual.signature.nbytes
+    model = table.model_for(nodes) or levels.network_of(hierarchy)
+    groups = {"nodes": usual.topology}
+    if nodes == 1:
+        groups = {"ranks": range(hierarchy.size)}
+        model = model.inside()
+    if hierarchy.racks:
+        groups["racks"] = hierarchy.racks
+    schedules = chosen_schedule(proposed), chosen_schedule(usual)
+    for level, group_of in groups.items():
+        new, old = (cost.traffic(schedule, group_of) for schedule in schedules)
+        if nbytes > racks.SMALL and new.sent > TOLERANCE * old.sent:
+            return f"it would send {new.sent / old.sent:.2f} times the bytes between {level}"
+        if proposed.source is Source.NEARBY_RULE and new.seconds(nbytes, model) > TOLERANCE * old.seconds(
+            nbytes, model
+        ):
+            return f"its messages between {level} are predicted to take longer"
+    return None
+
+
+def log_unused(rank: int, table: Selection, decision: Decision) -> None:
+    """Log on rank 0 what `decision` has not used of `table`.
+
+    That is a warning, unless the table was plainly not made for the call.
+    """
+    collective = decision.signature.call
+    is_tuned = any(collective in (ALLREDUCE, rule.collective) for rule in table.rules)
+    level = logging.WARNING if is_tuned and len(decision.topology) > 1 else logging.INFO
+    if rank == 0:
+        for note in decision.unused:
+            _log_once(level, note)
+
+
+def log_unfit(transport: Members, table: Selection) -> None:
+    """Warn on rank 0 if no rule can move a call of the drop-in between hpcdist and the MPI library."""
+    size = transport.size
+    nodes = len(set(transport.topology))
+    has_rule = any(rule.memory == HOST and rule.distance(size, nodes) for rule in table.rules)
+    if transport.rank == 0 and size > 1 and not has_rule:
+        ranks = f"{size} ranks on {format_nodes(nodes)}"
+        _log_once(
+            logging.WARNING, f"{table.path} has no rule for {ranks}, so the usual calls stay with the MPI library"
+        )
+
+
+@cache
+def _log_once(level: int, note: str) -> None:
+    """Log `note`, unless this process has done so."""
+    logger.log(level, "hpcdist: %s", printable(note))
+
+
+def agree_on_rule(transport: Members, situation: Situation) -> None:
+    """Raise `ArgumentError` on all ranks if the call's rule selects a custom algorithm that differs between them.
+
+    Collective, but communicates only if the algorithm is a custom one.
+    """
+    table = situation.table
+    rule = situation.rule
+    if not (table and rule and situation.is_allreduce) or is_built_in(rule.algorithm):
+        return
+    name = problem = None
+    try:
+        if not situation.obstacle(rule):
+            name = algorithms.settled(rule.algorithm, transport.size, situation.info.topology)
+            algorithms.allreduce(name, transport.size, situation.info.topology)
+    except ArgumentError as error:
+        problem = str(error)
+    except ValueError as error:
+        problem = f"{table.path} selects an algorithm that cannot run: {error}"
+    _agree_on_definition(transport, table, name, problem)
+
+
+def agree_on_custom_algorithms(transport: Members, table: Selection | None) -> None:
+    """Raise `ArgumentError` on all ranks if they define any custom all-reduce of `table` differently. Collective."""
+    if table is None:
+        return
+    names = {bracket.algorithm for rule in table.rules if rule.collective == "allreduce" for bracket in rule.choose}
+    for name in sorted(filterfalse(is_built_in, names - table.blocked)):
+        _agree_on_definition(transport, table, algorithms.settled(name, transport.size, transport.topology), None)
+
+
+def _agree_on_definition(transport: Members, table: Selection, name: str | None, problem: str | None) -> None:
+    names, problems = zip(*transport.exchange((name, problem), "compare their custom algorithms"), strict=True)
+    raise_together(problems, ArgumentError)
+    if len(set(names)) > 1:
+        raise ArgumentError(
+            f"{table.path} selects an algorithm that differs between ranks: {format_rank_messages(names)}"
+        )
