@@ -29,6 +29,7 @@ from hpcdist.simulate.interleavings import check_all_modes
 from hpcdist.sweep.model_file import load_cost_model
 from hpcdist.sweep.record import bandwidths
 from hpcdist.tuning.auto import ENVIRONMENT, choose_by_cost_model, load_selection
+from hpcdist.tuning.choice import Source
 from hpcdist.tuning.table import Selection
 from hpcdist.util.parameters import reported
 from hpcdist.util.sampling import digits
@@ -416,5 +417,5 @@ def _explain(ranks: int, nbytes: int, nodes: tuple[int, ...], table: Selection |
     ignored = table is None and ENVIRONMENT in os.environ
     asked = table.path if table else "ignored, because cost parameters were given" if ignored else "none"
     click.echo(printable(f"auto: {choice.algorithm}, because {choice.why} (table: {asked})"))
-    if len(set(nodes)) < ranks and table is None:
+    if len(set(nodes)) < ranks and choice.source not in Source.RULES:
         click.echo("ranks share a node, so auto uses shared if the C extension loads")

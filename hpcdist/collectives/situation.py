@@ -22,7 +22,7 @@ from hpcdist.errors import ArgumentError
 from hpcdist.simulate.cost import Model
 from hpcdist.tuning import racks
 from hpcdist.tuning.auto import require_runnable
-from hpcdist.tuning.choice import LIBRARY, NCCL, Choice, Source
+from hpcdist.tuning.choice import LIBRARIES, LIBRARY, NCCL, Choice, Source
 from hpcdist.util.placement import numbered
 from hpcdist.util.sizes import format_bytes
 
@@ -126,7 +126,9 @@ class Situation:
     @cached_property
     def rule_between_nodes(self) -> Choice | None:
         """The choice of the table's rule for one rank per node, for the bytes that pass through one NIC."""
-        if self._has_exact_rule or not self.shares_within_nodes or self.info.signature.call not in racks.COLLECTIVES:
+        if self.table is None or not self.table.has_levels or self._has_exact_rule:
+            return None
+        if not self.shares_within_nodes or self.info.signature.call not in racks.COLLECTIVES:
             return None
         rule = self._look_up(self.nodes, -(-self.info.nbytes // busy_nics(self.size, self.nodes, self.info.nics)))
         if rule and rule.source is Source.EXACT_RULE:
@@ -135,8 +137,8 @@ class Situation:
 
     @property
     def fitted_model(self) -> Model | None:
-        """The table's cost model, if no exact rule covers the call and the model was fitted at the call's level."""
-        if self.table is None or self._has_exact_rule:
+        """The table's cost model, if it was fitted at the call's level. A library gives way to the default model."""
+        if self.table is None or (self.rule and self.rule.algorithm in LIBRARIES):
             return None
         return self.table.model_for(self.nodes)
 
@@ -181,7 +183,7 @@ class Situation:
         """
         name = choice.algorithm
         if self.table and choice.source in Source.RULES:
-            if is_shared(name):
+            if is_shared(name) or choice.source is Source.RULE_FOR_NODES:
                 return self._against_shared(name)
             if self.is_zero_copy and self.is_one_node and self.path == HOST:
                 return "a table is measured on private arrays, and these are reduced without copies"
@@ -205,7 +207,8 @@ class Situation:
             return None
         if not self.is_allreduce:
             return None if self.info.signature.call in ON_RAILS else "the arrays are in device memory"
-        return NO_NEIGHBORS if self.nodes == self.size and self.path != PEER else None
+        is_alone = self.nodes == self.size and self.path != PEER
+        return NO_NEIGHBORS if is_alone and self.rule and is_shared(self.rule.algorithm) else None
 
 
 def busy_nics(size: int, nodes: int, nics: int) -> int:

@@ -6,6 +6,7 @@ import logging
 from functools import cache
 from itertools import filterfalse
 from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
 
 from hpcdist import algorithms
 from hpcdist.collectives.decision import Decision
@@ -14,6 +15,7 @@ from hpcdist.collectives.situation import Situation
 from hpcdist.device.paths import HOST
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
+from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.simulate import cost
 from hpcdist.tuning import levels, racks
 from hpcdist.tuning.auto import MANY_RANKS
@@ -29,11 +31,14 @@ logger = logging.getLogger(__name__)
 TOLERANCE = 1.05  # the factor of more bytes, or of more predicted time, that an unmeasured choice may cost
 ALL_PAIRS = ("direct", "pairwise", "one_shot", "two_shot")  # their transfers grow with the square of the ranks
 
+# Counting takes seconds on thousands of ranks, and is the same for all sizes.
+_COUNTED: WeakKeyDictionary[Hierarchy, dict[tuple, dict[str, cost.Traffic]]] = WeakKeyDictionary()
+
 
 def harm(table: Selection, proposed: Decision, usual: Decision) -> str | None:
     """Return why `proposed`, which `table` has not measured on these ranks, may be slower than `usual`; or None."""
     name = proposed.signature.algorithm
-    if name in LIBRARIES or not table.rules:  # a table without rules is the user's own description of the network
+    if name in LIBRARIES or not table.has_levels:
         return None
     if _schedule_name(proposed) == _schedule_name(usual):
         return None
@@ -59,15 +64,10 @@ def _extra_traffic(table: Selection, proposed: Decision, usual: Decision) -> str
     nodes = len(hierarchy.sizes)
     nbytes = usual.signature.nbytes
     model = table.model_for(nodes) or levels.network_of(hierarchy)
-    groups = {"nodes": usual.topology}
     if nodes == 1:
-        groups = {"ranks": range(hierarchy.size)}
         model = model.inside()
-    if hierarchy.racks:
-        groups["racks"] = hierarchy.racks
-    schedules = chosen_schedule(proposed), chosen_schedule(usual)
-    for level, group_of in groups.items():
-        new, old = (cost.traffic(schedule, group_of) for schedule in schedules)
+    for level, new in _traffic(proposed).items():
+        old = _traffic(usual)[level]
         if nbytes > racks.SMALL and new.sent > TOLERANCE * old.sent:
             return f"it would send {new.sent / old.sent:.2f} times the bytes between {level}"
         if proposed.source is Source.NEARBY_RULE and new.seconds(nbytes, model) > TOLERANCE * old.seconds(
@@ -75,6 +75,21 @@ def _extra_traffic(table: Selection, proposed: Decision, usual: Decision) -> str
         ):
             return f"its messages between {level} are predicted to take longer"
     return None
+
+
+def _traffic(decision: Decision) -> dict[str, cost.Traffic]:
+    """Return the traffic of `decision` between nodes and between racks, or on one node between ranks."""
+    hierarchy = decision.hierarchy
+    signature = decision.signature
+    counted = _COUNTED.setdefault(hierarchy, {})
+    key = signature.call, signature.root, signature.counts is None, decision.node_path, _schedule_name(decision)
+    if key not in counted:
+        groups = {"nodes": decision.topology} if len(hierarchy.sizes) > 1 else {"ranks": range(hierarchy.size)}
+        if hierarchy.racks:
+            groups["racks"] = hierarchy.racks
+        schedule = chosen_schedule(decision)
+        counted[key] = {level: cost.traffic(schedule, group_of) for level, group_of in groups.items()}
+    return counted[key]
 
 
 def log_unused(rank: int, table: Selection, decision: Decision) -> None:
@@ -94,7 +109,9 @@ def log_unfit(transport: Members, table: Selection) -> None:
     """Warn on rank 0 if no rule can move a call of the drop-in between hpcdist and the MPI library."""
     size = transport.size
     nodes = len(set(transport.topology))
-    has_rule = any(rule.memory == HOST and rule.distance(size, nodes) for rule in table.rules)
+    has_rule = any(
+        rule.memory == HOST and rule.has_level(size, nodes) and rule.distance(size, nodes) for rule in table.rules
+    )
     if transport.rank == 0 and size > 1 and not has_rule:
         ranks = f"{size} ranks on {format_nodes(nodes)}"
         _log_once(

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step, each_chunk
 
 MAX_TRANSFERS = 3 * 10**8  # limit on the transfers to analyse; more would take minutes
+FEW_TRANSFERS = 1 << 15  # ranks times steps, up to which `traffic` reads every step
 SIEVE = 1 << 20  # size of the hash filter in `_mutual`
 
 
@@ -173,6 +174,8 @@ def traffic(schedule: Schedule, group_of: Sequence[int]) -> Traffic:
     size = schedule.size
     group = np.unique(group_of, return_inverse=True)[1]
     steps = _by_pattern(schedule)
+    if size * len(schedule.steps) <= FEW_TRANSFERS:  # between unequal nodes, the steps of a pattern differ in size
+        steps = [(step, 1) for step in schedule.steps]
     _check_size(schedule, len(steps))
     messages = np.zeros((2, size), np.int64)
     chunks = np.zeros((2, size), np.int64)

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from mpi4py import MPI
 
 from hpcdist.algorithms.table import Trait, has_trait
-from hpcdist.collectives.call_info import is_shared
+from hpcdist.collectives.call_info import Table, is_shared
 from hpcdist.collectives.plan import Plan
 from hpcdist.device.host import CPU
+from hpcdist.mpi.collective_errors import on_all
 from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.sgd.partition import Partition
 from hpcdist.train.settings.config import AUTO, Config
 from hpcdist.transport.mpi import transport_of
+from hpcdist.tuning.auto import load_selection
 from hpcdist.util.placement import racks_of
+
+TABLE_LEVELS = "table_levels"  # a key of its own in a checkpoint, because releases refuse unknown keys in "execution"
 
 
 @dataclass(frozen=True)
@@ -34,6 +38,7 @@ class Execution:
         domains: The socket, NUMA node and L3 cache of each rank, if they affect the order.
         nics: The number of NICs of a node.
         racks: The rack of each rank, if that affects the order.
+        table_levels: Whether a selection table holds only at its own level. False in the runs of earlier releases.
     """
 
     ranks: int
@@ -45,6 +50,7 @@ class Execution:
     domains: tuple[Domains, ...] | None = None
     nics: int = 1
     racks: tuple[int, ...] | None = None
+    table_levels: bool = field(default=True, compare=False)
 
     @property
     def uses_shared_memory(self) -> bool:
@@ -62,7 +68,11 @@ class Execution:
 
     def to_metadata(self) -> dict[str, Any]:
         """Return the entry of a checkpoint. It has racks only if they matter, because they need a newer format."""
-        return {name: value for name, value in asdict(self).items() if name != "racks" or value}
+        entry = asdict(self)
+        del entry[TABLE_LEVELS]
+        if not self.racks:
+            del entry["racks"]
+        return entry
 
     def decided(self, buckets: Sequence[Plan], over_all_ranks: Plan, device: str) -> Execution:
         """Return a copy that has the choices of the buckets' plans, and the topology of a plan over all ranks."""
@@ -81,8 +91,10 @@ class Execution:
 
     def plan_options(self, config: Config, partition: Partition) -> list[dict[str, Any]]:
         """Return the arguments of `hpcdist.plan` for each bucket, or one set for all."""
-        common = {"selection": config.selection or None, "path": config.path}
+        common: dict[str, Any] = {"selection": config.selection or None, "path": config.path}
         if not partition.holds_all:
+            if config.algorithm == AUTO and not self.table_levels:
+                common["selection"] = on_all(partition.comm, lambda: _as_released(config, partition))
             return [
                 {
                     "algorithm": _algorithm_in_mesh(config, group.repeats),
@@ -111,6 +123,17 @@ class Execution:
         has_nics = self.uses_shared_memory or self.nics != 1  # otherwise, older checkpoints hold 1 for any number
         keeps_nics = has_nics and max(transport.topology) > 0 and self.topology == whole.topology
         return hierarchy_of(transport.topology, transport.domains, self.nics if keeps_nics else transport.nics, racks)
+
+
+def _as_released(config: Config, partition: Partition) -> Table:
+    """Return the run's table as earlier releases read it, on the ranks whose table is in force for some bucket."""
+    is_read = any(group.comm.rank == 0 for group in partition.groups)
+    table = load_selection(config.selection or None) if is_read else None
+    if table is None:
+        return None
+    from hpcdist.tuning.released_table import ReleasedSelection  # loads msgspec
+
+    return ReleasedSelection(**vars(table))
 
 
 def _algorithm_in_mesh(config: Config, repeats: int) -> str:

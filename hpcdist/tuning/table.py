@@ -99,10 +99,8 @@ class Rule(msgspec.Struct, frozen=True):
     def distance(self, size: int, nodes: int) -> Fraction | None:
         """Return the product of the factors by which ranks and nodes differ from the rule's, or None if too far.
 
-        One rank, one node, one rank per node and several ranks per node are levels that are never near each other.
+        One rank is never near several ranks, nor one node near several nodes.
         """
-        if (self.size == self.nodes) != (size == nodes):
-            return None
         product = Fraction(1)
         for low, high in (sorted((self.size, size)), sorted((self.nodes, nodes))):
             if low != high:
@@ -111,10 +109,12 @@ class Rule(msgspec.Struct, frozen=True):
                 product *= Fraction(high, low)
         return product
 
-    def carries_over(self, algorithm: str, size: int) -> bool:
-        """Return whether one of this rule's algorithms is a candidate for another number of ranks."""
-        if algorithm == LIBRARY and self.nodes > 1:  # libraries fold the ranks beyond a power of two onto the others
-            return self.size.bit_count() > 1 or size.bit_count() == 1
+    def has_level(self, size: int, nodes: int) -> bool:
+        """Return whether ranks share a node both in this rule and in a job, or in neither."""
+        return (self.size > self.nodes) == (size > nodes)
+
+    def exists_for_any_ranks(self, algorithm: str) -> bool:
+        """Return whether one of this rule's algorithms can run on any number of ranks."""
         return self.collective != ALLREDUCE or Trait.ANY_RANKS in family_of(algorithm).traits
 
     def problems(self) -> Iterator[tuple[str, str]]:
@@ -207,9 +207,9 @@ class Selection:
         """Look up the algorithm for one call.
 
         Collective, memory and path must match a rule exactly. If no rule has this rank count and node count, the
-        nearest one within the factor `NEARBY` is used whose algorithm exists for `size` ranks. A rule for `dtype` is
-        preferred, followed by one for a dtype of the same width, which causes the same traffic. A collective that does
-        not reduce can use the rule of any dtype.
+        nearest one within the factor `NEARBY` and at the same level is used whose algorithm suits `size` ranks.
+        A rule for `dtype` is preferred, followed by one for a dtype of the same width, which causes the same traffic.
+        A collective that does not reduce can use the rule of any dtype.
 
         Args:
             size: Number of ranks.
@@ -230,7 +230,7 @@ class Selection:
             why = self._why(rule, bracket, dtype)
             if (rule.size, rule.nodes) == (size, nodes):
                 return Choice(bracket.algorithm, bracket.segment_nbytes, why, Source.EXACT_RULE, self.model)
-            if rule.carries_over(bracket.algorithm, size):
+            if self._carries_over(rule, bracket.algorithm, size, nodes):
                 why += f", the nearest usable rule to {size} ranks on {format_nodes(nodes)}"
                 return Choice(bracket.algorithm, bracket.segment_nbytes, why, Source.NEARBY_RULE)
         return None
@@ -249,11 +249,16 @@ class Selection:
 
         The model is that of the sweep with the most ranks.
         """
-        if not self.rules:
+        if not self.has_levels:
             return self.model
         fitted = max(self.rules, key=lambda rule: (rule.size, rule.nodes))
         has_level = fitted.nodes > 1 if nodes > 1 else fitted.size > fitted.nodes
         return self.model if has_level else None
+
+    @property
+    def has_levels(self) -> bool:
+        """Whether the table holds only where it was measured. A cost model without rules describes any network."""
+        return bool(self.rules)
 
     def names(self, algorithm: str) -> bool:
         """Return whether any rule selects `algorithm`."""
@@ -274,6 +279,12 @@ class Selection:
                     ranked.append(((distance, rule.dtype != dtype, not is_alike, -rule.size, -rule.nodes), rule))
         ranked.sort(key=lambda pair: pair[0])
         return [rule for order, rule in ranked if order[0] == 1] or [rule for _, rule in ranked]
+
+    def _carries_over(self, rule: Rule, algorithm: str, size: int, nodes: int) -> bool:
+        """Return whether an algorithm of `rule` is a candidate for other numbers of ranks and nodes."""
+        if algorithm == LIBRARY and nodes > 1 and rule.size.bit_count() == 1 < size.bit_count():
+            return False  # libraries fold the ranks beyond a power of two onto the others, which doubles their traffic
+        return rule.has_level(size, nodes) and rule.exists_for_any_ranks(algorithm)
 
     def _why(self, rule: Rule, bracket: Bracket, dtype: str) -> str:
         if bracket.max_bytes is not None:

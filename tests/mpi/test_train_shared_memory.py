@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from rich.console import Console
 from support.train_folders import cache
@@ -42,6 +43,22 @@ def test_selection_table_takes_precedence_over_shared_memory(shared: Path) -> No
     COMM.Barrier()
     train(shared / "out", epochs=1, selection=str(table))
     assert execution(shared / "out")["algorithm"] == "tree"
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(
+    ("more_ranks", "algorithm", "is_private"),
+    [(0, "ring", True), (0, "shared", False), (0, "nccl", False), (1, "ring", False), (60, "ring", False)],
+)
+def test_only_a_rule_that_is_followed_ends_zero_copy(tmp_path, monkeypatch, more_ranks, algorithm, is_private) -> None:
+    table = tmp_path / f"table-{COMM.rank}.json"
+    Selection((Rule(COMM.size + more_ranks, 1, "float32", (Bracket(64, "tree"), Bracket(None, algorithm))),)).write(
+        table
+    )
+    monkeypatch.setenv(ENVIRONMENT, str(table) if COMM.rank == 0 else "")
+    with hpcdist.DistributedOptimizer(COMM, {"w": np.zeros(1 << 16, np.float32)}, "sgd", 0.1) as optimizer:
+        (plan,) = optimizer._gradients.plans
+        assert (plan.algorithm, plan.in_shared_memory) == (("ring", False) if is_private else (SHARED, True))
 
 
 @pytest.mark.parametrize("asked", ["", "tree"], ids=["without a table", "with a table"])

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from hpcdist.algorithms import REPRODUCIBLE, SHADOWED, names_code
 from hpcdist.algorithms.racks import uplink_load
 from hpcdist.collectives.plan import Plan
-from hpcdist.train.execution import Execution
+from hpcdist.train.execution import TABLE_LEVELS, Execution
 from hpcdist.train.resuming.identity import Saved, stored_settings
 from hpcdist.train.settings.config import AUTO, Config
 
@@ -46,7 +46,8 @@ def stored_execution(checkpoint: Saved) -> Execution:
     domains = stored.get("domains") and tuple(map(tuple, stored["domains"]))
     racks = stored.get("racks") and tuple(stored["racks"])
     return Execution(
-        **{**stored, "topology": tuple(stored["topology"]), "plans": plans, "domains": domains, "racks": racks}
+        **{**stored, "topology": tuple(stored["topology"]), "plans": plans, "domains": domains, "racks": racks},
+        table_levels=bool(checkpoint.metadata.get(TABLE_LEVELS)),
     )
 
 
@@ -71,7 +72,7 @@ def placement_notes(
         return [f"the number of ranks changed from {before.ranks} to {used.ranks}: {effect}"]
     if used.device != before.device:
         return [f"the device changed from {before.device} to {used.device}: {inexact}"]
-    old, new = (asdict(each.without_segments()) for each in (before, used))
+    old, new = (asdict(replace(each.without_segments(), table_levels=True)) for each in (before, used))
     if old != new:
         changed = ", ".join(f"{name} {old[name]} -> {new[name]}" for name in old if old[name] != new[name])
         return [f"the gradient reduction order changed ({changed}): {inexact}"]

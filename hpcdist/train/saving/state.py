@@ -13,6 +13,7 @@ from hpcdist.checkpoint.shards import Shard
 from hpcdist.device.transfers import like
 from hpcdist.models.model import Model
 from hpcdist.sgd.weights import PARAMETERS
+from hpcdist.train.execution import TABLE_LEVELS
 from hpcdist.train.inputs import data_metadata
 from hpcdist.train.method import RunState
 from hpcdist.train.output.log import LAST
@@ -73,6 +74,7 @@ def run_metadata(state: RunState) -> dict[str, Any]:
         "configuration": state.config.lasting(),
         PROVENANCE: state.provenance,
         "execution": state.execution.to_metadata(),
+        TABLE_LEVELS: state.execution.table_levels,
         **model_metadata(state.model),
         **({LAST: state.last.to_metadata()} if state.last else {}),
         **({IS_FINAL: state.samples_seen >= config.total_samples(state.epoch_samples)} if config.steps else {}),
