@@ -275,7 +275,7 @@ def _across_nodes(situation: Situation, choice: Choice) -> tuple[str, levels.Pre
     if is_shared(name) and situation.path == HOST and (situation.sharing.bounced or not hierarchy.is_flat):
         by_levels = best_schedule(name, choice.model)
     if choice.source is not Source.REQUEST and signature.call in racks.COLLECTIVES:
-        if by_levels and (outer := multilevel.outer_of(by_levels.schedule)):
+        if by_levels and not _outer_of(name) and (outer := multilevel.outer_of(by_levels.schedule)):
             name = f"{SHARED}:{outer}"
         if _may_adapt_to_racks(situation, choice):
             model = choice.model or levels.network_of(hierarchy)

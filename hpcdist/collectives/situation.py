@@ -137,8 +137,13 @@ class Situation:
 
     @property
     def fitted_model(self) -> Model | None:
-        """The table's cost model, if it was fitted at the call's level. A library gives way to the default model."""
-        if self.table is None or (self.rule and self.rule.algorithm in LIBRARIES):
+        """The table's cost model, if it was fitted at the call's level.
+
+        After a rule that was passed over, only an all-reduce of hpcdist's own uses it. Stored runs depend on that.
+        """
+        if self.table is None:
+            return None
+        if self.rule and (self.rule.algorithm in LIBRARIES or not self.is_allreduce):
             return None
         return self.table.model_for(self.nodes)
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from hpcdist import algorithms
+from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.situation import Situation
@@ -42,6 +43,8 @@ def harm(table: Selection, proposed: Decision, usual: Decision) -> str | None:
         return None
     if _schedule_name(proposed) == _schedule_name(usual):
         return None
+    if is_shared(usual.signature.algorithm) and not is_shared(name):
+        return "messages replace shared memory only on the ranks where they were measured"
     if len(usual.topology) > MANY_RANKS and (usual.signature.call == "alltoall" or _has_all_pairs(name)):
         return f"its messages are too many to count on more than {MANY_RANKS} ranks"
     try:
@@ -84,7 +87,9 @@ def _traffic(decision: Decision) -> dict[str, cost.Traffic]:
     counted = _COUNTED.setdefault(hierarchy, {})
     key = signature.call, signature.root, signature.counts is None, decision.node_path, _schedule_name(decision)
     if key not in counted:
-        groups = {"nodes": decision.topology} if len(hierarchy.sizes) > 1 else {"ranks": range(hierarchy.size)}
+        groups = {"nodes": decision.topology}
+        if len(hierarchy.sizes) == 1:
+            groups = {"ranks": range(hierarchy.size)}
         if hierarchy.racks:
             groups["racks"] = hierarchy.racks
         schedule = chosen_schedule(decision)
@@ -95,11 +100,13 @@ def _traffic(decision: Decision) -> dict[str, cost.Traffic]:
 def log_unused(rank: int, table: Selection, decision: Decision) -> None:
     """Log on rank 0 what `decision` has not used of `table`.
 
-    That is a warning, unless the table was plainly not made for the call.
+    That is a warning, except for the calls that programs make for bookkeeping and that nobody has tuned.
     """
-    collective = decision.signature.call
-    is_tuned = any(collective in (ALLREDUCE, rule.collective) for rule in table.rules)
-    level = logging.WARNING if is_tuned and len(decision.topology) > 1 else logging.INFO
+    signature = decision.signature
+    is_gradient_like = signature.call == ALLREDUCE and "float" in signature.dtype
+    is_tuned = any((rule.collective, rule.dtype) == (signature.call, signature.dtype) for rule in table.rules)
+    matters = len(decision.topology) > 1 and (decision.refusal or is_gradient_like or is_tuned)
+    level = logging.WARNING if matters else logging.INFO
     if rank == 0:
         for note in decision.unused:
             _log_once(level, note)
