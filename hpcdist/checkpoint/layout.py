@@ -35,6 +35,7 @@ BLOCKS: Rule = "blocks"
 DIGESTS, WHOLE = "__digests__", "__whole__"  # in the files of such arrays: the checksums, and the virtual datasets
 IN_TABLE = "table:"  # followed by an index into `DIGESTS`, in place of a piece's digest
 PROVENANCE = "hpcdist_run"  # the metadata with the ID of a training run and the digests of its code
+TABLE_LEVELS = "table_levels"  # how a run reads selection tables; releases would refuse this key in "execution"
 STATE_DICT = "state_dict"  # the fact that maps the keys of a trained PyTorch module to the arrays
 TORCH_DTYPES = "torch_dtypes"  # key in the metadata: the true dtype of each array that is stored as unsigned integers
 STATE, MANIFEST = "state.h5", "manifest.json"

@@ -20,8 +20,6 @@ from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.auto import load_selection
 from hpcdist.util.placement import racks_of
 
-TABLE_LEVELS = "table_levels"  # a key of its own in a checkpoint, because releases refuse unknown keys in "execution"
-
 
 @dataclass(frozen=True)
 class Execution:
@@ -69,7 +67,7 @@ class Execution:
     def to_metadata(self) -> dict[str, Any]:
         """Return the entry of a checkpoint. It has racks only if they matter, because they need a newer format."""
         entry = asdict(self)
-        del entry[TABLE_LEVELS]
+        del entry["table_levels"]
         if not self.racks:
             del entry["racks"]
         return entry

@@ -19,6 +19,8 @@ from hpcdist.data import text
 from hpcdist.errors import AgreedError
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.train.execution import Execution
+from hpcdist.train.saving import state
+from hpcdist.tuning.table import Bracket, Rule, Selection
 
 __all__ = ["cache"]  # fixtures
 
@@ -161,3 +163,22 @@ def test_a_resumed_mesh_plans_for_the_network_of_its_first_launch(shared, monkey
     resumed, kept = run("resumed", 0, resume=str(checkpoint))
     assert (resumed, kept) == (whole[-len(resumed) :], execution)
     assert planned_nics == {4}
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("is_released", [False, True])
+def test_a_resumed_mesh_reads_its_table_as_the_release_that_stored_it(
+    shared: Path, monkeypatch: pytest.MonkeyPatch, is_released: bool
+) -> None:
+    if COMM.rank == 0:
+        Selection((Rule(SIZE + 1, 1, "float32", (Bracket(None, "tree"),)),)).write(shared / "table.json")
+    COMM.Barrier()
+    settings = {"model": "moe", "ep": SIZE, "steps": 2, "checkpoint_every": 1, "selection": str(shared / "table.json")}
+    with monkeypatch.context() as patch:
+        if is_released:
+            patch.setattr(state, "TABLE_LEVELS", "unread")
+        train(shared / "first", **settings)
+    train(shared / "next", resume=str(shared / "first" / "checkpoints" / "step-00000001"), **settings)
+    facts = inspect(shared / "next" / "checkpoints" / "step-00000002").metadata
+    assert ("tree" in facts["execution"]["algorithm"]) == is_released
+    assert facts["table_levels"] != is_released

@@ -78,6 +78,24 @@ def test_random_calls_are_right_under_nearby_rules_with_many_brackets(comm):
         blocking_cases.run(comm, replace(blocking_cases.draw(luck, comm.size, 2000), algorithm="auto"))
 
 
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.compiled
+@pytest.mark.parametrize("collective", ["allreduce", "reduce_scatter", "allgather"])
+def test_calls_run_the_rules_for_one_rank_per_node_between_their_nodes(comm, collective):
+    nodes = (comm.size + 1) // 2
+    transport_of(comm).topology = tuple(rank % nodes for rank in range(comm.size))
+    names = ["ring", "halving_doubling", "binary_blocks", "circulant", "direct"]
+    brackets = tuple(Bracket(70_000 + 4000 * number, name) for number, name in enumerate(names))
+    calls_of(comm).read_table(Selection((Rule(nodes, nodes, "int64", brackets, collective=collective),)))
+    for bracket in brackets:
+        blocking_cases.run(comm, Case(collective, bracket.max_bytes // 8 // comm.size * comm.size))
+    (classes,) = calls_of(comm).programs._classes.values()
+    schedules = [size_class.program.code.schedule.name for size_class in classes]
+    assert all(name.startswith("multilevel") for name in schedules)
+    assert schedules[0].endswith("+ring")
+    assert nodes > 2 or schedules[-1].endswith("+direct")
+
+
 def test_a_bracket_ends_at_its_byte_in_repeated_calls(comm, library_calls):
     calls_of(comm).read_table(table(comm, lambda _: (Bracket(700, "mpi"), Bracket(None, "direct"))))
     for count in (700, 701, 700, 701):

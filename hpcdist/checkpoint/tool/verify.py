@@ -14,7 +14,7 @@ import h5py
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.layout import PROVENANCE, STATE, ArrayEntry, Piece, digest, piece_nbytes
+from hpcdist.checkpoint.layout import PROVENANCE, STATE, TABLE_LEVELS, ArrayEntry, Piece, digest, piece_nbytes
 from hpcdist.checkpoint.reader import (
     UNREADABLE,
     Checkpoint,
@@ -197,9 +197,11 @@ def _first(entry: ArrayEntry, start: int, unequal: NDArray[np.bool_], here: NDAr
 def metadata_differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> Iterator[str]:
     """Yield a message for every key whose value differs between the metadata of two checkpoints.
 
-    The provenance is left out, because equal runs have different IDs.
+    The provenance is left out, because equal runs have different IDs. So is a fact that only tells releases apart.
     """
-    left, right = (flat({key: facts[key] for key in facts if key != PROVENANCE}) for facts in (one, other))
+    left, right = (
+        flat({key: facts[key] for key in facts if key not in (PROVENANCE, TABLE_LEVELS)}) for facts in (one, other)
+    )
     for name in dict.fromkeys([*left, *right]):
         if left.get(name) != right.get(name):
             yield f"fact {name}: {left.get(name, 'missing')} and {right.get(name, 'missing')}"

@@ -6,8 +6,9 @@ from dataclasses import asdict, replace
 
 from hpcdist.algorithms import REPRODUCIBLE, SHADOWED, names_code
 from hpcdist.algorithms.racks import uplink_load
+from hpcdist.checkpoint.layout import TABLE_LEVELS
 from hpcdist.collectives.plan import Plan
-from hpcdist.train.execution import TABLE_LEVELS, Execution
+from hpcdist.train.execution import Execution
 from hpcdist.train.resuming.identity import Saved, stored_settings
 from hpcdist.train.settings.config import AUTO, Config
 

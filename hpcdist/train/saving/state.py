@@ -8,12 +8,11 @@ from typing import Any
 import numpy as np
 
 from hpcdist.checkpoint.extra_state import EXTRA_STATE, UNSAVED, decode, encode_supported
-from hpcdist.checkpoint.layout import PROVENANCE, STATE_DICT, TORCH_DTYPES
+from hpcdist.checkpoint.layout import PROVENANCE, STATE_DICT, TABLE_LEVELS, TORCH_DTYPES
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.device.transfers import like
 from hpcdist.models.model import Model
 from hpcdist.sgd.weights import PARAMETERS
-from hpcdist.train.execution import TABLE_LEVELS
 from hpcdist.train.inputs import data_metadata
 from hpcdist.train.method import RunState
 from hpcdist.train.output.log import LAST
