@@ -11,6 +11,8 @@ ALIASES = {
     "choosing:Table": "collectives.call_info:Table",
     "choosing:is_shared": "collectives.call_info:is_shared",
     "codecs.sparse:LEAST": "codecs.sparse:MIN_ENTRIES",
+    "collectives.decide:LEAST_WITHOUT_FLAGS": "collectives.situation:LEAST_WITHOUT_FLAGS",
+    "collectives.decide:Sharing": "collectives.situation:Sharing",
     "collectives:Plan": "collectives.plan:Plan",
     "collectives:allgather": "collectives.calls:allgather",
     "collectives:allreduce": "collectives.calls:allreduce",
