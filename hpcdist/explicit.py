@@ -253,6 +253,8 @@ def _send_and_receive(comm: MPI.Intracomm, outgoing: Array, destination: int, in
         sys.modules["cupy"].cuda.get_current_stream().synchronize()
     if outgoing.itemsize == 2:  # MPI has no datatype for float16 or bfloat16
         outgoing, incoming = outgoing.view(np.uint16), incoming.view(np.uint16)
+    if isinstance(outgoing, np.ndarray) and not (outgoing.flags.aligned and incoming.flags.aligned):
+        outgoing, incoming = outgoing.view(np.uint8), incoming.view(np.uint8)  # mpi4py finds no datatype for these
     with watched(comm, destination, source, TAG, outgoing.nbytes + incoming.nbytes):  # notices a rank that has left
         comm.Sendrecv(outgoing, destination, TAG, incoming, source, TAG)
 
