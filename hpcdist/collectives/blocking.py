@@ -33,7 +33,7 @@ from hpcdist.collectives.call_info import (
 from hpcdist.collectives.programs import conversions_for, identity_of
 from hpcdist.collectives.signature import Signature, compare
 from hpcdist.collectives.size_classes import MAX_RIDING, CallKind, SizeClass, SizeClasses
-from hpcdist.device.buffers import address_of
+from hpcdist.device.buffers import address_of, is_read_only
 from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.host_arrays import as_numpy
 from hpcdist.device.paths import AUTO
@@ -342,6 +342,9 @@ class BlockingCalls:
             from hpcdist.collectives.library import LibraryCall
 
             return RunArguments(key=counts.key), LibraryCall(self._mpi.comm, call)
+        may_send_input = size_class.accumulator is None
+        if may_send_input and is_read_only(call.source) and size_class.program.sends_input(call.target is not None):
+            call.source = call.source.view(np.uint8).copy().view(call.source.dtype)  # with any padding bytes
         arguments = call.run_arguments(counts.largest)._replace(key=counts.key)
         if size_class.accumulator is None:
             return arguments, tuple
@@ -363,7 +366,8 @@ class BlockingCalls:
         is_large = size_class.largest * call.dtype.itemsize > ZERO_COPY_FROM
         refused = Memory if is_large and self._may_be_zero_copy(call) else None
         limits = size_class.smallest, size_class.largest, self.transport.rank, self.transport.size
-        self.executor.engine.add_entry(Entry(*key, size_class.loaded, refused, *call.form, *limits))
+        sends_input = size_class.program.sends_input(call.target is not None)
+        self.executor.engine.add_entry(Entry(*key, size_class.loaded, refused, *call.form, *limits, sends_input))
 
     # --- unequal counts ---
 

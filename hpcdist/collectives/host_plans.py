@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import cached_property
+from functools import cached_property, partial
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,7 +13,7 @@ from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
 from hpcdist.collectives.programs import Format, conversions_for, lowered, sizes_for, wants_single_copy
-from hpcdist.device.buffers import address_of
+from hpcdist.device.buffers import address_of, is_read_only
 from hpcdist.device.paths import HOST
 from hpcdist.executor.host.arguments import TypedProgram
 from hpcdist.executor.host.banks import Banks, bank_nbytes_for, buffer_nbytes
@@ -72,6 +72,10 @@ class HostPlans(PlanExecutor):
         if reads_input not in self._programs:
             self._programs[reads_input] = self._lowered(count, data, reads_input)
         program = TypedProgram(self._programs[reads_input], data.elements, f"{call.op}, {call.dtype}")
+        if is_read_only(source) and not reads_input and program.sends_input(target is not None):
+            call.source = np.empty_like(source)
+            conversions = partial(np.copyto, call.source.view(np.uint8), source.view(np.uint8)), tuple
+            arguments = call.run_arguments(arguments.largest)
         arrays: list[list[NDArray]] = []
         if self._is_zero_copy:
             assert source is not None

@@ -18,6 +18,7 @@ from hpcdist.collectives.arguments import ValidCall
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
 from hpcdist.collectives.signature import REDUCING
+from hpcdist.device.buffers import is_read_only
 from hpcdist.device.paths import HOST
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.transport.mpi import MpiTransport
@@ -52,7 +53,11 @@ class LibraryCall:
         self._is_even = not call.starts and call.count % comm.size == 0
         reduces = call.collective in REDUCING
         self._datatype = MPI.Datatype.fromcode(call.dtype.char) if reduces else opaque_datatype(call.dtype.itemsize)
-        self.name, *self._arguments = (self._reduction if reduces else self._movement)(call.source, call.target)
+        source = call.source
+        if is_read_only(source) and call.collective not in ("allreduce", "allgather"):  # these send from the target
+            self._before.append((writable := np.empty_like(source), source))
+            source = writable
+        self.name, *self._arguments = (self._reduction if reduces else self._movement)(source, call.target)
 
     def __call__(self) -> None:
         """Run the blocking collective."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypeGuard
 
 import numpy as np
 
@@ -58,6 +58,14 @@ def problem_with_type(name: str, array: Any) -> str | None:
     if hasattr(array, "__dlpack__"):
         return f"{name} is a {type(array).__name__} that NumPy cannot view; pass a plain dense array in host memory"
     return f"{name} must be a NumPy or CuPy array, not {type(array).__name__}"
+
+
+def is_read_only(array: object) -> TypeGuard[np.ndarray]:
+    """Return whether `array` is a read-only host array, of which MPI must be given a copy to send.
+
+    On an RDMA network, UCX registers even a send buffer with write access, which fails for read-only pages.
+    """
+    return isinstance(array, np.ndarray) and not array.flags.writeable
 
 
 def address_of(array: Any) -> int:

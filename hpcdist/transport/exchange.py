@@ -9,6 +9,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
+from hpcdist.device.buffers import is_read_only
 from hpcdist.mpi.large_messages import as_bytes
 from hpcdist.transport import Request, Transport
 from hpcdist.util import watchdog
@@ -65,7 +66,7 @@ def exchange_sparsely(comm: MPI.Intracomm, messages: Mapping[int, NDArray], tag:
     """
     sends = []
     for peer, array in messages.items():
-        with as_bytes(array) as content:
+        with as_bytes(array.copy() if is_read_only(array) else array) as content:
             sends.append(comm.Issend(content, peer, tag))
     received: dict[int, NDArray[np.uint8]] = {}
     barriers: list[MPI.Request] = []

@@ -4,25 +4,27 @@ from __future__ import annotations
 
 import ctypes
 import os
+from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.device.buffers import address_of
+from hpcdist.device.buffers import address_of, is_read_only
 from hpcdist.mpi.collective_errors import raise_together, waiting_for_all
 from hpcdist.mpi.comm_cache import CommCache, world_ranks_of
 from hpcdist.mpi.failures import revoke_with_parent, survives
-from hpcdist.mpi.large_messages import LARGEST_COUNT, as_bytes
+from hpcdist.mpi.large_messages import as_bytes
 from hpcdist.mpi.network import count_ports, uses_tcp
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.mpi.quirks import create_pickle_locks, eager_limit, own_limit, own_link_rate, yields_when_idle
 from hpcdist.mpi.world import guard, leader_of, node_of
-from hpcdist.transport import Library, Request, TransferError
+from hpcdist.transport import Library, Request
 from hpcdist.transport.members import Members, is_oversubscribed
+from hpcdist.transport.mpi_requests import OpenSends, Receive, Send
 from hpcdist.util import watchdog
 from hpcdist.util.placement import Placement, numbered, placement, racks_of
 from hpcdist.util.shutdown import restore_imports
@@ -62,6 +64,7 @@ class MpiTransport(Members):
         self.exported: dict[int, list[object]] = {}
         self.lost_peer_data: dict[tuple[str, ...], str | None] = {}  # the result of `peer_access`, by the ranks' GPUs
         self.dropped: set[int] = set()  # tags of plans that were garbage-collected on this rank
+        self._open_sends: defaultdict[int, OpenSends] = defaultdict(OpenSends)  # by tag
         self._next_tag = 0
         highest = int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767)  # Open MPI sets this on COMM_WORLD only
         self._last_tag = highest // 2  # higher tags are reserved for acknowledgements
@@ -107,22 +110,25 @@ class MpiTransport(Members):
 
     def send(self, memory: NDArray, peer: int, tag: int) -> Request:
         """Create a persistent send. `memory` may be a device array if MPI is CUDA-aware."""
+        memory, fill = _sendable(memory)
         with as_bytes(_flat(memory)) as content:
-            return _Send(self.comm.Send_init(content, peer, tag))
+            return Send(self.comm.Send_init(content, peer, tag), self._open_sends[tag], fill)
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
         """Create a persistent receive that checks the size of the message."""
         with as_bytes(_flat(memory)) as content:
-            return _Receive(self.comm.Recv_init(content, peer, tag), memory.nbytes, peer)
+            return Receive(self.comm.Recv_init(content, peer, tag), self._open_sends[tag], memory.nbytes, peer)
 
-    def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Send:
+    def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> Send:
         """Create a persistent send of the identifying header `key` and the host array `memory`, as one message."""
-        return _Send(_joined(self.comm.Send_init, key, memory, peer, tag), (key, memory))
+        memory, fill = _sendable(memory)
+        request = _joined(self.comm.Send_init, key, memory, peer, tag)
+        return Send(request, self._open_sends[tag], fill, (key, memory))
 
-    def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> _Receive:
+    def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> Receive:
         """Create a persistent receive of an identifying header into `key` and of the payload into `memory`."""
         request = _joined(self.comm.Recv_init, key, memory, peer, tag)
-        return _Receive(request, key.nbytes + memory.nbytes, peer, (key, memory))
+        return Receive(request, self._open_sends[tag], key.nbytes + memory.nbytes, peer, (key, memory))
 
     def allgather(self, item: Any) -> list[Any]:
         """See `Members.allgather`."""
@@ -246,45 +252,12 @@ def _joined(bind: Callable[..., MPI.Prequest], key: NDArray, memory: NDArray, pe
     return request
 
 
-class _Send:
-    """A persistent send that exposes the MPI request's bound methods directly, to save a Python call."""
-
-    def __init__(self, request: MPI.Prequest, keep: object = None) -> None:
-        self.keep = keep
-        self.start: Callable[[], None] = request.Start
-        self.wait: Callable[[], object] = request.Wait
-        self.test: Callable[[], bool] = request.Test
-        self.free: Callable[[], None] = request.Free
-
-
-class _Receive:
-    """A persistent receive that raises TransferError for a short message. MPI itself reports one that is too long."""
-
-    def __init__(self, request: MPI.Prequest, nbytes: int, peer: int, keep: object = None) -> None:
-        self.keep = keep
-        self.start: Callable[[], None] = request.Start
-        self.free: Callable[[], None] = request.Free
-        status = MPI.Status()
-        count = status.Get_count if nbytes <= LARGEST_COUNT else status.Get_elements
-        byte = MPI.BYTE
-
-        def check() -> None:
-            if count(byte) != nbytes:
-                raise TransferError.of(count(byte), nbytes, peer)
-
-        def wait() -> None:
-            request.Wait(status)
-            if count(byte) != nbytes:
-                check()
-
-        def test() -> bool:
-            done = request.Test(status)
-            if done:
-                check()
-            return done
-
-        self.wait: Callable[[], object] = wait
-        self.test: Callable[[], bool] = test
+def _sendable(memory: NDArray) -> tuple[NDArray, Callable[[], object] | None]:
+    """Return `memory` and None, or for read-only memory a writable stand-in and the function that fills it."""
+    if not is_read_only(memory):
+        return memory, None
+    stand_in = np.empty(memory.nbytes, np.uint8)
+    return stand_in, partial(np.copyto, stand_in, _flat(memory))
 
 
 @cache

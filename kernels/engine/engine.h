@@ -138,7 +138,9 @@ typedef struct {
 
 typedef struct {
     intptr_t request; /* has space for either kind of handle */
-    int nbytes;       /* 0 unless the message is in flight */
+    int nbytes;       /* 0 unless the message has started and is yet to be awaited */
+    int arrived;      /* its real size, once its request has completed */
+    bool is_open;     /* whether its request has not completed */
     bool is_exact;    /* whether it is a receive that must have this size */
 } Message;
 
@@ -219,8 +221,9 @@ typedef struct {
     int arrived;          /* after WRONG_LENGTH, the size of the message */
     int mpi_error;
 
-    int64_t deadline;        /* of the current `engine_advance`, or 0 before its first wait */
-    int64_t contended_until; /* the time up to which waits sleep instead of yielding */
+    int64_t deadline;         /* of the current `engine_advance`, or 0 before its first wait */
+    int64_t contended_until;  /* the time up to which waits sleep instead of yielding */
+    int64_t next_test_of_all; /* the coarse clock from which a long wait tests all open requests again */
     SharedWhereabouts last_wait;
     int runs_without_progress; /* since MPI was last driven */
     int64_t progress_tick;     /* the coarse clock at that time */

@@ -106,7 +106,7 @@ static PyObject *engine_abandon(EngineObject *self, PyObject *Py_UNUSED(unused))
                 Py_CLEAR(handles);
             }
             Py_XDECREF(handle);
-            message->nbytes = 0;
+            *message = (Message){0};
         }
     }
     return handles;

@@ -14,6 +14,7 @@ struct Entry {
     bool has_out;
     bool is_in_place;
     bool is_even;
+    bool sends_input;
     int64_t smallest;
     int64_t largest;
     int rank;
@@ -33,6 +34,7 @@ static Field entry_fields[] = {
     FIELD(Entry, has_out),
     FIELD(Entry, is_in_place),
     FIELD(Entry, is_even),
+    FIELD(Entry, sends_input),
     FIELD(Entry, smallest),
     FIELD(Entry, largest),
     FIELD(Entry, rank),
@@ -115,7 +117,8 @@ static bool is_based_on(PyObject *object, PyObject *type) {
 
 /* Set the address that element 0 of the whole array would have in argument `i`. Return whether the array is valid. */
 static inline bool locate(const Entry *entry, int i, PyArrayObject *array, Part part, Call *call) {
-    int flags = NPY_ARRAY_C_CONTIGUOUS | (i == TARGET || entry->is_in_place ? NPY_ARRAY_WRITEABLE : 0);
+    bool must_be_writable = i == TARGET || entry->is_in_place || entry->sends_input;
+    int flags = NPY_ARRAY_C_CONTIGUOUS | (must_be_writable ? NPY_ARRAY_WRITEABLE : 0);
     if (!PyArray_CHKFLAGS(array, flags) ||
         (entry->shared_type != Py_None && is_based_on((PyObject *)array, entry->shared_type))) {
         return false;

@@ -23,7 +23,8 @@ enum {
     RUNS_PER_PROGRESS = 256,
     PROGRESS_SHARE = 250, /* `catch_up` lasts this part of the time since it last ran */
     LONGEST_PROGRESS_NS = 200000,
-    STATUS_WORDS = 8, /* more than any MPI_Status */
+    TEST_OF_ALL_NS = 50000000, /* between two tests of all open requests */
+    STATUS_WORDS = 8,          /* more than any MPI_Status */
     LARGEST_READ = 1 << 30,
 };
 
@@ -118,6 +119,46 @@ void catch_up(Engine *engine) {
     }
 }
 
+/* --- open requests --- */
+
+static int received_nbytes(const Mpi *mpi, void *status) {
+    int nbytes = 0;
+    if (mpi->has_int_handles) {
+        ((int (*)(void *, int, int *))mpi->get_count)(status, (int)mpi->byte, &nbytes);
+    } else {
+        ((int (*)(void *, intptr_t, int *))mpi->get_count)(status, mpi->byte, &nbytes);
+    }
+    return nbytes;
+}
+
+static inline Result test_message(Engine *engine, Message *message) {
+    int64_t status[STATUS_WORDS];
+    int done = 0;
+    if (result_of(engine, engine->mpi.test(&message->request, &done, status)) != DONE) {
+        return MPI_FAILED;
+    }
+    if (done) {
+        message->is_open = false;
+        message->arrived = message->is_exact ? received_nbytes(&engine->mpi, status) : message->nbytes;
+    }
+    return done ? DONE : PENDING;
+}
+
+/* MPI reports a failed send only to a test of that send, and the awaited rank may be waiting for its data. */
+static bool has_failed_message(Engine *engine) {
+    int64_t tick = clock_ns(CLOCK_MONOTONIC_COARSE);
+    if (tick < engine->next_test_of_all) {
+        return false;
+    }
+    engine->next_test_of_all = tick + TEST_OF_ALL_NS;
+    for (int i = 0; i < engine->program->most_messages; i++) {
+        if (engine->messages[i].is_open && test_message(engine, &engine->messages[i]) == MPI_FAILED) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* --- waiting --- */
 
 /* The state of one wait. */
@@ -172,6 +213,11 @@ static inline bool keeps_waiting(Engine *engine, Wait *wait, Patience patience) 
     return now < engine->deadline;
 }
 
+/* Return the result of a wait that has run out of patience. Many such waits in a row are a long wait too. */
+static Result suspend(Engine *engine, Patience patience) {
+    return patience != BRIEFLY && has_failed_message(engine) ? MPI_FAILED : PENDING;
+}
+
 /* Flags wrap around after 2^40 turns, which tiny calls can reach within days. */
 static inline bool is_before(uint64_t flag, uint64_t goal) { return (flag - goal) >> 63; }
 
@@ -180,11 +226,11 @@ Result await_flag(Engine *engine, const BankHeader *header, uint64_t goal, Patie
     /* Acquire: this rank's later accesses follow all that the owner made before it stored the flag. */
     while (is_before(atomic_load_explicit(&header->flag, memory_order_acquire), goal)) {
         /* The awaited rank may be blocked in a message to this one. */
-        if (wait.is_long && drive_mpi(engine) != DONE) {
+        if (wait.is_long && (drive_mpi(engine) != DONE || has_failed_message(engine))) {
             return MPI_FAILED;
         }
         if (!keeps_waiting(engine, &wait, patience)) {
-            return PENDING;
+            return suspend(engine, patience);
         }
         relax();
     }
@@ -202,37 +248,25 @@ Result start_message(Engine *engine, const Instruction *instruction, char *memor
                    ? ((WithInts *)start)(memory, (int)nbytes, (int)mpi->byte, peer, mpi->tag, (int)mpi->comm, message)
                    : ((WithPointers *)start)(memory, (int)nbytes, mpi->byte, peer, mpi->tag, mpi->comm, message);
     message->nbytes = code ? 0 : (int)nbytes;
+    message->is_open = !code;
     message->is_exact = instruction->action == RECEIVE;
     return result_of(engine, code);
 }
 
-static int received_nbytes(const Mpi *mpi, void *status) {
-    int nbytes = 0;
-    if (mpi->has_int_handles) {
-        ((int (*)(void *, int, int *))mpi->get_count)(status, (int)mpi->byte, &nbytes);
-    } else {
-        ((int (*)(void *, intptr_t, int *))mpi->get_count)(status, mpi->byte, &nbytes);
-    }
-    return nbytes;
-}
-
 Result await_message(Engine *engine, Message *message, Patience patience) {
-    int64_t status[STATUS_WORDS];
     Wait wait = {.brief_polls = BRIEF_MESSAGE_POLLS, .spin_ns = MESSAGE_SPIN_NS};
-    int done = message->nbytes == 0; /* an empty message is skipped at both ends */
-    while (!done) {
-        if (result_of(engine, engine->mpi.test(&message->request, &done, status)) != DONE) {
+    while (message->is_open) { /* an empty message is skipped at both ends */
+        Result result = test_message(engine, message);
+        if (result == MPI_FAILED || (wait.is_long && has_failed_message(engine))) {
             return MPI_FAILED;
         }
-        if (!done && !keeps_waiting(engine, &wait, patience)) {
-            return PENDING;
+        if (message->is_open && !keeps_waiting(engine, &wait, patience)) {
+            return suspend(engine, patience);
         }
     }
-    if (message->nbytes && message->is_exact) {
-        engine->arrived = received_nbytes(&engine->mpi, status);
-        if (engine->arrived != message->nbytes) {
-            return WRONG_LENGTH;
-        }
+    if (message->nbytes && message->arrived != message->nbytes) {
+        engine->arrived = message->arrived;
+        return WRONG_LENGTH;
     }
     message->nbytes = 0;
     return DONE;

@@ -110,6 +110,7 @@ NEED_MPI = (
     "transport.mailbox",
     "transport.messenger",
     "transport.mpi",
+    "transport.mpi_requests",
     "transport.shared_memory",
     "transport.exchange",
 )

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from hpcdist.adapters.backend.link import Link
-from hpcdist.adapters.backend.tensors import numpy_dtype, readable, view, writable, write
+from hpcdist.adapters.backend.tensors import has_read_only_pages, numpy_dtype, readable, view, writable, write
 from hpcdist.algorithms import REPRODUCIBLE, is_reproducible
 from hpcdist.collectives.arguments import Arguments
 
@@ -27,12 +27,14 @@ class TensorCollectives:
 
     def __init__(self, link: Link, algorithm: str = "auto", on_gpu: bool = False) -> None:
         self.on_gpu = on_gpu
+        self._may_use_rdma = link.may_use_rdma
         self._run, self.algorithm = link.run, algorithm
         self._of_others = REPRODUCIBLE if is_reproducible(algorithm) else "auto"
         self.rank, self.size = link.rank, link.size
 
     def _readable(self, tensor: Tensor) -> Tensor:
-        return readable(tensor, self.on_gpu)
+        data = readable(tensor, self.on_gpu)
+        return data.detach().clone() if self._may_use_rdma and has_read_only_pages(data) else data
 
     def _writable(self, tensor: Tensor) -> Tensor:
         return writable(tensor, self.on_gpu)
@@ -51,7 +53,7 @@ class TensorCollectives:
         if tensor.is_sparse:
             self._allreduce_sparse(tensor, op)
             return
-        data = self._readable(tensor)
+        data = readable(tensor, self.on_gpu)
         self._run(Arguments("allreduce", view(data, numpy_dtype(data)), None, op, self.algorithm))
         write(tensor, data)
 

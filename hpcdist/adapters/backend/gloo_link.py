@@ -50,6 +50,8 @@ def node_name() -> str:
 class GlooLink:
     """A `Link` of the members of PyTorch's `request`. The constructor is collective over them."""
 
+    may_use_rdma = False
+
     def __init__(self, request: Any) -> None:
         self.rank, self.size = rank, size = request.group_rank, request.group_size
         store, names = meet(request, node_name())

@@ -38,10 +38,12 @@ class Link(Protocol):
 
     Attributes:
         run: Runs a collective on flat arrays. It raises AgreedError on all ranks if their calls differ.
+        may_use_rdma: Whether messages may cross an RDMA network, which cannot send from read-only pages.
     """
 
     rank: int
     size: int
+    may_use_rdma: bool
     run: Callable[[Arguments], None]
 
     def attach(self, owner: Owner) -> None:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from threading import Lock
 
 import torch
 import torch.distributed as dist
 from mpi4py import MPI
 
-from hpcdist.adapters.backend.tensors import check_supported, readable, view, write
+from hpcdist.adapters.backend.tensors import check_supported, has_read_only_pages, readable, view, write
 from hpcdist.adapters.backend.waiting import FOREGROUND, Wait
 from hpcdist.adapters.backend.work import Work
 from hpcdist.executor.progress_thread import PROGRESS, PendingRun
@@ -25,13 +26,17 @@ class Messages:
     Args:
         comm: A communicator that carries no other messages with the same tags.
         obstacle: Given a peer, returns the reason why it will never communicate again, or None.
+        may_use_rdma: See `Link`.
 
     Attributes:
         pending: The unfinished messages. The references keep their tensors alive if the program drops the handles.
+        failed_send: The error of a send that MPI could not make, or None. It ends all waits, which may be for a reply.
     """
 
-    def __init__(self, comm: MPI.Intracomm, obstacle: Callable[[int], str | None]) -> None:
+    def __init__(self, comm: MPI.Intracomm, obstacle: Callable[[int], str | None], may_use_rdma: bool = False) -> None:
         self.comm, self.obstacle = comm, obstacle
+        self.may_use_rdma = may_use_rdma
+        self.failed_send: str | None = None
         self.pending: set[Message] = set()
         self._largest_tag = int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767)
         self._lock, self._is_polled = Lock(), False
@@ -58,6 +63,12 @@ class Messages:
             self._is_polled = bool(self.pending)
             return not self._is_polled
 
+    def obstacle_to_wait(self, peer: int) -> str | None:
+        """Test all pending messages, and return the reason why a wait for `peer` must end, or None."""
+        for message in self.pending.copy():
+            message.is_completed()
+        return self.failed_send or self.obstacle(peer)
+
     def cancel_receives(self) -> None:
         """Fail the receives that no message has matched yet, because the group is closing."""
         for message in self.pending.copy():
@@ -71,6 +82,8 @@ class Message(Work):
         super().__init__([tensor])
         self._owner, self._peer, self._tag, self._timeout, self._sends = owner, peer, tag, timeout, sends
         self._data, self._status, self._lock = readable(tensor), MPI.Status(), Lock()
+        if sends and owner.may_use_rdma and has_read_only_pages(self._data):
+            self._data = self._data.detach().clone()
         self._cancelled: Exception | None = None
         self._request: MPI.Request | None = _post(
             owner.comm.Isend if sends else owner.comm.Irecv, self._data, peer, tag
@@ -103,6 +116,8 @@ class Message(Work):
             is_long = isinstance(failure, MPI.Exception) and failure.Get_error_class() == MPI.ERR_TRUNCATE
             reason = "the message is larger than the tensor" if is_long else failure
             error = dist.DistBackendError(f"hpcdist: {self._describe()}, but {reason}")
+            if self._sends:
+                self._owner.failed_send = f"a send to rank {self._peer} has failed: {reason}"
         self._request = None
         return True, error
 
@@ -111,7 +126,7 @@ class Message(Work):
         if self.is_completed():
             return
         limit = timeout if timeout < math.inf else self._timeout
-        wait = Wait(limit, FOREGROUND, self._describe, lambda: self._owner.obstacle(self._peer))
+        wait = Wait(limit, FOREGROUND, self._describe, partial(self._owner.obstacle_to_wait, self._peer))
         try:
             with watchdog.waiting(self._describe):
                 while not self.is_completed():

@@ -53,12 +53,14 @@ class MpiLink:
         self.comm, self.rank, self.size = comm, comm.rank, comm.size
         blocking, transport = calls_of(comm), transport_of(comm)
         self.run: Callable[[Arguments], None] = blocking.run
+        self.may_use_rdma = len(set(transport.topology)) > 1
         self._calls = blocking
         self._executor = blocking.executor
         self._token = _free_closed_links(transport.exchange)
         blocking.read_table(selection)
         self._departures = Departures(transport.comm, transport.take_tag())
-        self._messages, self._signals = Messages(comm, self._has_left), Messages(transport.comm, self._has_left)
+        self._messages = Messages(comm, self._has_left, self.may_use_rdma)
+        self._signals = Messages(transport.comm, self._has_left)
         self._signal_tag = transport.take_tag()
         self._is_closed = False
 

@@ -7,6 +7,8 @@ so the caller must keep the tensor alive.
 from __future__ import annotations
 
 import ctypes
+import errno
+import os
 from collections.abc import Sequence
 
 import numpy as np
@@ -57,6 +59,25 @@ def readable(tensor: torch.Tensor, on_gpu: bool = False) -> torch.Tensor:
 def writable(tensor: torch.Tensor, on_gpu: bool = False) -> torch.Tensor:
     """Return `tensor` if it can be viewed, and otherwise an uninitialized stand-in. See `readable` and `write`."""
     return tensor if is_viewable(tensor, on_gpu) else _like(tensor, on_gpu)
+
+
+def has_read_only_pages(tensor: torch.Tensor) -> bool:
+    """Return whether a viewable tensor wraps read-only memory, such as a mapped file. PyTorch does not record that."""
+    if tensor.untyped_storage().resizable() or not (tensor.is_cpu and tensor.nbytes):  # resizable: PyTorch's own memory
+        return False
+    first_byte = _memory(tensor.data_ptr(), 1, _WRITABLE)
+    reader, writer = os.pipe()
+    try:  # the kernel writes the byte back, and returns an error where a store would crash
+        os.write(writer, first_byte)
+        os.readv(reader, [first_byte])
+    except OSError as error:
+        if error.errno != errno.EFAULT:
+            raise
+        return True
+    finally:
+        os.close(reader)
+        os.close(writer)
+    return False
 
 
 def _like(tensor: torch.Tensor, on_gpu: bool) -> torch.Tensor:

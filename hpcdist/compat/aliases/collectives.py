@@ -214,6 +214,7 @@ ALIASES = {
     "transport.coded:Placed": "transport.coded:CodedView",
     "transport.control": "mpi.cvars",
     "transport.frames:TOGETHER": "transport.frames:MAX_BUFFERS_PER_WRITE",
+    "transport.mpi:LARGEST_COUNT": "mpi.large_messages:LARGEST_COUNT",
     "transport.mpi:agree": "mpi.collective_errors:agree",
     "transport.mpi:give_mpi_a_turn": "transport.mpi:progress_mpi",
     "transport.shared_memory:Home": "transport.shared_memory:SharedMemoryPool",

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from hpcdist.schedule.layout import near_equal
-from hpcdist.schedule.unbound import Action, Instruction, Stage, UnboundProgram
+from hpcdist.schedule.unbound import Action, Instruction, Region, Stage, UnboundProgram
 
 if TYPE_CHECKING:
     from hpcdist.kernels._engine import Program
@@ -78,6 +78,15 @@ class TypedProgram(NamedTuple):
         sizes = itemsize, self.inbox_offset, self.scratch_nbytes
         return Program(ProgramSource(self, self.code.stages, dtype.name, op, *sizes, self.identity))
 
+    def sends_input(self, has_output: bool) -> bool:
+        """Return whether a message is sent straight from the input. Without an output, TARGET is the input too."""
+        regions = (Region.SOURCE,) if has_output else (Region.SOURCE, Region.TARGET)
+        return any(
+            instruction.action is Action.SEND and instruction.operands[0].region in regions
+            for stage in self.code.stages
+            for instruction in stage.instructions
+        )
+
     def sent_nbytes(self, count: int, starts: tuple[list[int], list[int]] | None = None) -> int:
         """Return the bytes sent in messages, for `count` elements or for the chunk offsets of input and output."""
         elements = 0
@@ -117,6 +126,7 @@ class Entry(NamedTuple):
         largest: Its greatest length.
         rank: This rank.
         size: The number of ranks.
+        sends_input: Whether the program sends from `buffer`. A read-only one is then refused, and Python copies it.
     """
 
     collective: str
@@ -135,6 +145,7 @@ class Entry(NamedTuple):
     largest: int
     rank: int
     size: int
+    sends_input: bool = False
 
 
 class Neighbor(NamedTuple):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import os
 from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass
 from time import monotonic_ns, sleep
 from typing import Any
 
@@ -48,6 +49,7 @@ from hpcdist.schedule.unbound import (
 )
 from hpcdist.util.backoff import NAP
 
+TEST_OF_ALL_NS = 50_000_000  # between two tests of all open requests
 _WRITABLE = 0x200  # PyBUF_WRITE
 _view_at = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_ssize_t, ctypes.c_ssize_t, ctypes.c_int)(
     ("PyMemoryView_FromMemory", ctypes.pythonapi)
@@ -57,6 +59,22 @@ _view_at = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_ssize_t, ctypes.c_ssize_
 def words_at(address: int, count: int) -> memoryview:
     """Return a writable view of `count` signed 64-bit integers."""
     return _view_at(address, 8 * count, _WRITABLE).cast("q")
+
+
+@dataclass(slots=True)
+class _Message:
+    """A message that has started and is yet to be awaited."""
+
+    request: Any
+    nbytes: int
+    is_exact: bool  # whether it is a receive that must have this size
+    arrived: int | None = None  # its real size, once its request has completed
+
+    def test(self, status: Any) -> int | None:
+        """Return the real size if the request has completed, and otherwise None."""
+        if self.arrived is None and self.request.Test(status):
+            self.arrived = status.Get_count() if self.is_exact else self.nbytes
+        return self.arrived
 
 
 class ReferenceEngine:
@@ -73,7 +91,8 @@ class ReferenceEngine:
         self.scratch: NDArray = np.empty(0, np.uint8)
         self.running = self._is_bound = False
         self.hooks: dict[tuple[int, int], Callable[[], object]] = {}
-        self._messages: dict[int, tuple[Any, int, bool]] = {}  # by index: the request, its size, whether that is exact
+        self._messages: dict[int, _Message] = {}  # by index
+        self._next_test_of_all = 0
         self._at = 0, 0, 0, 1
         self._due = self._arrived = 0
 
@@ -109,9 +128,13 @@ class ReferenceEngine:
                 while self.running:
                     if not next(self._waits):
                         active = monotonic_ns()
-                    elif (now := monotonic_ns()) >= deadline:
+                        continue
+                    now = monotonic_ns()
+                    if now >= self._next_test_of_all:
+                        self._test_all(now)
+                    if now >= deadline:
                         return PENDING
-                    elif 0 < self.awake_ns < now - active:
+                    if 0 < self.awake_ns < now - active:
                         sleep(NAP)
                     elif self._layout.shares_core:
                         os.sched_yield()
@@ -119,6 +142,12 @@ class ReferenceEngine:
             self.running = end.value not in (DONE, DIFFERENT)
             return int(end.value)
         return DONE
+
+    def _test_all(self, now: int) -> None:
+        """Raise the error of any open request. The awaited rank may be waiting for the data of a failed send."""
+        self._next_test_of_all = now + TEST_OF_ALL_NS
+        for message in self._messages.values():
+            message.test(self._status)
 
     def position(self) -> dict[str, Any] | None:
         """Return the fields of the run's `Position`, or None if there is none."""
@@ -128,7 +157,7 @@ class ReferenceEngine:
 
     def abandon(self) -> list[int]:
         """Forget the messages in flight, and return the handles of their requests."""
-        return [self._messages.pop(number)[0].handle for number in [*self._messages]]
+        return [self._messages.pop(number).request.handle for number in [*self._messages]]
 
     # --- stages and rounds ---
 
@@ -272,16 +301,17 @@ class ReferenceEngine:
 
     def _start(self, instruction: Instruction, start: Callable[..., Any], memory: NDArray[np.uint8]) -> None:
         request = start([memory, "B"], instruction.peer, self._tag)
-        self._messages[instruction.number] = request, memory.nbytes, instruction.action is Action.RECEIVE
+        self._messages[instruction.number] = _Message(request, memory.nbytes, instruction.action is Action.RECEIVE)
 
     def _wait(self, number: int) -> Generator[bool, None, int]:
         if number not in self._messages:  # an empty message is skipped at both ends
             return DONE
-        request, self._due, is_exact = self._messages[number]
-        while not request.Test(self._status):
+        message = self._messages[number]
+        self._due = message.nbytes
+        while (arrived := message.test(self._status)) is None:
             yield True
         del self._messages[number]
-        self._arrived = self._status.Get_count() if is_exact else self._due
+        self._arrived = arrived
         return DONE if self._arrived == self._due else WRONG_LENGTH
 
     def _combine(self, instruction: Instruction, skip: int, nbytes: int) -> None:

@@ -177,6 +177,7 @@ class Pipeline:
             return need in done or self._mailbox.has(self._number[need])
 
         def poll() -> bool:
+            self._mailbox.release_sent()  # raises the error of a failed send
             self._mailbox.poll()
             raise_if_lost(self.comm)  # the mailbox itself ignores failed senders
             if cell := agenda.take(lambda action: all(map(available, self._needs[action]))):
