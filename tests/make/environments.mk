@@ -172,5 +172,13 @@ file-systems:
 	$(call debian,tc mfsmaster mfschunkserver mfsmount glusterd glusterfs,\
 	    iproute2 fuse3 moosefs-master moosefs-chunkserver moosefs-client glusterfs-server glusterfs-client)
 
+.PHONY: soft-roce
+soft-roce:
+	$(call debian,qemu-system-x86_64 rdma depmod /usr/share/doc/busybox-static /etc/libibverbs.d/rxe.driver \
+	    /usr/lib/x86_64-linux-gnu/librdmacm.so.1,qemu-system-x86 iproute2 kmod busybox-static ibverbs-providers librdmacm1)
+
+$(abspath $(BUILDS))/rdma/initrd: tests/rdma/build_kernel.sh | soft-roce
+	$< $(@D)
+
 extensions: $(STAMP)
 	HPCDIST_COMPILED=1 $(BIN)/python $(PIP) --no-compile --no-deps --editable .
