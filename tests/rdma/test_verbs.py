@@ -67,3 +67,19 @@ def test_resumed_training_has_the_same_result_on_each_network(report_of):
 
 def test_failed_send_raises_on_both_ranks(report_of):
     assert len(report_of("failed_send")) == 2
+
+
+def test_summary_describes_the_rdma_port(report_of):
+    summary = report_of("verbs", "summary")
+    network = summary["network_in_use"]
+    assert network["transport"] == "Soft-RoCE"
+    (port,) = network["ports"]
+    assert port.startswith("rxe0")
+    assert summary["network"][port]["sent_packets"] > 0
+    assert not any("RDMA" in note for note in summary["notes"])
+
+
+def test_summary_of_a_tcp_job_warns_about_the_idle_port(report_of):
+    summary = report_of("tcp", "summary")
+    assert summary["network_in_use"]["transport"] == "TCP"
+    assert any("does not use RDMA on rxe0" in note for note in summary["notes"])
