@@ -7,7 +7,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, nullcontext, suppress
-from itertools import chain, groupby
+from itertools import chain, groupby, product
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -355,12 +355,30 @@ class Sweep:
         yield from report.comment(f"network: {network}")
         if network.warning:
             yield from report.comment(f"warning: {network.warning}")
+        if self.options.tunes and self.comm.size > 1 and (missing := self._unmeasured_defaults()):
+            yield from report.comment(
+                f"warning: the table may be slower than none, because auto's own choice is not measured; add "
+                f"{','.join(missing)} to --algorithms"
+            )
         for note in self.notes:
             yield from report.comment(f"note: {note}")
         skipped = (note for options in self.by_collective.values() for note in self._skipped(options))
         yield from chain.from_iterable(dict.fromkeys(tuple(report.comment(f"note: {note}")) for note in skipped))
         for path, why in self.paths.impossible.items():
             yield from report.comment(f"note: path {path} is skipped: {why}")
+
+    def _unmeasured_defaults(self) -> list[str]:
+        """Return the algorithms that "auto" runs without a table, and that --algorithms leaves out."""
+        nodes = len(set(self.topology))
+        missing = set()
+        for collective, options in self.by_collective.items():
+            if collective == PINGPONG or options.everything:
+                continue
+            for point, path in product(options.points(), self.paths.taken.values()):
+                usual = tune.usual_algorithm(collective, self.comm.size, nodes, point.nbytes, path)
+                if usual not in options.names and self.paths.of(usual):
+                    missing.add(usual)
+        return sorted(missing)
 
     def _skipped(self, options: Options) -> Iterator[str]:
         """Yield the reasons for skipping algorithms of one collective."""

@@ -112,7 +112,9 @@ def test_an_algorithm_that_needs_more_nodes_is_skipped_on_fewer(comm, folder, ca
     assert Study(comm, options(study=folder, algorithms=("ring", "sparing:2"), max_bytes=8, nodes=(2, 3))).run() == 0
     rows = json.loads((folder / "sweep.json").read_text())["results"]
     assert {row["nodes"] for row in rows if row["algorithm"] == "sparing:2"} == {3}
-    assert ("sparing:2 is skipped on 2 nodes" in capsys.readouterr().out) == (WORLD.rank == 0)
+    text = capsys.readouterr().out.replace("\n#   ", " ")
+    for words in ("sparing:2 is skipped on 2 nodes", "add recursive_doubling to --algorithms"):
+        assert (words in text) == (WORLD.rank == 0)
 
 
 def test_bad_node_counts_and_foreign_files_are_refused_before_measuring(comm, folder):
