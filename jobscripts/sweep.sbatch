@@ -15,6 +15,7 @@
 #SBATCH --account=YOUR_ACCOUNT
 #SBATCH --job-name=sweep
 #SBATCH --nodes=4
+#SBATCH --ntasks-per-node=1
 #SBATCH --cpus-per-task=1
 #SBATCH --exclusive
 #SBATCH --time=00:30:00

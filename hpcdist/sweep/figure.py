@@ -21,7 +21,7 @@ from hpcdist.util.sampling import Spread
 
 MODEL = "predicted"  # label of the dotted lines, each in the colour of its algorithm
 OTHERS = "others"  # label of the thin grey lines
-FASTEST = "fastest at this size"  # label of the rings around the best time of an hpcdist algorithm
+FASTEST = "fastest of hpcdist"  # label of the rings around the best time of an hpcdist algorithm
 MAIN = ("ring", "halving_doubling", "binary_blocks")  # these always have the first colours
 FEW = 3  # curves of hpcdist, up to which the predictions are drawn too
 MOST_COLOURED = 6

@@ -25,6 +25,7 @@ class _Machine(msgspec.Struct):
     ranks: int
     ranks_per_node: list[int] = []
     network: _Network | None = None
+    devices: dict[str, Any] = {}
 
 
 class _Sweep(msgspec.Struct):

@@ -206,8 +206,9 @@ class Bench:
         if not self._is_batched:
             yield cases
             return
-        for rivals in grouped(cases, lambda case: case.placement).values():
-            for start in range(0, len(rivals), self._most_open):
+        by_placement = grouped(cases, lambda case: case.placement).values()
+        for start in range(0, max(map(len, by_placement), default=0), self._most_open):
+            for rivals in by_placement:
                 batch = rivals[start : start + self._most_open]
                 for case in batch:
                     case.open()
@@ -264,7 +265,9 @@ class Bench:
     def _library_case(self, algorithm: str, placement: str, segment_nbytes: int | None, path: str) -> Case:
         if self.point.collective == PINGPONG:
             pair = pair_of(algorithm)
-            return Case(algorithm, placement, pingpong.call(self.comm, pair, self.source, self.target), pair=pair)
+            return Case(
+                algorithm, placement, pingpong.call(self.comm, pair, bits(self.source), bits(self.target)), pair=pair
+            )
         forced = ForcedAlgorithm(self.comm)
         if self.library and not algorithm.startswith(CALL):
             forced = self.library.forced(algorithm, segment_nbytes)

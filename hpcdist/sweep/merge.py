@@ -162,10 +162,12 @@ def _guess_owners(heads: list[dict[str, Any]], records: list[Record]) -> list[in
 
 
 def _write_json(path: Path, heads: list[dict[str, Any]], records: list[Record], owners: list[int]) -> None:
+    latest = {head["machine"]["ranks"]: number for number, head in enumerate(heads)}
+    in_force = {*owners, *latest.values()}  # the other sweeps have been measured again
     document = {
         "version": VERSION,
         "model": _model(heads),
-        "interrupted": any(head["interrupted"] for head in heads),
+        "interrupted": any(heads[number]["interrupted"] for number in in_force),
         "sweeps": heads,
         "owners": owners,  # for each result, its index in "sweeps"
         "results": [asdict(record) for record in records],

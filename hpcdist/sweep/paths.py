@@ -80,7 +80,10 @@ def on_host(comm: MPI.Intracomm) -> Paths:
 
     A trial plan shows whether the shared-memory algorithm, "shared", is available.
     """
-    return Paths({AUTO: HOST}, not_shared=_refusal(comm, np.empty(1, np.float32), SHARED, AUTO))
+    refusal = _refusal(comm, np.empty(1, np.float32), SHARED, AUTO)
+    if refusal and len(set(transport_of(comm).topology)) == comm.size:
+        refusal = "no two ranks share a node"
+    return Paths({AUTO: HOST}, not_shared=refusal)
 
 
 def _refusal(comm: MPI.Intracomm, buffer: Any, algorithm: str, path: str) -> str:

@@ -88,7 +88,7 @@ class Sweep:
         executor = executor_of(comm, accelerator)
         if executor == PythonRunner.name:
             self.notes.append(f"{COST}; {comm.bcast(remedy())}")
-        self.runs: dict[tuple, list[record.Record]] = defaultdict(list)  # per case, one record for each run
+        self.runs: dict[tuple, dict[int, record.Record]] = defaultdict(dict)  # per case, one record for each run
         tries_nccl = any(name in OF_NCCL for each in options.by_collective() for name in each.names)
         self.paths = paths.find(comm, accelerator, options.path, tries_nccl) if accelerator else paths.on_host(comm)
         self._footprints = {
@@ -177,22 +177,40 @@ class Sweep:
         with Progress(self.comm.rank, [self._seconds(point) for point in points]) as progress:
             for number, point in enumerate(points):
                 progress.show(number, str(point))
-                results = self._point(point, interrupt)
-                for each in results:
-                    self.runs[record.point(each)].append(each)
-                self.report.results = [record.Record.of_runs(runs) for runs in self.runs.values()]
-                self._stream(point, results, first=number == 0 or points[number - 1].collective != point.collective)
-                self._save()
-                if results and monotonic() >= self._next_drawing and number + 1 < len(points):
-                    self._draw()
-                sleeping_barrier(self.comm)
+                if number == 0 or points[number - 1].collective != point.collective:
+                    wide_header = [*self._heading(point.collective), *report.WIDE_HEADER]
+                    self._echo(wide_header if self._streams_table else report.LIVE_HEADER)
+                try:
+                    for results in self._point(point, interrupt):
+                        self._keep(number, results)
+                finally:
+                    if self._streams_table:
+                        self._echo(report.wide_row(runs[number]) for runs in self.runs.values() if number in runs)
 
-    def _point(self, point: Point, interrupt: Interrupt) -> list[record.Record]:
-        """Check and time all applicable algorithms at the size, dtype and operation given by `point`."""
+    @property
+    def _streams_table(self) -> bool:
+        """Whether the rows of the final table are printed after each size, in place of comments."""
+        return self.options.format == "wide" and self.options.repeat == 1
+
+    def _keep(self, number: int, results: list[record.Record]) -> None:
+        """Print and save results of the point `number`. They replace those with fewer samples."""
+        new = [row for row in results if number not in self.runs[record.point(row)]]
+        for row in results:
+            self.runs[record.point(row)][number] = row
+        self.report.results = [record.Record.of_runs([*runs.values()]) for runs in self.runs.values()]
+        if not self._streams_table:
+            self._echo(report.live_rows(new, with_collective=len(self.by_collective) > 1))
+        self._save()
+        if monotonic() >= self._next_drawing:
+            self._draw()
+        sleeping_barrier(self.comm)
+
+    def _point(self, point: Point, interrupt: Interrupt) -> Iterator[list[record.Record]]:
+        """Check and time all applicable algorithms at `point`, and yield the results of each batch."""
         names = self._names(point.collective)
         names = tuple(name for name in names if not skip_reason(name, point) and self._in_time(name, point))
         if not names:
-            return []
+            return
         effort = self.options.effort.beyond_bursts(point.nbytes, self.model)
         with Bench(
             self.comm,
@@ -212,9 +230,11 @@ class Sweep:
                     bench.check(batch)
                     self._report_wrong(bench, batch)
                 bench.time(batch, effort)
-            for batch in bench.batches(self._run_off(bench)):
-                bench.time(batch, effort, EXTRA_SAMPLES_FACTOR)
-            return [self._record(point, case, bench.seconds(case)) for case in bench.cases]
+                yield [self._record(point, case, bench.seconds(case)) for case in batch]
+            if leaders := self._run_off(bench):
+                for batch in bench.batches(leaders):
+                    bench.time(batch, effort, EXTRA_SAMPLES_FACTOR)
+                yield [self._record(point, case, bench.seconds(case)) for case in leaders]
 
     def _least(self, point: Point) -> float:
         """Return a lower bound on the seconds per call at the size of `point`, from the fitted link bandwidth alone."""
@@ -315,15 +335,6 @@ class Sweep:
                 path = f", path {case.path}" if self.accelerator else ""
                 name = self._qualified(bench.point.collective, case.algorithm)
                 self._echo([f"{name}, {bench.point}, {case.placement}{path}: {case.bad}"], err=True)
-
-    def _stream(self, point: Point, results: list[record.Record], first: bool) -> None:
-        """Print new results at once: as comments, unless they are the final rows of the wide table."""
-        if self.options.format == "wide" and self.options.repeat == 1:
-            self._echo([*self._heading(point.collective), *report.WIDE_HEADER] if first else ())
-            self._echo(map(report.wide_row, results))
-        else:
-            self._echo(report.LIVE_HEADER if first else ())
-            self._echo(report.live_rows(results, with_collective=len(self.by_collective) > 1))
 
     def _print(self) -> None:
         for collective, results in record.grouped(self.report.results, lambda row: row.collective).items():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -26,7 +26,7 @@ BEST_OTHER = "fastest other algorithm"
 LIBRARY_COLOURS = ("0.35", "#76B900")  # MPI and NCCL
 MORE_COLOURS = ("#332288", "#44AA99", "#DDCC77", "#AA4499", "#661100", "#6699CC")
 CLOSE = 1.05  # a lead below this factor is within the noise
-HATCH = "///"
+HATCH = "//"
 OPACITY = 0.65
 WIDE_RANGE = 5  # bandwidths this far above the link's rate, as within a node, need a logarithmic axis
 MOST_LINEAR = 8  # nodes
@@ -61,19 +61,22 @@ def draw(records: Sequence[Record], head: Mapping[str, Any]) -> Figure:
     figure = Figure(figsize=(11, 8.6 * len(series)), layout="constrained")
     FigureCanvasAgg(figure)
     network = head["machine"].get("network") or {}
+    gpus = head["machine"].get("devices", {}).get("names", ())
     parts = figure.subfigures(len(series), squeeze=False)
     for part, rows in zip(parts.flat, series, strict=True):
         _draw_series(part, rows, _link(head), "virtual hosts" if network.get("virtual") else "nodes")
-        part.suptitle(_title(rows, network), x=0.01, ha="left", parse_math=False)
+        part.suptitle(_title(rows, network, gpus), x=0.01, ha="left", parse_math=False)
     return figure
 
 
 def _series(records: Sequence[Record]) -> Iterator[list[Record]]:
     """Yield the results that share an axis of nodes. Each has only its first dtype, operation and timing mode."""
     conditions = attrgetter("dtype", "op", "timing")
-    for rows in grouped(records, attrgetter("collective", "memory")).values():
+    for rows in grouped(records, attrgetter("collective", "memory", "library")).values():
         alike = [row for row in rows if conditions(row) == conditions(rows[0])]
-        if len({(row.nodes, row.ranks) for row in alike}) == len({row.nodes for row in alike}):
+        shapes = {(row.nodes, row.ranks) for row in alike}
+        is_one_uneven_job = len(shapes) == len(dict(shapes)) and any(ranks % nodes for nodes, ranks in shapes)
+        if is_one_uneven_job:
             yield alike
         else:
             yield from grouped(alike, lambda row: row.ranks / row.nodes).values()
@@ -88,13 +91,13 @@ def _link(head: Mapping[str, Any]) -> Link | None:
     return None
 
 
-def _title(rows: Sequence[Record], network: Mapping[str, Any]) -> str:
+def _title(rows: Sequence[Record], network: Mapping[str, Any], gpus: Iterable[str]) -> str:
     first = rows[0]
     what = f"{COLLECTIVES[first.collective].words.capitalize()} of {first.dtype}, {first.placement.replace('_', ' ')}"
     if first.op not in ("sum", "none"):
         what += f", {first.op}"
     if first.memory != HOST:
-        what += f", in {first.memory} memory on the fastest path"
+        what += f", on {', '.join(gpus) or first.memory}, by the fastest data path"
     where = [first.library]
     if len({row.ranks / row.nodes for row in rows}) == 1:
         where.append(f"{plural(first.ranks // first.nodes, 'rank')} per node")
@@ -151,7 +154,8 @@ def _draw_series(part: SubFigure, rows: Sequence[Record], link: Link | None, uni
 
     colours = {name: str(style["color"]) for name, style in styles.items()}
     palette = (*charts.COLOURS[len(MAIN) :], *MORE_COLOURS)
-    for number, name in enumerate(name for name in names if name not in styles):
+    known = dict.fromkeys([*COLLECTIVES[rows[0].collective].algorithms, *names])  # for the same colours in every study
+    for number, name in enumerate(name for name in known if name not in styles):
         colours[name] = palette[number % len(palette)]
     _winners(among_main, cells, main, main, colours)
     title = f"Fastest of these {plural(len(main), 'algorithm')}, and its speed-up over the slowest"
@@ -230,7 +234,7 @@ def _winners(
         axes.add_patch(Rectangle((x - 0.5, y - 0.5), 1, 1, facecolor=colour, edgecolor="white", hatch=hatch))
         if rivals := ranking(results, baseline):
             speedup = rivals[-1].time_us_p50 / best.time_us_p50
-            axes.text(x, y, f"{speedup:.1f}", ha="center", va="center_baseline", fontsize="x-small")
+            axes.text(x, y, f"{speedup:.1f}", ha="center", va="center_baseline", fontsize="small")
     axes.set_xticks(range(len(counts)), [*map(str, counts)], fontsize="small")
     axes.set_yticks(range(len(sizes)), [*map(format_bytes, sizes)], fontsize="small")
     axes.set(xlim=(-0.5, len(counts) - 0.5), ylim=(-0.5, len(sizes) - 0.5))

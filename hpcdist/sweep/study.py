@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import count, filterfalse
 from pathlib import Path
 
 import click
@@ -11,6 +12,7 @@ from mpi4py import MPI
 from hpcdist.device import Accelerator
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import agree
+from hpcdist.mpi.machine import library_name
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.sweep.interrupt import Interrupt
 from hpcdist.sweep.merge import Outputs, collect
@@ -18,8 +20,9 @@ from hpcdist.sweep.options import Options
 from hpcdist.sweep.report import comment
 from hpcdist.sweep.run import Sweep
 from hpcdist.transport.mpi import transport_of
+from hpcdist.util import atomic_files
 from hpcdist.util.sizes import plural
-from hpcdist.util.storage import matching
+from hpcdist.util.storage import exists, matching, patiently
 
 EVERY_COUNT_UP_TO = 8
 IDLE_PAUSE = 0.1  # seconds between the polls of a rank that takes no part; virtual hosts share their cores
@@ -33,7 +36,7 @@ def node_counts(nodes: int, least: int) -> list[int]:
     while power < nodes:
         counts |= {power, power + power // 2}
         power *= 2
-    return sorted(count for count in counts if count <= nodes)
+    return sorted(number for number in counts if number <= nodes)
 
 
 class Study:
@@ -60,6 +63,7 @@ class Study:
         )
         self.named_outputs = Outputs(options.json, options.csv, options.tune, options.figure, options.ratios)
         self._figure_notes: list[str] = []
+        self._has_results = False
 
     def run(self) -> int:
         """Run the sweeps until one is stopped, and return the exit code. Collective.
@@ -78,6 +82,9 @@ class Study:
                 code = max(code, sweep_code)
                 if is_complete:
                     del left[0]
+        if not self.comm.bcast(self._has_results):
+            self._echo("Nothing was measured: " + ("raise the job's time limit" if left else "see the notes above"))
+            return code or 1
         if left:
             self._echo(f"To finish the study, run it again with the same folder and --nodes {','.join(map(str, left))}")
         if self._figure_notes:
@@ -92,9 +99,13 @@ class Study:
         if problem := self.options.problem_with_files() or self._options_for(nodes).problem_with_files():
             return problem
         try:
-            collect(self._sweep_files())
+            heads, _, _ = collect(self._sweep_files())
         except (OSError, ValueError) as error:
             return f"{error}; the study merges all sweeps in its folder, so move that file away"
+        if heads:
+            self._echo(f"note: the earlier results in {self.folder} are kept, unless they are measured again")
+        for other in sorted({str(head["machine"].get("mpi")) for head in heads} - {library_name()}):
+            self._echo(f"warning: some of them are from {other}; give each MPI library a folder of its own")
         return None
 
     def _sweep(self, nodes: int, interrupt: Interrupt) -> tuple[int, bool]:
@@ -107,7 +118,10 @@ class Study:
         if takes_part and (options := self._runnable(self._options_for(nodes), nodes)):
             try:
                 sweep = Sweep(comm, options, self.accelerator, self._merge)
+                if comm.rank == 0:
+                    self._set_aside(nodes)
                 code = sweep.run(interrupt)
+                self._has_results |= bool(sweep.report.results)
                 is_complete = not sweep.report.interrupted
             except AgreedError as error:
                 problem = f"on {plural(nodes, 'node')}: {error}"
@@ -117,6 +131,13 @@ class Study:
         if problem:
             raise AgreedError(problem)
         return self.comm.allreduce(max(code, interrupt.exit_code), MPI.MAX), is_complete
+
+    def _set_aside(self, nodes: int) -> None:
+        """Copy an earlier sweep of `nodes` nodes to another name, under which it is still merged."""
+        path = self.folder / f"{nodes}-nodes.json"
+        if exists(path):
+            names = (self.folder / f"{nodes}-earlier-{number}-nodes.json" for number in count(1))
+            atomic_files.write_text(next(filterfalse(exists, names)), patiently(path.read_text))
 
     def _options_for(self, nodes: int) -> Options:
         stem = self.folder / f"{nodes}-nodes"

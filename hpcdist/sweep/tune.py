@@ -27,6 +27,7 @@ from hpcdist.util import typed_json
 MARGIN = 1.05  # switch algorithms only for a speed-up above this factor; smaller differences are noise
 LIBRARY_MARGIN = 1.1  # the least speed-up for which a table selects the MPI library or NCCL
 CLEAR_GAIN = 1.1  # the least speed-up for which a table departs from the choice without a table
+ONLY_LATENCY = 4096  # bytes; a result up to this size also holds for smaller ones
 PATHS_KEY = "algorithm_paths"  # in a sweep's "config": each FILE.py:FUNCTION, with FILE as an absolute path
 
 Case = tuple[str, int | None]  # (algorithm, segment size in bytes)
@@ -84,7 +85,24 @@ def _rule_brackets(records: Sequence[Record], with_library: bool) -> tuple[Brack
     *smaller, last = _brackets(times, _winners(eligible, ("", None)))
     holds_for_larger = first.nodes == 1 and last.algorithm == SHARED  # as it would without a rule
     end = max(times) if is_compared and not holds_for_larger else None
-    return (*smaller, Bracket(end, last.algorithm, last.segment_nbytes))
+    ranges = (*smaller, Bracket(end, last.algorithm, last.segment_nbytes))
+    unmeasured = _below(first, min(times)) if is_compared else []
+    if unmeasured and unmeasured[-1].algorithm == ranges[0].algorithm:
+        del unmeasured[-1]
+    return (*unmeasured, *ranges)
+
+
+def _below(row: Record, smallest: int) -> list[Bracket]:
+    """Return the ranges that keep the usual algorithms up to half of the `smallest` size, for the ranks of `row`."""
+    if smallest <= ONLY_LATENCY:
+        return []
+    ranges: list[Bracket] = []
+    for power in range(ONLY_LATENCY.bit_length() - 1, smallest.bit_length() - 1):
+        usual = usual_algorithm(row.collective, row.ranks, row.nodes, 1 << power, row.path)
+        if ranges and ranges[-1].algorithm == usual:
+            del ranges[-1]
+        ranges.append(Bracket(1 << power, usual))
+    return ranges
 
 
 def _check_us(records: Sequence[Record]) -> float:

@@ -114,7 +114,10 @@ def test_one_sweep_tunes_every_collective(form, folder, capsys, monkeypatch):
 
 @pytest.mark.mpi(min_size=2)
 def test_pingpong_is_validated_and_reports_one_way_time(folder, capsys, monkeypatch):
-    point, names = Point(7, np.dtype("int64"), "none", PINGPONG), [f"MPI_Send 0-{WORLD.size - 1}", "MPI_Send 0-1"]
+    point, names = (
+        Point(7, np.dtype(DTYPES["bfloat16"]), "none", PINGPONG),
+        [f"MPI_Send 0-{WORLD.size - 1}", "MPI_Send 0-1"],
+    )
     with Bench(WORLD, point, names) as bench:
         bench.check()
         assert [case.bad for case in bench.cases] == [None, None]

@@ -10,7 +10,7 @@ from support.sweep_ranks import WORLD, folder
 
 from hpcdist.errors import AgreedError
 from hpcdist.simulate import cost
-from hpcdist.sweep import figure, model, run, scaling
+from hpcdist.sweep import figure, memory, model, run, scaling
 from hpcdist.sweep.run import Sweep
 from hpcdist.sweep.study import Study, node_counts
 
@@ -81,6 +81,25 @@ def test_a_stopped_study_has_its_outputs_and_can_be_finished(comm, folder, drawn
         assert "same folder and --nodes 2\n" in capsys.readouterr().out
     assert Study(comm, options(study=folder, max_bytes=32, nodes=(2,))).run() == 0
     assert measured(folder / "sweep.json") == wanted
+    assert not json.loads((folder / "sweep.json").read_text())["interrupted"]
+
+
+def test_a_second_study_keeps_what_it_does_not_measure_again(comm, folder, monkeypatch):
+    for nbytes in (8, 32):
+        assert Study(comm, options(study=folder, min_bytes=nbytes, max_bytes=nbytes, nodes=(2,))).run() == 0
+    monkeypatch.setattr(Sweep, "_in_time", lambda *_: False)
+    assert Study(comm, options(study=folder, nodes=(2,))).run() == 1, "it has measured nothing"
+    assert measured(folder / "sweep.json") == {(2, 8), (2, 32)}
+
+
+@pytest.mark.parametrize("form", ["nccl", "wide"])
+def test_a_stop_within_a_large_size_keeps_its_finished_batches(comm, folder, form, monkeypatch, capsys):
+    monkeypatch.setattr(memory, "OPEN_SCRATCH", 1)
+    asked = options(json=folder / "s.json", tune=folder / "t.json", format=form)
+    sweep = Sweep(comm, asked, on_save=lambda _: os.kill(os.getpid(), signal.SIGUSR1))
+    assert sweep.run() == 128 + signal.SIGUSR1
+    assert [row["algorithm"] for row in json.loads((folder / "s.json").read_text())["results"]] == ["ring"]
+    assert sum(not line.startswith("#") for line in capsys.readouterr().out.splitlines()) == (WORLD.rank == 0)
 
 
 def test_a_kill_would_find_rows_tables_and_figures_of_the_sizes_before(comm, folder, drawn, monkeypatch, capsys):
@@ -94,7 +113,7 @@ def test_a_kill_would_find_rows_tables_and_figures_of_the_sizes_before(comm, fol
         ((text, saved, figures),) = seen
         assert all(line.startswith("#") for line in text.splitlines())
         assert ["#", "8", "float32", "sum", "ring"] in [line.split()[:5] for line in text.splitlines()]
-        assert [saved] == figures == [{(2, 8)}]
+        assert saved == figures[-1] == {(2, 8)}
 
 
 def test_an_error_reaches_the_idle_ranks_after_the_outputs_are_written(comm, folder, drawn, monkeypatch):
