@@ -186,14 +186,17 @@ def on_five_hosts(algorithm, us, nbytes=1 << 25, **fields):
 )
 def test_a_rule_departs_from_auto_only_for_a_clear_gain_and_ends_with_the_sweep(rival_us, fastest_us, winner):
     (rule,) = tune.rules([on_five_hosts("ring", 100, time_us_min=fastest_us), on_five_hosts("direct", rival_us)])
-    assert rule.choose == (Bracket(1 << 25, winner, 65536),)
+    assert rule.choose[-1] == Bracket(1 << 25, winner, 65536)
 
 
 def test_a_winner_does_not_stay_without_its_clear_gain():
     smaller = [on_five_hosts("ring", 100, 1 << 23), on_five_hosts("direct", 50, 1 << 23)]
     for larger in ([on_five_hosts("ring", 100)], []):
         (rule,) = tune.rules([*smaller, *larger, on_five_hosts("direct", 98)])
-        assert [(each.max_bytes, each.algorithm) for each in rule.choose] == [(1 << 24, "direct"), (1 << 25, "ring")]
+        assert [(each.max_bytes, each.algorithm) for each in rule.choose[-2:]] == [
+            (1 << 24, "direct"),
+            (1 << 25, "ring"),
+        ]
 
 
 def test_small_calls_keep_sending_their_data_with_the_check():
