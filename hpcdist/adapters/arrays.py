@@ -34,3 +34,20 @@ def to_array(tensor: torch.Tensor) -> NDArray:
     """Return a copy of a tensor as a NumPy array, or on a GPU as a CuPy array."""
     array: NDArray = as_array(tensor.detach().resolve_conj().clone())
     return array
+
+
+def as_real(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a complex tensor with real and imaginary parts alternating on its last axis, and any other as it is.
+
+    The number of axes stays, because it tells weights from biases.
+    """
+    if not tensor.is_complex():
+        return tensor
+    return torch.view_as_real(tensor.resolve_conj()).reshape(*tensor.shape[:-1], -1)
+
+
+def as_complex(values: torch.Tensor, shape: torch.Size) -> torch.Tensor:
+    """Undo `as_real`. The result is a view, unless `values` lack the alignment that complex kernels assume."""
+    if values.data_ptr() % (2 * values.itemsize):
+        values = values.clone()
+    return torch.view_as_complex(values.view(*shape, 2))

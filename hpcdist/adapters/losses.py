@@ -20,12 +20,22 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
+from hpcdist.adapters.arrays import as_real
+from hpcdist.adapters.targets import (
+    BINARY,
+    ONE_CLASS,
+    OWN_LOSS,
+    TargetError,
+    elementwise,
+    for_cross_entropy,
+    is_integer,
+    require_probabilities,
+)
 from hpcdist.adapters.torch_inputs import Call
 from hpcdist.adapters.torch_stage import main_output
 from hpcdist.data.collating import IGNORED, LABELS, MASK, TOKENS
 from hpcdist.util.user_code import load_seeded, names_code
 
-OWN_LOSS = "give --loss FILE.py:FUNCTION, which computes the loss from (output, target)"
 CLASS_LOSSES = (functional.cross_entropy, functional.nll_loss)
 ELEMENT_LOSSES = (
     *(functional.mse_loss, functional.l1_loss, functional.smooth_l1_loss, functional.huber_loss),
@@ -57,11 +67,16 @@ class Result(NamedTuple):
 
 
 class Denominators(TorchFunctionMode):
-    """A context that records the denominator of each of PyTorch's loss functions that is called in it."""
+    """A context that records the denominator of each of PyTorch's loss functions that is called in it.
+
+    Attributes:
+        one_class: The error for a cross-entropy of a single class, if one was computed.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self._found: list[Number] = []
+        self.one_class: TargetError | None = None
 
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Any = None
@@ -70,6 +85,8 @@ class Denominators(TorchFunctionMode):
         result = function(*args, **options)
         if function in CLASS_LOSSES:
             self._found.append(_class_denominator(args[1], args[0], options))
+            if function is functional.cross_entropy and args[0].shape[1:2] == (1,):
+                self.one_class = TargetError.of(args[0], args[1], ONE_CLASS)
         elif function in ELEMENT_LOSSES:
             self._found.append(args[1].numel())
         return result
@@ -113,15 +130,15 @@ def _widened(output: Tensor) -> Tensor:
 
 
 def _target(call: Call) -> Tensor:
+    if isinstance(call.target, Mapping | tuple | list):
+        raise TargetError(f"the target is a {type(call.target).__name__} and not one tensor; {OWN_LOSS}")
     if not isinstance(call.target, Tensor):
         raise ValueError(f"the samples have no target that is a tensor; return (x, y) from the data set, or {OWN_LOSS}")
     return call.target
 
 
 def _classified(logits: Tensor, y: Tensor) -> Result:
-    if logits.shape[:-1] == y.shape:  # sequences have the classes last, and images second
-        logits, y = logits.reshape(-1, logits.shape[-1]), y.reshape(-1)
-    y = y.to(logits.dtype) if y.is_floating_point() else y.long()
+    logits, y = for_cross_entropy(logits, y)
     return Result(functional.cross_entropy(logits, y), _class_denominator(y, logits, {}), *_correct(logits, y))
 
 
@@ -138,28 +155,44 @@ def _next_token(result: Any, call: Call) -> Result:
 
 
 def _mean_squared_error(result: Any, call: Call) -> Result:
-    output, y = _widened(output_of(result)), _target(call)
-    if output.numel() != y.numel():
-        raise ValueError(f"the model's output has shape {list(output.shape)}, but the targets have {list(y.shape)}")
-    return Result(functional.mse_loss(output, y.to(output.dtype).reshape(output.shape)), y.numel())
+    output = _widened(output_of(result))
+    y = elementwise(output, _target(call))
+    if output.is_complex():  # the squared magnitude has two real terms
+        return Result(2 * functional.mse_loss(as_real(output), as_real(y)), y.numel())
+    return Result(functional.mse_loss(output, y), y.numel())
 
 
-def _automatic(call: Call) -> str:
+def _binary_cross_entropy(result: Any, call: Call) -> Result:
+    logits = _widened(output_of(result))
+    y = elementwise(logits, _target(call))
+    if y.is_cpu:  # on a GPU, only the trial can afford to wait for the values
+        require_probabilities(y)
+    is_counted = y != IGNORED
+    count = _number(is_counted.sum())
+    losses = functional.binary_cross_entropy_with_logits(logits, y * is_counted, reduction="none")
+    correct = ((logits > 0) == (y > 0.5)) & is_counted
+    return Result((losses * is_counted).sum() / count, count, _number(correct.sum()), count)
+
+
+def _automatic(result: Any, call: Call) -> str:
     """Return the name of the built-in loss that suits the targets of a batch."""
     if call.target is not None:
-        return "mse" if _target(call).is_floating_point() else "cross_entropy"
+        target = _target(call)
+        are_labels = is_integer(target) and target.numel() != output_of(result).numel()
+        return "cross_entropy" if are_labels else "mse"
     inputs = call.fields.get(TOKENS) if call.fields else call.args[0]
     if not isinstance(inputs, Tensor) or inputs.is_floating_point():
-        raise ValueError("the samples have no targets; return (x, y) from the data set, or choose a --loss")
+        keys = f" among {', '.join(map(str, call.fields))}; name one labels, or" if call.fields else ";"
+        raise ValueError(f"the samples have no targets{keys} return (x, y) from the data set, or choose a --loss")
     return "next_token"
 
 
 def _correct(logits: Any, y: Any) -> tuple[Number, Number]:
     """Count the labels that have the highest score, and all labels. Return NaN unless `logits` score classes."""
-    if not (isinstance(logits, Tensor) and isinstance(y, Tensor)) or logits.ndim < 2 or y.is_floating_point():
+    if not (isinstance(logits, Tensor) and isinstance(y, Tensor)) or logits.ndim < 2 or not is_integer(y):
         return math.nan, 0
     axis = 1 if (len(logits), *logits.shape[2:]) == y.shape else -1 if logits.shape[:-1] == y.shape else None
-    if axis is None or logits.shape[axis] < 2:
+    if axis is None or logits.shape[axis] < 2 or not logits.is_floating_point():
         return math.nan, 0
     return _number((logits.argmax(axis) == y).sum()), _number((y.long() != IGNORED).sum())
 
@@ -172,7 +205,12 @@ def _returned_loss(result: Any, call: Call) -> Tensor | None:
     return scalars[0] if len(scalars) == 1 and call.gives_target else None
 
 
-BUILT_IN = {"cross_entropy": _cross_entropy, "mse": _mean_squared_error, "next_token": _next_token}
+BUILT_IN = {
+    "cross_entropy": _cross_entropy,
+    BINARY: _binary_cross_entropy,
+    "mse": _mean_squared_error,
+    "next_token": _next_token,
+}
 
 
 class Criterion:
@@ -182,13 +220,16 @@ class Criterion:
 
     Attributes:
         chosen: What "auto" has meant for the latest batch.
+        function: The user's loss, or None.
+        one_class: See `Denominators`; for the latest batch.
     """
 
     def __init__(self, name: str, device: torch.device) -> None:
         self.name = self.chosen = name
-        self._function = load_seeded(name) if names_code(name) else None
-        if isinstance(self._function, nn.Module):
-            self._function.to(device)
+        self.one_class: TargetError | None = None
+        self.function = load_seeded(name) if names_code(name) else None
+        if isinstance(self.function, nn.Module):
+            self.function.to(device)
 
     def run(self, module: Callable[..., Any], call: Call) -> tuple[Result, Any]:
         """Call the module on a batch, and return its loss and the module's result."""
@@ -200,6 +241,7 @@ class Criterion:
             result = module(*call.args, **call.kwargs)
         if (mean := _returned_loss(result, call)) is None:
             return self(result, call), result
+        self.one_class = denominators.one_class
         self.chosen = "the one that the module returns"
         is_per_sample = isinstance(call.target, Tensor) and call.target.ndim == 1  # other labels may need a shift
         correct = _correct(predictions_in(result), call.target) if is_per_sample else ()
@@ -207,13 +249,14 @@ class Criterion:
 
     def __call__(self, result: Any, call: Call) -> Result:
         """Return the loss of the `result` that the module gave for a batch."""
-        if not self._function:
-            self.chosen = _automatic(call) if self.name == "auto" else self.name
+        if self.function is None:
+            self.chosen = _automatic(result, call) if self.name == "auto" else self.name
             return BUILT_IN[self.chosen](result, call)
         target = torch.empty((call.samples, 0), dtype=torch.int64) if call.target is None else call.target
         with Denominators() as denominators:
-            found = self._function(result, target)
+            found = self.function(result, target)
+        self.one_class = denominators.one_class
         mean, weight = found if isinstance(found, tuple) else (found, denominators.weight(call.samples))
         if not isinstance(mean, Tensor) or mean.numel() != 1:
             raise ValueError(f"{self.name} must return the mean loss of the batch as a tensor with one element")
-        return Result(mean.reshape(()), _number(weight), *_correct(result, target))
+        return Result(mean.reshape(()), _number(weight), *_correct(predictions_in(result), target))

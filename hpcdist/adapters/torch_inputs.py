@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping
 from enum import Enum
+from inspect import Parameter
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,10 +15,10 @@ from torch.utils._pytree import tree_map_only
 
 from hpcdist.adapters.arrays import to_tensor
 from hpcdist.adapters.torch_gpu import GpuBatch, Uploader
-from hpcdist.data.collating import LABELS, MASK, Collated
+from hpcdist.data.collating import LABELS, MASK, TOKENS, Collated
 
 LABEL_KEYS = (LABELS, "label")
-OTHER_TARGET_KEYS = ("target", "targets", "y")  # these are the target only if the module does not take them
+OTHER_TARGET_KEYS = ("target", "targets", "y")  # a module that takes one of these gets it as an input too
 
 
 class Conversion(Enum):
@@ -68,6 +69,16 @@ def _tensors_of(x: Any, y: np.ndarray | None, read: Callable[[np.ndarray], np.nd
     return (to_tensor(read(x)),), None if y is None or y.shape[1:] == (0,) else to_tensor(read(y))
 
 
+def _parameters_of(forward: Any) -> list[Parameter]:
+    if not isinstance(forward, torch.ScriptMethod):
+        return [*inspect.signature(forward).parameters.values()]
+    parameters = []
+    for argument in forward.schema.arguments[1:]:  # type: ignore[attr-defined]  # the stubs omit it
+        default = argument.default_value if argument.has_default_value() else Parameter.empty
+        parameters.append(Parameter(argument.name.partition(".")[0], Parameter.KEYWORD_ONLY, default=default))
+    return parameters
+
+
 class Feeder:
     """Builds the `Call` of each batch. The entries of a dict go to the parameters of `forward` with their names.
 
@@ -92,8 +103,9 @@ class Feeder:
     ) -> None:
         self._uploader = uploader
         self._offers_labels, self._inputs, self._targets = offers_labels, inputs, targets
-        self._real = next(each.dtype for each in module.parameters() if each.requires_grad)
-        parameters = inspect.signature(module.forward).parameters.values()
+        trained_first = sorted(module.parameters(), key=lambda parameter: not parameter.requires_grad)
+        self._real = trained_first[0].dtype.to_real()
+        parameters = _parameters_of(module.forward)
         named = [each for each in parameters if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
         self._named = [each.name for each in named]
         self._required = [each.name for each in named if each.default is each.empty]
@@ -127,7 +139,11 @@ class Feeder:
     def _by_name(self, samples: int, fields: dict[str, Any], target: Any) -> Call:
         keys = (*LABEL_KEYS, *(key for key in OTHER_TARGET_KEYS if not self._takes(key)))
         key = next((each for each in keys if each in fields), None)
-        labels = self._converted(self._targets, fields.pop(key) if key else target)
+        has_own_target = target is not None
+        if not (key or has_own_target or TOKENS in fields):
+            target = next((fields[name] for name in OTHER_TARGET_KEYS if name in fields), None)
+        target = self._converted(self._targets, target)
+        labels = self._converted(self._targets, fields.pop(key)) if key else None
         fields = self._converted(self._inputs, fields)
         kwargs = {name: each for name, each in fields.items() if self._takes(name)}
         others, args = [name for name in fields if name not in kwargs and name != MASK], tuple[Any, ...]()
@@ -139,9 +155,8 @@ class Feeder:
             kwargs[name] = labels
         if key:
             fields[LABELS] = labels
-        return Call(
-            samples, args, kwargs, labels if target is None else target, fields, labels is None or name in kwargs
-        )
+        gives_target = name in kwargs or (labels is None and not has_own_target)
+        return Call(samples, args, kwargs, labels if target is None else target, fields, gives_target)
 
     def _takes(self, name: str) -> bool:
         return self._takes_any or name in self._named

@@ -12,8 +12,10 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from hpcdist.adapters.losses import Criterion
+from hpcdist.adapters.targets import TargetError
 from hpcdist.adapters.torch_gpu import Uploader, share_current_gpu, visiting
 from hpcdist.adapters.torch_model import TorchModel
+from hpcdist.adapters.torch_parameters import USE_DDP, MemoryTies
 from hpcdist.adapters.torch_trial import SAMPLES, Findings, Trial, parts_of, uncompiled
 from hpcdist.data.dataset import Dataset
 
@@ -69,19 +71,21 @@ def load_model(
     device = share_current_gpu() if placement.on_gpu else torch.device("cpu")
     uploader = Uploader(device) if placement.on_gpu else None
     _check(first, device)
+    ties = MemoryTies(uncompiled(first))
     _to_host(first)  # a GPU never holds two modules
     module, criterion = _to_host(function()), Criterion(loss, device)
     for each in {*_tensors(first)} & {*_tensors(module)}:  # such as a global variable, which a trial must not spoil
         if each not in _initial_values:
             _initial_values[each] = each.detach().clone()
     real = {each.dtype for each in _tensors(_reset(first)) if each.is_floating_point()}
+    real |= {parameter.dtype.to_real() for parameter in first.parameters() if parameter.is_complex()}
     reason = _reason_to_convert(first, real, cast, widens_frozen)
 
     def prepared(made: nn.Module) -> nn.Module:
         made = _reset(
             made if uncompiled(made).training else made.train()
         )  # submodules that it set to evaluation stay so
-        return made.float() if reason or cast == "" else made
+        return _in_float32(made) if reason or cast == "" else made
 
     while True:
         try:
@@ -89,9 +93,10 @@ def load_model(
                 findings = _try(tried, criterion, data, batches, uploader)
             break
         except Exception as error:
-            if reason or cast == "" or real == {torch.float32}:
+            if reason or cast == "" or real == {torch.float32} or isinstance(error, TargetError):
                 raise TrialError from error
             reason = "it fails in its own dtypes"
+    findings.notes.extend(ties.warnings())
     if reason and cast != "":
         found = ", ".join(sorted(str(each).removeprefix("torch.") for each in real))
         findings.notes.append(f"warning: the module ({found}) is converted to float32, because {reason}")
@@ -99,6 +104,13 @@ def load_model(
     if placement.on_gpu and placement.is_whole:
         module.to(device)
     return TorchModel(lambda: prepared(_to_host(function())), module, criterion, findings, device, uploader)
+
+
+def _in_float32(module: nn.Module) -> nn.Module:
+    for parameter in module.parameters():
+        if parameter.is_complex():
+            parameter.data = parameter.data.cfloat()
+    return module.float()
 
 
 def _to_host(module: nn.Module) -> nn.Module:
@@ -153,7 +165,7 @@ def _reset(module: nn.Module) -> nn.Module:
 
 
 def _reason_to_convert(module: nn.Module, real: set[torch.dtype], cast: str | None, widens_frozen: bool) -> str:
-    trained = {each.dtype for each in module.parameters() if each.requires_grad}
+    trained = {each.dtype.to_real() for each in module.parameters() if each.requires_grad}
     if not (real if widens_frozen else trained) <= FULL_PRECISION or not real <= {*FULL_PRECISION, *HALF_PRECISION}:
         return "the optimizer needs full precision; --precision sets the dtype of the computation"
     if len(trained) > 1:
@@ -167,9 +179,9 @@ def _check(module: nn.Module, device: torch.device) -> None:
             raise ValueError(f"{name} is not initialized; call the module once on a sample before you return it")
         if each.is_cuda and device.type == "cpu":
             raise ValueError(f"{name} is on {each.device}; add --device cuda, or return the module on the CPU")
-        if each.is_complex() or not (each.is_cpu or each.is_cuda):
-            raise ValueError(
-                f"parameters must be real and on the CPU or a GPU, but {name} is {each.dtype} on {each.device}"
-            )
+        if not (each.is_cpu or each.is_cuda):
+            raise ValueError(f"{name} is on {each.device}; return the module on the CPU or a GPU, or {USE_DDP}")
     if not any(each.requires_grad for each in module.parameters()):
-        raise ValueError("the module has no parameters to train")
+        raise ValueError(
+            "the module has no parameters to train; register them as nn.Parameter, with requires_grad=True"
+        )

@@ -16,15 +16,16 @@ from typing import Any, cast
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_with_path
+from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_only, tree_map_with_path
 
-from hpcdist.adapters.arrays import to_array, to_tensor
+from hpcdist.adapters.arrays import as_complex, as_real, to_array, to_tensor
 from hpcdist.adapters.losses import Criterion, Number, Result, predictions_in
 from hpcdist.adapters.torch_gpu import Uploader
 from hpcdist.adapters.torch_inputs import Call, Feeder
-from hpcdist.adapters.torch_stage import gradients_of, has_reentrant_checkpoint, main_output
+from hpcdist.adapters.torch_parameters import ParameterCheck
+from hpcdist.adapters.torch_stage import gradients_of, main_output
 from hpcdist.adapters.torch_trial import Findings, parts_of, uncompiled
-from hpcdist.adapters.torch_watching import BufferPlaces, GradientHooks
+from hpcdist.adapters.torch_watching import BufferPlaces, GradientHooks, graph_of, has_checkpoint
 from hpcdist.data.dataset import Samples
 from hpcdist.device import accelerator_of
 from hpcdist.device.buffers import address_of
@@ -64,7 +65,7 @@ class TorchLayer(Layer):
     def __init__(self, module: nn.Module, names: Mapping[int, str], model: TorchModel) -> None:
         self.module, self._model = module, model
         self.trained = {names[id(each)]: each for each in module.parameters() if each.requires_grad}
-        super().__init__({name: tuple(each.shape) for name, each in self.trained.items()})
+        super().__init__({name: tuple(as_real(each.detach()).shape) for name, each in self.trained.items()})
         parts = (*module.parameters(), *module.buffers(), *module.modules())
         self.untrained = [name for each in parts if (name := names.get(id(each))) and name not in self.trained]
         self._formats = {name: layout for name, each in self.trained.items() if (layout := _memory_format(each))}
@@ -90,7 +91,7 @@ class TorchLayer(Layer):
             self._model.rewritten.add(name)
             values = self._model.tensor_of(weights[name])
             if parameter.data_ptr() != values.data_ptr() and values.itemsize >= 4:
-                values.copy_(parameter.data)
+                values.copy_(as_real(parameter.data))
 
     def _bind(self, weights: Arrays) -> torch.dtype | None:
         """Set the parameters that are not views of `weights` already. Return the weights' dtype if it is 16-bit."""
@@ -107,6 +108,8 @@ class TorchLayer(Layer):
             if values.itemsize < 4:
                 half = values.dtype
                 values = values.float()
+            if parameter.is_complex():
+                values = as_complex(values, parameter.shape)
             layout = self._formats.get(name)
             parameter.data = values.contiguous(memory_format=layout) if layout else values
         return half
@@ -133,7 +136,11 @@ class TorchLayer(Layer):
         if kept is None or delta.shape == NO_SAMPLES.shape:
             return NO_SAMPLES, {}
         given, y = kept
-        leaves = {**self.trained, **({"": given} if wanted and given.requires_grad else {})} if y.requires_grad else {}
+        self._model.parameter_check.inspect(graph_of(y))
+        inputs = {"": given} if wanted else {}
+        leaves = {
+            name: leaf for name, leaf in (self.trained | inputs).items() if leaf.requires_grad and y.requires_grad
+        }
         found = dict(zip(leaves, gradients_of(y, to_tensor(delta).to(y.dtype), [*leaves.values()]), strict=True))
         by_given = found.pop("", None)
         return NO_SAMPLES if by_given is None else to_array(by_given), found
@@ -150,7 +157,7 @@ class TorchModel(Model):
 
     Args:
         make: Creates the module in training mode, with the same values at every call and on every rank. All its
-            trained parameters are float32, or all are float64.
+            trained parameters are float32 or complex64, or all have double precision.
         module: A result of `make`.
         criterion: The loss.
         findings: The result of a trial of another result of `make`.
@@ -191,13 +198,22 @@ class TorchModel(Model):
         }
         state = module.state_dict(keep_vars=True)
         keys = {key: each for key, each in state.items() if isinstance(each, Tensor) and key not in self._stateful}
+        stored = set(map(id, keys.values()))
+        for key, parameter in module.named_parameters():
+            if parameter.requires_grad and id(parameter) not in stored:  # a state_dict() of the user's own
+                keys[key] = parameter
         names = {id(each): key for key, each in reversed((keys | self._stateful).items())}  # the first of tied ones
         self._whole = TorchLayer(module, names, self)
         self._hooks = GradientHooks(self._whole.trained)
+        self.parameter_check = ParameterCheck(module, self._whole.trained.values(), criterion.function)
+        self.warnings = self.parameter_check.warnings
+        self._differentiates = findings.differentiates
         super().__init__(*(TorchLayer(each, names, self) for each in parts_of(module)))
         untrained = {name: keys[name] for name in self._whole.untrained if name in keys}
         self._view_untrained(untrained)
-        self.viewed_dtypes = {name: "bfloat16" for name, each in untrained.items() if each.dtype is torch.bfloat16}
+        viewed = {name: tensor for name, tensor in untrained.items() if tensor.dtype is torch.bfloat16}
+        viewed |= {name: parameter for name, parameter in self._whole.trained.items() if parameter.is_complex()}
+        self.viewed_dtypes = {name: str(tensor.dtype).removeprefix("torch.") for name, tensor in viewed.items()}
         embeddings = (each for each in module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
         renormed = (names.get(id(each.weight)) for each in embeddings if each.max_norm is not None)
         self.rewritten.update(name for name in renormed if name in self._frozen)
@@ -293,12 +309,13 @@ class TorchModel(Model):
     def initialize(self, seed: int, elsewhere: Container[str] = ()) -> np.ndarray:
         """Return the module's initial parameters as one vector, and free the module's own copy of them."""
         initial = self._whole.trained if self._has_initial_values else uncompiled(self._make()).state_dict()
-        dtype = next(iter(self._whole.trained.values())).dtype
+        dtype = next(iter(self._whole.trained.values())).dtype.to_real()
         parameters = np.zeros(self.size, np.float64 if dtype is torch.float64 else np.float32)
         for name, place in views(parameters, self.shapes).items():
             if name not in elsewhere:
-                to_tensor(place).copy_(initial[name].detach())
-            self._whole.trained[name].data = torch.zeros((), dtype=dtype, device=self.device).expand(place.shape)
+                to_tensor(place).copy_(as_real(initial[name].detach()))
+            parameter = self._whole.trained[name]
+            parameter.data = torch.zeros((), dtype=parameter.dtype, device=self.device).expand(parameter.shape)
         self._has_initial_values = False
         torch.cuda.empty_cache()
         return parameters
@@ -309,12 +326,13 @@ class TorchModel(Model):
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
-        """Put the module in evaluation mode without autograd for the duration of a `with` block."""
+        """Put the module in evaluation mode for a `with` block, without autograd unless it takes derivatives."""
         self.module.eval()
         try:
-            with torch.no_grad():
+            with torch.set_grad_enabled(self._differentiates):
                 yield
         finally:
+            self.module.zero_grad()  # it may take its derivatives with `backward`
             self.module.train()
             for module, mode in self._modes:
                 module.training = mode
@@ -341,10 +359,14 @@ class TorchModel(Model):
         return _tally(result), self.metric_arguments(output, x, y) if keep else None
 
     def metric_arguments(self, output: Any, x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return the module's logits or first output, and the targets."""
+        """Return the module's logits or first output, and the targets. Nested targets come with the whole output."""
         is_array = isinstance(output, np.ndarray) or accelerator_of(output)  # from a pipeline
         predictions = to_tensor(output).float() if is_array else predictions_in(output)
         target = self.feeder(x, y).target
+        if isinstance(target, Mapping | tuple | list):
+            whole = dict(output) if isinstance(output, Mapping) else output
+            arrays: tuple[Any, Any] = tree_map_only(Tensor, to_array, (predictions if is_array else whole, target))
+            return arrays
         if predictions is None or not isinstance(target, Tensor | None):
             raise ValueError("--metric FILE.py:FUNCTION needs a module's output and targets that are tensors")
         return to_array(predictions), y if target is None else to_array(target)
@@ -365,6 +387,7 @@ class TorchModel(Model):
         given = given.to(torch.promote_types(given.dtype, torch.float32)).requires_grad_()
         result = self._in_samples(self._criterion(given.clone(), self.feeder(x, y)))
         if result.mean.requires_grad and result.weight:  # it does not during evaluation
+            self.parameter_check.inspect(graph_of(result.mean))
             (result.mean * result.weight).backward()
         return *_tally(result), to_array(torch.zeros_like(given) if given.grad is None else given.grad)
 
@@ -398,7 +421,9 @@ class TorchModel(Model):
         result = self._run(weights, self.feeder(x, y), self.tensor_of(gradient[:1]).dtype)[0] if len(x) else None
         is_empty = _is_zero(result.weight, self.device) if result else False
         if result and (result.mean.requires_grad or result.weight):
-            early = ignore_name if has_reentrant_checkpoint(result.mean) else hand_over  # nested passes may add twice
+            graph = graph_of(result.mean)
+            self.parameter_check.inspect(graph)
+            early = ignore_name if has_checkpoint(graph) else hand_over  # nested passes may add twice
             # The hooks call CuPy and MPI, so they must run in this thread.
             with self._hooks.reporting_to(early), torch.autograd.set_multithreading_enabled(False):
                 (result.mean * (scale * result.weight)).backward()
@@ -410,7 +435,10 @@ class TorchModel(Model):
         """Write the gradient of a parameter to `place`, or zeros if it got none. With `accumulate`, add it."""
         if values is not None:
             target = self.tensor_of(place)
-            (target.add_ if accumulate else target.copy_)(values.detach().to_dense())
+            values = values.detach().to_dense()
+            if values.is_complex():
+                values = as_real(values)
+            (target.add_ if accumulate else target.copy_)(values)
             self.used.add(name)
         elif not accumulate:
             place[...] = 0
@@ -422,7 +450,7 @@ class TorchModel(Model):
         for each in momenta:
             each.reset_running_stats()
             each.momentum = None
-        with torch.no_grad():
+        with torch.set_grad_enabled(self._differentiates):
             for x, y in batches if momenta else ():
                 self._run(self.views_of(parameters), self.feeder(x, y))
         for each, momentum in momenta.items():

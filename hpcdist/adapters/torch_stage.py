@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_leaves
 from xxhash import xxh3_64_hexdigest
 
 from hpcdist.adapters.arrays import to_numpy, to_tensor
+from hpcdist.adapters.torch_watching import graph_of, has_checkpoint
 
 OUTPUT_FIELDS = ("logits", "last_hidden_state")  # of Hugging Face's output objects, in order of preference
 
@@ -131,14 +132,7 @@ def gradients_of(y: Tensor, slope: Tensor, wanted: Sequence[Tensor]) -> Sequence
 
 def has_reentrant_checkpoint(y: Tensor) -> bool:
     """Return whether the autograd graph of `y` has a checkpoint that runs a nested backward pass."""
-    nodes, seen = [y.grad_fn], set()
-    while nodes:
-        if (node := nodes.pop()) is not None and node not in seen:
-            if "Checkpoint" in node.name():
-                return True
-            seen.add(node)
-            nodes += [following for following, _ in node.next_functions]
-    return False
+    return has_checkpoint(graph_of(y))
 
 
 def _add_gradient(parameter: Tensor, gradient: Tensor) -> None:

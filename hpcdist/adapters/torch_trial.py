@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from itertools import product
+from traceback import clear_frames
 from typing import Any
 
 import numpy as np
@@ -15,9 +16,11 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.dropout import _DropoutNd
 from torch.utils._pytree import tree_leaves
 
-from hpcdist.adapters.losses import BUILT_IN, Criterion, Result
+from hpcdist.adapters.losses import BUILT_IN, Criterion, Result, output_of
+from hpcdist.adapters.targets import BINARY, OWN_LOSS, TargetError, class_axes, is_integer, require_probabilities
 from hpcdist.adapters.torch_gpu import Uploader
 from hpcdist.adapters.torch_inputs import Conversion, Feeder
+from hpcdist.adapters.torch_parameters import USE_DDP, listing
 from hpcdist.data.dataset import Dataset
 from hpcdist.util.user_code import seed_generators
 
@@ -36,6 +39,7 @@ class Findings:
         least_batch: 2 if the module cannot train on one sample alone, and otherwise 1.
         depends_on_split: Whether the losses depend on how a batch is split among ranks and micro-batches.
         mixes_samples: Whether they do so in evaluation too.
+        differentiates: Whether the module or the loss takes derivatives, so that evaluation needs autograd.
         pipeline_obstacle: Why the module cannot be cut into pipeline stages, or "".
         notes: Messages for the user.
     """
@@ -46,14 +50,14 @@ class Findings:
     least_batch: int = 1
     depends_on_split: bool = False
     mixes_samples: bool = False
+    differentiates: bool = False
     pipeline_obstacle: str = ""
     notes: list[str] = field(default_factory=list)
 
 
 def uncompiled(module: nn.Module) -> nn.Module:
     """Return the module inside a result of `torch.compile`, which has the signature and the names, or else `module`."""
-    inner = module._modules.get("_orig_mod")
-    return module if inner is None else inner
+    return dict(module.named_children()).get("_orig_mod", module)
 
 
 def parts_of(module: nn.Module) -> list[nn.Module]:
@@ -62,6 +66,29 @@ def parts_of(module: nn.Module) -> list[nn.Module]:
     if not is_chain or module._parameters or module._buffers or module._forward_hooks or module._forward_pre_hooks:
         return [module]
     return [part for child in module for part in parts_of(child)]
+
+
+def _are_probabilities(target: Tensor, axis: int) -> bool:
+    if target.ndim < 2 or target.shape[axis] < 2:
+        return False
+    return bool(target.min() >= 0 and (target.sum(axis) - 1).abs().max() < TOLERANCE)
+
+
+def _class_axis_warnings(logits: Tensor, target: Tensor) -> Iterator[str]:
+    shapes = f"the output has shape {list(logits.shape)} and the targets have {list(target.shape)}"
+    if len(class_axes(logits, target)) > 1:
+        yield f"warning: {shapes}, and the last axis is read as the classes; if it is the second, {OWN_LOSS}"
+    if logits.shape == target.shape and not _are_probabilities(target, 1):
+        yield (
+            f"warning: {shapes}, so they are read as class probabilities on the second axis, where their sum is not 1; "
+            f"for independent labels or masks, use --loss {BINARY}"
+        )
+
+
+def _depends_on_split(module: nn.Module) -> bool:
+    if isinstance(module, torch.jit.ScriptModule):
+        return str(module.original_name).startswith(("BatchNorm", "Dropout"))
+    return isinstance(module, _BatchNorm) or (isinstance(module, _DropoutNd) and module.p > 0)
 
 
 class Trial:
@@ -84,26 +111,29 @@ class Trial:
         self._indices = np.arange(min(samples, data.sizes[self._split]))
         self._training = [each for each in module.modules() if each.training]
         self._feeder = Feeder(module, uploader, criterion.name == "auto")
+        self._differentiates = False
+        self._output = torch.empty(0)  # has the shape that a built-in loss got in the latest pass
         module.eval()
 
     def _loss(self, indices: np.ndarray, draw: int = 0) -> Result:
         x, y = self._data.read(self._split, indices, draw)
         seed_generators(draw)
-        with torch.no_grad():
-            result = self._criterion.run(self._module, self._feeder(x, y))[0]
-        return result._replace(weight=float(result.weight))
+        with torch.set_grad_enabled(self._differentiates):
+            result, output = self._criterion.run(self._module, self._feeder(x, y))
+        if self._criterion.chosen in BUILT_IN:
+            self._output = output_of(output).detach().to("meta")
+        return result._replace(mean=result.mean.detach(), weight=float(result.weight))
 
     def run(self) -> Findings:
         """Return the findings. If the module fails with every conversion, raise its error with the usual dtypes."""
         found, whole = self._convert()
+        found.notes.extend(self._loss_notes())
         if self._feeder.left_out:
             found.notes.append(f"the module does not take {', '.join(sorted(self._feeder.left_out))} of the samples")
         least = 2 if self._needs_two() else 1
-        is_split_dependent = any(
-            isinstance(each, _BatchNorm) or (isinstance(each, _DropoutNd) and each.p > 0) for each in self._training
-        )
+        is_split_dependent = any(map(_depends_on_split, self._training))
         mixes_samples, warning = self._compare_split(whole, least) if len(self._indices) >= 2 * least else (False, "")
-        found.notes.extend(filter(None, [warning, *self._loss_notes(), *self._mode_warnings()]))
+        found.notes.extend(filter(None, [warning, *self._mode_warnings()]))
         return replace(
             found,
             least_batch=least,
@@ -112,15 +142,27 @@ class Trial:
             pipeline_obstacle=self._pipeline_obstacle(),
         )
 
+    def _target(self) -> Any:
+        return self._feeder(*self._data.read(self._split, self._indices)).target
+
     def _loss_notes(self) -> Iterator[str]:
-        """Yield the loss that `auto` has chosen, and a warning if that looks wrong."""
-        if self._criterion.name != "auto":
+        """Yield the loss that `auto` has chosen, and warnings if a built-in loss may misread the targets."""
+        chosen = self._criterion.chosen
+        is_automatic = self._criterion.name == "auto"
+        if is_automatic:
+            yield f"the loss is {chosen} (--loss)"
+        if chosen not in ("mse", "cross_entropy", BINARY) or (target := self._target().cpu()).is_complex():
             return
-        yield f"the loss is {self._criterion.chosen} (--loss)"
-        target = self._feeder(*self._data.read(self._split, self._indices)).target
-        is_table = self._criterion.chosen == "mse" and target.ndim > 1 and target.shape[-1] > 1
-        if is_table and target.min() >= 0 and (target.sum(-1) - 1).abs().max() < TOLERANCE:
+        if chosen == BINARY:
+            require_probabilities(target)
+            if isinstance(parts_of(self._module)[-1], nn.Sigmoid):
+                yield f"warning: --loss {BINARY} takes logits; remove the module's last Sigmoid"
+        elif chosen == "cross_entropy":
+            yield from _class_axis_warnings(self._output, target)
+        elif is_automatic and _are_probabilities(target, -1):
             yield "warning: the targets look like class probabilities, but the loss is mse; add --loss cross_entropy"
+        elif is_automatic and ((target == 0) | (target == 1)).all():
+            yield f"the first targets are all 0 or 1; for masks or yes/no labels, add --loss {BINARY}"
 
     def _mode_warnings(self) -> Iterator[str]:
         """Yield warnings about submodules that do not train as their user may expect."""
@@ -133,10 +175,15 @@ class Trial:
             if child not in training and not isinstance(child, nn.Identity)
         ]
         if resting:
-            listed = ", ".join(resting[:3]) + (f" and {len(resting) - 3} more" if resting[3:] else "")
             yield (
-                f"warning: {listed} will stay in eval mode, as from_pretrained() returns a model, without dropout, "
-                "BatchNorm updates or activation checkpointing; unless that is intended, return module.train()"
+                f"warning: {listing(resting)} will stay in eval mode, as from_pretrained() returns a model, without "
+                "dropout, BatchNorm updates or activation checkpointing; unless that is intended, return module.train()"
+            )
+        hooked = [name for name, parameter in self._module.named_parameters() if parameter._backward_hooks]
+        if hooked:
+            yield (
+                f"warning: the gradient hooks of {listing(hooked)} get the sum over one rank's micro-batch, not the "
+                f"batch's mean. That is right for a mask or a factor; to clip, use --clip, or {USE_DDP}"
             )
         if any(isinstance(each, nn.SyncBatchNorm) for each in self._training):
             yield (
@@ -145,27 +192,58 @@ class Trial:
             )
 
     def _conversions(self) -> Iterator[tuple[Conversion, Conversion]]:
-        """Yield the conversions of inputs and targets to try. The dtypes in a file only say how it is stored."""
+        """Yield the dtypes in which the user's code is offered inputs and targets, in the order of preference.
+
+        The dtypes in a file only say how it is stored. A built-in loss converts its targets itself.
+        """
         kept = (Conversion.NONE,) if self._data.nbytes is None else ()
         targets = (*kept, Conversion.CLASSES, Conversion.REAL)
+        if not kept and isinstance(stored := self._target(), Tensor) and stored.is_floating_point() and stored.ndim > 1:
+            targets = (Conversion.REAL,)
         return product((*kept, Conversion.USUAL, Conversion.REAL), targets)
 
     def _convert(self) -> tuple[Findings, Result]:
-        errors = {}
-        for inputs, targets in self._conversions():
-            self._feeder = Feeder(self._module, self._uploader, self._criterion.name == "auto", inputs, targets)
+        inputs, targets, whole = self._first_that_runs()
+        if self._criterion.one_class and whole.mean.item() == 0:
+            raise self._criterion.one_class
+        if self._reads_integers_as_real():
+            targets = Conversion.REAL  # also for --metric
+            self._feed(inputs, targets)
+        notes = [
+            f"the {name} of {self._data.path} are converted, {each.value}, because their own dtypes fail"
+            for name, each in {"inputs": inputs, "targets": targets}.items()
+            if each is not Conversion.NONE and self._data.nbytes is None
+        ]
+        per_sample = whole.weight / len(self._indices) or 1.0
+        return Findings(inputs, targets, per_sample, differentiates=self._differentiates, notes=notes), whole
+
+    def _first_that_runs(self) -> tuple[Conversion, Conversion, Result]:
+        """Return the first conversions with which the module and the loss run, if possible without autograd."""
+        errors: dict[tuple[bool, Conversion], Exception] = {}
+        for differentiates, (inputs, targets) in product((False, True), self._conversions()):
+            self._differentiates = differentiates
+            self._feed(inputs, targets)
             try:
-                whole = self._loss(self._indices)
+                return inputs, targets, self._loss(self._indices)
+            except TargetError as error:
+                if not isinstance(earlier := errors.get((differentiates, inputs)), IndexError):
+                    raise
+                raise earlier from error  # a label is out of range
             except Exception as error:
-                errors[inputs, targets] = error
-                continue
-            notes = [
-                f"the {name} of {self._data.path} are converted, {each.value}, because their own dtypes fail"
-                for name, each in {"inputs": inputs, "targets": targets}.items()
-                if each is not Conversion.NONE and self._data.nbytes is None
-            ]
-            return Findings(inputs, targets, whole.weight / len(self._indices) or 1.0, notes=notes), whole
-        raise errors[Conversion.USUAL, Conversion.CLASSES]
+                clear_frames(error.__traceback__)  # they hold the activations
+                if targets is not Conversion.NONE:
+                    errors.setdefault((differentiates, inputs), error)
+        raise errors[True, Conversion.USUAL]
+
+    def _feed(self, inputs: Conversion, targets: Conversion) -> None:
+        self._feeder = Feeder(self._module, self._uploader, self._criterion.name == "auto", inputs, targets)
+
+    def _reads_integers_as_real(self) -> bool:
+        """Return whether `auto` or `cross_entropy` has found an integer target for each element of the output."""
+        if self._criterion.name == "mse" or self._criterion.chosen not in ("mse", "cross_entropy"):
+            return False
+        target = self._target()
+        return is_integer(target) and target.numel() == self._output.numel()
 
     def _needs_two(self) -> bool:
         """Return whether one sample makes the module fail, or leaves a BatchNorm layer one value per channel."""
@@ -201,7 +279,8 @@ class Trial:
         return True, (
             f"warning: {len(self._indices)} samples have the loss {loss:.5g} as one batch and {joined:.5g} as two, so "
             "training depends on the numbers of ranks and micro-batches; if the loss is a mean over something other "
-            "than the samples, return (mean, count) from --loss FILE.py:FUNCTION"
+            "than the samples, return (mean, count) from --loss FILE.py:FUNCTION. If it adds means over different "
+            "things, such as energies and forces, average each term per sample, and return (mean, samples)"
         )
 
     def _takes_larger_batches(self) -> bool:
@@ -215,6 +294,8 @@ class Trial:
         parts = parts_of(self._module)
         if len(parts) == 1:
             return "the module is not a plain nn.Sequential of several modules"
+        if self._differentiates:
+            return "it takes derivatives in its forward pass"
         call = self._feeder(*self._data.read(self._split, self._indices))
         values: Any = [*call.args, *call.kwargs.values()]
         if len(values) != 1 or not isinstance(values := values[0], Tensor):

@@ -5,12 +5,29 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
+from operator import itemgetter, methodcaller
 from typing import Any
 
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from hpcdist.models.layers import NameCallback
+
+
+def graph_of(y: Tensor) -> set[Any]:
+    """Return the nodes of the autograd graph of `y`."""
+    graph = set()
+    pending = [y.grad_fn]
+    while pending:
+        if (node := pending.pop()) is not None and node not in graph:
+            graph.add(node)
+            pending += map(itemgetter(0), node.next_functions)
+    return graph
+
+
+def has_checkpoint(graph: Iterable[Any]) -> bool:
+    """Return whether `graph` has a reentrant activation checkpoint, which runs a nested backward pass."""
+    return "Checkpoint" in " ".join(map(methodcaller("name"), graph))
 
 
 class GradientHooks:
@@ -27,7 +44,9 @@ class GradientHooks:
         if not self._handles:
             for name, parameter in self._parameters.items():
                 hook = partial(self._report, self._listeners, name)
-                self._handles.append(parameter.register_post_accumulate_grad_hook(hook))
+                is_active = parameter.requires_grad  # the module may have frozen it for now
+                self._handles.append(parameter.requires_grad_().register_post_accumulate_grad_hook(hook))
+                parameter.requires_grad_(is_active)
         self._listeners.append(listener)
         try:
             yield

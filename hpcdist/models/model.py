@@ -167,12 +167,13 @@ class Model(Chain):
         reads_all_first: Whether `loss_and_gradient` needs all parameters before it computes anything.
         can_accumulate: Whether `loss_and_gradient` takes `accumulate=True`, and then adds to `gradient`.
         uploads_batches: Whether `batch_on` only starts its copies, and any thread may call it ahead of time.
-        viewed_dtypes: The true dtype of each frozen array or buffer that is given as unsigned integers.
+        viewed_dtypes: The true dtype of each array that is given as unsigned integers, or as pairs of real numbers.
         runs_user_code: Whether the passes may draw from the global random generators or write to the parameters.
         rewritten: Names of the parameters that a forward pass is known to write to.
         used: If the model tracks it, the names of the parameters that got a gradient since the caller cleared this set.
         pipeline_obstacle: Why the model cannot be cut into pipeline stages, or "".
         notes: Messages for the user.
+        warnings: Further messages, to which this rank's training passes append.
     """
 
     experts: Set[str] = frozenset()
@@ -189,6 +190,7 @@ class Model(Chain):
     used: set[str] | None = None
     pipeline_obstacle = ""
     notes: Sequence[str] = ()
+    warnings: Sequence[str] = ()
     _bound: tuple[tuple[np.ndarray, Arrays], ...] = ()
 
     def __init_subclass__(cls, **options: Any) -> None:

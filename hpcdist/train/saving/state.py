@@ -51,7 +51,7 @@ def model_metadata(model: Model) -> dict[str, Any]:
     state = model.extra_state()
     extra, _ = encode_supported(state)
     unsaved = sorted(state.keys() - extra.keys())
-    dtypes = {f"{BUFFERS}{name}": dtype for name, dtype in model.viewed_dtypes.items()}
+    dtypes = {names[name]: dtype for name, dtype in model.viewed_dtypes.items()}
     entries = {STATE_DICT: names, EXTRA_STATE: extra, UNSAVED: unsaved, TORCH_DTYPES: dtypes}
     return {key: each for key, each in entries.items() if each}
 

@@ -52,7 +52,7 @@ SCHEDULES = (
     "interleaved",
     "interleaved-zb",
 )
-LOSSES = (AUTO, "cross_entropy", "mse", "next_token")
+LOSSES = (AUTO, "cross_entropy", "binary_cross_entropy", "mse", "next_token")
 METRICS = (AUTO, "loss", "accuracy")
 PAD = "pad"  # the built-in collate function
 STACK = "stack"  # the value of --eval-collate for no collate function

@@ -1,0 +1,164 @@
+"""Check that every parameter that PyTorch would train is trained, with the same ties, and name those that are not.
+
+The check reads the autograd graph of each real micro-batch, from the one before the first update. A pass of its own
+would need more memory than training, and would advance any counters in the user's code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+from operator import attrgetter
+from types import FunctionType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+USE_DDP = "train with DDP on hpcdist's backend (docs/pytorch.md)"
+LISTED = 6  # names in one warning
+DEPTH = 3  # of the containers and unregistered modules in which tensors are looked for
+UNFROZEN = (
+    "frozen or absent when the module was created. Create it with requires_grad=True, and freeze it in forward() "
+    "until it is due"
+)
+UNREGISTERED = (
+    "no parameter of the module. If it should learn, make it an nn.Parameter or submodule there, and return it "
+    "from forward() if the loss needs it; if not, set requires_grad=False"
+)
+
+
+class ParameterCheck:
+    """Finds the tensors that get gradients but are not among the `trained` parameters of `module`.
+
+    Attributes:
+        warnings: The findings so far.
+    """
+
+    def __init__(self, module: nn.Module, trained: Iterable[Tensor], loss: object) -> None:
+        self._module = module
+        self._loss = loss
+        self._trained = set(map(id, trained))
+        self._frozen = [parameter for parameter in module.parameters() if id(parameter) not in self._trained]
+        self._known_plain = {id(tensor): tensor for _, tensor in self._named_tensors() if tensor.requires_grad}
+        self._reported = WeakIdKeyDictionary()
+        self.warnings: list[str] = []
+
+    def inspect(self, graph: Iterable[Any]) -> None:
+        """Check the nodes of a training pass's autograd graph."""
+        leaves = [node.variable for node in graph if type(node).__name__ == "AccumulateGrad"]
+        unfrozen = filter(attrgetter("requires_grad"), self._frozen)  # a reentrant checkpoint hides its leaves
+        untrained = []
+        for leaf in chain(leaves, unfrozen):
+            if id(leaf) in self._trained or leaf in self._reported:
+                continue
+            if isinstance(leaf, nn.Parameter) or id(leaf) in self._known_plain:  # other leaves are inputs
+                self._reported[leaf] = True
+                untrained.append(leaf)
+        if untrained:
+            self._warn(untrained)
+
+    def _warn(self, tensors: Sequence[Tensor]) -> None:
+        names = {id(tensor): name for name, tensor in reversed([*self._named_tensors()])}
+        registered = set(map(id, self._module.parameters()))
+        by_reason: dict[str, list[str]] = {}
+        for tensor in tensors:
+            name = names.get(id(tensor), f"a parameter of shape {list(tensor.shape)}")
+            by_reason.setdefault(UNFROZEN if id(tensor) in registered else UNREGISTERED, []).append(name)
+        for reason, group in by_reason.items():
+            warning = (
+                f"warning: not trained despite a gradient: {listing(sorted(group))}. Each is {reason}. Or {USE_DDP}"
+            )
+            if warning not in self.warnings:
+                self.warnings.append(warning)
+
+    def _named_tensors(self) -> Iterator[tuple[str, Tensor]]:
+        yield from tensors_in(self._module)
+        for name, tensor in tensors_in(self._loss):
+            yield f"{name} of the loss", tensor
+
+
+def listing(names: Sequence[str]) -> str:
+    """Return the first of `names`, and the number of the others."""
+    more = f" and {len(names) - LISTED} more" if len(names) > LISTED else ""
+    return ", ".join(names[:LISTED]) + more
+
+
+def tensors_in(value: object, path: str = "", depth: int = DEPTH) -> Iterator[tuple[str, Tensor]]:
+    """Yield the tensors of a module, registered ones first, or of a container or a function's globals, with names."""
+    if isinstance(value, Tensor):
+        yield path, value
+    elif depth:
+        for key, member in _members(value):
+            yield from tensors_in(member, f"{path}.{key}".lstrip("."), depth - 1)
+
+
+def _members(value: object) -> Iterator[tuple[object, object]]:
+    if isinstance(value, nn.Module):
+        yield from value.named_parameters()
+        yield from value.named_buffers()
+        for path, submodule in value.named_modules():
+            for key, member in vars(submodule).items():
+                if key not in ("_parameters", "_buffers", "_modules"):
+                    yield f"{path}.{key}".lstrip("."), member
+    elif isinstance(value, dict):
+        yield from value.items()
+    elif isinstance(value, list | tuple):
+        yield from enumerate(value)
+    elif isinstance(value, FunctionType):
+        yield from ((name, value.__globals__.get(name)) for name in value.__code__.co_names)
+
+
+class MemoryTies:
+    """The tensors that share memory with a trained parameter of a new module. Training gives each parameter its own."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._module = module
+        first_names = {id(tensor): (name, tensor) for name, tensor in reversed([*tensors_in(module)])}
+        tensors = dict(reversed(first_names.values()))
+        trained = {name for name, parameter in module.named_parameters() if parameter.requires_grad}
+        self._pairs = [pair for pair in _overlapping(tensors) if trained.intersection(pair)]
+        registered = dict(chain(module.named_parameters(), module.named_buffers()))
+        self._attributes = {name: tensors[name] for name in chain(*self._pairs) if name not in registered}
+
+    def warnings(self) -> list[str]:
+        """Return the warning, if any. Call this after a forward pass, which may renew views, as spectral_norm does."""
+        present = dict(tensors_in(self._module)) if self._attributes else {}
+        renewed = {name for name, tensor in self._attributes.items() if present.get(name) is not tensor}
+        pairs = [" with ".join(pair) for pair in self._pairs if renewed.isdisjoint(pair)]
+        if not pairs:
+            return []
+        return [
+            f"warning: tied by their memory alone, and therefore trained apart: {listing(pairs)}. Use one nn.Parameter "
+            f"in both places, and take any view of it in forward(), as in F.linear(x, weight.t()). Or {USE_DDP}"
+        ]
+
+
+def _overlapping(tensors: Mapping[str, Tensor]) -> Iterator[tuple[str, str]]:
+    """Yield the pairs of names whose tensors have an element in common."""
+    spans = []
+    for name, tensor in tensors.items():
+        if type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided and tensor.data_ptr():
+            last = sum((length - 1) * stride for length, stride in zip(tensor.shape, tensor.stride(), strict=True))
+            spans.append((tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.itemsize, name))
+    reaching: list[tuple[int, str]] = []
+    for start, end, name in sorted(spans):
+        reaching = [(other_end, other) for other_end, other in reaching if other_end > start]
+        for _, other in reaching:
+            if np.shares_memory(_addresses(tensors[other]), _addresses(tensors[name])):
+                yield other, name
+        reaching.append((end, name))
+
+
+def _addresses(tensor: Tensor) -> np.ndarray:
+    """Return an array at the addresses of `tensor`. It must not be read, because they may be a GPU's."""
+    interface = {
+        "version": 3,
+        "data": (tensor.data_ptr(), True),
+        "typestr": f"|V{tensor.itemsize}",
+        "shape": tuple(tensor.shape),
+        "strides": tuple(stride * tensor.itemsize for stride in tensor.stride()),
+    }
+    return np.asarray(SimpleNamespace(__array_interface__=interface))

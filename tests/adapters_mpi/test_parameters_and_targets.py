@@ -1,0 +1,211 @@
+"""Parameters are trained or named, and targets keep their meaning or are refused."""
+
+import io
+import itertools
+
+import pytest
+import torch
+from mpi4py import MPI
+from rich.console import Console
+from support.train_folders import cache, shared
+from support.training import own_code, rows, train
+from torch import nn
+from torch.nn import functional
+
+from hpcdist.adapters.losses import Criterion
+from hpcdist.adapters.targets import TargetError
+from hpcdist.adapters.torch_inputs import Call
+from hpcdist.adapters.torch_parameters import MemoryTies
+from hpcdist.errors import AgreedError
+
+__all__ = ["cache", "shared"]  # fixtures
+
+pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:.*torch.jit")]
+
+CODE = """
+import torch
+from torch import nn
+from torch.nn import functional
+
+X = torch.randn(24, 4)
+SCALE = nn.Parameter(torch.ones(()))
+
+def data():
+    return [(x, x.sin()) for x in X], [(x, x.sin()) for x in X[:4]]
+
+def dicts():
+    return tuple([{"x": x, "y": y} for x, y in split] for split in data())
+
+def masks():
+    return [(x, x[:1] > 0) for x in X]
+
+def grey_masks():
+    return [(x, 255 * torch.ones(1, dtype=torch.uint8)) for x in X]
+
+def one_logit():
+    return nn.Linear(4, 1)
+
+class Plain(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first, self.second = nn.Linear(4, 4), nn.Linear(4, 4)
+
+    def forward(self, x):
+        return self.second(self.first(x).tanh())
+
+class Keywords(Plain):
+    def forward(self, x, **kwargs):
+        return super().forward(x)
+
+def scripted():
+    return torch.jit.script(Plain())
+
+def traced():
+    return torch.jit.trace(Plain(), X)
+
+class Thawing(Plain):
+    passes = 0
+
+    def forward(self, x):
+        self.passes += self.training
+        self.first.requires_grad_(self.passes > 1)
+        return super().forward(x)
+
+def unfrozen():
+    module = Thawing()
+    module.first.requires_grad_(False)
+    return module
+
+class Listed(Plain):
+    def __init__(self):
+        super().__init__()
+        self.blocks = [nn.Linear(4, 4)]
+        self.gain = torch.ones(4, requires_grad=True)
+
+    def forward(self, x):
+        return self.blocks[0](super().forward(x)) * self.gain
+
+def tied():
+    module = Plain()
+    module.second.weight = nn.Parameter(module.first.weight.t())
+    return module
+
+def spectral():
+    return nn.utils.spectral_norm(nn.Linear(4, 4))
+
+class Waves(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.odd = nn.Parameter(torch.ones(1))
+        self.phase = nn.Parameter(torch.tensor(1 + 1j))
+        self.modes = nn.Parameter(torch.randn(3, 3, dtype=torch.cfloat))
+        self.fixed = nn.Parameter(torch.randn(3, dtype=torch.cfloat), requires_grad=False)
+
+    def forward(self, x):
+        return torch.fft.irfft(torch.fft.rfft(x * self.odd) @ self.modes.conj() * self.phase + self.fixed)
+
+class Forces(Plain):
+    def forward(self, x):
+        return torch.autograd.grad(super().forward(x.requires_grad_()).sum(), x, create_graph=True)[0]
+
+def scaled(output, y):
+    return functional.mse_loss(output * SCALE, y)
+
+def classes(output, y):
+    return functional.cross_entropy(output, y)
+"""
+
+
+@pytest.fixture
+def run(shared):
+    """Return a function that trains, and returns the output and the losses."""
+    settings = own_code(shared, CODE)
+    numbers = itertools.count()
+
+    def run(model, flags=None, **others):
+        text = io.StringIO()
+        out = shared / str(next(numbers))
+        given = {"batch": 8, "warmup": 0, "steps": 3} | settings(model=model, **others) | (flags or {})
+        train(out, console=Console(file=text, width=999), **given)
+        return MPI.COMM_WORLD.bcast(text.getvalue()), [row.loss for row in rows(out)]
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("model", "others", "words"),
+    [
+        ("unfrozen", {}, "first.bias, first.weight. Each is frozen"),
+        ("Listed", {}, "blocks.0.bias, blocks.0.weight, gain. Each is no parameter"),
+        ("Plain", {"loss": "scaled"}, "SCALE of the loss"),
+        ("tied", {}, "trained apart: first.weight with second.weight"),
+    ],
+)
+def test_a_parameter_that_pytorch_would_train_otherwise_is_named_once(run, model, others, words):
+    assert run(model, **others)[0].count(words) == 1
+
+
+@pytest.mark.parametrize("model", ["Thawing", "spectral", "Waves", "Forces"])
+def test_modules_that_train_as_in_pytorch_get_no_such_warning(run, model):
+    text, losses = run(model)
+    assert "DDP" not in text
+    assert len(losses) == 3
+
+
+@pytest.mark.parametrize("model", ["Keywords", "scripted", "traced"])
+def test_other_forms_of_a_module_have_its_losses(run, model):
+    plain, other = (map(float, run(name, data="dicts")[1]) for name in ("Plain", model))
+    assert [*other] == pytest.approx([*plain], rel=1e-5)
+
+
+def test_views_are_ties_only_if_they_overlap():
+    module = nn.Module()
+    module.left, module.right = map(nn.Parameter, torch.ones(4, 4).chunk(2, 1))
+    assert not MemoryTies(module).warnings()
+    module.row = module.right[1]
+    assert "right with row" in MemoryTies(module).warnings()[0]
+
+
+def test_masks_point_to_the_binary_loss(run):
+    assert "add --loss binary_cross_entropy" in run("one_logit", data="masks")[0]
+    assert "test accuracy" in run("one_logit", {"loss": "binary_cross_entropy"}, data="masks")[0]
+    for flags, others in (({"loss": "cross_entropy"}, {}), ({}, {"loss": "classes"})):
+        with pytest.raises(AgreedError, match=r"\[4, 1\] .* \[4, 1\]: .* always 0; use --loss binary_cross_entropy"):
+            run("one_logit", flags, data="masks", **others)
+    with pytest.raises(AgreedError, match="from 0 to 1, got 255"):
+        run("one_logit", {"loss": "binary_cross_entropy"}, data="grey_masks")
+
+
+def loss_of(name, output, target):
+    return Criterion(name, torch.device("cpu"))(output, Call(len(target), (), {}, target, {}, False))
+
+
+@pytest.mark.parametrize("name", ["auto", "mse", "binary_cross_entropy"])
+def test_elementwise_targets_may_be_flattened_but_not_permuted(name):
+    output, target = torch.randn(5, 2, 3, 4), torch.rand(5, 2, 3, 4) > 0.5
+    reference = functional.binary_cross_entropy_with_logits if "binary" in name else functional.mse_loss
+    for same in (target, target.flatten(1), target.flatten(2).double(), target[:, None].byte()):
+        assert loss_of(name, output, same).mean == pytest.approx(reference(output, target.float()))
+    for axes in [*itertools.permutations((1, 2, 3))][1:]:
+        with pytest.raises(TargetError, match=r"\[5, 2, 3, 4\] .* permute"):
+            loss_of(name, output, target.permute(0, *axes))
+
+
+def test_labels_fit_either_class_axis_with_or_without_a_channel():
+    logits, labels = torch.randn(5, 3, 6, 4), torch.randint(3, (5, 6, 4))
+    last = logits.movedim(1, -1)
+    one_hot = functional.one_hot(labels, 3).movedim(-1, 1)
+    for pair in ((logits, labels[:, None]), (last, labels.byte()), (last, labels[..., None]), (logits, one_hot)):
+        assert loss_of("cross_entropy", *pair).mean == pytest.approx(functional.cross_entropy(logits, labels))
+    for wrong in (labels.mT, labels.float()):
+        with pytest.raises(TargetError, match="class labels must"):
+            loss_of("cross_entropy", logits, wrong)
+
+
+def test_complex_and_padded_targets():
+    output, target = torch.randn(2, 5, 3, dtype=torch.cfloat)
+    assert loss_of("auto", output, target).mean == pytest.approx((output - target).abs().square().mean())
+    with pytest.raises(TargetError, match="only the targets are complex"):
+        loss_of("mse", output.real, target)
+    result = loss_of("binary_cross_entropy", torch.tensor([2.0, -9.0]), torch.tensor([1, -100]))
+    assert (result.mean.item(), *result[1:]) == pytest.approx((0.126928, 1, 1, 1), rel=1e-5)
