@@ -19,10 +19,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.data import labels
-from hpcdist.data.dataset import LARGEST_FLOAT, SPLITS, VALIDATION, DataError, check_size
+from hpcdist.data.dataset import LARGEST_FLOAT, SPLITS, VALIDATION, DataError, check_finite, check_size
 from hpcdist.data.files import below, raise_if_outage
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
-from hpcdist.data.source import ALL, Source, blocks_of
+from hpcdist.data.source import ALL, Source, Stream, blocks_of
 from hpcdist.util import text_files
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
@@ -55,12 +55,12 @@ class _ZipSource(io.BufferedReader):
 class _NpyRows:
     """The rows of an .npy file in C order. A read error in the memory map itself would kill the process."""
 
-    def __init__(self, path: Path, mapped: np.memmap) -> None:
+    def __init__(self, path: Path, mapped: np.memmap, role: str) -> None:
         self._path = path
         self._offset = mapped.offset
         self.shape = mapped.shape
         self.ndim = mapped.ndim
-        self.dtype = np.dtype(np.uint8) if mapped.dtype.kind == "b" else mapped.dtype
+        self.dtype = np.dtype(np.uint8) if mapped.dtype.kind == "b" and role == "x" else mapped.dtype
 
     def __len__(self) -> int:
         return int(self.shape[0])
@@ -214,18 +214,18 @@ def _read_file(path: Path, role: str) -> Any:
             return _read_idx(path, file)
         with open(path, "rb") as raw:
             compressed = raw.read(len(NPY)) != NPY
-        _check_npy(str(path), file, None if compressed else path.stat().st_size, loaded=compressed)
+        shape = _check_npy(str(path), file, None if compressed else path.stat().st_size, loaded=compressed)
         file.seek(0)
         if compressed:
             return np.lib.format.read_array(file, allow_pickle=False)
-        if role == "y":  # NumPy would report a read error of a real file as missing data
+        if role == "y" and len(shape) < 2:  # NumPy would report a read error of a real file as missing data
             return np.lib.format.read_array(io.BytesIO(file.read()), allow_pickle=False)
         mapped = np.load(path, mmap_mode="r")
-        return _NpyRows(path, mapped) if mapped.flags.c_contiguous else mapped
+        return _NpyRows(path, mapped, role) if mapped.flags.c_contiguous else mapped
 
 
-def _check_npy(what: str, file: IO[bytes], nbytes: int | None, loaded: bool = True) -> None:
-    """Read an .npy header and raise `DataError` if the array holds objects, is truncated or does not fit in memory.
+def _check_npy(what: str, file: IO[bytes], nbytes: int | None, loaded: bool = True) -> tuple[int, ...]:
+    """Return the shape in an .npy header. Raise `DataError` if the array holds objects, is truncated or is too large.
 
     `nbytes` is the size of the file, if known. The memory check is skipped unless the array will be `loaded`.
     """
@@ -242,6 +242,7 @@ def _check_npy(what: str, file: IO[bytes], nbytes: int | None, loaded: bool = Tr
         raise DataError(f"{what} is incomplete: its shape {shape} needs {format_bytes(needed)}")
     if loaded:
         _check_memory(what, needed)
+    return shape
 
 
 def _check_memory(what: str, nbytes: int) -> None:
@@ -276,13 +277,16 @@ def source_of(
     It is no error because training does not need it, and it never changes the training or the test set.
     """
     in_file = in_file or {key: key[1] for key in arrays}  # the names of the arrays in messages
-    source = _combined(path, {key: each for key, each in arrays.items() if key[0] != VALIDATION}, notes, task, in_file)
+    needed = {key: each for key, each in arrays.items() if key[0] != VALIDATION}
+    has_arrays = any(_is_array_valued(y) for (_, role), y in needed.items() if role == "y")
+    source = _combined(path, needed, notes, task, in_file, has_arrays)
     if (VALIDATION, "x") not in arrays:
         return source
     y = next(iter(source.parts.values()))[1]
     try:
-        whole = _combined(path, arrays, notes, REGRESSION if y.dtype.kind == "f" else CLASSIFICATION, in_file)
-        if y.dtype.kind != "f" and _classes(whole) != _classes(source):
+        task = REGRESSION if y.dtype.kind in "fc" else CLASSIFICATION
+        whole = _combined(path, arrays, notes, task, in_file, has_arrays)
+        if task == CLASSIFICATION and _classes(whole) != _classes(source):
             raise DataError("it has labels that the training and test sets lack")
     except DataError as error:
         return replace(source, notes=[*source.notes, f"warning: the validation set is not used: {error}"])
@@ -294,19 +298,32 @@ def _classes(source: Source) -> tuple[list[str], int]:
 
 
 def _combined(
-    path: Path, arrays: Mapping[Key, NDArray], notes: list[str], task: Task | None, in_file: Mapping[Key, str]
+    path: Path,
+    arrays: Mapping[Key, NDArray],
+    notes: list[str],
+    task: Task | None,
+    in_file: Mapping[Key, str],
+    has_arrays: bool,
 ) -> Source:
     """Validate the sample and label arrays, and convert the labels to targets or to classes common to all splits."""
     parts = list(dict.fromkeys(part for part, _ in arrays))
     where = {part: str(path) if part == ALL else f"{path}: {part}" for part in parts}
     what = {key: f"{where[key[0]]}: {text_files.printable(in_file[key])}" for key in arrays}
     label = text_files.printable(in_file[parts[0], "y"])
-    samples = {part: _samples(what[part, "x"], arrays[part, "x"]) for part in parts}
+    samples = {part: _samples(what[part, "x"], arrays[part, "x"], has_arrays) for part in parts}
     if len({x.shape[1:] for x in samples.values()}) > 1:
         shapes = " and ".join(f"{part} {x.shape[1:]}" for part, x in samples.items())
         raise DataError(f"{path}: the samples have different shapes: {shapes}")
+    if has_arrays:
+        first = arrays[parts[0], "y"]
+        task = task or (REGRESSION if any(arrays[part, "y"].dtype.kind in "fc" for part in parts) else CLASSIFICATION)
+        targets = {
+            part: _array_targets(what[part, "y"], arrays[part, "y"], (len(samples[part]), *first.shape[1:]), task)
+            for part in parts
+        }
+        return Source({part: (samples[part], targets[part]) for part in parts}, notes=notes)
     given = [_labels(what[part, "y"], arrays[part, "y"], samples[part], in_file[part, "x"]) for part in parts]
-    if any(arrays[part, "y"].size > len(samples[part]) for part in parts):
+    if any(math.prod(arrays[part, "y"].shape) > len(samples[part]) for part in parts):
         notes = [*notes, "the labels are one-hot; the position of the 1 is the class"]
     y, names = np.concatenate(given), list[str]()
     are_whole = y.dtype.kind != "f" or labels.is_class_number(y).all()
@@ -328,28 +345,55 @@ def _combined(
     return Source({part: (samples[part], y) for part, y in zip(parts, by_part, strict=True)}, names, notes)
 
 
-def _samples(what: str, x: NDArray) -> NDArray:
-    if x.ndim < 2 or x.dtype.kind not in "bfiu" or 0 in x.shape:
+def _samples(what: str, x: NDArray, may_be_complex: bool) -> NDArray:
+    if x.ndim < 2 or x.dtype.kind not in ("bfiuc" if may_be_complex else "bfiu") or 0 in x.shape:
         raise DataError(f"{what} is {x.dtype} {x.shape}; samples must be real numbers with shape [n, ...]")
-    check_size(what, x.shape)
-    first = 0
-    for block in blocks_of(x) if x.dtype.kind == "f" else ():
-        with np.errstate(over="ignore"):
-            finite = np.isfinite(block.astype(np.float32, copy=False))
-        if not finite.all():
-            at = np.argwhere(~finite)[0]
-            where = ", ".join(map(str, (first + at[0], *at[1:])))
-            raise DataError(f"{what}[{where}] is {block[tuple(at)]}; all samples must be finite in float32")
-        first += len(block)
+    _check_values(what, x, "samples")
     return x.view(np.uint8) if x.dtype.kind == "b" else x
+
+
+def _check_values(what: str, values: NDArray, role: str) -> None:
+    check_size(what, values.shape)
+    first = 0
+    for block in blocks_of(values) if values.dtype.kind in "fc" else ():
+        check_finite(what, block, first, role)
+        first += len(block)
+
+
+def _is_one_hot(y: NDArray) -> bool:
+    if y.ndim != 2 or y.dtype.kind not in "bfiu":
+        return False
+    return all(np.isin(block, (0, 1)).all() and (block.sum(1) == 1).all() for block in blocks_of(y))
+
+
+def _is_array_valued(y: NDArray) -> bool:
+    """Return whether `y` has an array of numbers for each sample that is not just a way to write one label."""
+    if y.ndim < 2 or 0 in y.shape or y.dtype.kind not in "bfiuc":
+        return False
+    return y.dtype.kind == "c" or not (y.shape[1:] == (1,) or _is_one_hot(y))
+
+
+def _array_targets(what: str, y: NDArray, shape: tuple[int, ...], task: Task) -> Stream:
+    """Validate array-valued targets. They keep their dtype unless it contradicts the task."""
+    if y.shape != shape or y.dtype.kind not in "bfiuc":
+        raise DataError(f"{what} is {y.dtype} {y.shape}; one target for each sample needs numbers of shape {shape}")
+    _check_values(what, y, "targets")
+    dtype = y.dtype
+    if task == REGRESSION and dtype.kind not in "fc":
+        dtype = np.result_type(dtype, np.float32)
+    elif task == CLASSIFICATION and dtype.kind in "fc":
+        if dtype.kind == "c" or not all(labels.is_class_number(block).all() for block in blocks_of(y)):
+            raise DataError(f"{what} does not hold whole numbers, so it has no classes; give --task {REGRESSION}")
+        dtype = np.dtype(np.int64)
+    return Stream(shape, dtype, lambda: (block.astype(dtype, copy=False) for block in blocks_of(y)))
 
 
 def _labels(what: str, y: NDArray, x: NDArray, x_name: str) -> NDArray:
     """Return labels [n] as numbers, booleans or text. A column [n, 1] and one-hot rows [n, classes] are accepted."""
     if y.shape == (len(x), 1):
-        y = y[:, 0]
-    elif y.ndim == 2 and y.dtype.kind in "bfiu" and np.isin(y, (0, 1)).all() and (y.sum(1) == 1).all():
-        y = y.argmax(1)
+        y = y[:][:, 0]  # a file gives only whole rows
+    elif _is_one_hot(y):
+        y = y[:].argmax(1)
     if y.shape != x.shape[:1]:
         raise DataError(f"{what} is {y.shape}, but {x_name} is {x.shape}; there must be one label for each sample")
     if y.dtype.kind not in "bfiuSU":

@@ -228,6 +228,15 @@ def _refuse_if_there(path: Path, force: bool) -> None:
         raise FileExistsError(f"{path} already exists; replace it with --force, or choose another name")
 
 
+def _target_range(data: Dataset, part: str) -> str:
+    ends = []
+    for y in data.label_blocks(part):
+        values = np.abs(y) if y.dtype.kind == "c" else y
+        ends += [float(values.min()), float(values.max())]
+    targets = f"{y.dtype.name} targets of {list(data.target_shape)}" if data.target_shape else "targets"
+    return f"{targets} from {min(ends):g} to {max(ends):g}" + (" in magnitude" if y.dtype.kind == "c" else "")
+
+
 def _summarise(path: Path) -> None:
     """Validate every sample of a data set file, and print its size, its class counts and any notes from its import."""
     with Dataset(path) as found:
@@ -236,9 +245,8 @@ def _summarise(path: Path) -> None:
         task = REGRESSION if found.is_regression else f"{found.classes} classes"
         click.echo(printable(f"{path}: {size}, {task}, digest {found.digest}"))
         for part, samples in found.sizes.items():
-            if found.is_regression:
-                ends = [end for y in found.label_blocks(part) for end in (y.min(), y.max())]
-                labels = f"targets from {min(ends):g} to {max(ends):g}"
+            if found.is_regression or found.target_shape:
+                labels = _target_range(found, part)
             else:
                 counts = np.zeros(found.classes, np.int64)
                 for y in found.label_blocks(part):

@@ -2,6 +2,7 @@
 
 The file has `train/x`, `train/y`, `test/x` and `test/y`, and may have `validation/x` and `validation/y`. In each split,
 x [n, ...] holds one sample per row, and y [n] their labels: integers from 0, or floating-point targets for regression.
+For a user's model, y may be [n, ...]: array-valued targets, such as fields or masks.
 The attribute `classes` gives the number of classes; the default is the largest label plus 1.
 """
 
@@ -87,6 +88,28 @@ def check_size(what: str, shape: tuple[int, ...]) -> None:
         raise DataError(f"{what} has {math.prod(shape[1:]):,} numbers per sample; the limit is {MAX_SAMPLE_SIZE:,}")
 
 
+def check_finite(what: str, block: np.ndarray, first: int, role: str) -> None:
+    """Raise `DataError` unless `block`, the rows from `first` of the array `what`, is finite in float32."""
+    if block.dtype.kind not in "fc":
+        return
+    with np.errstate(over="ignore"):
+        finite = np.isfinite(block.astype(np.complex64 if block.dtype.kind == "c" else np.float32, copy=False))
+    if not finite.all():
+        at = np.argwhere(~finite)[0]
+        where = ", ".join(map(str, (first + at[0], *at[1:])))
+        raise DataError(f"{what}[{where}] is {block[tuple(at)]}; all {role} must be finite in float32")
+
+
+def _computable(values: np.ndarray) -> np.ndarray:
+    """Return `values` in the native byte order, and floating-point numbers in single or double precision."""
+    dtype = {"e": np.float32, "g": np.float64, "G": np.complex128}.get(values.dtype.char)
+    return values.astype(dtype or values.dtype.newbyteorder("="), copy=False)
+
+
+def _row_bytes(array: h5py.Dataset) -> int:
+    return int(array.dtype.itemsize * math.prod(array.shape[1:]))
+
+
 def write(file: h5py.File, *, train: Samples, test: Samples, classes: int) -> None:
     """Fill an empty HDF5 file with a data set.
 
@@ -157,6 +180,7 @@ class Dataset:
         sizes: Number of samples in each split: "train", "test" and, if there is one, "validation".
         is_regression: Whether the labels are real-valued targets. `classes` is then 1.
         sample_shape: Shape of one sample.
+        target_shape: Shape of one array-valued target in a file; empty for labels. Such data is never scaled.
         classes: Number of classes. Unless the file states it, it is 0 until the samples have been validated.
         names: The original label of each class, as the import stored it; empty if the labels were 0, 1, 2, ... already.
         columns: The name of each feature, if the data set was imported from a table with a header; otherwise empty.
@@ -186,6 +210,7 @@ class Dataset:
     """
 
     is_regression = False
+    target_shape: tuple[int, ...] = ()
     target_scaling: Scaling | None = None
     encoding: Encoding | None = None
     rules = reading_rules.CURRENT
@@ -260,8 +285,10 @@ class Dataset:
         refuse_newer(number, FORMAT, str(self.path))
         self._find_arrays()
         x, y = self._arrays["train"]
-        self.is_regression = all(labels.dtype.kind == "f" for _, labels in self._arrays.values())
+        self.is_regression = all(labels.dtype.kind in "fc" for _, labels in self._arrays.values())
+        self.target_shape = y.shape[1:]
         self.sizes = {split: self._check(split) for split in self._arrays}
+        self._sample_bytes = sum(map(_row_bytes, self._large_arrays("train")))
         self._stored_sizes = dict(self.sizes)
         self._dtypes = {split: (x.dtype, y.dtype) for split, (x, y) in self._arrays.items()}
         self.sample_shape: tuple[int, ...] = x.shape[1:]
@@ -269,7 +296,9 @@ class Dataset:
             if other.shape[1:] != x.shape[1:]:
                 raise self._wrong(f"a sample of train/x has shape {x.shape[1:]}, one of {split}/x {other.shape[1:]}")
         self.classes = self._stated_classes()
-        if self.is_regression:
+        if self.is_regression and self.target_shape:
+            self.classes = self.classes or 1
+        elif self.is_regression:
             if self.classes > 1 or (number == 1 and np.array_equal(first := y[:REPRESENTATIVE], np.rint(first))):
                 raise self._wrong(
                     f"train/y is {y.dtype} {y.shape}; labels must be integers. For regression on whole numbers, set "
@@ -324,6 +353,10 @@ class Dataset:
         self._arrays = {split: (self._array(split, "x"), self._array(split, "y")) for split in splits}
         self._is_scattered = False
 
+    def _large_arrays(self, split: str) -> tuple[h5py.Dataset, ...]:
+        """Return the arrays that count towards the limits on memory: the samples, and array-valued targets."""
+        return self._arrays[split] if self.target_shape else self._arrays[split][:1]
+
     def _stop_caching_chunks(self) -> None:
         """Make HDF5 read only the wanted rows of unfiltered training chunks. The validation is faster with a cache."""
         access = h5py.h5p.create(h5py.h5p.DATASET_ACCESS)
@@ -355,12 +388,21 @@ class Dataset:
     def _check(self, split: str) -> int:
         """Check the array dtypes and shapes of `split`, and return its number of samples."""
         x, y = self._arrays[split]
-        if y.ndim != 1 or y.dtype.kind not in ("f" if self.is_regression else "iu"):
+        if self.target_shape:
+            if y.shape[1:] != self.target_shape:
+                raise self._wrong(f"a target of train/y has shape {self.target_shape}, one of {split}/y {y.shape[1:]}")
+            if 0 in self.target_shape or y.dtype.kind not in ("fc" if self.is_regression else "biu"):
+                raise self._wrong(
+                    f"{split}/y is {y.dtype} {y.shape}; targets must hold integers or booleans in all splits, or "
+                    "floating-point numbers in all splits"
+                )
+            check_size(f"{self.path}: {split}/y", y.shape)
+        elif y.ndim != 1 or y.dtype.kind not in ("f" if self.is_regression else "iu"):
             raise self._wrong(
                 f"{split}/y is {y.dtype} {y.shape}; labels must be integers in one row, [n], or floating-point "
                 "numbers in all splits"
             )
-        if x.ndim < 2 or x.dtype.kind not in "fiu" or 0 in x.shape[1:]:
+        if x.ndim < 2 or x.dtype.kind not in ("biufc" if self.target_shape else "fiu") or 0 in x.shape[1:]:
             raise self._wrong(f"{split}/x is {x.dtype} {x.shape}; samples must be real numbers, [n, ...]")
         if len(x) != len(y):
             raise self._wrong(f"{split}/x has {len(x)} samples and {split}/y {len(y)} labels")
@@ -383,14 +425,17 @@ class Dataset:
 
         If the training set does not fit into the cache, restrict shuffling to a few chunks at a time.
         """
-        self._warn_about_tall_chunks()
-        packed = [x for x, _ in self._arrays.values() if x.chunks and x.compression]
+        for array in self._large_arrays("train"):
+            self._warn_about_tall_chunks(array)
+        packed = [array for split in self._arrays for array in self._large_arrays(split) if array.compression]
         if not packed:
             return
-        wanted, x = sum(each.nbytes for each in packed), self._arrays["train"][0]
-        if wanted > CACHE and x in packed:
+        wanted = sum(each.nbytes for each in packed)
+        shuffled = [array for array in self._large_arrays("train") if array.compression]
+        if wanted > CACHE and shuffled:
+            x = max(shuffled, key=lambda array: array.chunks[0])
             self.block = x.chunks[0]
-            self.window = max(1, CACHE // 2 // (self.block * x.dtype.itemsize * int(np.prod(self.sample_shape))))
+            self.window = max(1, CACHE // 2 // (self.block * sum(map(_row_bytes, shuffled))))
             self.notes.append(
                 f"{self.path}: {x.name[1:]} is compressed ({x.compression}) and holds {wanted >> 20} MiB, of which "
                 f"each rank caches {CACHE >> 20}, so samples are shuffled in windows of {self.window * self.block}; "
@@ -401,18 +446,18 @@ class Dataset:
         self._file = open_file(self.path, self._cache_bytes)
         self._find_arrays()
 
-    def _warn_about_tall_chunks(self) -> None:
+    def _warn_about_tall_chunks(self, x: h5py.Dataset) -> None:
         """Warn if reading a batch means reading much of the training set, because a chunk spans many samples."""
-        x = self._arrays["train"][0]
         if not x.chunks or x.nbytes <= CACHE:
             return
-        touched = x.chunks[0] * x.dtype.itemsize * math.prod(self.sample_shape)
-        is_cut = x.chunks[1:] != self.sample_shape and math.prod(self.sample_shape) > 64 * math.prod(x.chunks[1:])
+        touched = x.chunks[0] * _row_bytes(x)
+        is_cut = x.chunks[1:] != x.shape[1:] and math.prod(x.shape[1:]) > 64 * math.prod(x.chunks[1:])
         if (x.compression and touched > max(CACHE // 2, 1 << 20)) or (is_cut and not x.compression):
-            one_sample = "x".join(map(str, (1, *self.sample_shape)))
+            one_sample = "x".join(map(str, (1, *x.shape[1:])))
+            name = x.name[1:]
             self.notes.append(
-                f"warning: {self.path}: train/x has chunks of shape {list(x.chunks)}, so each batch touches many "
-                f"chunks, which is slow; rewrite it with `h5repack -l train/x:CHUNK={one_sample} {self.path} NEW.h5`"
+                f"warning: {self.path}: {name} has chunks of shape {list(x.chunks)}, so each batch touches many "
+                f"chunks, which is slow; rewrite it with `h5repack -l {name}:CHUNK={one_sample} {self.path} NEW.h5`"
             )
 
     def _wrong(self, what: str) -> DataError:
@@ -425,7 +470,7 @@ class Dataset:
 
         The division depends only on the shapes and dtypes, so it is the same on all ranks.
         """
-        rows = max(1, BLOCK // max(1, self._dtypes["train"][0].itemsize * int(np.prod(self.sample_shape))))
+        rows = max(1, BLOCK // self._sample_bytes)
         return [
             (split, slice(first, min(first + rows, size)))
             for split, size in self._stored_sizes.items()
@@ -439,21 +484,22 @@ class Dataset:
             DataError: A label is out of range, or a sample is not finite.
         """
         x, y = (self._slice(split, name, part) for name in "xy")
+        if self.target_shape:  # a mask may mark ignored places with any number, such as -100 or 255
+            check_finite(f"{self.path}: {split}/y", y, part.start, "targets")
+        else:
+            self._check_labels(split, y, part.start)
+        check_finite(f"{self.path}: {split}/x", x, part.start, "samples")
+        digest = xxhash.xxh64()
+        for values in (x, y):
+            digest.update(np.ascontiguousarray(values).data)
+        return BlockSummary(digest.hexdigest(), 0 if self.is_regression else int(y.max(initial=0)))
+
+    def _check_labels(self, split: str, y: np.ndarray, first: int) -> None:
         classes = self.classes or MAX_CLASSES
         bad = np.flatnonzero(~(np.abs(y) <= LARGEST_FLOAT) if self.is_regression else (y < 0) | (y >= classes))
         if bad.size:
             rule = "must be finite in float32" if self.is_regression else f"go from 0 to {classes - 1:,}"
-            raise self._wrong(f"{split}/y[{part.start + bad[0]}] is {y[bad[0]]}; labels {rule}")
-        with np.errstate(over="ignore"):
-            finite = np.isfinite(x.astype(np.float32, copy=False))  # models compute in float32
-        if not finite.all():
-            at = np.argwhere(~finite)[0]
-            where = ", ".join(map(str, (part.start + at[0], *at[1:])))
-            raise self._wrong(f"{split}/x[{where}] is {x[tuple(at)]}; all samples must be finite in float32")
-        digest = xxhash.xxh64()
-        for values in (x, y):
-            digest.update(np.ascontiguousarray(values).data)
-        return BlockSummary(digest.hexdigest(), 0 if self.is_regression else int(y.max()))
+            raise self._wrong(f"{split}/y[{first + bad[0]}] is {y[bad[0]]}; labels {rule}")
 
     look = Renamed("validate_block")
 
@@ -465,9 +511,9 @@ class Dataset:
         self.found = tuple(found)
         defining = [each for each, (split, _) in zip(found, self.blocks(), strict=True) if split in SPLITS]
         self.classes = self.classes or 1 + max(each.largest for each in defining)
-        if self.classes < 2 and not (self.is_regression or self._test_only):
+        if self.classes < 2 and not (self.is_regression or self.target_shape or self._test_only):
             raise self._wrong("all labels are 0; there is nothing to learn from one class")
-        if (largest := max(each.largest for each in found)) >= self.classes:
+        if not self.target_shape and (largest := max(each.largest for each in found)) >= self.classes:
             raise self._wrong(f"{VALIDATION}/y has the label {largest}; labels go from 0 to {self.classes - 1:,}")
         text = "\n".join([self.form, *(each.digest for each in defining)])
         self.digest = xxhash.xxh64_hexdigest(text.encode())
@@ -517,7 +563,7 @@ class Dataset:
         self.sizes |= {split: len(rows) for split, rows in self._held.items()}
 
     def read(self, split: str, indices: np.ndarray, draw: int = 0) -> Samples:
-        """Return the samples at `indices` of `split`, and their labels. Real-valued targets are float32.
+        """Return the samples at `indices` of `split`, and their labels. Real-valued labels [n] are float32.
 
         The indices may be in any order, but must not repeat. `draw` selects a random augmentation; a file has none.
 
@@ -527,6 +573,8 @@ class Dataset:
         if split in self._held:
             split, indices = "train", self._held[split][indices]
         x, y = self._stored_rows(split, indices)
+        if self.target_shape:
+            return _computable(x), _computable(y)
         x = self.in_column_order(x)
         if self._conversion is not None:
             factor, shift = self._conversion
@@ -545,7 +593,7 @@ class Dataset:
         order = np.argsort(indices)  # HDF5 needs increasing indices
         rows = indices[order]
         x = np.empty((len(rows), *self.sample_shape), self._dtypes[split][0])
-        y = np.empty(len(rows), self._dtypes[split][1])
+        y = np.empty((len(rows), *self.target_shape), self._dtypes[split][1])
 
         def fill() -> None:
             if split == "train" and not self._is_scattered:
@@ -630,7 +678,7 @@ class Dataset:
     @property
     def nbytes(self) -> int | None:
         """The size of the training samples in bytes, or None if they are computed."""
-        return self._stored_sizes["train"] * math.prod(self.sample_shape) * int(self._dtypes["train"][0].itemsize)
+        return self._stored_sizes["train"] * self._sample_bytes
 
     def labels(self, split: str) -> np.ndarray:
         """Return all labels of `split` as the file has them, shape [n]. Real-valued targets are not scaled."""
@@ -640,13 +688,13 @@ class Dataset:
 
     def label_blocks(self, split: str) -> Iterator[np.ndarray]:
         """Yield the labels of one of the file's own splits in bounded memory."""
-        rows = BLOCK // 8
+        rows = max(1, BLOCK // 8 // math.prod(self.target_shape))
         for first in range(0, self._stored_sizes[split], rows):
             yield self._slice(split, "y", slice(first, first + rows))
 
     def counts(self, split: str) -> np.ndarray:
         """Return the number of samples per class in `split`. Validate the data set first."""
-        if self.is_regression:
+        if self.is_regression or self.target_shape:
             return np.array([self.sizes[split]])
         return np.bincount(self.labels(split), minlength=self.classes)
 

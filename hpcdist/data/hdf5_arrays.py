@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,7 @@ from hpcdist.data import arrays
 from hpcdist.data.dataset import SPLITS, VALIDATION, DataError, check_size
 from hpcdist.data.files import close_file
 from hpcdist.data.packing import Packing
-from hpcdist.data.source import ALL, Source, rows_per_block
+from hpcdist.data.source import ALL, Source, blocks_of, rows_per_block
 from hpcdist.data.table_options import TableOptions
 from hpcdist.util.text_files import printable, suggestion
 
@@ -57,8 +58,12 @@ class _Rows:
         where = f"{self._dataset.file.filename}: {self._dataset.name[1:]}"
         return Packing(self._dataset.attrs, self.dtype, where, self._is_netcdf)
 
-    def as_labels(self) -> NDArray:
-        """Return all values. A row vector becomes a plain one."""
+    def as_labels(self) -> NDArray | _Rows:
+        """Return all values of a vector, of which a row becomes a plain one. Larger arrays stay in the file."""
+        if self.dtype.kind in "fiuc" and (self.ndim > 2 or (self.ndim == 2 and min(self.shape) > 1)):
+            targets = copy(self)
+            targets.dtype = self._dataset.dtype.newbyteorder("=")  # a mask stays boolean
+            return targets
         values = self[:]
         if h5py.check_string_dtype(self._dataset.dtype) and values.dtype.kind == "O":
             values = values.astype(bytes)
@@ -66,7 +71,7 @@ class _Rows:
 
 
 class _Decoded:
-    """The `kept` rows of a dataset of samples, unpacked.
+    """The `kept` rows of a dataset of samples or array-valued targets, unpacked.
 
     Attributes:
         missing: The number of missing values.
@@ -180,17 +185,19 @@ def _decode(
     """Replace the samples and labels of one part in `found` by their values, and return notes on missing ones."""
     x = found[part, "x"]
     y = found[part, "y"]
-    if len(x) != len(y) or not y.size:  # `source_of` reports that
+    if len(x) != len(y) or 0 in y.shape:  # `source_of` reports that
         return []
     check_size(f"{path}: {names[part, 'x']}", x.shape)
     marked = "_FillValue, missing_value or the valid range"
     notes = []
     kept = np.arange(len(y))
     if label_packing.names:
-        kept = np.flatnonzero(~label_packing.missing(y).reshape(len(y), -1).any(1))
-        found[part, "y"] = label_packing.unpack(y[kept])
+        gaps = [label_packing.missing(block).reshape(len(block), -1).any(1) for block in blocks_of(y)]
+        kept = np.flatnonzero(~np.concatenate(gaps))
+        found[part, "y"] = _Decoded(y, kept) if isinstance(y, _Rows) else label_packing.unpack(y[kept])
     if not kept.size:
-        raise DataError(f"{path}: all values of {names[part, 'y']} are missing, according to {marked}")
+        amount = "in each sample, some values" if isinstance(y, _Rows) else "all values"
+        raise DataError(f"{path}: {amount} of {names[part, 'y']} are missing, according to {marked}")
     if skipped := len(y) - len(kept):
         notes.append(f"skipped {skipped} samples whose {names[part, 'y']} is missing, according to {marked}")
     decoded = found[part, "x"] = _Decoded(x, kept)

@@ -110,7 +110,7 @@ def _read_with_test_set(path: Path, test_path: Path, options: TableOptions, scra
         return source
 
     training = read_whole(path, options)
-    task: Task = REGRESSION if training.parts[ALL][1].dtype.kind == "f" else CLASSIFICATION
+    task: Task = REGRESSION if training.parts[ALL][1].dtype.kind in "fc" else CLASSIFICATION
     decided = replace(options, task=task, trained=training.encoding, classes=tuple(training.names), categorical=())
     test = read_whole(test_path, decided)
     if bool(training.encoding) != bool(test.encoding):
@@ -168,9 +168,10 @@ def store(path: Path, source: Source) -> None:
     """
     x, y = source.parts["train"]
     is_regression = y.dtype.kind == "f"
+    has_arrays = len(y.shape) > 1
     classes = (
         0
-        if is_regression
+        if is_regression or has_arrays
         else 1 + max(int(each.max(initial=0)) for _, y in source.parts.values() for each in blocks_of(y))
     )
     if classes == 1 and x.shape[0]:
@@ -179,7 +180,10 @@ def store(path: Path, source: Source) -> None:
         )
     content: dict[str, np.ndarray | Stream] = {}
     for part, (x, y) in source.parts.items():
-        content |= {f"{part}/x": x, f"{part}/y": _converted(y, np.float64 if is_regression else np.int64)}
+        content |= {
+            f"{part}/x": x,
+            f"{part}/y": y if has_arrays else _converted(y, np.float64 if is_regression else np.int64),
+        }
     is_encoded = source.encoding and not source.encoding.is_plain
     attributes = {
         "classes": classes,
@@ -189,7 +193,7 @@ def store(path: Path, source: Source) -> None:
         DATASETS: source.datasets,
         STANDARDISED: int(source.standardised),
         ENCODING: source.encoding and json.dumps(source.encoding.to_json()),
-        FORMAT_ATTRIBUTE: FORMAT if is_regression or is_encoded else None,
+        FORMAT_ATTRIBUTE: FORMAT if is_regression or has_arrays or is_encoded else None,
         reading_rules.KEY: None if source.encoding else source.rules.number,
         **{PACKING + role: [*map(repr, numbers)] for role, numbers in source.packing.items()},
     }

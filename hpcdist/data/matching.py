@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from hpcdist.data.encoding import Column, Encoding, Unit
 
 ENCODING = "encoding"  # the key of a table's encoding in a checkpoint's description of its data
+TARGET_SHAPE = "target_shape"  # the key there of the shape of array-valued targets
 NEAR = 3  # a factor between the scales of two data sets that chance explains
 FAR = 30  # a factor that suggests other units
 LEAST_COMPARED = 10  # samples from which their spread is compared
@@ -151,6 +152,14 @@ def match_labels(
     Raises:
         DataError: The task differs, or one of `splits` has a class that the model lacks.
     """
+    if bool(data.target_shape) != (TARGET_SHAPE in trained):  # another resolution may well suit the model
+        raise DataError(
+            f"the model was trained on targets of shape {trained.get(TARGET_SHAPE, [])}, but those of {name} have "
+            f"shape {list(data.target_shape)}; give --data with targets like those of training"
+        )
+    if data.target_shape:
+        data.classes = trained["classes"]
+        return
     classes = trained.get("classes")
     if classes == 1 and data.use_names_as_targets():  # whole numbers, which the import took for codes of classes
         data.target_scaling = target_scaling

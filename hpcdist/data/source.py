@@ -79,7 +79,7 @@ class Source:
     """The samples and labels that were read from a user's file, before they are written to HDF5.
 
     Attributes:
-        parts: Samples [n, ...] and labels [n] (integers from 0, or real-valued targets), keyed by "train", "test" and
+        parts: Samples [n, ...] and labels [n] (integers from 0) or targets [n, ...], keyed by "train", "test" and
             optionally "validation". The key "all" replaces the first two until a test set has been split off.
         names: The original label of each class; empty if the labels were 0, 1, 2, ... already.
         notes: What the import decided and what the user should check, one sentence each.
@@ -147,7 +147,8 @@ def unsplit(source: Source) -> Source:
     """Return a source that has not been split with all its samples as the test set, and an empty training set."""
     x, y = source.parts[ALL]
     return replace(
-        source, parts={"train": (np.empty((0, *x.shape[1:]), x.dtype), np.empty(0, y.dtype)), "test": (x, y)}
+        source,
+        parts={"train": (np.empty((0, *x.shape[1:]), x.dtype), np.empty((0, *y.shape[1:]), y.dtype)), "test": (x, y)},
     )
 
 
@@ -161,10 +162,13 @@ def joined(training: Source, test: Source, test_path: Path) -> Source:
     shape = training.parts[ALL][0].shape[1:]
     if x.shape[1:] != shape:
         raise DataError(f"the samples of {test_path} have shape {x.shape[1:]}, but the training samples {shape}")
+    shape = training.parts[ALL][1].shape[1:]
+    if y.shape[1:] != shape:
+        raise DataError(f"the targets of {test_path} have shape {y.shape[1:]}, but the training targets {shape}")
     notes = [*training.notes, f"{test_path} is the test set"]
     notes += [f"{note}, in {test_path}" for note in test.notes if note.startswith(("warning", "skipped"))]
     names = training.names
-    if y.dtype.kind != "f":
+    if y.dtype.kind != "f" and not shape:
         known = _class_names(training)
         own = _class_names(test)
         if new := sorted(set(own) - set(known)):
@@ -209,6 +213,8 @@ def _selected(x: NDArray | Stream, chosen: NDArray[np.bool_]) -> Stream:
 def standardised(source: Source) -> Source:
     """Scale every feature to mean 0 and variance 1 over the training set. A constant feature becomes 0."""
     x, _ = source.parts["train"]
+    if x.dtype.kind == "c":
+        raise DataError("--standardise needs real samples, but these are complex; omit it")
     mean = np.asarray(sum(block.sum(0, np.float64) for block in blocks_of(x))) / x.shape[0]
     spread = np.sqrt(sum(np.square(block - mean).sum(0) for block in blocks_of(x)) / x.shape[0])
     scale = np.divide(1, spread, out=np.zeros_like(spread), where=spread > 0)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
+import numpy as np
 from mpi4py import MPI
 from xxhash import xxh64_hexdigest
 
@@ -30,6 +31,7 @@ from hpcdist.data.dataset import (
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
 from hpcdist.data.matching import (
     ENCODING,
+    TARGET_SHAPE,
     encoding_of,
     match_features,
     match_labels,
@@ -164,6 +166,7 @@ def data_metadata(data: Dataset) -> dict[str, Any]:
     optional = {
         COLUMNS: data.columns,
         DATASETS: data.datasets,
+        TARGET_SHAPE: list(data.target_shape),
         STANDARDISED: data.standardised,
         ENCODING: data.encoding and data.encoding.to_json(),
         reading_rules.KEY: None if data.encoding else data.rules.number,
@@ -220,6 +223,9 @@ def _open_file(
         validate_dataset(comm, data, before)
         if config.validation > 0:
             on_all(comm, lambda: data.hold_out(config.validation))
+        if data.target_shape:
+            data.notes += on_root(comm, lambda: _array_target_notes(config, data))
+            return data
         data.scaling, data.target_scaling = on_root(
             comm, lambda: (_scaling_for(config, data, stored), _target_scaling_for(config, data, stored))
         )
@@ -231,6 +237,30 @@ def _open_file(
     if data.target_scaling:
         data.notes.append(f"the targets are scaled to mean 0 and variance 1, {reason}")
     return data
+
+
+def _array_target_notes(config: Config, data: Dataset) -> list[str]:
+    """Return how array-valued targets are used. Scaling them or the samples would break the equations in a loss."""
+    notes = [f"the targets are arrays of shape {list(data.target_shape)}, so neither they nor the samples are scaled"]
+    if not data.is_regression:
+        notes.append(f"the targets have {data.classes} classes (the attribute `classes` of an HDF5 data set)")
+    if config.preprocess != AUTO:
+        return notes
+    values = {"samples": data.representative()}
+    if data.is_regression:
+        values["targets"] = next(data.label_blocks("test"))
+    for role, array in values.items():
+        size = np.sqrt(np.square(np.abs(array), dtype=np.float64).mean())
+        if size and not scaling.USUAL[0] <= size <= scaling.USUAL[1] and not _may_be_tokens(array):
+            notes.append(
+                f"warning: the {role} have a root mean square of {size:.3g}, which may hinder learning; scale them in "
+                "the file or in the model (--preprocess none omits this warning)"
+            )
+    return notes
+
+
+def _may_be_tokens(x: np.ndarray) -> bool:
+    return x.ndim == 2 and x.dtype.kind in "iu" and x.itemsize > 1
 
 
 @contextmanager
@@ -405,7 +435,7 @@ def _scaling_for(config: Config, data: Dataset, stored: Mapping[str, Any] | None
     if config.preprocess != AUTO or config.data in BUILTIN_DATASETS or tokens:
         return None
     x = data.representative()
-    may_be_tokens = names_code(config.model) and x.ndim == 2 and x.dtype.kind in "iu" and x.itemsize > 1
+    may_be_tokens = names_code(config.model) and _may_be_tokens(x)
     if data.encoding and not data.encoding.is_plain:
         return scaling.fit(x, [place for place, (_, indicator) in enumerate(data.encoding.features()) if indicator])
     return None if may_be_tokens else scaling.fit(x)

@@ -36,6 +36,12 @@ def model_of(
         ValueError: The model does not support the data, or the user's function fails or returns something else.
     """
     if not names_code(config.model):
+        if data.target_shape:
+            raise ValueError(
+                f"the targets of {config.data} are arrays of shape {list(data.target_shape)}, but the built-in "
+                f"{config.model} needs one label for each sample; store the labels with shape [n], or give your own "
+                "model with --model FILE.py:FUNCTION: see docs/own-models.md"
+            )
         _check_has_arrays(config, data)
         return model_for(config, data.sample_shape, data.classes, comm)
     wanted = inspect.signature(load_seeded(config.model)).parameters

@@ -66,7 +66,7 @@ def with_one(values: np.ndarray, at: tuple[int, ...] | int, value: float) -> np.
 FORMS = {
     "nothing": (dict.fromkeys(("train_x", "train_y", "test_x", "test_y")), "there is no array train/x"),
     "no labels to judge by": ({"test_y": None}, "there is no array test/y"),
-    "columns": ({"train_y": Y[:, None]}, r"train/y is int64 \(320, 1\); labels must be integers in one row"),
+    "columns": ({"train_y": Y[:, None]}, r"a target of train/y has shape \(1,\), one of test/y \(\)"),
     "floats": ({"train_y": Y.astype(float)}, r"train/y is float64 \(320,\); labels must be integers"),
     "booleans": ({"train_y": Y > 1}, "train/y is bool"),
     "one-hot": ({"test_y": np.eye(4, dtype=int)[Y[:80]]}, r"test/y is int64 \(80, 4\)"),
