@@ -63,7 +63,7 @@ class Call(NamedTuple):
 def _tensors_of(x: Any, y: np.ndarray | None, read: Callable[[np.ndarray], np.ndarray]) -> tuple[Any, Any]:
     """Return the inputs and the target of a batch on the host. `read` copies an array, or returns it as it is."""
     if isinstance(x, Collated):
-        return x.inputs, x.target
+        return x.parts(lambda array: to_tensor(read(array)))
     if x.dtype.names:
         return {name: to_tensor(read(x[name])) for name in x.dtype.names}, None
     return (to_tensor(read(x)),), None if y is None or y.shape[1:] == (0,) else to_tensor(read(y))

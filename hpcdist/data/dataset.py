@@ -53,6 +53,7 @@ STANDARDISED = "standardised"  # attribute that is 1 if the import has scaled th
 PACKING = "packing_"  # prefix of the attributes that hold the scale and offset with which x and y were unpacked
 MAX_SAMPLES = 2**32  # per part; every rank holds a permutation of them, at 8 bytes each
 MAX_SAMPLE_SIZE = 2**31  # numbers per sample
+SHOWN_SAMPLES = 32  # in a message
 MAX_CLASSES = 10**8
 LARGEST_FLOAT = np.finfo(np.float32).max
 REPRESENTATIVE = 1 << 22  # numbers from which the scale of the features is estimated
@@ -586,6 +587,25 @@ class Dataset:
         if self.is_regression:
             y = self.target_scaling.apply(y) if self.target_scaling else y.astype(np.float32)
         return self.scaling.apply(x) if self.scaling else x, y
+
+    def first_batch(self, split: str) -> Samples:
+        """Return a batch of as few samples as possible, which shows the form of all batches."""
+        return self.read(split, np.arange(min(1, self.sizes[split])))
+
+    def name_samples(self, split: str, indices: np.ndarray) -> str:
+        """Return the samples at `indices` of `split` for a message, numbered as in the user's data."""
+        shown = ", ".join(str(self._source_index(split, index)) for index in indices[:SHOWN_SAMPLES])
+        more = f" and {len(indices) - SHOWN_SAMPLES} more" if len(indices) > SHOWN_SAMPLES else ""
+        return f"the {split} samples {shown}{more}"
+
+    def _source_index(self, split: str, index: int) -> int:
+        return int(self._held[split][index] if split in self._held else index)
+
+    def become_worker(self, number: int, count: int) -> None:
+        """Prepare this copy for reading in worker `number` of the `count` that its rank has forked."""
+
+    def end_start_up(self) -> None:
+        """Free what only the checks before training need."""
 
     def _stored_rows(self, split: str, indices: np.ndarray) -> Samples:
         if split == "train" and self._in_memory:

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import gc
+import mmap
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import numpy as np
 import xxhash
 
-from hpcdist.data.collating import STACK, Collated, arrays_in, from_collated, stacked
+from hpcdist.data.collating import STACK, Collated, arrays_in, from_collated, has_inner_parts, is_flat, nested, stacked
 from hpcdist.data.dataset import SPLITS, DataError, Dataset, Samples, UnreadableData
 from hpcdist.data.files import raise_if_outage
+from hpcdist.util.import_hooks import after_import
 from hpcdist.util.storage import patiently
 from hpcdist.util.user_code import call_seeded, describe_failure, load_seeded, names_code, seed_generators
+
+if TYPE_CHECKING:
+    from hpcdist.data.workers import Worker
 
 T = TypeVar("T")
 
@@ -28,6 +34,22 @@ RETRY_DELAYS = (0.1, 0.5)  # seconds before each further attempt to read a sampl
 MOST_UNREADABLE_AT_START = 16
 COLLATE_TRIALS = 4  # seeds with which a collate function is tried for randomness
 VALIDATION_KEYS = ("validation", "val", "valid", "dev")
+
+
+class _Survey(NamedTuple):
+    """What the first samples show. `like` is a batch without samples; the others become attributes of the data set."""
+
+    like: Samples
+    form: str
+    digest: str
+    is_repeatable: bool
+    has_inner_parts: bool
+    is_dict_with_text: bool
+    notes: list[str]
+
+
+class _CollateError(DataError):
+    """The user's collate function has failed."""
 
 
 class CodeDataset(Dataset):
@@ -42,15 +64,37 @@ class CodeDataset(Dataset):
         collate: "" to stack the samples, "pad", or the FILE.py:FUNCTION that builds a batch from a list of samples.
         eval_collate: The same for the validation and test sets, if it differs.
         skips: Whether `read` leaves out a sample that is still unreadable after some attempts.
+        batch_sizes: The sizes of the run's batches, for a collate function that refuses the small batches of a check.
+        workers: The rank's number of data workers. With any, this process never reads a sample, because a thread pool
+            or a connection that the first read opens would not survive a fork. `read` then uses a worker of its own.
+        rank: Makes the seeds in PyTorch's `get_worker_info()` distinct.
 
     Attributes:
         is_repeatable: Whether a sample depends only on the seed, as far as the first ones show.
+        has_inner_parts: Whether stacking joins or leaves out nested parts that `keep_structure` would keep.
 
     Raises:
         ValueError: The function fails, or its result is not a data set.
     """
 
-    def __init__(self, name: str, seed: int, collate: str = "", eval_collate: str = "", skips: bool = False) -> None:
+    def __init__(
+        self,
+        name: str,
+        seed: int,
+        collate: str = "",
+        eval_collate: str = "",
+        skips: bool = False,
+        *,
+        batch_sizes: Sequence[int] = (),
+        workers: int = 0,
+        rank: int = 0,
+    ) -> None:
+        self._batch_sizes = batch_sizes
+        self._workers = workers
+        self._rank = rank
+        self._reader: Worker | None = None
+        self._worker_place: tuple[int, int] | None = None  # in a worker: its number, and the rank's number of workers
+        self._is_nested = mmap.mmap(-1, 1)  # one flag, shared with the workers
         self.path = Path(name)
         self._seed = seed
         self._collate = collate
@@ -63,7 +107,74 @@ class CodeDataset(Dataset):
         self._parts: Sequence[Any] = ()
         self._failing: tuple[int, int] | None = None  # the part and index of the last sample with a storage error
         self._lost: set[tuple[int, int]] = set()  # samples whose error has lasted while others could be read
-        self._patiently(self._open)
+        if workers:
+            patiently(self._open)
+            survey = self._in_worker("_survey_patiently")
+        else:
+            survey = self._patiently(self._open_and_survey)
+        self._like: Samples = survey.like
+        self.sample_shape = self._like[0].shape[1:]
+        self.is_regression = self._like[1].ndim == 1 and self._like[1].dtype.kind == "f"
+        self.form = survey.form
+        self.digest = survey.digest
+        self.is_repeatable = survey.is_repeatable
+        self.has_inner_parts = survey.has_inner_parts
+        self._is_dict_with_text = survey.is_dict_with_text
+        self.notes += survey.notes
+
+    def _in_worker(self, method: str, *arguments: Any) -> Any:
+        """Call a method in a forked copy of this data set, which is kept until `end_start_up`."""
+        from hpcdist.data.workers import Worker
+
+        self._reader = self._reader or Worker(self, 0, self._workers)
+        self._reader.start(method, *arguments)
+        result, skipped = self._reader.result()
+        self.skipped.update(skipped)
+        if isinstance(result, DataError):
+            raise result
+        return result
+
+    def end_start_up(self) -> None:
+        """End the worker that serves `read`. A later `read` forks another."""
+        if self._reader:
+            self._reader.close()
+            self._reader = None
+
+    def become_worker(self, number: int, count: int) -> None:
+        """Read the samples in this process from now on."""
+        self._worker_place = number, count
+        self._part_in_use = 0
+        after_import("torch", self._set_worker_info)
+
+    def _set_worker_info(self) -> None:
+        """Make PyTorch's `get_worker_info()` describe this worker. PyTorch has no public way to do so."""
+        if self._worker_place and (module := sys.modules.get("torch.utils.data._utils.worker")):
+            number, count = self._worker_place
+            seed = xxhash.xxh32_intdigest(b"%d %d %d" % (self._seed, self._rank, number))
+            part = self._parts[self._part_in_use] if self._parts else None
+            vars(module)["_worker_info"] = module.WorkerInfo(id=number, num_workers=count, seed=seed, dataset=part)
+
+    def keep_structure(self) -> bool:
+        """Stack the samples exactly as `default_collate` does from now on, and return whether that is a change."""
+        if self._is_nested[0] or not (self.has_inner_parts or self._is_dict_with_text):
+            return False
+        self._is_nested[0] = True
+        self.has_inner_parts = False
+        return True
+
+    def _sample(self, part: int, index: int) -> Any:
+        self._part_in_use = part
+        self._set_worker_info()
+        samples = self._parts[part]
+        try:
+            return samples[index]
+        except (NotImplementedError, TypeError):
+            if not _reads_lists(samples):
+                raise
+        batch = samples.__getitems__([index])  # one at a time, because each sample has its own seed
+        if isinstance(batch, Mapping) or len(batch) != 1:
+            raise TypeError("__getitems__ must return a list with one sample for each index; or define __getitem__")
+        return batch[0]
 
     def _patiently(self, action: Callable[[], T]) -> T:
         """Retry `action` during an outage. A sample that alone still fails afterwards may be skipped."""
@@ -80,7 +191,7 @@ class CodeDataset(Dataset):
     def _has_readable_neighbour(self, part: int, index: int) -> bool:
         for distance in (1, self._lengths[part] // 2):
             with suppress(Exception):  # from the user's code
-                self._parts[part][(index + distance) % self._lengths[part]]
+                self._sample(part, (index + distance) % self._lengths[part])
                 return True
         return False
 
@@ -93,20 +204,66 @@ class CodeDataset(Dataset):
         self.sizes = {split: len(indices) for split, (_, indices) in self._splits.items()}
         if empty := [split for split, size in self.sizes.items() if not size]:
             raise self._wrong(f"the {empty[0]} set has no samples")
-        x, y = self._batch("train", self._first_samples("train", 1), self._collate)
-        self._like = np.empty(0) if isinstance(x, Collated) else x[:0], y[:0] if y.ndim else np.empty(0)
-        self.sample_shape = self._like[0].shape[1:]
-        self.is_regression = self._like[1].ndim == 1 and self._like[1].dtype.kind == "f"
-        sizes = {split: self.sizes[split] for split in SPLITS}
-        self.form = f"{sizes}, {[(each.dtype, each.shape[1:]) for each in self._like]}"
-        self.digest = self._digest()
-        self.is_repeatable = self._is_repeatable()
-        self._warn_about_random_collate()
+
+    def _open_and_survey(self) -> _Survey:
+        self._open()
+        return self._survey()
+
+    def _survey_patiently(self) -> _Survey:
+        survey = self._despite_outages(self._survey)
+        self._like = survey.like
+        return survey
+
+    def _survey(self) -> _Survey:
+        (sample,) = self._first_samples("train", 1)
+        self._is_nested[0] = not is_flat(sample)
+        form = str({split: self.sizes[split] for split in SPLITS})
+        like = None
+        with suppress(_CollateError):  # the form is part of the digest, so it must not depend on the run's batch size
+            x, y = self._batch("train", [sample], self._collate)
+            form += f", {[(each.dtype, each.shape[1:]) for each in _emptied((x, y))]}"
+            is_squeezed = not y.ndim or (isinstance(x, Collated) and not x.is_stacked and len(x.inputs) == 1)
+            like = None if is_squeezed else _emptied((x, y))
+        digest = self._digest(form)  # before any further read, which would advance a data set's own generator
+        like = like or _emptied(self._at_accepted_size(2, self._first_training_batch))
+        is_repeatable = len({_bytes_of(self._at_accepted_size(2, self._first_training_batch)) for _ in range(2)}) == 1
+        is_stacked_flat = not (self._is_nested[0] or self._collate in self._functions)
+        has_text = isinstance(sample, Mapping) and any(isinstance(each, str | bytes) for each in sample.values())
+        return _Survey(
+            like,
+            form,
+            digest,
+            is_repeatable,
+            has_inner_parts=is_stacked_flat and has_inner_parts(sample),
+            is_dict_with_text=is_stacked_flat and has_text,
+            notes=[*self._randomness_warnings(is_repeatable)],
+        )
+
+    def _at_accepted_size(self, size: int, action: Callable[[int], T]) -> T:
+        """Call `action` with the batch size `size`, or with the run's own sizes if the collate function refuses it."""
+        errors = []
+        for count in (size, *self._batch_sizes):
+            try:
+                return action(count)
+            except _CollateError as error:
+                errors.append(error)
+        raise errors[1 if self._batch_sizes else 0]
+
+    def _first_training_batch(self, size: int) -> Samples:
+        return self._batch("train", self._first_samples("train", size), self._collate)
+
+    def first_batch(self, split: str) -> Samples:
+        """Return a small batch. It has two samples if possible, because `squeeze()` changes the form of one."""
+        return self._at_accepted_size(2, lambda size: self.read(split, np.arange(min(size, self.sizes[split]))))
+
+    def _source_index(self, split: str, index: int) -> int:
+        return int(self._splits[split][1][index])
 
     def _create_parts(self) -> None:
         """Call the user's function. Its earlier result goes first, because HDF5 would reuse that one's handles."""
         if self._parts:
             self._parts = ()
+            self._set_worker_info()
             gc.collect()
         try:
             self._parts = self._parts_of(call_seeded(str(self.path), 0))
@@ -137,7 +294,7 @@ class CodeDataset(Dataset):
                 "the data is a stream (an iterable without len() and indexing), which cannot be divided into batches "
                 "that resume exactly; index it, or train with PyTorch's DDP on hpcdist's backend: see docs/pytorch.md"
             )
-        if not all(hasattr(each, "__len__") and hasattr(each, "__getitem__") for each in parts):
+        if not all(hasattr(each, "__len__") and (hasattr(each, "__getitem__") or _reads_lists(each)) for each in parts):
             raise self._wrong(
                 "the function must return (train, test), (train, validation, test) or one data set, each with len() "
                 f"and indexing, got a {type(result).__name__}"
@@ -155,14 +312,17 @@ class CodeDataset(Dataset):
         self.notes.append(f"{self.path} has no test set, so {held_out} of its {len(order)} samples are held out")
         return {"train": (0, order[held_out:]), "test": (0, order[:held_out])}
 
-    def _digest(self) -> str:
+    def _digest(self, form: str) -> str:
         """Hash a few samples of each split. Checkpoints store the result, so the samples and their seed are fixed."""
-        digest = xxhash.xxh64(self.form.encode())
+        digest = xxhash.xxh64(form.encode())
         for split in SPLITS:
             indices = np.unique(np.linspace(0, self.sizes[split] - 1, DIGESTED).astype(int))
             seed_generators(self._seed, indices.tobytes())
             samples = [sample for index in indices.tolist() for sample in self._readable(split, index)]
-            digest.update(_bytes_of(self._batch(split, samples, self._collate)) if samples else b"")
+            try:
+                digest.update(_bytes_of(self._batch(split, samples, self._collate)) if samples else b"")
+            except _CollateError:  # the run may never ask for a batch of this size
+                digest.update(_contents_of(samples))
         return digest.hexdigest()
 
     def _first_samples(self, split: str, count: int) -> list[Any]:
@@ -176,33 +336,33 @@ class CodeDataset(Dataset):
             raise DataError(f"none of the first samples is readable: {[*self.skipped.values()][-1]}")
         return samples
 
-    def _is_repeatable(self) -> bool:
-        """Return whether samples are the same when they are read twice, and add a warning if they are not."""
-        first, second = (_bytes_of(self._batch("train", self._first_samples("train", 2), self._collate)) for _ in "12")
-        if first != second:
-            self.notes.append(
+    def _randomness_warnings(self, is_repeatable: bool) -> Iterator[str]:
+        if not is_repeatable:
+            yield (
                 f"warning: the samples of {self.path} differ when they are read twice with the same seed, so they have "
                 "a random generator of their own: the run depends on the ranks and workers, cannot resume bit for bit, "
                 "and may need --allow-changed-data to resume at all; draw from the global generators instead"
             )
-        return first == second
+        elif names_code(self._collate) and self._eval_collate == self._collate:
+            with suppress(_CollateError):  # the evaluation reports it if its own batches fail
+                if self._at_accepted_size(2, self._collates_at_random):
+                    yield (
+                        f"warning: --collate {self._collate} draws random numbers, and also builds the batches of the "
+                        f"test set; if it is an augmentation such as mixup, add --eval-collate {STACK}"
+                    )
 
-    def _warn_about_random_collate(self) -> None:
-        if self.is_repeatable and names_code(self._collate) and self._eval_collate == self._collate:
-            batches = set()
-            for seed in range(COLLATE_TRIALS):
-                samples = self._first_samples("test", 2)
-                seed_generators(seed)
-                batches.add(_bytes_of(self._batch("test", samples, self._collate)))
-            if len(batches) > 1:
-                self.notes.append(
-                    f"warning: --collate {self._collate} draws random numbers, and also builds the batches of the test "
-                    f"set; if it is an augmentation such as mixup, add --eval-collate {STACK}"
-                )
+    def _collates_at_random(self, size: int) -> bool:
+        batches = set()
+        for seed in range(COLLATE_TRIALS):
+            samples = self._first_samples("test", size)
+            seed_generators(seed)
+            batches.add(_bytes_of(self._batch("test", samples, self._collate)))
+        return len(batches) > 1
 
     def hold_out(self, fraction: float) -> None:
         """Move a fixed random `fraction` of the training set to the validation set."""
         super().hold_out(fraction)
+        self.end_start_up()  # that worker has the old splits
         part, indices = self._splits["train"]
         self._splits |= {split: (part, np.asarray(indices)[rows]) for split, rows in self._held.items()}
 
@@ -215,7 +375,7 @@ class CodeDataset(Dataset):
             if draw is not None:
                 seed_generators(self._seed, split.encode(), draw, index)
             try:
-                return [self._parts[part][int(indices[index])]]
+                return [self._sample(part, int(indices[index]))]
             except Exception as error:
                 if (sample := (part, int(indices[index]))) not in self._lost:
                     self._failing = sample
@@ -237,9 +397,10 @@ class CodeDataset(Dataset):
             except Exception as error:
                 raise_if_outage(error, self.path)
                 option = "--collate" if collate == self._collate else "--eval-collate"
-                raise DataError(f"{option} {collate} failed: {describe_failure(error, collate)}") from error
+                raise _CollateError(f"{option} {collate} failed: {describe_failure(error, collate)}") from error
         try:
-            return stacked(samples, pad=bool(collate))
+            stack = nested if self._is_nested[0] else stacked
+            return stack(samples, pad=bool(collate))
         except ValueError as error:
             raise self._wrong(f"in the {split} set, {error}") from None
 
@@ -252,17 +413,24 @@ class CodeDataset(Dataset):
             DataError: The user's code fails, or the samples do not form a batch.
             UnreadableData: The storage still fails after the retries.
         """
+        if not len(indices):
+            return self._like
+        if self._workers and not self._worker_place:
+            batch: Samples = self._in_worker("read", split, indices, draw)
+            return batch
+        return self._despite_outages(partial(self._read_once, split, indices, draw))
 
-        def attempt() -> Samples:
+    def _despite_outages(self, action: Callable[[], T]) -> T:
+        def attempt() -> T:
             try:
                 self._reopen()
-                return self._read_once(split, indices, draw)
+                return action()
             except OSError as error:
                 self._outage = copy(error)  # without the traceback, which refers to the user's objects
                 raise
 
         try:
-            return self._patiently(attempt) if len(indices) else self._like
+            return self._patiently(attempt)
         except OSError as error:
             raise UnreadableData.of(self.path, error) from error
 
@@ -298,7 +466,18 @@ class CodeDataset(Dataset):
                 f"the model needs class labels, but the targets of {self.path} are not single integers; give the "
                 "training set an attribute `classes`"
             )
-        return (self.read(split, np.array([index]))[1] for index in range(first, self.sizes[split], stride))
+        indices = np.arange(first, self.sizes[split], stride)
+        if not len(indices):
+            return
+
+        def labels_from(start: int, size: int) -> np.ndarray:
+            wanted = indices[start : start + size]
+            return np.atleast_1d(self.read(split, np.resize(wanted, size))[1])[: len(wanted)]
+
+        size, labels = self._at_accepted_size(1, lambda size: (size, labels_from(0, size)))
+        yield labels
+        for start in range(size, len(indices), size):
+            yield labels_from(start, size)
 
     @property
     def nbytes(self) -> None:
@@ -306,12 +485,18 @@ class CodeDataset(Dataset):
         return None
 
     def close(self) -> None:
-        """Do nothing, because hpcdist has opened no file."""
+        """End the worker that serves `read`. hpcdist has opened no file."""
+        self.end_start_up()
 
 
 def _is_subset(value: object) -> bool:
     """Return whether `value` is an element of the list that PyTorch's `random_split` returns."""
     return hasattr(value, "dataset") and hasattr(value, "indices")
+
+
+def _reads_lists(samples: Any) -> bool:
+    """Return whether a data set has `__getitems__`, apart from the one that every subset has."""
+    return hasattr(samples, "__getitems__") and (not _is_subset(samples) or _reads_lists(samples.dataset))
 
 
 def _is_stream(value: object) -> bool:
@@ -322,5 +507,17 @@ def _is_stream(value: object) -> bool:
     return hasattr(value, "__iter__") and not hasattr(value, "__getitem__")
 
 
-def _bytes_of(batch: Samples) -> bytes:
+def _emptied(batch: Samples) -> Samples:
+    x, y = batch
+    return np.empty(0) if isinstance(x, Collated) else x[:0], y[:0] if y.ndim else np.empty(0)
+
+
+def _contents_of(value: Any) -> bytes:
+    """Return the arrays, numbers and texts in samples that have not been collated."""
+    if isinstance(value, Mapping | tuple | list):
+        return b"".join(map(_contents_of, value.values() if isinstance(value, Mapping) else value))
+    return str(value).encode(errors="replace") if isinstance(value, str | int | float) else _bytes_of(value)
+
+
+def _bytes_of(batch: Any) -> bytes:
     return b"".join(values.tobytes() for values in arrays_in(batch))

@@ -115,7 +115,7 @@ class Prefetcher:
         if workers:
             from hpcdist.data.workers import Worker
 
-            self._workers = [Worker(data) for _ in range(workers)]
+            self._workers = [Worker(data, number, workers) for number in range(workers)]
         else:
             _keep_if_small(data)
         self._use(self._workers or ([_InThread(_InProcess(data))] if (data.nbytes or 0) > SMALL else []))

@@ -5,11 +5,13 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import gc
+import logging
 import os
 import pickle
 import signal
 import stat
 import sys
+import time
 import warnings
 import weakref
 from contextlib import suppress
@@ -20,8 +22,14 @@ from typing import Any, NoReturn
 from threadpoolctl import threadpool_limits
 
 from hpcdist.data.dataset import DataError, Dataset, Reply
+from hpcdist.util.stop_request import ENDED_WAIT, is_stop_requested
 from hpcdist.util.storage import patiently
 
+logger = logging.getLogger(__name__)
+
+LONG_WAIT = 30.0  # seconds after which a request is reported; the next report comes after twice as long
+STOP_GRACE = 5.0  # seconds that a request may take if the run is to stop
+POLL_INTERVAL = 0.2  # seconds
 DESCRIPTORS = "/proc/self/fd"
 PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
 # Slurm and a terminal send these to every process of the job. The rank then needs its workers to finish the step.
@@ -32,9 +40,17 @@ class Worker:
     """A forked copy of the rank that serves one request at a time. It never calls MPI or CUDA, and dies with the rank.
 
     Create it before the model: memory that the rank changes after the fork exists twice.
+
+    Args:
+        data: The data set.
+        number: This worker's number among those of its rank.
+        count: The number of those workers.
     """
 
-    def __init__(self, data: Dataset) -> None:
+    def __init__(self, data: Dataset, number: int = 0, count: int = 1) -> None:
+        self._data = data
+        self._number = number
+        self._problem = ""
         self._pipe, own_end = Pipe()
         rank = os.getpid()
         offsets = _offsets_of_read_files()
@@ -43,27 +59,58 @@ class Worker:
             warnings.simplefilter("ignore", DeprecationWarning)  # the threads of MPI hold no lock that a worker needs
             self.pid = os.fork()
         if not self.pid:
-            _serve(data, own_end, rank, offsets)
+            _serve(data, own_end, rank, offsets, (number, count))
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         own_end.close()
         self.close = weakref.finalize(self, _kill, self.pid, self._pipe)
 
     def submit(self, *request: Any) -> None:
         """Start `Dataset.read` with these arguments."""
+        self.start("read", *request)
+
+    def start(self, method: str, *arguments: Any) -> None:
+        """Start a method of the data set. Its result takes the place of the batch."""
+        self._request = arguments
+        self._began = time.monotonic()
         with suppress(OSError):  # `result` reports a dead worker
-            self._pipe.send(request)
+            self._pipe.send((method, arguments))
 
     def result(self) -> Reply:
         """Wait for the batch. Any thread may call this."""
-        try:
-            reply: Reply = pickle.loads(self._pipe.recv_bytes())
-        except (EOFError, OSError):
-            problem = (
-                f"the data worker {self.pid} has died, perhaps for lack of memory; lower --data-workers, or set it "
-                "to 0 to see an error of the data set itself"
-            )
-            return Reply(DataError(problem), {})
-        return reply
+        if not self._problem:
+            try:
+                if self._wait():
+                    reply: Reply = pickle.loads(self._pipe.recv_bytes())
+                    return reply
+                self._problem = f"{ENDED_WAIT}: {self._activity()}"
+                self.close()
+            except (EOFError, OSError):
+                self._problem = (
+                    f"the data worker {self.pid} has died while reading {self._samples()}, perhaps for lack of memory; "
+                    "lower --data-workers, or set it to 0 to see an error of the data set itself"
+                )
+        return Reply(DataError(self._problem), {})
+
+    def _wait(self) -> bool:
+        """Wait for the reply, and report a long wait. Return False if the run must stop without the reply."""
+        began = time.monotonic()
+        next_report = LONG_WAIT
+        while not self._pipe.poll(POLL_INTERVAL):
+            if time.monotonic() - began >= next_report:
+                logger.warning("hpcdist: still waiting: %s; if it hangs, try --data-workers 0", self._activity())
+                next_report *= 2
+            if is_stop_requested() and time.monotonic() - self._began >= STOP_GRACE:
+                return False
+        return True
+
+    def _samples(self) -> str:
+        return self._data.name_samples(*self._request[:2]) if self._request else "the first samples"
+
+    def _activity(self) -> str:
+        return (
+            f"data worker {self._number} (process {self.pid} on {os.uname().nodename}) has been reading "
+            f"{self._samples()} for {time.monotonic() - self._began:.0f} s"
+        )
 
 
 def _offsets_of_read_files() -> dict[int, int]:
@@ -88,7 +135,7 @@ def _reopen(offsets: dict[int, int]) -> None:
             os.close(own)
 
 
-def _serve(data: Dataset, pipe: Connection, rank: int, offsets: dict[int, int]) -> NoReturn:
+def _serve(data: Dataset, pipe: Connection, rank: int, offsets: dict[int, int], place: tuple[int, int]) -> NoReturn:
     try:
         gc.freeze()  # the finalizers of the rank's objects would call MPI
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -98,17 +145,17 @@ def _serve(data: Dataset, pipe: Connection, rank: int, offsets: dict[int, int]) 
         threadpool_limits(1)  # a thread pool does not survive a fork
         if torch := sys.modules.get("torch"):
             torch.set_num_threads(1)
+        data.become_worker(*place)
         while os.getppid() == rank:
-            request = pipe.recv()
+            method, arguments = pipe.recv()
             data.skipped.clear()
             try:
                 # Not `pipe.send`: PyTorch would pass its tensors through /dev/shm, which is often small.
-                reply = pickle.dumps(Reply(data.read(*request), data.skipped), pickle.HIGHEST_PROTOCOL)
+                reply = pickle.dumps(Reply(getattr(data, method)(*arguments), data.skipped), pickle.HIGHEST_PROTOCOL)
+            except DataError as error:
+                reply = pickle.dumps(Reply(error, {}))
             except Exception as error:
-                problem = (
-                    str(error) if isinstance(error, DataError) else f"a data worker cannot send its batch: {error}"
-                )
-                reply = pickle.dumps(Reply(DataError(problem), {}))
+                reply = pickle.dumps(Reply(DataError(f"a data worker cannot send its batch: {error}"), {}))
             pipe.send_bytes(reply)
     finally:
         os._exit(0)  # without the rank's exit handlers, such as MPI_Finalize

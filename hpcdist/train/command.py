@@ -33,7 +33,7 @@ from hpcdist.train.settings.config import (
 )
 from hpcdist.train.settings.options import GroupedCommand, options, without_old_flags
 from hpcdist.util.caches import substitute_cache
-from hpcdist.util.stop_request import STOPPED, StopRequest
+from hpcdist.util.stop_request import ENDED_WAIT, STOPPED, StopRequest
 from hpcdist.util.storage import TRANSIENT, exists
 from hpcdist.util.text_files import printable
 from hpcdist.util.user_code import names_code
@@ -89,7 +89,7 @@ def _train(
     flags: dict[str, Any],
     comm: MPI.Intracomm,
 ) -> Ending:
-    from hpcdist.mpi.collective_errors import agree_on, on_root
+    from hpcdist.mpi.collective_errors import agree_on, on_root, plain_message
     from hpcdist.train import run  # imported late: these initialize MPI, which --help must not do
     from hpcdist.train.inputs import rules_of_config_file
     from hpcdist.train.resuming.survey import missing_settings
@@ -130,7 +130,12 @@ def _train(
     if comm.rank == 0:  # importing PyTorch or a table can take many seconds
         click.echo("loading the data and the model")
     with substitute_cache(cache):
-        outcome = run.train(comm, settings, Console(), explain, stop)
+        try:
+            outcome = run.train(comm, settings, Console(), explain, stop)
+        except AgreedError as error:
+            if ENDED_WAIT not in str(error):
+                raise
+            return STOPPED, f"stopped before training; {plain_message(error)}"
     return (0 if outcome.completed else STOPPED), final_message(outcome)
 
 

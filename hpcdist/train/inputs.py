@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -180,7 +181,18 @@ def _open_code(comm: MPI.Intracomm, config: Config, stored: Mapping[str, Any] | 
     from hpcdist.data.from_code import CodeDataset
 
     collates = config.collate, config.eval_collate
-    data = on_all(comm, lambda: CodeDataset(config.data, config.seed, *collates, skips=config.skip_unreadable > 0))
+    data = on_all(
+        comm,
+        lambda: CodeDataset(
+            config.data,
+            config.seed,
+            *collates,
+            skips=config.skip_unreadable > 0,
+            batch_sizes=_batch_sizes(config, comm.size, stored),
+            workers=config.data_workers,
+            rank=comm.rank,
+        ),
+    )
     agree_on(comm, {"the data set": data.form})
     if len({*comm.allgather(data.digest)}) > 1 and not any(comm.allgather(data.is_repeatable)):
         data.digest = xxh64_hexdigest(data.form.encode())  # no sample identifies such data
@@ -193,6 +205,17 @@ def _open_code(comm: MPI.Intracomm, config: Config, stored: Mapping[str, Any] | 
         trained = stored["data"] if stored and stored["data"]["digest"] == data.digest else {}
         data.classes = trained.get(COUNTED_CLASSES) or _count_classes(comm, data)
     return data
+
+
+def _batch_sizes(config: Config, ranks: int, stored: Mapping[str, Any] | None) -> list[int]:
+    """Return the sizes that a micro-batch may have, the most likely first. Some ranks may take no samples."""
+    most = max(1, ranks // config.pp - config.shadow)
+    counts = [config.micro_batches] if config.reproducible else [most * config.parts]
+    if stored:  # an evaluation may have fewer ranks than the training had
+        counts.append(max(1, stored.get("execution", {}).get("ranks", 1) // config.pp - config.shadow) * config.parts)
+    if config.preset:
+        counts += [count for count in range(most, 1, -1) if config.batch % count == 0]
+    return [*dict.fromkeys(math.ceil(config.batch / count) for count in (*counts, 1))]
 
 
 def _needs_classes(config: Config) -> bool:

@@ -6,8 +6,9 @@ import inspect
 import math
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 from mpi4py import MPI
@@ -22,6 +23,9 @@ from hpcdist.optim.precision import TYPES
 from hpcdist.train.settings.combinations import Feature
 from hpcdist.train.settings.config import AUTO, MOE, Config, flag
 from hpcdist.util.user_code import call_seeded, describe_failure, load_seeded, names_code
+
+if TYPE_CHECKING:
+    from hpcdist.data.from_code import CodeDataset
 
 
 def model_of(
@@ -65,12 +69,21 @@ def model_for(config: Config, sample_shape: Shape, classes: int, comm: MPI.Intra
 
 
 def check_on_samples(config: Config, model: Model, data: Dataset, parameters: np.ndarray, device: Device) -> None:
-    """Raise `ValueError` if a user's NumPy or CuPy model fails on two test samples."""
+    """Raise `ValueError` if a user's NumPy or CuPy model fails on two test samples, and on a batch of the run."""
     if model.state_dict_names or model.elsewhere:  # a module has had its trial; a stage cannot run alone
         return
-    x, y = data.read("test", np.arange(min(2, data.sizes["test"])))
-    try:
+
+    def evaluate(size: int) -> None:
+        x, y = data.read("test", np.arange(min(size, data.sizes["test"])))
         model.evaluate_batch(parameters, device.put(x), device.put(y), names_code(config.metric))
+
+    with suppress(Exception):  # the user's code need not take a size that the run never uses
+        evaluate(2)
+        return
+    try:
+        evaluate(model.test_batch)
+    except DataError:
+        raise
     except Exception as error:
         raise _failure_on_samples(config, data, error) from error
 
@@ -83,12 +96,18 @@ def _failure_on_samples(config: Config, data: Dataset, error: BaseException) -> 
 
 
 def _check_has_arrays(config: Config, data: Dataset) -> None:
-    if not names_code(config.collate):
+    if not names_code(config.data):
         return
     from hpcdist.data.collating import Collated
 
-    if isinstance(data.read("train", np.zeros(1, int))[0], Collated):
+    if data.sample_shape or not isinstance(data.first_batch("train")[0], Collated):
+        return
+    if names_code(config.collate):
         raise ValueError(f"--collate {config.collate} must return two arrays (x, y), unless the model is PyTorch's")
+    raise ValueError(
+        f"a sample of {config.data} must be numbers in the form (x, y), x or a dict, unless the model is PyTorch's; "
+        "or give --collate FILE.py:FUNCTION, which returns two arrays (x, y)"
+    )
 
 
 def _torch_model(
@@ -107,10 +126,38 @@ def _torch_model(
         raise cause if isinstance(cause, DataError) else _failure_on_samples(config, data, cause) from None
 
 
+def _with_fitting_samples(data: CodeDataset, load: Callable[[Any], Model], make: Callable[[], Any], made: Any) -> Model:
+    """Load a module for samples such as ((a, b), y), where equal shapes of a and b allow one array or two."""
+    try:
+        model = load(made)
+    except ValueError as error:
+        if isinstance(error, DataError) or not data.keep_structure():
+            raise
+        problem = str(error)
+    else:
+        if data.has_inner_parts:
+            data.notes.append(
+                f"warning: unlike in a DataLoader, a tuple or list inside a sample of {data.path} becomes one array, "
+                "and a dict inside a dict is left out; to keep them, import PyTorch's default_collate in your file, "
+                "and give --collate FILE.py:default_collate"
+            )
+        return model
+    data.notes.append(f"the samples of {data.path} keep their structure, as with default_collate (--collate)")
+    try:
+        return load(make())
+    except ValueError as error:
+        if str(error) == problem:
+            raise
+        raise ValueError(f"{problem}; and with the batches of default_collate: {error}") from None
+
+
 def _adapted(config: Config, data: Dataset, make: Callable[[], Any], micro_batch: int, device: str) -> Model:
     made = make()
     if "torch" in sys.modules and isinstance(made, sys.modules["torch"].nn.Module):
-        return _torch_model(config, data, make, made, micro_batch, device)
+        load = partial(_torch_model, config, data, make, micro_batch=micro_batch, device=device)
+        if names_code(config.data):
+            return _with_fitting_samples(cast("CodeDataset", data), load, make, made)
+        return load(made)
     _check_has_arrays(config, data)
     if config.loss != AUTO:
         raise ValueError(f"--loss {config.loss} needs a PyTorch model; any other model computes its loss itself")

@@ -269,6 +269,13 @@ class Reporter:
             return error
         return UserCodeError(f"{error}; step {self._state.completed_steps} is saved for --resume auto")
 
+    def after_ended_wait(self, error: UserCodeError) -> Outcome:
+        """Save the last completed step and stop, because a stop request has ended a wait for samples."""
+        self.note(str(error))
+        self._is_interrupted = True
+        self._saver.after_step(stopping=True, finished=False)
+        return self.finish()
+
     def close_files(self) -> None:
         """Close the log. Not collective."""
         if self._results:

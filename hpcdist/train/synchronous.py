@@ -39,6 +39,7 @@ from hpcdist.train.step.trainer import Trainer
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.choice import NCCL
 from hpcdist.util.sizes import plural
+from hpcdist.util.stop_request import ENDED_WAIT
 
 if TYPE_CHECKING:
     from hpcdist.checkpoint.partner import PartnerCopies, Recovery
@@ -86,6 +87,7 @@ class Synchronous:
         check_own_model(
             comm, trainer, trainer.weights.master, trainer.model_entries(), trainer.strategy.replicas, device
         )
+        data.end_start_up()
 
     def check(self, start: Start) -> None:
         """See `Method`."""
@@ -171,7 +173,9 @@ class Synchronous:
         except UserCodeError as error:
             for warning in trainer.take_warnings():
                 reporter.note(warning)
-            raise reporter.after_failure(error) from None
+            if ENDED_WAIT not in str(error):
+                raise reporter.after_failure(error) from None
+            outcome = reporter.after_ended_wait(error)
         finally:
             reporter.close_files()
         reporter.close()

@@ -10,9 +10,17 @@ from typing import Self
 from hpcdist.errors import STOPPED
 from hpcdist.util.signals import handled
 
-__all__ = ["SIGNALS", "STOPPED", "StopRequest"]
+__all__ = ["ENDED_WAIT", "SIGNALS", "STOPPED", "StopRequest", "is_stop_requested"]
 
 SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
+ENDED_WAIT = "a stop request has ended the wait"  # in the message of an error, which is all that other ranks get
+
+_listening: list[StopRequest] = []
+
+
+def is_stop_requested() -> bool:
+    """Return whether this process has been asked to stop."""
+    return any(request.requested for request in _listening)
 
 
 class StopRequest(ExitStack):
@@ -27,6 +35,8 @@ class StopRequest(ExitStack):
 
     def __enter__(self) -> Self:
         self.enter_context(handled(SIGNALS, self._handle))
+        _listening.append(self)
+        self.callback(_listening.remove, self)
         return self
 
     def _handle(self, number: int, frame: FrameType | None) -> None:

@@ -2,6 +2,7 @@
 
 import io
 import os
+import re
 import signal
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,16 +19,19 @@ from hpcdist.data import validation_cache
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.workers import Worker
 from hpcdist.errors import AgreedError
+from hpcdist.train import run
 from hpcdist.train.inputs import open_data
 from hpcdist.train.output import progress
 from hpcdist.train.settings.config import Config
 from hpcdist.train.step.trainer import Trainer
+from hpcdist.util.stop_request import StopRequest
 
 pytestmark = [pytest.mark.mpi, pytest.mark.long]
 
 COMM = MPI.COMM_WORLD
 CODE = """
-import os
+import os, signal, sqlite3, threading
+from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 
 RANK = os.getpid()
@@ -54,10 +58,60 @@ def damaged():
     return Samples(100, bad=(0, 50)), Samples(40, bad=(7,))
 
 def crashing():
-    return Samples(100, fatal=50), Samples(40)
+    samples = Samples(100, fatal=50)
+    samples.classes = 4  # or a worker would die while it counts them
+    return samples, Samples(40)
 
 def unseeded():
     return Samples(100, noise=np.random.default_rng()), Samples(40)
+
+class Lazy:
+    pool = None
+
+    def __init__(self, count):
+        self.samples, self.unpicklable = Samples(count), threading.Lock()
+
+    def __len__(self):
+        return len(self.samples)
+
+    def __getitems__(self, indices):
+        assert os.getpid() != RANK
+        if not Lazy.pool:
+            Lazy.pool, Lazy.database = ThreadPoolExecutor(1), sqlite3.connect(":memory:")
+        rows = [self.database.execute("select ?", [index]).fetchone()[0] for index in indices]
+        return [*self.pool.map(self.samples.__getitem__, rows)]
+
+def lazy():
+    return Lazy(100), Lazy(40)
+
+class Hanging(Samples):
+    classes = 4
+
+    def __getitem__(self, index):
+        if index == self.fatal and os.getpid() != RANK:
+            signal.pause()
+        return super().__getitem__(index)
+
+def hanging():
+    return Hanging(100, fatal=50), Samples(40)
+
+def hanging_test():
+    return Hanging(100), Hanging(400, fatal=398)
+
+def even():
+    return Samples(72), Samples(72)
+
+def threes(samples):
+    assert len(samples) == 3
+    return tuple(map(np.array, zip(*samples)))
+
+class Threes:
+    def __init__(self, classes):
+        assert classes == 4
+        self.parameters = {"w": np.zeros(4)}
+
+    def loss_and_gradients(self, weights, x, y):
+        return 1.0, {"w": np.ones(3) @ x}
 
 def streams():
     return iter(()), iter(())
@@ -101,12 +155,42 @@ def test_each_worker_has_its_own_offset_in_an_open_file(tmp_path):
     (tmp_path / "records").write_bytes(b"abcdefgh")
     with (tmp_path / "records").open("rb", buffering=0) as file:
         file.seek(2)
-        workers = [Worker(SimpleNamespace(read=file.read, skipped={})) for _ in range(2)]
+        workers = [
+            Worker(SimpleNamespace(read=file.read, skipped={}, become_worker=lambda *place: None)) for _ in range(2)
+        ]
         for worker in workers:
             worker.submit(2)
             assert worker.result().batch == b"cd"
             worker.close()
         assert file.read(2) == b"cd"
+
+
+def test_with_workers_the_rank_reads_no_sample(shared, own):
+    expected = train(shared / "plain", **own(validation=0.2))
+    assert train(shared / "lazy", **own("lazy", validation=0.2, data_workers=2)) == expected
+
+
+@pytest.mark.parametrize(("data", "sample"), [("hanging", 50), ("hanging_test", 398)])
+def test_a_long_wait_is_reported_and_ends_at_a_stop_request(shared, own, monkeypatch, data, sample):
+    def stop_at_the_report(message, activity):
+        stop.requested |= bool(re.search(rf"data worker [01] .* samples (\d+, )*{sample}\b", activity))
+
+    monkeypatch.setattr("hpcdist.data.workers.LONG_WAIT", 0)
+    monkeypatch.setattr("hpcdist.data.workers.STOP_GRACE", 0)
+    monkeypatch.setattr("hpcdist.data.workers.logger.warning", stop_at_the_report)
+    monkeypatch.setattr("hpcdist.train.step.accuracy.CHECKED", 1)
+    with StopRequest() as stop:
+        assert not run.train(COMM, own(data, data_workers=2, epochs=2, figure=False, out=str(shared / "run"))).completed
+    assert (shared / "run" / "stopped.json").exists()
+    assert "resumed from" in said(shared / "run", **own(data, resume="auto", data_workers=0))
+    train(shared / "whole", **own(data))
+    assert summary(shared / "run")["loss"] == summary(shared / "whole")["loss"]
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_no_check_refuses_code_that_takes_only_the_batches_of_the_run(shared, own, workers):
+    code = {"model": own("Threes")["data"], "collate": own("threes")["data"]}
+    assert train(shared, **own("even", batch=3 * COMM.size, drop_last=True, data_workers=workers, **code))
 
 
 def test_a_dead_worker_ends_the_run_with_a_checkpoint(shared, own):

@@ -81,7 +81,7 @@ class RoleAssignment:
     def check(self, config: Config, model: Model, data: Dataset) -> None:
         """Raise `ConfigError` if the workers' batches would be too small, or clients cannot be formed."""
         least, samples = model.least_batch, data.sizes["train"]
-        if config.waits.clients and data.read("train", np.zeros(1, int))[1].ndim != 1:
+        if config.waits.clients and data.first_batch("train")[1].ndim != 1:
             raise ConfigError(
                 f"--preset {config.preset} assigns samples to clients by their label, but those of {config.data} do "
                 "not have a single one; choose a preset without clients, such as local-sgd"

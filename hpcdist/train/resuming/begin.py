@@ -68,6 +68,7 @@ def identify(comm: MPI.Intracomm, settings: dict[str, Any]) -> Identity:
     reading = {name: before.settings[name] for name in READING_SETTINGS}
     reading = {name: value for name, value in reading.items() if not (name in CODE_SETTINGS and names_code(value))}
     reading |= {name: settings[name] for name in READING_SETTINGS if name in settings}
+    reading["data_workers"] = settings.get("data_workers", before.settings.get("data_workers", 0))
     stored = saved.metadata if saved else None
     # Data that cannot be read in the stored run's way is other data. If it cannot be read at all, the launch says so.
     with (

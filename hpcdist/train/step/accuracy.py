@@ -81,6 +81,8 @@ class Evaluator:
     ) -> None:
         self._loader = loader
         self._sample_bytes = 4 * math.prod(data.sample_shape)
+        if data.target_shape:
+            self._sample_bytes += 4 * math.prod(data.target_shape)
         self._comm, self._config, self._model, self._data = comm, config, model, data
         self._place, self._width, self._device = place or (comm.rank, comm.size), width, device
         self._kept: dict[str, list[tuple[int, Samples]]] = {}
