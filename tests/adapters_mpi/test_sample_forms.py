@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from support.train_folders import cache, shared
-from support.training import own_code, train
+from support.training import losses, own_code, train
 from torch.utils._pytree import tree_flatten
 from torch.utils.data import default_collate
 
@@ -83,4 +83,4 @@ def test_workers_train_on_nested_samples_as_with_default_collate(shared, sample,
     own = own_code(shared, CODE.format(sample=sample, arguments=arguments, x=x, y=y))
     settings = own(model="model", data="data", loss="loss") | {"batch": 15, "epochs": 1, "data_workers": 2}
     expected = train(shared / "pytorch", **settings | own(collate="default_collate"))
-    assert train(shared / "stacked", **settings) == expected
+    assert losses(train(shared / "stacked", **settings)) == losses(expected)

@@ -13,7 +13,7 @@ import psutil
 import pytest
 from mpi4py import MPI
 from rich.console import Console
-from support.training import own_code, summary, train
+from support.training import SHORT, draw_nothing, own_code, summary, train
 
 from hpcdist.data import validation_cache
 from hpcdist.data.dataset import Dataset
@@ -179,8 +179,9 @@ def test_a_long_wait_is_reported_and_ends_at_a_stop_request(shared, own, monkeyp
     monkeypatch.setattr("hpcdist.data.workers.STOP_GRACE", 0)
     monkeypatch.setattr("hpcdist.data.workers.logger.warning", stop_at_the_report)
     monkeypatch.setattr("hpcdist.train.step.accuracy.CHECKED", 1)
+    draw_nothing(monkeypatch)
     with StopRequest() as stop:
-        assert not run.train(COMM, own(data, data_workers=2, epochs=2, figure=False, out=str(shared / "run"))).completed
+        assert not run.train(COMM, SHORT | own(data, data_workers=2, out=str(shared / "run"))).completed
     assert (shared / "run" / "stopped.json").exists()
     assert "resumed from" in said(shared / "run", **own(data, resume="auto", data_workers=0))
     train(shared / "whole", **own(data))
