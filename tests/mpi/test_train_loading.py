@@ -185,7 +185,7 @@ def test_a_long_wait_is_reported_and_ends_at_a_stop_request(shared, own, monkeyp
     assert (shared / "run" / "stopped.json").exists()
     assert "resumed from" in said(shared / "run", **own(data, resume="auto", data_workers=0))
     train(shared / "whole", **own(data))
-    assert summary(shared / "run")["loss"] == summary(shared / "whole")["loss"]
+    assert summary(shared / "run")["test_loss"] == summary(shared / "whole")["test_loss"]
 
 
 @pytest.mark.parametrize("workers", [0, 1])
