@@ -73,7 +73,7 @@ def _parameters_of(forward: Any) -> list[Parameter]:
     if not isinstance(forward, torch.ScriptMethod):
         return [*inspect.signature(forward).parameters.values()]
     parameters = []
-    for argument in forward.schema.arguments[1:]:  # type: ignore[attr-defined]  # the stubs omit it
+    for argument in forward.schema.arguments[1:]:
         default = argument.default_value if argument.has_default_value() else Parameter.empty
         parameters.append(Parameter(argument.name.partition(".")[0], Parameter.KEYWORD_ONLY, default=default))
     return parameters
@@ -88,6 +88,7 @@ class Feeder:
         offers_labels: Whether a `forward` that can do without the labels gets them.
         inputs: The conversion of the inputs.
         targets: The conversion of the targets.
+        passes_dict: Whether a dict is the only argument of `forward`, even if it has just one input.
 
     Attributes:
         left_out: The keys that dict batches had and that the module does not take.
@@ -100,7 +101,9 @@ class Feeder:
         offers_labels: bool,
         inputs: Conversion = Conversion.NONE,
         targets: Conversion = Conversion.NONE,
+        passes_dict: bool = False,
     ) -> None:
+        self._passes_dict = passes_dict
         self._uploader = uploader
         self._offers_labels, self._inputs, self._targets = offers_labels, inputs, targets
         trained_first = sorted(module.parameters(), key=lambda parameter: not parameter.requires_grad)
@@ -147,7 +150,11 @@ class Feeder:
         fields = self._converted(self._inputs, fields)
         kwargs = {name: each for name, each in fields.items() if self._takes(name)}
         others, args = [name for name in fields if name not in kwargs and name != MASK], tuple[Any, ...]()
-        if len(others) == 1 and self._required and self._required[0] not in (*kwargs, *LABEL_KEYS):
+        lacks_input = self._required and self._required[0] not in (*kwargs, *LABEL_KEYS)
+        if lacks_input and (self._passes_dict or len(others) != 1):
+            whole = fields | {key: labels} if key else fields
+            return Call(samples, (whole,), {}, labels if target is None else target, whole, not has_own_target)
+        if lacks_input:
             args = (fields[others.pop()],)  # such as "image" for an nn.Sequential
         self.left_out.update(others)
         name = next((each for each in LABEL_KEYS if each in self._named), LABELS if self._takes_any else None)

@@ -150,7 +150,7 @@ def _try(
             module.train()
             for each, mode in modes:
                 each.training = mode
-    raise errors[0]
+    raise errors[-1]
 
 
 def _tensors(module: nn.Module) -> Iterator[Tensor]:

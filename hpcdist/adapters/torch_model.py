@@ -186,7 +186,9 @@ class TorchModel(Model):
         module = uncompiled(module)
         self.module, self._make, self._criterion, self._has_initial_values = module, make, criterion, True
         self.mixes_samples = findings.mixes_samples
-        self.feeder = Feeder(module, uploader, criterion.name == "auto", findings.inputs, findings.targets)
+        self.feeder = Feeder(
+            module, uploader, criterion.name == "auto", findings.inputs, findings.targets, findings.passes_dict
+        )
         self.least_batch, self.depends_on_split = findings.least_batch, findings.depends_on_split
         self.notes = findings.notes
         self.pipeline_obstacle = findings.pipeline_obstacle if self._call is module else "it is compiled as a whole"

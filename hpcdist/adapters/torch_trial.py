@@ -39,6 +39,7 @@ class Findings:
         least_batch: 2 if the module cannot train on one sample alone, and otherwise 1.
         depends_on_split: Whether the losses depend on how a batch is split among ranks and micro-batches.
         mixes_samples: Whether they do so in evaluation too.
+        passes_dict: See `Feeder`.
         differentiates: Whether the module or the loss takes derivatives, so that evaluation needs autograd.
         pipeline_obstacle: Why the module cannot be cut into pipeline stages, or "".
         notes: Messages for the user.
@@ -50,6 +51,7 @@ class Findings:
     least_batch: int = 1
     depends_on_split: bool = False
     mixes_samples: bool = False
+    passes_dict: bool = False
     differentiates: bool = False
     pipeline_obstacle: str = ""
     notes: list[str] = field(default_factory=list)
@@ -111,6 +113,7 @@ class Trial:
         self._indices = np.arange(min(samples, data.sizes[self._split]))
         self._training = [each for each in module.modules() if each.training]
         self._feeder = Feeder(module, uploader, criterion.name == "auto")
+        self._passes_dict = False
         self._differentiates = False
         self._output = torch.empty(0)  # has the shape that a built-in loss got in the latest pass
         module.eval()
@@ -215,18 +218,25 @@ class Trial:
             if each is not Conversion.NONE and self._data.nbytes is None
         ]
         per_sample = whole.weight / len(self._indices) or 1.0
-        return Findings(inputs, targets, per_sample, differentiates=self._differentiates, notes=notes), whole
+        return Findings(
+            inputs, targets, per_sample, passes_dict=self._passes_dict, differentiates=self._differentiates, notes=notes
+        ), whole
 
     def _first_that_runs(self) -> tuple[Conversion, Conversion, Result]:
         """Return the first conversions with which the module and the loss run, if possible without autograd."""
         errors: dict[tuple[bool, Conversion], Exception] = {}
-        for differentiates, (inputs, targets) in product((False, True), self._conversions()):
+        for passes_dict, differentiates, (inputs, targets) in product(
+            (False, True), (False, True), self._conversions()
+        ):
+            if passes_dict and not self._feeder(*self._data.read(self._split, self._indices)).fields:
+                break
+            self._passes_dict = passes_dict
             self._differentiates = differentiates
             self._feed(inputs, targets)
             try:
                 return inputs, targets, self._loss(self._indices)
             except TargetError as error:
-                if not isinstance(earlier := errors.get((differentiates, inputs)), IndexError):
+                if passes_dict or not isinstance(earlier := errors.get((differentiates, inputs)), IndexError):
                     raise
                 raise earlier from error  # a label is out of range
             except Exception as error:
@@ -236,7 +246,9 @@ class Trial:
         raise errors[True, Conversion.USUAL]
 
     def _feed(self, inputs: Conversion, targets: Conversion) -> None:
-        self._feeder = Feeder(self._module, self._uploader, self._criterion.name == "auto", inputs, targets)
+        self._feeder = Feeder(
+            self._module, self._uploader, self._criterion.name == "auto", inputs, targets, self._passes_dict
+        )
 
     def _reads_integers_as_real(self) -> bool:
         """Return whether `auto` or `cross_entropy` has found an integer target for each element of the output."""
@@ -247,6 +259,8 @@ class Trial:
 
     def _needs_two(self) -> bool:
         """Return whether one sample makes the module fail, or leaves a BatchNorm layer one value per channel."""
+        if any(getattr(module, "original_name", "") == "BatchNorm1d" for module in self._training):
+            return True  # a TorchScript module takes no hooks
         values: list[int] = []
         hooks = [
             each.register_forward_pre_hook(lambda _, given: values.append(given[0].numel() // given[0].shape[1]))

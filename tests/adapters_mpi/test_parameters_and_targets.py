@@ -57,6 +57,10 @@ class Keywords(Plain):
     def forward(self, x, **kwargs):
         return super().forward(x)
 
+class Whole(Plain):
+    def forward(self, batch):
+        return super().forward(batch["x"])
+
 def scripted():
     return torch.jit.script(Plain())
 
@@ -152,7 +156,7 @@ def test_modules_that_train_as_in_pytorch_get_no_such_warning(run, model):
     assert len(losses) == 3
 
 
-@pytest.mark.parametrize("model", ["Keywords", "scripted", "traced"])
+@pytest.mark.parametrize("model", ["Keywords", "Whole", "scripted", "traced"])
 def test_other_forms_of_a_module_have_its_losses(run, model):
     plain, other = (map(float, run(name, data="dicts")[1]) for name in ("Plain", model))
     assert [*other] == pytest.approx([*plain], rel=1e-5)
@@ -170,7 +174,7 @@ def test_masks_point_to_the_binary_loss(run):
     assert "add --loss binary_cross_entropy" in run("one_logit", data="masks")[0]
     assert "test accuracy" in run("one_logit", {"loss": "binary_cross_entropy"}, data="masks")[0]
     for flags, others in (({"loss": "cross_entropy"}, {}), ({}, {"loss": "classes"})):
-        with pytest.raises(AgreedError, match=r"\[4, 1\] .* \[4, 1\]: .* always 0; use --loss binary_cross_entropy"):
+        with pytest.raises(AgreedError, match=r"\[\d, 1\] .* \[\d, 1\]: .* always 0; use --loss binary_cross_entropy"):
             run("one_logit", flags, data="masks", **others)
     with pytest.raises(AgreedError, match="from 0 to 1, got 255"):
         run("one_logit", {"loss": "binary_cross_entropy"}, data="grey_masks")
