@@ -18,7 +18,7 @@ from hpcdist.util.user_code import call_seeded, seed_generators
 torch = pytest.importorskip("torch")
 pytestmark = [pytest.mark.soak, pytest.mark.limit(1800)]
 
-RESNET, LORA = (
+RESNET, LORA, UNET = (
     shlex.split(re.search(r"hpcdist train .*", text.replace("\\\n", " "), re.DOTALL)[0])
     for _, text in blocks(ROOT / "docs/large-models.md", "sh")
     if "jobscripts/torch_" in text
@@ -133,3 +133,11 @@ def test_gpt2_with_lora_matches_plain_pytorch(text, monkeypatch):
     samples = call_seeded("jobscripts/torch_lora.py:data", 0)[0]
     expected = plain_losses(module, samples, lambda batch: module(**batch).loss, lambda _: optimizer.step(), 3, 3, 1)
     assert train(LORA, 3, f"{FEW_TOKENS} --steps 3 --out exact") == pytest.approx(expected, rel=2e-4)
+
+
+def test_unet_learns_and_resumes():
+    """test_scientific_models.py compares it with plain PyTorch."""
+    subprocess.run([sys.executable, "jobscripts/torch_unet.py", "fields.h5"], check=True)
+    losses, _ = assert_resumes(UNET, 3, "", step=70)
+    assert len(losses) == 80
+    assert losses[-1] < losses[0] / 4

@@ -21,8 +21,8 @@ BATCH_ARGUMENTS = {
     "train": TRAIN,
     "tune": SWEEP,
 }
-# These are no programs, but models for `hpcdist train` that need large data sets or downloads.
-MODELS = ("torch_lora", "torch_resnet20", "torch_resnet50")
+# These are no programs, but models for `hpcdist train` that need PyTorch, and mostly large data sets or downloads.
+MODELS = ("torch_lora", "torch_resnet20", "torch_resnet50", "torch_unet")
 
 
 def manual(tree):

@@ -1,0 +1,1 @@
+"""Small scientific models that `hpcdist train` must train as plain PyTorch does."""
