@@ -6,6 +6,7 @@ Each run trains, is stopped and resumed, evaluated on other ranks and exported, 
 """
 
 import faulthandler
+import io
 import json
 import os
 import re
@@ -22,9 +23,10 @@ import numpy as np
 import pytest
 import torch
 from click.testing import CliRunner
+from rich.console import Console
 from support.training import draw_nothing, losses, rows
 
-from generated_runs import reference
+from generated_runs import differences, reference
 from generated_runs.cases import FILE, MOST_RANKS, draw
 from hpcdist import checkpoint
 from hpcdist.cli.main import main as cli
@@ -39,9 +41,9 @@ from hpcdist.train.settings.config import CODE_SETTINGS, Config, ConfigError
 WORLD = world()
 HANG_SECONDS = {"cpu": 120, "cuda": 600}  # the emulation compiles each kernel at its first launch
 CODE = """
-from generated_runs.tasks import Task
+from generated_runs.scientific_tasks import ScientificTask
 task = {task!r}
-model, data, loss, collate, metric = task.model, task.data, task.loss, task.collate, task.metric
+model, data, loss, collate, metric = task.model, task.data, task.criterion(), task.collate, task.metric
 """
 # The refusals that a drawn case can deserve.
 REFUSALS = (
@@ -96,9 +98,9 @@ class StopAfter:
         return WORLD.rank == 0 and self.log.read_text().count("\n") > self.steps
 
 
-def train(teams, ranks, out, settings, stop=None):
-    function = life_cycle.train
-    return teams.run(ranks, lambda comm: function(comm, settings | {"out": out, "partner_dir": "."}, stop=stop))
+def train(teams, ranks, out, settings, stop=None, console=None):
+    settings = settings | {"out": out, "partner_dir": "."}
+    return teams.run(ranks, lambda comm: life_cycle.train(comm, settings, console, stop=stop))
 
 
 def final_state(out):
@@ -126,7 +128,6 @@ def tolerance(config):
 def check_export(case, config):
     """Plain PyTorch gets the logged test results from the export, and the best checkpoint is the best."""
     module, data = exported(case, config, "whole/checkpoints")
-    module.to(torch.float64 if case.task.kind == "double" else torch.float32)
     loss, metric = reference.evaluate(case.task, module, data[-1], config.batch)
     found = summary("whole")
     assert found["test_loss"] == pytest.approx(loss, **tolerance(config))
@@ -182,14 +183,21 @@ def check_resume(teams, case, config, steps):
 def check(teams, case):
     """Check one case in the working directory, and return how it ended."""
     config = Config(**case.settings)
+    must_refuse = case.task.kind in differences.REFUSED_KINDS
+    printed = io.StringIO()
     try:
-        outcome = train(teams, case.ranks, "whole", case.settings)
+        outcome = train(teams, case.ranks, "whole", case.settings, console=Console(file=printed, width=10_000))
     except AgreedError as error:
         refusal = next((each for each in REFUSALS if each in str(error)), None)
+        if must_refuse and differences.names_shapes(case.task, str(error)):
+            refusal = "the targets do not fit the output"
         if refusal is None or "\n" in str(error) or Path("whole/log.csv").exists():
             raise
         return f"refused: {refusal}"
     assert outcome.completed
+    if must_refuse:
+        raise AgreedError("the run has trained on targets that do not fit the output")
+    teams.check(lambda: differences.check_warnings(case, printed.getvalue(), outcome.steps))
     teams.check(lambda: check_export(case, config))
     code = {name: case.settings.get(name) for name in ("model", "loss", "collate")}
     _, said = teams.run(
@@ -200,16 +208,20 @@ def check(teams, case):
     if reference.exists(case, config):
         teams.check(lambda: check_training(case, config))
     check_resume(teams, case, config, outcome.steps)
-    return "agrees with PyTorch" if reference.exists(case, config) else "has no reference, and resumes exactly"
+    if not reference.exists(case, config):
+        return "has no reference, and resumes exactly"
+    return "differs only as its warnings say" if differences.is_expected(case.task) else "agrees with PyTorch"
 
 
 @contextmanager
 def working_directory(case):
     folder = Path(WORLD.bcast(tempfile.mkdtemp() if WORLD.rank == 0 else None))
-    if WORLD.rank == 0:
-        (folder / FILE).write_text(CODE.format(task=case.task))
-    WORLD.Barrier()
     os.chdir(folder)
+    if WORLD.rank == 0:
+        Path(FILE).write_text(CODE.format(task=case.task))
+        if case.task.data_file:
+            case.task.write(reference.build(case.task, 0)[1])
+    sleeping_barrier(WORLD)
     yield
     os.chdir(folder.parent)
     WORLD.Barrier()
@@ -226,7 +238,7 @@ def main(first, count, device="cpu"):
         faulthandler.dump_traceback_later(HANG_SECONDS[device], exit=True)
         case, began = draw(seed, device), time.monotonic()
         if WORLD.rank == 0:
-            print(f"seed {seed}: ", end="", flush=True)
+            print(f"seed {seed}, {case.task.kind}: ", end="", flush=True)
         with working_directory(case):
             try:
                 ending, details = check(teams, case), ""

@@ -3,7 +3,15 @@
 import random
 from dataclasses import dataclass, replace
 
-from generated_runs.tasks import TOKEN_KINDS, TRAITS, VECTOR_KINDS, Task
+from generated_runs.scientific_tasks import (
+    ARRAY_FORMS,
+    FORCE_KINDS,
+    FORMS,
+    SCIENTIFIC_TRAITS,
+    SCRIPTABLE_TRAITS,
+    ScientificTask,
+)
+from generated_runs.tasks import TOKEN_KINDS, TRAITS, VECTOR_KINDS
 from hpcdist.asynchrony.presets import PRESETS
 from hpcdist.gradients.methods import METHODS
 from hpcdist.optim.choice import ADAPTIVE, OPTIMIZERS
@@ -13,26 +21,41 @@ from hpcdist.train.settings.config import Config, ConfigError
 
 MOST_RANKS = 4
 FILE = "task.py"
+KINDS = sorted((*VECTOR_KINDS, *TOKEN_KINDS, *FORMS))  # consecutive seeds cycle through them
 
 
 @dataclass(frozen=True)
 class Case:
-    task: Task
+    task: ScientificTask
     ranks: int
     other_ranks: int  # for evaluating and resuming
     stop_at: float  # fraction of the run
     settings: dict
 
 
-def draw(seed, device="cpu"):
-    rng = random.Random(seed)
+def _task(rng, kind):
     sizes = [rng.choice([3, 9, 17, 24, 31, 40]), rng.choice([1, 2, 7, 33, 130])]
     sizes[1:1] = [rng.choice([1, 5, 19])] * (rng.random() < 0.25)
     traits = tuple(each for each in TRAITS if rng.random() < 0.2)
-    task = Task(rng.choice(VECTOR_KINDS + TOKEN_KINDS), traits, tuple(sizes))
+    traits += tuple(trait for trait in SCIENTIFIC_TRAITS if rng.random() < 0.15)
+    if kind == "scripted":
+        traits = tuple(trait for trait in traits if trait in SCRIPTABLE_TRAITS)
+    fits_file = kind in ARRAY_FORMS and len(sizes) == 2 and "thread_pool" not in traits
+    data_file = rng.choice(["", "data.h5", "data.npz"]) if fits_file else ""
+    return ScientificTask(kind, traits, tuple(sizes), data_file)
+
+
+def draw(seed, device="cpu"):
+    rng = random.Random(seed)
+    task = _task(rng, KINDS[seed % len(KINDS)])
     ranks = rng.randint(1, MOST_RANKS)
+    Config(**task.settings(FILE))  # if these alone are refused, the loop would never end
     while True:
         settings = task.settings(FILE) | _settings(rng, ranks)
+        if "thread_pool" in task.traits:
+            settings["data_workers"] = rng.randint(1, 2)
+        if task.kind in FORCE_KINDS and rng.random() < 0.5:
+            settings["metric"] = f"{FILE}:metric"
         if device != "cpu":
             settings |= {"device": device} | ({"algorithm": "nccl"} if settings.get("algorithm") == "mpi" else {})
         try:
@@ -40,7 +63,7 @@ def draw(seed, device="cpu"):
         except ConfigError:
             continue
         if settings.get("preset"):  # there, a warning says that the workers' extra state is not saved
-            task = replace(task, traits=tuple(each for each in traits if each != "extra_state"))
+            task = replace(task, traits=tuple(each for each in task.traits if each != "extra_state"))
         return Case(task, ranks, rng.randint(1, MOST_RANKS), rng.random(), settings)
 
 

@@ -1,12 +1,17 @@
-"""A plain single-process PyTorch loop. From hpcdist it takes only the seeds and the logged learning rates."""
+"""A plain single-process PyTorch loop. From hpcdist it takes only the seeds and the logged learning rates.
+
+It has the differences that hpcdist must warn of, so that such a run is compared too: it ties no parameters by memory,
+and trains only the module's parameters that need a gradient at the start.
+"""
 
 import copy
 import itertools
 
 import numpy as np
 import torch
+from torch.utils._pytree import tree_map
 
-from generated_runs.tasks import PADDED_KINDS
+from generated_runs.tasks import PADDED_KINDS, TOKEN_KINDS
 from hpcdist.util.user_code import seed_generators
 
 
@@ -22,14 +27,22 @@ def renorms_padding(task):
 
 
 def depends_on_split(task):
-    return renorms_padding(task) or bool({"batch_norm", "dropout", "extra_state"} & {*task.traits})
+    return renorms_padding(task) or bool({"batch_norm", "dropout", "extra_state", "toggled"} & {*task.traits})
 
 
 def build(task, seed):
     seed_generators(0)
     data = task.data()
     seed_generators(seed)
-    return task.model(), data
+    module = task.model()
+    for parameter in module.parameters():
+        parameter.data = parameter.data.clone()
+    return module, data
+
+
+def _as_real(values):
+    """View complex numbers as pairs of real ones, as torch.optim does, but keep the number of axes."""
+    return torch.view_as_real(values).flatten(-2) if values.is_complex() else values
 
 
 class LayerWise(torch.optim.Optimizer):
@@ -42,7 +55,8 @@ class LayerWise(torch.optim.Optimizer):
     def step(self):
         for group in self.param_groups:
             for w in (each for each in group["params"] if each.grad is not None):
-                (self._lamb if "betas" in group else self._lars)(w, w.grad, self.state[w], group)
+                update = self._lamb if "betas" in group else self._lars
+                update(_as_real(w), _as_real(w.grad), self.state[w], group)
 
     def _lars(self, w, g, state, group):
         decay, has_ratio = group["weight_decay"], w.ndim > 1 and w.any() and g.any()
@@ -102,7 +116,7 @@ def step(case, config, module, samples, number):
     shards, parts, least = 1, 1, 1
     if depends_on_split(case.task):
         shards, parts = case.ranks // config.pp - (config.shadow and case.ranks > 1), config.parts
-        least = 2 if any(isinstance(each, torch.nn.BatchNorm1d) for each in module.modules()) else 1
+        least = 2 if "batch_norm" in case.task.traits and case.task.kind not in TOKEN_KINDS else 1
     before, total, count = untrained_state(module), 0.0, 0.0
     for rank, shard in enumerate(pieces(samples, shards, least)):
         module.load_state_dict(before, strict=False)
@@ -119,12 +133,12 @@ def step(case, config, module, samples, number):
 
 
 def evaluate(task, module, samples, batch):
-    """Return the mean loss and the task's metric."""
-    with torch.no_grad():
-        found = [task.run(module.eval(), samples[start : start + batch]) for start in range(0, len(samples), batch)]
+    """Return the mean loss and the task's metric. Autograd stays on, for modules that take derivatives."""
+    found = [task.run(module.eval(), samples[start : start + batch]) for start in range(0, len(samples), batch)]
     module.train()
-    outputs = torch.cat([output.flatten(1)[:, :1] for output, _, _ in found])
-    return sum(each[1].item() for each in found) / (sum(each[2] for each in found) or 1), task.metric(outputs, samples)
+    outputs = tree_map(lambda values: values.detach().cpu(), [output for output, _, _ in found])
+    loss = sum(each[1].item() for each in found) / (sum(each[2] for each in found) or 1)
+    return loss, task.expected_metric(outputs, samples)
 
 
 def train(case, config, log):
@@ -132,6 +146,7 @@ def train(case, config, log):
     module, (training, *evaluated) = build(case.task, config.seed)
     module.to(config.device)
     optimizer, losses, scores = optimizer_of(module, config), [], []
+    trained = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     for epoch, rows in itertools.groupby(log, lambda row: row.epoch - 1):
         order = np.random.default_rng([config.seed, epoch]).permutation(len(training)).tolist()
         for row in rows:
@@ -142,7 +157,7 @@ def train(case, config, log):
             optimizer.zero_grad()
             losses.append(step(case, config, module, samples, row.step - 1))
             if config.clip:
-                torch.nn.utils.clip_grad_norm_(module.parameters(), config.clip)
+                torch.nn.utils.clip_grad_norm_(trained, config.clip)
             for group in optimizer.param_groups:
                 group["lr"] = row.learning_rate
                 if config.policy == "one-cycle":

@@ -131,7 +131,7 @@ class Task:
             found["collate"] = "pad" if self.kind == "ragged_tags" else f"{file}:collate"
         return found
 
-    def model(self):
+    def _body(self):
         is_tokens, has = self.kind in TOKEN_KINDS, self.traits.__contains__
         first = nn.Linear(FEATURES, WIDTH)
         if is_tokens:
@@ -147,7 +147,10 @@ class Task:
         layers += [nn.BatchNorm1d(WIDTH, eps=0.01)] * (has("batch_norm") and not is_tokens) + [hidden[0], nn.Tanh()]
         layers += [nn.Dropout(0.2)] * has("dropout") + [Unused()] * has("unused") + [hidden[1], nn.Tanh()]
         layers += [Annealed()] * has("extra_state") + [hidden[2], nn.Linear(WIDTH, outputs)]
-        body = nn.Sequential(*layers).to(torch.float64 if self.kind == "double" else torch.float32)
+        return nn.Sequential(*layers).to(torch.float64 if self.kind == "double" else torch.float32)
+
+    def model(self):
+        body = self._body()
         if self.kind.startswith("causal"):
             return Causal(body, self.kind == "causal_dict")
         return {"bool_mask": Masked, "own_collate": Pooled}.get(self.kind, lambda each: each)(body)

@@ -27,7 +27,14 @@ from hpcdist.util.user_code import call_seeded, load_seeded
 MODELS = Path(__file__).with_name("models.py")
 UNET = Path(__file__).parents[2] / "jobscripts/torch_unet.py"
 FIELDS, POINTS = "fields.h5", 8
-SEED, EPOCHS, BATCH, RATE, EPSILON, RESUMED_STEP = 5, 2, 10, 0.003, 1e-5, 4  # a rank has no part of an epoch's last batch
+SEED, EPOCHS, BATCH, RATE, EPSILON, RESUMED_STEP = (
+    5,
+    2,
+    10,
+    0.003,
+    1e-5,
+    4,
+)  # a rank has no part of an epoch's last batch
 SETTINGS = {
     **{"seed": SEED, "epochs": EPOCHS, "batch": BATCH, "checkpoint_every": RESUMED_STEP, "policy": "constant"},
     **{"optimizer": "adam", "learning_rate": RATE, "epsilon": EPSILON, "warmup": 0, "weight_decay": 0.0},

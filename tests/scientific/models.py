@@ -30,7 +30,9 @@ def heat_flow():
     """Return fields before and after some time under the heat equation."""
     wavenumbers = torch.fft.fftfreq(POINTS, 1 / POINTS)
     decay = torch.exp(-0.2 * (wavenumbers[:, None] ** 2 + wavenumbers**2))
-    samples = [(x, torch.fft.ifft2(torch.fft.fft2(x) * decay).real) for x in torch.randn(TRAIN + TEST, 1, POINTS, POINTS)]
+    samples = [
+        (x, torch.fft.ifft2(torch.fft.fft2(x) * decay).real) for x in torch.randn(TRAIN + TEST, 1, POINTS, POINTS)
+    ]
     return samples[:TRAIN], samples[TRAIN:]
 
 
