@@ -119,7 +119,7 @@ def check(name, device):
     rest = train(resumed, resume=f"{whole}/checkpoints/step-{RESUMED_STEP:08}", **settings)
     if world().rank == 0:
         assert "warning" not in printed.getvalue(), printed.getvalue()
-        assert rest == log[RESUMED_STEP:]
+        assert repr(rest) == repr(log[RESUMED_STEP:])  # the accuracies are NaN
         assert final_bits(resumed) == final_bits(whole)
         module, expected = plain_loop(problem)
         np.testing.assert_allclose(losses(log), expected, rtol=problem.rounding)
