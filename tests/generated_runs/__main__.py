@@ -6,6 +6,7 @@ Each run trains, is stopped and resumed, evaluated on other ranks and exported, 
 """
 
 import faulthandler
+import gc
 import io
 import json
 import os
@@ -233,6 +234,7 @@ def main(first, count, device="cpu"):
     by_name(device)
     assert WORLD.size == MOST_RANKS
     draw_nothing(pytest.MonkeyPatch())
+    gc.freeze()  # each collection would otherwise visit all of PyTorch
     teams, endings = Teams(), Counter()
     for seed in range(first, first + count):
         faulthandler.dump_traceback_later(HANG_SECONDS[device], exit=True)

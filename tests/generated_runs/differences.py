@@ -11,7 +11,6 @@ NAMED = {
     "unfrozen": ("thawed",),
     "unregistered": ("listed",),
     "learned_loss": ("log_variance",),
-    "real_mask": (BINARY,),
 }
 
 
@@ -24,8 +23,9 @@ def names_shapes(task, error):
 def check_warnings(case, printed, steps):
     """Compare the names in a run's warnings with those that its task calls for."""
     task = case.task
+    assert (f"add --loss {BINARY}" in printed) == (task.kind == "real_mask"), printed
     warnings = "\n".join(line for line in printed.splitlines() if "warning:" in line)
-    names = {name for name, _ in task.model().named_parameters()} | {"listed", "log_variance", BINARY}
+    names = {name for name, _ in task.model().named_parameters()} | {"listed", "log_variance"}
     endings = tuple(ending for cause in (task.kind, *task.traits) for ending in NAMED.get(cause, ()))
     expected = {name for name in names if name.endswith(endings)}
     named = {name for name in names if re.search(rf"\b{re.escape(name)}\b", warnings)}
@@ -36,5 +36,5 @@ def check_warnings(case, printed, steps):
 
 
 def is_expected(task):
-    """Return whether hpcdist trains other parameters than PyTorch can."""
-    return bool({task.kind, *task.traits} & (NAMED.keys() - {"real_mask"}))
+    """Return whether the task has a parameter that hpcdist does not train or tie."""
+    return bool({task.kind, *task.traits} & NAMED.keys())
