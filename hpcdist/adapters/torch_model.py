@@ -25,7 +25,7 @@ from hpcdist.adapters.torch_inputs import Call, Feeder
 from hpcdist.adapters.torch_parameters import ParameterCheck
 from hpcdist.adapters.torch_stage import gradients_of, main_output
 from hpcdist.adapters.torch_trial import Findings, parts_of, uncompiled
-from hpcdist.adapters.torch_watching import BufferPlaces, GradientHooks, graph_of, has_checkpoint
+from hpcdist.adapters.torch_watching import BufferPlaces, GradientHooks, graph_of, has_checkpoint, unfrozen
 from hpcdist.data.dataset import Samples
 from hpcdist.device import accelerator_of
 from hpcdist.device.buffers import address_of
@@ -69,6 +69,7 @@ class TorchLayer(Layer):
         parts = (*module.parameters(), *module.buffers(), *module.modules())
         self.untrained = [name for each in parts if (name := names.get(id(each))) and name not in self.trained]
         self._formats = {name: layout for name, each in self.trained.items() if (layout := _memory_format(each))}
+        self._is_scripted = isinstance(module, torch.jit.ScriptModule)
         self._arrays: list[Any] = [None] * len(self.trained)  # the weights of the last pass
         self._addresses: list[int] = []  # of those arrays
 
@@ -85,7 +86,9 @@ class TorchLayer(Layer):
         dtype = self._bind(weights) or dtype
         before = self._versions()
         kind = self._model.device.type
-        with torch.autocast(kind, dtype) if dtype.itemsize < 4 else torch.autocast(kind, enabled=False):
+        autocast = torch.autocast(kind, dtype) if dtype.itemsize < 4 else torch.autocast(kind, enabled=False)
+        # TorchScript would optimize a module after its first passes, and a resumed run would then round differently.
+        with autocast, torch.jit.optimized_execution(not self._is_scripted):
             yield
         for name, parameter in compress(self.trained.items(), map(ne, before, self._versions())):
             self._model.rewritten.add(name)
@@ -137,11 +140,10 @@ class TorchLayer(Layer):
             return NO_SAMPLES, {}
         given, y = kept
         self._model.parameter_check.inspect(graph_of(y))
-        inputs = {"": given} if wanted else {}
-        leaves = {
-            name: leaf for name, leaf in (self.trained | inputs).items() if leaf.requires_grad and y.requires_grad
-        }
-        found = dict(zip(leaves, gradients_of(y, to_tensor(delta).to(y.dtype), [*leaves.values()]), strict=True))
+        inputs = {"": given} if wanted and given.requires_grad else {}
+        leaves = self.trained | inputs if y.requires_grad else {}
+        with unfrozen(self.trained.values()):  # a later micro-batch may have frozen them
+            found = dict(zip(leaves, gradients_of(y, to_tensor(delta).to(y.dtype), [*leaves.values()]), strict=True))
         by_given = found.pop("", None)
         return NO_SAMPLES if by_given is None else to_array(by_given), found
 

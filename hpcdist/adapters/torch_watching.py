@@ -30,6 +30,17 @@ def has_checkpoint(graph: Iterable[Any]) -> bool:
     return "Checkpoint" in " ".join(map(methodcaller("name"), graph))
 
 
+@contextmanager
+def unfrozen(parameters: Iterable[Tensor]) -> Iterator[None]:
+    """Let the `parameters` that their module has frozen for now need a gradient during a `with` block."""
+    frozen = [parameter.requires_grad_() for parameter in parameters if not parameter.requires_grad]
+    try:
+        yield
+    finally:
+        for parameter in frozen:
+            parameter.requires_grad_(False)
+
+
 class GradientHooks:
     """Reports each parameter whose gradient is complete. The hooks are registered once, before the first report."""
 
@@ -42,11 +53,10 @@ class GradientHooks:
     def reporting_to(self, listener: NameCallback) -> Iterator[None]:
         """Call `listener` with the names during a `with` block."""
         if not self._handles:
-            for name, parameter in self._parameters.items():
-                hook = partial(self._report, self._listeners, name)
-                is_active = parameter.requires_grad  # the module may have frozen it for now
-                self._handles.append(parameter.requires_grad_().register_post_accumulate_grad_hook(hook))
-                parameter.requires_grad_(is_active)
+            with unfrozen(self._parameters.values()):
+                for name, parameter in self._parameters.items():
+                    hook = partial(self._report, self._listeners, name)
+                    self._handles.append(parameter.register_post_accumulate_grad_hook(hook))
         self._listeners.append(listener)
         try:
             yield
