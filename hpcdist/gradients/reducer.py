@@ -154,6 +154,11 @@ class Reducer:
         """Whether a bucket of the present step is being reduced, or has been."""
         return self._started > 0
 
+    @property
+    def missing(self) -> list[Layer]:
+        """The layers that have not been marked ready in the present step."""
+        return [layer for layers in self._missing for layer in layers.values()]
+
     def _reset(self) -> None:
         self._missing = [*map(dict, self._layers)]
         self._started = 0

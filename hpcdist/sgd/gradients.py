@@ -136,6 +136,12 @@ class Gradients:
             self._measure(name)
         self.reducer.ready(name)
 
+    def abandon(self) -> None:
+        """Contribute zeros for the layers that a failed pass has left out, because the other ranks wait for them."""
+        for layer in self.reducer.missing:
+            self.reducer.gradient[layer.start : layer.stop] = 0
+            self.reducer.ready(layer.name)
+
     def reduce_all(self, fill: Callable[[int], object]) -> None:
         """Let `fill` write each bucket of `local`, given its number, and reduce all. It replaces `ready` and `wait`."""
 

@@ -84,14 +84,15 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, kind: str = CPU
         parameters = [weights[name] for name in ([PARAMETERS] if [*weights] == [PARAMETERS] else model.shapes)]
         flat = on_all(comm, lambda: model.parameters_on(device, np.concatenate([*map(np.ravel, parameters)])))
         run = whole_model_pass(model, flat)
-        scores = Evaluator(comm, config, model, opened, device=None if kind == CPU else device).all_splits(run)
+        evaluator = Evaluator(comm, config, model, opened, device=None if kind == CPU else device)
+        scores = evaluator.all_splits(run)
+        if not math.isfinite(scores["test"].loss):
+            raise AgreedError(f"the test loss is {scores['test'].loss}: {evaluator.suspects('test').text}")
         skipped = SkippedSamples(comm, opened, config.skip_unreadable)
         skipped.collect()
     notes += [*skipped.warnings, *unsaved_warnings(found.metadata)]
     notes += on_root(comm, lambda: _edit_warnings(found, given))
     test = scores.pop("test")
-    if not math.isfinite(test.loss):
-        raise AgreedError(f"the test loss is {test.loss}")
     rmse = rmse_of(opened, model, test.loss)
     where = f"{config.model} of step {found.step} on {opened.sizes['test']} samples of {config.data}"
     last = f"{where}: {test.describe('test')}" + ("" if rmse is None else f", test RMSE {rmse:.6g}")
@@ -159,13 +160,17 @@ def _model(
 ) -> Model:
     """Build the checkpoint's model for `data`, on a device of type `kind`.
 
+    Parameters that have been frozen or unfrozen since then move between `weights` and `untrained`.
+
     Raises:
         ValueError: The stored weights do not fit the data set's sample shape and number of classes.
     """
     from hpcdist.train.models import model_of
-    from hpcdist.train.saving.state import load_untrained, untrained_arrays
+    from hpcdist.train.saving.state import BUFFERS, load_untrained, untrained_arrays
 
     model = model_of(config, data, device=kind)
+    weights |= {name: untrained.pop(BUFFERS + name) for name in model.shapes if BUFFERS + name in untrained}
+    untrained |= {BUFFERS + name: weights.pop(name) for name in model.frozen if name in weights}
     stored = {name: values.shape for name, values in weights.items()}
     own = untrained_arrays(model)
     if names_code(config.model):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,8 +13,9 @@ from rich.console import Console
 
 from hpcdist.checkpoint import Fence
 from hpcdist.checkpoint.visibility import Visibility
+from hpcdist.errors import AgreedError
 from hpcdist.launch.restarts.reports import report_step
-from hpcdist.mpi.collective_errors import on_all, on_root
+from hpcdist.mpi.collective_errors import on_all, on_root, plain_message
 from hpcdist.mpi.network import Observation
 from hpcdist.train.method import Outcome, RunState
 from hpcdist.train.output import log
@@ -23,11 +25,12 @@ from hpcdist.train.output.results import LOG, Results
 from hpcdist.train.resuming.situation import Finished, Start
 from hpcdist.train.saving.best import BestCheckpoint
 from hpcdist.train.saving.saver import Saver, ShadowSaver
+from hpcdist.train.saving.state import model_metadata
 from hpcdist.train.settings.config import Config
 from hpcdist.train.settings.config_warnings import outcome_warnings
 from hpcdist.train.setup import open_store
 from hpcdist.train.step.accuracy import rmse_of
-from hpcdist.train.step.batches import UserCodeError
+from hpcdist.train.step.batches import UserCodeError, extended
 from hpcdist.util.stop_request import StopRequest
 
 if TYPE_CHECKING:
@@ -261,13 +264,19 @@ class Reporter:
             metadata["execution"] |= self._start.stored["execution"]
         return metadata
 
-    def after_failure(self, error: UserCodeError) -> UserCodeError:
+    def after_failure(self, error: UserCodeError) -> AgreedError:
         """Save the state, which an error of the user's code leaves intact, and return the error to raise."""
-        self._saver.after_step(stopping=True, finished=False)
-        self._saver.finish()
-        if not self._state.samples_seen:
-            return error
-        return UserCodeError(f"{error}; step {self._state.completed_steps} is saved for --resume auto")
+        state = self._state
+        if not state.samples_seen:
+            return extended(error, "nothing was saved, because no step was completed", UserCodeError)
+        self._store.keep = sys.maxsize  # the failure may yet be a symptom of divergence
+        try:
+            on_all(state.comm, lambda: model_metadata(state.model))
+            self._saver.after_step(stopping=True, finished=False)
+            self._saver.finish()
+        except AgreedError as failure:
+            return extended(error, f"step {state.completed_steps} could not be saved: {plain_message(failure)}")
+        return extended(error, f"step {state.completed_steps} is saved for --resume auto", UserCodeError)
 
     def after_ended_wait(self, error: UserCodeError) -> Outcome:
         """Save the last completed step and stop, because a stop request has ended a wait for samples."""

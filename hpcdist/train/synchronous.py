@@ -130,23 +130,31 @@ class Synchronous:
 
     def restore(self, saved: Saved, copies: PartnerCopies | None) -> None:
         """See `Method`."""
+        from hpcdist.train.resuming.freezing import FreezingChange
+
         trainer = self.state
+        change = FreezingChange(trainer.model, saved)
         is_on_disk = isinstance(saved, Checkpoint) and not saved.in_memory
         arrays = trainer.shards() if is_on_disk and not migration.is_flat(saved) else trainer.state_dict()
+        wanted = change.carried_over(arrays)
         if isinstance(saved, SurvivorState):
             saved.give(trainer.comm, self._memory, arrays)
         elif saved.in_memory:
             assert copies
             try:
-                migration.read_state(cast("Recovery", saved), trainer.model.shapes, arrays, copies.restore)
+                migration.read_state(cast("Recovery", saved), trainer.model.shapes, wanted, copies.restore)
             except ArgumentError:
                 raise
             except AgreedError as error:
                 raise DamagedCopies(f"partner copies: {error}") from error
         else:
-            migration.read_state(saved, trainer.model.shapes, arrays, partial(restore_arrays, trainer.comm))
+            migration.read_state(saved, trainer.model.shapes, wanted, partial(restore_arrays, trainer.comm))
         trainer.load_state_dict(saved.step, saved.metadata, arrays)
-        if is_on_disk:
+        if change:
+            optimizer = trainer.updater.optimizer
+            optimizer.missed = {**optimizer.missed, **dict.fromkeys(change.unfrozen, int(optimizer.steps[0]))}
+            self._notes += change.notes(resets_codec=bool(trainer.config.codec))
+        elif is_on_disk:
             residuals.restore(trainer.gradients, trainer.config, cast(Checkpoint, saved))
 
     def connect(self, open_reporter: Callable[[], Reporter]) -> None:
@@ -161,18 +169,17 @@ class Synchronous:
             stopping = reporter.begin()
             while not (stopping or reporter.is_finished):
                 row, stopping = trainer.step(reporter.wants_stop)
+                self._report_warnings()
                 stopping = reporter.after_step(row, stopping)
-                for warning in trainer.take_warnings():
-                    reporter.note(warning)
                 if trainer.stragglers.is_report_due:
                     reporter.progress(self._report_times())
+            self._report_warnings()
             self._report_times()
             if trainer.profile:
                 reporter.note(trainer.profile.write(Path(trainer.config.out)))
             outcome = reporter.finish()
         except UserCodeError as error:
-            for warning in trainer.take_warnings():
-                reporter.note(warning)
+            self._report_warnings()
             if ENDED_WAIT not in str(error):
                 raise reporter.after_failure(error) from None
             outcome = reporter.after_ended_wait(error)
@@ -180,6 +187,10 @@ class Synchronous:
             reporter.close_files()
         reporter.close()
         return outcome
+
+    def _report_warnings(self) -> None:
+        for warning in self.state.take_warnings():
+            self._reporter.note(warning)
 
     def _report_times(self) -> str:
         """Name any new straggler, and return the shares of the time since the last call."""

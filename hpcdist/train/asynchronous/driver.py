@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 
 from mpi4py import MPI
 
@@ -18,6 +19,7 @@ from hpcdist.asynchrony.worker_pool import WorkerPool
 from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, read
 from hpcdist.checkpoint.extra_state import encode_supported
 from hpcdist.checkpoint.partner import PartnerCopies
+from hpcdist.checkpoint.restoring import restore_arrays
 from hpcdist.data.dataset import Dataset
 from hpcdist.device.host import Host
 from hpcdist.errors import AgreedError, ArgumentError
@@ -31,10 +33,12 @@ from hpcdist.train.execution import Execution
 from hpcdist.train.method import Outcome
 from hpcdist.train.models import model_of
 from hpcdist.train.reporter import Reporter
+from hpcdist.train.resuming.freezing import FreezingChange
 from hpcdist.train.resuming.identity import Saved
 from hpcdist.train.resuming.recovery import Retry
 from hpcdist.train.resuming.situation import Start, new_run_advice
-from hpcdist.train.saving.state import untrained_arrays
+from hpcdist.train.saving.migration import current_shapes, read_state
+from hpcdist.train.saving.state import BUFFERS, load_untrained, untrained_arrays
 from hpcdist.train.settings.config_warnings import setting_warnings
 from hpcdist.train.setup import check_model_fits, check_own_model
 from hpcdist.train.step.batches import UserCodeError
@@ -99,6 +103,21 @@ class Asynchronous:
 
         for damage in filter(None, self._comm.allgather(on_all(self._comm, load))):
             raise damage
+        model = self.state.model
+        change = FreezingChange(model, saved)
+        if change:
+            on_all(self._comm, lambda: self.state.adapt_to(change) if self.state.arrays else None)
+        # The workers need the frozen parameters too, which an earlier launch may have trained.
+        stored = current_shapes(saved, model.shapes)
+        frozen = {
+            name: values
+            for name, values in untrained_arrays(model).items()
+            if name.removeprefix(BUFFERS) in model.frozen
+            and change.carried_over({name: values}).keys() <= stored.keys()
+        }
+        if frozen:
+            read_state(saved, model.shapes, change.carried_over(frozen), partial(restore_arrays, self._comm))
+            load_untrained(model, frozen, frozen)
 
     def describe(self, start: Start, explain: bool) -> tuple[list[str], list[str]]:
         """See `Method`."""
@@ -108,6 +127,7 @@ class Asynchronous:
         if roles.spares:
             layout += f", {roles.spares} spare"
         notes = [*setting_warnings(state.config, state.total_steps, state.epoch_samples)]
+        notes += FreezingChange(state.model, start.checkpoint).notes()
         if extra := state.model.extra_state():
             notes.append(
                 "warning: the workers' extra state is not merged, so checkpoints hold the module's initial one"
@@ -133,7 +153,7 @@ class Asynchronous:
         self._messenger = MpiMessenger(comm)
         send = self._messenger.send
         factory = RoleFactory(
-            roles, state.config, state.model, state.data, self._initial, send, self._record, self._delays
+            roles, state.config, state.model, state.data, self._initial, send, self._record, self._delays, state.missed
         )
 
         def make_role() -> Server | WorkerPool:

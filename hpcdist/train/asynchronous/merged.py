@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import filterfalse
 from typing import Any
 
 import numpy as np
@@ -12,7 +13,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.asynchrony.messages import Snapshot
-from hpcdist.asynchrony.shard import PARAMETERS
+from hpcdist.asynchrony.shard import KNOWN, PARAMETERS
 from hpcdist.checkpoint.finite import is_finite
 from hpcdist.data.dataset import DataError, Dataset, Samples, UnreadableData
 from hpcdist.errors import AgreedError
@@ -21,11 +22,15 @@ from hpcdist.models.model import views
 from hpcdist.train.asynchronous.roles import stored_name, whole
 from hpcdist.train.execution import Execution
 from hpcdist.train.output.log import Row, Scores
+from hpcdist.train.resuming.freezing import FreezingChange
 from hpcdist.train.saving.migration import current_name
-from hpcdist.train.saving.state import load_model_metadata, run_metadata, untrained_arrays
+from hpcdist.train.saving.state import BUFFERS, load_model_metadata, run_metadata, untrained_arrays
 from hpcdist.train.settings.config import Config
 from hpcdist.train.step.accuracy import Evaluator, whole_model_pass
+from hpcdist.train.step.bad_samples import has_non_finite
 from hpcdist.train.step.batches import UserCodeError
+from hpcdist.train.step.trainer import MISSED
+from hpcdist.util.user_code import describe_failure
 
 CALIBRATION_BATCHES = 32
 LINES, MERGES = "decisions", "merges"  # checkpoint keys: decision log; (version, samples) of each partition
@@ -40,6 +45,7 @@ class MergedModel:
         decisions: The text of the decision log, in pieces.
         last: The row of the latest step if an evaluation follows it, and otherwise None.
         sent_bytes: What all ranks have sent, once training is over.
+        missed: For each layer that was frozen at first, the servers' steps without it.
     """
 
     comm = MPI.COMM_SELF
@@ -50,7 +56,7 @@ class MergedModel:
         self.model = model
         self.data = data
         self.execution = execution
-        self._read_error = ""
+        self._calibration_error = ""
         self.evaluator = Evaluator(self.comm, config, model, data)
         self.epoch_samples = data.sizes["train"]
         self.total_steps = math.ceil(config.total_samples(self.epoch_samples) / config.batch)
@@ -62,14 +68,32 @@ class MergedModel:
         self.merges: list[list[int]] = []
         self.decisions: list[str] = []
         self.sent_bytes = 0
+        self.missed: dict[str, int] = {}
         self._is_calibrated = False
 
     def load_state_dict(self, metadata: Mapping[str, Any], arrays: Mapping[str, NDArray[Any]]) -> None:
         """Resume from a checkpoint. Ranks that are no servers pass no arrays."""
         load_model_metadata(self.model, metadata)
         self.last = Row.from_metadata(metadata)
+        self.missed = dict(metadata.get(MISSED, {}))
         self.decisions = [arrays[LINES].tobytes().decode()] if arrays else []
         self._set({current_name(name): values for name, values in arrays.items() if name != LINES}, metadata[MERGES])
+
+    def adapt_to(self, change: FreezingChange) -> None:
+        """Give the restored state an entry for each parameter that is now trained, and for no other."""
+        arrays = self.arrays
+        layer = next(name for name in (*change.frozen, *self.model.shapes) if name not in change.unfrozen)
+        kinds = [name.removesuffix(f"/{layer}") for name in arrays if name.endswith(f"/{layer}")]
+        for name in change.unfrozen:
+            values = arrays.pop(BUFFERS + name)
+            if (values.shape, values.dtype) != (self.model.shapes[name], np.float32):
+                raise ValueError(f"{name} cannot be unfrozen: the checkpoint has it as {values.dtype} {values.shape}")
+            for kind in kinds:
+                arrays[f"{kind}/{name}"] = values if kind in (PARAMETERS, stored_name(KNOWN)) else np.zeros_like(values)
+            self.missed[name] = int(arrays[stored_name("steps")].min())
+        for name in change.frozen:
+            for kind in kinds:
+                del arrays[f"{kind}/{name}"]
 
     def update(self, parts: Sequence[Snapshot]) -> None:
         """Take the state from a snapshot of each partition."""
@@ -109,7 +133,13 @@ class MergedModel:
             batch = self.config.batch
             chosen = np.random.default_rng(0).permutation(self.epoch_samples)[: CALIBRATION_BATCHES * batch]
             parts = np.array_split(chosen, max(1, len(chosen) // batch))
-            self.model.calibrate(self._parameters(), self._readable(parts))
+            try:
+                self.model.calibrate(self._parameters(), self._readable(parts))
+                if has_non_finite(self.model.buffers):  # a worker reports the sample
+                    self.model.calibrate(self._parameters(), filterfalse(has_non_finite, self._readable(parts)))
+            except Exception as error:  # the state is saved all the same, and a resumed run calibrates again
+                where = describe_failure(error, self.config.model, self.config.loss)
+                self._calibration_error = f"{self.config.model} fails while its buffers are computed: {where}"
         self._is_calibrated = True
 
     def _readable(self, batches: Sequence[NDArray[np.int64]]) -> Iterator[Samples]:
@@ -117,7 +147,7 @@ class MergedModel:
             try:
                 yield self.data.read("train", indices)
             except UnreadableData as error:  # the state is saved all the same, and a resumed run calibrates again
-                self._read_error = str(error)
+                self._calibration_error = str(error)
                 return
             except DataError:  # a worker reports the sample
                 continue
@@ -125,11 +155,14 @@ class MergedModel:
     def evaluate_splits(self, should_stop: Callable[[], bool]) -> dict[str, Scores]:
         """See `RunState`."""
         self._calibrate()
-        if self._read_error:
-            raise UserCodeError(self._read_error)
+        if self._calibration_error:
+            raise UserCodeError(self._calibration_error)
         scores = self.evaluator.all_splits(whole_model_pass(self.model, self._parameters()), should_stop)
-        if scores and not math.isfinite(scores["test"].loss):
-            raise AgreedError(f"the test loss is {scores['test'].loss}")
+        for split, (loss, *_) in scores.items():
+            if not math.isfinite(loss):
+                suspects = self.evaluator.suspects(split)
+                kind = UserCodeError if suspects.are_bad else AgreedError
+                raise kind(f"the {split} loss is {loss}: {suspects.text}")
         return scores
 
     def check_state(self, alone: bool = False) -> None:
@@ -151,7 +184,7 @@ class MergedModel:
 
     def metadata(self) -> dict[str, Any]:
         """See `RunState`."""
-        return run_metadata(self) | {MERGES: self.merges}
+        return run_metadata(self) | {MERGES: self.merges} | ({MISSED: self.missed} if self.missed else {})
 
     def summarize(self) -> tuple[list[str], dict[str, Any]]:
         """See `RunState`."""

@@ -17,6 +17,7 @@ import numpy as np
 
 from hpcdist.asynchrony.messages import Line, Snapshot, Update
 from hpcdist.errors import AgreedError
+from hpcdist.train.asynchronous.guarded_steps import ModelWarning
 from hpcdist.train.asynchronous.merged import MergedModel
 from hpcdist.train.output import progress
 from hpcdist.train.output.log import Row
@@ -60,6 +61,7 @@ class RunRecorder:
         self._state = state
         self._reporter = reporter
         self._part_count = parts
+        self._warnings: set[str] = set()
         self._snapshots: dict[int, Snapshot] = {}  # the latest of each partition
         self.error: AgreedError | None = None
         self._file = AppendedFile(Path(state.config.out) / DECISIONS, "".join(state.decisions).encode())
@@ -83,6 +85,11 @@ class RunRecorder:
 
     def take(self, message: Line | Snapshot) -> None:
         """Append a line to the decision log, or take a snapshot, after which a checkpoint or evaluation may be due."""
+        if isinstance(message, ModelWarning):
+            if message.text not in self._warnings:
+                self._warnings.add(message.text)
+                self._reporter.note(message.text)
+            return
         if isinstance(message, Line):
             self.guarded(lambda: self._write(message.text))
             return

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -28,7 +29,9 @@ from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.optimizer import Optimizer
 from hpcdist.optim.precision import TYPES
+from hpcdist.train.asynchronous.guarded_steps import GuardedSteps
 from hpcdist.train.settings.config import Config, ConfigError
+from hpcdist.train.step.health import catches_errors
 
 
 @dataclass(frozen=True)
@@ -121,6 +124,7 @@ class RoleFactory:
         send: Sends a message to a rank.
         record: For `--replay`, the log of which updates an earlier run merged, and in which order. Otherwise None.
         delays: Artificial worker delays, used by benchmarks and tests.
+        missed: For each layer that was frozen at first, the servers' steps without it.
     """
 
     roles: RoleAssignment
@@ -131,6 +135,7 @@ class RoleFactory:
     send: Send
     record: DecisionLog | None = None
     delays: Delays = field(default_factory=Delays)
+    missed: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def parts(self) -> list[slice]:
@@ -166,7 +171,9 @@ class RoleFactory:
         for number in range(rank, len(self.parts), self.roles.servers):
             ends = self.parts[number]
             adjust = self.model.adjust if self.config.waits.sends == GRADIENTS else None  # else the workers do that
-            shard = Shard(number, ends, self._server_optimizer(values, ends), self.config.codec, adjust)
+            optimizer = self._server_optimizer(values, ends)
+            optimizer.missed = self.missed
+            shard = Shard(number, ends, optimizer, self.config.codec, adjust)
             if arrays:
                 self._restore(shard, arrays, merges)
             decided = self.record.decisions.get(number, []) if self.record else None
@@ -221,6 +228,8 @@ class RoleFactory:
         """Create the pool of workers that `rank` hosts."""
         owners = [(ends, number % self.roles.servers) for number, ends in enumerate(self.parts)]
         samples, data, config = self._samples(), SampleCache(self.data), self.config
+        is_guarded = catches_errors(config, self.model)
+        steps = partial(GuardedSteps, config, self.data, self.send) if is_guarded else LocalSteps
 
         def make(number: int) -> Worker:
             own = self.initial.copy()
@@ -229,7 +238,7 @@ class RoleFactory:
             policy = config.policy_for(self.data.sizes["train"])
             policy = replace(policy, rate=policy.rate * config.waits.inner)
             how = StepOptions(config.seed, config.clip, TYPES[config.precision], config.loss_scale)
-            learner = LocalSteps(self.model, data, samples, optimizer, policy, self.delays, how)
+            learner = steps(self.model, data, samples, optimizer, policy, self.delays, how)
             return Worker(number, learner, config.waits, owners, self.send, config.batch, config.codec, self.record)
 
         def join(number: int) -> Worker:

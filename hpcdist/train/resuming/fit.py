@@ -67,10 +67,15 @@ def check(trainer: Trainer, checkpoint: Checkpoint, needed: Shapes) -> None:
     Raises:
         ResumeError: The checkpoint does not match. The message names the mismatch.
     """
+    from hpcdist.train.resuming.freezing import FreezingChange
+
     metadata = checkpoint.metadata
     shapes = {name: tuple(kind) for name, kind in needed.items()}
     stored = {name: tuple(kind) for name, kind in migration.current_shapes(checkpoint, trainer.model.shapes).items()}
     stored.pop(residuals.BY_RANK, None)
+    change = FreezingChange(trainer.model, checkpoint)
+    shapes = change.carried_over(shapes)
+    stored = change.carried_over(stored)
     if shapes != stored:
         before, now = stored_settings(checkpoint), trainer.config.lasting()
         for name in ("optimizer", "precision", "policy", "codec"):

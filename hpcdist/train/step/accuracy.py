@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from mpi4py import MPI
@@ -22,8 +22,12 @@ from hpcdist.models.model import Model, Tally
 from hpcdist.mpi.collective_errors import agree
 from hpcdist.train.output.log import EVALUATED, Scores
 from hpcdist.train.settings.config import Config
-from hpcdist.train.step.batches import NO_INDICES, UserCodeError
+from hpcdist.train.step.batches import NO_INDICES, UserCodeError, extended
+from hpcdist.train.step.health import NOT_FROM_USER, catches_errors
 from hpcdist.util.user_code import describe_failure, load_seeded, names_code, seed_generators
+
+if TYPE_CHECKING:
+    from hpcdist.train.step.bad_samples import Suspects
 
 SAMPLES = 4096  # most samples per batch, for a model without a `test_batch`
 BATCH_BYTES = 32 << 20  # most bytes per batch of such a model
@@ -87,6 +91,7 @@ class Evaluator:
         self._place, self._width, self._device = place or (comm.rank, comm.size), width, device
         self._kept: dict[str, list[tuple[int, Samples]]] = {}
         self._error = ""
+        self._failed: dict[str, list[int]] = {}  # by split, the numbers of the batches that `suspects` examines
         self.splits = [split for split in EVALUATED if split in data.sizes]
 
     def _indices(self, split: str) -> list[np.ndarray]:
@@ -114,7 +119,9 @@ class Evaluator:
                 else self._data.read(split, indices)
             )
         except DataError as error:  # the other stages of a pipeline still expect this batch
-            self._error = self._error or str(error)
+            from hpcdist.train.step.bad_samples import with_samples
+
+            self._error = self._error or with_samples(str(error), self._data, Request(split, indices))
             x, y = self._data.read(split, NO_INDICES)
         return int(indices[0]) if len(indices) else 0, self._model.batch_on(self._device or Host(), x, y)
 
@@ -167,6 +174,7 @@ class Evaluator:
 
     def _evaluate(self, split: str, run: Pass, should_stop: Callable[[], bool]) -> Scores | None:
         batches, tallies, kept = self._batches(split), [Tally()], []
+        self._failed[split] = []
         passes = max(self._comm.allgather(len(self._indices(split)) // self._width))
         with np.errstate(all="ignore"):  # the caller reports a loss that is not finite
             for number in range(passes):
@@ -175,25 +183,46 @@ class Evaluator:
                 if not (group := list(islice(batches, self._width))):
                     continue
                 self._model.begin(self._config.seed, EVALUATION, group[0][0])
-                for tally, arguments in self._attempt(run, [batch for _, batch in group]):
+                for tally, arguments in self._attempt(run, [batch for _, batch in group], split, number):
                     tallies.append(tally)
-                    kept += [tuple(map(on_host, arguments))] if arguments else []
-        agree(self._comm, not self._error, self._error, UserCodeError)
+                    kept += [self._on_host(*arguments)] if arguments else []
+        try:
+            agree(self._comm, not self._error, self._error)
+        except AgreedError as error:
+            raise extended(error, self.suspects(split).text, UserCodeError) from None
         total = Tally(*(global_sum(self._comm, [*map(float, column)]) for column in zip(*tallies, strict=True)))
+        if not math.isfinite(total.loss):  # the metric might fail on such outputs, and hide the cause
+            self._failed[split] = [number for number, tally in enumerate(tallies[1:]) if not math.isfinite(tally.loss)]
+            return Scores(*total.means(), None)
         return Scores(*total.means(), self._metric(kept) if names_code(self._config.metric) else None)
 
-    def _attempt(self, run: Pass, batches: list[Samples]) -> Iterable[tuple[Tally, Any]]:
-        """Run a pass. Record an error of the user's model, unless other stages of it would wait for this rank."""
+    def _attempt(self, run: Pass, batches: list[Samples], split: str, number: int) -> Iterable[tuple[Tally, Any]]:
+        """Run pass `number` of a split, and record an error of the user's code."""
         config = self._config
         try:
             return run(batches, names_code(config.metric))
         except Exception as error:
-            if self._model.elsewhere or not self._model.runs_user_code:
+            if isinstance(error, NOT_FROM_USER) or not catches_errors(config, self._model):
                 raise
-            self._error = f"{config.model} fails in evaluation: {describe_failure(error, config.model, config.loss)}"
+            if not self._error:
+                where = describe_failure(error, config.model, config.loss)
+                self._error = f"{config.model} fails in evaluation: {where}"
+                self._failed[split] = [*range(number * self._width, (number + 1) * self._width)]
             return []
 
-    def _metric(self, kept: list[tuple[np.ndarray, ...]]) -> float:
+    def _on_host(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
+        is_module = bool(self._model.state_dict_names)  # a list from another model's `predict` stands for one array
+        return _map_leaves(on_host, outputs) if is_module else on_host(outputs), _map_leaves(on_host, targets)
+
+    def suspects(self, split: str) -> Suspects:
+        """Examine the batches of the last evaluation that have raised an error or had no finite loss. Collective."""
+        from hpcdist.train.step.bad_samples import find_suspects
+
+        batches = self._indices(split)
+        failed = [Request(split, batches[number]) for number in self._failed[split]]
+        return find_suspects(self._comm, self._data, failed, self._loader)
+
+    def _metric(self, kept: list[tuple[Any, Any]]) -> float:
         """Call the user's metric on rank 0, with the outputs and targets of all samples in their order."""
         from hpcdist.data.collating import IGNORED
 
@@ -202,18 +231,38 @@ class Evaluator:
             batches = chain.from_iterable(each for _, each in sorted(shards, key=lambda shard: shard[0]))
             try:
                 outputs, targets = zip(*batches, strict=True)
-                arguments = [_concatenated(outputs, 0), _concatenated(targets, IGNORED)]
-                if scaling := self._data.target_scaling:
-                    arguments = [each / scaling.factor[0] + scaling.offset[0] for each in arguments]
+                arguments = self._joined(outputs, 0), self._joined(targets, IGNORED)
                 function = load_seeded(name)
                 seed_generators(self._config.seed)
-                value = float(function(*map(self._model.for_metric, arguments)))
+                value = float(function(*arguments))
             except Exception as failure:
                 error = f"--metric {name} must return a number, but failed: {describe_failure(failure, name)}"
         value, error = self._comm.bcast((value, error))
         if error:
             raise UserCodeError(error)
         return value
+
+    def _joined(self, batches: Sequence[Any], padding: int) -> Any:
+        """Return one argument of the metric, given its arrays, which may be nested, for each batch."""
+
+        def join(*leaves: np.ndarray) -> Any:
+            values = _concatenated([*map(np.atleast_1d, leaves)], padding)
+            if scaling := self._data.target_scaling:
+                values = values / scaling.factor[0] + scaling.offset[0]
+            return self._model.for_metric(values)
+
+        return _map_leaves(join, *batches)
+
+
+def _map_leaves(function: Callable[..., Any], *trees: Any) -> Any:
+    """Call `function` with the corresponding leaves of equally nested tuples, lists and dicts, and nest the results."""
+    first = trees[0]
+    if isinstance(first, Mapping):
+        return {key: _map_leaves(function, *(tree[key] for tree in trees)) for key in first}
+    if isinstance(first, tuple | list):
+        children = [_map_leaves(function, *branches) for branches in zip(*trees, strict=True)]
+        return getattr(first, "_make", type(first))(children)
+    return None if first is None else function(*trees)
 
 
 def _concatenated(batches: Sequence[np.ndarray], padding: int) -> np.ndarray:

@@ -10,13 +10,19 @@ from hpcdist.data.dataset import DataError, Dataset, Samples
 from hpcdist.data.prefetch import Prefetcher, Request
 from hpcdist.data.sampler import Sampler, part
 from hpcdist.errors import AgreedError
+from hpcdist.mpi.collective_errors import plain_message
 from hpcdist.train.settings.config import Config, ConfigError
 
 NO_INDICES = np.zeros(0, np.int64)
 
 
 class UserCodeError(AgreedError):
-    """The user's code has failed between updates. The state of the last completed step is intact and can be saved."""
+    """The user's code or data has failed. The state of the last completed step is intact and can be saved."""
+
+
+def extended(error: AgreedError, clause: str, kind: type[AgreedError] = AgreedError) -> AgreedError:
+    """Return an error of class `kind` with the message of `error`, followed by `clause` if there is one."""
+    return kind("; ".join(filter(None, (plain_message(error), clause))))
 
 
 def share(samples: np.ndarray, index: int, count: int, least: int = 1) -> np.ndarray:
@@ -61,6 +67,7 @@ class MicroBatches:
     Attributes:
         parts: As given.
         error: Why a read has failed, or "". That read returned no samples, so that the ranks stay in step.
+        failed: The request of that read.
     """
 
     def __init__(self, loader: Prefetcher, place: tuple[int, int], parts: int, least: int, rank: int = 0) -> None:
@@ -68,6 +75,7 @@ class MicroBatches:
         self._place, self.parts, self._least = place, parts, least
         self._loader = loader
         self.error = ""
+        self.failed: Request | None = None
 
     def sizes(self, batch: np.ndarray, ranks: int) -> list[int]:
         """Return the number of samples of a global batch that each of the data-parallel `ranks` gets."""
@@ -95,4 +103,5 @@ class MicroBatches:
                 return x, y
         except DataError as error:
             self.error = str(error)
+            self.failed = request
         return self._loader.read(NO_INDICES)

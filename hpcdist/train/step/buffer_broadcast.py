@@ -18,11 +18,13 @@ class BufferBroadcast:
     """Broadcasts a fixed list of arrays. On a GPU, one launch packs or unpacks all contiguous ones.
 
     The arrays stay where the model has allocated them, because it may have other views of their memory.
+    The values of the last `run` or `back_up` are kept for `roll_back`.
     """
 
     def __init__(self, arrays: Sequence[Any]) -> None:
         self._arrays = arrays
         self._others = []
+        self._kept: list[Any] = []  # the values of the others
         packed = []
         for array in sorted(arrays, key=lambda array: -array.itemsize):  # a GPU needs aligned elements
             if not (is_on_gpu(array) and array.flags.c_contiguous):
@@ -53,5 +55,25 @@ class BufferBroadcast:
             parts = [array.ravel().view(np.uint8) for array in self._others]
             joined = calls.bcast(comm, np.concatenate(parts), root)
             ranges = pairwise(accumulate(map(len, parts), initial=0))
-            for array, (start, stop) in zip(self._others, ranges, strict=True):
-                array[...] = joined[start:stop].view(array.dtype).reshape(array.shape)
+            self._kept = [
+                joined[start:stop].view(array.dtype).reshape(array.shape)
+                for array, (start, stop) in zip(self._others, ranges, strict=True)
+            ]
+            self._write_others()
+
+    def back_up(self) -> None:
+        """Keep this rank's present values."""
+        if self._bucket:
+            self._bucket.pack(self._flat)
+        self._kept = [array.copy() for array in self._others]
+
+    def roll_back(self, target: BufferBroadcast) -> None:
+        """Write the kept values to the arrays of `target`, which is this object unless the model has new arrays."""
+        if target._bucket:
+            target._bucket.unpack(self._flat)
+        target._kept = self._kept
+        target._write_others()
+
+    def _write_others(self) -> None:
+        for array, values in zip(self._others, self._kept, strict=True):
+            array[...] = values

@@ -17,7 +17,7 @@ from hpcdist.models.model import Tally
 from hpcdist.mpi.failures import revoke_with_parent
 
 # Indices into the buffer, which begins with a `Tally`. After `SCALARS` entries may come a flag per layer.
-LOSS, CORRECT, WEIGHT, LABELLED, STOP, SQUARES, FAILED, SKIPPED, REPORT, SCALARS = range(10)
+LOSS, CORRECT, WEIGHT, LABELLED, STOP, SQUARES, FAILED, NEWS, REPORT, SCALARS = range(10)
 
 
 class Flags(NamedTuple):
@@ -25,14 +25,14 @@ class Flags(NamedTuple):
 
     Attributes:
         stop: The run is to stop.
-        failed: The gradient must not be applied.
-        skipped: An unreadable sample was left out.
+        failed: The gradient must not be applied. A rank may give this as a scalar on its GPU.
+        news: An unreadable sample was left out, or the model has a new warning.
         report: It is time for a progress line.
     """
 
     stop: bool
     failed: bool
-    skipped: bool
+    news: bool
     report: bool
 
 
@@ -75,7 +75,7 @@ class Control:
     def start(self, tally: Tally, local_squares: Any, flags: Flags, used: Collection[str]) -> None:
         """Start the all-reduce of this rank's values."""
         stop = self._alarm.relay(flags.stop) if self._alarm else flags.stop
-        numbers = [*tally, stop, local_squares, flags.failed, flags.skipped, flags.report]
+        numbers = [*tally, stop, local_squares, flags.failed, flags.news, flags.report]
         numbers += map(used.__contains__, self._tracked)
         if self._gpu:
             self._upload(self._gpu, numbers)
@@ -100,7 +100,7 @@ class Control:
             self.plan()
         sums = (on_host(self._buffer) if self._gpu else self._buffer).tolist()
         unused = [*compress(self._tracked, map(not_, sums[SCALARS:]))]
-        flags = Flags(sums[STOP] > 0, sums[FAILED] > 0, sums[SKIPPED] > 0, sums[REPORT] > 0)
+        flags = Flags(sums[STOP] > 0, sums[FAILED] > 0, sums[NEWS] > 0, sums[REPORT] > 0)
         return Totals(Tally(*sums[:STOP]), sums[SQUARES], flags, unused)
 
     def close(self) -> None:

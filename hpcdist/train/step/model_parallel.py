@@ -7,7 +7,7 @@ The operating system does not allocate untouched pages. On a GPU the buffers lea
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from functools import reduce
+from functools import partial, reduce
 from typing import Any
 
 import numpy as np
@@ -34,7 +34,9 @@ from hpcdist.train.execution import Execution
 from hpcdist.train.models import model_of
 from hpcdist.train.settings.config import Config, ConfigError, blaming
 from hpcdist.train.step.accuracy import Pass
+from hpcdist.train.step.health import catches_errors
 from hpcdist.train.step.profile import Profile
+from hpcdist.train.step.stage_guard import GuardedStage, StageGuard
 from hpcdist.train.step.strategy import DataParallel, StepBuffers
 
 Batches = Sequence[tuple[np.ndarray, np.ndarray]]
@@ -74,6 +76,7 @@ class ModelParallel(DataParallel):
         self._expert_comms: dict[tuple[int, ...], Any] = {}  # by the members of the expert-parallel group that hold it
         self._pending: dict[str, int] = {}  # outstanding micro-batch contributions to each gradient
         self._hand_over: NameCallback = str
+        self._guard = StageGuard() if catches_errors(config, model) else None
         model.is_compact = config.device != CPU
         self.note_placement()
 
@@ -138,6 +141,10 @@ class ModelParallel(DataParallel):
             self.pipeline.stages = stages
         else:
             self.pipeline = Pipeline(self._line, self._order, stages, path=self.config.path)
+        if self._guard:
+            self.pipeline.stages = {
+                number: GuardedStage(stage, self._guard, is_first=number == 0) for number, stage in stages.items()
+            }
         if profile:
             self.pipeline.watch = watch
         self._gradients: dict[str, list[NDArray]] = {name: [] for name in self._in_stages}  # one per local stage
@@ -164,7 +171,12 @@ class ModelParallel(DataParallel):
         found = self._pass(self.pipeline, list(micro_batches), scale)
         for name in self._repeats:  # the pipeline has now summed these over its stages
             hand_over(name)
-        return Tally.total(tally for tally, _ in found)
+        if self._guard and self._guard.is_broken:  # by another rank, which reports that
+            for name, outstanding in self._pending.items():
+                if outstanding and name not in self._repeats:
+                    hand_over(name)
+        self.tallies = [tally for tally, _ in found]
+        return Tally.total(self.tallies)
 
     def _added(self, name: str) -> None:
         """Count one micro-batch's contribution to a gradient, and start its all-reduce after the last one."""
@@ -177,14 +189,19 @@ class ModelParallel(DataParallel):
     ) -> list[tuple[Tally, Any]]:
         results = {}
 
-        def loss(number: int, output: NDArray) -> tuple[float, NDArray]:
+        def loss_gradient(number: int, output: NDArray) -> Any:
             x, y = batches[number]
             *found, delta = self.model.loss_of_output(output, x, y)
             tally = Tally.of([*map(float, found)], len(x))
             results[number] = tally, self.model.metric_arguments(output, x, y) if keep and len(x) else None
-            return tally.loss, delta * scale
+            return delta * scale
 
-        run(lambda number: batches[number][0], loss)
+        guard = self._guard
+        gradient_of = partial(guard.run, loss_gradient) if guard else loss_gradient
+        run(lambda number: batches[number][0], lambda number, output: (0.0, gradient_of(number, output)))
+        if guard and guard.failure:
+            self.failed_part, error = guard.failure
+            raise error
         return [results[number] for number in sorted(results)]
 
     def evaluation_pass(self, parameters: np.ndarray, need: NameCallback) -> Pass:

@@ -15,9 +15,11 @@ from hpcdist.device.transfers import like, on_host
 from hpcdist.errors import AgreedError
 from hpcdist.models.layers import Arrays, NameCallback
 from hpcdist.models.model import views
-from hpcdist.mpi.collective_errors import on_all
+from hpcdist.mpi.collective_errors import agree, on_all, raise_together
+from hpcdist.train.step.batches import UserCodeError
 from hpcdist.train.step.buffer_broadcast import BufferBroadcast
 from hpcdist.train.step.strategy import DataParallel
+from hpcdist.util.user_code import describe_failure
 
 MOST_FROZEN_BYTES = 16 << 20  # a copy of more, such as the base of LoRA, costs too much memory
 
@@ -35,6 +37,7 @@ class Replicas:
     Attributes:
         may_differ: Whether passes have run unwatched since the last `check`.
         warnings: Messages for the user, which the caller removes.
+        error: Why this rank could not take the extra state of another, or "".
     """
 
     def __init__(self, strategy: DataParallel, parameters: np.ndarray) -> None:
@@ -43,7 +46,9 @@ class Replicas:
         self._has_buffers = self._model.runs_user_code or bool(self._model.buffers)  # a module may yet set one
         self._written: set[str] | None = None  # the parameters that passes write to, once one has shown that
         self._before: Arrays = {}
-        self._backup: tuple[Arrays, dict[str, Any]] | None = None  # buffers and extra state
+        self._extra_before: dict[str, Any] = {}
+        self._has_backup = False  # of the buffers and the extra state; `unify` renews it
+        self.error = ""
         self._has_warned = self.may_differ = False
         self._is_first = True
         self._broadcast = BufferBroadcast([])
@@ -56,7 +61,8 @@ class Replicas:
         return bool(self._written or self._model.rewritten)
 
     def _held(self) -> Arrays:
-        model, untrained = self._model, self._strategy.untrained
+        model = self._model
+        untrained = model.frozen if self._strategy.holds_all else self._strategy.untrained
         trained = {
             name: each
             for name, each in views(self._parameters, model.stored_shapes).items()
@@ -73,6 +79,15 @@ class Replicas:
                 out, unless they are known to be written.
             spare: A buffer like the flat parameters that is free until `unify`, to hold the copies.
         """
+        if not self._has_backup:
+            self._held_buffers().back_up()
+            self._extra_before = self._encoded_extra_state()
+            self._has_backup = True
+        if self._model.rewritten and self._strategy.replicas.size == 1:  # only for `roll_back`
+            for name, values in self._model.views_of(self._parameters).items():
+                if name in self._model.rewritten:
+                    need(name)
+                    self._before[name] = values.copy()
         everything = everything or self._written is None
         self.may_differ |= not everything
         if not (self._model.runs_user_code and self._strategy.replicas.size > 1 and (everything or self._written)):
@@ -97,56 +112,71 @@ class Replicas:
 
     def restore(self, state: list[str] | None) -> None:
         """Continue from a result of `state`, so that the first step need not copy all parameters."""
+        self._has_backup = False
         if state is not None:
             self._written = set(state)
 
-    def back_up(self) -> None:
-        """Copy the buffers and extra state before the first pass of a step. One replica's copy serves `roll_back`."""
-        if self._has_buffers or self._has_extra_state:
-            buffers = {name: values.copy() for name, values in self._model.buffers.items()}
-            self._backup = buffers, self._encoded_extra_state() if self._has_extra_state else {}
+    def _held_buffers(self) -> BufferBroadcast:
+        strategy = self._strategy
+        buffers = self._model.buffers
+        held = buffers if strategy.holds_all else strategy.untrained
+        arrays = [values for name, values in buffers.items() if name in held]
+        if not self._broadcast.is_for(arrays):
+            self._broadcast = BufferBroadcast(arrays)
+        return self._broadcast
 
     def roll_back(self) -> None:
-        """Undo what the passes of a failed step have changed, in place of `unify`. Collective."""
+        """Undo what failed passes have changed, in place of `unify`."""
         held = self._held() if self._before else {}
         while self._before:
             name, before = self._before.popitem()
             held[name][...] = like(held[name], before)
-        replicas = self._strategy.replicas
-        has_backup = replicas.allgather(self._backup is not None)
-        if not any(has_backup):
-            return
-        buffers, extra = self._backup or ({}, {})
-        buffers = {name: on_host(values) for name, values in buffers.items()}
-        buffers, extra = replicas.bcast((buffers, extra), has_backup.index(True))
-        for name, values in self._model.buffers.items():
-            if name in buffers and buffers[name].shape == values.shape:
-                values[...] = like(values, buffers[name])
-        self._model.load_extra_state({key: decode(value) for key, value in extra.items()})
+        backup = self._broadcast
+        backup.roll_back(self._held_buffers())
+        self._model.load_extra_state({key: decode(value) for key, value in self._extra_before.items()})
 
     def unify(self) -> None:
-        """Give all replicas the same parameters, buffers and extra state. Collective."""
+        """Give all replicas the same parameters, buffers and extra state. Collective.
+
+        Raises:
+            UserCodeError: On all ranks, if the model fails to return its extra state. `roll_back` is still possible.
+        """
+        strategy = self._strategy
         if self._is_first and self._model.runs_user_code:  # buffers that cannot be saved usually show in the first step
-            on_all(self._strategy.comm, lambda: self._model.buffers)
+            on_all(strategy.comm, lambda: self._model.buffers)
         self._is_first = False
-        self._backup = None
+        source = strategy.place[1] - 1  # the last shard of a batch is never empty
+        if self._has_extra_state:
+            self._unify_extra_state(source)
+        if strategy.replicas.size == 1:
+            self._before.clear()
+            if self._has_buffers:
+                self._held_buffers().back_up()
+            return
         if self._before:
             self._merge_parameters()
-        if not (self._has_buffers or self._has_extra_state):
-            return
+        if self._has_buffers:
+            self._held_buffers().run(strategy.replicas, source)
+
+    def _unify_extra_state(self, source: int) -> None:
         strategy = self._strategy
-        held, source = strategy.untrained, strategy.place[1] - 1  # the last shard of a batch is never empty
-        buffers = [each for name, each in self._model.buffers.items() if name in held]
-        if buffers and strategy.replicas.size > 1:
-            if not self._broadcast.is_for(buffers):
-                self._broadcast = BufferBroadcast(buffers)
-            self._broadcast.run(strategy.replicas, source)
-        if self._has_extra_state:
+        own, problem = {}, None
+        try:
             own = self._encoded_extra_state()
-            sent = {key: each for key, each in own.items() if key in held and strategy.replicas.rank == source}
-            found = {key: each for part in strategy.comm.allgather(sent) for key, each in part.items()}
-            changed = {key: value for key, value in found.items() if key in own and value != own[key]}
+        except Exception as error:
+            problem = f"the extra state cannot be read: {describe_failure(error, strategy.config.model)}"
+        held = own if strategy.holds_all else strategy.untrained
+        sent = {key: value for key, value in own.items() if key in held and strategy.replicas.rank == source}
+        problems, parts = zip(*strategy.comm.allgather((problem, sent)), strict=True)
+        raise_together(problems, UserCodeError)
+        received = {key: value for part in parts for key, value in part.items()}
+        changed = {key: value for key, value in received.items() if key in own and value != own[key]}
+        self._extra_before = own | changed
+        try:
             self._model.load_extra_state({key: decode(value) for key, value in changed.items()})
+        except Exception as error:
+            where = describe_failure(error, strategy.config.model)
+            self.error = f"the extra state cannot be set: {where}; nothing was saved, because the replicas differ"
 
     def _encoded_extra_state(self) -> dict[str, Any]:
         """Return the extra state that can be saved, and warn once about each value that cannot."""
@@ -193,6 +223,8 @@ class Replicas:
     def check(self, step: int) -> None:
         """Raise `AgreedError` on all ranks if the replicas of a user's model have drifted apart. Collective."""
         self.may_differ = False
+        if self._has_extra_state:
+            agree(self._strategy.comm, not self.error, self.error)
         if self._model.runs_user_code and self._strategy.comm.size > 1 and (names := self.differing()):
             raise AgreedError(
                 f"{names[0]} differs between the ranks after step {step}, because the model writes to it in a way "

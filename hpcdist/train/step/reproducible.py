@@ -127,6 +127,7 @@ class ReproducibleDataParallel(DataParallel):
                 np.add(each[name], own[name], out=own[name])
             ready(name)
 
+        self.tallies = []
         for number, (x, y) in enumerate(micro_batches):
             if number:
                 for name, each in model.buffers.items():
@@ -135,6 +136,7 @@ class ReproducibleDataParallel(DataParallel):
             out, done = (gradient, finish) if number == last else (sums[len(tallies)], ignore_name)
             found = model.loss_and_gradient(parameters, aligned(x), aligned(y), out, need=need, ready=done, scale=scale)
             tallies.append(Tally(*map(float, Tally.of(found, len(x)))))
+            self.tallies.append(tallies[-1])
             while number < last and len(tallies) > (number + 1).bit_count():
                 sums[len(tallies) - 2] += sums[len(tallies) - 1]
                 tallies[-2:] = [Tally.total(tallies[-2:])]

@@ -58,17 +58,21 @@ class DataParallel:
         earlier_sum: The buffer for the sum of the earlier micro-batches' gradients, if they need one.
         notes: Messages for the user.
         error: Why the last step's gradient must not be applied, or "".
+        tallies: Those of the last step's micro-batches, if this rank computes their losses.
+        failed_part: The micro-batch for which `train` has raised an exception, unless it is the last one that was read.
     """
 
     holds_all = True
     test_place: tuple[int, int] | None = None
     notes: Sequence[str] = ()
     error = ""
+    failed_part: int | None = None
 
     def __init__(self, comm: MPI.Intracomm, config: Config, model: Model) -> None:
         self.comm, self.replicas, self.config, self.model = comm, comm, config, model
         self.place = comm.rank, comm.size - (config.shadow and comm.size > 1)
         self.pass_width = 1
+        self.tallies: list[Tally] = []
         self.earlier_sum: Any = None
         self._earlier: Arrays = {}  # its layers
 
@@ -137,7 +141,7 @@ class DataParallel:
             ready(name)
 
         when_complete = finish if needs_sum else ready
-        tallies = []
+        tallies = self.tallies = []
         for number, (x, y) in enumerate(micro_batches):
             options: dict[str, Any] = {
                 "need": need,

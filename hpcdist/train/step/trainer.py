@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
@@ -48,14 +49,17 @@ from hpcdist.train.saving.migration import COMPILED
 from hpcdist.train.settings.config import Config
 from hpcdist.train.step import residuals
 from hpcdist.train.step.accuracy import Evaluator, never
-from hpcdist.train.step.batches import UserCodeError, check_batch_size, sampler_for
+from hpcdist.train.step.batches import NO_INDICES, UserCodeError, check_batch_size, extended, sampler_for
 from hpcdist.train.step.control import SCALARS, Control, Flags, Totals
+from hpcdist.train.step.health import NOT_FROM_USER, GradientProbe, LossTrend, catches_errors
 from hpcdist.train.step.replicas import Replicas
 from hpcdist.train.step.skipping import SkippedSamples
 from hpcdist.train.step.stragglers import StepTime, StragglerDetector
 from hpcdist.train.step.strategy import DataParallel, StepBuffers
+from hpcdist.util.user_code import describe_failure
 
 if TYPE_CHECKING:
+    from hpcdist.train.step.bad_samples import Suspects
     from hpcdist.train.step.profile import Profile
     from hpcdist.train.step.rebalancing import Rebalancer
 
@@ -112,6 +116,16 @@ class Trainer:
         self.samples_seen = 0
         self.last: Row | None = None
         self.provenance: dict[str, Any] = {}
+        self._trend = LossTrend()
+        self._pass_error = ""
+        self._failed_part = 0
+        self._shared_warnings = 0  # how many of this rank's `model.warnings` all ranks know
+        self._known_warnings: set[str] = set()
+        self._warnings: list[str] = []
+        # A codec needs the mean's denominator, and changes its state for good. It waits for the passes of such a model.
+        self._defers_codec = bool(config.codec) and (
+            model.weighs_targets or (model.runs_user_code and not config.shadow)
+        )
         model.use_threads(execution.threads)
 
         on_all(comm, lambda: check_batch_size(config, data.sizes["train"], model.least_batch))
@@ -154,8 +168,8 @@ class Trainer:
             The step's log row, and whether any rank was asked to stop.
 
         Raises:
-            AgreedError: On all ranks, if training has diverged.
-            UserCodeError: On all ranks, if samples cannot be read. The parameters are then unchanged.
+            AgreedError: On all ranks, if training has diverged, or a failure has damaged the state.
+            UserCodeError: On all ranks, if a sample or the user's code fails. The state is that of the previous step.
         """
         began = time.perf_counter()
         self._loading = 0.0
@@ -164,7 +178,7 @@ class Trainer:
         if self.profile:
             self.profile.begin()
         settings = self.schedule.at(self.completed_steps, self.samples_seen)
-        batch = self.sampler.indices(self.samples_seen, settings.batch)
+        batch = self._batch = self.sampler.indices(self.samples_seen, settings.batch)
         loss_scale = self.weights.loss_scale
         scale = loss_scale.scale / len(batch) if loss_scale else 1.0  # a mean is less likely to overflow than a sum
 
@@ -186,6 +200,7 @@ class Trainer:
         self.stragglers.is_report_due = totals.flags.report
         learning_rate = settings.rate if applied else 0.0
         self.last = Row(self.completed_steps, epoch, *totals.tally.means(), learning_rate, len(batch), seconds)
+        self._trend.add(self.last.loss)
         return self.last, totals.flags.stop
 
     def _forward_and_backward(self, batch: np.ndarray, scale: float) -> Tally:
@@ -194,13 +209,24 @@ class Trainer:
         if has_idle_rank and self.replicas.may_differ:  # merging all parameters could hide that
             self._check_replicas()
         self.replicas.watch(self.updater.wait_for_master, everything=has_idle_rank)
-        must_count_targets = self.config.codec and self.model.weighs_targets  # a codec needs the mean's denominator
-        if not must_count_targets:
+        if not self._defers_codec:
             self.gradients.set_factor(1 / (len(batch) * scale))
         buffers = StepBuffers(self.weights.compute, self.gradients.local, self._await_weights(), self.gradients.ready)
-        tally = self.strategy.train(buffers, self._micro_batches(batch), scale)
-        if must_count_targets:
-            weight = calls.allreduce(self.comm, np.array([float(tally.weight)])).item()
+        micro_batches = self._micro_batches(batch)
+        try:
+            tally = self.strategy.train(buffers, micro_batches, scale)
+        except Exception as error:
+            self._note_failure(error)
+            tally = Tally()
+            for _ in micro_batches:  # they are empty now, but `_protect_codec` is collective
+                pass
+            if not self._defers_codec:
+                self.gradients.abandon()
+        if self._defers_codec:
+            self._check_before_codec(float(tally.loss))
+            weight = len(batch)
+            if self.model.weighs_targets:
+                weight = calls.allreduce(self.comm, np.array([float(tally.weight)])).item()
             self.gradients.set_factor(1 / ((weight or 1) * scale))
         return tally
 
@@ -217,8 +243,7 @@ class Trainer:
 
     def _reduce(self, tally: Tally, stop: bool) -> Totals:
         """Complete the reduction of the gradients, and of the loss and the flags."""
-        failed = bool(self.batches.error or self.strategy.error)
-        flags = Flags(stop, failed, self.skipped.has_new, self.stragglers.wants_report)
+        flags = Flags(stop, self._has_failed(), self._has_news(), self.stragglers.wants_report)
         self.control.start(tally, self.gradients.local_squares, flags, self.model.used or ())
         if self.model.used:
             self.model.used.clear()
@@ -228,13 +253,14 @@ class Trainer:
 
     def _update(self, totals: Totals, learning_rate: float, batch: np.ndarray, scale: float) -> bool:
         """Update the model. Return False if the optimizer's step was skipped, because the gradient overflowed."""
-        self._check_step(totals.flags.failed, totals.flags.skipped)
-        self.replicas.unify()
+        try:
+            self._check_step(totals.flags.failed, totals.flags.news, totals.tally.loss)
+            self.replicas.unify()
+        except UserCodeError as error:
+            raise self._rolled_back(error, is_reduced=True) from None
         if self.model.statistics:
             self.gradients.complete_sums(self.model.statistics)
         self.model.adjust(self.weights.master, self.gradients.local)
-        if not (math.isfinite(totals.tally.loss) or self.weights.loss_scale):
-            raise self._diverged(f"the loss became {totals.tally.loss} in step {self.completed_steps + 1}")
         factor = 1 / ((totals.tally.weight or 1) * scale)
         self.gradients.set_factor(factor)
         try:
@@ -246,45 +272,29 @@ class Trainer:
             self.schedule.observe(totals.local_squares, factor, update.norm, self.batches.sizes(batch, self.comm.size))
         return update.applied
 
-    def _check_step(self, failed: bool, skipped: bool) -> None:
-        """Act on these flags of all ranks. After an error in the data, the state is that of the previous step."""
-        try:
-            if failed:
-                agree(self.comm, not self.strategy.error, self.strategy.error)
-                agree(self.comm, not self.batches.error, self.batches.error, UserCodeError)
-            if skipped:
-                self.skipped.collect()
-        except UserCodeError:
-            self.replicas.roll_back()
-            raise
-
-    def _protect_state(self, number: int) -> None:
-        """Keep the state fit for saving in case a rank lacks samples, before the pass of micro-batch `number`."""
-        flags = bool(self.batches.error), self.skipped.has_new
-        is_last = number == self.batches.parts - 1
-        may_fail = any(flags) or not is_last or not self.strategy.holds_all
-        if number == 0 and may_fail and self.completed_steps:
-            self.replicas.back_up()
-        if is_last and self.config.codec and self.strategy.holds_all and not self.config.shadow:
-            began = time.perf_counter()
-            anywhere = np.array(flags)
-            self.comm.Allreduce(MPI.IN_PLACE, anywhere, MPI.LOR)  # compression changes the residuals for good
-            self._waited = time.perf_counter() - began
-            self._check_step(*anywhere)
-
     def _micro_batches(self, batch: np.ndarray) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         for number in range(self.batches.parts):
             began = time.perf_counter()
             with self._span(LOADING):
-                requests = self._requests(batch, number)
-                x, y = self.batches.read(next(requests), requests)
-                inputs = self.model.batch_on(self.device, x, y)
+                self._part = number
+                samples, inputs = self._read(self._requests(batch, number))
             self._loading += time.perf_counter() - began
-            self._own_samples += len(x)
-            self._protect_state(number)
+            self._own_samples += samples
+            if self.config.codec and number == self.batches.parts - 1:
+                self._protect_codec()
             self.model.begin(self.config.seed, self.completed_steps, *self.batches.key(number))
             with self._span(FORWARD) if self.strategy.holds_all else UNTIMED:  # a pipeline times its own passes
                 yield inputs
+
+    def _read(self, requests: Iterator[Request]) -> tuple[int, tuple[np.ndarray, np.ndarray]]:
+        """Return the size of the first of `requests`, and its samples on the device. After a failure it has none."""
+        if not self._pass_error:
+            try:
+                x, y = self.batches.read(next(requests), requests)
+                return len(x), self.model.batch_on(self.device, x, y)
+            except Exception as error:
+                self._note_failure(error)
+        return 0, self.model.batch_on(self.device, *self.loader.read(NO_INDICES))
 
     def _requests(self, batch: np.ndarray, first: int) -> Iterator[Request]:
         """Yield this rank's micro-batches from number `first` of the current step on; later ones are a forecast."""
@@ -302,11 +312,117 @@ class Trainer:
     def _span(self, name: str) -> AbstractContextManager[None]:
         return self.profile.span(name) if self.profile else UNTIMED
 
-    def _diverged(self, what: str) -> AgreedError:
+    # --- failures ---
+
+    def _note_failure(self, error: Exception) -> None:
+        """Keep an exception of a pass for `_check_step`, or raise it if the ranks cannot finish the step."""
+        config = self.config
+        if isinstance(error, NOT_FROM_USER) or not catches_errors(config, self.model):
+            raise error
+        if not self._pass_error:
+            where = describe_failure(error, config.model, config.loss)
+            self._pass_error = f"{config.model} fails in step {self.completed_steps + 1}: {where}"
+            self._failed_part = self._part if self.strategy.failed_part is None else self.strategy.failed_part
+
+    def _has_failed(self) -> Any:
+        """Return this rank's `Flags.failed`."""
+        if self._pass_error or self.batches.error or self.strategy.error or self.replicas.error:
+            return True
+        # Some buckets are being summed in place. A value that is not finite stays so in every partial sum.
+        return self._probe.finds_non_finite(self.gradients.local) if self._probe else False
+
+    def _has_news(self) -> bool:
+        return self.skipped.has_new or len(getattr(self.model, "warnings", ())) > self._shared_warnings
+
+    def _protect_codec(self) -> None:
+        """Check the step before its last pass, if compression overlaps with that."""
+        if self.strategy.holds_all and not (self._defers_codec or self.config.shadow):
+            self._check_before_codec()
+
+    def _check_before_codec(self, loss: float = 0.0) -> None:
+        """End a failed step before compression changes the residuals. Collective."""
+        sums = np.array([bool(self._has_failed()), self._has_news(), loss])
+        began = time.perf_counter()
+        self.comm.Allreduce(MPI.IN_PLACE, sums)
+        self._waited = time.perf_counter() - began
+        try:
+            self._check_step(*sums)
+        except UserCodeError as error:
+            raise self._rolled_back(error) from None
+
+    def _check_step(self, failed: bool, news: bool, loss: float) -> None:
+        """Act on these flags and the loss of all ranks."""
+        if news:
+            self._collect_warnings()
+        if failed:
+            self._raise_errors()
+        if news:
+            self.skipped.collect()
+        if failed or not math.isfinite(loss):
+            parts = [number for number, tally in enumerate(self.strategy.tallies) if not math.isfinite(tally.loss)]
+            suspects = self._suspects(range(self.batches.parts) if math.isfinite(loss) else parts)
+            if suspects.are_bad or not self.weights.loss_scale:  # an overflow in half precision only skips the step
+                what = "the gradient is not finite" if math.isfinite(loss) else f"the loss became {loss}"
+                raise self._not_finite(f"{what} in step {self.completed_steps + 1}", suspects)
+
+    def _raise_errors(self) -> None:
+        """Raise on all ranks what any rank has noted during the step. Collective."""
+        from hpcdist.train.step.bad_samples import with_samples
+
+        fatal = self.strategy.error or self.replicas.error
+        agree(self.comm, not fatal, fatal)
+        unread = with_samples(self.batches.error, self.data, self.batches.failed) if self.batches.failed else ""
+        agree(self.comm, not unread, unread, UserCodeError)
+        try:
+            agree(self.comm, not self._pass_error, self._pass_error)
+        except AgreedError as error:
+            suspects = self._suspects([self._failed_part] if self._pass_error else [])
+            raise extended(error, suspects.text, UserCodeError) from None
+
+    def _suspects(self, parts: Iterable[int]) -> Suspects:
+        """Examine the samples of these micro-batches of the present step. Collective."""
+        from hpcdist.train.step.bad_samples import find_suspects
+
+        indices = np.concatenate([NO_INDICES, *(self.batches.indices(self._batch, number) for number in parts)])
+        request = Request("train", indices, self.samples_seen // self.epoch_samples)
+        return find_suspects(self.comm, self.data, [request], self.loader)
+
+    def _rolled_back(self, error: UserCodeError, is_reduced: bool = False) -> AgreedError:
+        """Return to the state before the failed passes, and return the error to raise. Collective."""
+        if is_reduced and self.config.codec and self.weights.loss_scale:
+            self.gradients.roll_back()
+        elif is_reduced and self.config.codec and not self._lacks_only_samples():
+            return extended(error, "nothing was saved, because the step has changed the state of --codec")
+        self.updater.settle()
+        try:
+            on_all(self.comm, self.replicas.roll_back)
+        except AgreedError as failure:
+            return extended(error, f"nothing was saved, because the model's state cannot be restored: {failure}")
+        return error
+
+    def _lacks_only_samples(self) -> bool:
+        """Return whether the step has failed in reading, which leaves a codec's state usable. Collective."""
+        return any(self.comm.allgather(bool(self.batches.error) or self.skipped.has_new))
+
+    def _not_finite(self, what: str, suspects: Suspects) -> AgreedError:
+        """Return the error for a loss or gradient that is not finite. Only a `UserCodeError` leads to a save."""
+        if suspects.are_bad:
+            return UserCodeError(f"{what}: {suspects.text}")
+        finding = f"{suspects.text}, where all values are finite" if suspects.text else ""
+        if self._trend.is_stable and finding:
+            return UserCodeError(f"{what}: {finding}; check the model and the loss on them, or {self._remedy}")
+        return self._diverged(what, finding)
+
+    def _diverged(self, what: str, finding: str = "") -> AgreedError:
         """Return the error for divergence. All ranks see the same values, so they raise it without communicating."""
-        return AgreedError(
-            f"{what}: training diverged; lower --learning-rate ({self.schedule.policy.rate:g}), raise "
-            f"--warmup ({self.config.warmup} steps), or normalize the data"
+        clauses = f"{what}: training diverged", finding, self._remedy, "nothing more was saved"
+        return AgreedError("; ".join(filter(None, clauses)))
+
+    @property
+    def _remedy(self) -> str:
+        return (
+            f"lower --learning-rate ({self.schedule.policy.rate:g}), raise --warmup ({self.config.warmup} steps), or "
+            "normalize the data"
         )
 
     # --- building the parts ---
@@ -342,6 +458,9 @@ class Trainer:
         reads_sums = type(self.model).adjust is not Model.adjust or config.reproducible  # exact norms do so
         if not reads_sums and (note := self.gradients.share_on_node(self.weights)):
             self.notes.append(note)
+        self._probe = None
+        if self.model.runs_user_code and not self.weights.loss_scale:
+            self._probe = GradientProbe(local, (layer for bucket in partition.buckets for layer in bucket.layers))
         hyperparameters = {"weight_decay": config.weight_decay, **config.momentum_of_optimizer()}
         make_optimizer = partial(OPTIMIZERS[config.optimizer].make, threads=execution.threads, **hyperparameters)
         self.updater = Updater(self.weights, self.gradients, make_optimizer, config.clip, exact=config.reproducible)
@@ -435,9 +554,19 @@ class Trainer:
         is_periodic = self.completed_steps % every == 0 if every else self.samples_seen % self.epoch_samples == 0
         return is_periodic or self.samples_seen >= self.total_samples
 
+    def _collect_warnings(self) -> None:
+        """Take the new warnings of the models of all ranks. Collective."""
+        own = getattr(self.model, "warnings", ())[self._shared_warnings :]
+        self._shared_warnings += len(own)
+        for warning in chain.from_iterable(self.comm.allgather(own)):
+            if warning not in self._known_warnings:
+                self._known_warnings.add(warning)
+                self._warnings.append(warning)
+
     def take_warnings(self) -> list[str]:
         """Return the messages that the steps and evaluations have caused since the last call."""
-        warnings = [*self.replicas.warnings, *self.skipped.warnings]
+        warnings = [*self._warnings, *self.replicas.warnings, *self.skipped.warnings]
+        self._warnings.clear()
         self.replicas.warnings.clear()
         self.skipped.warnings.clear()
         return warnings
@@ -473,12 +602,16 @@ class Trainer:
         spare = next((flat for flat in buffers if flat is not None and flat.dtype == self.weights.master.dtype), None)
         self.replicas.watch(self.updater.wait_for_master, everything=True, spare=spare)
         run = self.strategy.evaluation_pass(self.weights.master, self.updater.wait_for)
-        scores = self.evaluator.all_splits(run, should_stop)
-        self.replicas.unify()
-        self.skipped.collect()
-        for split, (loss, *_) in scores.items():
-            if not math.isfinite(loss):
-                raise self._diverged(f"the {split} loss became {loss} after step {self.completed_steps}")
+        try:
+            scores = self.evaluator.all_splits(run, should_stop)
+            for split, (loss, *_) in scores.items():
+                if not math.isfinite(loss):
+                    what = f"the {split} loss became {loss} after step {self.completed_steps}"
+                    raise self._not_finite(what, self.evaluator.suspects(split))
+            self.skipped.collect()
+            self.replicas.unify()
+        except UserCodeError as error:
+            raise self._rolled_back(error) from None
         return scores
 
     def evaluate(self) -> tuple[float, float]:

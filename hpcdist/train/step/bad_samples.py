@@ -1,0 +1,82 @@
+"""Find and name the samples behind a failed pass. Only a run that fails imports this."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import chain
+from typing import Any, NamedTuple
+
+import numpy as np
+from mpi4py import MPI
+
+from hpcdist.data.collating import arrays_in
+from hpcdist.data.dataset import DataError, Dataset
+from hpcdist.data.from_code import CodeDataset
+from hpcdist.data.prefetch import Prefetcher, Request
+
+LISTED = 32  # the most samples that a message names
+
+
+class Suspects(NamedTuple):
+    """A clause that names samples, or "" for none, and whether they are known to hold values that are not finite."""
+
+    text: str
+    are_bad: bool
+
+
+def find_suspects(
+    comm: MPI.Intracomm, data: Dataset, failed: Sequence[Request], loader: Prefetcher | None = None
+) -> Suspects:
+    """Name the non-finite samples in the `failed` batches of all ranks, or else all their samples. Collective."""
+    failed = [request for request in failed if len(request.indices)]
+    if loader and loader.depth and failed:
+        with suppress(Exception):  # this only ends the reading ahead, because no two threads may read at once
+            loader.fetch(failed[0])
+    bad: list[int] = []
+    for request in failed[:LISTED]:  # after divergence, every batch of an evaluation has failed
+        if _reads_non_finite(data, request):
+            singles = request.indices.reshape(-1, 1)
+            bad += [single.item() for single in singles if _reads_non_finite(data, request._replace(indices=single))]
+    indices = [index for request in failed[:LISTED] for index in request.indices.tolist()]
+    reports = comm.allgather((failed[0].split, bad, indices) if failed else None)
+    if not any(reports):
+        return Suspects("", False)
+    splits, bad_by_rank, batches = zip(*filter(None, reports), strict=True)
+    if any(bad_by_rank):
+        return Suspects(f"there is NaN or an infinity in {name_samples(data, splits[0], chain(*bad_by_rank))}", True)
+    return Suspects(f"it happened on {name_samples(data, splits[0], chain(*batches))}", False)
+
+
+def with_samples(problem: str, data: Dataset, request: Request) -> str:
+    """Add the samples to the message of a failed read if they could not be collated. Other messages name them."""
+    if "collate" not in problem:
+        return problem
+    return f"{problem}; it happened on {name_samples(data, request.split, request.indices)}"
+
+
+def name_samples(data: Dataset, split: str, indices: Iterable[int]) -> str:
+    """Return a text such as "samples 3, 8 of the test set", with the indices that they have in the user's data."""
+    rows = data._splits[split][1] if isinstance(data, CodeDataset) else data._held.get(split)
+    numbers = sorted({int(index if rows is None else rows[index]) for index in indices})
+    more = f" and {len(numbers) - LISTED} more" if len(numbers) > LISTED else ""
+    noun = "sample" if len(numbers) == 1 else "samples"
+    return f"{noun} {', '.join(map(str, numbers[:LISTED]))}{more} of the {split} set"
+
+
+def has_non_finite(batch: Any) -> bool:
+    """Return whether any array of a batch in host memory holds NaN or an infinity."""
+    for array in arrays_in(batch):
+        if array.dtype.names:
+            if has_non_finite([array[name] for name in array.dtype.names]):
+                return True
+        elif (array.dtype.kind in "fc" or array.dtype.name == "bfloat16") and not np.isfinite(array).all():
+            return True
+    return False
+
+
+def _reads_non_finite(data: Dataset, request: Request) -> bool:
+    try:
+        return has_non_finite(data.read(*request))
+    except DataError:  # a collate function may refuse a single sample
+        return False

@@ -1,0 +1,64 @@
+"""Notice a failed step before its update, and tell a bad sample from divergence."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+from mpi4py import MPI
+
+from hpcdist.device.transfers import like
+from hpcdist.errors import AgreedError
+from hpcdist.models.model import Model
+from hpcdist.optim.layers import Layer
+from hpcdist.train.settings.config import Config
+from hpcdist.util.user_code import names_code
+
+PROBED = 4096  # the most elements of a row or column that `GradientProbe` reads
+RISE = 10  # a loss that has grown by this factor is diverging
+NOT_FROM_USER = (MPI.Exception, AgreedError)  # a pass also communicates
+
+
+def catches_errors(config: Config, model: Model) -> bool:
+    """Return whether the user's code can make a pass fail, and no other rank waits for this one inside a layer."""
+    return (model.runs_user_code or names_code(config.data)) and not (model.experts and config.ep > 1)
+
+
+class GradientProbe:
+    """Looks for NaN and infinities in the first row and the first column of each layer's gradient.
+
+    A weight's gradient is a sum of outer products, so one such value in either factor fills a whole row or column.
+    """
+
+    def __init__(self, gradient: np.ndarray, layers: Iterable[Layer]) -> None:
+        indices = [np.zeros(0, np.int64)]
+        for layer in layers:
+            if layer.size:
+                row = layer.size // layer.shape[0] if layer.shape else 1
+                indices.append(layer.start + np.arange(min(row, PROBED)))
+                indices.append(layer.start + np.arange(row, min(layer.size, row * PROBED), row))
+        self._indices = like(gradient, np.concatenate(indices))
+
+    def finds_non_finite(self, gradient: np.ndarray) -> Any:
+        """Return the answer as a scalar on the device of `gradient`, without waiting for that."""
+        return ~np.isfinite(gradient.take(self._indices)).all()
+
+
+class LossTrend:
+    """Compares the latest training loss with the first one of this launch.
+
+    Attributes:
+        is_stable: Whether there has been a later loss, and it was not much larger.
+    """
+
+    def __init__(self) -> None:
+        self._limit: float | None = None
+        self.is_stable = False
+
+    def add(self, loss: float) -> None:
+        """Note the loss of a step."""
+        if self._limit is None:
+            self._limit = RISE * max(abs(loss), 1.0)
+        else:
+            self.is_stable = abs(loss) <= self._limit
