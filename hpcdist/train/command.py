@@ -209,7 +209,7 @@ def _report_cause(error: Exception, size: int) -> None:
     numbers = {int(number) for number in re.findall(r"\[Errno (\d+)\]", str(error))}
     is_from_storage = "UnreadableCheckpoint" in str(error) or not numbers.isdisjoint(TRANSIENT)
     problems = error.problems if isinstance(error, AgreedError) and len(error.problems) == size else ()
-    ranks = [rank for rank, problem in enumerate(problems) if problem is not None]
+    ranks = [rank for rank, problem in enumerate(problems) if problem is not None] or getattr(error, "ranks", [])
     report_cause([] if is_from_storage else ranks, recurs=not is_from_storage)
 
 

@@ -10,7 +10,7 @@ from hpcdist import checkpoint
 from hpcdist.adapters.torch_model import TorchModel
 from hpcdist.errors import AgreedError
 from hpcdist.train.evaluate import _evaluate
-from hpcdist.util.user_code import load_function
+from hpcdist.util.user_code import load_seeded
 
 __all__ = ["cache", "shared"]  # fixtures
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.mpi
 
 COMM = MPI.COMM_WORLD
 BASE = {"batch": 24, "warmup": 0, "epochs": 1, "learning_rate": 0.01, "resume": "auto", "policy": "constant"}
-PIPELINE = {"pp": min(COMM.size, 3 if COMM.size % 2 else 2), "micro_batches": 2}
+PIPELINE = {"pp": min(COMM.size, 3 if COMM.size % 2 else 2), "accumulate": 2}
 PRESET = {"preset": "local-sgd"}
 CODE = """
 import numpy as np
@@ -106,7 +106,7 @@ def prepare(folder, mode, model="net", **names):
     if "preset" in mode and COMM.size == 1:
         pytest.skip("needs a server and a worker")
     settings = BASE | mode | own_code(folder, CODE)(model=mode.get("model", model), **names)
-    return settings, load_function(settings["data"]).__globals__
+    return settings, load_seeded(settings["data"]).__globals__
 
 
 def newest(out):
@@ -116,7 +116,7 @@ def newest(out):
 @pytest.mark.parametrize(
     ("mode", "faults"),
     [
-        ({"micro_batches": 2, "bucket_bytes": 64}, [*SAID, "test nan", "test forward"]),
+        ({"accumulate": 2, "bucket_bytes": 64}, [*SAID, "test nan", "test forward"]),
         ({"split": True, "bucket_bytes": 64}, ["backward", "gradient"]),
         ({"codec": "topk:0.25"}, ["nan", "backward", "gradient"]),
         ({"precision": "bfloat16"}, ["nan"]),

@@ -17,12 +17,22 @@ NO_INDICES = np.zeros(0, np.int64)
 
 
 class UserCodeError(AgreedError):
-    """The user's code or data has failed. The state of the last completed step is intact and can be saved."""
+    """The user's code or data has failed. The state of the last completed step is intact and can be saved.
+
+    Attributes:
+        ranks: Those on which it has failed, if the message is no longer made of `problems`.
+    """
+
+    ranks: tuple[int, ...] = ()
 
 
 def extended(error: AgreedError, clause: str, kind: type[AgreedError] = AgreedError) -> AgreedError:
     """Return an error of class `kind` with the message of `error`, followed by `clause` if there is one."""
-    return kind("; ".join(filter(None, (plain_message(error), clause))))
+    longer = kind("; ".join(filter(None, (plain_message(error), clause))))
+    if isinstance(longer, UserCodeError):
+        failed = tuple(rank for rank, problem in enumerate(error.problems) if problem is not None)
+        longer.ranks = failed or getattr(error, "ranks", ())
+    return longer
 
 
 def share(samples: np.ndarray, index: int, count: int, least: int = 1) -> np.ndarray:

@@ -123,9 +123,8 @@ class Trainer:
         self._known_warnings: set[str] = set()
         self._warnings: list[str] = []
         # A codec needs the mean's denominator, and changes its state for good. It waits for the passes of such a model.
-        self._defers_codec = bool(config.codec) and (
-            model.weighs_targets or (model.runs_user_code and not config.shadow)
-        )
+        checks_passes = model.runs_user_code and not config.shadow
+        self._defers_codec = bool(config.codec) and (model.weighs_targets or checks_passes)
         model.use_threads(execution.threads)
 
         on_all(comm, lambda: check_batch_size(config, data.sizes["train"], model.least_batch))
