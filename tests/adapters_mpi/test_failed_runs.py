@@ -198,7 +198,7 @@ def test_a_metric_gets_nested_arguments(shared, monkeypatch):
 def test_each_warning_of_any_rank_is_noted_once(shared, monkeypatch, mode):
     def warn(model, seed, step, *key):
         if step in (1, 2):
-            model.warnings = [*getattr(model, "warnings", ()), "warning: all", f"warning: {COMM.rank}"]
+            model.warnings = [*model.warnings, "warning: all", f"warning: {COMM.rank}"]
 
     monkeypatch.setattr(TorchModel, "begin", warn)
     train(shared / "run", **prepare(shared, mode)[0])

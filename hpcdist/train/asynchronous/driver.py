@@ -109,12 +109,9 @@ class Asynchronous:
             on_all(self._comm, lambda: self.state.adapt_to(change) if self.state.arrays else None)
         # The workers need the frozen parameters too, which an earlier launch may have trained.
         stored = current_shapes(saved, model.shapes)
-        frozen = {
-            name: values
-            for name, values in untrained_arrays(model).items()
-            if name.removeprefix(BUFFERS) in model.frozen
-            and change.carried_over({name: values}).keys() <= stored.keys()
-        }
+        untrained = untrained_arrays(model)
+        names = [BUFFERS + name for name in model.frozen if BUFFERS + name in stored or name in change.frozen]
+        frozen = {name: untrained[name] for name in names}
         if frozen:
             read_state(saved, model.shapes, change.carried_over(frozen), partial(restore_arrays, self._comm))
             load_untrained(model, frozen, frozen)

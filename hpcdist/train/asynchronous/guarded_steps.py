@@ -41,7 +41,7 @@ class GuardedSteps(LocalSteps):
         """See `LocalSteps.learn`."""
         self._position = worker, step
         stats = super().learn(worker, step, seen, moves)
-        for warning in getattr(self._model, "warnings", ())[self._sent_warnings :]:
+        for warning in self._model.warnings[self._sent_warnings :]:
             self._send(0, ModelWarning(warning))
             self._sent_warnings += 1
         return stats

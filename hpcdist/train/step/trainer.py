@@ -331,7 +331,7 @@ class Trainer:
         return self._probe.finds_non_finite(self.gradients.local) if self._probe else False
 
     def _has_news(self) -> bool:
-        return self.skipped.has_new or len(getattr(self.model, "warnings", ())) > self._shared_warnings
+        return self.skipped.has_new or len(self.model.warnings) > self._shared_warnings
 
     def _protect_codec(self) -> None:
         """Check the step before its last pass, if compression overlaps with that."""
@@ -555,7 +555,7 @@ class Trainer:
 
     def _collect_warnings(self) -> None:
         """Take the new warnings of the models of all ranks. Collective."""
-        own = getattr(self.model, "warnings", ())[self._shared_warnings :]
+        own = self.model.warnings[self._shared_warnings :]
         self._shared_warnings += len(own)
         for warning in chain.from_iterable(self.comm.allgather(own)):
             if warning not in self._known_warnings:

@@ -249,7 +249,7 @@ def counts_after_the_reduction(folder, monkeypatch, model):
     def before_forward(*_):
         window.close()
         if window.counts:
-            raise StopIteration
+            raise SystemExit
 
     settings = {
         "model": f"{FILE}:{model}",
@@ -262,7 +262,7 @@ def counts_after_the_reduction(folder, monkeypatch, model):
         patch.setattr(ThreadPoolExecutor, "submit", submit_and_wait)
         spy(patch, Trainer, "step", before_step)
         spy(patch, Criterion, "run", before_forward)
-        with pytest.raises(StopIteration):
+        with pytest.raises(SystemExit):
             train(folder, device="cuda", **BASE | settings)
     return window.counts
 
