@@ -130,10 +130,8 @@ class Synchronous:
 
     def restore(self, saved: Saved, copies: PartnerCopies | None) -> None:
         """See `Method`."""
-        from hpcdist.train.resuming.freezing import FreezingChange
-
         trainer = self.state
-        change = FreezingChange(trainer.model, saved)
+        change = fit.FreezingChange(trainer.model, saved)
         is_on_disk = isinstance(saved, Checkpoint) and not saved.in_memory
         arrays = trainer.shards() if is_on_disk and not migration.is_flat(saved) else trainer.state_dict()
         wanted = change.carried_over(arrays)

@@ -33,7 +33,7 @@ from hpcdist.train.execution import Execution
 from hpcdist.train.method import Outcome
 from hpcdist.train.models import model_of
 from hpcdist.train.reporter import Reporter
-from hpcdist.train.resuming.freezing import FreezingChange
+from hpcdist.train.resuming.fit import FreezingChange
 from hpcdist.train.resuming.identity import Saved
 from hpcdist.train.resuming.recovery import Retry
 from hpcdist.train.resuming.situation import Start, new_run_advice

@@ -22,7 +22,7 @@ from hpcdist.models.model import views
 from hpcdist.train.asynchronous.roles import stored_name, whole
 from hpcdist.train.execution import Execution
 from hpcdist.train.output.log import Row, Scores
-from hpcdist.train.resuming.freezing import FreezingChange
+from hpcdist.train.resuming.fit import FreezingChange
 from hpcdist.train.saving.migration import current_name
 from hpcdist.train.saving.state import BUFFERS, load_model_metadata, run_metadata, untrained_arrays
 from hpcdist.train.settings.config import Config

@@ -206,13 +206,13 @@ def test_a_gpu_holds_one_copy_of_only_its_own_layers(shared, monkeypatch, pp):
     def first_step(trainer, *_):
         frozen = [each.is_cuda for each in trainer.model.module.parameters() if not each.requires_grad]
         found.extend([(torch.cuda.max_memory_allocated() - before) >> 20, sum(frozen)])
-        raise SystemExit
+        raise StopIteration
 
     monkeypatch.setattr(Trainer, "step", first_step)
     gc.collect()
     before = torch.cuda.memory_allocated()
     torch.cuda.reset_peak_memory_stats()
-    with pytest.raises(SystemExit):
+    with pytest.raises(StopIteration):
         train(shared / "out", device="cuda", pp=pp, **BASE | {"model": f"{FILE}:wide"})
     assert found == ([4, 4] if pp == 1 else [2, 2])  # MiB at the peak, and frozen tensors on the GPU
 
