@@ -32,6 +32,8 @@ FAULT = ""
 FROZEN = 0
 
 class Samples:
+    classes = 2
+
     def __init__(self, prefix):
         self.prefix = prefix
 
@@ -86,6 +88,10 @@ class arrays:
         error = x @ weights["w"] - y
         return (error**2).mean(), {"w": 2 * error @ x / len(x)}
 
+def collate(samples):
+    assert FAULT != "collate" or all(x[0] != 7 for x, _ in samples)
+    return torch.utils.data.default_collate(samples)
+
 def nested(outputs, targets):
     assert torch.equal(targets["a"] + 1, targets["b"][0]) and outputs[0].shape == (120, 2)
     return targets["a"].tolist() == [data()[1][index][1] for index in range(120)]
@@ -106,6 +112,8 @@ def prepare(folder, mode, model="net", **names):
     if "preset" in mode and COMM.size == 1:
         pytest.skip("needs a server and a worker")
     settings = BASE | mode | own_code(folder, CODE)(model=mode.get("model", model), **names)
+    if mode.get("model") == "mlp":
+        settings["model"] = "mlp"
     return settings, load_seeded(settings["data"]).__globals__
 
 
@@ -122,6 +130,7 @@ def newest(out):
         ({"precision": "bfloat16"}, ["nan"]),
         ({"reproducible": True, "micro_batches": 4}, ["nan", "forward"]),
         (PIPELINE, ["nan", "label", "forward", "backward", "gradient", "test forward", "test nan"]),
+        ({"model": "mlp"}, ["label"]),
         ({"model": "arrays", "codec": "topk:0.25"}, ["nan", "label"]),
     ],
     ids=str,
@@ -152,6 +161,15 @@ def test_a_failed_step_of_a_worker_does_not_reach_the_servers(shared, fault):
     assert all(np.isfinite(values).all() for values in checkpoint.read(newest(shared / "run")).values())
     code["FAULT"] = ""
     train(shared / "run", **settings)
+
+
+@pytest.mark.parametrize("fault", ["label", "collate"])
+def test_a_failure_in_the_first_step_says_that_nothing_was_saved(shared, fault):
+    settings, code = prepare(shared, {"model": "arrays", "batch": 120, "accumulate": 4}, collate="collate")
+    code["FAULT"] = fault
+    with pytest.raises(AgreedError, match=rf"{LINE}.* {code['BAD']}\b.*because no step was completed") as raised:
+        train(shared / "run", **settings, eval_collate="stack")
+    assert len(raised.value.ranks) == 1
 
 
 def test_a_failure_displaces_no_checkpoint(shared):

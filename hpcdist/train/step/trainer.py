@@ -118,6 +118,8 @@ class Trainer:
         self.provenance: dict[str, Any] = {}
         self._trend = LossTrend()
         self._pass_error = ""
+        self._batch = NO_INDICES  # of the present step
+        self._part = 0  # the micro-batch that was read last
         self._failed_part = 0
         self._shared_warnings = 0  # how many of this rank's `model.warnings` all ranks know
         self._known_warnings: set[str] = set()
