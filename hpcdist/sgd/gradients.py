@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 PlanOptions = Sequence[Mapping[str, Any]]  # the arguments of `hpcdist.plan` for each bucket, or one set for all
 CODEC = "codec/"  # prefix of the checkpoint entries of a codec
+BY_RANK = f"{CODEC}by rank"  # the checkpoint array with the state of all ranks, one after the other
 
 
 class Gradients:

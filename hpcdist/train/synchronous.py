@@ -33,7 +33,6 @@ from hpcdist.train.resuming.situation import Start
 from hpcdist.train.saving import migration
 from hpcdist.train.settings.config_warnings import setting_warnings
 from hpcdist.train.setup import DamagedCopies, check_model_fits, check_own_model
-from hpcdist.train.step import residuals
 from hpcdist.train.step.batches import UserCodeError
 from hpcdist.train.step.trainer import Trainer
 from hpcdist.transport.mpi import transport_of
@@ -152,7 +151,9 @@ class Synchronous:
             optimizer = trainer.updater.optimizer
             optimizer.missed = {**optimizer.missed, **dict.fromkeys(change.unfrozen, int(optimizer.steps[0]))}
             self._notes += change.notes(resets_codec=bool(trainer.config.codec))
-        elif is_on_disk:
+        elif is_on_disk and trainer.config.codec:
+            from hpcdist.train.step import residuals
+
             residuals.restore(trainer.gradients, trainer.config, cast(Checkpoint, saved))
 
     def connect(self, open_reporter: Callable[[], Reporter]) -> None:

@@ -10,14 +10,13 @@ from hpcdist.checkpoint.layout import Shapes
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.sampler import Sampler
 from hpcdist.models.model import Model
-from hpcdist.sgd.gradients import CODEC
+from hpcdist.sgd.gradients import BY_RANK, CODEC
 from hpcdist.sgd.weights import PARAMETERS
 from hpcdist.train.resuming.identity import Saved, stored_settings
 from hpcdist.train.resuming.situation import ResumeError, Start, new_run_advice
 from hpcdist.train.saving import migration
 from hpcdist.train.saving.state import BUFFERS, samples_before
 from hpcdist.train.settings.config import flag
-from hpcdist.train.step import residuals
 from hpcdist.train.step.trainer import Trainer
 
 T = TypeVar("T")
@@ -121,7 +120,7 @@ def check(trainer: Trainer, checkpoint: Checkpoint, needed: Shapes) -> None:
     metadata = checkpoint.metadata
     shapes = {name: tuple(kind) for name, kind in needed.items()}
     stored = {name: tuple(kind) for name, kind in migration.current_shapes(checkpoint, trainer.model.shapes).items()}
-    stored.pop(residuals.BY_RANK, None)
+    stored.pop(BY_RANK, None)
     change = FreezingChange(trainer.model, checkpoint)
     shapes = change.carried_over(shapes)
     stored = change.carried_over(stored)

@@ -13,10 +13,9 @@ from hpcdist.checkpoint.host import in_host
 from hpcdist.checkpoint.restoring import restore as restore_arrays
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.device.transfers import like
-from hpcdist.sgd.gradients import CompressedGradients, Gradients
+from hpcdist.sgd.gradients import BY_RANK, CompressedGradients, Gradients
 from hpcdist.train.settings.config import Config
 
-BY_RANK = "codec/by rank"  # the checkpoint array with the state of all ranks, one after the other
 MOST_BYTES = 1 << 30  # it grows with the number of ranks, so a large job stores only the sum
 
 

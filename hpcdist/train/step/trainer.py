@@ -47,7 +47,6 @@ from hpcdist.train.output.log import Row, Scores
 from hpcdist.train.saving import state
 from hpcdist.train.saving.migration import COMPILED
 from hpcdist.train.settings.config import Config
-from hpcdist.train.step import residuals
 from hpcdist.train.step.accuracy import Evaluator, never
 from hpcdist.train.step.batches import NO_INDICES, UserCodeError, check_batch_size, extended, sampler_for
 from hpcdist.train.step.control import SCALARS, Control, Flags, Totals
@@ -668,6 +667,10 @@ class Trainer:
 
     def per_rank_state(self) -> Entries:
         """See `RunState`."""
+        if not self.config.codec:
+            return {}
+        from hpcdist.train.step import residuals
+
         return residuals.snapshot(self.gradients)
 
     def metadata(self) -> dict[str, Any]:
