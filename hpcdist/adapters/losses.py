@@ -14,13 +14,14 @@ from contextlib import nullcontext
 from functools import reduce
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
-from hpcdist.adapters.arrays import as_real
+from hpcdist.adapters.arrays import as_real, to_tensor
 from hpcdist.adapters.targets import (
     BINARY,
     ONE_CLASS,
@@ -29,6 +30,7 @@ from hpcdist.adapters.targets import (
     elementwise,
     for_cross_entropy,
     is_integer,
+    require_classes,
     require_probabilities,
 )
 from hpcdist.adapters.torch_inputs import Call
@@ -137,13 +139,15 @@ def _target(call: Call) -> Tensor:
     return call.target
 
 
-def _classified(logits: Tensor, y: Tensor) -> Result:
+def _classified(logits: Tensor, y: Tensor, on_host: np.ndarray | None = None) -> Result:
     logits, y = for_cross_entropy(logits, y)
+    if y.is_cuda and is_integer(y) and isinstance(on_host, np.ndarray):  # CUDA's own check leaves nothing to save
+        require_classes(on_host, logits.shape[1])
     return Result(functional.cross_entropy(logits, y), _class_denominator(y, logits, {}), *_correct(logits, y))
 
 
 def _cross_entropy(result: Any, call: Call) -> Result:
-    return _classified(_widened(output_of(result)), _target(call))
+    return _classified(_widened(output_of(result)), _target(call), call.host_target)
 
 
 def _next_token(result: Any, call: Call) -> Result:
@@ -165,8 +169,10 @@ def _mean_squared_error(result: Any, call: Call) -> Result:
 def _binary_cross_entropy(result: Any, call: Call) -> Result:
     logits = _widened(output_of(result))
     y = elementwise(logits, _target(call))
-    if y.is_cpu:  # on a GPU, only the trial can afford to wait for the values
+    if y.is_cpu:
         require_probabilities(y)
+    elif isinstance(call.host_target, np.ndarray):
+        require_probabilities(to_tensor(call.host_target))
     is_counted = y != IGNORED
     count = _number(is_counted.sum())
     losses = functional.binary_cross_entropy_with_logits(logits, y * is_counted, reduction="none")

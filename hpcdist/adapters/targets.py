@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from itertools import accumulate
 from operator import mul
 
+import numpy as np
 from torch import Tensor
 
 from hpcdist.data.collating import IGNORED
@@ -79,9 +80,16 @@ def for_cross_entropy(logits: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
     raise TargetError.of(logits, target, f"{remedy}, or {OWN_LOSS}")
 
 
+def require_classes(labels: np.ndarray, classes: int) -> None:
+    """Raise `IndexError`, as PyTorch does on the CPU, unless each label is a class or is to be ignored."""
+    outside = labels[((labels < 0) | (labels >= classes)) & (labels != IGNORED)]
+    if len(outside):
+        raise IndexError(f"the label {outside[0]} is out of bounds for an output of {classes} classes")
+
+
 def require_probabilities(target: Tensor) -> None:
     """Raise `TargetError` unless each target is between 0 and 1, or is to be ignored."""
-    values = target.cpu().double()
+    values = target.cpu().float()
     outside = values[((values < 0) | (values > 1)) & (values != IGNORED)]
     if len(outside):
         raise TargetError(f"--loss {BINARY} needs targets from 0 to 1, got {outside[0]:g}; for a mask, return mask > 0")

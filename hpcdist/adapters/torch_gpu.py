@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 from torch import Tensor, nn
@@ -99,6 +99,11 @@ class Uploader:
         with torch.cuda.device(self._device), torch.cuda.stream(self._stream):
             inputs, target = tree_map(copy, (inputs, target), is_leaf=_moves_itself)
             return GpuBatch(samples, inputs, target, self._stream.record_event())
+
+    @staticmethod
+    def has_started(batch: object) -> TypeGuard[GpuBatch]:
+        """Return whether `batch` is a result of `start`."""
+        return isinstance(batch, GpuBatch)
 
     def take(self, batch: GpuBatch) -> tuple[Any, Any]:
         """Return copies of the inputs and the target for the current stream, which a module may change."""

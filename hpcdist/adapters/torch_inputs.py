@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from enum import Enum
 from inspect import Parameter
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -14,8 +14,10 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from hpcdist.adapters.arrays import to_tensor
-from hpcdist.adapters.torch_gpu import GpuBatch, Uploader
 from hpcdist.data.collating import LABELS, MASK, TOKENS, Collated
+
+if TYPE_CHECKING:
+    from hpcdist.adapters.torch_gpu import GpuBatch, Uploader
 
 LABEL_KEYS = (LABELS, "label")
 OTHER_TARGET_KEYS = ("target", "targets", "y")  # a module that takes one of these gets it as an input too
@@ -50,6 +52,7 @@ class Call(NamedTuple):
         target: The target for the loss, or None.
         fields: All entries of a dict batch, including those that the module does not take.
         gives_target: Whether the module gets everything, so that it can compute the loss itself.
+        host_target: The target in host memory, if the batch has it as one array. Reading it does not wait for a GPU.
     """
 
     samples: int
@@ -58,6 +61,7 @@ class Call(NamedTuple):
     target: Any
     fields: Mapping[str, Any]
     gives_target: bool
+    host_target: np.ndarray | None = None
 
 
 def _tensors_of(x: Any, y: np.ndarray | None, read: Callable[[np.ndarray], np.ndarray]) -> tuple[Any, Any]:
@@ -122,14 +126,14 @@ class Feeder:
         else:
             inputs, target = _tensors_of(x, y, np.ndarray.copy)
         if isinstance(inputs, Mapping):
-            return self._by_name(len(x), dict(inputs), target)
+            return self._by_name(len(x), dict(inputs), target)._replace(host_target=y)
         args, target = self._converted(self._inputs, inputs), self._converted(self._targets, target)
-        return Call(len(x), args, {}, target, {}, target is None)
+        return Call(len(x), args, {}, target, {}, target is None, y)
 
     def upload(self, x: Any, y: np.ndarray | None) -> GpuBatch:
         """Start copying the batch (x, y) to the GPU, unless x is already a result of this. Any thread may call it."""
         assert self._uploader
-        if isinstance(x, GpuBatch):
+        if self._uploader.has_started(x):
             return x
         inputs, target = _tensors_of(x, y, np.asarray)
         return self._uploader.start(len(x), dict(inputs) if isinstance(inputs, Mapping) else inputs, target)

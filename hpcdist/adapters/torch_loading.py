@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import chain
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -13,11 +13,13 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from hpcdist.adapters.losses import Criterion
 from hpcdist.adapters.targets import TargetError
-from hpcdist.adapters.torch_gpu import Uploader, share_current_gpu, visiting
 from hpcdist.adapters.torch_model import TorchModel
 from hpcdist.adapters.torch_parameters import USE_DDP, MemoryTies
 from hpcdist.adapters.torch_trial import SAMPLES, Findings, Trial, parts_of, uncompiled
 from hpcdist.data.dataset import Dataset
+
+if TYPE_CHECKING:
+    from hpcdist.adapters.torch_gpu import Uploader
 
 FULL_PRECISION = {torch.float32, torch.float64}
 HALF_PRECISION = {torch.float16, torch.bfloat16}
@@ -68,8 +70,13 @@ def load_model(
         ValueError: The module has no trained parameters, or has some that are not supported.
         TrialError: It fails on the samples.
     """
-    device = share_current_gpu() if placement.on_gpu else torch.device("cpu")
-    uploader = Uploader(device) if placement.on_gpu else None
+    device = torch.device("cpu")
+    uploader = None
+    if placement.on_gpu:
+        from hpcdist.adapters.torch_gpu import Uploader, share_current_gpu
+
+        device = share_current_gpu()
+        uploader = Uploader(device)
     _check(first, device)
     ties = MemoryTies(uncompiled(first))
     _to_host(first)  # a GPU never holds two modules
@@ -128,6 +135,8 @@ def _on_trial(module: nn.Module, device: torch.device, is_whole: bool) -> Iterat
         elif is_whole:
             yield module.to(device)
         else:
+            from hpcdist.adapters.torch_gpu import visiting
+
             with visiting(parts_of(module), device):
                 yield module
     finally:

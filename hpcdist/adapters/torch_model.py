@@ -11,7 +11,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import compress
 from operator import attrgetter, is_, ne
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
@@ -20,7 +20,6 @@ from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_only, tr
 
 from hpcdist.adapters.arrays import as_complex, as_real, to_array, to_tensor
 from hpcdist.adapters.losses import Criterion, Number, Result, predictions_in
-from hpcdist.adapters.torch_gpu import Uploader
 from hpcdist.adapters.torch_inputs import Call, Feeder
 from hpcdist.adapters.torch_parameters import ParameterCheck
 from hpcdist.adapters.torch_stage import gradients_of, main_output
@@ -33,6 +32,9 @@ from hpcdist.device.foreign import as_array
 from hpcdist.device.kinds import Device
 from hpcdist.models.layers import Arrays, Intermediates, Layer, NameCallback, SavedActivations
 from hpcdist.models.model import Model, Tally, ignore_name, views
+
+if TYPE_CHECKING:
+    from hpcdist.adapters.torch_gpu import Uploader
 
 NO_SAMPLES = np.empty(0, np.float32)  # passes through a pipeline in place of an empty batch, which many modules refuse
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from itertools import product
 from traceback import clear_frames
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -18,11 +18,13 @@ from torch.utils._pytree import tree_leaves
 
 from hpcdist.adapters.losses import BUILT_IN, Criterion, Result, output_of
 from hpcdist.adapters.targets import BINARY, OWN_LOSS, TargetError, class_axes, is_integer, require_probabilities
-from hpcdist.adapters.torch_gpu import Uploader
 from hpcdist.adapters.torch_inputs import Conversion, Feeder
 from hpcdist.adapters.torch_parameters import USE_DDP, listing
 from hpcdist.data.dataset import Dataset
 from hpcdist.util.user_code import seed_generators
+
+if TYPE_CHECKING:
+    from hpcdist.adapters.torch_gpu import Uploader
 
 SAMPLES = 4
 TOLERANCE = 1e-3  # relative difference between losses that is not rounding

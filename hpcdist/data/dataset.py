@@ -11,7 +11,7 @@ from __future__ import annotations
 import io
 import math
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
@@ -592,11 +592,12 @@ class Dataset:
         """Return a batch of as few samples as possible, which shows the form of all batches."""
         return self.read(split, np.arange(min(1, self.sizes[split])))
 
-    def name_samples(self, split: str, indices: np.ndarray) -> str:
-        """Return the samples at `indices` of `split` for a message, numbered as in the user's data."""
-        shown = ", ".join(str(self._source_index(split, index)) for index in indices[:SHOWN_SAMPLES])
-        more = f" and {len(indices) - SHOWN_SAMPLES} more" if len(indices) > SHOWN_SAMPLES else ""
-        return f"the {split} samples {shown}{more}"
+    def name_samples(self, split: str, indices: Iterable[int]) -> str:
+        """Return a text such as "samples 3, 8 of the test set", with the indices that they have in the user's data."""
+        numbers = sorted({self._source_index(split, index) for index in indices})
+        more = f" and {len(numbers) - SHOWN_SAMPLES} more" if len(numbers) > SHOWN_SAMPLES else ""
+        noun = "sample" if len(numbers) == 1 else "samples"
+        return f"{noun} {', '.join(map(str, numbers[:SHOWN_SAMPLES]))}{more} of the {split} set"
 
     def _source_index(self, split: str, index: int) -> int:
         return int(self._held[split][index] if split in self._held else index)

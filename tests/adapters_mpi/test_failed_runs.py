@@ -127,7 +127,7 @@ def newest(out):
         ({"accumulate": 2, "bucket_bytes": 64}, [*SAID, "test nan", "test forward"]),
         ({"split": True, "bucket_bytes": 64}, ["backward", "gradient"]),
         ({"codec": "topk:0.25"}, ["nan", "backward", "gradient"]),
-        ({"precision": "bfloat16"}, ["nan"]),
+        ({"precision": "bfloat16"}, ["forward"]),
         ({"reproducible": True, "micro_batches": 4}, ["nan", "forward"]),
         (PIPELINE, ["nan", "label", "forward", "backward", "gradient", "test forward", "test nan"]),
         ({"model": "mlp"}, ["label"]),
@@ -170,6 +170,13 @@ def test_a_failure_in_the_first_step_says_that_nothing_was_saved(shared, fault):
     with pytest.raises(AgreedError, match=rf"{LINE}.* {code['BAD']}\b.*because no step was completed") as raised:
         train(shared / "run", **settings, eval_collate="stack")
     assert len(raised.value.ranks) == 1
+
+
+def test_half_precision_skips_the_step_of_a_bad_sample_and_names_it(shared):
+    settings, code = prepare(shared, {"precision": "bfloat16"})
+    code["FAULT"] = "nan"
+    assert [row.step for row in train(shared / "run", **settings) if not row.learning_rate] == [4]
+    assert any(f"in sample {code['BAD']} of the train set" in note for note in summary(shared / "run")["notes"])
 
 
 def test_a_failure_displaces_no_checkpoint(shared):

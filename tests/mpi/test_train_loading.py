@@ -173,7 +173,7 @@ def test_with_workers_the_rank_reads_no_sample(shared, own):
 @pytest.mark.parametrize(("data", "sample"), [("hanging", 50), ("hanging_test", 398)])
 def test_a_long_wait_is_reported_and_ends_at_a_stop_request(shared, own, monkeypatch, data, sample):
     def stop_at_the_report(message, activity):
-        stop.requested |= bool(re.search(rf"data worker [01] .* samples (\d+, )*{sample}\b", activity))
+        stop.requested |= bool(re.search(rf"data worker [01] .* samples? (\d+, )*{sample}\b", activity))
 
     monkeypatch.setattr("hpcdist.data.workers.LONG_WAIT", 0)
     monkeypatch.setattr("hpcdist.data.workers.STOP_GRACE", 0)

@@ -56,7 +56,9 @@ class GuardedSteps(LocalSteps):
         has_finite_loss = math.isfinite(loss) and (counts or loss != 0)  # a skipped step reports any other as 0
         if not has_finite_loss or self._probe.finds_non_finite(self.gradient):
             suspects = self._suspects()
-            if suspects.are_bad or (counts and self._trend.is_stable):  # otherwise the server reports divergence
+            if suspects.are_bad and not counts:
+                self._send(0, ModelWarning(f"warning: a step is skipped, because {suspects.text}"))
+            if counts and (suspects.are_bad or self._trend.is_stable):  # otherwise the server reports divergence
                 raise DataError(f"the {'gradient' if has_finite_loss else 'loss'} is not finite: {suspects.text}")
         self._trend.add(loss)
         return loss, accuracy, counts

@@ -158,11 +158,10 @@ class MergedModel:
         if self._calibration_error:
             raise UserCodeError(self._calibration_error)
         scores = self.evaluator.all_splits(whole_model_pass(self.model, self._parameters()), should_stop)
-        for split, (loss, *_) in scores.items():
-            if not math.isfinite(loss):
-                suspects = self.evaluator.suspects(split)
-                kind = UserCodeError if suspects.are_bad else AgreedError
-                raise kind(f"the {split} loss is {loss}: {suspects.text}")
+        if "test" in scores and not math.isfinite(loss := scores["test"].loss):
+            suspects = self.evaluator.suspects("test")
+            kind = UserCodeError if suspects.are_bad else AgreedError
+            raise kind(f"the test loss is {loss}: {suspects.text}")
         return scores
 
     def check_state(self, alone: bool = False) -> None:

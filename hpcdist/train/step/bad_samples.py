@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import Any, NamedTuple
@@ -12,10 +12,9 @@ from mpi4py import MPI
 
 from hpcdist.data.collating import arrays_in
 from hpcdist.data.dataset import DataError, Dataset
-from hpcdist.data.from_code import CodeDataset
 from hpcdist.data.prefetch import Prefetcher, Request
 
-LISTED = 32  # the most samples that a message names
+LISTED = 32  # the most batches that are examined
 
 
 class Suspects(NamedTuple):
@@ -44,24 +43,15 @@ def find_suspects(
         return Suspects("", False)
     splits, bad_by_rank, batches = zip(*filter(None, reports), strict=True)
     if any(bad_by_rank):
-        return Suspects(f"there is NaN or an infinity in {name_samples(data, splits[0], chain(*bad_by_rank))}", True)
-    return Suspects(f"it happened on {name_samples(data, splits[0], chain(*batches))}", False)
+        return Suspects(f"there is NaN or an infinity in {data.name_samples(splits[0], chain(*bad_by_rank))}", True)
+    return Suspects(f"it happened on {data.name_samples(splits[0], chain(*batches))}", False)
 
 
 def with_samples(problem: str, data: Dataset, request: Request) -> str:
     """Add the samples to the message of a failed read if they could not be collated. Other messages name them."""
     if "collate" not in problem:
         return problem
-    return f"{problem}; it happened on {name_samples(data, request.split, request.indices)}"
-
-
-def name_samples(data: Dataset, split: str, indices: Iterable[int]) -> str:
-    """Return a text such as "samples 3, 8 of the test set", with the indices that they have in the user's data."""
-    rows = data._splits[split][1] if isinstance(data, CodeDataset) else data._held.get(split)
-    numbers = sorted({int(index if rows is None else rows[index]) for index in indices})
-    more = f" and {len(numbers) - LISTED} more" if len(numbers) > LISTED else ""
-    noun = "sample" if len(numbers) == 1 else "samples"
-    return f"{noun} {', '.join(map(str, numbers[:LISTED]))}{more} of the {split} set"
+    return f"{problem}; it happened on {data.name_samples(request.split, request.indices)}"
 
 
 def has_non_finite(batch: Any) -> bool:

@@ -361,9 +361,18 @@ class Trainer:
         if failed or not math.isfinite(loss):
             parts = [number for number, tally in enumerate(self.strategy.tallies) if not math.isfinite(tally.loss)]
             suspects = self._suspects(range(self.batches.parts) if math.isfinite(loss) else parts)
-            if suspects.are_bad or not self.weights.loss_scale:  # an overflow in half precision only skips the step
+            if self.weights.loss_scale:  # half precision skips such a step
+                if suspects.are_bad:
+                    self.replicas.roll_back()
+                    self._warn_once(f"warning: a step is skipped, because {suspects.text}")
+            else:
                 what = "the gradient is not finite" if math.isfinite(loss) else f"the loss became {loss}"
                 raise self._not_finite(f"{what} in step {self.completed_steps + 1}", suspects)
+
+    def _warn_once(self, warning: str) -> None:
+        if warning not in self._known_warnings:
+            self._known_warnings.add(warning)
+            self._warnings.append(warning)
 
     def _raise_errors(self) -> None:
         """Raise on all ranks what any rank has noted during the step. Collective."""
