@@ -34,7 +34,6 @@ from hpcdist.adapters.targets import (
     require_probabilities,
 )
 from hpcdist.adapters.torch_inputs import Call
-from hpcdist.adapters.torch_stage import main_output
 from hpcdist.data.collating import IGNORED, LABELS, MASK, TOKENS
 from hpcdist.util.user_code import load_seeded, names_code
 
@@ -111,6 +110,10 @@ def _class_denominator(target: Tensor, scores: Tensor, options: Mapping[str, Any
 
 def output_of(result: Any) -> Tensor:
     """Return the predictions in a module's result: its logits or its only tensor. Raise ValueError otherwise."""
+    if isinstance(result, Tensor):
+        return result
+    from hpcdist.adapters.torch_stage import main_output
+
     try:
         return main_output(result)
     except TypeError:

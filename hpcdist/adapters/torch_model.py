@@ -19,10 +19,9 @@ from torch import Tensor, nn
 from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_only, tree_map_with_path
 
 from hpcdist.adapters.arrays import as_complex, as_real, to_array, to_tensor
-from hpcdist.adapters.losses import Criterion, Number, Result, predictions_in
+from hpcdist.adapters.losses import Criterion, Number, Result, output_of, predictions_in
 from hpcdist.adapters.torch_inputs import Call, Feeder
 from hpcdist.adapters.torch_parameters import ParameterCheck
-from hpcdist.adapters.torch_stage import gradients_of, main_output
 from hpcdist.adapters.torch_trial import Findings, parts_of, uncompiled
 from hpcdist.adapters.torch_watching import BufferPlaces, GradientHooks, graph_of, has_checkpoint, unfrozen
 from hpcdist.data.dataset import Samples
@@ -131,13 +130,15 @@ class TorchLayer(Layer):
         given = to_tensor(x)
         given.requires_grad_(given.is_floating_point() or given.is_complex())
         with self.bound(weights):
-            y = main_output(self.module(given.clone()))  # the module may work in place
+            y = output_of(self.module(given.clone()))  # the module may work in place
         return to_array(y), (given, y)
 
     def by_input(
         self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
     ) -> tuple[np.ndarray, Intermediates]:
         """Return the input gradient, and the weight gradients, which autograd computes in the same call."""
+        from hpcdist.adapters.torch_stage import gradients_of  # only a pipeline needs that module
+
         if kept is None or delta.shape == NO_SAMPLES.shape:
             return NO_SAMPLES, {}
         given, y = kept

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from itertools import product
@@ -236,7 +237,8 @@ class Trial:
             self._differentiates = differentiates
             self._feed(inputs, targets)
             try:
-                return inputs, targets, self._loss(self._indices)
+                with warnings.catch_warnings(record=True, action="always") as caught:  # drop those of a failure
+                    result = self._loss(self._indices)
             except TargetError as error:
                 if passes_dict or not isinstance(earlier := errors.get((differentiates, inputs)), IndexError):
                     raise
@@ -245,6 +247,10 @@ class Trial:
                 clear_frames(error.__traceback__)  # they hold the activations
                 if targets is not Conversion.NONE:
                     errors.setdefault((differentiates, inputs), error)
+            else:
+                for warning in caught:
+                    warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
+                return inputs, targets, result
         raise errors[True, Conversion.USUAL]
 
     def _feed(self, inputs: Conversion, targets: Conversion) -> None:

@@ -568,9 +568,7 @@ class Trainer:
         own = self.model.warnings[self._shared_warnings :]
         self._shared_warnings += len(own)
         for warning in chain.from_iterable(self.comm.allgather(own)):
-            if warning not in self._known_warnings:
-                self._known_warnings.add(warning)
-                self._warnings.append(warning)
+            self._warn_once(warning)
 
     def take_warnings(self) -> list[str]:
         """Return the messages that the steps and evaluations have caused since the last call."""

@@ -148,3 +148,12 @@ class ResNetTensors(nn.Linear):
 
 def ten_resnets():
     return ResNetTensors(10)
+
+
+def mislabelled():
+    train = [(torch.randn(4), 7 if index == 20 else index % 2) for index in range(48)]
+    return train, train[:8]
+
+
+def two_classes():
+    return nn.Linear(4, 2)

@@ -276,3 +276,10 @@ def counts_after_the_reduction(folder, monkeypatch, model):
 def test_the_work_after_the_reduction_does_not_grow_with_the_layers(shared, monkeypatch, models):
     small, large = (counts_after_the_reduction(shared / model, monkeypatch, model) for model in models)
     assert large <= small <= LIMITS
+
+
+@sample
+def test_a_label_out_of_range_is_found_before_the_gpu_aborts(shared):
+    settings = BASE | {"model": f"{FILE}:two_classes", "data": f"{FILE}:mislabelled", "batch": 4}
+    with pytest.raises(AgreedError, match=r"the label 7 is out of bounds .* 20\b.* is saved"):
+        train(shared / "run", device="cuda", **settings)
