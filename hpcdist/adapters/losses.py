@@ -42,6 +42,13 @@ ELEMENT_LOSSES = (
     *(functional.mse_loss, functional.l1_loss, functional.smooth_l1_loss, functional.huber_loss),
     *(functional.binary_cross_entropy, functional.binary_cross_entropy_with_logits),
 )
+SELECTIONS = (Tensor.__getitem__, Tensor.masked_select, torch.masked_select)
+NAN_MEANS = (Tensor.nanmean, torch.nanmean)
+DIVISIONS = (Tensor.div, Tensor.__truediv__, torch.div)
+VARYING = (
+    "warning: the loss seems to be a mean over a varying number of targets per sample, so training depends on the "
+    "numbers of ranks and micro-batches; return (mean, count) from --loss FILE.py:FUNCTION"
+)
 
 Number = Any  # a Python number, or a float64 tensor with one element on a GPU
 
@@ -72,11 +79,13 @@ class Denominators(TorchFunctionMode):
 
     Attributes:
         one_class: The error for a cross-entropy of a single class, if one was computed.
+        divisor: The size of the last selection by a mask, or the last scalar divisor on the CPU, or None.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self._found: list[Number] = []
+        self.divisor: float | None = None
         self.one_class: TargetError | None = None
 
     def __torch_function__(
@@ -90,11 +99,26 @@ class Denominators(TorchFunctionMode):
                 self.one_class = TargetError.of(args[0], args[1], ONE_CLASS)
         elif function in ELEMENT_LOSSES:
             self._found.append(args[1].numel())
+        elif function in SELECTIONS and len(args) > 1 and getattr(args[1], "dtype", None) is torch.bool:
+            self.divisor = result.numel()
+        elif function in NAN_MEANS and not result.ndim and args and result.is_cpu:
+            self.divisor = (~args[0].isnan()).sum().item()
+        elif function in DIVISIONS and len(args) > 1 and _is_plain_scalar(args[1]) and not result.ndim:
+            self.divisor = args[1].item()
         return result
+
+    @property
+    def has_found(self) -> bool:
+        """Whether one of the loss functions was called."""
+        return bool(self._found)
 
     def weight(self, samples: int) -> Number:
         """Return the largest denominator, or the number of `samples` if no such function was called."""
         return reduce(_larger, self._found) if self._found else samples
+
+
+def _is_plain_scalar(value: object) -> bool:
+    return isinstance(value, Tensor) and value.is_cpu and not (value.ndim or value.requires_grad or value.is_complex())
 
 
 def _class_denominator(target: Tensor, scores: Tensor, options: Mapping[str, Any]) -> Number:
@@ -230,11 +254,16 @@ class Criterion:
     Attributes:
         chosen: What "auto" has meant for the latest batch.
         function: The user's loss, or None.
+        warnings: Receives a message if that averages in a way that the weights do not follow.
         one_class: See `Denominators`; for the latest batch.
     """
 
     def __init__(self, name: str, device: torch.device) -> None:
         self.name = self.chosen = name
+        self.warnings: list[str] = []
+        self._is_on_trial = True
+        self._counts_targets = False  # whether the user's loss has called one of PyTorch's during the trial
+        self._first_divisor: tuple[float, int] | None = None  # with its number of samples
         self.one_class: TargetError | None = None
         self.function = load_seeded(name) if names_code(name) else None
         if isinstance(self.function, nn.Module):
@@ -254,7 +283,7 @@ class Criterion:
         self.chosen = "the one that the module returns"
         is_per_sample = isinstance(call.target, Tensor) and call.target.ndim == 1  # other labels may need a shift
         correct = _correct(predictions_in(result), call.target) if is_per_sample else ()
-        return Result(mean, denominators.weight(call.samples), *correct), result
+        return Result(mean, self._weight(mean, denominators, call.samples), *correct), result
 
     def __call__(self, result: Any, call: Call) -> Result:
         """Return the loss of the `result` that the module gave for a batch."""
@@ -265,7 +294,34 @@ class Criterion:
         with Denominators() as denominators:
             found = self.function(result, target)
         self.one_class = denominators.one_class
-        mean, weight = found if isinstance(found, tuple) else (found, denominators.weight(call.samples))
+        mean, weight = found if isinstance(found, tuple) else (found, None)
         if not isinstance(mean, Tensor) or mean.numel() != 1:
             raise ValueError(f"{self.name} must return the mean loss of the batch as a tensor with one element")
+        if weight is None:
+            weight = self._weight(mean, denominators, call.samples)
         return Result(mean.reshape(()), _number(weight), *_correct(predictions_in(result), target))
+
+    def end_trial(self) -> None:
+        """Fix what the trial has shown, so that the weights do not depend on a rank's earlier batches."""
+        self._is_on_trial = False
+
+    def _weight(self, mean: Tensor, denominators: Denominators, samples: int) -> Number:
+        """Return the denominator of a user's loss that does not state it."""
+        if self._is_on_trial:
+            self._counts_targets |= denominators.has_found
+        elif self._varies(denominators, samples) and VARYING not in self.warnings:
+            self.warnings.append(VARYING)
+        if self._counts_targets and not denominators.has_found:  # a zero stands for a batch without targets
+            return _number((mean.detach() != 0) * samples)
+        return denominators.weight(samples)
+
+    def _varies(self, denominators: Denominators, samples: int) -> bool:
+        """Return whether the loss, which is weighted by samples, has a divisor that is not proportional to them."""
+        if self._counts_targets or not torch.is_grad_enabled():
+            return False
+        if denominators.has_found or denominators.divisor is None:
+            return denominators.has_found
+        self._first_divisor = self._first_divisor or (denominators.divisor, samples)
+        first, first_samples = self._first_divisor
+        is_proportional = math.isclose(denominators.divisor * first_samples, first * samples, rel_tol=1e-3)
+        return not (is_proportional or denominators.divisor == first)

@@ -67,7 +67,9 @@ def for_cross_entropy(logits: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
     """Return the logits with the classes second, and int64 labels or class probabilities."""
     if axes := class_axes(logits, target):
         if not is_integer(target):
-            raise TargetError.of(logits, target, f"class labels must be integers, not {target.dtype}; convert them")
+            raise TargetError.of(
+                logits, target, f"class labels must be integers, not {target.dtype}; store or return them so"
+            )
         if axes[0] == logits.ndim - 1:
             return logits.reshape(-1, logits.shape[-1]), target.reshape(-1).long()
         return logits, target.reshape(len(logits), *logits.shape[2:]).long()
@@ -92,4 +94,6 @@ def require_probabilities(target: Tensor) -> None:
     values = target.cpu().float()
     outside = values[((values < 0) | (values > 1)) & (values != IGNORED)]
     if len(outside):
-        raise TargetError(f"--loss {BINARY} needs targets from 0 to 1, got {outside[0]:g}; for a mask, return mask > 0")
+        raise TargetError(
+            f"--loss {BINARY} needs targets from 0 to 1, got {outside[0]:g}; store or return a mask as mask > 0"
+        )

@@ -190,6 +190,12 @@ def _check(module: nn.Module, device: torch.device) -> None:
             raise ValueError(f"{name} is on {each.device}; add --device cuda, or return the module on the CPU")
         if not (each.is_cpu or each.is_cuda):
             raise ValueError(f"{name} is on {each.device}; return the module on the CPU or a GPU, or {USE_DDP}")
+    for name, tensor in chain(module.named_parameters(), module.named_buffers()):
+        if (tensor.layout is not torch.strided or tensor.is_conj()) and name in module.state_dict():
+            raise ValueError(
+                f"{name} is sparse or a conjugate view, which a checkpoint cannot hold; call to_dense() or "
+                f"resolve_conj() on it, register it as a buffer with persistent=False, or {USE_DDP}"
+            )
     if not any(each.requires_grad for each in module.parameters()):
         raise ValueError(
             "the module has no parameters to train; register them as nn.Parameter, with requires_grad=True"

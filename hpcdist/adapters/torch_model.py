@@ -70,7 +70,7 @@ class TorchLayer(Layer):
         parts = (*module.parameters(), *module.buffers(), *module.modules())
         self.untrained = [name for each in parts if (name := names.get(id(each))) and name not in self.trained]
         self._formats = {name: layout for name, each in self.trained.items() if (layout := _memory_format(each))}
-        self._is_scripted = isinstance(module, torch.jit.ScriptModule)
+        self._has_script = any(isinstance(part, torch.jit.ScriptModule) for part in module.modules())
         self._arrays: list[Any] = [None] * len(self.trained)  # the weights of the last pass
         self._addresses: list[int] = []  # of those arrays
 
@@ -88,8 +88,8 @@ class TorchLayer(Layer):
         before = self._versions()
         kind = self._model.device.type
         autocast = torch.autocast(kind, dtype) if dtype.itemsize < 4 else torch.autocast(kind, enabled=False)
-        # TorchScript would optimize a module after its first passes, and a resumed run would then round differently.
-        with autocast, torch.jit.optimized_execution(not self._is_scripted):
+        # TorchScript optimizes a module after its first passes. Under autocast, a resumed run would round differently.
+        with autocast, torch.jit.optimized_execution(not (self._has_script and dtype.itemsize < 4)):
             yield
         for name, parameter in compress(self.trained.items(), map(ne, before, self._versions())):
             self._model.rewritten.add(name)
@@ -213,7 +213,8 @@ class TorchModel(Model):
         self._whole = TorchLayer(module, names, self)
         self._hooks = GradientHooks(self._whole.trained)
         self.parameter_check = ParameterCheck(module, self._whole.trained.values(), criterion.function)
-        self.warnings = self.parameter_check.warnings
+        criterion.end_trial()
+        self.warnings = criterion.warnings = self.parameter_check.warnings
         self._differentiates = findings.differentiates
         super().__init__(*(TorchLayer(each, names, self) for each in parts_of(module)))
         untrained = {name: keys[name] for name in self._whole.untrained if name in keys}

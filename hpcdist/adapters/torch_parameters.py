@@ -22,7 +22,7 @@ LISTED = 6  # names in one warning
 DEPTH = 3  # of the containers and unregistered modules in which tensors are looked for
 UNFROZEN = (
     "frozen or absent when the module was created. Create it with requires_grad=True, and freeze it in forward() "
-    "until it is due"
+    "until it is due, with any counter in a buffer; or unfreeze it in the model function and resume"
 )
 UNREGISTERED = (
     "no parameter of the module. If it should learn, make it an nn.Parameter or submodule there, and return it "

@@ -98,7 +98,8 @@ def check_finite(what: str, block: np.ndarray, first: int, role: str) -> None:
     if not finite.all():
         at = np.argwhere(~finite)[0]
         where = ", ".join(map(str, (first + at[0], *at[1:])))
-        raise DataError(f"{what}[{where}] is {block[tuple(at)]}; all {role} must be finite in float32")
+        advice = "; if your code masks such values, read the file in --data FILE.py:FUNCTION" if block.ndim > 2 else ""
+        raise DataError(f"{what}[{where}] is {block[tuple(at)]}; all {role} must be finite in float32{advice}")
 
 
 def _computable(values: np.ndarray) -> np.ndarray:

@@ -266,7 +266,7 @@ def _array_target_notes(config: Config, data: Dataset) -> list[str]:
     """Return how array-valued targets are used. Scaling them or the samples would break the equations in a loss."""
     notes = [f"the targets are arrays of shape {list(data.target_shape)}, so neither they nor the samples are scaled"]
     if not data.is_regression:
-        notes.append(f"the targets have {data.classes} classes (the attribute `classes` of an HDF5 data set)")
+        notes.append(f"the targets have {data.classes} classes (override: the HDF5 attribute `classes`)")
     if config.preprocess != AUTO:
         return notes
     values = {"samples": data.representative()}

@@ -9,12 +9,14 @@ from support.training import own_code, rows, summary, train
 from hpcdist import checkpoint
 from hpcdist.adapters.torch_model import TorchModel
 from hpcdist.errors import AgreedError
+from hpcdist.optim.layers import layers_of
 from hpcdist.train.evaluate import _evaluate
+from hpcdist.train.step.health import GradientProbe
 from hpcdist.util.user_code import load_seeded
 
 __all__ = ["cache", "shared"]  # fixtures
 
-pytestmark = pytest.mark.mpi
+pytestmark = pytest.mark.mpi(min_size=2)
 
 COMM = MPI.COMM_WORLD
 BASE = {"batch": 24, "warmup": 0, "epochs": 1, "learning_rate": 0.01, "resume": "auto", "policy": "constant"}
@@ -109,8 +111,6 @@ SAID = {
 
 def prepare(folder, mode, model="net", **names):
     """Return the settings, and the global variables of the user's file."""
-    if "preset" in mode and COMM.size == 1:
-        pytest.skip("needs a server and a worker")
     settings = BASE | mode | own_code(folder, CODE)(model=mode.get("model", model), **names)
     if mode.get("model") == "mlp":
         settings["model"] = "mlp"
@@ -177,6 +177,13 @@ def test_half_precision_skips_the_step_of_a_bad_sample_and_names_it(shared):
     code["FAULT"] = "nan"
     assert [row.step for row in train(shared / "run", **settings) if not row.learning_rate] == [4]
     assert any(f"in sample {code['BAD']} of the train set" in note for note in summary(shared / "run")["notes"])
+
+
+def test_a_single_nan_anywhere_in_a_gradient_is_found():
+    gradient = np.zeros(14, np.float32)
+    probe = GradientProbe(gradient, layers_of({"weight": (3, 4), "bias": (2,)}))
+    assert not probe.finds_non_finite(gradient)
+    assert all(probe.finds_non_finite(np.where(np.arange(14) == index, np.nan, gradient)) for index in range(14))
 
 
 def test_a_failure_displaces_no_checkpoint(shared):

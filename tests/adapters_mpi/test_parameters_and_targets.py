@@ -206,6 +206,33 @@ def test_labels_fit_either_class_axis_with_or_without_a_channel():
             loss_of("cross_entropy", logits, wrong)
 
 
+@pytest.mark.parametrize(
+    ("function", "warns"),
+    [
+        (lambda error, mask: error[mask].mean(), True),
+        (lambda error, mask: (error * mask).sum() / mask.sum(), True),
+        (lambda error, mask: error.where(mask, torch.nan).nanmean(), True),
+        (lambda error, mask: error[mask | True].mean(), False),
+        (lambda error, mask: error.mean() / torch.tensor(3.0), False),
+        (lambda error, mask: (error[mask].mean(), mask.sum()), False),
+    ],
+)
+def test_a_mean_over_a_varying_selection_is_reported(function, warns):
+    criterion = Criterion("auto", torch.device("cpu"))
+    criterion.function = function
+    criterion.end_trial()
+    for mask in (torch.ones(2, 3) > 0, torch.eye(3) > 0):
+        criterion(torch.ones(mask.shape), Call(len(mask), (), {}, mask, {}, False))
+    assert len(criterion.warnings) == warns
+
+
+def test_a_zero_in_place_of_the_usual_loss_has_no_weight():
+    criterion = Criterion("auto", torch.device("cpu"))
+    criterion.function = lambda output, y: functional.mse_loss(output, y) if y.any() else output.sum() * 0
+    calls = (Call(2, (), {}, y, {}, False) for y in (torch.ones(2, 3), torch.zeros(2, 3)))
+    assert [criterion(torch.ones(2, 3), call).weight for call in calls] == [6, 0]
+
+
 def test_complex_and_padded_targets():
     output, target = torch.randn(2, 5, 3, dtype=torch.cfloat)
     assert loss_of("auto", output, target).mean == pytest.approx((output - target).abs().square().mean())

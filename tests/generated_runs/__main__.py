@@ -55,6 +55,7 @@ REFUSALS = (
     "micro-batches",
     "--batch must be at least the number of workers",
     "clients",
+    "it cannot apply a codec",
 )
 
 

@@ -26,15 +26,21 @@ def catches_errors(config: Config, model: Model) -> bool:
 
 
 class GradientProbe:
-    """Looks for NaN and infinities in the first row and the first column of each layer's gradient.
+    """Looks for NaN and infinities in the gradient of some layers: everywhere on the host, and in a sample on a GPU.
 
-    A weight's gradient is a sum of outer products, so one such value in either factor fills a whole row or column.
+    The sample is each layer's first row and column. A dense layer's gradient is a sum of outer products, so one such
+    value in either factor fills a whole row or column.
     """
 
     def __init__(self, gradient: np.ndarray, layers: Iterable[Layer]) -> None:
+        self._ranges: list[slice] = []
         indices = [np.zeros(0, np.int64)]
-        for layer in layers:
-            if layer.size:
+        for layer in sorted(layers, key=lambda layer: layer.start):
+            if isinstance(gradient, np.ndarray):
+                is_adjacent = self._ranges and self._ranges[-1].stop == layer.start
+                start = self._ranges.pop().start if is_adjacent else layer.start
+                self._ranges.append(slice(start, layer.stop))
+            elif layer.size:
                 row = layer.size // layer.shape[0] if layer.shape else 1
                 indices.append(layer.start + np.arange(min(row, PROBED)))
                 indices.append(layer.start + np.arange(row, min(layer.size, row * PROBED), row))
@@ -42,6 +48,8 @@ class GradientProbe:
 
     def finds_non_finite(self, gradient: np.ndarray) -> Any:
         """Return the answer as a scalar on the device of `gradient`, without waiting for that."""
+        if isinstance(gradient, np.ndarray):  # einsum is NumPy's fastest sum that starts no threads
+            return not all(np.isfinite(np.einsum("i->", gradient[part])) for part in self._ranges)
         return ~np.isfinite(gradient.take(self._indices)).all()
 
 
@@ -50,11 +58,13 @@ class LossTrend:
 
     Attributes:
         is_stable: Whether there has been a later loss, and it was not much larger.
+        has_risen: Whether it was.
     """
 
     def __init__(self) -> None:
         self._limit: float | None = None
         self.is_stable = False
+        self.has_risen = False
 
     def add(self, loss: float) -> None:
         """Note the loss of a step."""
@@ -62,3 +72,4 @@ class LossTrend:
             self._limit = RISE * max(abs(loss), 1.0)
         else:
             self.is_stable = abs(loss) <= self._limit
+            self.has_risen = not self.is_stable

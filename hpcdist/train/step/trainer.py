@@ -415,8 +415,11 @@ class Trainer:
 
     def _not_finite(self, what: str, suspects: Suspects) -> AgreedError:
         """Return the error for a loss or gradient that is not finite. Only a `UserCodeError` leads to a save."""
+        if suspects.are_bad and self._trend.has_risen:  # the loss may mask such values, as it does for land in a sea
+            return self._diverged(what, suspects.text)
         if suspects.are_bad:
-            return UserCodeError(f"{what}: {suspects.text}")
+            advice = "repair them, or raise an error for them in the data set and give --skip-unreadable"
+            return UserCodeError(f"{what}: {suspects.text}; {advice}")
         finding = f"{suspects.text}, where all values are finite" if suspects.text else ""
         if self._trend.is_stable and finding:
             return UserCodeError(f"{what}: {finding}; check the model and the loss on them, or {self._remedy}")
