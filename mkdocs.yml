@@ -20,6 +20,8 @@ exclude_docs: |
 not_in_nav: |
   reports/
 markdown_extensions:
+  - attr_list  # gives each generated subcommand its full name as the anchor
+  - mkdocs-click
   - pymdownx.highlight:
       noclasses: true  # needs neither a style sheet nor a script
   - pymdownx.superfences
@@ -84,6 +86,7 @@ nav:
       - replication.md
   - Reference:
       - command-line.md
+      - flags.md
       - algorithms.md
       - feature-combinations.md
       - formats.md

@@ -8,9 +8,27 @@ from pathlib import Path
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
+import hpcdist
+
 DOCS = Path(__file__).parent
 RESULTS = DOCS.parent / "results"
 MODULES = re.findall(r"^\| `(hpcdist[\w.]*)` \|", (DOCS / "public-api.md").read_text(encoding="utf-8"), re.MULTILINE)
+# The names that open the page of the package. The others follow in alphabetical order.
+FIRST = (
+    *("allreduce", "plan", "Plan", "empty", "DistributedOptimizer", "DistributedSampler", "StopSignal", "select_gpu"),
+    *(
+        "reduce_scatter",
+        "allgather",
+        "bcast",
+        "reduce",
+        "gather",
+        "scatter",
+        "alltoall",
+        "barrier",
+        "global_sum",
+        "wrap",
+    ),
+)
 
 
 def on_config(config: MkDocsConfig) -> None:
@@ -22,6 +40,8 @@ def api_page(module: str) -> str:
     """Return the Markdown of a module's reference page."""
     # The controller's clients and arrays inherit most of their methods from internal classes.
     options = "    options:\n      inherited_members: true\n" if module == "hpcdist.controller" else ""
+    if module == "hpcdist":
+        options = f"    options:\n      members: [{', '.join(dict.fromkeys([*FIRST, *hpcdist.__all__]))}]\n"
     return f"# {module}\n\n::: {module}\n{options}"
 
 

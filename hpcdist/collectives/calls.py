@@ -78,8 +78,8 @@ def plan(
             Integers and bools also have "band", "bor", "bxor", "land", "lor" and "lxor". mpi4py's operators of these
             names work too.
         segment_nbytes: Pipelining segment size in bytes, applied to inter-node messages if there are several nodes.
-            0 sends whole messages. None uses the selection table or the default, which between nodes is Open MPI's
-            TCP eager limit for buffers of up to 16 MiB.
+            0 sends whole messages. None uses the selection table or the default, which is 4 MiB in host memory. Over
+            Open MPI's TCP, it is the eager limit for small buffers, and for all on links below 10 Gbit/s.
         topology: Node number of each rank. Detected through MPI if None.
         selection: Selection table for algorithm="auto", or its path. If None, HPCDIST_SELECTION names the table; if
             that is unset, the cost model chooses.

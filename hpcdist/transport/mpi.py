@@ -215,11 +215,6 @@ class MpiTransport(Members):
             )
         return self._next_tag
 
-    @property
-    def coming_tag(self) -> int:
-        """The tag that the next `take_tag` call will return."""
-        return self.free_tags[-1] if self.free_tags else self._next_tag + 1
-
     def return_tag(self, tag: int) -> None:
         """Release a tag for reuse, after all ranks have closed its plan."""
         self.free_tags.append(tag)
@@ -233,7 +228,7 @@ class MpiTransport(Members):
         by_all = set(self.dropped).intersection(*dropped)
         self.dropped -= by_all
         self.exported = {tag: arrays for tag, arrays in self.exported.items() if tag not in by_all}
-        self.free_tags[:0] = sorted(by_all)  # insert at the front: `coming_tag` may already be reserved
+        self.free_tags[:0] = sorted(by_all)
         if self.shared_pool is not None:
             self.shared_pool.forget_bounce_buffers(by_all)
 

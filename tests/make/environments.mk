@@ -119,10 +119,11 @@ PACKAGING := $(abspath $(BUILDS))/packaging
 dist:
 	$(compiler)
 	$(PYTHON) -m venv --clear $(PACKAGING)
-	$(PACKAGING)/bin/python $(PIP) --no-compile build auditwheel patchelf
+	$(PACKAGING)/bin/python $(PIP) --no-compile build auditwheel patchelf twine
 	HPCDIST_COMPILED=1 $(PACKAGING)/bin/pyproject-build --outdir $(PACKAGING)/built
 	PATH="$(PACKAGING)/bin:$$PATH" auditwheel repair --wheel-dir dist $(PACKAGING)/built/*.whl
 	cp $(PACKAGING)/built/*.tar.gz dist
+	$(PACKAGING)/bin/twine check --strict dist/*
 
 # Third-party users of mpi4py, for the drop-in. Heat needs an older PyTorch, and PyLops-MPI's FFTs are built against FFTW.
 OUTSIDE_PINS := mpi4py==4.1.2 heat==1.8.0 pylops-mpi==0.8.0 pylops==2.9.0 pyproximal==0.13.0 mpi4py-fft==2.0.6 pySDC==5.9
