@@ -41,7 +41,8 @@ def api_page(module: str) -> str:
     # The controller's clients and arrays inherit most of their methods from internal classes.
     options = "    options:\n      inherited_members: true\n" if module == "hpcdist.controller" else ""
     if module == "hpcdist":
-        options = f"    options:\n      members: [{', '.join(dict.fromkeys([*FIRST, *hpcdist.__all__]))}]\n"
+        members = ", ".join(dict.fromkeys([*FIRST, *hpcdist.__all__]))
+        options = f"    options:\n      group_by_category: false\n      members: [{members}]\n"
     return f"# {module}\n\n::: {module}\n{options}"
 
 

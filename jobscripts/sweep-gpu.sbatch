@@ -38,7 +38,7 @@ if [ -n "$index" ] && [ -e "$log" ]; then
     ln -sf "$log" "$SLURM_JOB_NAME-${SLURM_ARRAY_JOB_ID}_$index.out" || true
 fi
 job=(--name "$out" ${index:+--nodes "$index"} --devices by-rank --bind-cores --doctor --
-    hpcdist sweep --study "$out" ${index:+--nodes "$index"} --device cuda --path staged,aware,peer "$@")
+    hpcdist sweep --study "$out" ${index:+--nodes "$index"} --device cuda --path "staged,aware,peer" "$@")
 ! command -v hpcdist >/dev/null || exec hpcdist job "${job[@]}"
 
 # hpcdist is only in a container.
