@@ -3,7 +3,7 @@
 import gc
 import sys
 import weakref
-from collections import namedtuple
+from collections import Counter, namedtuple
 from itertools import islice
 from types import SimpleNamespace
 
@@ -203,7 +203,7 @@ def lines_of_a_step(layers, name, dtype, **settings):
     lines = []
 
     def trace(frame, event, argument):
-        lines.append(event)
+        lines.append(frame.f_code.co_qualname)
         return trace
 
     with DistributedOptimizer(MPI.COMM_SELF, [*map(dict, originals)], name, 0.1, clip=0.1, **settings) as optimizer:
@@ -213,7 +213,7 @@ def lines_of_a_step(layers, name, dtype, **settings):
         optimizer.step(gradients)
         sys.settrace(None)
     assert originals[-1]["b"][0] < 1
-    return len(lines)
+    return Counter(lines)
 
 
 @pytest.mark.compiled

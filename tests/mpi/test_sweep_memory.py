@@ -42,15 +42,25 @@ def test_the_peak_of_all_algorithms_is_within_the_checked_amount(collective, cha
     asked = options(
         collective=collective, algorithms=names, library=False, sizes=(3 * MIB, 4 * MIB), samples=1, **changes
     )
+    peaks = []
+
+    def note_peak():
+        """Leave out Python's objects: the interpreter may enlarge one of its own tables at any time."""
+        peak = tracemalloc.get_traced_memory()[1]
+        traces = tracemalloc.take_snapshot().traces
+        peaks.append(peak - sum(trace.size for trace in traces if trace.domain != np.lib.tracemalloc_domain))
+        del traces
+        tracemalloc.reset_peak()
+
     sweep = Sweep(WORLD, asked)
+    monkeypatch.setattr(sweep, "_save", note_peak)
     footprint = memory.Footprint(WORLD.rank, sweep.topology, sweep.options)
     tracemalloc.start()
     try:
         assert sweep.run() == 0
-        peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert 2 * 4 * MIB <= peak <= max(footprint.peak(point).host for point in sweep.options.points())
+    assert 2 * 4 * MIB <= max(peaks) <= max(footprint.peak(point).host for point in sweep.options.points())
 
 
 @pytest.mark.parametrize("collective", MOVING)
