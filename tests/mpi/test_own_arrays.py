@@ -16,6 +16,7 @@ from hpcdist.checkpoint import Store
 from hpcdist.optim import optimizer as base
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.sgd import node_shards, packing, parameters
+from hpcdist.sweep.timing import collector_paused
 
 pytestmark = pytest.mark.mpi
 
@@ -209,9 +210,10 @@ def lines_of_a_step(layers, name, dtype, **settings):
     with DistributedOptimizer(MPI.COMM_SELF, [*map(dict, originals)], name, 0.1, clip=0.1, **settings) as optimizer:
         optimizer.step(gradients)
         gc.collect()  # a finalizer would count
-        sys.settrace(trace)
-        optimizer.step(gradients)
-        sys.settrace(None)
+        with collector_paused():
+            sys.settrace(trace)
+            optimizer.step(gradients)
+            sys.settrace(None)
     assert originals[-1]["b"][0] < 1
     return Counter(lines)
 

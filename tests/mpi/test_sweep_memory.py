@@ -29,7 +29,8 @@ def without_fit(monkeypatch):
 @pytest.mark.parametrize(
     ("collective", "changes"),
     [
-        ("allreduce", {"segment_bytes": (0, MIB)}),
+        ("allreduce", {"algorithms": ("ring", "recursive_doubling", "shared")}),
+        pytest.param("allreduce", {"segment_bytes": (0, MIB)}, marks=pytest.mark.soak),
         pytest.param("allreduce", {"dtype": ("float16", "int32"), "op": ("avg",)}, marks=pytest.mark.soak),
         *(pytest.param(name, {}, marks=pytest.mark.soak) for name in MOVING),
     ],
@@ -38,10 +39,8 @@ def test_the_peak_of_all_algorithms_is_within_the_checked_amount(collective, cha
     monkeypatch.setattr(memory, "OPEN_SCRATCH", MIB)
     monkeypatch.setattr(memory, "OVERHEAD", 2 * MIB)
     monkeypatch.setattr(inputs, "BLOCK", 1 << 14)
-    names = COLLECTIVES[collective].algorithms
-    asked = options(
-        collective=collective, algorithms=names, library=False, sizes=(3 * MIB, 4 * MIB), samples=1, **changes
-    )
+    changes = {"algorithms": COLLECTIVES[collective].algorithms} | changes
+    asked = options(collective=collective, library=False, sizes=(3 * MIB, 4 * MIB), samples=1, **changes)
     peaks = []
 
     def note_peak():
