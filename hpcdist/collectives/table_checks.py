@@ -44,7 +44,9 @@ def harm(table: Selection, proposed: Decision, usual: Decision) -> str | None:
     if _schedule_name(proposed) == _schedule_name(usual):
         return None
     if is_shared(usual.signature.algorithm) and not is_shared(name):
-        return "messages replace shared memory only on the ranks where they were measured"
+        if proposed.source is Source.NEARBY_RULE and len(usual.hierarchy.sizes) == 1:
+            return None  # the rule is from this level, and shared memory has no traffic to compare with
+        return "between nodes, messages replace shared memory only on the ranks where they were measured"
     if len(usual.topology) > MANY_RANKS and (usual.signature.call == "alltoall" or _has_all_pairs(name)):
         return f"its messages are too many to count on more than {MANY_RANKS} ranks"
     try:

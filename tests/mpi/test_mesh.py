@@ -170,15 +170,18 @@ def test_a_resumed_mesh_plans_for_the_network_of_its_first_launch(shared, monkey
 def test_a_resumed_mesh_reads_its_table_as_the_release_that_stored_it(
     shared: Path, monkeypatch: pytest.MonkeyPatch, is_released: bool
 ) -> None:
+    monkeypatch.setenv("HPCDIST_TOPOLOGY", "node=1")
+    comm = COMM.Dup()
     if COMM.rank == 0:
-        Selection((Rule(SIZE + 1, 1, "float32", (Bracket(None, "tree"),)),)).write(shared / "table.json")
+        Selection((Rule(2 * SIZE, SIZE, "float32", (Bracket(None, "tree"),)),)).write(shared / "table.json")
     COMM.Barrier()
     settings = {"model": "moe", "ep": SIZE, "steps": 2, "checkpoint_every": 1, "selection": str(shared / "table.json")}
     with monkeypatch.context() as patch:
         if is_released:
             patch.setattr(state, "TABLE_LEVELS", "unread")
-        train(shared / "first", **settings)
-    train(shared / "next", resume=str(shared / "first" / "checkpoints" / "step-00000001"), **settings)
+        train(shared / "first", comm, **settings)
+    train(shared / "next", comm, resume=str(shared / "first" / "checkpoints" / "step-00000001"), **settings)
+    comm.Free()
     facts = inspect(shared / "next" / "checkpoints" / "step-00000002").metadata
     assert ("tree" in facts["execution"]["algorithm"]) == is_released
     assert facts["table_levels"] != is_released

@@ -159,18 +159,17 @@ def test_a_sweeps_printed_output_agrees_with_its_json(read, table):
     start = report.head(
         Report(**{name: head[name] for name in ("start_time", "command", "machine", "config", "model")})
     )
-    printed, stored = (
-        read(
-            "\n".join(
-                [*start, *report.LIVE_HEADER, *report.live_rows(records, False), *table(records), *report.foot(records)]
-            )
-        ),
-        logs.read(SWEEP),
-    )
+    live = *report.LIVE_HEADER, *report.live_rows(records, with_collective=False)
+    printed = read("\n".join([*start, *live, *table(records), *report.foot(records)]))
+    stored = logs.read(SWEEP)
     assert [each.title for each in printed] == [each.title for each in stored]
     for one, other in zip(printed, stored, strict=True):
         assert dict(one.points) == pytest.approx(dict(other.points), rel=0.01)
-    assert [each.variant for each in summarized(stored)] == ["fastest hpcdist algorithm", "MPI_Allreduce, float32"]
+    assert [each.variant for each in summarized(stored)] == [
+        "fastest hpcdist algorithm",
+        "MPI_Allreduce, float32",
+        "MPI_Iallreduce, float32",
+    ]
 
 
 @pytest.mark.parametrize("text", ["", "1 2 3\n", "# OSU MPI Latency Test v5.8\n# Size Latency (us)\n0 1.5\n"])

@@ -104,7 +104,7 @@ def test_a_table_of_other_ranks_adds_no_bytes_between_nodes_or_racks(cases):
         ((3, 3, "mine.py:f"), [2] * 3, "shared:ring", "cannot run between the nodes alone"),
         ((6, 3, "direct"), [1] * 5, "ring", "no rule"),
         ((5, 1, "direct"), [1] * 5, "ring", "no rule"),
-        ((4, 1, "tree"), [2], "shared", "only on the ranks where they were measured"),
+        ((4, 1, "tree"), [2], "tree", "the nearest usable rule"),
         ((2, 2, "direct"), [2], "shared", "no rule"),
         ((5, 5, "nccl"), [1] * 5, "ring", "nccl is not used although t.json"),
     ],
