@@ -32,7 +32,7 @@ class GradientProbe:
     value in either factor fills a whole row or column.
     """
 
-    def __init__(self, gradient: np.ndarray, layers: Iterable[Layer]) -> None:
+    def __init__(self, gradient: Any, layers: Iterable[Layer]) -> None:
         self._ranges: list[slice] = []
         indices = [np.zeros(0, np.int64)]
         for layer in sorted(layers, key=lambda layer: layer.start):
@@ -46,7 +46,7 @@ class GradientProbe:
                 indices.append(layer.start + np.arange(row, min(layer.size, row * PROBED), row))
         self._indices = like(gradient, np.concatenate(indices))
 
-    def finds_non_finite(self, gradient: np.ndarray) -> Any:
+    def finds_non_finite(self, gradient: Any) -> Any:
         """Return the answer as a scalar on the device of `gradient`, without waiting for that."""
         if isinstance(gradient, np.ndarray):  # einsum is NumPy's fastest sum that starts no threads
             return not all(np.isfinite(np.einsum("i->", gradient[part])) for part in self._ranges)
