@@ -82,6 +82,8 @@ class PendingSave:
 
     def _is_committed(self) -> bool:
         """Return whether the checkpoint or a later one is committed. Raise the reason if it never will be."""
+        if self._saving.is_writing:  # an exit would stop the thread inside HDF5, or before it reports its failure
+            return False
         is_running = self._saving.is_running
         draft = self._saving.spec.draft
         names = patiently(lambda: os.listdir(draft.parent))

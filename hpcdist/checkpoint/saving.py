@@ -197,6 +197,11 @@ class BackgroundSave:
         """Whether the thread is still writing or, on rank 0, has yet to commit."""
         return self._thread.is_alive()
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether the thread is still writing this rank's files, or the marker of its failure."""
+        return not self._written.is_set() or (self.error is not None and self.is_running)
+
     def rest(self, seconds: float) -> None:
         """Sleep for `seconds`, or until the thread ends."""
         if self.is_running:
