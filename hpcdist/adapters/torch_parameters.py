@@ -17,8 +17,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from hpcdist.util.sizes import abridged
+
 USE_DDP = "train with DDP on hpcdist's backend (docs/pytorch.md)"
-LISTED = 6  # names in one warning
 DEPTH = 3  # of the containers and unregistered modules in which tensors are looked for
 UNFROZEN = (
     "frozen or absent when the module was created. Create it with requires_grad=True, and freeze it in forward() "
@@ -69,7 +70,7 @@ class ParameterCheck:
             by_reason.setdefault(UNFROZEN if id(tensor) in registered else UNREGISTERED, []).append(name)
         for reason, group in by_reason.items():
             warning = (
-                f"warning: not trained despite a gradient: {listing(sorted(group))}. Each is {reason}. Or {USE_DDP}"
+                f"warning: not trained despite a gradient: {abridged(sorted(group))}. Each is {reason}. Or {USE_DDP}"
             )
             if warning not in self.warnings:
                 self.warnings.append(warning)
@@ -78,12 +79,6 @@ class ParameterCheck:
         yield from tensors_in(self._module)
         for name, tensor in tensors_in(self._loss):
             yield f"{name} of the loss", tensor
-
-
-def listing(names: Sequence[str]) -> str:
-    """Return the first of `names`, and the number of the others."""
-    more = f" and {len(names) - LISTED} more" if len(names) > LISTED else ""
-    return ", ".join(names[:LISTED]) + more
 
 
 def tensors_in(value: object, path: str = "", depth: int = DEPTH) -> Iterator[tuple[str, Tensor]]:
@@ -131,8 +126,9 @@ class MemoryTies:
         if not pairs:
             return []
         return [
-            f"warning: tied by their memory alone, and therefore trained apart: {listing(pairs)}. Use one nn.Parameter "
-            f"in both places, and take any view of it in forward(), as in F.linear(x, weight.t()). Or {USE_DDP}"
+            f"warning: tied by their memory alone, and therefore trained apart: {abridged(pairs)}. Use one "
+            "nn.Parameter in both places, and take any view of it in forward(), as in F.linear(x, weight.t()). "
+            f"Or {USE_DDP}"
         ]
 
 

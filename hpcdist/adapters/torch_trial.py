@@ -20,8 +20,9 @@ from torch.utils._pytree import tree_leaves
 from hpcdist.adapters.losses import BUILT_IN, Criterion, Result, output_of
 from hpcdist.adapters.targets import BINARY, OWN_LOSS, TargetError, class_axes, is_integer, require_probabilities
 from hpcdist.adapters.torch_inputs import Conversion, Feeder
-from hpcdist.adapters.torch_parameters import USE_DDP, listing
+from hpcdist.adapters.torch_parameters import USE_DDP
 from hpcdist.data.dataset import Dataset
+from hpcdist.util.sizes import abridged
 from hpcdist.util.user_code import seed_generators
 
 if TYPE_CHECKING:
@@ -182,13 +183,13 @@ class Trial:
         ]
         if resting:
             yield (
-                f"warning: {listing(resting)} will stay in eval mode, as from_pretrained() returns a model, without "
+                f"warning: {abridged(resting)} will stay in eval mode, as from_pretrained() returns a model, without "
                 "dropout, BatchNorm updates or activation checkpointing; unless that is intended, return module.train()"
             )
         hooked = [name for name, parameter in self._module.named_parameters() if parameter._backward_hooks]
         if hooked:
             yield (
-                f"warning: the gradient hooks of {listing(hooked)} get the sum over one rank's micro-batch, not the "
+                f"warning: the gradient hooks of {abridged(hooked)} get the sum over one rank's micro-batch, not the "
                 f"batch's mean. That is right for a mask or a factor; to clip, use --clip, or {USE_DDP}"
             )
         if any(isinstance(each, nn.SyncBatchNorm) for each in self._training):

@@ -1,4 +1,4 @@
-"""What `decide` asks about a call: which memory its ranks share, what can run, and what a selection table says."""
+"""The facts of a call that `decide` needs: shared memory, obstacles to algorithms, and a selection table's rules."""
 
 from __future__ import annotations
 

@@ -27,6 +27,7 @@ from hpcdist.data import reading_rules
 from hpcdist.data.files import close_file, is_hdf5, open_file, raise_if_outage
 from hpcdist.data.scaling import Scaling
 from hpcdist.util.atomic_files import replacing
+from hpcdist.util.sizes import abridged
 from hpcdist.util.storage import exists, patiently
 from hpcdist.util.text_files import suffix_of, suggestion
 
@@ -596,9 +597,8 @@ class Dataset:
     def name_samples(self, split: str, indices: Iterable[int]) -> str:
         """Return a text such as "samples 3, 8 of the test set", with the indices that they have in the user's data."""
         numbers = sorted({self._source_index(split, index) for index in indices})
-        more = f" and {len(numbers) - SHOWN_SAMPLES} more" if len(numbers) > SHOWN_SAMPLES else ""
         noun = "sample" if len(numbers) == 1 else "samples"
-        return f"{noun} {', '.join(map(str, numbers[:SHOWN_SAMPLES]))}{more} of the {split} set"
+        return f"{noun} {abridged(numbers, SHOWN_SAMPLES)} of the {split} set"
 
     def _source_index(self, split: str, index: int) -> int:
         return int(self._held[split][index] if split in self._held else index)

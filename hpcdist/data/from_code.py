@@ -37,7 +37,7 @@ VALIDATION_KEYS = ("validation", "val", "valid", "dev")
 
 
 class _Survey(NamedTuple):
-    """What the first samples show. `like` is a batch without samples; the others become attributes of the data set."""
+    """The findings from the first samples. `like` is an empty batch; the others become attributes of the data set."""
 
     like: Samples
     form: str

@@ -25,6 +25,7 @@ from hpcdist.mpi.world import topology_of
 from hpcdist.util import interfaces
 from hpcdist.util.interfaces import Port, Readings, Traffic
 from hpcdist.util.placement import read_attribute
+from hpcdist.util.sizes import abridged
 
 TCP = "TCP"
 ONE_NODE = "none"
@@ -101,10 +102,9 @@ class Network:
 
     @property
     def remedy(self) -> str:
-        """What to do about idle ports."""
+        """The advice for idle ports."""
         if hosts := self.hosts_without_rdma:
-            more = f" and {len(hosts) - 4} more" if len(hosts) > 4 else ""
-            return f"no RDMA port is active on {', '.join(hosts[:4])}{more}: check `rdma link` there, or use --exclude"
+            return f"no RDMA port is active on {abridged(hosts, 4)}: check `rdma link` there, or use --exclude"
         if self.fault_tolerant:
             return "Open MPI's fault tolerance excludes UCX: for RDMA, launch without --survive and use checkpoints"
         libraries = dict.fromkeys(REMEDIES.get(fabric, _WITH_UCX) for fabric in self.idle_ports.values())
@@ -219,7 +219,7 @@ def _ring_of(rank: int, nodes: Sequence[int]) -> list[int]:
 
 
 class NodeReport(NamedTuple):
-    """What a node has seen of the probe.
+    """One node's observation of the probe.
 
     Attributes:
         host: Its name.

@@ -155,7 +155,7 @@ def count(schedule: Schedule) -> Counts:
 
 
 class Traffic(NamedTuple):
-    """What crosses between groups of ranks: the busiest rank's messages, and the busiest link's array sizes."""
+    """The traffic between groups of ranks: the busiest rank's messages, and the busiest link's array sizes."""
 
     messages: int
     sent: float

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Any
 
 UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
@@ -56,3 +57,9 @@ def __getattr__(name: str) -> Any:
 def plural(count: int, noun: str) -> str:
     """Format a count with the singular or plural noun: "1 rank", "3 ranks"."""
     return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
+def abridged(names: Sequence[object], most: int = 6) -> str:
+    """Join the first `most` of `names` with commas, and count the others: "n1, n2 and 30 more"."""
+    shown = ", ".join(map(str, names[:most]))
+    return f"{shown} and {len(names) - most} more" if len(names) > most else shown

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shlex
 import signal
-import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -17,7 +16,7 @@ from hpcdist.launch import slurm
 from hpcdist.launch.job import devices, rank
 from hpcdist.launch.job.request import Request
 from hpcdist.launch.job.state import State
-from hpcdist.launch.job.steps import OWN_VARIABLES, log, shell_code
+from hpcdist.launch.job.steps import OWN_VARIABLES, log
 from hpcdist.util.launcher_variables import (
     Environment,
     batch_job,
@@ -78,7 +77,7 @@ def job(role: str | None, state: Path | None, once: bool, print_launcher: bool, 
         if state:
             sys.exit(rank.run(command, options["devices"], State(state), is_check=role == "check"))
         elif role:
-            _answer_host(role, once, options)
+            _answer_host(role, options)
         else:
             _drop_inherited_variables()
             _run(_request(os.environ, slurm.environment_of_step, options), once, print_launcher, dry_run)
@@ -145,7 +144,7 @@ def _become(argv: Sequence[str]) -> NoReturn:
         raise click.ClickException(f"cannot start {argv[0]}: {error.strerror}") from None
 
 
-def _answer_host(role: str, once: bool, options: dict[str, Any]) -> None:
+def _answer_host(role: str, options: dict[str, Any]) -> None:
     """Print shell lines for a job script on a host without hpcdist. All ranks get here, and the first answers."""
     if world_rank(os.environ):
         return
@@ -154,10 +153,7 @@ def _answer_host(role: str, once: bool, options: dict[str, Any]) -> None:
     host = host_script.host_environment()
     os.environ.update({name: host[name] for name in SETTINGS if name in host})
     request = _request(host, lambda: os.environ, options)
-    if once:
-        code = subprocess.run(request.command, stdout=sys.stderr, check=False).returncode
-        lines = iter([f"exit {shell_code(code)}"])
-    elif role == "judge":
+    if role == "judge":
         lines = host_script.verdict_lines(request, host)
     else:
         lines = host_script.launch_lines(request, sys.argv[sys.argv.index("--role") + 2 :])

@@ -18,6 +18,7 @@ from hpcdist.train.saving import migration
 from hpcdist.train.saving.state import BUFFERS, samples_before
 from hpcdist.train.settings.config import flag
 from hpcdist.train.step.trainer import Trainer
+from hpcdist.util.sizes import abridged
 
 T = TypeVar("T")
 
@@ -57,16 +58,14 @@ class FreezingChange:
         """Return the messages for the user."""
         notes = []
         if self.unfrozen:
-            notes.append(f"unfrozen since the checkpoint, with fresh optimizer state: {_listed(self.unfrozen)}")
+            notes.append(
+                f"unfrozen since the checkpoint, with fresh optimizer state: {abridged(self.unfrozen, LISTED)}"
+            )
         if self.frozen:
-            notes.append(f"frozen since the checkpoint, at the trained values: {_listed(self.frozen)}")
+            notes.append(f"frozen since the checkpoint, at the trained values: {abridged(self.frozen, LISTED)}")
         if self and resets_codec:
             notes.append("the state of --codec starts afresh, because other parameters are trained")
         return notes
-
-
-def _listed(names: list[str]) -> str:
-    return ", ".join(names[:LISTED]) + (f" and {len(names) - LISTED} more" if len(names) > LISTED else "")
 
 
 def keep_sample_order(data: Dataset, checkpoint: Saved) -> None:
