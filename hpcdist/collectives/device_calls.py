@@ -125,7 +125,7 @@ class DeviceCalls:
             not self._fits(call)
             or _is_split(call)
             or _kind(signature) not in self._infos
-            or self._is_spoiled(signature)
+            or self._is_interrupted(signature)
         ):
             return self._same_call()
         if not self._same_call(identity_of(signature) ^ (0 if call.has_own_counts else call.count)):
@@ -151,14 +151,14 @@ class DeviceCalls:
         assert self._workspace
         signature = _padded(call)
         problem = problem_of_sharing(signature) or problem_of_options(signature, self._transport)
-        problem = problem or (INTERRUPTED if self._is_spoiled(signature) else None)
+        problem = problem or (INTERRUPTED if self._is_interrupted(signature) else None)
         info, table, _ = gather(self._transport, signature, problem, self._workspace.data, None, None)
         self._infos[_kind(signature)] = info, table
         self._run_known(call, signature)
 
-    def _is_spoiled(self, signature: Signature) -> bool:
+    def _is_interrupted(self, signature: Signature) -> bool:
         known = self.plans.collectives.get((signature, None))
-        return known is not None and known.spoiled
+        return known is not None and known.interrupted
 
     def _run_known(self, call: DeviceCall, signature: Signature) -> None:
         """Run a call that all ranks make, and whose kind they have agreed on. Collective."""

@@ -306,7 +306,7 @@ class Collective:
         self._executor = kind(SetUp(transport, decision, self.schedule, self.tag, starts, scratch))
         self.plans: dict[tuple[int, int], Plan] = {}
         self.last_call = 0  # sequence number of the last blocking call that used it, for LRU eviction
-        self.spoiled = False  # a run was interrupted, so its messages or flag updates may still arrive
+        self.interrupted = False  # a run was interrupted, so its messages or flag updates may still arrive
 
     def forget_scratch(self) -> None:
         """Drop the references to the bounce buffer and other scratch memory, so that it can be released."""
@@ -374,7 +374,7 @@ class Collective:
     def drop(self, key: tuple[int, int]) -> None:
         """Free this rank's cached plan for the buffer addresses `key`."""
         plan = self.plans.pop(key)
-        self.spoiled = self.spoiled or plan.running
+        self.interrupted = self.interrupted or plan.running
         plan.free()
 
     def free(self, all_true: Callable[[bool], bool] | None = None) -> None:
@@ -385,7 +385,11 @@ class Collective:
         """
         for key in list(self.plans):
             self.drop(key)
-        if all_true(not self.spoiled) if all_true else not any(self.transport.exchange(self.spoiled, "drop a plan")):
+        if all_true:
+            is_clean = all_true(not self.interrupted)
+        else:
+            is_clean = not any(self.transport.exchange(self.interrupted, "drop a plan"))
+        if is_clean:
             self.transport.return_tag(self.tag)
 
 

@@ -56,7 +56,7 @@ class PlanCache:
     def attempt(self, call: PlannedCall) -> bool:
         """Run `call` if all ranks have cached its set-up, even for other arrays. Return whether it ran. Collective."""
         known, plan = self.collectives.get(self.key_of(call)), None
-        if known and not known.spoiled:
+        if known and not known.interrupted:
             with suppress(Exception):  # `run` tries again, and reports the error on all ranks
                 plan = known.plan_for(call.buffer, call.out)
         if plan is None:
@@ -69,11 +69,11 @@ class PlanCache:
         """Exchange and validate the arguments of all ranks, and run a cached or new plan for them. Collective."""
         signature, buffer, out, starts = call
         key, otherwise = self.key_of(call), (signature, DIFFERENT)
-        spoiled = any(
-            self.collectives[candidate].spoiled for candidate in (key, otherwise) if candidate in self.collectives
+        interrupted = any(
+            self.collectives[candidate].interrupted for candidate in (key, otherwise) if candidate in self.collectives
         )
         problem = problem_of_sharing(signature) or problem_of_options(signature, self._transport)
-        problem = problem or (INTERRUPTED if spoiled else None)
+        problem = problem or (INTERRUPTED if interrupted else None)
         info, table, alike = gather(self._transport, signature, problem, buffer, out, None)
         key = key if alike else otherwise
         if key in self.collectives:
@@ -114,7 +114,7 @@ class PlanCache:
             else:
                 plan()
         except BaseException:
-            plan.collective.spoiled = True
+            plan.collective.interrupted = True
             raise
         finally:
             self.running = None
