@@ -10,7 +10,7 @@ the left one, while NumPy does so only in most cases.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial, reduce
 from typing import Any
 
@@ -59,25 +59,14 @@ def combine(op: str, out: Any, sources: Sequence[Any], *, on: Device = CUDA) -> 
         ValueError: If the operation, dtype or number of sources is unsupported, the lengths differ, or `out`
             partially overlaps a source.
     """
-    _combine(op, {"out": out}, sources, on)
-
-
-def combine_into_all(op: str, targets: Sequence[Any], sources: Sequence[Any], *, on: Device = CUDA) -> None:
-    """Launch a kernel that reduces `sources` element-wise and writes the result to every target.
-
-    Each source is read once. Memory traffic: (k + m) * itemsize bytes per element for k sources and m targets.
-
-    Args:
-        op: "sum", "prod", "max" or "min".
-        targets: 1 to 64 non-overlapping device arrays [n]. A target may also be a source.
-        sources: 1 to 64 device arrays [n] with the dtype of the targets.
-        on: Device that runs the kernel.
-
-    Raises:
-        TypeError: If an array is not in device memory, or the dtypes differ.
-        ValueError: In the same cases as `combine`, or if the number of targets is not between 1 and 64.
-    """
-    _combine(op, {f"targets[{row}]": target for row, target in enumerate(targets)}, sources, on)
+    _check_array_counts(1, len(sources))
+    kind = element(out)
+    _check_kernel(op, kind)
+    inputs = {f"sources[{row}]": source for row, source in enumerate(sources)}
+    names = ["out", *inputs]
+    counts = dict.fromkeys(names, out.size)
+    at = addresses(on, {"out": out}, inputs, counts=counts, types=dict.fromkeys(names, kind), in_place=True)
+    combine_at(op, kind, [int(at["out"])], [int(at[name]) for name in inputs], out.size, on=on)
 
 
 def combine_at(
@@ -109,23 +98,6 @@ def combine_at(
     else:
         rows = _table(targets), np.int32(len(targets)), _table(sources), np.int32(len(sources))
         on.launch("combine", f"{op}_rows_{kind}", blocks, (*rows, count))
-
-
-def _combine(op: str, targets: Mapping[str, Any], sources: Sequence[Any], on: Device) -> None:
-    _check_array_counts(len(targets), len(sources))
-    rows = {f"sources[{row}]": source for row, source in enumerate(sources)}
-    names, first = [*targets, *rows], next(iter(targets.values()))
-    kind = element(first)
-    _check_kernel(op, kind)
-    at = addresses(
-        on,
-        targets,
-        rows,
-        counts=dict.fromkeys(names, first.size),
-        types=dict.fromkeys(names, kind),
-        in_place=True,
-    )
-    combine_at(op, kind, [int(at[name]) for name in targets], [int(at[name]) for name in rows], first.size, on=on)
 
 
 def _check_array_counts(targets: int, sources: int) -> None:

@@ -17,6 +17,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
+from hpcdist.controller.tcp import JointTransport, TcpTransport
 from hpcdist.mpi.failures import acknowledge_failures, is_failure, survives
 from hpcdist.mpi.large_messages import as_bytes
 from hpcdist.mpi.world import sleeping_barrier
@@ -24,7 +25,6 @@ from hpcdist.transport.channel import Channel
 from hpcdist.transport.keyed import KeyedTransport
 from hpcdist.transport.mailbox import Mailbox, packed
 from hpcdist.transport.mpi import transport_of
-from hpcdist.transport.tcp import JointTransport, TcpTransport
 
 RESULT_BITS = 12  # width of the result index in an array ID, and of the count in a run-length encoded word
 MAX_RESULTS = (1 << RESULT_BITS) - 1

@@ -18,10 +18,10 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 
 from hpcdist.controller.host_program import HostProgram, Interrupted, Turn
+from hpcdist.controller.tcp import TcpTransport
 from hpcdist.controller.trace import Kernel
 from hpcdist.errors import HUNG
 from hpcdist.mpi.out_of_band import LIBRARY_PATHS
-from hpcdist.transport.tcp import TcpTransport
 from hpcdist.util.listener import JsonRequest
 from hpcdist.util.signals import handled
 from hpcdist.util.watchdog import WATCHDOG

@@ -29,6 +29,7 @@ from hpcdist.controller.scheduler import GangScheduler
 from hpcdist.controller.sessions import Sessions
 from hpcdist.controller.shutdown import Shutdown
 from hpcdist.controller.slot_queue import SlotQueue
+from hpcdist.controller.tcp import TcpTransport
 from hpcdist.device import Accelerator
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import KINDS, by_name
@@ -36,7 +37,6 @@ from hpcdist.errors import ArgumentError, LaunchError
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.mpi.world import guard, world
 from hpcdist.schedule.layout import near_equal
-from hpcdist.transport.tcp import TcpTransport
 from hpcdist.util.signals import handled
 
 logger = logging.getLogger(__name__)

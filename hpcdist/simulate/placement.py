@@ -6,7 +6,7 @@ their traffic times the distance between their slots.
 
 from __future__ import annotations
 
-from itertools import cycle, permutations
+from itertools import cycle
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,16 +30,6 @@ def cost(traffic: Matrix, distances: Matrix, places: Places) -> float:
     """
     src, dst = traffic.nonzero()
     return float(traffic[src, dst] @ distances[places[src], places[dst]])
-
-
-def optimum(traffic: Matrix, distances: Matrix) -> Places:
-    """Return the cheapest assignment of ranks to slots (places on hosts) by exhaustive search.
-
-    This is practical for up to about 8 slots.
-    """
-    count = len(traffic)
-    orders = (np.array(order[:count]) for order in permutations(range(len(distances))))
-    return min(orders, key=lambda places: cost(traffic, distances, places))
 
 
 def fullest_racks_first(racks: NDArray) -> Places:

@@ -38,7 +38,7 @@ bench: $(STAMP)
 
 PAIRS ?= 4
 bench-dropin: $(OUTSIDE)/.installed
-	$(OUTSIDE)/bin/python -m hpcdist.bench.dropin_programs --pairs $(PAIRS) --out results/dropin/programs.md
+	PYTHONPATH=tests $(OUTSIDE)/bin/python -m soak.dropin_speed --pairs $(PAIRS) --out results/dropin/programs.md
 
 bench-backend: $(STAMP) $(TORCH)/.installed
 	$(call debian,tc,iproute2)

@@ -5,11 +5,11 @@ import random
 import numpy as np
 import pytest
 from support.graph_cases import check, inputs_of, mix, random_graph, random_layout
+from support.serial_graphs import run_serially
 
 import hpcdist
 from hpcdist import Form, Graph, Layout
 from hpcdist.errors import AgreedError, ArgumentError, GraphError
-from hpcdist.graph.serial import run_serially
 from hpcdist.schedule.layout import Piece
 from hpcdist.transport import TransferError
 from hpcdist.transport.keyed import Key, KeyedReceive

@@ -8,10 +8,10 @@ import numpy as np
 from hpcdist.executor.bound_graph import BoundGraph
 from hpcdist.graph.graph import Form, Graph
 from hpcdist.graph.lower import lower
-from hpcdist.graph.serial import run_serially
 from hpcdist.schedule.layout import Layout, Piece
 from hpcdist.schedule.program import Memory
 from hpcdist.simulate.interleavings import run_interleaved
+from support.serial_graphs import run_serially
 from support.thread_transport import ThreadWorld
 
 

@@ -11,6 +11,7 @@ from hpcdist.codecs.signs import BLOCK
 from hpcdist.kernels import average, bucket, combine, digits, sparse, unscale, update
 from hpcdist.kernels import old_lars as lars
 from hpcdist.kernels import old_sgd as sgd
+from hpcdist.kernels.device import addresses, element
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.kernels.segments import TILE, Segments
 from hpcdist.optim.choice import OPTIMIZERS
@@ -114,6 +115,15 @@ def sum_max_min_prod_of_rows(on, seed):
             memory.check_borders()
 
 
+def combine_into_all(op, targets, sources, on):
+    """Reduce `sources` into every target, as the executor for peer memory does with raw addresses."""
+    arrays = dict(enumerate([*targets, *sources]))
+    kind, count = element(sources[0]), sources[0].size
+    at = addresses(on, {}, arrays, counts=dict.fromkeys(arrays, count), types=dict.fromkeys(arrays, kind))
+    pointers = [int(address) for address in at.values()]
+    combine.combine_at(op, kind, pointers[: len(targets)], pointers[len(targets) :], count, on=on)
+
+
 def sum_max_min_prod_into_all(on, seed):
     for number, dtype in enumerate(DTYPES):
         for which, op in enumerate(combine.OPS):
@@ -125,7 +135,7 @@ def sum_max_min_prod_into_all(on, seed):
             rooms = [memory.room(rows[0].size, sources[0].dtype) for _ in range(written)]
             both = [*sources, *rooms]
             chosen = [both[place] for place in rng.permutation(len(both))[:written]]
-            combine.combine_into_all(op, chosen, sources, on=on)
+            combine_into_all(op, chosen, sources, on)
             for target in chosen:
                 same(target, combine.combined(op, rows))
             for source, row in zip(sources, rows, strict=True):

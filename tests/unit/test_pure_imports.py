@@ -21,7 +21,6 @@ NEED_MPI = (
     "bench.asynchrony.runs",
     "bench.allreduce.cases",
     "bench.allreduce.other_collectives",
-    "bench.standalone.resnet_gradients",
     "bench.compression.ranks",
     "bench.controller.kills",
     "bench.controller.ranks",

@@ -4,6 +4,7 @@ import pickle
 
 import numpy as np
 import pytest
+from support.serial_graphs import run_serially
 
 from hpcdist.controller import Pipeline, Stage, allreduce
 from hpcdist.controller.resources import Resources
@@ -11,7 +12,6 @@ from hpcdist.controller.trace import ARRAY, sharded, spec_of, trace
 from hpcdist.errors import ArgumentError
 from hpcdist.graph.graph import Form
 from hpcdist.graph.lower import lower
-from hpcdist.graph.serial import run_serially
 from hpcdist.schedule.layout import Layout
 from hpcdist.schedule.program import OpKind
 

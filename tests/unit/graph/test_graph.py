@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 from support.graph_cases import inputs_of, mix, play_graph, programs_of, random_graph, run_on_threads
 from support.matrix import WHOLE
+from support.serial_graphs import run_serially
 from support.thread_transport import ThreadWorld
 
 from hpcdist.errors import GraphError, ScheduleError
 from hpcdist.executor.bound_graph import BoundGraph
 from hpcdist.graph.graph import Form, Graph
 from hpcdist.graph.lower import lower
-from hpcdist.graph.serial import run_serially
 from hpcdist.schedule.layout import Layout, Piece
 from hpcdist.transport import TransferError
 from hpcdist.transport.keyed import Key, KeyedReceive

@@ -263,16 +263,7 @@ def wrong_arguments(on):
             "no kernel for 'mean' on float32; choose from sum, prod, max, min",
         ),
         (lambda: combine.combine("sum", x, [x] * 65, on=on), "65 sources; a kernel takes from 1 to 64"),
-        (lambda: combine.combine_into_all("sum", [], [x], on=on), "0 targets; a kernel takes from 1 to 64"),
-        (lambda: combine.combine_into_all("sum", [x, y, x], [x], on=on), r"targets\[0\] and targets\[2\] share memory"),
-        (
-            lambda: combine.combine_into_all("sum", [y, h], [x], on=on),
-            r"targets\[1\] must have dtype float32, got bfloat16",
-        ),
-        (
-            lambda: combine.combine_into_all("sum", [y[:4]], [x[:4], y[2:6]], on=on),
-            "must be identical or not overlap at all",
-        ),
+        (lambda: combine.combine_at("sum", "float32", [], [0], 8, on=on), "0 targets; a kernel takes from 1 to 64"),
         (lambda: combine.combine("sum", x, [x, h], on=on), r"sources\[1\] must have dtype float32, got bfloat16"),
         (lambda: combine.combine("sum", x, [x, y[:7]], on=on), r"sources\[1\] must have 8 elements, got 7"),
         (lambda: combine.combine("sum", x[1:], [x[:-1], y[1:]], on=on), "must be identical or not overlap at all"),
@@ -310,7 +301,6 @@ def test_invalid_arguments_are_rejected_with_their_values(on):
 def test_empty_arrays_are_a_no_op(on):
     x, i, flag = np.zeros(0, np.float32), np.zeros(0, np.int32), np.zeros(1, np.int32)
     combine.combine("sum", x, [x, x], on=on)
-    combine.combine_into_all("sum", [x], [x], on=on)
     average.average(x, x, 3, on=on)
     unscale.unscale(x, x, 1.0, flag, on=on)
     sparse.scatter_add(x, i, x, flag, on=on)

@@ -1,6 +1,6 @@
 """Rank placement: the search, traffic matrices, and `hpcdist place` inside and outside Slurm jobs."""
 
-from itertools import combinations
+from itertools import combinations, permutations
 
 import numpy as np
 import pytest
@@ -10,7 +10,7 @@ from support.matrix import WHOLE
 from hpcdist.planner.commands.placement import place as command
 from hpcdist.planner.traffic import traffic
 from hpcdist.simulate import hostlist, placement, topology_file
-from hpcdist.simulate.placement import cost, optimum, place
+from hpcdist.simulate.placement import cost, place
 from hpcdist.simulate.topology import Tier, Topology
 
 RACKS = 'racks = [["n1", "n2", "n3", "n4"], ["n5", "n6", "n7", "n8"]]\noversubscription = 5\n'
@@ -47,6 +47,12 @@ def scontrol(tmp_path, monkeypatch):
         monkeypatch.setenv("PATH", str(tmp_path))
 
     return install
+
+
+def optimum(traffic, distances):
+    """Return the cheapest placement by exhaustive search, which is practical for up to about 8 slots."""
+    orders = (np.array(order[: len(traffic)]) for order in permutations(range(len(distances))))
+    return min(orders, key=lambda places: cost(traffic, distances, places))
 
 
 def test_search_is_within_five_percent_of_the_optimum():

@@ -20,8 +20,8 @@ import click
 from hpcdist.bench.harness.checkout import code_version
 from hpcdist.bench.harness.page import rows
 from hpcdist.bench.harness.processes import HPCDIST, Process, ProcessError, output_tail
-from hpcdist.bench.standalone import heat_kmeans, pylops_cgls, pysdc_allen_cahn
 from hpcdist.util.sampling import now
+from soak.dropin_programs import heat_kmeans, pylops_cgls, pysdc_allen_cahn
 
 PROGRAMS = {
     "heat_kmeans": f"Heat: k-means, {heat_kmeans.POINTS:,} points of {heat_kmeans.FEATURES} features",
@@ -43,7 +43,7 @@ below 1 the drop-in is faster.
 
 One earlier run with `--report` warms the caches and is not timed. It gives the share of rank 0's time since the import
 of MPI that was spent in collectives, the share spent in those that hpcdist served, and the number of served calls.
-Every run prints a checksum of its result. The programs are in `hpcdist/bench/standalone/`.
+Every run prints a checksum of its result. The programs are in `tests/soak/dropin_programs/`.
 """
 
 
@@ -58,7 +58,7 @@ class Run:
 
 def run(program: str, launcher: Sequence[str]) -> Run:
     """Run a program once, with the interpreter arguments `launcher` before it."""
-    script = Path(__file__).with_name("standalone") / f"{program}.py"
+    script = Path(__file__).with_name("dropin_programs") / f"{program}.py"
     command = [*HPCDIST, "run", "-n", str(RANKS), "--", sys.executable, *launcher, str(script)]
     job = Process(command, {"HPCDIST_DROPIN": "0", "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"})
     began = perf_counter()

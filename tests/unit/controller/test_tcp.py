@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 
 from hpcdist.controller.attach import announced, reach, read_address
+from hpcdist.controller.frames import HEAD, MESSAGE
+from hpcdist.controller.tcp import TcpTransport
 from hpcdist.errors import LaunchError
 from hpcdist.transport import TransferError
-from hpcdist.transport.frames import HEAD, MESSAGE
 from hpcdist.transport.keyed import KeyedReceive
-from hpcdist.transport.tcp import TcpTransport
 from hpcdist.util.backoff import wait_until
 from hpcdist.util.listener import LENGTH, NONCE, Listener, ask, authenticate, write
 

@@ -19,8 +19,8 @@ from typing import Any
 from numpy.typing import NDArray
 
 from hpcdist.compat.deprecation import Renamed
+from hpcdist.controller.frames import CONTENT, MESSAGE, WANTED, Peer
 from hpcdist.transport import TransferError
-from hpcdist.transport.frames import CONTENT, MESSAGE, WANTED, Peer
 from hpcdist.util.backoff import wait_until
 from hpcdist.util.listener import Contact, JsonRequest, Listener, connect, keep_alive, write
 
