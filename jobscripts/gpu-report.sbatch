@@ -3,8 +3,8 @@
 #
 #     sbatch gpu-report.sbatch [OPTIONS OF hpcdist gpu-report]
 #
-# The result is gpu-report-JOBID.md, which you can attach to a bug report. The job needs an installation from a
-# checkout, with CuPy and the test tools: pip install --editable '.[cuda,test]'. For a wheel, see docs/gpu.md.
+# The result is gpu-report-JOBID.md, which you can attach to a bug report. The job needs CuPy, from hpcdist's extra
+# `cuda` or `cuda13`, and the test tools: pip install pytest pytest-mpi
 
 #SBATCH --account=YOUR_ACCOUNT
 #SBATCH --job-name=gpu-report

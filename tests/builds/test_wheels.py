@@ -103,9 +103,13 @@ class Installation:
         paths = re.findall(r"\(`(\w+/[\w./-]+)`\)", metadata.read_text())
         assert "docs/tutorial.md" in paths
         assert [path for path in paths if not (unpacked / path).exists()] == []
-        report = ("hpcdist", "gpu-report", "--launcher", "true")
-        advised = re.search(r"`--tests (\S+)`", self.run(*report, status=1))[1]
-        assert "Tests ... passed" in self.run(*report, "--tests", advised)
+
+    def check_gpu_report(self) -> None:
+        """Check that `gpu-report` finds the installed tests. tests/gpu/test_commands.py checks that they are whole."""
+        self.run("hpcdist", "gpu-report", "--launcher", "echo")
+        tests = self.venv.resolve() / "share/hpcdist/tests/gpu"
+        assert f"-m gpu_sample {tests}\n" in (self.folder / "gpu-report.md").read_text()
+        assert (tests / "test_gpu_collectives.py").exists()
 
     def check_training(self, data: str = FASHION, ranks: int = 2) -> None:
         """Train to 87 %, and resume for further epochs."""
@@ -139,6 +143,7 @@ def test_clang_with_fast_math_on_the_newest_python(tmp_path):
     installation.check_sums()
     installation.check_glibc()
     installation.check_source_distribution()
+    installation.check_gpu_report()
     installation.run("python", "-c", IMPORT_COMMANDS)
 
 
@@ -149,6 +154,7 @@ def test_the_wheel_trains_and_resumes_for_a_user_with_a_read_only_home(public_pa
     assert list(installation.source.glob("dist/*-manylinux*.whl"))
     installation.check_glibc()
     installation.check_source_distribution()
+    installation.check_gpu_report()
     installation.use_as_ordinary_user()
     installation.check_training(FASHION, ranks=3)
     (installation.folder / "grades.csv").write_text(table(Random(0), "words", 2000))

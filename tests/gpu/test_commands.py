@@ -2,9 +2,11 @@
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
+from configparser import ConfigParser
 
 import cuda_emulation
 import pytest
@@ -118,6 +120,20 @@ def test_gpu_report_runs_the_doctor_the_tests_and_a_sweep(tmp_path):
     assert "2 ranks with a GPU each" in report
     assert "cupy-cuda13x" in report
     assert "secret" not in report
+
+
+def test_the_tests_in_a_wheel_import_only_what_it_has(tmp_path):
+    config = ConfigParser()
+    config.read(ROOT / "setup.cfg")
+    for folder, patterns in config["options.data_files"].items():
+        (tmp_path / folder).mkdir(parents=True, exist_ok=True)
+        for pattern in patterns.split():
+            for file in ROOT.glob(pattern):
+                shutil.copy(file, tmp_path / folder)
+    collect = [sys.executable, "-P", "-m", "pytest", "--collect-only", "-q", "--with-mpi", "-m", "gpu_sample"]
+    done = run(*collect, tmp_path / "share/hpcdist/tests/gpu")
+    assert done.returncode == 0, done.stdout
+    assert "test_gpu_collectives.py::" in done.stdout
 
 
 def test_gpu_benchmark_writes_one_report_for_all_rank_counts(tmp_path):
