@@ -6,7 +6,6 @@ hpcdist run -n 2 -- python -m soak.own_loop_speed DATA.h5 REPORT.md
 import io
 import runpy
 import shutil
-import subprocess
 import sys
 import tempfile
 import time
@@ -21,8 +20,11 @@ from support.pages import ROOT
 
 import hpcdist
 from hpcdist import explicit
+from hpcdist.bench.harness.page import ratio
 from hpcdist.train.output import log
 from hpcdist.train.run import train
+from hpcdist.util.sampling import Spread, digits
+from soak import reports
 
 COMM = MPI.COMM_WORLD
 ROUNDS = 25
@@ -87,22 +89,19 @@ def trainer_round(data):
 def main(data, report):
     cases = [*map(optimizer_rounds, (PERCEPTRON, SMALL_LAYERS, LARGE_LAYERS)), optimizer_rounds(LARGE_LAYERS, True)]
     cases.append(("`hpcdist train` against `sgd_explicit.py`", [trainer_round(data) for _ in range(ROUNDS)]))
-    commit = subprocess.run(["git", "rev-parse", "--short", "HEAD"], cwd=ROOT, capture_output=True, text=True).stdout
-    version = f"{hpcdist.__version__} at {commit.strip() or 'an unknown commit'}"
-    lines = [
-        "# A step against a loop written by hand\n",
-        f"`make bench-own-loop`, with hpcdist {version} on {time.strftime('%Y-%m-%d')}. "
-        f"{COMM.size} ranks; medians of {ROUNDS} rounds in which the two sides alternate.\n",
-        "| Case | hpcdist, ms | By hand, ms | Ratio | Range |\n|---|---|---|---|---|",
-    ]
+    rows = []
     for name, rounds in cases:
         own, by_hand = 1e3 * np.transpose(rounds)
-        low, middle, high = np.quantile(own / by_hand, [0, 0.5, 1])
-        times = f"{np.median(own):.3g} | {np.median(by_hand):.3g}"
-        lines.append(f"| {name} | {times} | {middle:.2f} | {low:.2f} to {high:.2f} |")
+        rows.append([name, digits(np.median(own)), digits(np.median(by_hand)), ratio(Spread.of(own / by_hand))])
     if COMM.rank == 0:
+        lines = reports.heading("A step against a loop written by hand", "make bench-own-loop")
+        lines.append(
+            f"The two sides alternate on {COMM.size} ranks for {ROUNDS} rounds. Figures are medians, with the 10th to "
+            "90th percentile of the paired ratios.\n"
+        )
+        lines += reports.table(["Case", "hpcdist, ms", "By hand, ms", "Ratio"], rows)
         print(*lines, sep="\n")
-        Path(report).write_text("\n".join(lines) + "\n")
+        Path(report).write_text("\n".join(lines))
 
 
 if __name__ == "__main__":

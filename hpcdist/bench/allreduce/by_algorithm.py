@@ -33,6 +33,8 @@ def tables(group: Group) -> Iterator[str]:
     """Yield the Markdown tables that compare the all-reduce algorithms on one virtual cluster."""
     names = cases(group)
     algorithms = [name for name in names if name not in (RAW, LIBRARY, AUTO)]
+    yield from [f"Time divided by that of {OPEN_MPI}'s all-reduce:", ""]
+    yield from cells.table(group, [(name, cells.over_own(OPEN_MPI, name)) for name in algorithms])
     yield from ["Link utilization:", ""]
     yield from cells.table(group, [(case_label(name), _share(name)) for name in names])
     yield from ["Time in microseconds, followed by the ratio of measured to predicted time:", ""]

@@ -13,7 +13,7 @@ from hpcdist.bench.harness import options, page, saved
 from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.bench.harness.jobs import run_jobs
 from hpcdist.bench.harness.peers import GLOO, PeerUnavailable, peer_of
-from hpcdist.util.sampling import Spread
+from hpcdist.util.sampling import Spread, digits
 
 OURS, THEIRS, ALONE = "hpcdist", "gloo", "no communication"
 CALLS, DECODING, TRAINING, TRAINER = WORKLOADS = "calls", "decoding", "training", "trainer"
@@ -64,7 +64,7 @@ HEAD = ("operation", ALONE, "Gloo", OURS, "hpcdist time / Gloo time")
 def _lines(rows: Sequence[BackendResult]) -> Iterator[list[str]]:
     for row in rows:
         took = [
-            f"{1e3 * row.seconds[variant].median:.4g} ms" if variant in row.seconds else ""
+            f"{digits(1e3 * row.seconds[variant].median)} ms" if variant in row.seconds else ""
             for variant in (ALONE, THEIRS, OURS)
         ]
         yield [row.operation, *took, page.ratio(row.ratio)]
