@@ -13,7 +13,7 @@ import math
 import os
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -26,20 +26,34 @@ from hpcdist.transport import Request
 if TYPE_CHECKING:
     from hpcdist.executor.calls import Call
 
-Key = tuple[float, bool, int, int]  # (step, is a send, index of the first node that needs it, own index)
+
+class Key(NamedTuple):
+    """The priority of a node. Among the nodes that are ready, the one with the lowest key starts first.
+
+    Attributes:
+        step: The schedule step.
+        is_send: Whether the node is a send. Within a step, the receives are posted first.
+        first_use: For GPU work, the index of the first operation that depends on it. For a message, its own index.
+        number: The index of the operation, which breaks ties.
+    """
+
+    step: float
+    is_send: bool = False
+    first_use: int = 0
+    number: int = 0
 
 
 class _Node:
     """A message or a unit of GPU work in a collective's dependency graph. It starts once its dependencies are met.
 
     Attributes:
-        key: Start priority; the lowest key starts first.
+        key: The node's priority.
         lane: Queue identifier. Nodes in the same lane complete in the order in which they were started.
         tracked: Whether the host or another stream needs to observe this node's completion.
         on_start: Indices of the nodes that wait for this node to start.
         on_done: Indices of the nodes that wait for this node to complete.
-        needs: Total number of dependencies.
-        missing: Number of dependencies still unmet in the current run.
+        dependencies: Total number of dependencies.
+        unmet: Number of dependencies still unmet in the current run.
         complete: Whether the node has completed, or has started and its completion is not tracked.
     """
 
@@ -47,11 +61,14 @@ class _Node:
     done: Callable[[], bool]
 
     def __init__(self, key: Key, lane: Hashable, tracked: bool) -> None:
-        self.key, self.lane, self.tracked = key, lane, tracked
+        self.key = key
+        self.lane = lane
+        self.tracked = tracked
         # Indices avoid reference cycles, so device memory is freed with the plan without waiting for the collector.
         self.on_start: list[int] = []
         self.on_done: list[int] = []
-        self.needs = self.missing = 0
+        self.dependencies = 0
+        self.unmet = 0
         self.complete = False
 
 
@@ -69,13 +86,14 @@ class _Work(_Node):
 
     def __init__(self, key: Key, stream: Stream, submit: Callable[[], object]) -> None:
         super().__init__(key, id(stream), tracked=False)
-        self.stream, self._submit = stream, submit
-        self.others: list[_Work] = []
+        self.stream = stream
+        self._submit = submit
+        self.awaited_work: list[_Work] = []
         self._event: Event
 
     def start(self) -> None:
-        for other in self.others:
-            self.stream.follow(other._event)
+        for work in self.awaited_work:
+            self.stream.follow(work._event)
         self._submit()
         if self.tracked:
             self._event = self.stream.record()
@@ -85,6 +103,7 @@ class _Work(_Node):
 
 
 def _stream_for(call: Call, operation: Operation, streams: SharedStreams) -> Stream:
+    """Return the stream for GPU work. Each direction of copying has its own, so that copies and kernels overlap."""
     if operation.accesses_peers:
         return streams.peer
     if operation.kind is not OpKind.COPY:
@@ -97,18 +116,20 @@ def _stream_for(call: Call, operation: Operation, streams: SharedStreams) -> Str
 
 def _nodes_for(calls: Sequence[Call], operations: Sequence[Operation], streams: SharedStreams) -> Iterator[_Node]:
     """Yield a node for each call. Within a step, receives start before sends, and work in the order of its use."""
-    first_user: dict[int, int] = {}
+    first_use: dict[int, int] = {}
     for number, operation in enumerate(operations):
         for dependency in operation.after:
-            first_user.setdefault(dependency, number)
+            first_use.setdefault(dependency, number)
     for number, (call, operation) in enumerate(zip(calls, operations, strict=True)):
         if call.request:
-            key = operation.step, operation.kind is OpKind.SEND, number, number
-            yield _Polled(key, (operation.kind, operation.peer), call.request)
+            key = Key(operation.step, is_send=operation.kind is OpKind.SEND, first_use=number, number=number)
+            lane = operation.kind, operation.peer
+            yield _Polled(key, lane, call.request)
         else:
-            key = operation.step, False, first_user.get(number, len(operations)), number
+            key = Key(operation.step, first_use=first_use.get(number, len(operations)), number=number)
             stream = _stream_for(call, operation, streams)
-            yield _Work(key, stream, call.function or device_work(stream, call))
+            submit = call.function or device_work(stream, call)
+            yield _Work(key, stream, submit)
 
 
 _PREPARED: set[tuple[str, str, np.dtype, bool]] = set()  # the device identity and the other arguments of `prepare`
@@ -121,7 +142,8 @@ def prepare(accelerator: Accelerator, op: str, dtype: np.dtype, many: bool = Fal
     """
     if (accelerator.identity, op, dtype, many) in _PREPARED:
         return
-    first, second = (idle(accelerator, 1, dtype) for _ in range(2))
+    first = idle(accelerator, 1, dtype)
+    second = idle(accelerator, 1, dtype)
     stream = shared_streams(accelerator).compute
     stream.combine(op, [first], [first, second])
     if many:
@@ -137,6 +159,9 @@ class DeviceRunner:
 
     The collective starts after the work already enqueued on the caller's current stream. When the collective completes,
     all its GPU work has finished.
+
+    Node 0 of the dependency graph waits for the caller's stream, node `i + 1` is operation `i` of the program, and the
+    last node waits for all the others.
     """
 
     name = "gpu_streams"
@@ -151,54 +176,65 @@ class DeviceRunner:
             program: Program that the calls implement.
             calls: A call whose request is an `InputReady`, followed by one call per operation. An operation that
                 accesses other ranks' memory has a `function`, which enqueues it on the shared stream `peer`.
-            poll: Is called between the polls of `run`, to drive MPI progress.
+            poll: `run` calls it between polls, to drive MPI progress. The default does nothing.
         """
-        assert calls[0].request
+        input_ready, *operation_calls = calls
+        assert input_ready.request
         self._between_polls = poll
-        self._nodes: list[_Node] = [_Polled((-1, False, 0, 0), "input", calls[0].request)]
-        self._nodes += _nodes_for(calls[1:], program.operations, shared_streams(accelerator))
-        self._link(program)
-        self._add_end()
-        self._flights: dict[Hashable, deque[_Node]] = {node.lane: deque() for node in self._nodes}
-        self._roots = sorted((node.key, node) for node in self._nodes if not node.needs)
+        self._nodes: list[_Node] = [_Polled(Key(step=-1), "input", input_ready.request)]
+        self._nodes += _nodes_for(operation_calls, program.operations, shared_streams(accelerator))
+        self._add_dependencies(program)
+        self._add_end_node()
+        self._in_flight: dict[Hashable, deque[_Node]] = {node.lane: deque() for node in self._nodes}
+        self._roots = sorted((node.key, node) for node in self._nodes if not node.dependencies)
         self._reset()
 
-    def _link(self, program: Program) -> None:
+    def _add_dependencies(self, program: Program) -> None:
         """Add the dependencies between the operations of `program` to the dependency graph.
 
-        Messages with the same peer and direction are also made to start in program order.
+        Messages with the same peer and direction also start in program order, because MPI matches them in that order.
         """
-        previous: dict[Hashable, _Node] = {}
+        last_in_lane: dict[Hashable, _Node] = {}
         for number, operation in enumerate(program.operations, 1):
             node = self._nodes[number]
-            for first in _dependencies(operation, program):
-                self._wait(number, first)
-                _track_completion(self._nodes[first], node)
+            for dependency in _dependencies(operation, program):
+                self._add_edge(self._nodes[dependency], number)
             if isinstance(node, _Polled):
-                if before := previous.get(node.lane):
-                    before.on_start.append(number)
-                    node.needs += 1
-                previous[node.lane] = node
+                if previous := last_in_lane.get(node.lane):
+                    previous.on_start.append(number)
+                    node.dependencies += 1
+                last_in_lane[node.lane] = node
 
-    def _add_end(self) -> None:
+    def _add_edge(self, dependency: _Node, number: int) -> None:
+        """Make node `number` wait for `dependency`.
+
+        If both are GPU work, `dependency` only needs to have been enqueued: stream order, or an event between two
+        streams, does the rest. Otherwise the host must see it complete.
+        """
+        node = self._nodes[number]
+        node.dependencies += 1
+        if isinstance(node, _Work) and isinstance(dependency, _Work):
+            dependency.on_start.append(number)
+            if dependency.stream is not node.stream:
+                dependency.tracked = True
+                node.awaited_work.append(dependency)
+        else:
+            dependency.on_done.append(number)
+            dependency.tracked = True
+
+    def _add_end_node(self) -> None:
         """Add the node that completes last. It needs one event on each stream with work that nothing waits for."""
         work = [node for node in self._nodes if isinstance(node, _Work)]
         streams = {node.lane: node.stream for node in work if not (node.on_start or node.on_done)}
-        end = _Polled((math.inf, False, 0, 0), "end", DeviceRequest(*streams.values()))
-        end.needs = len(self._nodes)
+        end = _Polled(Key(step=math.inf), "end", DeviceRequest(*streams.values()))
+        end.dependencies = len(self._nodes)
+        end_number = len(self._nodes)
         for node in self._nodes:
-            (node.on_done if node.tracked else node.on_start).append(len(self._nodes))
+            if node.tracked:
+                node.on_done.append(end_number)
+            else:
+                node.on_start.append(end_number)
         self._nodes.append(end)
-
-    def _wait(self, number: int, first: int) -> None:
-        """Make graph node `number` depend on graph node `first`.
-
-        If both are GPU work, `first` only needs to have been enqueued. Otherwise it must have completed.
-        """
-        node, other = self._nodes[number], self._nodes[first]
-        both_work = isinstance(node, _Work) and isinstance(other, _Work)
-        (other.on_start if both_work else other.on_done).append(number)
-        node.needs += 1
 
     @property
     def position(self) -> int:
@@ -213,9 +249,9 @@ class DeviceRunner:
 
     def attempt(self) -> bool:
         """Make as much progress as possible without blocking. Return whether the collective is complete."""
-        self._start_all()
+        self._start_ready()
         while self._poll():
-            self._start_all()
+            self._start_ready()
         if not self._nodes[-1].complete:
             return False
         self._reset()
@@ -223,16 +259,17 @@ class DeviceRunner:
 
     def _reset(self) -> None:
         for node in self._nodes:
-            node.missing, node.complete = node.needs, False
-        self._startable = self._roots.copy()  # a sorted list is a heap
+            node.unmet = node.dependencies
+            node.complete = False
+        self._ready = self._roots.copy()  # a sorted list is a heap
 
-    def _start_all(self) -> None:
+    def _start_ready(self) -> None:
         """Start all operations whose dependencies are met, including those that become ready as a result."""
-        while self._startable:
-            node = heapq.heappop(self._startable)[1]
+        while self._ready:
+            _, node = heapq.heappop(self._ready)
             node.start()
             if node.tracked:
-                self._flights[node.lane].append(node)
+                self._in_flight[node.lane].append(node)
             else:
                 node.complete = True
             if node.on_start:
@@ -240,20 +277,22 @@ class DeviceRunner:
 
     def _poll(self) -> bool:
         """Poll the oldest pending operations of each stream and message queue. Return whether any completed."""
-        moved = False
-        for flight in self._flights.values():
-            while flight and flight[0].done():
-                node = flight.popleft()
-                node.complete = moved = True
+        any_completed = False
+        for queue in self._in_flight.values():
+            while queue and queue[0].done():
+                node = queue.popleft()
+                node.complete = True
+                any_completed = True
                 self._release(node.on_done)
-        return moved
+        return any_completed
 
     def _release(self, waiting: Iterable[int]) -> None:
+        """Count one dependency of each `waiting` node as met, and queue the nodes that have none left."""
         for number in waiting:
             node = self._nodes[number]
-            node.missing -= 1
-            if not node.missing:
-                heapq.heappush(self._startable, (node.key, node))
+            node.unmet -= 1
+            if not node.unmet:
+                heapq.heappush(self._ready, (node.key, node))
 
 
 def _dependencies(operation: Operation, program: Program) -> Iterator[int]:
@@ -264,19 +303,7 @@ def _dependencies(operation: Operation, program: Program) -> Iterator[int]:
     """
     for number in operation.after:
         yield number + 1
-    after_work = any(not program.operations[number].kind.waits for number in operation.after)
-    private = operation.kind is OpKind.RECV and operation.start >= program.inbox_start
-    if not after_work and not private:
+    follows_gpu_work = any(not program.operations[number].kind.waits for number in operation.after)
+    receives_into_scratch = operation.kind is OpKind.RECV and operation.start >= program.inbox_start
+    if not (follows_gpu_work or receives_into_scratch):
         yield 0
-
-
-def _track_completion(first: _Node, node: _Node) -> None:
-    """Arrange for the graph node `node` to learn when its dependency `first` has completed.
-
-    Nothing is needed if both run on the same GPU stream, which already orders them.
-    """
-    if isinstance(first, _Work) and isinstance(node, _Work) and first.stream is node.stream:
-        return
-    first.tracked = True
-    if isinstance(first, _Work) and isinstance(node, _Work):
-        node.others.append(first)
