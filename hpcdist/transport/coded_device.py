@@ -42,7 +42,7 @@ class DeviceCodedTransport(CodedTransport):
         self._accelerator = accelerator
         self._staged = staged
         self.stream = shared_streams(accelerator).compute
-        self._encoding: deque[tuple[Event, _Message]] = deque()  # sends that wait for their encoding, in order
+        self._encoding: deque[tuple[Event, _Message]] = deque()  # (end of the encoding, send), in stream order
         self._in_flight: list[_Message] = []
         super().__init__(transport, codec, starts)
 
@@ -55,30 +55,33 @@ class DeviceCodedTransport(CodedTransport):
 
     def sending(self, message: DeviceArray, peer: int, tag: int, encode: Callable[[], None]) -> Request:
         """Create a persistent send that starts once the device has run `encode`."""
-        carried = self._carried(message, peer)
+        transfer_buffer = self._transfer_buffer(message, peer)
 
         def start(send: _Message) -> None:
             with self.stream.made_current():
                 encode()
             if self._staged[peer]:
-                self.stream.copy(carried, message)
+                self.stream.copy(transfer_buffer, message)
             self._encoding.append((self.stream.record(), send))
 
-        return _Message(self.transport.send(carried, peer, tag), start, lambda: None, self._advance)
+        request = self.transport.send(transfer_buffer, peer, tag)
+        return _Message(request, begin=start, finish=lambda: None, advance=self._advance)
 
     def receiving(self, message: DeviceArray, peer: int, tag: int, decode: Callable[[], None]) -> Request:
         """Create a persistent receive that enqueues `decode` when the caller sees it complete."""
-        carried = self._carried(message, peer)
+        transfer_buffer = self._transfer_buffer(message, peer)
 
         def finish() -> None:
             if self._staged[peer]:
-                self.stream.copy(message, carried)
+                self.stream.copy(message, transfer_buffer)
             with self.stream.made_current():
                 decode()
 
-        return _Message(self.transport.receive(carried, peer, tag), self._post, finish, self._advance)
+        request = self.transport.receive(transfer_buffer, peer, tag)
+        return _Message(request, begin=self._post, finish=finish, advance=self._advance)
 
-    def _carried(self, message: DeviceArray, peer: int) -> Any:
+    def _transfer_buffer(self, message: DeviceArray, peer: int) -> Any:
+        """Return the array that the underlying transport gets: pinned memory for a staged peer, or else `message`."""
         return self._accelerator.pinned(message.size, np.uint8) if self._staged[peer] else message
 
     def _post(self, message: _Message) -> None:
@@ -90,12 +93,19 @@ class DeviceCodedTransport(CodedTransport):
         while self._encoding and self._encoding[0][0].done():
             self._post(self._encoding.popleft()[1])
         for message in self._in_flight:
-            message.is_moved = message.request.test()
-        self._in_flight = [message for message in self._in_flight if not message.is_moved]
+            message.is_transferred = message.request.test()
+        self._in_flight = [message for message in self._in_flight if not message.is_transferred]
 
 
 class _Message:
-    """A request that does device work before or after the transfer of `request`."""
+    """A request that does device work before or after a transfer.
+
+    Args:
+        request: The transfer.
+        begin: Is called by `start`. It posts `request`, at once or when the device is ready.
+        finish: Is called once, after the transfer has completed.
+        advance: Polls all messages of the transport, and updates their `is_transferred`.
+    """
 
     def __init__(
         self,
@@ -104,17 +114,22 @@ class _Message:
         finish: Callable[[], None],
         advance: Callable[[], None],
     ) -> None:
-        self.request, self.free = request, request.free
-        self._begin, self._finish, self._advance = begin, finish, advance
-        self.is_moved = self._is_finished = True
+        self.request = request
+        self.free = request.free
+        self._begin = begin
+        self._finish = finish
+        self._advance = advance
+        self.is_transferred = True
+        self._is_finished = True
 
     def start(self) -> None:
-        self.is_moved = self._is_finished = False
+        self.is_transferred = False
+        self._is_finished = False
         self._begin(self)
 
     def test(self) -> bool:
         self._advance()
-        if self.is_moved and not self._is_finished:
+        if self.is_transferred and not self._is_finished:
             self._is_finished = True
             self._finish()
         return self._is_finished

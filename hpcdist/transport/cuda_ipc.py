@@ -21,21 +21,22 @@ from hpcdist.transport import Request, TransferError
 from hpcdist.transport.mpi import MpiTransport
 
 TOKEN = 512  # size of a serialized `Share` in bytes
-_HEAD = struct.Struct("<QQH")  # offset, nbytes, length of the allocation handle
+_HEADER = struct.Struct("<QQH")  # offset, nbytes, length of the allocation handle
 
 
 def packed(share: Share) -> NDArray[np.uint8]:
     """Serialize a CUDA IPC handle with its offset and size to 512 bytes. Raise ValueError if the handle is too long."""
-    if len(share.allocation) > TOKEN - _HEAD.size:
-        raise ValueError(f"an IPC handle must be at most {TOKEN - _HEAD.size} bytes long, got {len(share.allocation)}")
-    data = _HEAD.pack(share.offset, share.nbytes, len(share.allocation)) + share.allocation
+    max_length = TOKEN - _HEADER.size
+    if len(share.allocation) > max_length:
+        raise ValueError(f"an IPC handle must be at most {max_length} bytes long, got {len(share.allocation)}")
+    data = _HEADER.pack(share.offset, share.nbytes, len(share.allocation)) + share.allocation
     return np.frombuffer(data.ljust(TOKEN, b"\0"), np.uint8)
 
 
 def unpacked(token: NDArray[np.uint8]) -> Share:
     """Deserialize `token` into the CUDA IPC handle, offset and size that identify another rank's GPU memory."""
-    offset, nbytes, length = _HEAD.unpack_from(token.data)
-    return Share(token[_HEAD.size : _HEAD.size + length].tobytes(), offset, nbytes)
+    offset, nbytes, length = _HEADER.unpack_from(token.data)
+    return Share(token[_HEADER.size : _HEADER.size + length].tobytes(), offset, nbytes)
 
 
 class PeerMemory:
@@ -43,8 +44,10 @@ class PeerMemory:
 
     def __init__(self, accelerator: Accelerator, rank: int, like: DeviceArray) -> None:
         """Expect memory from `rank` that has the same dtype and size as the local array `like`."""
-        self._accelerator, self._rank = accelerator, rank
-        self._dtype, self._nbytes = like.dtype, like.nbytes
+        self._accelerator = accelerator
+        self._rank = rank
+        self._dtype = like.dtype
+        self._nbytes = like.nbytes
         self._token = b""
         self._memory: DeviceArray = None
 
@@ -54,7 +57,8 @@ class PeerMemory:
             share = unpacked(token)
             if share.nbytes != self._nbytes:
                 raise TransferError.of(share.nbytes, self._nbytes, self._rank)
-            self._memory, self._token = self._accelerator.opened(share, self._dtype), token.tobytes()
+            self._memory = self._accelerator.opened(share, self._dtype)
+            self._token = token.tobytes()
         return self._memory
 
 
@@ -67,10 +71,12 @@ class IpcTransport:
         Each array that other ranks will map is appended to `exported`, if that is given.
         """
         self._exported = exported
-        self.rank, self.size = transport.rank, transport.size
-        self._transport, self._accelerator = transport, accelerator
+        self.rank = transport.rank
+        self.size = transport.size
+        self._transport = transport
+        self._accelerator = accelerator
         self._stream = shared_streams(accelerator).peer
-        self._pairs: defaultdict[tuple[int, int], _Pair] = defaultdict(_Pair)
+        self._queues: defaultdict[tuple[int, int], _ReceiveQueue] = defaultdict(_ReceiveQueue)  # by peer and tag
 
     def send(self, memory: DeviceArray, peer: int, tag: int) -> Request:
         """Create a persistent send of `memory` to rank `peer`."""
@@ -86,13 +92,13 @@ class IpcTransport:
         if self._is_remote(peer):
             return self._transport.receive(memory, peer, tag)
         source = PeerMemory(self._accelerator, peer, memory)
-        return _Receive(self._transport, self._stream, self._pairs[peer, tag], source, memory, peer, tag)
+        return _Receive(self._transport, self._stream, self._queues[peer, tag], source, memory, peer, tag)
 
     def _is_remote(self, peer: int) -> bool:
         return self._transport.topology[peer] != self._transport.topology[self.rank]
 
 
-class _Request:
+class _PolledRequest:
     test: Callable[[], bool]
 
     def wait(self) -> None:
@@ -101,7 +107,7 @@ class _Request:
             os.sched_yield()
 
 
-class _Send(_Request):
+class _Send(_PolledRequest):
     """A send that passes an IPC handle to the receiver, which copies the GPU data itself and then replies.
 
     An empty reply confirms the copy. A non-empty reply rejects the message and holds the expected size.
@@ -110,109 +116,118 @@ class _Send(_Request):
     def __init__(
         self, transport: MpiTransport, token: NDArray[np.uint8], memory: DeviceArray, peer: int, tag: int
     ) -> None:
-        self._memory, self._peer = memory, peer
-        self._due, self._status = np.empty(1, np.int64), MPI.Status()
-        self._token = transport.comm.Send_init([token, MPI.BYTE], peer, tag)
-        self._answer = transport.comm.Recv_init([self._due, MPI.BYTE], peer, transport.answering(tag))
-        self._answered = True
+        self._memory = memory
+        self._peer = peer
+        self._expected_nbytes = np.empty(1, np.int64)
+        self._status = MPI.Status()
+        self._token_request = transport.comm.Send_init([token, MPI.BYTE], peer, tag)
+        reply_tag = transport.answering(tag)
+        self._reply_request = transport.comm.Recv_init([self._expected_nbytes, MPI.BYTE], peer, reply_tag)
+        self._has_reply = True
 
     def start(self) -> None:
         """Send the buffer's IPC handle and post the receive for the acknowledgement."""
-        self._answered = False
-        self._answer.Start()
-        self._token.Start()
+        self._has_reply = False
+        self._reply_request.Start()
+        self._token_request.Start()
 
     def test(self) -> bool:
         """Return whether the receiver has copied the data. Raise TransferError if it rejected the size."""
-        if not self._answered:
-            if not self._answer.Test(self._status):
+        if not self._has_reply:
+            if not self._reply_request.Test(self._status):
                 return False
-            self._answered = True
+            self._has_reply = True
             if self._status.Get_count(MPI.BYTE):
-                raise TransferError.refused(self._memory.nbytes, int(self._due[0]), self._peer)
-        return self._token.Test()
+                raise TransferError.refused(self._memory.nbytes, int(self._expected_nbytes[0]), self._peer)
+        return self._token_request.Test()
 
     def free(self) -> None:
         """Release the MPI requests."""
-        self._token.Free()
-        self._answer.Free()
+        self._token_request.Free()
+        self._reply_request.Free()
 
 
-class _Receive(_Request):
+class _Receive(_PolledRequest):
     """A receive that copies directly from the sender's GPU memory, once the sender's IPC handle has arrived."""
 
     def __init__(
         self,
         transport: MpiTransport,
         stream: Stream,
-        pair: _Pair,
+        queue: _ReceiveQueue,
         source: PeerMemory,
         memory: DeviceArray,
         peer: int,
         tag: int,
     ) -> None:
-        self._comm, self._to = transport.comm, (peer, transport.answering(tag))
-        self._stream, self._pair, self._source, self._memory = stream, pair, source, memory
-        self._bytes, self._due = np.empty(TOKEN, np.uint8), np.array([memory.nbytes])
-        self._token = transport.comm.Recv_init([self._bytes, MPI.BYTE], peer, tag)
+        self._comm = transport.comm
+        self._peer = peer
+        self._reply_tag = transport.answering(tag)
+        self._stream = stream
+        self._queue = queue
+        self._source = source
+        self._memory = memory
+        self._token = np.empty(TOKEN, np.uint8)
+        self._expected_nbytes = np.array([memory.nbytes])
+        self._token_request = transport.comm.Recv_init([self._token, MPI.BYTE], peer, tag)
         self._event: Event
         self._complete = True
 
     def start(self) -> None:
         """Post the receive for the sender's IPC handle, and queue this request behind earlier ones from that sender."""
         self._complete = False
-        self._token.Start()
-        self._pair.expected.append(self)
+        self._token_request.Start()
+        self._queue.posted.append(self)
 
     def test(self) -> bool:
         """Return whether the data has been copied. Raise TransferError if the sender's buffer has the wrong size."""
         if not self._complete:
-            self._pair.advance()
+            self._queue.advance()
         return self._complete
 
-    def offered(self) -> bool:
+    def has_token(self) -> bool:
         """Return whether the sender's IPC handle has arrived."""
-        return self._token.Test()
+        return self._token_request.Test()
 
-    def copy(self) -> None:
+    def start_copy(self) -> None:
         """Enqueue the copy from the sender's GPU memory into the receive buffer."""
         try:
-            source = self._source.at(self._bytes)
-        except TransferError:
-            self._comm.Isend([self._due, MPI.BYTE], *self._to).Free()
+            source = self._source.at(self._token)
+        except TransferError:  # the sender must raise too, or it would wait forever
+            self._comm.Isend([self._expected_nbytes, MPI.BYTE], self._peer, self._reply_tag).Free()
             raise
         self._stream.copy(self._memory, source)
         self._event = self._stream.record()
 
-    def copied(self) -> bool:
+    def is_copied(self) -> bool:
         """Return whether the copy from the sender's GPU memory has finished."""
         return self._event.done()
 
-    def answer(self) -> None:
+    def acknowledge(self) -> None:
         """Tell the sender that its data has been copied, so that it can reuse its buffer."""
-        self._comm.Isend([self._due, 0, MPI.BYTE], *self._to).Free()
+        self._comm.Isend([self._expected_nbytes, 0, MPI.BYTE], self._peer, self._reply_tag).Free()
         self._complete = True
 
     def free(self) -> None:
         """Release the MPI request."""
-        self._token.Free()
+        self._token_request.Free()
 
 
-class _Pair:
+class _ReceiveQueue:
     """The pending receives for one (sender, tag) pair, which are copied and acknowledged in start order."""
 
     def __init__(self) -> None:
-        self.expected: deque[_Receive] = deque()
+        self.posted: deque[_Receive] = deque()
         self.copying: deque[_Receive] = deque()
 
     def advance(self) -> None:
         """Start the GPU copies whose IPC handles have arrived and acknowledge finished ones, without blocking."""
-        while self.expected and self.expected[0].offered():
-            receive = self.expected.popleft()
-            receive.copy()
+        while self.posted and self.posted[0].has_token():
+            receive = self.posted.popleft()
+            receive.start_copy()
             self.copying.append(receive)
-        while self.copying and self.copying[0].copied():
-            self.copying.popleft().answer()
+        while self.copying and self.copying[0].is_copied():
+            self.copying.popleft().acknowledge()
 
 
 class TokenBarrier:
@@ -236,31 +251,32 @@ class TokenBarrier:
         self.tokens = {rank: np.empty_like(token) for rank in self._peers}
         self._requests: list[Request] = [transport.receive(self.tokens[rank], rank, tag) for rank in self._peers]
         self._requests += [transport.send(token, rank, tag) for rank in self._peers]
-        self._at = 0
+        self._completed = 0
 
     def start(self) -> None:
         """Post the receives and send this rank's IPC handles to all other ranks."""
-        self._at = 0
+        self._completed = 0
         for request in self._requests:
             request.start()
 
     def test(self) -> bool:
         """Return whether all ranks' IPC handles have been exchanged, without blocking."""
-        while self._at < len(self._requests) and self._requests[self._at].test():
-            self._at += 1
-        return self._at == len(self._requests)
+        while self._completed < len(self._requests) and self._requests[self._completed].test():
+            self._completed += 1
+        return self._completed == len(self._requests)
 
     def wait(self) -> None:
         """Block until all ranks' IPC handles have been exchanged."""
-        for request in self._requests[self._at :]:
+        for request in self._requests[self._completed :]:
             request.wait()
-        self._at = len(self._requests)
+        self._completed = len(self._requests)
 
     def waits_for(self) -> str:
         """Describe, for hang reports, the first rank with which the exchange of IPC handles is incomplete."""
-        return (
-            f"rank {self._peers[self._at % len(self._peers)]} to have {self._what}" if self._peers else "no other rank"
-        )
+        if not self._peers:
+            return "no other rank"
+        peer = self._peers[self._completed % len(self._peers)]  # each peer has a receive, and then a send
+        return f"rank {peer} to have {self._what}"
 
     def free(self) -> None:
         """Release the persistent requests."""

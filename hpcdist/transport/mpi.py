@@ -7,7 +7,7 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from functools import cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from mpi4py import MPI
@@ -19,7 +19,7 @@ from hpcdist.mpi.comm_cache import CommCache, world_ranks_of
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.large_messages import as_bytes
 from hpcdist.mpi.network import count_ports, uses_tcp
-from hpcdist.mpi.out_of_band import OUT_OF_BAND
+from hpcdist.mpi.out_of_band import OUT_OF_BAND, Peer
 from hpcdist.mpi.quirks import create_pickle_locks, eager_limit, own_limit, own_link_rate, yields_when_idle
 from hpcdist.mpi.world import guard, leader_of, node_of
 from hpcdist.transport import Library, Request
@@ -31,6 +31,30 @@ from hpcdist.util.shutdown import restore_imports
 from hpcdist.util.symbols import address_for
 
 progress_mpi: Callable[[], object] = MPI.COMM_SELF.Iprobe  # drives MPI progress for pending messages
+
+
+class _RankInfo(NamedTuple):
+    """What a rank tells the others when a transport is created.
+
+    Attributes:
+        leader: The first rank of its host.
+        eager_limit: Its eager limit over TCP in bytes, or 0 if that does not apply.
+        contact: The address of its out-of-band listener, if it has one.
+        placement: The fields of its `Placement`.
+        link_rate: With an eager limit, the rate of its link in bytes/s, if that is known.
+        ports: The number of RDMA ports that its host uses.
+        oversubscribed: Whether the ranks of its host share cores.
+        problem: The error message if one of its settings is invalid, or None.
+    """
+
+    leader: int
+    eager_limit: int
+    contact: Peer | None
+    placement: tuple
+    link_rate: float | None
+    ports: int
+    oversubscribed: bool
+    problem: str | None
 
 
 class MpiTransport(Members):
@@ -66,69 +90,80 @@ class MpiTransport(Members):
         self.dropped: set[int] = set()  # tags of plans that were garbage-collected on this rank
         self._open_sends: defaultdict[int, OpenSends] = defaultdict(OpenSends)  # by tag
         self._next_tag = 0
-        highest = int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767)  # Open MPI sets this on COMM_WORLD only
-        self._last_tag = highest // 2  # higher tags are reserved for acknowledgements
+        tag_limit = int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767)  # Open MPI sets this on COMM_WORLD only
+        self._last_tag = tag_limit // 2  # higher tags are reserved for acknowledgements
 
     def _discover_topology(self) -> None:
         """Learn all ranks' nodes, racks and link properties. Collective."""
         spans_nodes = self.node.size < self.size
+        own = self._own_info(spans_nodes)
+        self.oversubscribed = own.oversubscribed
+        infos = [_RankInfo(*fields) for fields in self.exchange(tuple(own), "exchange their topology")]
+        raise_together([info.problem for info in infos])
+
+        OUT_OF_BAND.meet([info.contact for info in infos])
+        # This avoids `supervisor.is_supervised`, whose module is slow to import and registers MPI_Finalize at exit.
+        OUT_OF_BAND.tolerates_failures = survives() or "HPCDIST_STAND_IN" in os.environ
+        self.eager_limit = eager_limit([info.eager_limit for info in infos]) if spans_nodes else None
+        self.link_rate = min((info.link_rate for info in infos if info.link_rate), default=None)
+        self.any_oversubscribed = any(info.oversubscribed for info in infos)
+
+        leaders = [info.leader for info in infos]
+        places = [Placement(*info.placement) for info in infos]
+        host_parts = [place.part for place in places]
+        self.domains = tuple(place.domains for place in places)
+        self.topology = numbered(zip(leaders, host_parts, strict=True))
+        self.racks = racks_of(self.topology, [place.rack for place in places])
+        detected_nics = min(info.ports for info in infos)
+        if spans_nodes and detected_nics and uses_tcp(self.comm, leaders):
+            detected_nics = 0
+        self.nics = min(detected_nics if place.nics is None else place.nics for place in places)
+        if any(host_parts):  # the user has divided a host into several nodes
+            self.node.Free()
+            node: Any = self.comm.Split(self.topology[self.rank], self.rank)
+            self.node = revoke_with_parent(node, self.comm)
+
+    def _own_info(self, spans_nodes: bool) -> _RankInfo:
+        """Inspect this rank's host, links and settings. Collective."""
         limit = own_limit() if spans_nodes else 0
         rate = own_link_rate() if limit else None
         ports = count_ports(self.node) if spans_nodes else 1
         affinities = self.node.allgather(os.sched_getaffinity(0))
-        self.oversubscribed = is_oversubscribed(affinities, self.node.size) or yields_when_idle()
-        peer = None
+        oversubscribed = is_oversubscribed(affinities, self.node.size) or yields_when_idle()
+        contact = None
         place = Placement()
         problem = None
         try:
-            peer = OUT_OF_BAND.peer(MPI.COMM_WORLD.rank)
+            contact = OUT_OF_BAND.peer(MPI.COMM_WORLD.rank)
             place = placement(self.node.rank, MPI.COMM_WORLD.rank)
-        except ValueError as error:
+        except ValueError as error:  # raising on this rank alone would leave the others waiting in the exchange
             problem = str(error)
-        own = leader_of(self.comm, self.node), limit, peer, tuple(place), rate, ports, self.oversubscribed, problem
-        leaders, limits, peers, places, rates, port_counts, oversubscribed, problems = zip(
-            *self.exchange(own, "exchange their topology"), strict=True
-        )
-        raise_together(problems)
-        OUT_OF_BAND.meet(peers)
-        # Not `supervisor.is_supervised`: importing that module is slow, and registers MPI_Finalize at exit.
-        OUT_OF_BAND.tolerates_failures = survives() or "HPCDIST_STAND_IN" in os.environ
-        self.eager_limit = eager_limit(limits) if spans_nodes else None
-        self.link_rate = min(filter(None, rates), default=None)
-        self.any_oversubscribed = any(oversubscribed)
-        self.domains, given_nics, parts, racks = zip(*places, strict=True)
-        self.topology = numbered(zip(leaders, parts, strict=True))
-        used_nics = min(port_counts)
-        if spans_nodes and used_nics and uses_tcp(self.comm, leaders):
-            used_nics = 0
-        self.nics = min(used_nics if given is None else given for given in given_nics)
-        self.racks = racks_of(self.topology, racks)
-        if any(parts):
-            self.node.Free()
-            part: Any = self.comm.Split(self.topology[self.rank], self.rank)
-            self.node = revoke_with_parent(part, self.comm)
+        leader = leader_of(self.comm, self.node)
+        return _RankInfo(leader, limit, contact, tuple(place), rate, ports, oversubscribed, problem)
 
     def send(self, memory: NDArray, peer: int, tag: int) -> Request:
         """Create a persistent send. `memory` may be a device array if MPI is CUDA-aware."""
         memory, fill = _sendable(memory)
         with as_bytes(_flat(memory)) as content:
-            return Send(self.comm.Send_init(content, peer, tag), self._open_sends[tag], fill)
+            request = self.comm.Send_init(content, peer, tag)
+            return Send(request, self._open_sends[tag], fill)
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
         """Create a persistent receive that checks the size of the message."""
         with as_bytes(_flat(memory)) as content:
-            return Receive(self.comm.Recv_init(content, peer, tag), self._open_sends[tag], memory.nbytes, peer)
+            request = self.comm.Recv_init(content, peer, tag)
+            return Receive(request, self._open_sends[tag], memory.nbytes, peer)
 
     def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> Send:
         """Create a persistent send of the identifying header `key` and the host array `memory`, as one message."""
         memory, fill = _sendable(memory)
-        request = _joined(self.comm.Send_init, key, memory, peer, tag)
-        return Send(request, self._open_sends[tag], fill, (key, memory))
+        request = _keyed_request(self.comm.Send_init, key, memory, peer, tag)
+        return Send(request, self._open_sends[tag], fill, keep=(key, memory))
 
     def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> Receive:
         """Create a persistent receive of an identifying header into `key` and of the payload into `memory`."""
-        request = _joined(self.comm.Recv_init, key, memory, peer, tag)
-        return Receive(request, self._open_sends[tag], key.nbytes + memory.nbytes, peer, (key, memory))
+        request = _keyed_request(self.comm.Recv_init, key, memory, peer, tag)
+        return Receive(request, self._open_sends[tag], key.nbytes + memory.nbytes, peer, keep=(key, memory))
 
     def allgather(self, item: Any) -> list[Any]:
         """See `Members.allgather`."""
@@ -152,10 +187,10 @@ class MpiTransport(Members):
         if other is self or not isinstance(other, MpiTransport):
             return super().ranks_of(other)
         other_group = other.comm.Get_group()
-        own = self.comm.Get_group()
-        ranks = other_group.Translate_ranks(None, own)
+        own_group = self.comm.Get_group()
+        ranks = other_group.Translate_ranks(None, own_group)
         other_group.Free()
-        own.Free()
+        own_group.Free()
         return None if MPI.UNDEFINED in ranks else ranks
 
     @property
@@ -173,7 +208,9 @@ class MpiTransport(Members):
         library = native_library()
         comm = handle_word(self.comm)
         rank = self.comm.Get_rank()
-        return library and library._replace(comm=comm, rank=rank, tag=tag, unused_tag=self.answering(tag))
+        if library is None:
+            return None
+        return library._replace(comm=comm, rank=rank, tag=tag, unused_tag=self.answering(tag))
 
     def reference_arguments(self, tag: int) -> tuple:
         """See `Members.reference_arguments`."""
@@ -181,7 +218,8 @@ class MpiTransport(Members):
 
     def free_request(self, handle: int) -> None:
         """See `Members.free_request`."""
-        if (request := MPI.Request.fromhandle(handle)) and not MPI.Is_finalized():
+        request = MPI.Request.fromhandle(handle)
+        if request and not MPI.Is_finalized():
             request.Free()
 
     def error_of(self, code: int) -> Exception:
@@ -225,34 +263,39 @@ class MpiTransport(Members):
 
         `dropped` holds each rank's dropped tags. All ranks must call this with the same argument.
         """
-        by_all = set(self.dropped).intersection(*dropped)
-        self.dropped -= by_all
-        self.exported = {tag: arrays for tag, arrays in self.exported.items() if tag not in by_all}
-        self.free_tags[:0] = sorted(by_all)
+        reclaimed = set(self.dropped).intersection(*dropped)
+        self.dropped -= reclaimed
+        self.exported = {tag: arrays for tag, arrays in self.exported.items() if tag not in reclaimed}
+        self.free_tags[:0] = sorted(reclaimed)
         if self.shared_pool is not None:
-            self.shared_pool.forget_bounce_buffers(by_all)
+            self.shared_pool.forget_bounce_buffers(reclaimed)
 
     def answering(self, tag: int) -> int:
         """Return the tag for acknowledgements of the messages with `tag`."""
         return self._last_tag + tag
 
 
-def _joined(bind: Callable[..., MPI.Prequest], key: NDArray, memory: NDArray, peer: int, tag: int) -> MPI.Prequest:
+def _keyed_request(
+    create_request: Callable[..., MPI.Prequest], key: NDArray, memory: NDArray, peer: int, tag: int
+) -> MPI.Prequest:
     """Create a persistent request that transfers two arrays as one message, without copying them."""
-    places = [address_of(key), address_of(memory)]
+    addresses = [address_of(key), address_of(memory)]
     with as_bytes(memory) as (_, count, datatype):
-        both = MPI.Datatype.Create_struct([key.nbytes, count], places, [MPI.BYTE, datatype]).Commit()
-    request = bind([MPI.BOTTOM, 1, both], peer, tag)
-    both.Free()
+        struct_type = MPI.Datatype.Create_struct([key.nbytes, count], addresses, [MPI.BYTE, datatype]).Commit()
+    request = create_request([MPI.BOTTOM, 1, struct_type], peer, tag)
+    struct_type.Free()
     return request
 
 
 def _sendable(memory: NDArray) -> tuple[NDArray, Callable[[], object] | None]:
-    """Return `memory` and None, or for read-only memory a writable stand-in and the function that fills it."""
+    """Return the array to send from, and the function that fills it before each send, if it needs one.
+
+    Read-only memory is sent from a writable copy, because UCX registers send buffers with write access.
+    """
     if not is_read_only(memory):
         return memory, None
-    stand_in = np.empty(memory.nbytes, np.uint8)
-    return stand_in, partial(np.copyto, stand_in, _flat(memory))
+    writable = np.empty(memory.nbytes, np.uint8)
+    return writable, partial(np.copyto, writable, _flat(memory))
 
 
 @cache
@@ -285,8 +328,9 @@ _TRANSPORTS = CommCache(_free_transport)
 def transport_of(comm: MPI.Intracomm) -> MpiTransport:
     """Return the cached transport of a communicator. The first call is collective over `comm`."""
     restore_imports()
-    transport = _TRANSPORTS.lookup(comm) if isinstance(comm, MPI.Comm) else None
-    return transport or _TRANSPORTS.store(comm, _create_transport(comm))
+    if isinstance(comm, MPI.Comm) and (transport := _TRANSPORTS.lookup(comm)):
+        return transport
+    return _TRANSPORTS.store(comm, _create_transport(comm))
 
 
 def _create_transport(comm: Any) -> MpiTransport:

@@ -21,7 +21,7 @@ class OpenSends(dict["Send", MPI.Request]):
     _polls = 0
 
     def count_poll(self) -> None:
-        """Count a poll of an unfinished request, and test all sends after many."""
+        """Count a poll of an unfinished request, and test all sends once in `POLLS_PER_TEST_OF_ALL` polls."""
         self._polls += 1
         if self._polls % POLLS_PER_TEST_OF_ALL == 0:
             for send, request in [*self.items()]:
@@ -29,11 +29,14 @@ class OpenSends(dict["Send", MPI.Request]):
                     del self[send]
 
     def wait_for(self, request: MPI.Request, status: MPI.Status | None = None) -> None:
-        """Block until `request`, which is none of the sends, has completed, or raise the error of a send."""
+        """Block until `request`, which is not one of the sends, has completed, or raise the error of a send."""
         if request.Test(status):  # Waitany would ignore an inactive request
             return
-        while index := MPI.Request.Waitany([request, *self.values()], status):
-            del self[[*self][index - 1]]
+        while True:
+            index = MPI.Request.Waitany([request, *self.values()], status)
+            if index == 0:
+                return
+            del self[list(self)[index - 1]]  # one of the sends has completed
 
 
 class Send:
@@ -68,11 +71,11 @@ class Send:
 
     def test(self) -> bool:
         """Return whether the transfer has completed."""
-        if done := self._request.Test():
+        if self._request.Test():
             self._sends.pop(self, None)
-        else:
-            self._sends.count_poll()
-        return done
+            return True
+        self._sends.count_poll()
+        return False
 
     def free(self) -> None:
         """Release the request."""
@@ -92,7 +95,7 @@ class Receive:
         self._peer = peer
         self._keep = keep
         self._status = MPI.Status()
-        self._count = self._status.Get_count if nbytes <= LARGEST_COUNT else self._status.Get_elements
+        self._get_count = self._status.Get_count if nbytes <= LARGEST_COUNT else self._status.Get_elements
 
     def wait(self) -> None:
         """Block until the message has arrived."""
@@ -101,12 +104,13 @@ class Receive:
 
     def test(self) -> bool:
         """Return whether the message has arrived."""
-        if done := self._request.Test(self._status):
+        if self._request.Test(self._status):
             self._check_size()
-        else:
-            self._sends.count_poll()
-        return done
+            return True
+        self._sends.count_poll()
+        return False
 
     def _check_size(self) -> None:
-        if (arrived := self._count(MPI.BYTE)) != self._nbytes:
-            raise TransferError.of(arrived, self._nbytes, self._peer)
+        received_nbytes = self._get_count(MPI.BYTE)
+        if received_nbytes != self._nbytes:
+            raise TransferError.of(received_nbytes, self._nbytes, self._peer)
