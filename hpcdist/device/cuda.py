@@ -51,13 +51,16 @@ class CudaAccelerator:
 
     def __init__(self, number: int, cupy: Any, kernels: Device = CUDA, driver: ModuleType | Any = cuda_driver) -> None:
         self.number = number
-        self._cupy, self._kernels, self._driver, self._runtime = cupy, kernels, driver, cupy.cuda.runtime
+        self._cupy = cupy
+        self._kernels = kernels
+        self._driver = driver
+        self._runtime = cupy.cuda.runtime
         self._device = cupy.cuda.Device(number)
         self._pool = cupy.cuda.MemoryPool()  # uses cudaMalloc, regardless of CuPy's configured allocator
         self.name = self._runtime.getDeviceProperties(number)["name"].decode()
         self.identity = identity(cupy, number, driver)
         self._packed_handle = lru_cache(KNOWN_HANDLES)(self._pack_handle)
-        self._opened = MappingCache(self._open, self._close)
+        self._mappings = MappingCache(self._open, self._close)
         self._current = self._wrapped(cupy.cuda.Stream.null)
         self._foreign_streams = {0: self._current}  # by handle
 
@@ -113,8 +116,10 @@ class CudaAccelerator:
             return self._pool.malloc(nbytes)
 
     def _trim_callers_pools(self) -> None:
-        """Return the unused memory of CuPy's default pool, of one that is the allocator, and of PyTorch."""
-        for pool in (self._cupy.get_default_memory_pool(), getattr(self._cupy.cuda.get_allocator(), "__self__", None)):
+        """Free the cached blocks of CuPy's default pool, of the pool behind CuPy's allocator, and of PyTorch."""
+        default_pool = self._cupy.get_default_memory_pool()
+        allocator_pool = getattr(self._cupy.cuda.get_allocator(), "__self__", None)  # if the allocator is `pool.malloc`
+        for pool in (default_pool, allocator_pool):
             if pool is not None and hasattr(pool, "free_all_blocks"):
                 pool.free_all_blocks()
         if torch := sys.modules.get("torch"):
@@ -140,13 +145,14 @@ class CudaAccelerator:
 
     def pinned(self, count: int, dtype: DTypeLike) -> NDArray:
         """Allocate a 1-D array in pinned (page-locked) host memory, which is freed with the array."""
-        kind = np.dtype(dtype)
+        element_type = np.dtype(dtype)
         if count == 0:
-            return np.empty(0, kind)
+            return np.empty(0, element_type)
+        nbytes = count * element_type.itemsize
         cuda = self._cupy.cuda  # bypass CuPy's pinned pool, which rounds up to powers of two and never frees
         with self._device:
-            memory = cuda.PinnedMemoryPointer(cuda.PinnedMemory(count * kind.itemsize, PORTABLE), 0)
-        return np.frombuffer(memory, np.uint8, count * kind.itemsize).view(kind)
+            memory = cuda.PinnedMemoryPointer(cuda.PinnedMemory(nbytes, PORTABLE), 0)
+        return np.frombuffer(memory, np.uint8, nbytes).view(element_type)
 
     def stream(self) -> CudaStream:
         """Create a non-blocking stream, which does not synchronize with the default stream."""
@@ -160,9 +166,11 @@ class CudaAccelerator:
 
     def current(self) -> CudaStream:
         """Return the calling thread's current CuPy stream on this GPU."""
-        raw, stream = self._cupy.cuda.get_current_stream(self.number), self._current
+        raw = self._cupy.cuda.get_current_stream(self.number)
+        stream = self._current
         if stream.raw is not raw:
-            stream = self._current = self._wrapped(raw)
+            stream = self._wrapped(raw)
+            self._current = stream
         return stream
 
     def foreign_stream(self, handle: int) -> CudaStream:
@@ -185,7 +193,9 @@ class CudaAccelerator:
             return "it is memory of another process"
         with self._context():
             kind = self._driver.unshareable(array.data.ptr)
-        return kind and f"it is {kind}, which CUDA IPC cannot share; allocate it from cupy.cuda.MemoryPool()"
+        if kind is None:
+            return None
+        return f"it is {kind}, which CUDA IPC cannot share; allocate it from cupy.cuda.MemoryPool()"
 
     def share(self, array: DeviceArray) -> Share:
         """Return a CUDA IPC handle for `array`, which is valid until the memory is freed.
@@ -198,12 +208,14 @@ class CudaAccelerator:
         if reason := self.unshareable(array):
             raise ValueError(reason)
         with self._context():
-            whole = self._driver.allocation(array.data.ptr)
-            return Share(self._packed_handle(whole), array.data.ptr - whole.base, array.nbytes)
+            allocation = self._driver.allocation(array.data.ptr)
+            return Share(self._packed_handle(allocation), array.data.ptr - allocation.base, array.nbytes)
 
-    def _pack_handle(self, whole: cuda_driver.Allocation) -> bytes:
-        handle = self._runtime.ipcGetMemHandle(whole.base)
-        return IpcAllocation(token(os.getpid()), whole.number, whole.base, whole.nbytes, handle, self.identity).pack()
+    def _pack_handle(self, allocation: cuda_driver.Allocation) -> bytes:
+        handle = self._runtime.ipcGetMemHandle(allocation.base)
+        process = token(os.getpid())
+        exported = IpcAllocation(process, allocation.number, allocation.base, allocation.nbytes, handle, self.identity)
+        return exported.pack()
 
     def opened(self, share: Share, dtype: DTypeLike) -> DeviceArray:
         """Map another process's buffer through CUDA IPC and return it as a 1-D array.
@@ -215,17 +227,18 @@ class CudaAccelerator:
             ValueError: If the buffer's size is not a multiple of the item size of `dtype`.
             RuntimeError: If CUDA cannot open the handle. The message lists likely causes.
         """
-        stored = np.dtype(dtype)
-        if share.nbytes % stored.itemsize:
-            raise ValueError(f"a buffer of {share.nbytes} bytes is not a multiple of the item size, {stored.itemsize}")
+        element_type = np.dtype(dtype)
+        itemsize = element_type.itemsize
+        if share.nbytes % itemsize:
+            raise ValueError(f"a buffer of {share.nbytes} bytes is not a multiple of the item size, {itemsize}")
         if share.nbytes == 0:
-            return self.empty(0, stored)
-        whole = IpcAllocation.unpack(share.allocation)
-        mapping = None if whole.own else self._opened.mapping(whole)
-        base = mapping.address if mapping else whole.base
+            return self.empty(0, element_type)
+        allocation = IpcAllocation.unpack(share.allocation)
+        mapping = None if allocation.own else self._mappings.mapping(allocation)
+        base = mapping.address if mapping else allocation.base
         memory = self._cupy.cuda.UnownedMemory(base + share.offset, share.nbytes, mapping, self.number)
         pointer = self._cupy.cuda.MemoryPointer(memory, 0)
-        return self._cupy.ndarray((share.nbytes // stored.itemsize,), stored, pointer)
+        return self._cupy.ndarray((share.nbytes // itemsize,), element_type, pointer)
 
     def unreachable(self, other: str) -> str | None:
         """Return the reason why this GPU cannot read the memory of the GPU with PCI address `other`, or None if it can.
@@ -244,7 +257,7 @@ class CudaAccelerator:
 
     def close(self) -> None:
         """Unmap all memory of other processes. Arrays returned by `opened` must not be used afterwards."""
-        self._opened.close()
+        self._mappings.close()
 
     @contextmanager
     def _context(self) -> Iterator[None]:

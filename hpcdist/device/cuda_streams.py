@@ -15,12 +15,13 @@ from hpcdist.kernels.combine import combine_at
 from hpcdist.kernels.device import Device, Launch, recorded
 
 SUCCESS, NOT_READY = 0, 600  # cudaError_t
-KNOWN_LAUNCHES = 8192  # of up to 2 KiB each
+KNOWN_LAUNCHES = 8192  # the most launches that are cached; each takes up to 2 KiB
 
 _layout = attrgetter("data.ptr", "size", "dtype", "_c_contiguous")  # `flags` would double the time
-_LAUNCHES: dict[Hashable, Launch | None] = {}  # by the GPU and everything that the kernel's arguments follow from
+_LAUNCHES: dict[Hashable, Launch | None] = {}  # keyed by the GPU and all that determines the kernel's arguments
 _SPARE_EVENTS: defaultdict[int, list[Any]] = defaultdict(list)  # by GPU
-_EVENTS: list[Any] = []  # or else the cycle collector could destroy an event while it becomes a spare
+# Keeps all events alive. Otherwise the cycle collector could destroy one while `CudaEvent.__del__` recycles it.
+_EVENTS: list[Any] = []
 
 
 class CudaEvent:
@@ -29,7 +30,9 @@ class CudaEvent:
     __slots__ = ("_runtime", "_spare", "raw")
 
     def __init__(self, raw: Any, runtime: Any, spare: list[Any] | None = None) -> None:
-        self.raw, self._runtime, self._spare = raw, runtime, spare
+        self.raw = raw
+        self._runtime = runtime
+        self._spare = spare
 
     def __del__(self) -> None:
         if self._spare is not None:  # recording it again does not affect the streams that already wait for it
@@ -55,31 +58,36 @@ class CudaStream:
     """An in-order queue of GPU work, backed by a CuPy stream. Any thread can use it, whatever its current GPU."""
 
     def __init__(self, raw: Any, device: Any, cupy: Any, kernels: Device) -> None:
-        self.raw, self._device, self._cupy, self._kernels = raw, device, cupy, kernels
-        self._runtime, self._number, self._handle = cupy.cuda.runtime, device.id, raw.ptr
+        self.raw = raw
+        self._device = device
+        self._cupy = cupy
+        self._kernels = kernels
+        self._runtime = cupy.cuda.runtime
+        self._number = device.id
+        self._handle = raw.ptr
         self._spare = _SPARE_EVENTS[device.id]
 
     def _on_gpu(self, function: Callable[..., object], *arguments: Any) -> None:
         """Call `function` while this stream's GPU is current. This is faster than a `with` block."""
         runtime = self._runtime
-        before = runtime.getDevice()
+        previous_gpu = runtime.getDevice()
         runtime.setDevice(self._number)  # also gives a new thread its context
         try:
             function(*arguments)
         finally:
-            if before != self._number:
-                runtime.setDevice(before)
+            if previous_gpu != self._number:
+                runtime.setDevice(previous_gpu)
 
     @contextmanager
     def made_current(self) -> Iterator[None]:
         """Run this thread's array operations and launches on this stream and its GPU for a `with` block."""
         with self._device:
-            before = self._cupy.cuda.get_current_stream()
+            previous_stream = self._cupy.cuda.get_current_stream()
             self.raw.use()  # `with self.raw` would afterwards drop a stream that the caller selected with `use()`
             try:
                 yield
             finally:
-                before.use()
+                previous_stream.use()
 
     def record(self) -> CudaEvent:
         """Record and return an event that completes after all work submitted so far."""
@@ -108,26 +116,34 @@ class CudaStream:
             )
         if target.nbytes:
             runtime = self._runtime
-            into, out_of = self._address("target", target), self._address("source", source)
-            self._on_gpu(runtime.memcpyAsync, into, out_of, target.nbytes, runtime.memcpyDefault, self._handle)
+            target_ptr = self._address("target", target)
+            source_ptr = self._address("source", source)
+            self._on_gpu(
+                runtime.memcpyAsync, target_ptr, source_ptr, target.nbytes, runtime.memcpyDefault, self._handle
+            )
 
     def launch(self, launch: Launch) -> None:
         """Enqueue a kernel that was bound on this stream's GPU."""
         self._on_gpu(launch, self._handle)
 
-    def _key(self, targets: int, arrays: Sequence[Any]) -> tuple[Any, ...]:
-        """Return what a launch needs to know about its `targets` and then its sources. Check host arrays each time."""
+    def _layouts(self, target_count: int, arrays: Sequence[Any]) -> tuple[Any, ...]:
+        """Return the address, size and dtype of each array, for a key of `_LAUNCHES`. The targets come first."""
         try:
             return (*map(_layout, arrays),)
-        except (AttributeError, ValueError):
-            names = (f"targets[{row}]" if row < targets else f"sources[{row - targets}]" for row in range(len(arrays)))
-            return tuple((self._address(next(names), array), array.size, array.dtype) for array in arrays)
+        except (AttributeError, ValueError):  # there is a host array, which must be checked at every launch
+            layouts = []
+            for row, array in enumerate(arrays):
+                name = f"targets[{row}]" if row < target_count else f"sources[{row - target_count}]"
+                layouts.append((self._address(name, array), array.size, array.dtype))
+            return tuple(layouts)
 
     def _bind(self, key: Hashable, launcher: Callable[..., None], *arguments: Any) -> Launch | None:
+        """Pack and cache the launch that `launcher(*arguments)` would make. Return None if it has nothing to do."""
         if len(_LAUNCHES) >= KNOWN_LAUNCHES:
             _LAUNCHES.clear()
         with self._device:
-            launch = _LAUNCHES[key] = recorded(launcher, *arguments)
+            launch = recorded(launcher, *arguments)
+            _LAUNCHES[key] = launch
         return launch
 
     def combine(self, op: str, targets: Sequence[Any], sources: Sequence[Any]) -> None:
@@ -139,23 +155,30 @@ class CudaStream:
             ValueError: If the arrays differ in dtype or size, there are too many of them, one is not contiguous, or a
                 host array is not pinned.
         """
-        key = self._number, op, len(targets), self._key(len(targets), (*targets, *sources))
-        if launch := _LAUNCHES.get(key) or self._bind_combine(key, op, targets, sources):
+        key = self._number, op, len(targets), self._layouts(len(targets), (*targets, *sources))
+        launch = _LAUNCHES.get(key)
+        if launch is None:
+            launch = self._bind_combine(key, op, targets, sources)
+        if launch is not None:
             self._on_gpu(launch, self._handle)
 
     def _bind_combine(self, key: Hashable, op: str, targets: Sequence[Any], sources: Sequence[Any]) -> Launch | None:
-        kinds = {(array.size, array.dtype.name) for array in (*targets, *sources)}
-        if len(kinds) != 1:
-            raise ValueError(f"arrays to reduce must have the same size and dtype, got {sorted(kinds)}")
-        (count, kind) = kinds.pop()
-        into = [self._address(f"targets[{row}]", array) for row, array in enumerate(targets)]
-        out_of = [self._address(f"sources[{row}]", array) for row, array in enumerate(sources)]
-        return self._bind(key, combine_at, "sum" if op == "avg" else op, kind, into, out_of, count)
+        formats = {(array.size, array.dtype.name) for array in (*targets, *sources)}
+        if len(formats) != 1:
+            raise ValueError(f"arrays to reduce must have the same size and dtype, got {sorted(formats)}")
+        count, dtype_name = formats.pop()
+        target_ptrs = [self._address(f"targets[{row}]", array) for row, array in enumerate(targets)]
+        source_ptrs = [self._address(f"sources[{row}]", array) for row, array in enumerate(sources)]
+        kernel_op = "sum" if op == "avg" else op
+        return self._bind(key, combine_at, kernel_op, dtype_name, target_ptrs, source_ptrs, count)
 
     def average(self, out: Any, total: Any, size: float) -> None:
         """Enqueue `out = total / size` for float arrays; see `hpcdist.kernels.average`."""
-        key = self._number, size, self._key(1, (out, total))
-        if launch := _LAUNCHES.get(key) or self._bind(key, average, out, total, size):
+        key = self._number, size, self._layouts(1, (out, total))
+        launch = _LAUNCHES.get(key)
+        if launch is None:
+            launch = self._bind(key, average, out, total, size)
+        if launch is not None:
             self._on_gpu(launch, self._handle)
 
     def split(self, parts: Any, array: Any) -> None:
@@ -180,13 +203,13 @@ class CudaStream:
             raise ValueError(f"{name} of shape {array.shape} is not contiguous; streams need contiguous arrays")
         if not isinstance(array, np.ndarray):
             return int(array.data.ptr)
-        at, runtime = int(array.__array_interface__["data"][0]), self._runtime
+        address = int(array.__array_interface__["data"][0])
         if array.nbytes and not isinstance(_owner_of(array), self._cupy.cuda.PinnedMemoryPointer):
             with self._device:
-                kind = runtime.pointerGetAttributes(at).type
-            if kind != runtime.memoryTypeHost:
+                memory_type = self._runtime.pointerGetAttributes(address).type
+            if memory_type != self._runtime.memoryTypeHost:
                 raise ValueError(f"{name} is in host memory that is not page-locked; allocate it with pinned()")
-        return at
+        return address
 
 
 def _owner_of(array: Any) -> object:

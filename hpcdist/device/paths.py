@@ -53,7 +53,9 @@ class PathSupport:
 
 def asked_for(path: str) -> str:
     """Return the requested way to transfer GPU data: `path`, or HPCDIST_PATH if that is set and `path` is "auto"."""
-    return current_name((os.environ.get(ENVIRONMENT) or AUTO) if path == AUTO else path)
+    if path == AUTO:
+        path = os.environ.get(ENVIRONMENT) or AUTO
+    return current_name(path)
 
 
 def current_name(path: str, *, warn: bool = True) -> str:
@@ -80,21 +82,24 @@ def decide(asked: str, support: PathSupport) -> tuple[str, str]:
     if asked not in SELECTABLE_PATHS:
         origin = f" ({ENVIRONMENT})" if os.environ.get(ENVIRONMENT) == asked else ""
         raise ArgumentError(f"unknown path {asked!r}{origin}; choose from {', '.join(SELECTABLE_PATHS)}")
-    forbidden = {PEER: against_peer(support), AWARE: against_aware(support), STAGED: None}
+    obstacles = {PEER: against_peer(support), AWARE: against_aware(support), STAGED: None}
     if asked == AUTO and support.nodes > 1 and support.is_tested:
         return _between_nodes(support)
     if asked == AUTO:
-        path = next(path for path, reason in forbidden.items() if reason is None)
-        return path, _why(path, support, forbidden)
-    if forbidden[asked]:
-        raise ArgumentError(f"path={asked!r} is not possible: {forbidden[asked]}. {_instead(asked, support)}")
-    return asked, f"{ENVIRONMENT}={asked}" if os.environ.get(ENVIRONMENT) == asked else "requested by the caller"
+        path = next(path for path, reason in obstacles.items() if reason is None)
+        return path, _why(path, support, obstacles)
+    if obstacles[asked]:
+        raise ArgumentError(f"path={asked!r} is not possible: {obstacles[asked]}. {_advice(asked, support)}")
+    if os.environ.get(ENVIRONMENT) == asked:
+        return asked, f"{ENVIRONMENT}={asked}"
+    return asked, "requested by the caller"
 
 
 def within_nodes(asked: str, support: PathSupport) -> str:
     """Return the path between the ranks of a node. A path that was asked for holds for all peers."""
     if asked != AUTO or support.nodes == 1 or not support.is_tested:
-        return decide(asked, support)[0]
+        path, _ = decide(asked, support)
+        return path
     if not against_peer_in_nodes(support):
         return PEER
     return STAGED if against_aware(support) else AWARE
@@ -105,25 +110,36 @@ def _between_nodes(support: PathSupport) -> tuple[str, str]:
 
     MPI needs no CUDA IPC between nodes. But an IOMMU that drops a GPU's data would drop a NIC's too.
     """
-    reason = against_aware(support if support.loses_data else replace(support, unopened=None))
-    between = f"staged through host memory: {reason}" if reason else f"this MPI is CUDA-aware ({support.source})"
+    network_support = support if support.loses_data else replace(support, unopened=None)
+    if reason := against_aware(network_support):
+        path = STAGED
+        between = f"staged through host memory: {reason}"
+    else:
+        path = AWARE
+        between = f"this MPI is CUDA-aware ({support.source})"
     within = "peer memory"
     if no_peer := against_peer_in_nodes(support):
         within = f"{within_nodes(AUTO, support)}, as there is no peer path: {no_peer}"
-    return STAGED if reason else AWARE, f"between the {support.nodes} nodes, {between}; within a node, {within}"
+    return path, f"between the {support.nodes} nodes, {between}; within a node, {within}"
 
 
 def against_peer(support: PathSupport) -> str | None:
     """Return the reason why the ranks cannot read each other's device memory, or None if they can."""
     if support.nodes > 1:
         return f"the ranks are on {support.nodes} nodes"
-    return support.unshareable or support.unopened or support.no_peer_access
+    return _against_ipc(support)
 
 
 def against_peer_in_nodes(support: PathSupport) -> str | None:
     """Return the reason why the ranks of each of several nodes cannot read each other's device memory, or None."""
-    untested = None if support.is_tested else "another path was requested"
-    return support.unshareable or support.unopened or support.no_peer_access or untested
+    if reason := _against_ipc(support):
+        return reason
+    return None if support.is_tested else "another path was requested"
+
+
+def _against_ipc(support: PathSupport) -> str | None:
+    """Return the first known obstacle to CUDA IPC within a node, or None."""
+    return support.unshareable or support.unopened or support.no_peer_access
 
 
 def against_aware(support: PathSupport) -> str | None:
@@ -138,18 +154,26 @@ def against_aware(support: PathSupport) -> str | None:
         return f"this MPI is not known to be CUDA-aware ({support.source})"
     if not support.aware:
         return f"this MPI is not CUDA-aware ({support.source})"
-    return support.unshareable or (support.unopened if support.nodes == 1 or support.is_tested else None)
+    if support.unshareable:
+        return support.unshareable
+    if support.nodes == 1 or support.is_tested:
+        return support.unopened
+    return None
 
 
-def _why(path: str, support: PathSupport, forbidden: dict[str, str | None]) -> str:
+def _why(path: str, support: PathSupport, obstacles: dict[str, str | None]) -> str:
     if path == PEER:
         return "all ranks are on one node and can map each other's device memory"
-    taken = f"this MPI is CUDA-aware ({support.source})"
-    summary = taken if path == AWARE else f"staged through host memory: {forbidden[AWARE]}"
-    return summary if forbidden[AWARE] == forbidden[PEER] else f"{summary}; no peer path: {forbidden[PEER]}"
+    if path == AWARE:
+        summary = f"this MPI is CUDA-aware ({support.source})"
+    else:
+        summary = f"staged through host memory: {obstacles[AWARE]}"
+    if obstacles[AWARE] == obstacles[PEER]:
+        return summary
+    return f"{summary}; no peer path: {obstacles[PEER]}"
 
 
-def _instead(path: str, support: PathSupport) -> str:
+def _advice(path: str, support: PathSupport) -> str:
     if path == AWARE and not support.aware:
         return (
             "Run `hpcdist doctor` in a job on these nodes to probe for CUDA support, set HPCDIST_CUDA_AWARE=1 if you "

@@ -14,7 +14,9 @@ from hpcdist.device.accelerator import accelerator_of
 def on_host(array: Any) -> NDArray:
     """Return `array` as a NumPy array. A device array is copied, after the work on the current stream."""
     device = accelerator_of(array)
-    return device.get(array).view(device.dtype_of(array)) if device else np.asarray(array)
+    if device is None:
+        return np.asarray(array)
+    return device.get(array).view(device.dtype_of(array))
 
 
 def downloader(array: Any) -> Callable[[], NDArray]:
