@@ -48,8 +48,9 @@ def accumulator_format(dtype: np.dtype, op: str, at_once: bool) -> AccumulatorFo
     if op in LOGICAL:
         return AccumulatorFormat(1, np.dtype(bool), LOGICAL[op])
     if op == "avg" and dtype.kind in "iu":
-        split = dtype.name in ("int32", "int64", "uint64")
-        return AccumulatorFormat(2, dtype, "sum") if split else AccumulatorFormat(1, np.dtype(np.int64), "sum")
+        if dtype.name in ("int32", "int64", "uint64"):
+            return AccumulatorFormat(2, dtype, "sum")
+        return AccumulatorFormat(1, np.dtype(np.int64), "sum")
     if op == "avg" and dtype.kind == "c":
         return AccumulatorFormat(2, np.finfo(dtype).dtype, op)
     if op == "avg" and dtype in HALF_FLOATS and not at_once:
@@ -70,8 +71,9 @@ def host_conversions(accumulator: NDArray, buffer: NDArray, out: NDArray, size: 
     The arrays are flat. The functions use compiled code where it exists and the arrays are aligned, and else NumPy.
     """
     name = buffer.dtype.name
-    is_plain = accumulator.dtype == bool or accumulator.nbytes == buffer.nbytes
-    if name not in WIDENED_DTYPES or is_plain or not (loops := loops_for(accumulator, buffer, out)):
+    is_widened = name in WIDENED_DTYPES and accumulator.dtype != bool and accumulator.nbytes != buffer.nbytes
+    loops = loops_for(accumulator, buffer, out) if is_widened else None
+    if not loops:
         return _numpy_conversions(accumulator, buffer, out, size)
     kind = WIDENED_DTYPES.index(name)
     return partial(loops.widen, kind, accumulator, buffer), partial(loops.narrow, kind, accumulator, out, size)
@@ -80,40 +82,47 @@ def host_conversions(accumulator: NDArray, buffer: NDArray, out: NDArray, size: 
 @in_default_mode
 def reduce_canonically(rows: NDArray, op: str) -> NDArray:
     """Reduce the rows of a matrix in this process, with the bits that `algorithm="reproducible"` gives one per rank."""
-    size, wide, result = len(rows), accumulator_format(rows.dtype, op, at_once=False), np.empty_like(rows[0])
+    size = len(rows)
+    wide = accumulator_format(rows.dtype, op, at_once=False)
+    result = np.empty_like(rows[0])
     sums = np.empty((size, wide.each * result.size), wide.dtype)
     prescale = prescale_for(size) if wide.op == "avg" else 1
     for total, row in zip(sums, rows, strict=True):
-        host_conversions(total, row, result, size)[0]()
+        widen, _ = host_conversions(total, row, result, size)
+        widen()
         combine_in_order(wide.op, [total], [total], prescale)
-    for distance in (1 << k for k in range((size - 1).bit_length())):
+    for level in range((size - 1).bit_length()):  # a binary tree over the rows, with its root in row 0
+        distance = 1 << level
         for left, right in zip(sums[:: 2 * distance], sums[distance :: 2 * distance], strict=False):
             combine_in_order(wide.op, [left, right], [left])
-    combine_in_order(wide.op, [sums[0]], [sums[0]], size / prescale if wide.op == "avg" else 1)
-    host_conversions(sums[0], result, result, size)[1]()
+    divisor = size / prescale if wide.op == "avg" else 1
+    combine_in_order(wide.op, [sums[0]], [sums[0]], divisor)
+    _, narrow = host_conversions(sums[0], result, result, size)
+    narrow()
     return result
 
 
 def _numpy_conversions(accumulator: NDArray, buffer: NDArray, out: NDArray, size: int) -> Conversions:
     if buffer.dtype.kind == "c":
-        buffer, out = buffer.view(accumulator.dtype), out.view(accumulator.dtype)
-    split = accumulator.size > buffer.size
+        buffer = buffer.view(accumulator.dtype)
+        out = out.view(accumulator.dtype)
+    is_split = accumulator.size > buffer.size
 
     @in_default_mode
-    def enter() -> None:
-        accumulator[:] = split_up(buffer) if split else buffer
+    def widen() -> None:
+        accumulator[:] = split_up(buffer) if is_split else buffer
 
     @in_default_mode
-    def leave() -> None:
+    def narrow() -> None:
         with np.errstate(all="ignore"):
-            if split:
+            if is_split:
                 out[:] = joined(accumulator, size)
             elif accumulator.dtype.kind == "i" and accumulator.dtype != out.dtype:
                 out[:] = np.sign(accumulator) * (np.abs(accumulator) // size)
             else:
                 out[:] = accumulator
 
-    return enter, leave
+    return widen, narrow
 
 
 def _device_conversions(accelerator: Accelerator, accumulator: Any, buffer: Any, out: Any, size: int) -> Conversions:
@@ -125,23 +134,30 @@ def _device_conversions(accelerator: Accelerator, accumulator: Any, buffer: Any,
     from hpcdist.device.shared_streams import shared_streams
 
     has_kernels = accelerator.dtype_of(buffer).name in WIDENED_DTYPES and accumulator.dtype != bool
-    integers = buffer.dtype.kind == "i"
-    array_enter, array_leave = _numpy_conversions(accumulator, buffer, out, size)
+    is_integer = buffer.dtype.kind == "i"
+    widen_without_kernel, narrow_without_kernel = _numpy_conversions(accumulator, buffer, out, size)
 
-    def enter() -> None:
+    def widen() -> None:
         stream = accelerator.current()
-        stream.split(accumulator, buffer) if integers else stream.average(accumulator, buffer, 1)
+        if is_integer:
+            stream.split(accumulator, buffer)
+        else:
+            stream.average(accumulator, buffer, 1)  # a division by 1 only converts the type
 
-    def leave() -> None:
+    def narrow() -> None:
         stream = shared_streams(accelerator).compute
-        if has_kernels:
-            stream.join(out, accumulator, size) if integers else stream.average(out, accumulator, 1)
+        if has_kernels and is_integer:
+            stream.join(out, accumulator, size)
+        elif has_kernels:
+            stream.average(out, accumulator, 1)
         else:
             with stream.made_current():
-                array_leave()
+                narrow_without_kernel()
         stream.record().wait()
 
-    return enter if has_kernels else array_enter, leave
+    if has_kernels:
+        return widen, narrow
+    return widen_without_kernel, narrow
 
 
 class Averaged(Bound):
@@ -168,34 +184,39 @@ class Averaged(Bound):
         """
         conversions = partial(_device_conversions, accelerator) if accelerator else host_conversions
         arrays = accumulator, buffer.reshape(-1), out.reshape(-1)
-        self._inner, self._keep = inner, [*arrays]
-        self._enter, self._leave = conversions(*arrays, size)
-        self.executor, self.requests, self.payload = inner.executor, inner.requests, inner.payload
+        self._inner = inner
+        self._keep = [*arrays]
+        self._widen, self._narrow = conversions(*arrays, size)
+        self.executor = inner.executor
+        self.requests = inner.requests
+        self.payload = inner.payload
         super().__init__()
 
     def _begin(self) -> None:
-        self._enter()
+        self._widen()
         self._inner.start()
 
     def _attempt(self) -> bool:
-        done = self._inner.test()
-        if done:
-            self._leave()
-        return done
+        if not self._inner.test():
+            return False
+        self._narrow()
+        return True
 
     def _complete(self) -> None:
         self._inner.wait()
-        self._leave()
+        self._narrow()
 
     def _run_whole(self) -> None:
-        self._enter()
+        self._widen()
         self._inner()
-        self._leave()
+        self._narrow()
 
     def _forget(self) -> None:
         self._inner.requests = []  # already freed by `Bound.free`
         self._inner.free()
-        self._keep, self._enter, self._leave = [], _nothing, _nothing
+        self._keep = []
+        self._widen = _nothing
+        self._narrow = _nothing
 
     def _position(self) -> Hashable:
         return self._inner.progress()

@@ -86,33 +86,50 @@ class BoundProgram(BoundCalls):
             raise ValueError(f"op={op!r} requires a program lowered with average={op == 'avg'}, got {program.average}.")
         if program.reachable:
             raise ValueError(f"{program.name} accesses other ranks' memory, but a transport carries only messages.")
-        self.program, self.op, self.tag = program, op, tag
+        self.program = program
+        self.op = op
+        self.tag = tag
         self.dtype = buffer.dtype if accelerator is None else accelerator.dtype_of(buffer)
         self.transport = transport
         self.requests: list[Request] = []
         self.inbox = allocate_scratch(program, buffer.dtype, accelerator) if inbox is None else inbox
         self._memory = Memory(buffer, source, self.inbox, device_inbox)
-        copied = None if copy_from is None else (buffer.reshape(-1), copy_from.reshape(-1))
-        calls = [self._call(op) for op in program.operations]
+        input_copy = None if copy_from is None else (buffer.reshape(-1), copy_from.reshape(-1))
+        calls = [self._call(operation) for operation in program.operations]
         self.requests = [call.request for call in calls if call.request]
-        sent = sum(operation.count for operation in program.operations if operation.kind is OpKind.SEND)
-        self.payload = transport.payload if isinstance(transport, CodedTransport) else sent * self.dtype.itemsize
-        if accelerator is None:
-            copies = [Call(ExecutorAction.DO, targets=copied[:1], sources=copied[1:])] if copied else []
-            self._calls = copies + self._ordered(calls)
-            self._runner = PythonRunner(self._calls)
+        if isinstance(transport, CodedTransport):
+            self.payload = transport.payload
         else:
-            if any(call.op for call in calls):
-                prepare(accelerator, op, self.dtype)
-            input_ready = InputReady(accelerator, copied)
-            if isinstance(transport, DeviceCodedTransport):
-                self._calls = start_and_wait(input_ready) + on_stream(transport.stream, self._ordered(calls))
-                self._runner = PythonRunner(self._calls)
-            else:
-                self._calls = [Call(ExecutorAction.START, request=input_ready), *calls]
-                self._runner = DeviceRunner(accelerator, program, self._calls)
+            sent = sum(operation.count for operation in program.operations if operation.kind is OpKind.SEND)
+            self.payload = sent * self.dtype.itemsize
+        if accelerator is None:
+            self._set_up_host_runner(calls, input_copy)
+        else:
+            self._set_up_device_runner(accelerator, calls, input_copy)
         self.executor = self._runner.name
         super().__init__()
+
+    def _set_up_host_runner(self, calls: Sequence[Call], input_copy: tuple[NDArray, NDArray] | None) -> None:
+        """Arrange to run `calls` in order, after the copy of `input_copy`, which is (target, source)."""
+        self._calls = self._ordered(calls)
+        if input_copy:
+            target, source = input_copy
+            self._calls.insert(0, Call(ExecutorAction.DO, targets=(target,), sources=(source,)))
+        self._runner = PythonRunner(self._calls)
+
+    def _set_up_device_runner(
+        self, accelerator: Accelerator, calls: Sequence[Call], input_copy: tuple[DeviceArray, DeviceArray] | None
+    ) -> None:
+        """Arrange to run `calls` after the caller's stream: in dependency order, or for a codec in program order."""
+        if any(call.op for call in calls):
+            prepare(accelerator, self.op, self.dtype)
+        input_ready = InputReady(accelerator, input_copy)
+        if isinstance(self.transport, DeviceCodedTransport):
+            self._calls = start_and_wait(input_ready) + on_stream(self.transport.stream, self._ordered(calls))
+            self._runner = PythonRunner(self._calls)
+        else:
+            self._calls = [Call(ExecutorAction.START, request=input_ready), *calls]
+            self._runner = DeviceRunner(accelerator, self.program, self._calls)
 
     def _call(self, operation: Operation) -> Call:
         """Bind one operation of the program to its arrays or request, and return it as an executable `Call`.
@@ -120,28 +137,31 @@ class BoundProgram(BoundCalls):
         For a message, the call only starts it; the wait is added later.
         """
         kind = operation.kind
-        mine = self._memory.view(operation.start, operation.count)
+        view = self._memory.view(operation.start, operation.count)
         if kind in (OpKind.SEND, OpKind.RECV):
             transport: Transport = self.transport
             if isinstance(transport, CodedTransport):  # the codec needs the elements' offset in the buffer
                 into_buffer = operation.start < self.program.chunk_map.count
                 transport = transport.at(self.program.chunk_map.start(operation.row), into_buffer)
-            move = transport.send if kind is OpKind.SEND else transport.receive
-            return Call(ExecutorAction.START, operation, move(mine, operation.peer, self.tag))
+            create_request = transport.send if kind is OpKind.SEND else transport.receive
+            return Call(ExecutorAction.START, operation, create_request(view, operation.peer, self.tag))
         if isinstance(self.transport, CodedTransport):
             self.transport.changes(operation.start, operation.stop)
         if kind is OpKind.DIVIDE:
-            return Call(ExecutorAction.DO, operation, sources=(mine,), targets=(mine,), divisor=operation.divisor)
+            return Call(ExecutorAction.DO, operation, sources=(view,), targets=(view,), divisor=operation.divisor)
         sources = tuple(self._memory.view(place.start, operation.count) for place in operation.operands)
         op = self.op if kind is OpKind.REDUCE else ""
-        return Call(ExecutorAction.DO, operation, op=op, sources=sources, targets=(mine,), divisor=operation.divisor)
+        return Call(ExecutorAction.DO, operation, op=op, sources=sources, targets=(view,), divisor=operation.divisor)
 
     def _ordered(self, calls: Sequence[Call]) -> list[Call]:
         """Return `calls` in execution order, with the wait for each message inserted as late as possible."""
-        order = in_order(self.program.operations)
-        return [
-            replace(calls[number], act=act) if act is ExecutorAction.WAIT else calls[number] for act, number in order
-        ]
+        ordered = []
+        for action, number in in_order(self.program.operations):
+            if action is ExecutorAction.WAIT:
+                ordered.append(replace(calls[number], act=action))
+            else:
+                ordered.append(calls[number])
+        return ordered
 
     def insert(self, step: int, function: Callable[[], object]) -> None:
         """Inject a fault by calling `function` when the collective reaches schedule step `step`.
@@ -149,9 +169,12 @@ class BoundProgram(BoundCalls):
         If this rank has no operation in that step, `function` is called before its next operation or at the end. The
         program is interpreted in Python from then on.
         """
-        late = (call.operation is not None and call.operation.step >= step for call in self._calls)
-        place = next((number for number, is_late in enumerate(late) if is_late), len(self._calls))
-        self._calls = [*self._calls[:place], Call(ExecutorAction.DO, function=function), *self._calls[place:]]
+        index = len(self._calls)
+        for number, call in enumerate(self._calls):
+            if call.operation is not None and call.operation.step >= step:
+                index = number
+                break
+        self._calls = [*self._calls[:index], Call(ExecutorAction.DO, function=function), *self._calls[index:]]
         self._runner = PythonRunner(self._calls)
 
     _run_whole = BoundCalls._complete
@@ -166,16 +189,20 @@ class BoundProgram(BoundCalls):
         schedule = self.program.schedule
         where = f"rank {self.transport.rank} of {schedule.size} in {schedule.name} ({self.op}, {self.dtype}"
         where += f", {self.program.chunk_map.count * self.dtype.itemsize} bytes, run {self._run})"
-        position = self._runner.position
-        call = next(iter(self._calls[position:]), None) if self.running else None  # None after the last call
-        op = call.operation if call else None
-        if op is None and self.running and (self.executor == DeviceRunner.name or (call and call.request)):
-            is_first = call is not None and isinstance(call.request, InputReady)
-            return f"{where}: waits for {'earlier work' if is_first else 'its last work'} on its device"
-        if call is None or op is None:
+        if not self.running:
             return f"{where} is between two runs"
-        step = f"step {op.step} of {len(schedule.steps)}"
-        fills_outbox = op.kind is OpKind.COPY and op.start >= self.program.outbox_start
-        direction = "to" if op.kind is OpKind.SEND or fills_outbox else "from"
-        nbytes = op.count * self.dtype.itemsize
-        return f"{where}, {step}: {op.kind.value} {nbytes} bytes {direction} rank {op.peer}"
+        call = next(iter(self._calls[self._runner.position :]), None)  # None after the last call
+        if call and call.operation:
+            return f"{where}, {self._describe_operation(call.operation)}"
+        if call and isinstance(call.request, InputReady):
+            return f"{where}: waits for earlier work on its device"
+        if self.executor == DeviceRunner.name or (call and call.request):
+            return f"{where}: waits for its last work on its device"
+        return f"{where} is between two runs"
+
+    def _describe_operation(self, operation: Operation) -> str:
+        step = f"step {operation.step} of {len(self.program.schedule.steps)}"
+        fills_outbox = operation.kind is OpKind.COPY and operation.start >= self.program.outbox_start
+        direction = "to" if operation.kind is OpKind.SEND or fills_outbox else "from"
+        nbytes = operation.count * self.dtype.itemsize
+        return f"{step}: {operation.kind.value} {nbytes} bytes {direction} rank {operation.peer}"

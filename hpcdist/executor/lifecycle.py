@@ -36,7 +36,8 @@ class Bound(ABC):
     needed: Need | None = None
 
     def __init__(self) -> None:
-        self._state, self._run = IDLE, 0
+        self._state = IDLE
+        self._run = 0
         self._unusable = ""  # reason why the program can no longer run
         WATCHDOG.watch(self)
 
@@ -129,13 +130,13 @@ class Bound(ABC):
         if not self.running:
             return True
         try:
-            done = self._attempt()
+            is_complete = self._attempt()
         except BaseException as error:
             self._fail(error)
             raise
-        if done:
+        if is_complete:
             self._end()
-        return done
+        return is_complete
 
     def wait(self) -> None:
         """Block until the collective or graph started by `start` is complete."""
@@ -173,7 +174,8 @@ class Bound(ABC):
             _IN_FLIGHT.add(self)
         else:
             self._forget()
-        self._state, self._unusable = CLOSED, "it was closed"
+        self._unusable = "it was closed"
+        self._state = CLOSED
 
     def progress(self) -> Hashable | None:
         """Return (execution count, current position), which the watchdog samples to detect a hang.
@@ -193,7 +195,8 @@ class Bound(ABC):
         _IN_FLIGHT.discard(self)
 
     def _fail(self, error: BaseException) -> None:
-        self._state, self._unusable = FAILED, f"its last run ended with {error!r}"
+        self._unusable = f"its last run ended with {error!r}"
+        self._state = FAILED
         _IN_FLIGHT.add(self)  # pending messages and device work may still write to the buffers
 
     def _refuse(self) -> None:

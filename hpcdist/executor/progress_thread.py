@@ -41,9 +41,11 @@ class PendingRun:
         if not self.lock.acquire(blocking=False):
             return
         try:
-            self.over = self.over or self._poll()
+            if not self.over:
+                self.over = self._poll()
         except BaseException as error:
-            self.over, self.error = True, error  # re-raised in the caller's thread
+            self.over = True
+            self.error = error  # re-raised in the caller's thread
         finally:
             self.lock.release()
 
@@ -78,13 +80,13 @@ class ProgressThread:
             self._change.notify()
 
     def _loop(self) -> None:
-        while runs := self._next():
+        while runs := self._wait_for_runs():
             for run in runs:
                 run.advance()
             del runs, run  # hold no references while sleeping
             time.sleep(INTERVAL)
 
-    def _next(self) -> list[PendingRun]:
+    def _wait_for_runs(self) -> list[PendingRun]:
         """Block until there are unfinished operations to poll and return them. Return an empty list at shutdown."""
         with self._change:
             self._runs = [run for run in self._runs if not run.over]
@@ -144,8 +146,9 @@ def resolve_progress_mode(progress: str, topology: Sequence[int], on_device: boo
         raise ValueError(f"progress must be {AUTO!r}, {CALLS!r} or {THREAD!r}, not {progress!r:.60}.")
     allowed = _mpi_allows_threads()
     if progress == AUTO:
-        helps = len(topology if on_device else set(topology)) > 1
-        return THREAD if helps and allowed else CALLS
+        participants = topology if on_device else set(topology)  # the ranks, or for host memory the nodes
+        thread_helps = len(participants) > 1
+        return THREAD if thread_helps and allowed else CALLS
     if progress == THREAD and not allowed:
         raise RuntimeError(
             "progress='thread' requires MPI_THREAD_MULTIPLE, but MPI was initialized without it. Keep the default "
@@ -192,7 +195,9 @@ class BackgroundRun:
             topology: Node number of each rank.
             accelerator: Device that holds the program's buffers, or None for host memory.
         """
-        self._program, self._topology, self._accelerator = program, topology, accelerator
+        self._program = program
+        self._topology = topology
+        self._accelerator = accelerator
         self._pending: PendingRun | None = None  # the current run, while it is attached to the progress thread
 
     def start(self, progress: str) -> None:
@@ -205,7 +210,8 @@ class BackgroundRun:
             PROGRESS.begin()
         if self._pending:
             with self._pending.lock:  # wait for the thread to finish its last poll
-                self._pending = None if self._pending.over else self._pending
+                if self._pending.over:
+                    self._pending = None
         self._program.start()
         if mode == THREAD and self._program.running:
             self._pending = PendingRun(self._poll)
@@ -223,7 +229,7 @@ class BackgroundRun:
         if pending is None:
             return self._program.test()
         with pending.lock:
-            self._raise(pending)
+            self._raise_error_of(pending)
             pending.over = self._program.test()
         if pending.over:
             self._pending = None  # break the reference cycle, so that the buffers are freed with the plan
@@ -236,19 +242,21 @@ class BackgroundRun:
 
     def detach_progress(self) -> None:
         """Stop the progress thread from polling the operation; the caller must then call `test` or `wait`."""
-        pending, self._pending = self._pending, None
+        pending = self._pending
+        self._pending = None
         if pending:
             with pending.lock:
                 pending.over = True
-            self._raise(pending)
+            self._raise_error_of(pending)
 
     def wait(self) -> None:
         """Block until the started operation is complete."""
         self.detach_progress()
         self._program.wait()
 
-    def _raise(self, pending: PendingRun) -> None:
+    def _raise_error_of(self, pending: PendingRun) -> None:
         """Re-raise, once, any exception that the operation raised in the progress thread."""
-        error, pending.error = pending.error, None
+        error = pending.error
+        pending.error = None
         if error:
             raise error

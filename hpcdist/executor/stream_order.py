@@ -96,8 +96,13 @@ def device_work(stream: Stream, call: Call) -> Callable[[], None]:
 
 def on_stream(stream: Stream, calls: Iterable[Call]) -> list[Call]:
     """Return `calls` with their local work enqueued on `stream`, followed by a wait for that work."""
-    work = (replace(call, function=device_work(stream, call)) if call.targets else call for call in calls)
-    return [*work, *start_and_wait(DeviceRequest(stream))]
+    stream_calls = []
+    for call in calls:
+        if call.targets:
+            stream_calls.append(replace(call, function=device_work(stream, call)))
+        else:
+            stream_calls.append(call)
+    return stream_calls + start_and_wait(DeviceRequest(stream))
 
 
 def start_and_wait(request: Request) -> list[Call]:
@@ -109,12 +114,17 @@ class StagedSend:
     """A send of device `memory`. `request` sends the pinned array `staging`, after `stream` has filled it."""
 
     def __init__(self, request: Request, stream: Stream, memory: DeviceArray, staging: NDArray) -> None:
-        self._request, self._stream, self._arrays = request, stream, (staging, memory)
-        self.test, self.wait, self.free = request.test, request.wait, request.free
+        self._request = request
+        self._stream = stream
+        self._memory = memory
+        self._staging = staging
+        self.test = request.test
+        self.wait = request.wait
+        self.free = request.free
 
     def start(self) -> None:
         """Wait for the stream's work and the copy, and start the message."""
-        self._stream.copy(*self._arrays)
+        self._stream.copy(self._staging, self._memory)
         self._stream.record().wait()
         self._request.start()
 
@@ -123,14 +133,17 @@ class StagedReceive:
     """A receive into device `memory`. `request` fills the pinned array `staging`, which `stream` then copies."""
 
     def __init__(self, request: Request, stream: Stream, memory: DeviceArray, staging: NDArray) -> None:
-        self._request, self._copy = request, partial(stream.copy, memory, staging)
-        self.start, self.free = request.start, request.free
+        self._request = request
+        self._copy = partial(stream.copy, memory, staging)
+        self.start = request.start
+        self.free = request.free
 
     def test(self) -> bool:
         """Return whether the message has arrived, and if so enqueue the copy."""
-        if has_arrived := self._request.test():
-            self._copy()
-        return has_arrived
+        if not self._request.test():
+            return False
+        self._copy()
+        return True
 
     def wait(self) -> None:
         """Block until the message has arrived, and enqueue the copy."""

@@ -64,28 +64,31 @@ class OneKernel:
         Raises:
             AgreedError: On all ranks, if one cannot allocate or map the memory.
         """
-        self.rank, self.size, self.device = transport.rank, transport.size, device
+        self.rank = transport.rank
+        self.size = transport.size
+        self.device = device
         self._timeout = TIMEOUTS * watchdog.timeout()
 
         def allocate() -> tuple[DeviceArray, NDArray[np.int32], object]:
-            own = device.empty(allreduce.workspace_nbytes(blocks_for(nbytes), self.size), np.uint8)
-            own.fill(0)
+            workspace = device.empty(allreduce.workspace_nbytes(blocks_for(nbytes), self.size), np.uint8)
+            workspace.fill(0)
             device.current().record().wait()
-            return own, device.pinned(2, np.int32), device.share(own)
+            return workspace, device.pinned(2, np.int32), device.share(workspace)
 
-        own, control, share = on_all(transport.comm, allocate)
+        workspace, control, share = on_all(transport.comm, allocate)
         control.fill(0)
-        transport.exported.setdefault(tag, []).append(own)
+        transport.exported.setdefault(tag, []).append(workspace)
         shares = transport.exchange(share, "share their workspaces")
         mapped = on_all(transport.comm, lambda: [device.opened(share, np.uint8) for share in shares])
-        self._used, self._control = _InUse(control, device.current(), [*mapped, own]), control.data
-        self._addresses = [*map(address_of, mapped)]
-        self.close = weakref.finalize(self, self._used.drain)  # also at exit, before MPI_Finalize lets peers leave
+        self._in_use = _InUse(control, device.current(), [*mapped, workspace])
+        self._control = control.data  # a memoryview is faster to index than an array
+        self._addresses = [address_of(array) for array in mapped]
+        self.close = weakref.finalize(self, self._in_use.drain)  # also at exit, before MPI_Finalize lets peers leave
 
     def bind(self, op: str, dtype: np.dtype) -> Launch:
         """Compile the kernel for a reduction, and return it for `enqueue`."""
         timeout_ns = int(min(1e9 * self._timeout, NEVER_NS))
-        return allreduce.bind(op, dtype.name, address_of(self._used.control), timeout_ns, self.rank, self._addresses)
+        return allreduce.bind(op, dtype.name, address_of(self._in_use.control), timeout_ns, self.rank, self._addresses)
 
     def enqueue(self, launch: Launch, buffer: DeviceArray, out: DeviceArray) -> None:
         """Enqueue the all-reduce of the contiguous `buffer` into `out` on the current stream.
@@ -95,26 +98,28 @@ class OneKernel:
         """
         if self._control[MISSING]:
             self.check()
-        stream, used, words, nbytes = self.device.current(), self._used, launch.words, buffer.nbytes
-        if stream.raw is not used.stream.raw:  # the kernels share the workspace, so they must not overlap
-            stream.follow(used.stream.record())
-            used.stream = stream
-        words[0], words[1], words[2], words[3] = (
-            out.data.ptr,
-            buffer.data.ptr,
-            buffer.size,
-            parts_for(nbytes, self.size),
-        )
+        stream = self.device.current()
+        in_use = self._in_use
+        if stream.raw is not in_use.stream.raw:  # the kernels share the workspace, so they must not overlap
+            stream.follow(in_use.stream.record())
+            in_use.stream = stream
+        nbytes = buffer.nbytes
+        arguments = launch.words
+        arguments[0] = out.data.ptr
+        arguments[1] = buffer.data.ptr
+        arguments[2] = buffer.size
+        arguments[3] = parts_for(nbytes, self.size)
         launch.blocks = blocks_for(nbytes)
         stream.launch(launch)
 
     def check(self) -> None:
         """Raise TimeoutError if a kernel has given up."""
         if missing := self._control[MISSING]:
-            how = "was aborted" if self._control[ABORT] else f"gave up after {self._timeout:g} s"
+            awaited_rank = missing - 1  # the kernel adds 1, so that 0 means no rank
+            outcome = "was aborted" if self._control[ABORT] else f"gave up after {self._timeout:g} s"
             raise TimeoutError(
-                f"the all-reduce kernel of rank {self.rank} {how} while it waited for rank {missing - 1}, which ends "
-                f"this process's use of its GPU; the limit is {TIMEOUTS} times HPCDIST_TIMEOUT"
+                f"the all-reduce kernel of rank {self.rank} {outcome} while it waited for rank {awaited_rank}, "
+                f"which ends this process's use of its GPU; the limit is {TIMEOUTS} times HPCDIST_TIMEOUT"
             )
 
     def is_done(self, event: Event) -> bool:
@@ -145,7 +150,8 @@ class OneKernelProgram(Bound):
     executor = "gpu_one_kernel"
 
     def __init__(self, group: OneKernel, op: str, buffer: DeviceArray, out: DeviceArray) -> None:
-        self.group, self.requests = group, []
+        self.group = group
+        self.requests = []
         self._where = f"rank {group.rank} of {group.size} in one_kernel ({op}, {buffer.dtype}, {buffer.nbytes} bytes"
         self._enqueue: Callable[[], object] = partial(group.enqueue, group.bind(op, buffer.dtype), buffer, out)
         self._event: Event
@@ -177,7 +183,7 @@ class OneKernelProgram(Bound):
 
     def _forget(self) -> None:
         self.group.close()
-        self._enqueue = tuple
+        self._enqueue = lambda: None
 
     def _position(self) -> int:
         return 0

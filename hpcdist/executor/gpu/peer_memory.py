@@ -64,24 +64,30 @@ class PeerMemoryProgram(BoundCalls):
         accelerator = accelerator_of(out)
         if accelerator is None:
             raise ValueError("the peer-memory executor requires device memory, but out is in host memory.")
-        self.program, self.op, self.tag = program, op, tag
+        self.program = program
+        self.op = op
+        self.tag = tag
         self.dtype = accelerator.dtype_of(out)
         if any(operation.kind in (OpKind.REDUCE, OpKind.DIVIDE) for operation in program.operations):
             prepare(accelerator, op, self.dtype, many=True)
         self._transport = transport
         source = buffer if program.reads_input else None
-        scratch = allocate_scratch(program, self.dtype, accelerator) if scratch is None else scratch
-        peers = _PeerArrays(transport, program, accelerator, tag, [out] if source is None else [out, source])
-        copied = None if buffer is out or program.reads_input else (out, buffer)
+        if scratch is None:
+            scratch = allocate_scratch(program, self.dtype, accelerator)
+        shared_arrays = [out] if source is None else [out, source]
+        peers = _PeerArrays(transport, program, accelerator, tag, shared_arrays)
+        input_copy = None if buffer is out or program.reads_input else (out, buffer)
         binder = _Binder(accelerator, op, Memory(out, source, scratch), peers)
-        groups = _fused(program.operations)
-        fused = replace(program, operations=tuple(_merged(program.operations, groups)))
-        self._calls = [Call(ExecutorAction.START, request=InputReady(accelerator, copied))]
+        groups = _fusion_groups(program.operations)
+        fused = replace(program, operations=tuple(_fused_operations(program.operations, groups)))
+        self._calls = [Call(ExecutorAction.START, request=InputReady(accelerator, input_copy))]
         for operation, group in zip(fused.operations, groups, strict=True):
-            self._calls.append(binder.call(operation, [program.operations[number] for number in group]))
+            members = [program.operations[number] for number in group]
+            self._calls.append(binder.call(operation, members))
         self._runner = DeviceRunner(accelerator, fused, self._calls, progress_mpi)
         self.requests = peers.requests
-        self.payload = self.dtype.itemsize * sum(op.count for op in program.operations if op.kind is OpKind.SEND)
+        sent = sum(operation.count for operation in program.operations if operation.kind is OpKind.SEND)
+        self.payload = sent * self.dtype.itemsize
         super().__init__()
 
     def describe(self) -> str:
@@ -114,34 +120,44 @@ class _Binder:
         self._peers = peers
 
     def call(self, operation: Operation, group: Sequence[Operation]) -> Call:
-        """Return the call for `operation`, which stands for a group of `_fused`."""
+        """Return the call for `operation`, which stands for all operations of the fused `group`."""
         if operation.kind is OpKind.BARRIER:
             return Call(ExecutorAction.START, operation, self._peers.barrier())
         if operation.kind.waits:
             memory = self._memory.view(operation.start, operation.count)
             return Call(ExecutorAction.START, operation, self._peers.message(operation, memory))
         if not operation.accesses_peers:
-            return self._on_arrays(operation, group)
-        if operation.kind is OpKind.COPY and len(group) > 1:
+            return self._array_call(operation, group)
+        if operation.kind is OpKind.COPY and len(group) > 1:  # `_peer_work` runs such copies as a sum of integers
             prepare(self._accelerator, "sum", _as_integers(self._memory.view(0, 1)).dtype, many=True)
-        bind = cache(partial(self._peer_work, operation, group))  # the peers' arrays are known only in the first run
-        return Call(ExecutorAction.DO, operation, function=lambda: bind()())
+        # The peers' arrays are not known before the first run, so the work is bound when it is first enqueued.
+        bind_once = cache(partial(self._peer_work, operation, group))
 
-    def _on_arrays(self, operation: Operation, group: Sequence[Operation]) -> Call:
+        def enqueue() -> None:
+            work = bind_once()
+            work()
+
+        return Call(ExecutorAction.DO, operation, function=enqueue)
+
+    def _array_call(self, operation: Operation, group: Sequence[Operation]) -> Call:
         count = operation.count
         targets = tuple(self._view(Location(member.owner, member.start), count) for member in group)
-        sources = tuple(self._view(operand, count) for operand in operation.operands) or targets
+        sources = tuple(self._view(operand, count) for operand in operation.operands)
+        if not sources:  # a division works in place
+            sources = targets
         op = self._op if operation.kind is OpKind.REDUCE else ""
         return Call(ExecutorAction.DO, operation, op=op, sources=sources, targets=targets, divisor=operation.divisor)
 
     def _peer_work(self, operation: Operation, group: Sequence[Operation]) -> Callable[[], None]:
         """Return the function that enqueues a group as one kernel or copy."""
         stream = shared_streams(self._accelerator).peer
-        call = self._on_arrays(operation, group)
+        call = self._array_call(operation, group)
         if call.op or len(group) == 1:
             return device_work(stream, call)
         # The sum of a single array of integers copies its bits to all targets.
-        return partial(stream.combine, "sum", [*map(_as_integers, call.targets)], [*map(_as_integers, call.sources)])
+        targets = [_as_integers(array) for array in call.targets]
+        sources = [_as_integers(array) for array in call.sources]
+        return partial(stream.combine, "sum", targets, sources)
 
     def _view(self, place: Location, count: int) -> DeviceArray:
         memory = self._memory if place.rank == HERE else self._peers.memory(place.rank)
@@ -152,7 +168,7 @@ def _as_integers(array: DeviceArray) -> DeviceArray:
     return array.view(f"i{min(array.dtype.itemsize, 4)}")
 
 
-def _fused(operations: Sequence[Operation]) -> list[list[int]]:
+def _fusion_groups(operations: Sequence[Operation]) -> list[list[int]]:
     """Group the indices of the operations that one kernel can do.
 
     These are a step's copies of one range to several peers, together with a reduction in peer memory that produces the
@@ -166,7 +182,7 @@ def _fused(operations: Sequence[Operation]) -> list[list[int]]:
             continue
         key = operation.step, operation.operands[0], operation.count
         if key not in copies:
-            if not _reduces_source(operations[number - 1], operation):
+            if not _reduces_source(operations[number - 1], operation):  # otherwise it joins the reduction's group
                 groups.append([])
             copies[key] = groups[-1]
         copies[key].append(number)
@@ -179,11 +195,13 @@ def _reduces_source(reduction: Operation, copy: Operation) -> bool:
     return reduction.kind is OpKind.REDUCE and reduction.accesses_peers and is_same_range
 
 
-def _merged(operations: Sequence[Operation], groups: Sequence[Sequence[int]]) -> Iterator[Operation]:
+def _fused_operations(operations: Sequence[Operation], groups: Sequence[Sequence[int]]) -> Iterator[Operation]:
     """Yield the first operation of each group, with the indices of the groups that any member depends on."""
     group_of = {number: index for index, group in enumerate(groups) for number in group}
     for index, group in enumerate(groups):
-        after = {group_of[dependency] for number in group for dependency in operations[number].after}
+        after: set[int] = set()
+        for number in group:
+            after.update(group_of[dependency] for dependency in operations[number].after)
         yield replace(operations[group[0]], after=tuple(sorted(after - {index})))
 
 
@@ -199,40 +217,50 @@ class _PeerArrays:
         arrays: Sequence[DeviceArray],
     ) -> None:
         token = np.concatenate([packed(accelerator.share(array)) for array in arrays])
-        self._transport, self._ranks, self._tag = transport, program.reachable, tag
-        self._tokens = TokenBarrier(transport, program.reachable, tag, token, READY)
-        self._known = {rank: [PeerMemory(accelerator, rank, array) for array in arrays] for rank in self._tokens.tokens}
-        self.requests: list[Request] = [self._tokens]
-        self._given = False
+        self._transport = transport
+        self._ranks = program.reachable
+        self._tag = tag
+        self._handle_exchange = TokenBarrier(transport, program.reachable, tag, token, READY)
+        self._mappings: dict[int, list[PeerMemory]] = {}  # by rank
+        for rank in self._handle_exchange.tokens:
+            self._mappings[rank] = [PeerMemory(accelerator, rank, array) for array in arrays]
+        self.requests: list[Request] = [self._handle_exchange]
+        self._has_barrier = False
 
     def barrier(self) -> Barrier:
         """Return the request for the collective's next barrier. The first one ever also exchanges the IPC handles."""
-        self.requests.append(
-            barrier := MessageBarrier(self._transport, self._ranks, self._tag, WRITTEN if self._given else READY)
-        )
-        is_first, self._given = not self._given, True
-        return _FirstThen(self._tokens, barrier) if is_first else barrier
+        is_first = not self._has_barrier
+        self._has_barrier = True
+        state = READY if is_first else WRITTEN
+        barrier = MessageBarrier(self._transport, self._ranks, self._tag, state)
+        self.requests.append(barrier)
+        return _EntryBarrier(self._handle_exchange, barrier) if is_first else barrier
 
     def message(self, operation: Operation, memory: DeviceArray) -> Request:
         """Return the request of a send or receive."""
-        bind = self._transport.send if operation.kind is OpKind.SEND else self._transport.receive
-        self.requests.append(request := bind(memory, operation.peer, self._tag))
+        create_request = self._transport.send if operation.kind is OpKind.SEND else self._transport.receive
+        request = create_request(memory, operation.peer, self._tag)
+        self.requests.append(request)
         return request
 
     def memory(self, rank: int) -> Memory:
         """Return the GPU arrays of `rank`, mapped from its IPC handles."""
-        tokens = self._tokens.tokens[rank].reshape(-1, TOKEN)
-        return Memory(*(known.at(token) for known, token in zip(self._known[rank], tokens, strict=True)))
+        tokens = self._handle_exchange.tokens[rank].reshape(-1, TOKEN)
+        arrays = [mapping.at(token) for mapping, token in zip(self._mappings[rank], tokens, strict=True)]
+        return Memory(*arrays)
 
 
-class _FirstThen:
-    """A barrier that is `first` in its first run, and `then` in the others."""
+class _EntryBarrier:
+    """The first barrier of a collective. It is `handle_exchange` in the first run, and `barrier` in later ones."""
 
-    def __init__(self, first: Barrier, then: Barrier) -> None:
-        self._current, self._next, self._then = first, first, then
+    def __init__(self, handle_exchange: Barrier, barrier: Barrier) -> None:
+        self._current = handle_exchange
+        self._next = handle_exchange
+        self._barrier = barrier
 
     def start(self) -> None:
-        self._current, self._next = self._next, self._then
+        self._current = self._next
+        self._next = self._barrier
         self._current.start()
 
     def test(self) -> bool:

@@ -13,12 +13,12 @@ from hpcdist.util.backoff import wait_until
 
 
 class StandIns(NamedTuple):
-    """The copies for a plan that runs on stand-ins, because no other process can map the caller's arrays.
+    """The copies to and from stand-in arrays, which a plan uses if no other process can map the caller's arrays.
 
     Attributes:
         device: The GPU.
-        before: The (target, source) of the input.
-        after: The (target, source) of the result.
+        before: The (target, source) of the copy of the input.
+        after: The (target, source) of the copy of the result.
     """
 
     device: Accelerator
@@ -27,7 +27,7 @@ class StandIns(NamedTuple):
 
 
 class TensorRun(Bound):
-    """Wraps the executor `inner`, which takes CuPy's current stream for the caller's.
+    """Runs the executor `inner`, which follows CuPy's current stream, after the work on PyTorch's current stream.
 
     Args:
         inner: The executor.

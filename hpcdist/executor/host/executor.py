@@ -33,9 +33,9 @@ from hpcdist.util.watchdog import Need
 
 CHECK_NAME = "the check that all ranks make the same call"  # shown in watchdog reports
 INTERRUPTED = "an earlier call on this communicator was interrupted or is still running, so the ranks are out of sync"
-PATIENCE_NS = 200_000_000  # of a run without the GIL, before Python gets to handle signals
+PATIENCE_NS = 200_000_000  # how long a run waits without the GIL before Python gets to handle signals
 UNLIMITED_NS = 1 << 62
-MOST_KEPT_NBYTES = 1 << 26  # of scratch memory, which a blocking call that needs more has only while it runs
+MOST_KEPT_NBYTES = 1 << 26  # a blocking call that needs more scratch memory holds it only while it runs
 
 _NO_SCRATCH = np.empty(0, np.uint8)
 _IN_FLIGHT: list[object] = []  # keeps the memory of failed runs alive, because their messages may still arrive
@@ -44,10 +44,12 @@ _IN_FLIGHT: list[object] = []  # keeps the memory of failed runs alive, because 
 def load_engine(transport: Members) -> Loaded:
     """Return the C extension, unless it is disabled or missing, or cannot call this MPI library."""
     loaded = load(ENGINE)
-    return loaded if loaded.module is None or transport.engine_arguments(0) else Loaded(None)
+    if loaded.module is not None and not transport.engine_arguments(0):
+        return Loaded(None)
+    return loaded
 
 
-def _sends(program: TypedProgram) -> bool:
+def _uses_messages(program: TypedProgram) -> bool:
     messages = Action.SEND, Action.RECEIVE, Action.SEND_CHECK, Action.RECEIVE_CHECK
     return any(instruction.action in messages for stage in program.code.stages for instruction in stage.instructions)
 
@@ -79,26 +81,44 @@ class Executor:
             compiled: Whether to use the C extension, which `load_engine` must have found. Banks need it.
             banks: The shared memory of this node.
             arrays: The addresses of each neighbor's input and output, if programs access them directly.
-            payload_nbytes: The most data that can ride with a check message.
+            payload_nbytes: The largest payload that can be piggybacked on a check message.
         """
-        self.transport, self.compiled, self.banks = transport, compiled, banks
+        self.transport = transport
+        self.compiled = compiled
+        self.banks = banks
         self._checks = np.zeros((2, CHECK_HEADER + payload_nbytes), np.uint8)
-        self._tag, self._layout = tag, self._laid_out(arrays)
+        self._tag = tag
+        self._layout = self._make_layout(arrays)
         self.engine: Any = self._compiled_engine() if compiled else self._reference_engine()
         self.engine.patience_ns = PATIENCE_NS
         self.drop_scratch()
         self.rest: Callable[[Hashable], object] | None = None
 
-    def _laid_out(self, arrays: Sequence[tuple[int, int]]) -> Layout:
-        banks, checks = self.banks, (*map(address_of, self._checks), self._checks.shape[1])
+    def _make_layout(self, arrays: Sequence[tuple[int, int]]) -> Layout:
+        """Collect the addresses that the engine needs: of the neighbors' memory, and of the check messages."""
+        outgoing, incoming = self._checks
+        layout = Layout(
+            neighbors=tuple(Neighbor(source=source, target=target) for source, target in arrays),
+            me=0,
+            bank_nbytes=0,
+            turns=0,
+            shares_core=self.transport.oversubscribed,
+            outgoing=address_of(outgoing),
+            incoming=address_of(incoming),
+            check_nbytes=outgoing.nbytes,
+        )
+        banks = self.banks
         if banks is None:
-            neighbors = tuple(Neighbor(0, *pair) for pair in arrays)
-            return Layout(neighbors, 0, 0, 0, self.transport.oversubscribed, *checks)
-        count, node = len(banks.addresses), banks.node
-        columns = zip(banks.addresses, arrays or [(0, 0)] * count, banks.processes or [0] * count, strict=True)
-        neighbors = tuple(Neighbor(address, *pair, process) for address, pair, process in columns)
-        return Layout(
-            neighbors, node.me, node.bank_nbytes, address_of(banks.turns), self.transport.oversubscribed, *checks
+            return layout
+        count = len(banks.addresses)
+        arrays = arrays or [(0, 0)] * count
+        processes = banks.processes or [0] * count
+        neighbors = tuple(
+            Neighbor(address, source, target, process)
+            for address, (source, target), process in zip(banks.addresses, arrays, processes, strict=True)
+        )
+        return layout._replace(
+            neighbors=neighbors, me=banks.node.me, bank_nbytes=banks.node.bank_nbytes, turns=address_of(banks.turns)
         )
 
     def _compiled_engine(self) -> Any:
@@ -114,7 +134,9 @@ class Executor:
 
     def interpret(self) -> None:
         """Replace the C engine with the Python interpreter, for the same memory and messages."""
-        compiled, self.engine, self.compiled = self.engine, self._reference_engine(), False
+        compiled = self.engine
+        self.engine = self._reference_engine()
+        self.compiled = False
         compiled.unbind()
         self.engine.scratch = compiled.scratch
         self.engine.patience_ns = compiled.patience_ns
@@ -130,7 +152,8 @@ class Executor:
 
         `rest` gets a value that changes as the run advances. It may raise an exception to abandon the run.
         """
-        self.rest, self.engine.patience_ns = rest, patience_ns
+        self.rest = rest
+        self.engine.patience_ns = patience_ns
 
     def sleep_after(self, seconds: float) -> None:
         """Let a wait sleep between its polls once it has lasted this long. By default, it only yields its core."""
@@ -139,7 +162,7 @@ class Executor:
     def load(self, program: TypedProgram, keeps_scratch: bool = True) -> Any:
         """Return `program` in the engine's form. With `keeps_scratch`, enlarge the scratch buffer for it."""
         self.require_idle()
-        if not self.transport.has_messages and _sends(program):
+        if not self.transport.has_messages and _uses_messages(program):
             raise ArgumentError(f"{program.name} sends messages, which needs an MPI launcher")
         if keeps_scratch and program.scratch_nbytes > self.engine.scratch.nbytes:
             self.engine.scratch = np.empty(program.scratch_nbytes, np.uint8)
@@ -173,10 +196,11 @@ class Executor:
         """
         self.require_idle()
         if scratch is not None:
-            kept, self.engine.scratch = self.engine.scratch, scratch
-            is_same = self.run(program, arguments, owners)
-            self.engine.scratch = kept
-            return is_same
+            own_scratch = self.engine.scratch
+            self.engine.scratch = scratch
+            calls_match = self.run(program, arguments, owners)
+            self.engine.scratch = own_scratch
+            return calls_match
         self.engine.bind(program, arguments)
         self.engine.begin()
         return self.finish(None, owners)
@@ -184,7 +208,8 @@ class Executor:
     def finish(self, code: int | None, owners: object) -> bool:
         """Complete the run whose last result was `code`, or that has just begun. Otherwise act like `run`."""
         try:
-            code = self.engine.resume(True) if code is None else code
+            if code is None:
+                code = self.engine.resume(True)
             while code == PENDING:
                 if self.rest:
                     self.rest(self.progress())
@@ -220,18 +245,24 @@ class Executor:
     def progress(self) -> Hashable | None:
         """Return a value that changes as the run advances, or None between runs. For the watchdog."""
         position = self.position()
-        return position and (self.runs, position[2:5])
+        if position is None:
+            return None
+        return self.runs, (position.stage, position.instruction, position.round)
 
     def need(self) -> Need | None:
         """Describe the running blocking call for the watchdog's search for deadlocks."""
-        if self.rest or (position := self.position()) is None:  # `rest` has its own timeout, which a program may catch
+        if self.rest:  # it has its own timeout, which a program may catch
+            return None
+        position = self.position()
+        if position is None:
             return None
         nbytes = position.length * position.program.elements.itemsize
         return Need("blocking call", self.transport.watched_ranks, nbytes, self.progress())
 
     def describe(self) -> str:
         """Return one line that names the running blocking call and what this rank is waiting for."""
-        where, position = f"rank {self.transport.rank} of {self.transport.size}", self.position()
+        where = f"rank {self.transport.rank} of {self.transport.size}"
+        position = self.position()
         if position is None:
             return f"{where} is between two blocking calls"
         nbytes = position.length * position.program.elements.itemsize
@@ -239,17 +270,23 @@ class Executor:
 
     def waits_for(self, position: Position) -> str:
         """Describe the step, and the message or the rank that a run is waiting for."""
-        instruction, steps = position.awaited, len(position.program.code.schedule.steps)
-        action, peer, step = instruction.action, instruction.peer, f"step {instruction.step} of {steps}"
+        instruction = position.awaited
+        action = instruction.action
+        peer = instruction.peer
+        step = f"step {instruction.step} of {len(position.program.code.schedule.steps)}"
         if action in (Action.MEET, Action.AWAIT, Action.AWAIT_BANK) and self.banks:
-            piece = f", piece {position.round + 1} of {position.rounds}" * (position.rounds > 1)
-            reached = "started" if action is Action.MEET and not instruction.step else f"reached {step}{piece}"
+            if action is Action.MEET and not instruction.step:
+                reached = "started"
+            elif position.rounds > 1:
+                reached = f"reached {step}, piece {position.round + 1} of {position.rounds}"
+            else:
+                reached = f"reached {step}"
             return f"waits for rank {self.banks.node.ranks[peer]} to have {reached}"
         check = CHECK_NAME if position.program.identity else "a barrier"
-        what = {
+        descriptions = {
             Action.SEND: f"{step}: send {position.due} bytes to rank {peer}",
             Action.RECEIVE: f"{step}: receive {position.due} bytes from rank {peer}",
             Action.SEND_CHECK: f"{check}: send to rank {peer}",
             Action.RECEIVE_CHECK: f"{check}: receive from rank {peer}",
         }
-        return what.get(action, f"{step}: {action.name.lower()}")
+        return descriptions.get(action, f"{step}: {action.name.lower()}")

@@ -50,6 +50,9 @@ from hpcdist.schedule.unbound import (
 from hpcdist.util.backoff import NAP
 
 TEST_OF_ALL_NS = 50_000_000  # between two tests of all open requests
+_ENTRY_TURNS = 0  # indices of the two counters at `Layout.turns`
+_RING_TURNS = 1
+_MOVES = Action.SEND, Action.RECEIVE, Action.SEND_CHECK, Action.RECEIVE_CHECK, Action.ZERO, Action.FETCH
 _WRITABLE = 0x200  # PyBUF_WRITE
 _view_at = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_ssize_t, ctypes.c_ssize_t, ctypes.c_int)(
     ("PyMemoryView_FromMemory", ctypes.pythonapi)
@@ -86,19 +89,28 @@ class ReferenceEngine:
 
     def __init__(self, comm: Any, tag: int, status: Any, layout: Layout) -> None:
         """Send on the mpi4py communicator `comm` with `tag`. `status` is an `MPI.Status` for the engine's own use."""
-        self._comm, self._tag, self._status, self._layout = comm, tag, status, layout
-        self.runs = self.patience_ns = self.awake_ns = 0
+        self._comm = comm
+        self._tag = tag
+        self._status = status
+        self._layout = layout
+        self.runs = 0
+        self.patience_ns = 0
+        self.awake_ns = 0
         self.scratch: NDArray = np.empty(0, np.uint8)
-        self.running = self._is_bound = False
+        self.running = False
+        self._is_bound = False
         self.hooks: dict[tuple[int, int], Callable[[], object]] = {}
         self._messages: dict[int, _Message] = {}  # by index
         self._next_test_of_all = 0
-        self._at = 0, 0, 0, 1
-        self._due = self._arrived = 0
+        self._location = 0, 0, 0, 1  # the fields stage, instruction, round and rounds of `Position`
+        self._expected_nbytes = 0
+        self._received_nbytes = 0
 
     def bind(self, program: TypedProgram, arguments: RunArguments) -> None:
         """Set the program and the arguments of the following runs."""
-        self._program, self._arguments, self._is_bound = program, arguments, True
+        self._program = program
+        self._arguments = arguments
+        self._is_bound = True
 
     def unbind(self) -> None:
         """Refuse further runs until the next `bind`."""
@@ -110,31 +122,35 @@ class ReferenceEngine:
             return REFUSED
         self.runs += 1
         self._scratch = address_of(self.scratch)
-        self.running, self._waits = True, self._execute()
+        self.running = True
+        self._waits = self._execute()
         return PENDING
 
     def run(self, finish: Callable[[int], object]) -> object:
         """Begin a run and resume it. Unless its result is DONE, pass that to `finish`."""
-        code = self.resume(True) if self.begin() == PENDING else REFUSED
+        if self.begin() != PENDING:
+            return finish(REFUSED)
+        code = self.resume(True)
         return None if code == DONE else finish(code)
 
     @in_default_mode
     def resume(self, block: bool) -> int:
         """Continue the run until it ends, or has waited for `patience_ns` (if `block`) or at all."""
-        active = monotonic_ns()
-        deadline = active + self.patience_ns * block
+        last_progress = monotonic_ns()
+        deadline = last_progress + self.patience_ns if block else last_progress
         try:
             with np.errstate(all="ignore"):
                 while self.running:
-                    if not next(self._waits):
-                        active = monotonic_ns()
+                    poll_failed = next(self._waits)
+                    if not poll_failed:
+                        last_progress = monotonic_ns()
                         continue
                     now = monotonic_ns()
                     if now >= self._next_test_of_all:
                         self._test_all(now)
                     if now >= deadline:
                         return PENDING
-                    if 0 < self.awake_ns < now - active:
+                    if 0 < self.awake_ns < now - last_progress:
                         sleep(NAP)
                     elif self._layout.shares_core:
                         os.sched_yield()
@@ -153,52 +169,57 @@ class ReferenceEngine:
         """Return the fields of the run's `Position`, or None if there is none."""
         if not self.running:
             return None
-        return Position(self._program, self._arguments.length, *self._at, self._due, self._arrived)._asdict()
+        length = self._arguments.length
+        return Position(self._program, length, *self._location, self._expected_nbytes, self._received_nbytes)._asdict()
 
     def abandon(self) -> list[int]:
         """Forget the messages in flight, and return the handles of their requests."""
-        return [self._messages.pop(number).request.handle for number in [*self._messages]]
+        return [self._messages.pop(number).request.handle for number in list(self._messages)]
 
     # --- stages and rounds ---
 
     def _execute(self) -> Generator[bool, None, int]:
         """Run the program and return its result. Yield True after a failed poll, and False after each instruction."""
         key = self._arguments.key
-        self._stamp = MISMATCH if key == MISMATCH else (self._program.identity + key * 0x9E3779B97F4A7C15) % 2**63
-        for index, stage in enumerate(self._program.code.stages):
-            rounds = self._begin_stage(stage)
-            for self._round in range(rounds):
-                if self._round and stage.cells:
-                    self._take_turn(1, ENTRY_BANKS, RING_BANKS)
-                elif stage.uses_banks:
-                    self._take_turn(0, 0, ENTRY_BANKS)
-                for position, instruction in enumerate(stage.instructions):
-                    self._at = index, position, self._round, rounds
-                    if not self._round:
-                        self.hooks.get((index, position), tuple)()
-                    if instruction.action >= Action.LEAVE and self._stamp == MISMATCH:
-                        break
-                    if code := (yield from self._instruction(instruction)):
-                        return code
-                    yield False
-                else:
-                    continue
-                if instruction.action is Action.VERDICT:
-                    return DIFFERENT
-                break
+        if key == MISMATCH:
+            self._stamp = MISMATCH
+        else:
+            self._stamp = (self._program.identity + key * 0x9E3779B97F4A7C15) % 2**63
+        for stage_index, stage in enumerate(self._program.code.stages):
+            if code := (yield from self._execute_stage(stage_index, stage)):
+                return code
+        return DONE
+
+    def _execute_stage(self, stage_index: int, stage: Stage) -> Generator[bool, None, int]:
+        """Run the rounds of a stage. Return DONE to continue with the next stage, or else the result of the run."""
+        rounds = self._begin_stage(stage)
+        for round_index in range(rounds):
+            self._round = round_index
+            if round_index and stage.cells:
+                self._take_turn(_RING_TURNS, first_bank=ENTRY_BANKS, banks=RING_BANKS)
+            elif stage.uses_banks:
+                self._take_turn(_ENTRY_TURNS, first_bank=0, banks=ENTRY_BANKS)
+            for index, instruction in enumerate(stage.instructions):
+                self._location = stage_index, index, round_index, rounds
+                if round_index == 0 and (hook := self.hooks.get((stage_index, index))):
+                    hook()
+                if instruction.action >= Action.LEAVE and self._stamp == MISMATCH:
+                    return DIFFERENT if instruction.action is Action.VERDICT else DONE
+                if code := (yield from self._instruction(instruction)):
+                    return code
+                yield False
         return DONE
 
     def _begin_stage(self, stage: Stage) -> int:
         """Compute the chunk offsets and the layout of the cells, and return the number of rounds."""
-        arguments, self._stage = self._arguments, stage
-        self._starts = [
-            words_at(at, stage.chunks * stage.merged + 1)[:: stage.merged].tolist()
-            if at
-            else near_equal(arguments.length, stage.chunks)
-            for at in (arguments.source_starts, arguments.target_starts)
-        ]
-        self._first_cell, self._cell_nbytes = FLAG_AND_STAMP, 8
-        largest = arguments.largest * stage.merged if arguments.target_starts else -(-arguments.length // stage.chunks)
+        arguments = self._arguments
+        self._stage = stage
+        self._source_starts = self._chunk_starts(arguments.source_starts)
+        self._target_starts = self._chunk_starts(arguments.target_starts)
+        self._first_cell = FLAG_AND_STAMP
+        self._cell_nbytes = 8
+        even_chunk = -(-arguments.length // stage.chunks)
+        largest = arguments.largest * stage.merged if arguments.target_starts else even_chunk
         if not stage.cells:
             return stage.rounds(largest)
         nbytes = min(largest, stage.capacity) * self._program.elements.itemsize
@@ -207,36 +228,61 @@ class ReferenceEngine:
             self._first_cell = BANK_HEADER
         return stage.rounds(largest)
 
-    def _take_turn(self, kind: int, first: int, banks: int) -> None:
+    def _chunk_starts(self, address: int) -> list[int]:
+        """Return the stage's chunk offsets: those that are stored at `address`, or near-equal ones if that is 0."""
+        stage = self._stage
+        if not address:
+            return near_equal(self._arguments.length, stage.chunks)
+        return words_at(address, stage.chunks * stage.merged + 1)[:: stage.merged].tolist()
+
+    def _take_turn(self, counter: int, first_bank: int, banks: int) -> None:
+        """Advance one of this rank's turn counters, and select the bank of that turn."""
         turns = words_at(self._layout.turns, 2)
-        self._turn = turns[kind] = turns[kind] + 1
-        self._bank = (first + self._turn % banks) * self._layout.bank_nbytes
+        self._turn = turns[counter] + 1
+        turns[counter] = self._turn
+        self._bank = (first_bank + self._turn % banks) * self._layout.bank_nbytes
 
     # --- memory ---
 
     def _bank_of(self, neighbor: int) -> int:
-        return self._layout.neighbors[self._layout.me if neighbor == HERE else neighbor].banks + self._bank
+        if neighbor == HERE:
+            neighbor = self._layout.me
+        return self._layout.neighbors[neighbor].banks + self._bank
 
     def _offset(self, region: Region, unit: int) -> int:
-        starts = self._starts[region is not Region.SOURCE]
+        starts = self._source_starts if region is Region.SOURCE else self._target_starts
         return self._stage.offset(unit, starts, self._round) * self._program.elements.itemsize
 
     def _address(self, place: Place, skip: int = 0) -> int:
         """Return the address of the unit that is `skip` units into `place`."""
-        region, unit, layout = place.region, place.unit + skip, self._layout
+        region = place.region
+        unit = place.unit + skip
+        layout = self._layout
         if region is Region.BANK:
             return self._bank_of(place.neighbor) + self._first_cell + unit * self._cell_nbytes
         if region is Region.INBOX:
             unit_nbytes = self._stage.capacity * self._program.elements.itemsize
             return self._scratch + self._program.inbox_offset + unit * unit_nbytes
         arrays = self._arguments if place.neighbor == HERE else layout.neighbors[place.neighbor]
-        checks = layout.outgoing + CHECK_HEADER, layout.incoming + CHECK_HEADER
-        return (arrays.source, arrays.target, self._scratch, 0, *checks)[region] + self._offset(region, unit)
+        if region is Region.SOURCE:
+            base = arrays.source
+        elif region is Region.TARGET:
+            base = arrays.target
+        elif region is Region.WORK:
+            base = self._scratch
+        elif region is Region.CHECK:
+            base = layout.outgoing + CHECK_HEADER
+        else:  # Region.RECEIVED
+            base = layout.incoming + CHECK_HEADER
+        return base + self._offset(region, unit)
 
     def _ranges(self, instruction: Instruction) -> Iterator[tuple[int, int]]:
         """Yield (units to skip, bytes) for each contiguous part of an instruction's range."""
-        stage, (region, first) = self._stage, instruction.extent[:2]
-        starts, itemsize = self._starts[region is not Region.SOURCE], self._program.elements.itemsize
+        stage = self._stage
+        region = instruction.extent.region
+        first = instruction.extent.unit
+        starts = self._source_starts if region is Region.SOURCE else self._target_starts
+        itemsize = self._program.elements.itemsize
         if instruction.action is Action.COMBINE and (stage.cells or stage.repeats):
             for skip in range(instruction.units):
                 yield skip, stage.elements(first + skip, 1, starts, self._round) * itemsize
@@ -250,7 +296,8 @@ class ReferenceEngine:
     # --- instructions ---
 
     def _instruction(self, instruction: Instruction) -> Generator[bool, None, int]:
-        action, layout = instruction.action, self._layout
+        action = instruction.action
+        layout = self._layout
         if action is Action.COMBINE:
             for skip, nbytes in self._ranges(instruction):
                 if nbytes:
@@ -268,19 +315,14 @@ class ReferenceEngine:
             cell.view(np.int64)[0] = self._address(instruction.operands[0])
         elif action is Action.COMPARE and words_at(layout.incoming, 1)[0] != self._stamp:
             self._stamp = MISMATCH
-        elif action in (
-            Action.SEND,
-            Action.RECEIVE,
-            Action.SEND_CHECK,
-            Action.RECEIVE_CHECK,
-            Action.ZERO,
-            Action.FETCH,
-        ):
-            self._move(instruction, next(self._ranges(instruction))[1])
+        elif action in _MOVES:
+            _, nbytes = next(self._ranges(instruction))
+            self._move(instruction, nbytes)
         return DONE
 
     def _move(self, instruction: Instruction, nbytes: int) -> None:
-        action, layout = instruction.action, self._layout
+        action = instruction.action
+        layout = self._layout
         if action is Action.SEND_CHECK:
             words_at(layout.outgoing, 1)[0] = self._stamp
             self._start(instruction, self._comm.Isend, self.memory(layout.outgoing, CHECK_HEADER + nbytes, False))
@@ -307,22 +349,27 @@ class ReferenceEngine:
         if number not in self._messages:  # an empty message is skipped at both ends
             return DONE
         message = self._messages[number]
-        self._due = message.nbytes
+        self._expected_nbytes = message.nbytes
         while (arrived := message.test(self._status)) is None:
             yield True
         del self._messages[number]
-        self._arrived = arrived
-        return DONE if self._arrived == self._due else WRONG_LENGTH
+        self._received_nbytes = arrived
+        return DONE if self._received_nbytes == self._expected_nbytes else WRONG_LENGTH
 
     def _combine(self, instruction: Instruction, skip: int, nbytes: int) -> None:
-        _, dtype, op = self._program.elements
+        dtype = self._program.elements.dtype
+        op = self._program.elements.op
         sources = [self._address(place, skip) for place in instruction.operands]
         factors = [place.factor for place in instruction.operands]
         is_unscaled = instruction.divisor == 1 and set(factors) == {1}
         is_copy = is_unscaled and len(sources) == 1
-        addresses = (self._address(place, skip) for place in instruction.targets)
-        targets = [self.memory(at, nbytes, True).view(dtype) for at in addresses if not is_copy or at != sources[0]]
-        operands = [self.memory(at, nbytes, False).view(dtype) for at in sources]
+        targets = []
+        for place in instruction.targets:
+            address = self._address(place, skip)
+            if not (is_copy and address == sources[0]):  # a copy onto itself must not count as a write
+                targets.append(self.memory(address, nbytes, True).view(dtype))
+        operands = [self.memory(address, nbytes, False).view(dtype) for address in sources]
+        is_binary = len(operands) == 2 and len(targets) == 1
         if is_copy:
             for target in targets:
                 copy(target, operands[0])
@@ -331,14 +378,15 @@ class ReferenceEngine:
             combine_in_order(LOGICAL[op], [operand != 0 for operand in operands], [truth], 1)
             for target in targets:
                 target[:] = truth
-        elif is_unscaled and (len(sources), len(targets)) == (2, 1) and dtype.kind != "c" and dtype not in HALF_FLOATS:
+        elif is_unscaled and is_binary and dtype.kind != "c" and dtype not in HALF_FLOATS:
             combination(op, operands[0], operands[1], targets[0])()  # needs no temporary arrays
         else:
             combine_in_order(op, operands, targets, instruction.divisor, factors)
 
     def signal(self, header: memoryview, flag: int) -> None:
         """Store the stamp and the flag in this rank's bank. The interleaving checker overrides this."""
-        header[1], header[0] = self._stamp, flag
+        header[1] = self._stamp
+        header[0] = flag  # last, because a neighbor reads the stamp once it sees the flag
 
     def has_reached(self, header: memoryview, goal: int, address: int) -> bool:
         """Poll the flag in the bank at `address`. The interleaving checker overrides this."""
