@@ -47,7 +47,7 @@ WAITS = [
     ("executor/gpu/tensor_run.py", "self._delivered.done() -> True", TENSORS, "stand_in"),
     (
         "executor/gpu/one_kernel.py",
-        "self._stream.follow(self.group.device.current().record())",
+        "self.stream.follow(self.group.device.current().record())",
         "test_nccl.py",
         "any_order and one_kernel",
     ),
