@@ -38,7 +38,7 @@ from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.host_arrays import as_numpy
 from hpcdist.device.paths import AUTO
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.executor.host.arguments import MISMATCH, REFUSED, Entry, RunArguments
+from hpcdist.executor.host.arguments import DONE, MISMATCH, REFUSED, Entry, RunArguments
 from hpcdist.executor.host.banks import BANK_NBYTES, Banks, buffer_nbytes
 from hpcdist.executor.host.executor import Executor
 from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
@@ -60,11 +60,11 @@ if TYPE_CHECKING:
 
 MAX_PROGRAMS = 1024  # per communicator; a rank that exceeds this drops them all
 ZERO_COPY_FROM = 1 << 17  # bytes; above this, a bound plan on `hpcdist.empty` arrays is worth its set-up
-BOUNCE_BUFFER = -1  # its ID, which is no plan's tag
-READ_TABLE = identity_of("read the selection table")
+BOUNCE_BUFFER = -1  # the ID of the blocking calls' bounce buffer; plans use their tags, which are never negative
+READ_TABLE = identity_of("read the selection table")  # a key for `same_call`
 
 _CALLS: CommCache[BlockingCalls] = CommCache()
-ENGINES: CommCache[Any] = CommCache()  # the compiled ones
+ENGINES: CommCache[Any] = CommCache()  # the C engines, for the communicators that have one
 
 
 def _refuse(*_: object) -> int:
@@ -73,9 +73,10 @@ def _refuse(*_: object) -> int:
 
 def complete(code: int, comm: MPI.Intracomm, *arguments: Any) -> None:
     """Finish a call that compiled code has left with the result `code`. Collective over `comm`."""
-    calls, given = calls_of(comm), Arguments(*arguments)
-    if not calls.executor.finish(code, given):
-        calls.resolve(given)
+    calls = calls_of(comm)
+    call_arguments = Arguments(*arguments)
+    if not calls.executor.finish(code, call_arguments):
+        calls.resolve(call_arguments)
 
 
 def calls_of(comm: MPI.Intracomm) -> BlockingCalls:
@@ -106,12 +107,12 @@ class _UnequalCounts(NamedTuple):
 NOT_ALL_FUSED = "the buffer is a list or dict of arrays, but not on all ranks"
 
 
-class _Answer(NamedTuple):
-    """A rank's report after a failed same-call check."""
+class _Report(NamedTuple):
+    """A rank's description of its call, which all ranks exchange after a failed same-call check."""
 
     signature: Signature | None
-    problem: str | None = None
-    failure: str | None = None
+    problem: str | None = None  # why the arguments are invalid
+    failure: str | None = None  # why a valid call could not be set up
     plan_key: object = None  # where the arrays are, if the rank wants to run a bound plan
     counts: tuple[list[int], list[int]] | None = None  # of an all-to-all
     layout: list[tuple[Any, ...]] | None = None  # of a list or dict of arrays
@@ -137,14 +138,19 @@ class BlockingCalls:
         Raises:
             AgreedError: On all ranks, if HPCDIST_COMPILED is invalid or cannot be satisfied on some rank.
         """
-        self.transport, self._zero_copy = transport, zero_copy
-        answers = transport.exchange((engine_here(transport), own_probe()), "prepare for blocking calls")
-        compiled = agreed_on_engine([engine for engine, _ in answers])
+        self.transport = transport
+        self._zero_copy = zero_copy
+        capabilities = transport.exchange((engine_here(transport), own_probe()), "prepare for blocking calls")
+        engines, probes = zip(*capabilities, strict=True)
+        compiled = agreed_on_engine(engines)
+
         banks, not_bounced = _share_memory(transport, compiled)
-        probes = [answers[rank][1] for rank in banks.node.ranks] if banks else []
+        node_probes = []
         if banks:
-            banks.processes = [probe.process for probe in probes]
-        self.not_bounced, self.is_one_node = not_bounced, len(probes) == transport.size
+            node_probes = [probes[rank] for rank in banks.node.ranks]
+            banks.processes = [probe.process for probe in node_probes]
+        self.not_bounced = not_bounced
+        self.is_one_node = len(node_probes) == transport.size
         payload_nbytes = 0 if self.is_one_node else MAX_RIDING
         self.executor = Executor(transport, transport.take_tag(), compiled, banks, payload_nbytes=payload_nbytes)
         self.programs = SizeClasses(self.executor, not_bounced)
@@ -156,7 +162,9 @@ class BlockingCalls:
         self._setup_error: Exception | None = None  # why this rank could not take part in the current call
         WATCHDOG.watch(self.executor)
         transport.on_free.append(self._free)
-        if banks and not (self.is_one_node and self._all_can_read(probes)):
+
+        # Single-copy transfers read the other processes' arrays, which the kernel may forbid on any rank.
+        if banks and not (self.is_one_node and self._all_can_read(node_probes)):
             banks.processes = None
 
     def _all_can_read(self, probes: Sequence[Probe]) -> bool:
@@ -224,8 +232,9 @@ class BlockingCalls:
 
     def describe(self) -> str:
         """Return what the running call is waiting for."""
-        plan = self.on_device.plans.running if "on_device" in vars(self) else None
-        return (plan or self.executor).describe()
+        if "on_device" in vars(self) and (plan := self.on_device.plans.running):
+            return plan.describe()
+        return self.executor.describe()
 
     # --- calls that succeed ---
 
@@ -238,33 +247,38 @@ class BlockingCalls:
         """Run a call if it is valid, the same on all ranks and needs no new plan. Return whether it ran. Collective."""
         restore_imports()
         self.executor.require_idle()
-        if self._repeat and (ran := self._repeat(given)) is not None:
-            return ran
-        if (ran := self._attempt_compiled(given)) is not None:
+        if self._repeat:
+            ran = self._repeat(given)
+            if ran is not None:
+                return ran
+        ran = self._attempt_compiled(given)
+        if ran is not None:
             return ran
         with on_torch_stream(gpu_of_tensors(given.buffer, given.out)):
             return self._attempt_validated(given)
 
-    def _attempt_validated(self, given: Arguments) -> bool:
+    def _attempt_validated(self, arguments: Arguments) -> bool:
         try:
-            call = validated(given, self.transport)
+            call = validated(arguments, self.transport)
         except (InvalidCallError, MemoryError):
-            return self.same_call()
+            return self.same_call()  # makes the check fail on all ranks, which then raise together in `resolve`
         if isinstance(call, DeviceCall):
             if call.starts and call.has_own_counts and not self._same_counts(call):
                 return False
             return self.on_device.attempt(call)
         if planned := self._for_plan(call):
             return self.plans.attempt(planned)
-        return self._attempt_program(call, given)
+        return self._attempt_program(call, arguments)
 
-    def _attempt_compiled(self, given: Arguments) -> bool | None:
+    def _attempt_compiled(self, arguments: Arguments) -> bool | None:
         """Try the compiled entry with NumPy views of the arrays. Return None if it does not take them."""
-        collective, buffer, out, op, algorithm, root, counts, out_counts = given
+        collective, buffer, out, op, algorithm, root, counts, out_counts = arguments
         if counts is not None or out_counts is not None or not self._entries:
             return None
         code = self.enter(collective, as_numpy(buffer), as_numpy(out), op, algorithm, root)
-        return None if code == REFUSED else not code or self.executor.finish(code, given)
+        if code == REFUSED:
+            return None
+        return code == DONE or self.executor.finish(code, arguments)
 
     def _for_plan(self, call: ValidCall) -> PlannedCall | None:
         """Return the arguments for a bound plan if a call on host arrays needs one, or gains from one."""
@@ -273,36 +287,42 @@ class BlockingCalls:
         assert call.target is not None
         needs_zero_copy = is_shared(call.algorithm) and self.not_bounced
         if needs_zero_copy or (call.target.nbytes > ZERO_COPY_FROM and memory_of(call.target)):
-            return PlannedCall(call.signature, call.source, None if call.form.in_place else call.target)
+            out = None if call.form.in_place else call.target
+            return PlannedCall(call.signature, call.source, out)
         return None
 
     def _may_be_zero_copy(self, call: ValidCall) -> bool:
         algorithm = without_order(call.algorithm, self.transport.size)
         return self._zero_copy and call.collective == "allreduce" and (algorithm == AUTO or is_shared(algorithm))
 
-    def _attempt_program(self, call: ValidCall, given: Arguments) -> bool:
+    def _attempt_program(self, call: ValidCall, arguments: Arguments) -> bool:
+        """Run a call on host arrays with the program of its size class. Return whether it ran. Collective."""
         kind = CallKind(call.collective, call.dtype, call.op, call.algorithm, call.root, bool(call.starts))
         self._setup_error = None
         if kind.uses_table and not self._has_table():
             return False
         counts = _UnequalCounts(0, call.count)
+        padded_count = call.count
         if call.starts:
-            if not (unequal := self._unequal_counts(call.collective, *call.starts)):
+            unequal = self._unequal_counts(call.collective, *call.starts)
+            if unequal is None:
                 return False
             counts = unequal
+            padded_count = counts.largest * self.transport.size
         try:
-            size_class = self._size_class(kind, counts.largest * self.transport.size if call.starts else call.count)
-            arguments, convert_back = self._converted(call, size_class, counts)
+            size_class = self._size_class(kind, padded_count)
+            run_arguments, finish_output = self._prepare_run(call, size_class, counts)
             scratch = size_class.own_scratch()
         except Exception as error:
-            self._setup_error = error
+            self._setup_error = error  # `_agree` reports it to all ranks after the check has failed
             return self.same_call()
         needs_python = call.starts or size_class.accumulator or size_class.uses_library or scratch is not None
         if self.executor.compiled and not needs_python:
-            self._add_entry(call, given, size_class)
-        if not self.executor.run(size_class.loaded, arguments, (call, convert_back), scratch):
+            self._add_entry(call, arguments, size_class)
+        if not self.executor.run(size_class.loaded, run_arguments, (call, finish_output), scratch):
             return False
-        convert_back()
+        if finish_output is not None:
+            finish_output()
         call.copy_back()
         return True
 
@@ -327,17 +347,18 @@ class BlockingCalls:
         table, problem = self.transport.from_rank_0((table, problem), "receive the selection table")
         if problem:
             raise ArgumentError(problem)
-        self.programs.table, self._has_read_table = table, True
+        self.programs.table = table
+        self._has_read_table = True
 
     def _size_class(self, kind: CallKind, count: int) -> SizeClass:
         if len(self.programs) >= MAX_PROGRAMS:
             self.drop_programs()
         return self.programs.get(kind, count)
 
-    def _converted(
+    def _prepare_run(
         self, call: ValidCall, size_class: SizeClass, counts: _UnequalCounts
-    ) -> tuple[RunArguments, Callable[[], object]]:
-        """Return the arguments for the executor, and a function that completes the output."""
+    ) -> tuple[RunArguments, Callable[[], object] | None]:
+        """Return the arguments for the executor, and the function that completes the output, if one is needed."""
         if size_class.uses_library:
             from hpcdist.collectives.library import LibraryCall
 
@@ -345,18 +366,20 @@ class BlockingCalls:
         may_send_input = size_class.accumulator is None
         if may_send_input and is_read_only(call.source) and size_class.program.sends_input(call.target is not None):
             call.source = call.source.view(np.uint8).copy().view(call.source.dtype)  # with any padding bytes
-        arguments = call.run_arguments(counts.largest)._replace(key=counts.key)
+        run_arguments = call.run_arguments(counts.largest)._replace(key=counts.key)
         if size_class.accumulator is None:
-            return arguments, tuple
-        wide = np.empty(size_class.accumulator.each * call.count, size_class.accumulator.dtype)
-        fill, deliver = conversions_for(call, wide, self.transport.size)
+            return run_arguments, None
+        accumulator = np.empty(size_class.accumulator.each * call.count, size_class.accumulator.dtype)
+        fill, deliver = conversions_for(call, accumulator, self.transport.size)
         fill()
-        address = address_of(wide)
-        return arguments._replace(source=address, target=address), lambda: (wide, deliver())  # keeps `wide` alive
+        address = address_of(accumulator)
+        # The executor gets only the address, so the function must keep the accumulator alive.
+        return run_arguments._replace(source=address, target=address), lambda: (accumulator, deliver())
 
-    def _add_entry(self, call: ValidCall, given: Arguments, size_class: SizeClass) -> None:
+    def _add_entry(self, call: ValidCall, arguments: Arguments, size_class: SizeClass) -> None:
         """Let compiled code take further calls of this kind and size class."""
-        key = sys.intern(call.collective), call.dtype, given.op, given.algorithm, call.root, given.out is not None
+        has_out = arguments.out is not None
+        key = sys.intern(call.collective), call.dtype, arguments.op, arguments.algorithm, call.root, has_out
         try:
             if (key, size_class.smallest) in self._entries:
                 return
@@ -364,10 +387,23 @@ class BlockingCalls:
             return
         self._entries.add((key, size_class.smallest))
         is_large = size_class.largest * call.dtype.itemsize > ZERO_COPY_FROM
-        refused = Memory if is_large and self._may_be_zero_copy(call) else None
-        limits = size_class.smallest, size_class.largest, self.transport.rank, self.transport.size
-        sends_input = size_class.program.sends_input(call.target is not None)
-        self.executor.engine.add_entry(Entry(*key, size_class.loaded, refused, *call.form, *limits, sends_input))
+        # Large shared arrays must come back to Python, which runs a zero-copy plan on them.
+        shared_type = Memory if is_large and self._may_be_zero_copy(call) else None
+        entry = Entry(
+            *key,
+            program=size_class.loaded,
+            shared_type=shared_type,
+            buffer_holds=call.form.buffer,
+            out_holds=call.form.out,
+            is_in_place=call.form.in_place,
+            is_even=call.form.even,
+            smallest=size_class.smallest,
+            largest=size_class.largest,
+            rank=self.transport.rank,
+            size=self.transport.size,
+            sends_input=size_class.program.sends_input(call.target is not None),
+        )
+        self.executor.engine.add_entry(entry)
 
     # --- unequal counts ---
 
@@ -377,19 +413,24 @@ class BlockingCalls:
         Each rank of an all-to-all knows only its own counts, so the ranks first all-gather two numbers: their largest
         count, and a hash of their counts. The hashes cancel out if every rank expects what its peers send.
         """
-        sent, received = np.diff(source), np.diff(target)
+        sent = np.diff(source)
+        received = np.diff(target)
         largest = int(max(sent.max(), received.max()))
         if collective != "alltoall":
             return _UnequalCounts(largest, identity_of(source.tobytes()))
-        numbers = np.zeros((self.transport.size, 2), np.int64)
-        to_each, from_each = self._pair_hashes
-        numbers[self.transport.rank] = largest, np.sum(sent * to_each - received * from_each)
-        kind = CallKind("allgather", numbers.dtype, "sum", AUTO, purpose="the counts of an all-to-all")
-        address, program = address_of(numbers), self._size_class(kind, numbers.size).loaded
-        arguments = RunArguments(address, address, length=numbers.size)
-        if not self.executor.run(program, arguments, numbers) or numbers[:, 1].sum():
+        gathered = np.zeros((self.transport.size, 2), np.int64)
+        send_hashes, receive_hashes = self._pair_hashes
+        gathered[self.transport.rank] = largest, np.sum(sent * send_hashes - received * receive_hashes)
+        kind = CallKind("allgather", gathered.dtype, "sum", AUTO, purpose="the counts of an all-to-all")
+        address = address_of(gathered)
+        program = self._size_class(kind, gathered.size).loaded
+        if not self.executor.run(program, RunArguments(address, address, length=gathered.size), gathered):
             return None
-        return _UnequalCounts(int(numbers[:, 0].max()), 0)
+        largest_counts = gathered[:, 0]
+        hashes = gathered[:, 1]
+        if hashes.sum() != 0:
+            return None
+        return _UnequalCounts(int(largest_counts.max()), 0)
 
     def _same_counts(self, call: DeviceCall) -> bool:
         """Return whether each rank of an all-to-all on devices expects what its peers send. Collective."""
@@ -399,9 +440,11 @@ class BlockingCalls:
     @cached_property
     def _pair_hashes(self) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
         """An odd number for the pair (this rank, peer), and for the pair (peer, this rank), for each peer."""
-        rank, peers = self.transport.rank, range(self.transport.size)
-        to_each = np.array([identity_of(rank, peer) | 1 for peer in peers], np.int64)
-        return to_each, np.array([identity_of(peer, rank) | 1 for peer in peers], np.int64)
+        rank = self.transport.rank
+        peers = range(self.transport.size)
+        send_hashes = np.array([identity_of(rank, peer) | 1 for peer in peers], np.int64)
+        receive_hashes = np.array([identity_of(peer, rank) | 1 for peer in peers], np.int64)
+        return send_hashes, receive_hashes
 
     # --- after a failed check ---
 
@@ -413,17 +456,19 @@ class BlockingCalls:
         with on_torch_stream(gpu_of_tensors(given.buffer, given.out)):
             self._resolve(given)
 
-    def _resolve(self, given: Arguments) -> None:
-        call, answers = self._agree(given)
-        keys = {answer.plan_key for answer in answers}
+    def _resolve(self, arguments: Arguments) -> None:
+        call, reports = self._agree(arguments)
+        has_same_plan = len({report.plan_key for report in reports}) == 1
         planned = self._for_plan(call)
         if isinstance(call, DeviceCall):
             self.on_device.run(call)
-        elif planned and (len(keys) == 1 or not self._has_program_for(call)):
+        elif planned and (has_same_plan or not self._has_program_for(call)):
             self.plans.run(planned)
-        elif not self._attempt_program(call, given):
-            self._agree(given)
-            raise AgreedError(f"the ranks made the same {given.collective} call, but built different programs for it")
+        elif not self._attempt_program(call, arguments):
+            self._agree(arguments)  # raises if a rank could not set the program up
+            raise AgreedError(
+                f"the ranks made the same {arguments.collective} call, but built different programs for it"
+            )
 
     def agree_on_layout(self, layout: list[tuple[Any, ...]], problem: str | None) -> None:
         """Raise `ArgumentError` on all ranks unless all pass valid, equal lists or dicts of arrays. Collective.
@@ -432,49 +477,60 @@ class BlockingCalls:
             layout: The key, dtype and shape of each array.
             problem: Why this rank's arrays are invalid, if they are.
         """
-        if self.same_call(MISMATCH if problem else identity_of(layout)):
+        key = MISMATCH if problem else identity_of(layout)
+        if self.same_call(key):
             return
-        mine = _Answer(None, problem or NOT_ALL_FUSED, layout=layout)
-        answers = self.transport.exchange(mine, "agree on allreduce")
-        problems = [answer.problem for answer in answers]
-        if any(answer.layout is None for answer in answers):  # the other ranks raise this in `_agree`
+        # A rank that passes a single array is in `_agree`, and raises only if some rank reports a problem.
+        own_report = _Report(None, problem or NOT_ALL_FUSED, layout=layout)
+        reports = self.transport.exchange(own_report, "agree on allreduce")
+        problems = [report.problem for report in reports]
+        if any(report.layout is None for report in reports):
             raise_together(problems, ArgumentError)
-        raise_together([None if text == NOT_ALL_FUSED else text for text in problems], ArgumentError)
-        entries = next(row for row in zip_longest(*(answer.layout or () for answer in answers)) if len(set(row)) > 1)
-        texts = [f"{entry[0]!r} is {np.dtype(entry[1])}{list(entry[2])}" if entry else "no more" for entry in entries]
-        raise ArgumentError(f"the arrays must match on all ranks, but {format_rank_messages(texts)}")
+        real_problems = [None if text == NOT_ALL_FUSED else text for text in problems]
+        raise_together(real_problems, ArgumentError)
+        difference = _first_difference([report.layout for report in reports])
+        raise ArgumentError(f"the arrays must match on all ranks, but {difference}")
 
     def _has_program_for(self, call: ValidCall) -> bool:
         return not is_shared(call.algorithm) or not self.not_bounced
 
-    def _agree(self, given: Arguments) -> tuple[ValidCall, list[_Answer]]:
+    def _agree(self, arguments: Arguments) -> tuple[ValidCall, list[_Report]]:
         """Raise the same error on all ranks unless their calls are valid and equal. Collective."""
-        own_error, self._setup_error = self._setup_error, None
+        own_error = self._setup_error
+        self._setup_error = None
         call = None
         try:
-            call = validated(given, self.transport)
-            mine = _Answer(call.signature)
-            if planned := self._for_plan(call):
-                mine = mine._replace(plan_key=self.plans.key_of(planned))
-            if call.starts and call.has_own_counts:
-                mine = mine._replace(counts=(np.diff(call.starts[0]).tolist(), np.diff(call.starts[1]).tolist()))
+            call = validated(arguments, self.transport)
+            own_report = self._report_of(call)
         except (InvalidCallError, MemoryError) as error:
-            mine, own_error = _Answer(None), error
+            own_report = _Report(None)
+            own_error = error
         if isinstance(own_error, InvalidCallError | ArgumentError):
-            mine = mine._replace(problem=str(own_error))
+            own_report = own_report._replace(problem=str(own_error))
         elif own_error:
-            mine = mine._replace(failure=f"the call cannot be set up: {type(own_error).__name__}: {own_error}")
-        answers = self.transport.exchange(mine, f"agree on {given.collective}")
-        raise_together([answer.problem for answer in answers], ArgumentError)
+            failure = f"the call cannot be set up: {type(own_error).__name__}: {own_error}"
+            own_report = own_report._replace(failure=failure)
+
+        reports = self.transport.exchange(own_report, f"agree on {arguments.collective}")
+        raise_together([report.problem for report in reports], ArgumentError)
         try:
-            raise_together([answer.failure for answer in answers])
+            raise_together([report.failure for report in reports])
         except AgreedError as agreed:
             raise agreed from own_error
-        compare([answer.signature for answer in answers])
-        if mine.counts:
-            _compare_counts([answer.counts for answer in answers])
+        compare([report.signature for report in reports])
+        if own_report.counts:
+            _compare_counts([report.counts for report in reports])
         assert call is not None
-        return call, answers
+        return call, reports
+
+    def _report_of(self, call: ValidCall) -> _Report:
+        report = _Report(call.signature)
+        if planned := self._for_plan(call):
+            report = report._replace(plan_key=self.plans.key_of(planned))
+        if call.starts and call.has_own_counts:
+            source_starts, target_starts = call.starts
+            report = report._replace(counts=(np.diff(source_starts).tolist(), np.diff(target_starts).tolist()))
+        return report
 
 
 def _share_memory(transport: Members, compiled: bool) -> tuple[Banks | None, str | None]:
@@ -490,13 +546,31 @@ def _share_memory(transport: Members, compiled: bool) -> tuple[Banks | None, str
     except SharedMemoryError as error:
         return None, error.reason
     banks = Banks(transport, hierarchy_of(transport.topology, transport.domains, transport.nics), memory, BANK_NBYTES)
-    return banks if len(banks.node.ranks) > 1 else None, None
+    if len(banks.node.ranks) > 1:
+        return banks, None
+    return None, None
+
+
+def _first_difference(layouts: Sequence[list[tuple[Any, ...]]]) -> str:
+    """Describe, for each rank, the first array in which the ranks' lists or dicts differ."""
+    arrays = next(row for row in zip_longest(*layouts) if len(set(row)) > 1)
+    texts = []
+    for array in arrays:
+        if array is None:
+            texts.append("no more")
+        else:
+            key, dtype, shape = array
+            texts.append(f"{key!r} is {np.dtype(dtype)}{list(shape)}")
+    return format_rank_messages(texts)
 
 
 def _compare_counts(counts: Sequence[tuple[list[int], list[int]]]) -> None:
     """Raise ArgumentError if a rank of an all-to-all expects another count than its peer sends."""
-    sent, expected = (np.array(column) for column in zip(*counts, strict=True))
-    for sender, receiver in np.argwhere(sent != expected.T)[:1].tolist():
+    sent = np.array([send_counts for send_counts, _ in counts])
+    expected = np.array([receive_counts for _, receive_counts in counts])
+    mismatches = np.argwhere(sent != expected.T)
+    if len(mismatches):
+        sender, receiver = mismatches[0].tolist()
         raise ArgumentError(
             f"the ranks' counts do not match: rank {sender} has counts[{receiver}]={sent[sender, receiver]}, but rank "
             f"{receiver} has out_counts[{sender}]={expected[receiver, sender]}"

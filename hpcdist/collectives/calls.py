@@ -105,8 +105,9 @@ def plan(
     """
     from hpcdist.collectives.planning import PlanOptions, make_plan  # blocking calls start faster without it
 
-    given = Arguments(collective, buffer, out, operator_name(op), algorithm, root, counts, out_counts).with_operands()
-    return make_plan(transport_of(comm), given, PlanOptions(segment_nbytes, topology, selection, path, codec))
+    arguments = Arguments(collective, buffer, out, operator_name(op), algorithm, root, counts, out_counts)
+    arguments = arguments.with_operands()
+    return make_plan(transport_of(comm), arguments, PlanOptions(segment_nbytes, topology, selection, path, codec))
 
 
 # --- arrays in shared memory ---
@@ -137,7 +138,7 @@ def empty(shape: int | Sequence[int], dtype: DTypeLike, comm: MPI.Intracomm) -> 
     sizes, element, problem = _shape_and_dtype(shape, dtype)
     agree_on(transport, Signature("empty", math.prod(sizes), element.name, "", ""), problem)
     if calls := existing_calls_of(comm):
-        calls.clear_plans()
+        calls.clear_plans()  # they would keep arrays alive that the caller has dropped
     nbytes = math.prod(sizes) * element.itemsize
     memory = pool_of(transport).allocate(nbytes, f"an array of {format_bytes(nbytes)}")
     return memory.view(element).reshape(sizes)
@@ -159,8 +160,9 @@ def release(comm: MPI.Intracomm) -> int:
     transport = transport_of(comm)
     if calls := existing_calls_of(comm):
         calls.release()
-    gc.collect()
-    transport.take_back(transport.exchange(frozenset(transport.dropped), "release arrays"))
+    gc.collect()  # an array or a plan in a reference cycle would still count as referenced
+    dropped_tags = transport.exchange(frozenset(transport.dropped), "release arrays")
+    transport.take_back(dropped_tags)
     pool = pool_of(transport)
     pool.forget_bounce_buffers(transport.free_tags)
     return pool.collect()
@@ -169,14 +171,12 @@ def release(comm: MPI.Intracomm) -> int:
 def _shape_and_dtype(shape: Any, dtype: Any) -> tuple[tuple[int, ...], np.dtype, str | None]:
     """Validate the arguments of `hpcdist.empty` and return (shape, dtype, an error message or None)."""
     try:
-        sizes = tuple(map(operator.index, shape)) if isinstance(shape, Iterable) else (operator.index(shape),)
+        dimensions = shape if isinstance(shape, Iterable) else [shape]
+        sizes = tuple(map(operator.index, dimensions))
         element = np.dtype(dtype)
     except TypeError as error:
-        return (
-            (0,),
-            np.dtype(np.uint8),
-            f"shape {shape!r:.60} and dtype {dtype!r:.60} do not describe a valid array: {error}",
-        )
+        problem = f"shape {shape!r:.60} and dtype {dtype!r:.60} do not describe a valid array: {error}"
+        return (0,), np.dtype(np.uint8), problem
     if any(size < 0 for size in sizes):
         return sizes, element, f"the shape {sizes} has a negative size"
     if element not in HOST_DTYPES.values():
@@ -216,11 +216,11 @@ def allreduce(
         ArgumentError: On all ranks, if any rank's arguments are invalid or the ranks' arguments differ.
         AgreedError: On all ranks, if any rank cannot set the call up, for example because it is out of memory.
     """
-    given = Arguments("allreduce", buffer, out, operator_name(op), algorithm)
+    arguments = Arguments("allreduce", buffer, out, operator_name(op), algorithm)
     if isinstance(buffer, COLLECTIONS):
-        allreduce_fused(calls_of(comm), given)
+        allreduce_fused(calls_of(comm), arguments)
     else:
-        calls_of(comm).run(given.with_operands())
+        calls_of(comm).run(arguments.with_operands())
     return buffer if out is None else out
 
 
@@ -236,7 +236,8 @@ def own_part(buffer: NDArray, rank: int, size: int) -> NDArray:
         A flat view of the elements `count * rank // size` up to, but excluding, `count * (rank + 1) // size`.
     """
     count = buffer.size
-    return (buffer if buffer.ndim == 1 else buffer.reshape(-1))[count * rank // size : count * (rank + 1) // size]
+    flat = buffer if buffer.ndim == 1 else buffer.reshape(-1)
+    return flat[count * rank // size : count * (rank + 1) // size]
 
 
 @with_shortcut(PART)
@@ -265,11 +266,14 @@ def reduce_scatter(
     Returns:
         `out` if given, otherwise this rank's part of `buffer` as a flat array.
     """
-    given = Arguments("reduce_scatter", buffer, out, operator_name(op), algorithm, counts=counts)
-    calls_of(comm).run(given.with_operands())
+    arguments = Arguments("reduce_scatter", buffer, out, operator_name(op), algorithm, counts=counts)
+    calls_of(comm).run(arguments.with_operands())
+    if out is not None:
+        return out
     if counts is None:
-        return own_part(as_array(buffer), comm.rank, comm.size) if out is None else out
-    return as_array(buffer).reshape(-1)[sum(counts[: comm.rank]) :][: counts[comm.rank]] if out is None else out
+        return own_part(as_array(buffer), comm.rank, comm.size)
+    start = sum(counts[: comm.rank])
+    return as_array(buffer).reshape(-1)[start:][: counts[comm.rank]]
 
 
 @with_shortcut(WHOLE)

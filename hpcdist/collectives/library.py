@@ -26,12 +26,18 @@ from hpcdist.tuning.choice import LIBRARY
 
 MAX_COMMUNICATORS = 64  # for the plans of one communicator; MPICH has about 2,000 for the whole process
 
+# Indices into `ValidCall.starts`.
+_INPUT = 0
+_OUTPUT = 1
+
 
 @cache
 def opaque_datatype(itemsize: int) -> MPI.Datatype:
     """Return a datatype for elements that are only moved."""
     predefined = {1: MPI.BYTE, 2: MPI.UINT16_T, 4: MPI.UINT32_T, 8: MPI.UINT64_T}
-    return predefined.get(itemsize) or MPI.BYTE.Create_contiguous(itemsize).Commit()
+    if itemsize in predefined:
+        return predefined[itemsize]
+    return MPI.BYTE.Create_contiguous(itemsize).Commit()
 
 
 def _copy(pairs: list[tuple[NDArray, NDArray]]) -> None:
@@ -40,24 +46,28 @@ def _copy(pairs: list[tuple[NDArray, NDArray]]) -> None:
 
 
 class LibraryCall:
-    """The MPI call for the arrays of a `ValidCall`. Creating it allocates any stand-ins, and does not communicate.
+    """The MPI call for the arrays of a `ValidCall`. Creating it may allocate temporaries, but does not communicate.
 
     Attributes:
         name: The blocking method of the communicator, such as "Allgatherv".
     """
 
     def __init__(self, comm: MPI.Intracomm, call: ValidCall) -> None:
-        self._comm, self._call = comm, call
+        self._comm = comm
+        self._call = call
         self._before: list[tuple[NDArray, NDArray]] = []  # copies, as (target, source)
         self._after: list[tuple[NDArray, NDArray]] = []
         self._is_even = not call.starts and call.count % comm.size == 0
         reduces = call.collective in REDUCING
-        self._datatype = MPI.Datatype.fromcode(call.dtype.char) if reduces else opaque_datatype(call.dtype.itemsize)
+        if reduces:
+            self._datatype = MPI.Datatype.fromcode(call.dtype.char)
+        else:
+            self._datatype = opaque_datatype(call.dtype.itemsize)
         source = call.source
         if is_read_only(source) and call.collective not in ("allreduce", "allgather"):  # these send from the target
-            self._before.append((writable := np.empty_like(source), source))
-            source = writable
-        self.name, *self._arguments = (self._reduction if reduces else self._movement)(source, call.target)
+            source = self._temporary_input(source)
+        describe_call = self._reduction if reduces else self._movement
+        self.name, *self._arguments = describe_call(source, call.target)
 
     def __call__(self) -> None:
         """Run the blocking collective."""
@@ -75,57 +85,85 @@ class LibraryCall:
         """Deliver the result of the nonblocking collective."""
         _copy(self._after)
 
+    def _temporary_input(self, source: NDArray) -> NDArray:
+        """Return an aligned, writable array into which `source` is copied before each run."""
+        temporary = np.empty_like(source)
+        self._before.append((temporary, source))
+        return temporary
+
+    def _temporary_output(self, target: NDArray) -> NDArray:
+        """Return an aligned array that is copied into `target` after each run."""
+        temporary = np.empty_like(target)
+        self._after.append((target, temporary))
+        return temporary
+
     def _reduction(self, source: Any, target: Any) -> tuple[Any, ...]:
         """Return the method's name and arguments. MPI computes on aligned arrays that do not overlap."""
         call = self._call
-        op, is_allreduce = getattr(MPI, call.op.upper()), call.collective == "allreduce"
-        overlaps = target is not None and not is_allreduce and np.may_share_memory(source, target)
-        if overlaps or (target is not None and not target.flags.aligned):
-            self._after.append((target, stand_in := np.empty_like(target)))
-            target = stand_in
+        op = getattr(MPI, call.op.upper())
+        is_allreduce = call.collective == "allreduce"
+        if target is not None:
+            overlaps = not is_allreduce and np.may_share_memory(source, target)
+            if overlaps or not target.flags.aligned:
+                target = self._temporary_output(target)
         if is_allreduce:
             self._before.append((target, source))
             return "Allreduce", MPI.IN_PLACE, self._whole(target), op
         if not source.flags.aligned:
-            self._before.append((aligned := np.empty_like(source), source))
-            source = aligned
+            source = self._temporary_input(source)
         if call.collective == "reduce":
-            return "Reduce", self._whole(source), None if target is None else self._whole(target), op, call.root
+            recvbuf = None if target is None else self._whole(target)
+            return "Reduce", self._whole(source), recvbuf, op, call.root
         if self._is_even:
             return "Reduce_scatter_block", self._parts(source), self._whole(target), op
-        return "Reduce_scatter", self._whole(source), self._whole(target), np.diff(self._starts(0)).tolist(), op
+        counts = np.diff(self._starts(_INPUT)).tolist()
+        return "Reduce_scatter", self._whole(source), self._whole(target), counts, op
 
     def _movement(self, source: Any, target: Any) -> tuple[Any, ...]:
         """Return the method's name and arguments for a collective that does not reduce."""
         call = self._call
-        root, is_root = call.root, call.root == self._comm.rank
-        name = call.collective.capitalize() + ("" if self._is_even else "v")
+        root = call.root
+        is_root = root == self._comm.rank
+        name = call.collective.capitalize()
+        if not self._is_even:
+            name += "v"
         match call.collective:
+            case "bcast" if is_root:
+                if target is not None:
+                    self._after.append((target, source))
+                return "Bcast", self._whole(source), root
             case "bcast":
-                self._after += [(target, source)] if is_root and target is not None else []
-                return "Bcast", self._whole(source if is_root else target), root
+                return "Bcast", self._whole(target), root
             case "alltoall":
-                return name, self._parts(source), self._parts(target, 1)
+                return name, self._parts(source), self._parts(target, _OUTPUT)
             case "scatter" if is_root:
-                self._after += [] if target is None else [(target, source[call.target_first :][: target.size])]
+                if target is not None:
+                    own_part = source[call.target_first : call.target_first + target.size]
+                    self._after.append((target, own_part))
                 return name, self._parts(source), MPI.IN_PLACE, root
             case "scatter":
                 return name, None, self._whole(target), root
             case "gather" if not is_root:
                 return name, self._whole(source), None, root
-            case _:
-                self._before.append((target[call.source_first :][: source.size], source))
-                return name, MPI.IN_PLACE, self._parts(target), *([root] if call.collective == "gather" else [])
+            case _:  # an all-gather, or the root of a gather
+                own_part = target[call.source_first : call.source_first + source.size]
+                self._before.append((own_part, source))
+                if call.collective == "gather":
+                    return name, MPI.IN_PLACE, self._parts(target), root
+                return name, MPI.IN_PLACE, self._parts(target)
 
     def _starts(self, side: int) -> NDArray[np.int64]:
-        """Return the chunk offsets of the input (`side` 0) or the output (1), followed by the total."""
-        call, size = self._call, self._comm.size
-        return call.starts[side] if call.starts else np.arange(size + 1) * call.count // size
+        """Return the chunk offsets of the `_INPUT` or the `_OUTPUT`, followed by the total."""
+        call = self._call
+        if call.starts:
+            return call.starts[side]
+        size = self._comm.size
+        return np.arange(size + 1) * call.count // size
 
     def _whole(self, array: NDArray) -> list[Any]:
         return [array.view(np.uint8), array.size, self._datatype]
 
-    def _parts(self, array: NDArray, side: int = 0) -> list[Any]:
+    def _parts(self, array: NDArray, side: int = _INPUT) -> list[Any]:
         """Return the buffer specification of an array that has one chunk per rank."""
         if self._is_even:
             return [array.view(np.uint8), array.size // self._comm.size, self._datatype]
@@ -150,8 +188,8 @@ class LibraryRun(Bound):
         self._start: Callable[[], MPI.Request] = prepared.start
         self._finish: Callable[[], object] = prepared.finish
         self._request = MPI.REQUEST_NULL
-        what = f"MPI_I{prepared.name.lower()} ({call.count} elements of {call.dtype})"
-        self._where = f"rank {comm.rank} of {comm.size} in {what}"
+        mpi_call = f"MPI_I{prepared.name.lower()} ({call.count} elements of {call.dtype})"
+        self._where = f"rank {comm.rank} of {comm.size} in {mpi_call}"
         self.requests = []
         super().__init__()
 
@@ -159,23 +197,27 @@ class LibraryRun(Bound):
         self._request = self._start()
 
     def _attempt(self) -> bool:
-        if done := self._request.Test():
+        is_complete = self._request.Test()
+        if is_complete:
             self._finish()
-        return done
+        return is_complete
 
     def _complete(self) -> None:
         self._request.Wait()
         self._finish()
 
     def _forget(self) -> None:
-        self._start, self._finish = MPI.Request, tuple
+        # The bound methods of the `LibraryCall` would keep the arrays alive.
+        self._start = MPI.Request
+        self._finish = lambda: None
 
     def _position(self) -> Hashable:
         return 0  # MPI does not report how far a collective has advanced
 
     def describe(self) -> str:
         """Return the MPI call that this rank is waiting for."""
-        return f"{self._where} {'waits for the MPI library' if self.running else 'is between two runs'}"
+        state = "waits for the MPI library" if self.running else "is between two runs"
+        return f"{self._where} {state}"
 
 
 # MPI matches the nonblocking collectives of a communicator in the order of their starts, and plans may start in any
@@ -205,13 +247,16 @@ class LibraryPlans(PlanExecutor):
     def __init__(self, set_up: SetUp) -> None:
         """Reserve a duplicate of the transport's communicator until the tag is released. Collective."""
         super().__init__(set_up)
-        transport, tag = self.transport, self.tag
+        transport = self.transport
+        tag = self.tag
         if transport not in _DUPLICATES:
             transport.on_free.append(partial(_free_duplicates, transport))
         duplicates = _DUPLICATES.setdefault(transport, {})
         if tag not in duplicates:
-            released = _released(transport)
-            duplicates[tag] = duplicates.pop(released[0]) if released else transport.comm.Dup()
+            if released := _released(transport):
+                duplicates[tag] = duplicates.pop(released[0])
+            else:
+                duplicates[tag] = transport.comm.Dup()
         self._comm = duplicates[tag]
 
     @staticmethod

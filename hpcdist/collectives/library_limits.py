@@ -31,7 +31,9 @@ def why_unsupported(signature: Signature) -> str | None:
         return "it cannot apply a codec"
     if signature.call in REDUCING and signature.op not in _REDUCTIONS.get(signature.dtype, ()):
         return f"it does not guarantee hpcdist's result for {signature.op} of {signature.dtype}"
-    return f"it takes at most {MAX_COUNT} elements" if signature.count > MAX_COUNT else None
+    if signature.count > MAX_COUNT:
+        return f"it takes at most {MAX_COUNT} elements"
+    return None
 
 
 def supports(signature: Signature) -> bool:
@@ -40,7 +42,7 @@ def supports(signature: Signature) -> bool:
 
 
 # NCCL's type for each dtype, and how many of those make an element. It has no 16-bit integers and no bitwise operators.
-# As with MPI, its maximum and minimum may drop a NaN, and its average rounds otherwise.
+# As with MPI, its maximum and minimum may drop a NaN, and its average rounds differently.
 _NCCL_FLOATS = ("float16", "bfloat16", "float32", "float64")
 _NCCL_INTEGERS = ("int8", "uint8", "int32", "uint32", "int64", "uint64")
 NCCL_TYPES = {

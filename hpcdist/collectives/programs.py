@@ -28,7 +28,7 @@ from hpcdist.schedule.unbound import UnboundProgram
 from hpcdist.transport.members import Members
 
 SINGLE_COPY = 1 << 14  # bytes per chunk, above which a system call costs less than a second copy
-FEW_READERS = 4
+FEW_READERS = 4  # ranks, up to which all may read the same chunk from its owner's array
 
 
 def identity_of(*arguments: object) -> int:
@@ -49,20 +49,26 @@ class Format(NamedTuple):
             return cls(Elements.moved(dtype.itemsize), None)
         if op in LOGICAL and dtype.kind in "iu" and size > 1:  # the engine's first reduction turns them into 0 or 1
             return cls(Elements(dtype.itemsize, dtype, op), None)
-        wide = accumulator_format(dtype, op, at_once)
-        as_it_is = dtype.kind == "c" or (wide.each, wide.dtype) == (1, dtype)  # complex is two floats already
-        return cls(Elements(wide.each * wide.dtype.itemsize, wide.dtype, wide.op), None if as_it_is else wide)
+        accumulator = accumulator_format(dtype, op, at_once)
+        elements = Elements(accumulator.each * accumulator.dtype.itemsize, accumulator.dtype, accumulator.op)
+        is_same_format = accumulator.each == 1 and accumulator.dtype == dtype
+        if is_same_format or dtype.kind == "c":  # a complex number is two floats already
+            return cls(elements, None)
+        return cls(elements, accumulator)
 
 
 def conversions_for(call: ValidCall, accumulator: NDArray, size: int) -> Conversions:
     """Return the functions that fill `accumulator` from the input of `call`, and that deliver this rank's result."""
     assert call.source is not None
-    enter = host_conversions(accumulator, call.source, call.source, size)[0]
-    if (target := call.target) is None:
-        return enter, tuple
+    fill, _ = host_conversions(accumulator, call.source, call.source, size)
+    target = call.target
+    if target is None:
+        return fill, lambda: None
     per_element = accumulator.size // max(1, call.count)
-    delivered = accumulator[per_element * call.target_first :][: per_element * target.size]
-    return enter, host_conversions(delivered, target, target, size)[1]
+    start = per_element * call.target_first
+    result = accumulator[start : start + per_element * target.size]
+    _, deliver = host_conversions(result, target, target, size)
+    return fill, deliver
 
 
 def chosen_schedule(decision: Decision) -> Schedule:
@@ -88,11 +94,11 @@ def _on_rails(decision: Decision) -> Schedule:
 
 def sizes_for(transport: Members, decision: Decision, count: int, itemsize: int) -> Sizes:
     """Return the sizes with which to lower `decision` for up to `count` elements of `itemsize` bytes."""
-    between, inside = (
-        max(1, segment // itemsize) for segment in (decision.segment_nbytes, decision.node_segment_nbytes)
-    )
-    own = transport.topology[transport.rank]
-    return Sizes(count, itemsize, [inside if node == own else between for node in transport.topology])
+    inter_node = max(1, decision.segment_nbytes // itemsize)
+    intra_node = max(1, decision.node_segment_nbytes // itemsize)
+    own_node = transport.topology[transport.rank]
+    segment_by_peer = [intra_node if node == own_node else inter_node for node in transport.topology]
+    return Sizes(count, itemsize, segment_by_peer)
 
 
 def wants_single_copy(decision: Decision) -> bool:
@@ -100,17 +106,21 @@ def wants_single_copy(decision: Decision) -> bool:
 
     If many ranks read the same chunk, its one extra copy matters little, and they would contend for its page locks.
     """
-    call, size = decision.signature.call, len(decision.topology)
-    if not decision.is_direct or call in REDUCING or (call in ("bcast", "allgather") and size > FEW_READERS):
+    call = decision.signature.call
+    size = len(decision.topology)
+    has_many_readers = call in ("bcast", "allgather") and size > FEW_READERS
+    if not decision.is_direct or call in REDUCING or has_many_readers:
         return False
-    return decision.signature.nbytes > SINGLE_COPY * (1 if call == "bcast" else size)
+    chunks = 1 if call == "bcast" else size
+    return decision.signature.nbytes > SINGLE_COPY * chunks
 
 
 def lowered(
     transport: Members, decision: Decision, schedule: Schedule, count: int, elements: Elements, banks: Banks | None
 ) -> UnboundProgram:
     """Return this rank's program for up to `count` elements. It uses `banks` if `decision` says so."""
-    sizes, node = sizes_for(transport, decision, count, elements.itemsize), banks.node if banks else None
+    sizes = sizes_for(transport, decision, count, elements.itemsize)
+    node = banks.node if banks and decision.bounced else None
     single_copy = bool(banks and banks.processes) and wants_single_copy(decision)
     average = elements.op == "avg"
-    return lower_unbound(schedule, transport.rank, sizes, average, node if decision.bounced else None, single_copy)
+    return lower_unbound(schedule, transport.rank, sizes, average, node, single_copy)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -36,7 +35,7 @@ if TYPE_CHECKING:
 
 SMALLEST_CLASS = 256  # bytes; the upper limits of the size classes are the powers of two from here up
 RIDING = 1 << 13  # bytes up to which "auto" sends the data with the check, if the ranks share no memory
-MAX_RIDING = 1 << 15  # bytes that can ride with the same-call check; below the eager limits of TCP transports
+MAX_RIDING = 1 << 15  # bytes that can be piggybacked on the same-call check; below the eager limits of TCP transports
 CHECK_PATTERN = "recursive_doubling"
 
 
@@ -106,7 +105,9 @@ class SizeClasses:
             not_bounced: The reason why the ranks of a node do not share memory, or None if they do.
         """
         self.table: Selection | None = None
-        self._executor, self._transport, self._not_bounced = executor, executor.transport, not_bounced
+        self._executor = executor
+        self._transport = executor.transport
+        self._not_bounced = not_bounced
         self._classes: dict[CallKind, list[SizeClass]] = {}
 
     def __len__(self) -> int:
@@ -119,14 +120,19 @@ class SizeClasses:
 
     @cached_property
     def _check(self) -> CheckPattern:
-        banks, nodes = self._executor.banks, self._transport.topology
-        first = {node: rank for rank, node in reversed([*enumerate(nodes)])}
-        leaders = range(len(nodes)) if self._not_bounced else sorted(first.values())
-        return CheckPattern(banks.node if banks else None, leaders, algorithms.allreduce(CHECK_PATTERN, len(leaders)))
+        """The pattern of the same-call check. With shared memory, only the first rank of a node sends messages."""
+        topology = self._transport.topology
+        first_ranks: dict[int, int] = {}
+        for rank, node in enumerate(topology):
+            first_ranks.setdefault(node, rank)
+        leaders = range(len(topology)) if self._not_bounced else list(first_ranks.values())
+        banks = self._executor.banks
+        own_node = banks.node if banks else None
+        return CheckPattern(own_node, leaders, algorithms.allreduce(CHECK_PATTERN, len(leaders)))
 
     @cached_property
     def _check_is_canonical(self) -> bool:
-        """Whether data that rides with the check is added in the canonical order."""
+        """Whether data that is piggybacked on the check is added in the canonical order."""
         return len(self._check.leaders) == self._transport.size and has_canonical_order(self._check.between)
 
     def bare_check(self, name: str, identity: int) -> TypedProgram:
@@ -140,18 +146,20 @@ class SizeClasses:
         Raises:
             ArgumentError: On this rank only, if the operator or the algorithm is invalid.
         """
-        for known in self._classes.get(kind, ()):
-            if known.smallest <= count <= known.largest:
-                return known
+        for size_class in self._classes.get(kind, ()):
+            if size_class.smallest <= count <= size_class.largest:
+                return size_class
         if kind.collective != "barrier" and (problem := problem_of_options(kind.signature(0), self._transport)):
             raise ArgumentError(problem)
         smallest, largest = self._limits(kind, count)
-        identity = identity_of(kind.collective, str(kind.dtype), *kind[2:], largest)
+        identity = identity_of(
+            kind.collective, str(kind.dtype), kind.op, kind.algorithm, kind.root, kind.has_counts, kind.purpose, largest
+        )
         program, accumulator = self._build(kind, largest, identity)
         loaded = self._executor.load(program, keeps_scratch=program.scratch_nbytes <= MOST_KEPT_NBYTES)
-        made = SizeClass(smallest, largest, program, loaded, accumulator)
-        self._classes.setdefault(kind, []).append(made)
-        return made
+        size_class = SizeClass(smallest, largest, program, loaded, accumulator)
+        self._classes.setdefault(kind, []).append(size_class)
+        return size_class
 
     def _limits(self, kind: CallKind, count: int) -> tuple[int, int]:
         """Return the smallest and the largest count of the size class of `count`.
@@ -160,18 +168,26 @@ class SizeClasses:
         """
         unit_nbytes = kind.signature(1).nbytes
         nbytes = count * unit_nbytes
-        above = max(SMALLEST_CLASS, 1 << (nbytes - 1).bit_length())
-        ends = [above, above // 2 if above > SMALLEST_CLASS else -1]
+        power_above = max(SMALLEST_CLASS, 1 << (nbytes - 1).bit_length())
+        power_below = power_above // 2 if power_above > SMALLEST_CLASS else -1  # the first class includes 0 bytes
+        ends = [power_above, power_below]
         if kind.uses_table and self.table:
-            size = self._transport.size
-            nodes = len(set(self._transport.topology))
-            ends += self.table.limits(size, nodes, kind.dtype.name, collective=kind.collective)
-            if 1 < nodes < size and not self.table.choose(size, nodes, kind.dtype.name, 0, collective=kind.collective):
-                between = self.table.limits(nodes, nodes, kind.dtype.name, collective=kind.collective)
-                ends += [limit * busy_nics(size, nodes, self._transport.nics) for limit in between]
-        return max(end for end in ends if end < nbytes) // unit_nbytes + 1, min(
-            end for end in ends if end >= nbytes
-        ) // unit_nbytes
+            ends += self._table_limits(self.table, kind)
+        previous_end = max(end for end in ends if end < nbytes)
+        own_end = min(end for end in ends if end >= nbytes)
+        return previous_end // unit_nbytes + 1, own_end // unit_nbytes
+
+    def _table_limits(self, table: Selection, kind: CallKind) -> list[int]:
+        """Return the sizes in bytes above which `table` may choose another algorithm for these ranks."""
+        size = self._transport.size
+        nodes = len(set(self._transport.topology))
+        dtype = kind.dtype.name
+        limits = table.limits(size, nodes, dtype, collective=kind.collective)
+        if 1 < nodes < size and not table.choose(size, nodes, dtype, 0, collective=kind.collective):
+            # `decide` then applies the rule for one rank per node to the bytes that pass through one NIC.
+            limits_per_nic = table.limits(nodes, nodes, dtype, collective=kind.collective)
+            limits += [limit * busy_nics(size, nodes, self._transport.nics) for limit in limits_per_nic]
+        return limits
 
     def _build(self, kind: CallKind, count: int, identity: int) -> tuple[TypedProgram, AccumulatorFormat | None]:
         """Return the program for up to `count` elements, and the conversion that it needs."""
@@ -179,31 +195,48 @@ class SizeClasses:
             return self.bare_check("barrier", identity), None
         transport = self._transport
         signature = kind._replace(algorithm=without_order(kind.algorithm, transport.size)).signature(count)
-        nodes, compiled = transport.topology, self._executor.compiled
-        known = transport.eager_limit, compiled, NO_SHARED_BUFFERS, self._not_bounced
-        info = CallInfo(signature, nodes, nodes, *known, domains=transport.domains, nics=transport.nics)
-        info = replace(
-            info, racks=transport.racks, link_rate=transport.link_rate, tolerates_failures=transport.tolerates_failures
-        )
-        decision = decide(info, load_selection(self.table) if self.table and kind.uses_table else None)
-        if self.table and kind.uses_table:
-            from hpcdist.collectives.table_checks import log_unused
-
-            log_unused(transport.rank, self.table, decision)
-        if decision.signature.algorithm == LIBRARY:
+        decision = self._decide(kind, signature)
+        algorithm = decision.signature.algorithm
+        if algorithm == LIBRARY:
             return self.bare_check(LIBRARY, identity), None
-        if kind.uses_table and is_custom(decision.signature.algorithm):  # its definition may differ between ranks
-            identity = identity_of(identity, algorithms.settled(decision.signature.algorithm, transport.size, nodes))
+        if kind.uses_table and is_custom(algorithm):  # its definition may differ between ranks
+            identity = identity_of(identity, algorithms.settled(algorithm, transport.size, transport.topology))
         elements, accumulator = Format.of(kind.collective, kind.dtype, kind.op, decision.is_direct, transport.size)
-        if self._rides(signature, decision, count * elements.itemsize):
+        if self._piggybacks(signature, decision, count * elements.itemsize):
             sizes = sizes_for(transport, decision, count, elements.itemsize)
             code = riding_with_check(self._direct(kind), self._check, transport.rank, sizes, elements.op == "avg")
         else:
             code = lowered(transport, decision, chosen_schedule(decision), count, elements, self._executor.banks)
             code = with_check(code, self._check, transport.rank)
-        name = code.schedule.name
-        what = f"{kind.collective} by {name}, {kind.op} of {kind.dtype}" if kind.collective in REDUCING else name
-        return TypedProgram(code, elements, what, identity), accumulator
+        description = code.schedule.name
+        if kind.collective in REDUCING:
+            description = f"{kind.collective} by {code.schedule.name}, {kind.op} of {kind.dtype}"
+        return TypedProgram(code, elements, description, identity), accumulator
+
+    def _decide(self, kind: CallKind, signature: Signature) -> Decision:
+        """Choose the algorithm of a call on private host arrays, without communicating."""
+        transport = self._transport
+        info = CallInfo(
+            signature,
+            topology=transport.topology,
+            hosts=transport.topology,
+            eager_limit=transport.eager_limit,
+            compiled=self._executor.compiled,
+            not_in_place=NO_SHARED_BUFFERS,
+            not_bounced=self._not_bounced,
+            domains=transport.domains,
+            nics=transport.nics,
+            racks=transport.racks,
+            link_rate=transport.link_rate,
+            tolerates_failures=transport.tolerates_failures,
+        )
+        if not (self.table and kind.uses_table):
+            return decide(info, None)
+        from hpcdist.collectives.table_checks import log_unused
+
+        decision = decide(info, load_selection(self.table))
+        log_unused(transport.rank, self.table, decision)
+        return decision
 
     def _direct(self, kind: CallKind) -> Schedule:
         """Return the single-step schedule of a collective."""
@@ -211,18 +244,22 @@ class SizeClasses:
             return algorithms.one_shot(self._transport.size)
         return algorithms.for_collective(kind.collective, "direct", self._transport.size, kind.root)
 
-    def _rides(self, signature: Signature, decision: Decision, nbytes: int) -> bool:
+    def _piggybacks(self, signature: Signature, decision: Decision, nbytes: int) -> bool:
         """Return whether a call's `nbytes` bytes are sent with the messages of the same-call check."""
-        size, nodes = self._transport.size, len(self._check.leaders)
-        if (nodes == 1 and decision.bounced) or signature.call == "alltoall" or nbytes > MAX_RIDING:
+        leaders = len(self._check.leaders)
+        sends_no_messages = leaders == 1 and decision.bounced
+        if sends_no_messages or signature.call == "alltoall" or nbytes > MAX_RIDING:
             return False
         if algorithms.is_reproducible(signature.algorithm):
             is_small = nbytes <= RIDING or decision.signature.algorithm.endswith(EXCHANGE)
             return is_small and signature.algorithm == algorithms.REPRODUCIBLE and self._check_is_canonical
-        if chosen := decision.by_levels:
+        if prediction := decision.by_levels:
             if self._transport.any_oversubscribed and signature.algorithm == AUTO:
                 return True  # each further wait would cost a round of the scheduler
-            is_allowed = signature.algorithm in (AUTO, algorithms.SHARED, f"{algorithms.SHARED}:{CHECK_PATTERN}")
-            return is_allowed and levels.riding_seconds(decision.hierarchy, nbytes, decision.model) <= chosen.seconds
-        is_small = signature.algorithm == AUTO and nbytes <= RIDING and decision.source is not Source.EXACT_RULE
-        return (is_small and bool(self._not_bounced)) or (decision.signature.algorithm, nodes) == (CHECK_PATTERN, size)
+            if signature.algorithm not in (AUTO, algorithms.SHARED, f"{algorithms.SHARED}:{CHECK_PATTERN}"):
+                return False
+            return levels.riding_seconds(decision.hierarchy, nbytes, decision.model) <= prediction.seconds
+        if decision.signature.algorithm == CHECK_PATTERN and leaders == self._transport.size:
+            return True  # the check sends the same messages as the chosen algorithm
+        may_override = signature.algorithm == AUTO and decision.source is not Source.EXACT_RULE
+        return may_override and nbytes <= RIDING and bool(self._not_bounced)

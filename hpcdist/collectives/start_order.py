@@ -30,7 +30,9 @@ class StartOrder:
 
     def why_full(self) -> str | None:
         """Return why no further plan can be registered, or None if one can."""
-        return f"{MAX_PLANS} plans of this communicator use it already" if len(self._bits) >= MAX_PLANS else None
+        if len(self._bits) >= MAX_PLANS:
+            return f"{MAX_PLANS} plans of this communicator use it already"
+        return None
 
     def register(self, tag: int) -> None:
         """Reserve a bit for the plan with `tag`. All ranks must register their plans in the same order."""
@@ -51,7 +53,8 @@ class StartOrder:
             elif self._round.Test():
                 self._round = None
                 for bit in np.flatnonzero(np.unpackbits(self._mask)).tolist():
-                    self._started.pop(bit)()
+                    launch = self._started.pop(bit)
+                    launch()
 
     def _begin_round(self) -> None:
         started = np.zeros(MAX_PLANS, bool)
