@@ -105,12 +105,20 @@ class _RankInfo:
     problem: str | None = None
     compiled: tuple[bool, str | None] = (False, None)
     places: Places | None = None
-    unshareable: str | None = None
+    unshareable: str | None = None  # why other processes cannot map this rank's device arrays
     aware: cuda_aware.Awareness | None = None
     table: Selection | None = None
-    no_table: str | None = None
-    dropped: frozenset[int] = frozenset()
+    table_error: str | None = None
+    dropped: frozenset[int] = frozenset()  # the tags that this rank no longer uses
     gpu: GpuAssignment | None = None
+
+    @property
+    def has_shared_result(self) -> bool:
+        """Whether this rank's result buffer comes from `hpcdist.empty`."""
+        if self.places is None:
+            return False
+        result, _ = self.places
+        return result is not None
 
 
 def is_shared(algorithm: object) -> bool:
@@ -145,9 +153,12 @@ def places_of(call: str, algorithm: object, buffer: Any, out: Any) -> Places | N
     An entry is None for an array that is absent or not shared. Return None instead of a pair if this collective,
     algorithm or memory kind cannot use shared host memory.
     """
-    if call != "allreduce" or not (algorithm == AUTO or is_shared(algorithm)) or accelerator_of(buffer):
+    may_be_zero_copy = call == "allreduce" and (algorithm == AUTO or is_shared(algorithm))
+    if not may_be_zero_copy or accelerator_of(buffer):
         return None
-    return (place_of(buffer), None) if out is None else (place_of(out), place_of(buffer))
+    if out is None:
+        return place_of(buffer), None
+    return place_of(out), place_of(buffer)
 
 
 def gather(
@@ -178,75 +189,42 @@ def gather(
         ArgumentError: On all ranks, if any rank reports a problem or the signatures differ.
     """
     device = None if problem else accelerator_of(buffer)
-    places = (
-        None if problem else places_of(signature.call, without_order(signature.algorithm, transport.size), buffer, out)
-    )
-    own = _local_info(transport, signature, problem, places, device, (buffer, out), table)
-    unpickle = cache(pickle.loads)  # most ranks send the same bytes
-    answers: list[_RankInfo] = [*map(unpickle, transport.exchange(pickle.dumps(own), f"agree on {signature.call}"))]
-    raise_together([answer.problem for answer in answers], ArgumentError)
-    compare([answer.signature for answer in answers])
-    transport.take_back([answer.dropped for answer in answers])
-    if answers[0].no_table:
-        raise ArgumentError(answers[0].no_table)
-    compiled = agreed_on_engine([answer.compiled for answer in answers])
-    topology = transport.topology if signature.topology is None else signature.topology
-    alike = len({(answer.places, answer.unshareable) for answer in answers}) == 1
-    is_real, not_in_place, not_bounced = numbered(topology) == transport.topology, None, None
-    if device is None:
-        not_in_place = _not_in_place(transport, buffer if out is None else out, answers, topology)
-        not_bounced = why_not_bounced(transport, compiled) if is_real else OTHER_NODES
-    if transport.tolerates_failures:
-        not_in_place = not_in_place or FAULT_TOLERANT_JOB
-        not_bounced = FAULT_TOLERANT_JOB
-    from hpcdist.collectives.library import why_no_plan  # starts MPI, which blocking calls do not need
+    own_info = _local_info(transport, signature, problem, device, buffer, out, table)
+    rank_infos = _exchange(transport, own_info)
+    info = _combined(transport, signature, device, buffer, out, rank_infos)
 
-    info = CallInfo(
-        signature,
-        topology,
-        transport.topology,
-        transport.eager_limit,
-        compiled,
-        not_in_place,
-        not_bounced,
-        _path_support(transport, device, buffer, out, answers) if device else None,
-        why_no_plan(transport),
-        transport.domains if is_real else None,
-        transport.nics,
-        racks=transport.racks if is_real else None,
-        link_rate=transport.link_rate,
-        tolerates_failures=transport.tolerates_failures,
-        has_shared_arrays=any(answer.places and answer.places[0] for answer in answers),
-    )
-    selection, gpus = answers[0].table, [answer.gpu for answer in answers if answer.gpu]
-    if gpus and (signature.algorithm == NCCL or (selection and selection.names(NCCL))):  # loading NCCL takes time
+    selection = rank_infos[0].table
+    gpus = [rank_info.gpu for rank_info in rank_infos if rank_info.gpu]
+    if gpus and _may_choose(NCCL, signature, selection):  # loading NCCL takes time
         from hpcdist.collectives.nccl import why_no_nccl
 
         info = replace(info, not_nccl=why_no_nccl(transport, gpus))
-    if device and (signature.algorithm == LIBRARY or (selection and selection.names(LIBRARY))):
+    if device and _may_choose(LIBRARY, signature, selection):
         from hpcdist.collectives.device_library import why_no_device_plan
 
         info = replace(info, not_library=why_no_device_plan(transport))
-    return info, selection, alike
+    has_same_places = len({(rank_info.places, rank_info.unshareable) for rank_info in rank_infos}) == 1
+    return info, selection, has_same_places
 
 
 def _local_info(
     transport: MpiTransport,
     signature: Signature,
     problem: str | None,
-    places: Places | None,
     device: Accelerator | None,
-    arrays: tuple[Any, Any],
+    buffer: NDArray,
+    out: NDArray | None,
     table: Table,
 ) -> _RankInfo:
     """Collect this rank's arguments, errors and capabilities, to be all-gathered when a collective is set up."""
     dropped = frozenset(transport.dropped)
     if problem:
         return _RankInfo(signature, problem, dropped=dropped)
+    places = places_of(signature.call, without_order(signature.algorithm, transport.size), buffer, out)
     compiled = (False, None) if device else engine_here(transport)
-    unshareable = aware = selection = no_table = None
+    unshareable = aware = selection = table_error = None
     if device is not None:
-        unshareable = next(filter(None, (device.unshareable(array) for array in arrays if accelerator_of(array))), None)
+        unshareable = _why_unshareable(device, buffer, out)
         try:
             aware = _awareness(transport)
         except ValueError as error:
@@ -255,19 +233,84 @@ def _local_info(
         try:
             selection = load_selection(table)
         except (OSError, TypeError, ValueError) as error:
-            no_table = f"the selection table cannot be used: {error}"
+            table_error = f"the selection table cannot be used: {error}"
     gpu = _gpu_of(device) if device else None
-    return _RankInfo(signature, problem, compiled, places, unshareable, aware, selection, no_table, dropped, gpu)
+    return _RankInfo(signature, problem, compiled, places, unshareable, aware, selection, table_error, dropped, gpu)
+
+
+def _exchange(transport: MpiTransport, own_info: _RankInfo) -> list[_RankInfo]:
+    """All-gather `own_info`, and raise `ArgumentError` on all ranks unless their calls are valid and equal."""
+    pickles = transport.exchange(pickle.dumps(own_info), f"agree on {own_info.signature.call}")
+    unpickle = cache(pickle.loads)  # most ranks send the same bytes
+    rank_infos: list[_RankInfo] = list(map(unpickle, pickles))
+    raise_together([rank_info.problem for rank_info in rank_infos], ArgumentError)
+    compare([rank_info.signature for rank_info in rank_infos])
+    transport.take_back([rank_info.dropped for rank_info in rank_infos])
+    if table_error := rank_infos[0].table_error:
+        raise ArgumentError(table_error)
+    return rank_infos
+
+
+def _combined(
+    transport: MpiTransport,
+    signature: Signature,
+    device: Accelerator | None,
+    buffer: NDArray,
+    out: NDArray | None,
+    rank_infos: Sequence[_RankInfo],
+) -> CallInfo:
+    """Return what all ranks together can use for the call. Collective for device arrays."""
+    from hpcdist.collectives.library import why_no_plan  # starts MPI, which blocking calls do not need
+
+    compiled = agreed_on_engine([rank_info.compiled for rank_info in rank_infos])
+    topology = transport.topology if signature.topology is None else signature.topology
+    is_real_topology = numbered(topology) == transport.topology
+    not_in_place = not_bounced = path_support = None
+    if device is None:
+        result = buffer if out is None else out
+        not_in_place = _not_in_place(transport, result, rank_infos, topology)
+        not_bounced = why_not_bounced(transport, compiled) if is_real_topology else OTHER_NODES
+    else:
+        path_support = _path_support(transport, device, buffer, out, rank_infos)
+    if transport.tolerates_failures:
+        not_in_place = not_in_place or FAULT_TOLERANT_JOB
+        not_bounced = FAULT_TOLERANT_JOB
+    domains = racks = None
+    if is_real_topology:
+        domains = transport.domains
+        racks = transport.racks
+    return CallInfo(
+        signature,
+        topology,
+        hosts=transport.topology,
+        eager_limit=transport.eager_limit,
+        compiled=compiled,
+        not_in_place=not_in_place,
+        not_bounced=not_bounced,
+        device=path_support,
+        not_library=why_no_plan(transport),
+        domains=domains,
+        nics=transport.nics,
+        racks=racks,
+        link_rate=transport.link_rate,
+        tolerates_failures=transport.tolerates_failures,
+        has_shared_arrays=any(rank_info.has_shared_result for rank_info in rank_infos),
+    )
+
+
+def _may_choose(algorithm: str, signature: Signature, selection: Selection | None) -> bool:
+    """Return whether the caller or any rule of the table names `algorithm`."""
+    return signature.algorithm == algorithm or (selection is not None and selection.names(algorithm))
 
 
 def _not_in_place(
-    transport: MpiTransport, result: Any, answers: Sequence[_RankInfo], topology: Sequence[int]
+    transport: MpiTransport, result: Any, rank_infos: Sequence[_RankInfo], topology: Sequence[int]
 ) -> str | None:
     """Return why the ranks cannot access each other's arrays directly, or None if they can."""
-    known = [answer.places for answer in answers if answer.places is not None]
-    if not known:
+    places = [rank_info.places for rank_info in rank_infos if rank_info.places is not None]
+    if not places:
         return "this call does not support shared memory"
-    results, inputs = zip(*known, strict=True)
+    results, inputs = zip(*places, strict=True)
     if any(results) and len(set(inputs)) > 1:
         return "the ranks' inputs are neither the same slice of one hpcdist.empty array nor all ordinary arrays"
     return why_not_shared(transport, result, results, topology)
@@ -292,6 +335,14 @@ def _gpu_of(device: Accelerator) -> GpuAssignment | None:
     return gpu_assignment(device) if isinstance(device, CudaAccelerator) else None
 
 
+def _why_unshareable(device: Accelerator, *arrays: Any) -> str | None:
+    """Return why other processes cannot map one of the device arrays among `arrays`, or None if they can."""
+    for array in arrays:
+        if accelerator_of(array) and (reason := device.unshareable(array)):
+            return reason
+    return None
+
+
 def _awareness(transport: MpiTransport) -> cuda_aware.Awareness | None:
     """Return whether MPI is known to be CUDA-aware, on the first rank of each node; None on other ranks.
 
@@ -306,7 +357,7 @@ def _awareness(transport: MpiTransport) -> cuda_aware.Awareness | None:
 
 
 def _path_support(
-    transport: MpiTransport, device: Accelerator, buffer: NDArray, out: NDArray | None, answers: Sequence[_RankInfo]
+    transport: MpiTransport, device: Accelerator, buffer: NDArray, out: NDArray | None, rank_infos: Sequence[_RankInfo]
 ) -> paths.PathSupport:
     """Determine which GPU transfer methods all ranks can use, such as peer access or CUDA-aware MPI. Collective."""
     from hpcdist.collectives.peer_access import Obstacles, find_obstacles
@@ -314,20 +365,31 @@ def _path_support(
     from hpcdist.device.local import needlessly_shared
 
     nodes = len(set(transport.topology))
-    unshareable, obstacles = format_rank_messages([answer.unshareable for answer in answers]) or None, Obstacles()
-    path, algorithm = answers[0].signature.path, answers[0].signature.algorithm
+    unshareable = format_rank_messages([rank_info.unshareable for rank_info in rank_infos]) or None
+    signature = rank_infos[0].signature
     if nodes == 1:
-        is_tested = path in (AUTO, PEER)
+        may_use_peers = signature.path in (AUTO, PEER)
     else:
-        is_tested = nodes < transport.size and (path == AUTO or is_shared(algorithm))
-    if is_tested and not unshareable:
-        obstacles = find_obstacles(transport, device, [buffer] if out is None else [out, buffer])
-    gpus = [answer.gpu for answer in answers if answer.gpu]
+        may_use_peers = nodes < transport.size and (signature.path == AUTO or is_shared(signature.algorithm))
+    obstacles = Obstacles()
+    if may_use_peers and not unshareable:
+        arrays = [buffer] if out is None else [out, buffer]
+        obstacles = find_obstacles(transport, device, arrays)
+    gpus = [rank_info.gpu for rank_info in rank_infos if rank_info.gpu]
     if transport.rank == 0 and gpus and (warning := needlessly_shared(transport.topology, gpus)):
         _warn_once(warning)
-    aware = cuda_aware.least(answer.aware for answer in answers if answer.aware)
-    tested = obstacles.no_peer_access, is_tested, obstacles.shared_gpu, obstacles.loses_data
-    return paths.PathSupport(nodes, unshareable, obstacles.unopened, aware.aware, aware.source, *tested)
+    awareness = cuda_aware.least(rank_info.aware for rank_info in rank_infos if rank_info.aware)
+    return paths.PathSupport(
+        nodes,
+        unshareable,
+        unopened=obstacles.unopened,
+        aware=awareness.aware,
+        source=awareness.source,
+        no_peer_access=obstacles.no_peer_access,
+        is_tested=may_use_peers,
+        shared_gpu=obstacles.shared_gpu,
+        loses_data=obstacles.loses_data,
+    )
 
 
 def gpu_for_messages(comm: MPI.Intracomm, path: str = AUTO) -> Accelerator | None:
@@ -338,17 +400,22 @@ def gpu_for_messages(comm: MPI.Intracomm, path: str = AUTO) -> Accelerator | Non
     from hpcdist.transport.mpi import transport_of
 
     path = paths.asked_for(path)
-    if not all(comm.allgather(path in (AUTO, paths.AWARE) and "cupy" in sys.modules)):
+    is_possible_here = path in (AUTO, paths.AWARE) and "cupy" in sys.modules
+    if not all(comm.allgather(is_possible_here)):
         return None
     transport = transport_of(comm)
     from hpcdist.device import cuda_aware
 
-    known = transport.exchange(on_all(transport.comm, partial(_awareness, transport)), "ask whether MPI is CUDA-aware")
-    if not cuda_aware.least(filter(None, known)).aware:
+    own_awareness = on_all(transport.comm, partial(_awareness, transport))
+    awarenesses = transport.exchange(own_awareness, "ask whether MPI is CUDA-aware")
+    if not cuda_aware.least(filter(None, awarenesses)).aware:
         return None
     trial = on_all(transport.comm, lambda: current_gpu().empty(1, np.float32))
-    info = gather(transport, signature_of("bcast", trial, "sum", "tree", path=path), None, trial, None, None)[0]
-    return None if not info.device or paths.against_aware(info.device) else accelerator_of(trial)
+    signature = signature_of("bcast", trial, "sum", "tree", path=path)
+    info, _, _ = gather(transport, signature, problem=None, buffer=trial, out=None, table=None)
+    if not info.device or paths.against_aware(info.device):
+        return None
+    return accelerator_of(trial)
 
 
 @cache

@@ -52,7 +52,9 @@ def resolve(
     signature = Signature("allreduce", count, dtype, "sum", AUTO, memory=memory)
     device = None
     if path != HOST:
-        device = PathSupport(len(set(topology)), None, None, path != STAGED, "assumed", is_tested=True)
+        device = PathSupport(
+            len(set(topology)), unshareable=None, unopened=None, aware=path != STAGED, source="assumed", is_tested=True
+        )
     sharing = Sharing("none is available")
     if bounced or path == PEER:
         sharing = Sharing(None, bounced=path == HOST)

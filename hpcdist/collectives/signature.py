@@ -24,18 +24,12 @@ from hpcdist.transport.members import Members
 from hpcdist.tuning.choice import LIBRARY, NCCL
 
 MOST_INT32 = 1 << 15  # maximum number of ranks for which the low 16-bit halves of an int32 average sum without overflow
-CALLS = (
-    "allreduce",
-    "reduce_scatter",
-    "allgather",
-    "bcast",
-    "reduce",
-    "gather",
-    "scatter",
-    "alltoall",
-)  # those that have plans
+# The collectives that have plans.
+CALLS = ("allreduce", "reduce_scatter", "allgather", "bcast", "reduce", "gather", "scatter", "alltoall")
 MPI_OPERATORS = tuple(op for op in HOST_OPS if op != "avg")
-ARRAY_AS_OPERATOR, OTHER_MPI_OPERATOR = "<array>", "<MPI.Op>"  # names for what `problem_of_options` refuses
+# `operator_name` gives these names to invalid operators, and `problem_of_options` refuses them.
+ARRAY_AS_OPERATOR = "<array>"
+OTHER_MPI_OPERATOR = "<MPI.Op>"
 REDUCING = ("allreduce", "reduce_scatter", "reduce")
 
 
@@ -67,8 +61,8 @@ class Signature:
         """Size in bytes of the data that is communicated. Integer averages take more space than the buffer."""
         if self.call not in REDUCING:
             return self.count * (self.itemsize or HOST_DTYPES[self.dtype].itemsize)
-        wide = accumulator_format(HOST_DTYPES[self.dtype], self.op, at_once=True)
-        return self.count * wide.each * wide.dtype.itemsize
+        accumulator = accumulator_format(HOST_DTYPES[self.dtype], self.op, at_once=True)
+        return self.count * accumulator.each * accumulator.dtype.itemsize
 
 
 def operator_name(op: Any) -> Any:
@@ -78,8 +72,18 @@ def operator_name(op: Any) -> Any:
     mpi = sys.modules.get("mpi4py.MPI")
     if mpi and isinstance(op, mpi.Op):
         return next((name for name in MPI_OPERATORS if op == getattr(mpi, name.upper())), OTHER_MPI_OPERATOR)
-    members = op.values() if isinstance(op, dict) else op if isinstance(op, list) else [op]
-    return ARRAY_AS_OPERATOR if any(getattr(member, "shape", ()) for member in members) else op
+    return ARRAY_AS_OPERATOR if _holds_array(op) else op
+
+
+def _holds_array(value: Any) -> bool:
+    """Return whether `value` is an array, or a list or dict with an array in it."""
+    if isinstance(value, dict):
+        members = list(value.values())
+    elif isinstance(value, list):
+        members = value
+    else:
+        members = [value]
+    return any(getattr(member, "shape", ()) for member in members)
 
 
 def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -> Signature:
@@ -88,11 +92,15 @@ def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -
     If `buffer` is not an array, the count is -1 and the dtype is the name of its type.
     """
     if device := accelerator_of(buffer):
-        count, dtype, memory = buffer.size, device.dtype_of(buffer).name, device.kind
+        count = buffer.size
+        dtype = device.dtype_of(buffer).name
     elif isinstance(buffer, np.ndarray):
-        count, dtype, memory = buffer.size, buffer.dtype.name, HOST
+        count = buffer.size
+        dtype = buffer.dtype.name
     else:
-        count, dtype, memory = -1, type(buffer).__name__, HOST
+        count = -1
+        dtype = type(buffer).__name__
+    memory = device.kind if device else HOST
     return Signature(call, count, dtype, str(op), str(algorithm), memory=memory, **more)
 
 
@@ -111,12 +119,16 @@ def schedule_of(
 def problem_of(signature: Signature, transport: Members, buffer: Any, out: Any) -> str | None:
     """Return an error message for this rank's first invalid argument, or None if all are valid."""
     problems = chain(_buffer_problems(signature.call, buffer, out), plan_problems(signature, transport))
-    return next(problems, None) or problem_of_options(signature, transport)
+    if problem := next(problems, None):
+        return problem
+    return problem_of_options(signature, transport)
 
 
 def problem_of_root(root: Any, size: int) -> str | None:
     """Return an error message if `root` is not one of `size` ranks, otherwise None."""
-    return None if isinstance(root, int) and 0 <= root < size else f"root must be a rank in 0..{size - 1}, got {root!r}"
+    if isinstance(root, int) and 0 <= root < size:
+        return None
+    return f"root must be a rank in 0..{size - 1}, got {root!r}"
 
 
 def problem_of_options(signature: Signature, transport: Members) -> str | None:
@@ -125,22 +137,29 @@ def problem_of_options(signature: Signature, transport: Members) -> str | None:
     if op == ARRAY_AS_OPERATOR:
         return "op must be an operator such as 'sum', got an array; pass the array for the result as out=..."
     if op == OTHER_MPI_OPERATOR:
-        return f"this MPI.Op is not supported; choose from {', '.join(f'MPI.{name.upper()}' for name in MPI_OPERATORS)}"
+        supported = ", ".join(f"MPI.{name.upper()}" for name in MPI_OPERATORS)
+        return f"this MPI.Op is not supported; choose from {supported}"
     if op not in HOST_OPS:
         return f"there is no operation {op!r}; choose from {', '.join(HOST_OPS)}"
     if signature.call in REDUCING and op not in (defined := ops_for(HOST_DTYPES[signature.dtype])):
         return f"op={op!r} is not supported for {signature.dtype}; choose from {', '.join(defined)}"
     if op == "avg" and signature.dtype == "int32" and transport.size > MOST_INT32:
         return f"op='avg' on int32 supports at most {MOST_INT32} ranks, got {transport.size}; use int64"
-    if signature.algorithm == NCCL:
-        return None if signature.call == "allreduce" else f"algorithm={NCCL!r} has no {signature.call}; use 'auto'"
-    if signature.algorithm not in (AUTO, LIBRARY) and (
-        signature.call == "allreduce" or signature.algorithm != algorithms.SHARED
-    ):
-        try:
-            schedule_of(signature, transport.size, signature.topology or transport.topology)
-        except ValueError as error:
-            return str(error)
+    return _problem_of_algorithm(signature, transport)
+
+
+def _problem_of_algorithm(signature: Signature, transport: Members) -> str | None:
+    is_allreduce = signature.call == "allreduce"
+    if signature.algorithm == NCCL and not is_allreduce:
+        return f"algorithm={NCCL!r} has no {signature.call}; use 'auto'"
+    if signature.algorithm in (AUTO, LIBRARY, NCCL):
+        return None
+    if signature.algorithm == algorithms.SHARED and not is_allreduce:
+        return None  # it has no schedule until `decide` chooses one for the machine's levels
+    try:
+        schedule_of(signature, transport.size, signature.topology or transport.topology)
+    except ValueError as error:
+        return str(error)
     return None
 
 
@@ -166,12 +185,13 @@ def _buffer_problems(call: str, buffer: Any, out: Any) -> Iterator[str]:
     if out is not None:
         if problem := problem_with("out", out, True, HOST_DTYPES):
             yield problem
-        usual = type(buffer) is type(out) is np.ndarray
-        if not usual and (problem := problem_of_memories(buffer, out)):
+        are_numpy = type(buffer) is type(out) is np.ndarray
+        if not are_numpy and (problem := problem_of_memories(buffer, out)):
             yield problem
         if out.shape != buffer.shape or out.dtype != buffer.dtype:
             yield f"out is {out.dtype}{list(out.shape)}, but buffer is {buffer.dtype}{list(buffer.shape)}"
-        if np.may_share_memory(buffer, out) if usual else _overlap(buffer, out):
+        overlaps = np.may_share_memory(buffer, out) if are_numpy else _overlap(buffer, out)
+        if overlaps:
             yield "out overlaps buffer; omit out to work in place"
     elif call == "alltoall":
         yield "an all-to-all needs out, an array with the shape and dtype of buffer"
@@ -179,8 +199,11 @@ def _buffer_problems(call: str, buffer: Any, out: Any) -> Iterator[str]:
 
 def problem_of_memories(buffer: Any, out: Any) -> str | None:
     """Return an error message if `buffer` and `out` are in different memory spaces, otherwise None."""
-    here, there = map(_memory, (out, buffer))
-    return f"out is in {here}, but buffer is in {there}; both must be in the same memory" if here != there else None
+    out_memory = _memory(out)
+    buffer_memory = _memory(buffer)
+    if out_memory == buffer_memory:
+        return None
+    return f"out is in {out_memory}, but buffer is in {buffer_memory}; both must be in the same memory"
 
 
 def _memory(array: Any) -> str:
@@ -191,8 +214,9 @@ def _memory(array: Any) -> str:
 
 def _overlap(buffer: Any, out: Any) -> bool:
     """Return whether two contiguous arrays in the same memory space overlap."""
-    first, second = address_of(buffer), address_of(out)
-    return first < second + out.nbytes and second < first + buffer.nbytes
+    buffer_start = address_of(buffer)
+    out_start = address_of(out)
+    return buffer_start < out_start + out.nbytes and out_start < buffer_start + buffer.nbytes
 
 
 def plan_problems(signature: Signature, transport: Members) -> Iterator[str]:
@@ -216,8 +240,8 @@ def _codec_problems(signature: Signature) -> Iterator[str]:
     from hpcdist.codecs import codec_of
 
     if (signature.call, signature.op, signature.dtype) != ("allreduce", "sum", "float32"):
-        what = f"{signature.call} with op={signature.op!r} on {signature.dtype}"
-        yield f"codecs support only allreduce with op='sum' on float32, got {what}"
+        call = f"{signature.call} with op={signature.op!r} on {signature.dtype}"
+        yield f"codecs support only allreduce with op='sum' on float32, got {call}"
     if algorithms.is_reproducible(signature.algorithm):
         yield f"{signature.algorithm} does not support codecs, whose results depend on the array and the schedule"
     if has_trait(signature.algorithm, Trait.REDUNDANT):
@@ -235,15 +259,16 @@ def compare(signatures: Sequence[Signature]) -> None:
     """Raise `ArgumentError` if the ranks passed different arguments to a collective, listing them by rank."""
     if len(set(signatures)) == 1:
         return
-    differing = [f.name for f in fields(Signature) if f.compare and len({getattr(s, f.name) for s in signatures}) > 1]
-    text = format_rank_messages(
-        [", ".join(f"{name}={getattr(signature, name)!r}" for name in differing) for signature in signatures]
-    )
+    compared = [member.name for member in fields(Signature) if member.compare]
+    differing = [name for name in compared if len({getattr(signature, name) for signature in signatures}) > 1]
+    calls = [", ".join(f"{name}={getattr(signature, name)!r}" for name in differing) for signature in signatures]
+    text = format_rank_messages(calls)
     raise ArgumentError(f"the ranks do not make the same call. {text}. All must agree before data can move.")
 
 
 def agree_on(transport: Members, signature: Signature, problem: str | None) -> None:
     """Raise `ArgumentError` on all ranks if any rank reports a `problem` or their arguments differ. Collective."""
-    answers = transport.exchange((problem, signature), f"agree on {signature.call}")
-    raise_together([answer[0] for answer in answers], ArgumentError)
-    compare([answer[1] for answer in answers])
+    reports = transport.exchange((problem, signature), f"agree on {signature.call}")
+    problems, signatures = zip(*reports, strict=True)
+    raise_together(problems, ArgumentError)
+    compare(signatures)

@@ -73,10 +73,14 @@ class Situation:
             table = None
             algorithm = without_order(info.signature.algorithm, len(info.topology))
             info = replace(info, signature=replace(info.signature, algorithm=algorithm))
-        path, why_path = paths.decide(info.signature.path, info.device) if info.device else (HOST, paths.IN_HOST_MEMORY)
+        if info.device:
+            path, why_path = paths.decide(info.signature.path, info.device)
+        else:
+            path = HOST
+            why_path = paths.IN_HOST_MEMORY
         sharing = _sharing(info, path, why_path)
-        if not sharing.hindrance and (slow := _too_small(info)):
-            sharing = Sharing(slow, remark=f"shared memory is not used: {slow}")
+        if not sharing.hindrance and (reason := _too_small(info)):
+            sharing = Sharing(reason, remark=f"shared memory is not used: {reason}")
         return cls(info, table, path, why_path, sharing)
 
     # --- the ranks and their memory ---
@@ -94,7 +98,7 @@ class Situation:
     @property
     def is_one_node(self) -> bool:
         """Whether there are several ranks, all on one node."""
-        return self.nodes == 1 < self.size
+        return self.nodes == 1 and self.size > 1
 
     @property
     def is_allreduce(self) -> bool:
@@ -130,7 +134,9 @@ class Situation:
             return None
         if not self.shares_within_nodes or self.info.signature.call not in racks.COLLECTIVES:
             return None
-        rule = self._look_up(self.nodes, -(-self.info.nbytes // busy_nics(self.size, self.nodes, self.info.nics)))
+        nics = busy_nics(self.size, self.nodes, self.info.nics)
+        nbytes_per_nic = -(-self.info.nbytes // nics)
+        rule = self._look_up(self.nodes, nbytes_per_nic)
         if rule and rule.source is Source.EXACT_RULE:
             return replace(rule, source=Source.RULE_FOR_NODES, model=None)
         return rule
@@ -205,15 +211,17 @@ class Situation:
     def _against_shared(self, name: str) -> str | None:
         if self.sharing.hindrance:
             return f"it needs shared memory, but {self.sharing.hindrance}"
-        outer = name.partition(":")[2]
+        _, _, outer = name.partition(":")
         if outer and not family_of(outer).traits & (Trait.FLAT | Trait.USES_RACKS):
             return f"{outer} cannot run between the nodes alone"
         if self.sharing.bounced:
             return None
         if not self.is_allreduce:
             return None if self.info.signature.call in ON_RAILS else "the arrays are in device memory"
-        is_alone = self.nodes == self.size and self.path != PEER
-        return NO_NEIGHBORS if is_alone and self.rule and is_shared(self.rule.algorithm) else None
+        has_no_neighbors = self.nodes == self.size and self.path != PEER
+        if has_no_neighbors and self.rule and is_shared(self.rule.algorithm):
+            return NO_NEIGHBORS
+        return None
 
 
 def busy_nics(size: int, nodes: int, nics: int) -> int:
@@ -225,7 +233,11 @@ def _against_library(info: CallInfo) -> str | None:
     """Return why the MPI library cannot run the call, or None if it can."""
     if info.tolerates_failures:
         return "a fault-tolerant job must be able to abandon a collective"
-    return why_unsupported(info.signature) or _against_device_pointers(info) or info.not_library
+    if reason := why_unsupported(info.signature):
+        return reason
+    if reason := _against_device_pointers(info):
+        return reason
+    return info.not_library
 
 
 def _against_device_pointers(info: CallInfo) -> str | None:
@@ -248,7 +260,9 @@ def _against_one_kernel(info: CallInfo, path: str) -> str | None:
         return paths.against_peer(info.device) or f"the data path is {path}"
     if signature.codec:
         return "a codec can only compress messages"
-    return info.device.shared_gpu or why_unsupported(signature.op, signature.dtype, len(info.topology))
+    if info.device.shared_gpu:
+        return info.device.shared_gpu
+    return why_unsupported(signature.op, signature.dtype, len(info.topology))
 
 
 def _sharing(info: CallInfo, path: str, why_path: str) -> Sharing:
@@ -258,11 +272,14 @@ def _sharing(info: CallInfo, path: str, why_path: str) -> Sharing:
     """
     if info.signature.codec:
         return Sharing("a codec can only compress messages")
-    is_real = numbered(info.topology) == tuple(info.hosts)
+    is_real_topology = numbered(info.topology) == tuple(info.hosts)
     if info.device and algorithms.layered(info.hosts):
-        return Sharing(paths.against_peer_in_nodes(info.device) if is_real else OTHER_NODES)
+        hindrance = paths.against_peer_in_nodes(info.device) if is_real_topology else OTHER_NODES
+        return Sharing(hindrance)
+    if path == PEER:
+        return Sharing(None)
     if path != HOST:
-        return Sharing(None if path == PEER else f"the data path is {path}: {why_path}")
+        return Sharing(f"the data path is {path}: {why_path}")
     no_banks = f"bounce buffers are unavailable: {info.not_bounced}"
     if info.signature.call != "allreduce":
         return Sharing(no_banks) if info.not_bounced else Sharing(None, bounced=True)
@@ -273,7 +290,8 @@ def _sharing(info: CallInfo, path: str, why_path: str) -> Sharing:
         remarks.append(f"zero-copy is unavailable: {info.not_in_place}")
     if info.not_bounced is None:
         return Sharing(None, bounced=True, remark="; ".join(remarks))
-    if is_real and len(set(info.hosts)) < len(info.hosts):
+    has_neighbors = len(set(info.hosts)) < len(info.hosts)
+    if is_real_topology and has_neighbors:
         remarks.append(no_banks)
     return Sharing(f"{info.not_in_place}; and {no_banks}", remark="; ".join(remarks))
 

@@ -47,7 +47,8 @@ def harm(table: Selection, proposed: Decision, usual: Decision) -> str | None:
         if proposed.source is Source.NEARBY_RULE and len(usual.hierarchy.sizes) == 1:
             return None  # the rule is from this level, and shared memory has no traffic to compare with
         return "between nodes, messages replace shared memory only on the ranks where they were measured"
-    if len(usual.topology) > MANY_RANKS and (usual.signature.call == "alltoall" or _has_all_pairs(name)):
+    is_quadratic = usual.signature.call == "alltoall" or _has_all_pairs(name)
+    if len(usual.topology) > MANY_RANKS and is_quadratic:
         return f"its messages are too many to count on more than {MANY_RANKS} ranks"
     try:
         return _extra_traffic(table, proposed, usual)
@@ -71,13 +72,12 @@ def _extra_traffic(table: Selection, proposed: Decision, usual: Decision) -> str
     model = table.model_for(nodes) or levels.network_of(hierarchy)
     if nodes == 1:
         model = model.inside()
-    for level, new in _traffic(proposed).items():
-        old = _traffic(usual)[level]
-        if nbytes > racks.SMALL and new.sent > TOLERANCE * old.sent:
-            return f"it would send {new.sent / old.sent:.2f} times the bytes between {level}"
-        if proposed.source is Source.NEARBY_RULE and new.seconds(nbytes, model) > TOLERANCE * old.seconds(
-            nbytes, model
-        ):
+    is_nearby_rule = proposed.source is Source.NEARBY_RULE
+    for level, traffic in _traffic(proposed).items():
+        baseline = _traffic(usual)[level]
+        if nbytes > racks.SMALL and traffic.sent > TOLERANCE * baseline.sent:
+            return f"it would send {traffic.sent / baseline.sent:.2f} times the bytes between {level}"
+        if is_nearby_rule and traffic.seconds(nbytes, model) > TOLERANCE * baseline.seconds(nbytes, model):
             return f"its messages between {level} are predicted to take longer"
     return None
 
@@ -118,9 +118,8 @@ def log_unfit(transport: Members, table: Selection) -> None:
     """Warn on rank 0 if no rule can move a call of the drop-in between hpcdist and the MPI library."""
     size = transport.size
     nodes = len(set(transport.topology))
-    has_rule = any(
-        rule.memory == HOST and rule.has_level(size, nodes) and rule.distance(size, nodes) for rule in table.rules
-    )
+    host_rules = [rule for rule in table.rules if rule.memory == HOST]
+    has_rule = any(rule.has_level(size, nodes) and rule.distance(size, nodes) for rule in host_rules)
     if transport.rank == 0 and size > 1 and not has_rule:
         ranks = f"{size} ranks on {format_nodes(nodes)}"
         _log_once(
@@ -159,13 +158,17 @@ def agree_on_custom_algorithms(transport: Members, table: Selection | None) -> N
     """Raise `ArgumentError` on all ranks if they define any custom all-reduce of `table` differently. Collective."""
     if table is None:
         return
-    names = {bracket.algorithm for rule in table.rules if rule.collective == "allreduce" for bracket in rule.choose}
+    names: set[str] = set()
+    for rule in table.rules:
+        if rule.collective == ALLREDUCE:
+            names.update(bracket.algorithm for bracket in rule.choose)
     for name in sorted(filterfalse(is_built_in, names - table.blocked)):
         _agree_on_definition(transport, table, algorithms.settled(name, transport.size, transport.topology), None)
 
 
 def _agree_on_definition(transport: Members, table: Selection, name: str | None, problem: str | None) -> None:
-    names, problems = zip(*transport.exchange((name, problem), "compare their custom algorithms"), strict=True)
+    reports = transport.exchange((name, problem), "compare their custom algorithms")
+    names, problems = zip(*reports, strict=True)
     raise_together(problems, ArgumentError)
     if len(set(names)) > 1:
         raise ArgumentError(
