@@ -73,11 +73,17 @@ def load_selection(table: Selection | str | os.PathLike[str] | None) -> Selectio
     if not isinstance(table, Selection | str | os.PathLike | None):
         raise TypeError(f"selection must be a Selection, a file path or None, got {table!r:.60}")
     if isinstance(table, Selection):  # the user may have allowed a name since the table was loaded
-        return replace(table, blocked=frozenset(filterfalse(is_allowed, table.blocked))) if table.blocked else table
-    path = table or os.environ.get(ENVIRONMENT)
-    if path and not table and not exists(Path(path)):
+        if not table.blocked:
+            return table
+        return replace(table, blocked=frozenset(filterfalse(is_allowed, table.blocked)))
+    if table:
+        return Selection.load(table)
+    path = os.environ.get(ENVIRONMENT)
+    if not path:
+        return None
+    if not exists(Path(path)):
         raise FileNotFoundError(errno.ENOENT, f"the selection table that {ENVIRONMENT} names does not exist", path)
-    return Selection.load(path) if path else None
+    return Selection.load(path)
 
 
 def require_runnable(table: Selection, name: str, topology: Sequence[int]) -> None:
@@ -114,11 +120,18 @@ def choose_by_cost_model(
         The choice. Its `why` lists the three lowest predicted times.
     """
     places = None if topology is None else tuple(topology)
-    names = set(ALLREDUCE) - TABLE_ONLY - (set() if layered(places or ()) else {"hierarchical"})
+    is_layered = layered(places or ())
+    names = set(ALLREDUCE) - TABLE_ONLY
+    if not is_layered:
+        names.discard("hierarchical")
     if size > MANY_RANKS:
-        names -= QUADRATIC if size & (size - 1) else {*QUADRATIC, "binary_blocks"}  # one block is halving-doubling
-    elif nics > 1 and layered(places or ()):
-        names |= {PIPELINED, *(f"{family}:{min(nics, MAX_CHANNELS)}" for family in (MULTI_RING, MULTI_TREE))}
+        names -= QUADRATIC
+        is_power_of_two = size & (size - 1) == 0
+        if is_power_of_two:
+            names.discard("binary_blocks")  # one block is halving-doubling
+    elif nics > 1 and is_layered:
+        channels = min(nics, MAX_CHANNELS)
+        names |= {PIPELINED, f"{MULTI_RING}:{channels}", f"{MULTI_TREE}:{channels}"}
     return _fastest("allreduce", names, size, places, nbytes, model, nics)
 
 
@@ -131,9 +144,17 @@ def choose_messages(
         name = "pairwise" if collective == "alltoall" and nbytes > SHORT_BLOCK * size else "direct"
         return Choice(name, None, f"the default for {collective} of {format_bytes(nbytes)} over {size} ranks")
     if collective in ("bcast", "reduce"):
-        names = {"tree", *["circulant"] * (size > 2), *["ring"] * (2 < size <= MANY_RANKS)}
-    else:  # only a ring leaves each node once, which is worth its longer set-up
-        names = {"circulant", *["ring"] * (size <= MANY_RANKS * (4 if layered(topology) else 1))}
+        names = {"tree"}
+        if size > 2:
+            names.add("circulant")
+        if 2 < size <= MANY_RANKS:
+            names.add("ring")
+    else:
+        names = {"circulant"}
+        # Only a ring leaves each node once, which is worth its longer set-up.
+        max_ring_size = 4 * MANY_RANKS if layered(topology) else MANY_RANKS
+        if size <= max_ring_size:
+            names.add("ring")
     return _fastest(collective, names, size, tuple(topology), nbytes, model, nics)
 
 
@@ -146,16 +167,19 @@ def _fastest(
             schedule = _schedule(collective, name, size, places)
             predictions.append((cost.predict(schedule, nbytes, model, places, nics=nics), name))
     predictions.sort()
-    best = ", ".join(f"{name} {seconds * 1e6:.4g} us" for seconds, name in predictions[:3])
-    why = f"lowest predicted time for {format_bytes(nbytes)} over {size} ranks: {best}"
-    ring = next((seconds for seconds, name in predictions if name == "ring"), math.inf)
+    best_seconds, best_name = predictions[0]
+    ranking = ", ".join(f"{name} {seconds * 1e6:.4g} us" for seconds, name in predictions[:3])
+    why = f"lowest predicted time for {format_bytes(nbytes)} over {size} ranks: {ranking}"
+    ring_seconds = next((seconds for seconds, name in predictions if name == "ring"), math.inf)
     is_between_nodes = size > 2 and (places is None or len(set(places)) > 1)
-    is_close = predictions[0][1] != "ring" and ring <= RING_MARGIN * predictions[0][0]
+    is_close = best_name != "ring" and ring_seconds <= RING_MARGIN * best_seconds
     if model == cost.DEFAULT and is_between_nodes and is_close:
         return Choice("ring", None, f"{why}; ring is within {RING_MARGIN - 1:.0%} and causes the least contention")
-    return Choice(predictions[0][1], None, why)
+    return Choice(best_name, None, why)
 
 
 @lru_cache(maxsize=256)
 def _schedule(collective: str, name: str, size: int, topology: Places) -> Schedule:
-    return allreduce(name, size, topology) if collective == "allreduce" else for_collective(collective, name, size)
+    if collective == "allreduce":
+        return allreduce(name, size, topology)
+    return for_collective(collective, name, size)

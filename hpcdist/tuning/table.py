@@ -63,7 +63,9 @@ def is_built_in(algorithm: str) -> bool:
 
 def _algorithms_of(collective: str) -> tuple[str, ...]:
     """Return the algorithms of a collective other than all-reduce, or their families if they have parameters."""
-    return (*BY_COLLECTIVE[collective], SHARED, LIBRARY) if collective in BY_COLLECTIVE else names(Trait.SHARDS)
+    if collective in BY_COLLECTIVE:
+        return (*BY_COLLECTIVE[collective], SHARED, LIBRARY)
+    return names(Trait.SHARDS)
 
 
 class Bracket(msgspec.Struct, frozen=True):
@@ -119,14 +121,12 @@ class Rule(msgspec.Struct, frozen=True):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (field name, error message) for each invalid value of this rule that type validation misses."""
-        for name, known in (("collective", COLLECTIVES), ("dtype", DTYPES), ("path", PATHS)):
-            if (value := getattr(self, name)) not in known:
-                yield name, f"expected one of {', '.join(known)}; found {value!r}"
-        if self.path == HOST != self.memory:  # no buffer would ever match the rule
-            yield (
-                "memory",
-                f"expected host, or a device kind with the path staged, aware or peer; found {self.memory!r}",
-            )
+        for name, valid in (("collective", COLLECTIVES), ("dtype", DTYPES), ("path", PATHS)):
+            if (value := getattr(self, name)) not in valid:
+                yield name, f"expected one of {', '.join(valid)}; found {value!r}"
+        if self.path == HOST and self.memory != HOST:  # no buffer would ever match the rule
+            expected = "host, or a device kind with the path staged, aware or peer"
+            yield "memory", f"expected {expected}; found {self.memory!r}"
         if not all(low.bound < high.bound for low, high in pairwise(self.choose)):
             yield "choose", "expected max_bytes in ascending order, with null only in the last entry"
         for number, bracket in enumerate(self.choose):
@@ -141,9 +141,9 @@ class Rule(msgspec.Struct, frozen=True):
                 check(algorithm)
         elif self.collective not in BY_COLLECTIVE and Trait.USES_RACKS in family_of(algorithm).traits:
             algorithms.for_collective(self.collective, algorithm, 1)
-        elif algorithm not in (known := _algorithms_of(self.collective)):
+        elif algorithm not in (valid := _algorithms_of(self.collective)):
             raise ValueError(
-                f"{self.collective} on {self.size} ranks has no algorithm {algorithm!r}; choose from {', '.join(known)}"
+                f"{self.collective} on {self.size} ranks has no algorithm {algorithm!r}; choose from {', '.join(valid)}"
             )
 
 
@@ -224,7 +224,7 @@ class Selection:
             The choice from the first size range that covers `nbytes`, or None if no rule applies.
         """
         for rule in self._rules_for(collective, size, nodes, dtype, memory, path):
-            bracket = next((choice for choice in rule.choose if nbytes <= choice.bound), None)
+            bracket = next((bracket for bracket in rule.choose if nbytes <= bracket.bound), None)
             if bracket is None:
                 continue
             why = self._why(rule, bracket, dtype)
@@ -237,8 +237,7 @@ class Selection:
 
     def why_none(self, size: int, nodes: int, dtype: str, memory: str, path: str, collective: str) -> str:
         """Return the note for a call for which `choose` has no answer."""
-        what = "" if collective == ALLREDUCE else f"{collective} on "
-        case = f"{what}{size} ranks on {format_nodes(nodes)} and {dtype}{format_memory(memory, path)}"
+        case = f"{_format_case(collective, size, nodes, dtype)}{format_memory(memory, path)}"
         rules = self._rules_for(collective, size, nodes, dtype, memory, path)
         if ends := [rule.choose[-1].bound for rule in rules if (rule.size, rule.nodes) == (size, nodes)]:
             case += f" above {format_bytes(max(ends))}"
@@ -251,9 +250,10 @@ class Selection:
         """
         if not self.has_levels:
             return self.model
-        fitted = max(self.rules, key=lambda rule: (rule.size, rule.nodes))
-        has_level = fitted.nodes > 1 if nodes > 1 else fitted.size > fitted.nodes
-        return self.model if has_level else None
+        largest = max(self.rules, key=lambda rule: (rule.size, rule.nodes))
+        if nodes > 1:
+            return self.model if largest.nodes > 1 else None
+        return self.model if largest.size > largest.nodes else None
 
     @property
     def has_levels(self) -> bool:
@@ -271,31 +271,47 @@ class Selection:
 
     def _rules_for(self, collective: str, size: int, nodes: int, dtype: str, memory: str, path: str) -> list[Rule]:
         """Return the rules that may apply, best first. Of two that are equally near, the one with more ranks leads."""
-        ranked = []
+
+        def preference(rule: Rule) -> tuple[Any, ...]:
+            has_other_width = not _have_same_width(rule.dtype, dtype)
+            return rule.distance(size, nodes), rule.dtype != dtype, has_other_width, -rule.size, -rule.nodes
+
+        usable = []
         for rule in self.rules:
-            if (rule.collective, rule.memory, rule.path) == (collective, memory, path):
-                is_alike, distance = _have_same_width(rule.dtype, dtype), rule.distance(size, nodes)
-                if distance and (is_alike or collective not in REDUCING):
-                    ranked.append(((distance, rule.dtype != dtype, not is_alike, -rule.size, -rule.nodes), rule))
-        ranked.sort(key=lambda pair: pair[0])
-        return [rule for order, rule in ranked if order[0] == 1] or [rule for _, rule in ranked]
+            if (rule.collective, rule.memory, rule.path) != (collective, memory, path):
+                continue
+            suits_dtype = _have_same_width(rule.dtype, dtype) or collective not in REDUCING
+            if suits_dtype and rule.distance(size, nodes):
+                usable.append(rule)
+        usable.sort(key=preference)
+        exact = [rule for rule in usable if (rule.size, rule.nodes) == (size, nodes)]
+        return exact or usable
 
     def _carries_over(self, rule: Rule, algorithm: str, size: int, nodes: int) -> bool:
         """Return whether an algorithm of `rule` is a candidate for other numbers of ranks and nodes."""
-        if algorithm == LIBRARY and nodes > 1 and rule.size.bit_count() == 1 < size.bit_count():
+        leaves_power_of_two = rule.size.bit_count() == 1 and size.bit_count() > 1
+        if algorithm == LIBRARY and nodes > 1 and leaves_power_of_two:
             return False  # libraries fold the ranks beyond a power of two onto the others, which doubles their traffic
         return rule.has_level(size, nodes) and rule.exists_for_any_ranks(algorithm)
 
     def _why(self, rule: Rule, bracket: Bracket, dtype: str) -> str:
         if bracket.max_bytes is not None:
             sizes = f"up to {format_bytes(bracket.max_bytes)}"
+        elif len(rule.choose) > 1:
+            sizes = f"above {format_bytes(rule.choose[-2].bound)}"
         else:
-            sizes = f"above {format_bytes(rule.choose[-2].bound)}" if len(rule.choose) > 1 else "of any size"
+            sizes = "of any size"
         relation = "of the same width as" if _have_same_width(rule.dtype, dtype) else "in place of"
         stand_in = "" if rule.dtype == dtype else f", {relation} {dtype},"
-        where, memory = f"{rule.size} ranks on {format_nodes(rule.nodes)}", format_memory(rule.memory, rule.path)
-        what = "" if rule.collective == ALLREDUCE else f"{rule.collective} on "
-        return f"{self.path} selects it for {what}{where} and {rule.dtype}{stand_in} buffers {sizes}{memory}"
+        case = _format_case(rule.collective, rule.size, rule.nodes, rule.dtype)
+        memory = format_memory(rule.memory, rule.path)
+        return f"{self.path} selects it for {case}{stand_in} buffers {sizes}{memory}"
+
+
+def _format_case(collective: str, size: int, nodes: int, dtype: str) -> str:
+    """Return text such as "bcast on 8 ranks on 2 nodes and float32". An all-reduce is not named."""
+    prefix = "" if collective == ALLREDUCE else f"{collective} on "
+    return f"{prefix}{size} ranks on {format_nodes(nodes)} and {dtype}"
 
 
 def _have_same_width(dtype: str, other: str) -> bool:
@@ -371,11 +387,10 @@ def _located(rule: Rule, directory: Path) -> Rule:
 def _parsed(content: Any, path: str) -> Selection:
     refuse_newer(typed_json.convert(content, _Header, path).hpcdist_selection, FORMAT, path)
     document = typed_json.convert_exactly(content, _Document, path)
-    rules = (
-        _upgraded(document.rules, path)
-        if document.hpcdist_selection == 1
-        else _as_registered(document.rules, [NCCL, RACKS, BY_RACK])
-    )
+    if document.hpcdist_selection == 1:
+        rules = _upgraded(document.rules, path)
+    else:
+        rules = _as_registered(document.rules, [NCCL, RACKS, BY_RACK])
     rules = tuple(msgspec.structs.replace(rule, path=current_name(rule.path, warn=False)) for rule in rules)
     rules = tuple(_located(rule, Path(path).parent) for rule in rules)
     for number, rule in enumerate(rules):
@@ -383,4 +398,5 @@ def _parsed(content: Any, path: str) -> Selection:
             raise ValueError(f"{path}: rules[{number}].{place}: {problem}")
     model = None if document.model is None else parse_model(document.model, path)
     chosen = {bracket.algorithm for rule in rules for bracket in rule.choose}
-    return Selection(rules, model, document.provenance or {}, path, frozenset(filterfalse(is_allowed, chosen)))
+    blocked = frozenset(filterfalse(is_allowed, chosen))
+    return Selection(rules, model, document.provenance or {}, path, blocked)
