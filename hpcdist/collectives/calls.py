@@ -272,8 +272,9 @@ def reduce_scatter(
         return out
     if counts is None:
         return own_part(as_array(buffer), comm.rank, comm.size)
-    start = sum(counts[: comm.rank])
-    return as_array(buffer).reshape(-1)[start:][: counts[comm.rank]]
+    sizes = [operator.index(count) for count in counts]  # a sum of NumPy's narrow integers would wrap around
+    start = sum(sizes[: comm.rank])
+    return as_array(buffer).reshape(-1)[start : start + sizes[comm.rank]]
 
 
 @with_shortcut(WHOLE)

@@ -173,6 +173,13 @@ def test_a_plan_takes_two_whole_arrays(comm, collective):
     assert collective != "allgather" or set(out) == {*range(1, SIZE + 1)}
 
 
+@pytest.mark.parametrize("count", [np.int8(100), np.uint8(200), np.int16(20_000)])
+def test_reduce_scatter_returns_the_own_part_if_the_total_overflows_the_type_of_the_counts(comm, count):
+    whole = np.arange(SIZE * int(count))
+    part = hpcdist.reduce_scatter(comm, whole.copy(), counts=np.full(SIZE, count))
+    assert np.array_equal(part, SIZE * hpcdist.own_part(whole, RANK, SIZE))
+
+
 def test_bytes_can_be_broadcast_into_a_bytearray(comm):
     assert hpcdist.bcast(comm, b"hello" if RANK == 0 else bytearray(5)) == b"hello"
 
