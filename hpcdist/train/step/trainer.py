@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, partial
-from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
@@ -30,11 +29,11 @@ from hpcdist.data.prefetch import Prefetcher, Request
 from hpcdist.device.clock import Clock, clock_of
 from hpcdist.device.host import CPU, Host
 from hpcdist.device.kinds import Device
-from hpcdist.errors import AgreedError, ArgumentError
+from hpcdist.errors import ArgumentError
 from hpcdist.gradients.methods import method_of
 from hpcdist.models.layers import NameCallback
 from hpcdist.models.model import Model, Tally, ignore_name
-from hpcdist.mpi.collective_errors import agree, on_all
+from hpcdist.mpi.collective_errors import on_all
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.policy import GROWTHS
 from hpcdist.sgd.entries import Entries
@@ -48,17 +47,16 @@ from hpcdist.train.saving import state
 from hpcdist.train.saving.migration import COMPILED
 from hpcdist.train.settings.config import Config
 from hpcdist.train.step.accuracy import Evaluator, never
-from hpcdist.train.step.batches import NO_INDICES, UserCodeError, check_batch_size, extended, sampler_for
+from hpcdist.train.step.batches import NO_INDICES, UserCodeError, check_batch_size, sampler_for
 from hpcdist.train.step.control import SCALARS, Control, Flags, Totals
-from hpcdist.train.step.health import NOT_FROM_USER, GradientProbe, LossTrend, catches_errors
+from hpcdist.train.step.failure_handler import FailureHandler
+from hpcdist.train.step.health import GradientProbe
 from hpcdist.train.step.replicas import Replicas
 from hpcdist.train.step.skipping import SkippedSamples
 from hpcdist.train.step.stragglers import StepTime, StragglerDetector
 from hpcdist.train.step.strategy import DataParallel, StepBuffers
-from hpcdist.util.user_code import describe_failure
 
 if TYPE_CHECKING:
-    from hpcdist.train.step.bad_samples import Suspects
     from hpcdist.train.step.profile import Profile
     from hpcdist.train.step.rebalancing import Rebalancer
 
@@ -90,6 +88,7 @@ class Trainer:
         updater: The optimizer.
         schedule: The learning rate, batch size and momentum.
         control: The all-reduce of each step's loss and flags.
+        failures: Handles bad samples, exceptions in the user's code, and values that are not finite.
         notes: Start-up messages for the user, such as a fallback from shared memory.
     """
 
@@ -115,14 +114,6 @@ class Trainer:
         self.samples_seen = 0
         self.last: Row | None = None
         self.provenance: dict[str, Any] = {}
-        self._trend = LossTrend()
-        self._pass_error = ""
-        self._batch = NO_INDICES  # of the present step
-        self._part = 0  # the micro-batch that was read last
-        self._failed_part = 0
-        self._shared_warnings = 0  # how many of this rank's `model.warnings` all ranks know
-        self._known_warnings: set[str] = set()
-        self._warnings: list[str] = []
         # A codec needs the mean's denominator, and changes its state for good. It waits for the passes of such a model.
         checks_passes = model.runs_user_code and not config.shadow
         self._defers_codec = bool(config.codec) and (model.weighs_targets or checks_passes)
@@ -144,6 +135,9 @@ class Trainer:
 
         measures_noise = config.profile and strategy.holds_all and not config.reproducible
         self.schedule = LearningSchedule(config.policy_for(self.epoch_samples), measures_noise)
+        self.failures = FailureHandler(
+            comm, config, model, data, self.loader, strategy, self.batches, self.skipped, self.schedule.policy
+        )
         parameters = model.parameters_on(self.device, strategy.initial_parameters())
         autocast = model.has_autocast and strategy.holds_all
         self.weights = Weights(parameters, model.layout_on(self.device), config.precision, config.loss_scale, autocast)
@@ -154,6 +148,7 @@ class Trainer:
         self.control = Control(comm, scalars, tracked, config.shadow and comm.size > 1, **self._control_options())
         self.execution = execution.decided(self.gradients.plans, self.control.plan, self.device.kind)
         self._connect()
+        self.failures.connect(self.updater, self.replicas)
         self.rebalancer = _rebalancer(comm, model, config.ep) if config.rebalance_every else None
 
     # --- the step ---
@@ -178,7 +173,9 @@ class Trainer:
         if self.profile:
             self.profile.begin()
         settings = self.schedule.at(self.completed_steps, self.samples_seen)
-        batch = self._batch = self.sampler.indices(self.samples_seen, settings.batch)
+        batch = self.sampler.indices(self.samples_seen, settings.batch)
+        completed_epochs = self.samples_seen // self.epoch_samples
+        self.failures.begin_step(self.completed_steps + 1, batch, completed_epochs)
         loss_scale = self.weights.loss_scale
         scale = loss_scale.scale / len(batch) if loss_scale else 1.0  # a mean is less likely to overflow than a sum
 
@@ -191,7 +188,7 @@ class Trainer:
             self._clock.calibrate()
             applied = self._update(totals, settings.rate, batch, scale)
 
-        epoch = self.samples_seen // self.epoch_samples + 1
+        epoch = completed_epochs + 1
         self.completed_steps += 1
         self.samples_seen += len(batch)
         self._rebalance()
@@ -200,7 +197,7 @@ class Trainer:
         self.stragglers.is_report_due = totals.flags.report
         learning_rate = settings.rate if applied else 0.0
         self.last = Row(self.completed_steps, epoch, *totals.tally.means(), learning_rate, len(batch), seconds)
-        self._trend.add(self.last.loss)
+        self.failures.trend.add(self.last.loss)
         return self.last, totals.flags.stop
 
     def _forward_and_backward(self, batch: np.ndarray, scale: float) -> Tally:
@@ -216,14 +213,14 @@ class Trainer:
         try:
             tally = self.strategy.train(buffers, micro_batches, scale)
         except Exception as error:
-            self._note_failure(error)
+            self.failures.record(error)
             tally = Tally()
             for _ in micro_batches:  # they are empty now, but `_protect_codec` is collective
                 pass
             if not self._defers_codec:
                 self.gradients.abandon()
         if self._defers_codec:
-            self._check_before_codec(float(tally.loss))
+            self._waited = self.failures.check_before_codec(float(tally.loss))
             weight = len(batch)
             if self.model.weighs_targets:
                 weight = calls.allreduce(self.comm, np.array([float(tally.weight)])).item()
@@ -243,7 +240,7 @@ class Trainer:
 
     def _reduce(self, tally: Tally, stop: bool) -> Totals:
         """Complete the reduction of the gradients, and of the loss and the flags."""
-        flags = Flags(stop, self._has_failed(), self._has_news(), self.stragglers.wants_report)
+        flags = Flags(stop, self.failures.has_failed(), self.failures.has_news(), self.stragglers.wants_report)
         self.control.start(tally, self.gradients.local_squares, flags, self.model.used or ())
         if self.model.used:
             self.model.used.clear()
@@ -254,10 +251,10 @@ class Trainer:
     def _update(self, totals: Totals, learning_rate: float, batch: np.ndarray, scale: float) -> bool:
         """Update the model. Return False if the optimizer's step was skipped, because the gradient overflowed."""
         try:
-            self._check_step(totals.flags.failed, totals.flags.news, totals.tally.loss)
+            self.failures.check(totals.flags.failed, totals.flags.news, totals.tally.loss)
             self.replicas.unify()
         except UserCodeError as error:
-            raise self._rolled_back(error, is_reduced=True) from None
+            raise self.failures.roll_back(error, is_reduced=True) from None
         if self.model.statistics:
             self.gradients.complete_sums(self.model.statistics)
         self.model.adjust(self.weights.master, self.gradients.local)
@@ -267,7 +264,7 @@ class Trainer:
             with self._span("optimizer"):
                 update = self.updater.apply(learning_rate, totals.unused)
         except OverflowError as error:
-            raise self._diverged(str(error)) from error
+            raise self.failures.divergence_error(str(error)) from error
         if update.applied and self.schedule.noise and totals.tally.weight:
             self.schedule.observe(totals.local_squares, factor, update.norm, self.batches.sizes(batch, self.comm.size))
         return update.applied
@@ -276,7 +273,7 @@ class Trainer:
         for number in range(self.batches.parts):
             began = time.perf_counter()
             with self._span(LOADING):
-                self._part = number
+                self.failures.micro_batch = number
                 samples, inputs = self._read(self._requests(batch, number))
             self._loading += time.perf_counter() - began
             self._own_samples += samples
@@ -286,14 +283,19 @@ class Trainer:
             with self._span(FORWARD) if self.strategy.holds_all else UNTIMED:  # a pipeline times its own passes
                 yield inputs
 
+    def _protect_codec(self) -> None:
+        """Check the step before its last pass, if compression overlaps with that pass."""
+        if self.strategy.holds_all and not (self._defers_codec or self.config.shadow):
+            self._waited = self.failures.check_before_codec()
+
     def _read(self, requests: Iterator[Request]) -> tuple[int, tuple[np.ndarray, np.ndarray]]:
         """Return the size of the first of `requests`, and its samples on the device. After a failure it has none."""
-        if not self._pass_error:
+        if not self.failures.pass_error:
             try:
                 x, y = self.batches.read(next(requests), requests)
                 return len(x), self.model.batch_on(self.device, x, y)
             except Exception as error:
-                self._note_failure(error)
+                self.failures.record(error)
         return 0, self.model.batch_on(self.device, *self.loader.read(NO_INDICES))
 
     def _requests(self, batch: np.ndarray, first: int) -> Iterator[Request]:
@@ -311,131 +313,6 @@ class Trainer:
 
     def _span(self, name: str) -> AbstractContextManager[None]:
         return self.profile.span(name) if self.profile else UNTIMED
-
-    # --- failures ---
-
-    def _note_failure(self, error: Exception) -> None:
-        """Keep an exception of a pass for `_check_step`, or raise it if the ranks cannot finish the step."""
-        config = self.config
-        if isinstance(error, NOT_FROM_USER) or not catches_errors(config, self.model):
-            raise error
-        if not self._pass_error:
-            where = describe_failure(error, config.model, config.loss)
-            self._pass_error = f"{config.model} fails in step {self.completed_steps + 1}: {where}"
-            self._failed_part = self._part if self.strategy.failed_part is None else self.strategy.failed_part
-
-    def _has_failed(self) -> Any:
-        """Return this rank's `Flags.failed`."""
-        if self._pass_error or self.batches.error or self.strategy.error or self.replicas.error:
-            return True
-        # Some buckets are being summed in place. A value that is not finite stays so in every partial sum.
-        return self._probe.finds_non_finite(self.gradients.local) if self._probe else False
-
-    def _has_news(self) -> bool:
-        return self.skipped.has_new or len(self.model.warnings) > self._shared_warnings
-
-    def _protect_codec(self) -> None:
-        """Check the step before its last pass, if compression overlaps with that."""
-        if self.strategy.holds_all and not (self._defers_codec or self.config.shadow):
-            self._check_before_codec()
-
-    def _check_before_codec(self, loss: float = 0.0) -> None:
-        """End a failed step before compression changes the residuals. Collective."""
-        sums = np.array([bool(self._has_failed()), self._has_news(), loss])
-        began = time.perf_counter()
-        self.comm.Allreduce(MPI.IN_PLACE, sums)
-        self._waited = time.perf_counter() - began
-        try:
-            self._check_step(*sums)
-        except UserCodeError as error:
-            raise self._rolled_back(error) from None
-
-    def _check_step(self, failed: bool, news: bool, loss: float) -> None:
-        """Act on these flags and the loss of all ranks."""
-        if news:
-            self._collect_warnings()
-        if failed:
-            self._raise_errors()
-        if news:
-            self.skipped.collect()
-        if failed or not math.isfinite(loss):
-            parts = [number for number, tally in enumerate(self.strategy.tallies) if not math.isfinite(tally.loss)]
-            suspects = self._suspects(range(self.batches.parts) if math.isfinite(loss) else parts)
-            if self.weights.loss_scale:  # half precision skips such a step
-                if suspects.are_bad:
-                    self.replicas.roll_back()
-                    self._warn_once(f"warning: a step is skipped, because {suspects.text}")
-            else:
-                what = "the gradient is not finite" if math.isfinite(loss) else f"the loss became {loss}"
-                raise self._not_finite(f"{what} in step {self.completed_steps + 1}", suspects)
-
-    def _warn_once(self, warning: str) -> None:
-        if warning not in self._known_warnings:
-            self._known_warnings.add(warning)
-            self._warnings.append(warning)
-
-    def _raise_errors(self) -> None:
-        """Raise on all ranks what any rank has noted during the step. Collective."""
-        from hpcdist.train.step.bad_samples import with_samples
-
-        fatal = self.strategy.error or self.replicas.error
-        agree(self.comm, not fatal, fatal)
-        unread = with_samples(self.batches.error, self.data, self.batches.failed) if self.batches.failed else ""
-        agree(self.comm, not unread, unread, UserCodeError)
-        try:
-            agree(self.comm, not self._pass_error, self._pass_error)
-        except AgreedError as error:
-            suspects = self._suspects([self._failed_part] if self._pass_error else [])
-            raise extended(error, suspects.text, UserCodeError) from None
-
-    def _suspects(self, parts: Iterable[int]) -> Suspects:
-        """Examine the samples of these micro-batches of the present step. Collective."""
-        from hpcdist.train.step.bad_samples import find_suspects
-
-        indices = np.concatenate([NO_INDICES, *(self.batches.indices(self._batch, number) for number in parts)])
-        request = Request("train", indices, self.samples_seen // self.epoch_samples)
-        return find_suspects(self.comm, self.data, [request], self.loader)
-
-    def _rolled_back(self, error: UserCodeError, is_reduced: bool = False) -> AgreedError:
-        """Return to the state before the failed passes, and return the error to raise. Collective."""
-        if is_reduced and self.config.codec and self.weights.loss_scale:
-            self.gradients.roll_back()
-        elif is_reduced and self.config.codec and not self._lacks_only_samples():
-            return extended(error, "nothing was saved, because the step has changed the state of --codec")
-        self.updater.settle()
-        try:
-            on_all(self.comm, self.replicas.roll_back)
-        except AgreedError as failure:
-            return extended(error, f"nothing was saved, because the model's state cannot be restored: {failure}")
-        return error
-
-    def _lacks_only_samples(self) -> bool:
-        """Return whether the step has failed in reading, which leaves a codec's state usable. Collective."""
-        return any(self.comm.allgather(bool(self.batches.error) or self.skipped.has_new))
-
-    def _not_finite(self, what: str, suspects: Suspects) -> AgreedError:
-        """Return the error for a loss or gradient that is not finite. Only a `UserCodeError` leads to a save."""
-        if suspects.are_bad and self._trend.has_risen:  # the loss may mask such values, as it does for land in a sea
-            return self._diverged(what, suspects.text)
-        if suspects.are_bad:
-            advice = "repair them, or raise an error for them in the data set and give --skip-unreadable"
-            return UserCodeError(f"{what}: {suspects.text}; {advice}")
-        finding = f"{suspects.text}, where all values are finite" if suspects.text else ""
-        if self._trend.is_stable and finding:
-            return UserCodeError(f"{what}: {finding}; check the model and the loss on them, or {self._remedy}")
-        return self._diverged(what, finding)
-
-    def _diverged(self, what: str, finding: str = "") -> AgreedError:
-        """Return the error for divergence. All ranks see the same values, so they raise it without communicating."""
-        clauses = f"{what}: training diverged", finding, self._remedy, "nothing more was saved"
-        return AgreedError("; ".join(filter(None, clauses)))
-
-    @property
-    def _remedy(self) -> str:
-        return (
-            f"lower --learning-rate ({self.schedule.policy.rate:g}), raise --warmup ({self.config.warmup} steps), or "
-            "normalize the data"
-        )
 
     # --- building the parts ---
 
@@ -470,9 +347,9 @@ class Trainer:
         reads_sums = type(self.model).adjust is not Model.adjust or config.reproducible  # exact norms do so
         if not reads_sums and (note := self.gradients.share_on_node(self.weights)):
             self.notes.append(note)
-        self._probe = None
         if self.model.runs_user_code and not self.weights.loss_scale:
-            self._probe = GradientProbe(local, (layer for bucket in partition.buckets for layer in bucket.layers))
+            layers = [layer for bucket in partition.buckets for layer in bucket.layers]
+            self.failures.probe = GradientProbe(local, layers)
         hyperparameters = {"weight_decay": config.weight_decay, **config.momentum_of_optimizer()}
         make_optimizer = partial(OPTIMIZERS[config.optimizer].make, threads=execution.threads, **hyperparameters)
         self.updater = Updater(self.weights, self.gradients, make_optimizer, config.clip, exact=config.reproducible)
@@ -503,6 +380,7 @@ class Trainer:
         from hpcdist.parallel.experts.model import MixtureOfExperts
         from hpcdist.train.step.rebalancing import Migration
 
+        self.failures.disconnect()
         self.gradients.close()
         migration = Migration(self.updater)
         cast(MixtureOfExperts, self.model).place(placement)
@@ -516,6 +394,7 @@ class Trainer:
         self._partition(self.execution, local)
         if self.model.is_compact:
             self._connect()
+        self.failures.connect(self.updater, self.replicas)
         migration.finish(self.updater)
 
     def close(self) -> None:
@@ -526,6 +405,7 @@ class Trainer:
         self.control.close()
         self.gradients.close()
         if is_in_shared_memory:
+            self.failures.disconnect()
             del self.gradients, self.updater, self.control
             calls.release(self.comm)
         self.model.close()
@@ -566,17 +446,10 @@ class Trainer:
         is_periodic = self.completed_steps % every == 0 if every else self.samples_seen % self.epoch_samples == 0
         return is_periodic or self.samples_seen >= self.total_samples
 
-    def _collect_warnings(self) -> None:
-        """Take the new warnings of the models of all ranks. Collective."""
-        own = self.model.warnings[self._shared_warnings :]
-        self._shared_warnings += len(own)
-        for warning in chain.from_iterable(self.comm.allgather(own)):
-            self._warn_once(warning)
-
     def take_warnings(self) -> list[str]:
         """Return the messages that the steps and evaluations have caused since the last call."""
-        warnings = [*self._warnings, *self.replicas.warnings, *self.skipped.warnings]
-        self._warnings.clear()
+        warnings = [*self.failures.warnings, *self.replicas.warnings, *self.skipped.warnings]
+        self.failures.warnings.clear()
         self.replicas.warnings.clear()
         self.skipped.warnings.clear()
         return warnings
@@ -586,7 +459,8 @@ class Trainer:
         steps, notes = self.completed_steps, self.skipped.summary()
         if skipped := steps - int(self.updater.optimizer.steps[0]):
             if skipped == steps:
-                raise self._diverged(f"all {steps} steps were skipped because their gradients overflowed")
+                symptom = f"all {steps} steps were skipped because their gradients overflowed"
+                raise self.failures.divergence_error(symptom)
             notes.append(f"{skipped} of {steps} steps were skipped because their gradients overflowed")
         if self.rebalancer and steps >= self.config.rebalance_every:
             notes.append(f"in the last interval, the busiest rank had {self.rebalancer.imbalance:.2f} x the mean load")
@@ -617,11 +491,11 @@ class Trainer:
             for split, (loss, *_) in scores.items():
                 if not math.isfinite(loss):
                     what = f"the {split} loss became {loss} after step {self.completed_steps}"
-                    raise self._not_finite(what, self.evaluator.suspects(split))
+                    raise self.failures.non_finite_error(what, self.evaluator.suspects(split))
             self.skipped.collect()
             self.replicas.unify()
         except UserCodeError as error:
-            raise self._rolled_back(error) from None
+            raise self.failures.roll_back(error) from None
         return scores
 
     def evaluate(self) -> tuple[float, float]:
@@ -643,7 +517,7 @@ class Trainer:
         are_finite = all(map(is_finite, arrays))
         # Not `allreduce`: mpi4py runs it on a private communicator, which a revocation after a failure does not reach.
         if not (all(self.comm.allgather(are_finite)) if self.updater.is_sharded else are_finite):
-            raise self._diverged(f"{what} are not finite after step {self.completed_steps}")
+            raise self.failures.divergence_error(f"{what} are not finite after step {self.completed_steps}")
 
     def _check_replicas(self) -> None:
         self.updater.settle()
