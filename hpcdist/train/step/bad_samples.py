@@ -32,19 +32,17 @@ def find_suspects(
     if loader and loader.depth and failed:
         with suppress(Exception):  # this only ends the reading ahead, because no two threads may read at once
             loader.fetch(failed[0])
-    bad: list[int] = []
-    for request in failed[:LISTED]:  # after divergence, every batch of an evaluation has failed
-        if _reads_non_finite(data, request):
-            singles = request.indices.reshape(-1, 1)
-            bad += [single.item() for single in singles if _reads_non_finite(data, request._replace(indices=single))]
-    indices = [index for request in failed[:LISTED] for index in request.indices.tolist()]
-    reports = comm.allgather((failed[0].split, bad, indices) if failed else None)
-    if not any(reports):
+    examined = failed[:LISTED]  # after divergence, every batch of an evaluation has failed
+    bad = [index for request in examined for index in _non_finite_samples(data, request)]
+    indices = [index for request in examined for index in request.indices.tolist()]
+    own_report = (failed[0].split, bad, indices) if failed else None
+    reports = [report for report in comm.allgather(own_report) if report]
+    if not reports:
         return Suspects("", False)
-    splits, bad_by_rank, batches = zip(*filter(None, reports), strict=True)
+    splits, bad_by_rank, indices_by_rank = zip(*reports, strict=True)
     if any(bad_by_rank):
         return Suspects(f"there is NaN or an infinity in {data.name_samples(splits[0], chain(*bad_by_rank))}", True)
-    return Suspects(f"it happened on {data.name_samples(splits[0], chain(*batches))}", False)
+    return Suspects(f"it happened on {data.name_samples(splits[0], chain(*indices_by_rank))}", False)
 
 
 def with_samples(problem: str, data: Dataset, request: Request) -> str:
@@ -63,6 +61,14 @@ def has_non_finite(batch: Any) -> bool:
         elif (array.dtype.kind in "fc" or array.dtype.name == "bfloat16") and not np.isfinite(array).all():
             return True
     return False
+
+
+def _non_finite_samples(data: Dataset, request: Request) -> list[int]:
+    """Return the samples of a batch that hold NaN or an infinity. They are read one by one only if there are any."""
+    if not _reads_non_finite(data, request):
+        return []
+    singles = request.indices.reshape(-1, 1)
+    return [single.item() for single in singles if _reads_non_finite(data, request._replace(indices=single))]
 
 
 def _reads_non_finite(data: Dataset, request: Request) -> bool:

@@ -60,15 +60,17 @@ class Control:
         buffer: `SCALARS` elements of float64, and one more for each of `tracked`.
         tracked: The layers whose use is tracked.
         has_shadow: Whether the last rank only listens to the all-reduce.
-        **how: Further arguments of `hpcdist.plan`.
+        **plan_options: Further arguments of `hpcdist.plan`.
     """
 
-    def __init__(self, comm: MPI.Intracomm, buffer: Any, tracked: Sequence[str], has_shadow: bool, **how: Any) -> None:
+    def __init__(
+        self, comm: MPI.Intracomm, buffer: Any, tracked: Sequence[str], has_shadow: bool, **plan_options: Any
+    ) -> None:
         self._buffer = buffer
         self._tracked = tracked
         self._gpu = accelerator_of(buffer)
         self._pinned = self._gpu.pinned(buffer.size, buffer.dtype) if self._gpu else buffer
-        self.plan = calls.plan(comm, buffer, **how)
+        self.plan = calls.plan(comm, buffer, **plan_options)
         self._overlaps = bool(self._gpu) or len(set(self.plan.topology)) > 1  # otherwise it takes a microsecond
         self._alarm = ShadowAlarm(comm) if has_shadow else None
 
@@ -98,10 +100,12 @@ class Control:
             self.plan.wait()
         else:
             self.plan()
-        sums = (on_host(self._buffer) if self._gpu else self._buffer).tolist()
-        unused = [*compress(self._tracked, map(not_, sums[SCALARS:]))]
+        buffer = on_host(self._buffer) if self._gpu else self._buffer
+        sums = buffer.tolist()
+        tally = Tally(sums[LOSS], sums[CORRECT], sums[WEIGHT], sums[LABELLED])
+        unused = [*compress(self._tracked, map(not_, sums[SCALARS:]))]  # runs no Python for each layer
         flags = Flags(sums[STOP] > 0, sums[FAILED] > 0, sums[NEWS] > 0, sums[REPORT] > 0)
-        return Totals(Tally(*sums[:STOP]), sums[SQUARES], flags, unused)
+        return Totals(tally, sums[SQUARES], flags, unused)
 
     def close(self) -> None:
         """Free the plan."""
@@ -129,7 +133,8 @@ class ShadowAlarm:
 
     def close(self) -> None:
         """Receive the message, if there is one, and free the communicator. Collective."""
-        if self._comm.bcast(self._request is not None, self._shadow) and self._comm.rank == 0:
+        was_sent = self._comm.bcast(self._request is not None, self._shadow)
+        if was_sent and self._comm.rank == 0:
             self._comm.Recv(bytearray(), self._shadow)
         if self._request is not None:
             self._request.Wait()

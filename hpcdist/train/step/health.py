@@ -22,7 +22,9 @@ NOT_FROM_USER = (MPI.Exception, AgreedError)  # a pass also communicates
 
 def catches_errors(config: Config, model: Model) -> bool:
     """Return whether the user's code can make a pass fail, and no other rank waits for this one inside a layer."""
-    return (model.runs_user_code or names_code(config.data)) and not (model.experts and config.ep > 1)
+    runs_user_code = model.runs_user_code or names_code(config.data)
+    layers_communicate = model.experts and config.ep > 1
+    return runs_user_code and not layers_communicate
 
 
 class GradientProbe:
@@ -41,13 +43,14 @@ class GradientProbe:
                 start = self._ranges.pop().start if is_adjacent else layer.start
                 self._ranges.append(slice(start, layer.stop))
             elif layer.size:
-                row = layer.size // layer.shape[0] if layer.shape else 1
-                indices.append(layer.start + np.arange(min(row, PROBED)))
-                indices.append(layer.start + np.arange(row, min(layer.size, row * PROBED), row))
+                row_length = layer.size // layer.shape[0] if layer.shape else 1
+                first_row = np.arange(min(row_length, PROBED))
+                first_column = np.arange(row_length, min(layer.size, row_length * PROBED), row_length)
+                indices += [layer.start + first_row, layer.start + first_column]
         self._indices = like(gradient, np.concatenate(indices))
 
     def finds_non_finite(self, gradient: Any) -> Any:
-        """Return the answer as a scalar on the device of `gradient`, without waiting for that."""
+        """Return whether a value is not finite, as a scalar on the gradient's device. This does not synchronize."""
         if isinstance(gradient, np.ndarray):  # einsum is NumPy's fastest sum that starts no threads
             return not all(np.isfinite(np.einsum("i->", gradient[part])) for part in self._ranges)
         return ~np.isfinite(gradient.take(self._indices)).all()
@@ -58,7 +61,7 @@ class LossTrend:
 
     Attributes:
         is_stable: Whether there has been a later loss, and it was not much larger.
-        has_risen: Whether it was.
+        has_risen: Whether there has been a later loss, and it was much larger.
     """
 
     def __init__(self) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -41,15 +40,18 @@ class Replicas:
     """
 
     def __init__(self, strategy: DataParallel, parameters: np.ndarray) -> None:
-        self._strategy, self._model, self._parameters = strategy, strategy.model, parameters
+        self._strategy = strategy
+        self._model = strategy.model
+        self._parameters = parameters
         self._has_extra_state = bool(self._model.extra_state())
         self._has_buffers = self._model.runs_user_code or bool(self._model.buffers)  # a module may yet set one
         self._written: set[str] | None = None  # the parameters that passes write to, once one has shown that
-        self._before: Arrays = {}
+        self._before: Arrays = {}  # copies of the watched parameters from before the passes
         self._extra_before: dict[str, Any] = {}
         self._has_backup = False  # of the buffers and the extra state; `unify` renews it
         self.error = ""
-        self._has_warned = self.may_differ = False
+        self.may_differ = False
+        self._has_warned = False
         self._is_first = True
         self._broadcast = BufferBroadcast([])
         self.warnings: list[str] = []
@@ -60,15 +62,14 @@ class Replicas:
         """Whether a pass has written to a parameter, as far as this rank knows."""
         return bool(self._written or self._model.rewritten)
 
-    def _held(self) -> Arrays:
+    def _own_parameters(self) -> Arrays:
+        """Return the trained and the frozen parameters that this rank holds."""
         model = self._model
         untrained = model.frozen if self._strategy.holds_all else self._strategy.untrained
-        trained = {
-            name: each
-            for name, each in views(self._parameters, model.stored_shapes).items()
-            if name not in model.elsewhere
-        }
-        return trained | {name: each for name, each in model.frozen.items() if name in untrained}
+        layers = views(self._parameters, model.stored_shapes)
+        trained = {name: values for name, values in layers.items() if name not in model.elsewhere}
+        frozen = {name: values for name, values in model.frozen.items() if name in untrained}
+        return trained | frozen
 
     def watch(self, need: NameCallback, everything: bool, spare: np.ndarray | None = None) -> None:
         """Copy the parameters that the next passes are known to write to, or all of them.
@@ -80,7 +81,7 @@ class Replicas:
             spare: A buffer like the flat parameters that is free until `unify`, to hold the copies.
         """
         if not self._has_backup:
-            self._held_buffers().back_up()
+            self._buffer_broadcast().back_up()
             self._extra_before = self._encoded_extra_state()
             self._has_backup = True
         if self._model.rewritten and self._strategy.replicas.size == 1:  # only for `roll_back`
@@ -90,25 +91,33 @@ class Replicas:
                     self._before[name] = values.copy()
         everything = everything or self._written is None
         self.may_differ |= not everything
-        if not (self._model.runs_user_code and self._strategy.replicas.size > 1 and (everything or self._written)):
-            return
+        can_drift = self._model.runs_user_code and self._strategy.replicas.size > 1
+        if can_drift and (everything or self._written):
+            self._copy_parameters(need, everything, spare)
+
+    def _copy_parameters(self, need: NameCallback, everything: bool, spare: np.ndarray | None) -> None:
+        """Fill `_before`, from which `unify` learns what the passes have written. See `watch`."""
         model = self._model
         if spare is None and everything:  # the allocator would keep the memory of many small copies
-            flat = self._parameters  # the first step of every run gets here, and must not need more of a GPU
-            spare = np.empty(flat.shape, flat.dtype) if self._written is None else np.empty_like(flat)
-        places = {} if spare is None else views(spare, model.stored_shapes)
+            if self._written is None:  # the first step of every run gets here, and must not need more GPU memory
+                spare = np.empty(self._parameters.shape, self._parameters.dtype)
+            else:
+                spare = np.empty_like(self._parameters)
+        spare_views = {} if spare is None else views(spare, model.stored_shapes)
         copies_frozen = sum(values.nbytes for values in model.frozen.values()) <= MOST_FROZEN_BYTES
-        for name, values in self._held().items():
+        for name, values in self._own_parameters().items():
             is_candidate = everything and (name in model.shapes or copies_frozen or name in model.rewritten)
             if is_candidate or name in (self._written or ()):
                 if name in model.shapes:
                     need(name)
-                self._before[name] = places[name] if name in places else np.empty_like(values)
+                self._before[name] = spare_views[name] if name in spare_views else np.empty_like(values)
                 self._before[name][...] = like(self._before[name], values)
 
     def state(self) -> list[str] | None:
         """Return the parameters that passes write to, if this rank knows that for the whole model."""
-        return sorted(self._written) if self._written is not None and self._strategy.holds_all else None
+        if self._written is None or not self._strategy.holds_all:
+            return None
+        return sorted(self._written)
 
     def restore(self, state: list[str] | None) -> None:
         """Continue from a result of `state`, so that the first step need not copy all parameters."""
@@ -116,23 +125,24 @@ class Replicas:
         if state is not None:
             self._written = set(state)
 
-    def _held_buffers(self) -> BufferBroadcast:
+    def _buffer_broadcast(self) -> BufferBroadcast:
+        """Return the broadcast of this rank's buffers. It is rebuilt if a module has replaced one."""
         strategy = self._strategy
         buffers = self._model.buffers
-        held = buffers if strategy.holds_all else strategy.untrained
-        arrays = [values for name, values in buffers.items() if name in held]
+        own_names = buffers if strategy.holds_all else strategy.untrained
+        arrays = [values for name, values in buffers.items() if name in own_names]
         if not self._broadcast.is_for(arrays):
             self._broadcast = BufferBroadcast(arrays)
         return self._broadcast
 
     def roll_back(self) -> None:
         """Undo what failed passes have changed, in place of `unify`."""
-        held = self._held() if self._before else {}
+        parameters = self._own_parameters() if self._before else {}
         while self._before:
             name, before = self._before.popitem()
-            held[name][...] = like(held[name], before)
+            parameters[name][...] = like(parameters[name], before)
         backup = self._broadcast
-        backup.roll_back(self._held_buffers())
+        backup.roll_back(self._buffer_broadcast())
         self._model.load_extra_state({key: decode(value) for key, value in self._extra_before.items()})
 
     def unify(self) -> None:
@@ -145,28 +155,31 @@ class Replicas:
         if self._is_first and self._model.runs_user_code:  # buffers that cannot be saved usually show in the first step
             on_all(strategy.comm, lambda: self._model.buffers)
         self._is_first = False
-        source = strategy.place[1] - 1  # the last shard of a batch is never empty
+        _, shards = strategy.place
+        source = shards - 1  # the last shard of a batch is never empty
         if self._has_extra_state:
             self._unify_extra_state(source)
         if strategy.replicas.size == 1:
             self._before.clear()
             if self._has_buffers:
-                self._held_buffers().back_up()
+                self._buffer_broadcast().back_up()
             return
         if self._before:
             self._merge_parameters()
         if self._has_buffers:
-            self._held_buffers().run(strategy.replicas, source)
+            self._buffer_broadcast().run(strategy.replicas, source)
 
     def _unify_extra_state(self, source: int) -> None:
+        """Give all ranks the extra state of replica `source`. Collective over all training ranks."""
         strategy = self._strategy
-        own, problem = {}, None
+        own = {}
+        problem = None
         try:
             own = self._encoded_extra_state()
         except Exception as error:
             problem = f"the extra state cannot be read: {describe_failure(error, strategy.config.model)}"
-        held = own if strategy.holds_all else strategy.untrained
-        sent = {key: value for key, value in own.items() if key in held and strategy.replicas.rank == source}
+        own_keys = own if strategy.holds_all else strategy.untrained
+        sent = {key: value for key, value in own.items() if key in own_keys and strategy.replicas.rank == source}
         problems, parts = zip(*strategy.comm.allgather((problem, sent)), strict=True)
         raise_together(problems, UserCodeError)
         received = {key: value for part in parts for key, value in part.items()}
@@ -185,23 +198,33 @@ class Replicas:
         self._reported.update(warnings)
         return encoded
 
-    def _merge_parameters(self) -> None:
-        held, changes = self._held(), dict[str, Any]()
+    def _take_changes(self, parameters: Arrays) -> dict[str, tuple[np.ndarray, np.ndarray]]:
+        """Return the flat indices and the values that the passes have written, by parameter. Drop the copies."""
+        changes = {}
         while self._before:
             name, before = self._before.popitem()
-            now = like(before, held[name])
+            now = like(before, parameters[name])
             differs = before != now
-            changed = np.flatnonzero(on_host(differs) if differs.any() else ())
-            if changed.size or name in self._model.rewritten:
-                changes[name] = changed, on_host(now.take(like(now, changed)))
-        self._written = self._written or set()
-        everywhere = self._strategy.replicas.allgather(changes)
-        for name, (changed, values) in chain.from_iterable(found.items() for found in everywhere):
-            if changed.size:
-                held[name].put(like(held[name], changed), like(held[name], values))
-            self._written.add(name)
-        for name, (changed, values) in changes.items():
-            merged = on_host(held[name].take(like(held[name], changed)))
+            # A GPU's mask is downloaded only if it is needed.
+            indices = np.flatnonzero(on_host(differs)) if differs.any() else np.zeros(0, np.intp)
+            if indices.size or name in self._model.rewritten:
+                changes[name] = indices, on_host(now.take(like(now, indices)))
+        return changes
+
+    def _merge_parameters(self) -> None:
+        """Apply the writes of all replicas in rank order. Collective over the replicas."""
+        parameters = self._own_parameters()
+        own_changes = self._take_changes(parameters)
+        if self._written is None:
+            self._written = set()
+        for changes in self._strategy.replicas.allgather(own_changes):
+            for name, (indices, values) in changes.items():
+                if indices.size:
+                    target = parameters[name]
+                    target.put(like(target, indices), like(target, values))
+                self._written.add(name)
+        for name, (indices, values) in own_changes.items():
+            merged = on_host(parameters[name].take(like(parameters[name], indices)))
             if not (self._has_warned or np.allclose(merged, values, equal_nan=True)):
                 self._has_warned = True
                 self.warnings.append(
@@ -211,13 +234,14 @@ class Replicas:
 
     def differing(self) -> list[str]:
         """Return the names of the parameters whose values differ between the ranks that hold them. Collective."""
-        comm, names, held = self._strategy.comm, [*self._model.shapes, *self._model.frozen], self._held()
+        names = [*self._model.shapes, *self._model.frozen]
+        parameters = self._own_parameters()
         extremes = np.full((len(names), 2), -(2**62))  # the largest digest, and the negated smallest
         for row, name in zip(extremes, names, strict=True):
-            if name in held:
-                digest = xxh3_64_intdigest(np.ascontiguousarray(in_host(held[name])).data) >> 2
+            if name in parameters:
+                digest = xxh3_64_intdigest(np.ascontiguousarray(in_host(parameters[name])).data) >> 2
                 row[:] = digest, -digest
-        comm.Allreduce(MPI.IN_PLACE, extremes, MPI.MAX)
+        self._strategy.comm.Allreduce(MPI.IN_PLACE, extremes, MPI.MAX)
         return [name for name, total in zip(names, extremes.sum(1), strict=True) if total > 0]
 
     def check(self, step: int) -> None:
@@ -225,7 +249,10 @@ class Replicas:
         self.may_differ = False
         if self._has_extra_state:
             agree(self._strategy.comm, not self.error, self.error)
-        if self._model.runs_user_code and self._strategy.comm.size > 1 and (names := self.differing()):
+        if not self._model.runs_user_code or self._strategy.comm.size == 1:
+            return
+        names = self.differing()
+        if names:
             raise AgreedError(
                 f"{names[0]} differs between the ranks after step {step}, because the model writes to it in a way "
                 "that depends on a rank's samples; keep such values in a buffer, or train on one rank"

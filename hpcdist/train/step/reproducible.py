@@ -9,7 +9,6 @@ subtree of that order, and the all-reduce adds the subtrees. An idle rank contri
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import reduce
 from typing import Any
 
 import numpy as np
@@ -17,6 +16,7 @@ from mpi4py import MPI
 
 from hpcdist.checkpoint.extra_state import decode, encode_supported
 from hpcdist.data.prefetch import Prefetcher
+from hpcdist.models.layers import Arrays
 from hpcdist.models.model import Model, Tally, ignore_name, views
 from hpcdist.train.settings.config import Config
 from hpcdist.train.step.batches import MicroBatches, share
@@ -28,7 +28,8 @@ ALIGNMENT = 64  # bytes; MKL's order of operations can depend on the addresses o
 
 def block_length(micro_batches: int, ranks: int) -> int:
     """Return the number of micro-batches of the busiest rank: the smallest power of two that is enough."""
-    return 1 << (-(-micro_batches // ranks) - 1).bit_length()
+    per_rank = -(-micro_batches // ranks)  # rounded up
+    return 1 << (per_rank - 1).bit_length()
 
 
 def aligned(array: Any) -> Any:
@@ -36,7 +37,8 @@ def aligned(array: Any) -> Any:
     if type(array) is not np.ndarray or array.dtype.hasobject:
         return array
     memory = np.empty(array.nbytes + ALIGNMENT, np.uint8)
-    result = memory[-memory.ctypes.data % ALIGNMENT :][: array.nbytes].view(array.dtype).reshape(array.shape)
+    start = -memory.ctypes.data % ALIGNMENT
+    result = memory[start : start + array.nbytes].view(array.dtype).reshape(array.shape)
     result[...] = array
     return result
 
@@ -46,7 +48,8 @@ class FixedMicroBatches(MicroBatches):
 
     def __init__(self, loader: Prefetcher, numbers: range, total: int, least: int) -> None:
         super().__init__(loader, (0, 1), len(numbers), least)
-        self._numbers, self._total = numbers, total
+        self._numbers = numbers
+        self._total = total
 
     def indices(self, batch: np.ndarray, number: int) -> np.ndarray:
         """See `MicroBatches.indices`."""
@@ -62,10 +65,14 @@ class ReproducibleDataParallel(DataParallel):
 
     def __init__(self, comm: MPI.Intracomm, config: Config, model: Model) -> None:
         super().__init__(comm, config, model)
-        total, length = config.micro_batches, block_length(config.micro_batches, comm.size)
-        self._numbers = range(total)[comm.rank * length :][:length]
-        self.place, self.test_place = (comm.rank, -(-total // length)), (comm.rank, comm.size)
-        if idle := comm.size - self.place[1]:
+        total = config.micro_batches
+        length = block_length(total, comm.size)
+        first = comm.rank * length
+        self._numbers = range(total)[first : first + length]  # this rank's micro-batches
+        busy_ranks = -(-total // length)
+        self.place = comm.rank, busy_ranks
+        self.test_place = comm.rank, comm.size
+        if idle := comm.size - busy_ranks:
             self.notes = (
                 f"{idle} of the {comm.size} ranks will be idle: a rank takes {length} of the {total} micro-batches, "
                 "because that number must be a power of two; see --micro-batches",
@@ -91,11 +98,13 @@ class ReproducibleDataParallel(DataParallel):
             for name in reversed(self.model.shapes):
                 buffers.ready(name)
             return Tally()
-        before = self._copy_parameters(buffers) if self._is_first and self.model.runs_user_code else {}
+        checks_for_writes = self._is_first and self.model.runs_user_code
+        before = self._copy_parameters(buffers) if checks_for_writes else {}
         self._is_first = False
         tally = self._passes(buffers, micro_batches, scale)
         now = self._parameters(buffers) if before else {}
-        written = {name for name, each in before.items() if each != now[name].tobytes()}.union(self.model.rewritten)
+        written = {name for name, old_bytes in before.items() if old_bytes != now[name].tobytes()}
+        written.update(self.model.rewritten)
         if written:
             self.error = (
                 f"--reproducible cannot train {self.config.model}, because its forward pass writes to the parameter "
@@ -109,35 +118,50 @@ class ReproducibleDataParallel(DataParallel):
     def _copy_parameters(self, buffers: StepBuffers) -> dict[str, bytes]:
         for name in self.model.shapes:
             buffers.need(name)
-        return {name: each.tobytes() for name, each in self._parameters(buffers).items()}
+        return {name: values.tobytes() for name, values in self._parameters(buffers).items()}
 
     def _passes(
         self, buffers: StepBuffers, micro_batches: Iterable[tuple[np.ndarray, np.ndarray]], scale: float
     ) -> Tally:
         """Add the micro-batches like a binary counter: `_sums[i]` and `tallies[i]` belong to its i-th set bit."""
         parameters, gradient, need, ready = buffers
-        model, last, sums, tallies = self.model, len(self._numbers) - 1, self._sums, list[Tally]()
+        model = self.model
+        last = len(self._numbers) - 1
+        sums = self._sums
         sums += [np.empty_like(gradient) for _ in range(last.bit_length() - len(sums))]
-        arrays = {name: each.copy() for name, each in model.buffers.items()} if last else {}
-        extra = encode_supported(model.extra_state())[0] if last else {}
-        own, *earlier = (views(each, model.shapes) for each in (gradient, *sums[: last.bit_count()]))
+        initial_buffers: Arrays = {}
+        initial_extra_state: dict[str, Any] = {}
+        if last:
+            initial_buffers = {name: values.copy() for name, values in model.buffers.items()}
+            initial_extra_state, _ = encode_supported(model.extra_state())
+        gradient_views = views(gradient, model.shapes)
+        earlier_sums = [views(flat, model.shapes) for flat in sums[: last.bit_count()]]  # as the last pass finds them
 
-        def finish(name: str) -> None:
-            for each in reversed(earlier):
-                np.add(each[name], own[name], out=own[name])
+        def add_earlier_sums(name: str) -> None:
+            for earlier in reversed(earlier_sums):
+                np.add(earlier[name], gradient_views[name], out=gradient_views[name])
             ready(name)
 
+        tallies: list[Tally] = []
         self.tallies = []
         for number, (x, y) in enumerate(micro_batches):
             if number:
-                for name, each in model.buffers.items():
-                    each[...] = arrays[name]
-                model.load_extra_state({key: decode(value) for key, value in extra.items()})
-            out, done = (gradient, finish) if number == last else (sums[len(tallies)], ignore_name)
-            found = model.loss_and_gradient(parameters, aligned(x), aligned(y), out, need=need, ready=done, scale=scale)
-            tallies.append(Tally(*map(float, Tally.of(found, len(x)))))
-            self.tallies.append(tallies[-1])
-            while number < last and len(tallies) > (number + 1).bit_count():
+                for name, values in model.buffers.items():
+                    values[...] = initial_buffers[name]
+                model.load_extra_state({key: decode(value) for key, value in initial_extra_state.items()})
+            out = gradient if number == last else sums[len(tallies)]
+            on_ready = add_earlier_sums if number == last else ignore_name
+            result = model.loss_and_gradient(
+                parameters, aligned(x), aligned(y), out, need=need, ready=on_ready, scale=scale
+            )
+            tally = Tally(*map(float, Tally.of(result, len(x))))
+            tallies.append(tally)
+            self.tallies.append(tally)
+            while number < last and len(tallies) > (number + 1).bit_count():  # the counter carries
                 sums[len(tallies) - 2] += sums[len(tallies) - 1]
                 tallies[-2:] = [Tally.total(tallies[-2:])]
-        return reduce(lambda later, each: Tally.total([each, later]), reversed(tallies))
+
+        total = tallies.pop()
+        for earlier_tally in reversed(tallies):  # in the order of `add_earlier_sums`
+            total = Tally.total([earlier_tally, total])
+        return total

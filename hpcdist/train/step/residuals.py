@@ -16,7 +16,7 @@ from hpcdist.device.transfers import like
 from hpcdist.sgd.gradients import BY_RANK, CompressedGradients, Gradients
 from hpcdist.train.settings.config import Config
 
-MOST_BYTES = 1 << 30  # it grows with the number of ranks, so a large job stores only the sum
+MOST_BYTES = 1 << 30  # the state grows with the number of ranks, so a large job stores only the sum
 
 
 def _arrays(gradients: Gradients) -> list[np.ndarray]:
@@ -29,25 +29,30 @@ def snapshot(gradients: Gradients) -> dict[str, Shard]:
     if not isinstance(gradients, CompressedGradients) or comm.size == 1:
         return {}
     arrays = _arrays(gradients)
-    ends = np.cumsum([0, *comm.allgather(sum(each.size for each in arrays))]).tolist()
-    if not 0 < ends[-1] * np.dtype(np.float32).itemsize <= MOST_BYTES:
+    sizes = comm.allgather(sum(array.size for array in arrays))
+    total = sum(sizes)
+    if not 0 < total * np.dtype(np.float32).itemsize <= MOST_BYTES:
         return {}
     values = np.concatenate([np.empty(0, np.float32), *map(in_host, arrays)])
-    start, stop = ends[comm.rank : comm.rank + 2]
-    return {BY_RANK: Shard(values, (ends[-1],), ((start, stop),) if values.size else ())}
+    start = sum(sizes[: comm.rank])
+    ranges = ((start, start + values.size),) if values.size else ()
+    return {BY_RANK: Shard(values, (total,), ranges)}
 
 
 def restore(gradients: Gradients, config: Config, checkpoint: Checkpoint) -> None:
     """Load this rank's own state, if `checkpoint` has it and the ranks divide the work as they did. Collective."""
     comm = gradients.partition.comm
-    entry, before = checkpoint.manifest.arrays.get(BY_RANK), checkpoint.metadata["configuration"]
+    entry = checkpoint.manifest.arrays.get(BY_RANK)
+    stored_config = checkpoint.metadata["configuration"]
     if entry is None or checkpoint.metadata["execution"]["ranks"] != comm.size:
         return
-    if any(before[name] != getattr(config, name) for name in ("codec", "pp", "schedule", "bucket_bytes")):
+    if any(stored_config[name] != getattr(config, name) for name in ("codec", "pp", "schedule", "bucket_bytes")):
         return
     entries = snapshot(gradients)
     if entries and entries[BY_RANK].shape == tuple(entry.shape):
         restore_arrays(comm, checkpoint, entries)
         values = entries[BY_RANK].values
-        for each in _arrays(gradients):
-            each[...], values = like(each, values[: each.size]), values[each.size :]
+        start = 0
+        for array in _arrays(gradients):
+            array[...] = like(array, values[start : start + array.size])
+            start += array.size

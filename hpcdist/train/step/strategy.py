@@ -69,12 +69,17 @@ class DataParallel:
     failed_part: int | None = None
 
     def __init__(self, comm: MPI.Intracomm, config: Config, model: Model) -> None:
-        self.comm, self.replicas, self.config, self.model = comm, comm, config, model
-        self.place = comm.rank, comm.size - (config.shadow and comm.size > 1)
+        self.comm = comm
+        self.replicas = comm
+        self.config = config
+        self.model = model
+        has_shadow = config.shadow and comm.size > 1
+        shards = comm.size - 1 if has_shadow else comm.size
+        self.place = comm.rank, shards
         self.pass_width = 1
         self.tallies: list[Tally] = []
         self.earlier_sum: Any = None
-        self._earlier: Arrays = {}  # its layers
+        self._earlier_views: Arrays = {}  # the layers of `earlier_sum`
 
     def __str__(self) -> str:
         return ""
@@ -100,10 +105,11 @@ class DataParallel:
     ) -> tuple[list[Any], str]:
         """Return the all-reduce buffers, the gradient's first, and any note about shared memory. Collective."""
         config = self.config
-        is_whole = not (config.codec or config.split)  # the two phases pass through bounce buffers
-        shared = is_whole and uses_shared_memory(self.comm, device, execution.algorithm)
+        is_plain_allreduce = not (config.codec or config.split)  # the two phases pass through bounce buffers
+        shared = is_plain_allreduce and uses_shared_memory(self.comm, device, execution.algorithm)
         if shared and not all(is_shared(algorithm) for algorithm, _ in execution.plans):
-            dtype = np.dtype(wanted[0][1])
+            _, gradient_dtype = wanted[0]
+            dtype = np.dtype(gradient_dtype)
             nbytes = bucket_bytes_for(config.algorithm, config.bucket_bytes, self.model.size * dtype.itemsize)
             buckets = buckets_of(layers, dtype.itemsize, nbytes)
             shared = not table_selects_messages(self.comm, buckets, dtype, config.selection)
@@ -114,7 +120,8 @@ class DataParallel:
         config = self.config
         nbytes = bucket_bytes_for(config.algorithm, config.bucket_bytes, self.model.size * itemsize)
         groups = self.groups(layers, itemsize * compression_ratio(config.codec, self.replicas.size), nbytes)
-        return Partition(self.comm, layers, groups, None if self.holds_all else layers_of(self.model.shapes))
+        whole_model = None if self.holds_all else layers_of(self.model.shapes)
+        return Partition(self.comm, layers, groups, whole_model)
 
     def groups(self, layers: Sequence[Layer], itemsize: float, nbytes: int) -> list[Group]:
         """Return this rank's buckets of `nbytes`, last layers first, given the bytes sent per element. Collective."""
@@ -132,22 +139,20 @@ class DataParallel:
         adds_in_place = self.model.can_accumulate and gradient.itemsize > 2
         needs_sum = last > 0 and not adds_in_place
         if needs_sum and self.earlier_sum is None:
-            self.earlier_sum = np.empty_like(gradient, dtype=np.float64 if gradient.itemsize == 8 else np.float32)
-            self._earlier = views(self.earlier_sum, self.model.shapes)
-        own = self.model.views_of(gradient) if needs_sum else {}
+            sum_dtype = np.float64 if gradient.itemsize == 8 else np.float32
+            self.earlier_sum = np.empty_like(gradient, dtype=sum_dtype)
+            self._earlier_views = views(self.earlier_sum, self.model.shapes)
+        gradient_views = self.model.views_of(gradient) if needs_sum else {}
 
-        def finish(name: str) -> None:
-            own[name] += self._earlier[name]
+        def add_earlier_sum(name: str) -> None:
+            gradient_views[name] += self._earlier_views[name]
             ready(name)
 
-        when_complete = finish if needs_sum else ready
+        when_complete = add_earlier_sum if needs_sum else ready
         tallies = self.tallies = []
         for number, (x, y) in enumerate(micro_batches):
-            options: dict[str, Any] = {
-                "need": need,
-                "ready": when_complete if number == last else ignore_name,
-                "scale": scale,
-            }
+            on_ready = when_complete if number == last else ignore_name  # only the last pass starts the reduction
+            options: dict[str, Any] = {"need": need, "ready": on_ready, "scale": scale}
             if adds_in_place and number:
                 options["accumulate"] = True
             tallies.append(Tally.of(self.model.loss_and_gradient(parameters, x, y, gradient, **options), len(x)))

@@ -108,7 +108,9 @@ class Trainer:
         self.model = model
         self.data = data
         self.device = device or Host()
-        self.strategy = strategy = strategy or _data_parallel(comm, config, model)
+        if strategy is None:
+            strategy = _data_parallel(comm, config, model)
+        self.strategy = strategy
         self.notes = [*strategy.notes]
         self.completed_steps = 0
         self.samples_seen = 0
@@ -145,7 +147,8 @@ class Trainer:
         tracked = [*self.weights.layers] if model.used is not None and not config.codec else []
         local, scalars = self._allocate(execution, len(tracked))
         self._partition(execution, local)
-        self.control = Control(comm, scalars, tracked, config.shadow and comm.size > 1, **self._control_options())
+        has_shadow = config.shadow and comm.size > 1
+        self.control = Control(comm, scalars, tracked, has_shadow, **self._control_options())
         self.execution = execution.decided(self.gradients.plans, self.control.plan, self.device.kind)
         self._connect()
         self.failures.connect(self.updater, self.replicas)
@@ -167,8 +170,8 @@ class Trainer:
             UserCodeError: On all ranks, if a sample or the user's code fails. The state is that of the previous step.
         """
         began = time.perf_counter()
-        self._loading = 0.0
-        self._waited = 0.0
+        self._loading = 0.0  # seconds spent reading samples
+        self._waited = 0.0  # seconds spent waiting for other ranks during the passes
         self._own_samples = 0
         if self.profile:
             self.profile.begin()
@@ -182,20 +185,21 @@ class Trainer:
         with np.errstate(all="ignore"):  # results that are not finite are detected below
             self.updater.begin(self.completed_steps, settings.momentum, measures_norms=self.schedule.noise is not None)
             tally = self._forward_and_backward(batch, scale)
-            computed = self._clock.mark()
+            passes_ended = self._clock.mark()
             totals = self._reduce(tally, stop)
-            waited = self._waited + max(0.0, time.perf_counter() - computed())
+            waited = self._waited + max(0.0, time.perf_counter() - passes_ended())
             self._clock.calibrate()
             applied = self._update(totals, settings.rate, batch, scale)
 
-        epoch = completed_epochs + 1
         self.completed_steps += 1
         self.samples_seen += len(batch)
         self._rebalance()
         seconds = time.perf_counter() - began
-        self.stragglers.add(StepTime(self._loading, seconds - self._loading - waited, waited, self._own_samples))
+        computing = seconds - self._loading - waited
+        self.stragglers.add(StepTime(self._loading, computing, waited, self._own_samples))
         self.stragglers.is_report_due = totals.flags.report
         learning_rate = settings.rate if applied else 0.0
+        epoch = completed_epochs + 1
         self.last = Row(self.completed_steps, epoch, *totals.tally.means(), learning_rate, len(batch), seconds)
         self.failures.trend.add(self.last.loss)
         return self.last, totals.flags.stop
@@ -244,7 +248,8 @@ class Trainer:
         self.control.start(tally, self.gradients.local_squares, flags, self.model.used or ())
         if self.model.used:
             self.model.used.clear()
-        with self.profile.waiting("waiting for gradients") if self.profile else UNTIMED:
+        span = self.profile.waiting("waiting for gradients") if self.profile else UNTIMED
+        with span:
             self.gradients.wait()
             return self.control.wait()
 
@@ -270,6 +275,7 @@ class Trainer:
         return update.applied
 
     def _micro_batches(self, batch: np.ndarray) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        """Yield this rank's inputs and targets for each pass of the step."""
         for number in range(self.batches.parts):
             began = time.perf_counter()
             with self._span(LOADING):
@@ -280,7 +286,8 @@ class Trainer:
             if self.config.codec and number == self.batches.parts - 1:
                 self._protect_codec()
             self.model.begin(self.config.seed, self.completed_steps, *self.batches.key(number))
-            with self._span(FORWARD) if self.strategy.holds_all else UNTIMED:  # a pipeline times its own passes
+            span = self._span(FORWARD) if self.strategy.holds_all else UNTIMED  # a pipeline times its own passes
+            with span:
                 yield inputs
 
     def _protect_codec(self) -> None:
@@ -300,7 +307,8 @@ class Trainer:
 
     def _requests(self, batch: np.ndarray, first: int) -> Iterator[Request]:
         """Yield this rank's micro-batches from number `first` of the current step on; later ones are a forecast."""
-        step, seen = self.completed_steps, self.samples_seen
+        step = self.completed_steps
+        seen = self.samples_seen
         while True:
             for number in range(first, self.batches.parts):
                 yield Request("train", self.batches.indices(batch, number), seen // self.epoch_samples)
@@ -316,9 +324,9 @@ class Trainer:
 
     # --- building the parts ---
 
-    def _allocate(self, execution: Execution, flags: int) -> list[Any]:
+    def _allocate(self, execution: Execution, tracked_layers: int) -> list[Any]:
         """Return the buffers for the gradient and for the scalars of `Control`. Collective."""
-        wanted = [(self.weights.master.size, self.weights.dtype), (SCALARS + flags, np.dtype(np.float64))]
+        wanted = [(self.weights.master.size, self.weights.dtype), (SCALARS + tracked_layers, np.dtype(np.float64))]
         buffers, note = self.strategy.allocate(self.device, execution, [*self.weights.layers.values()], wanted)
         if note:
             self.notes.append(note)
@@ -335,7 +343,8 @@ class Trainer:
             if config.codec:
                 method = method_of(config.codec, config.warmup, config.clip)
                 return CompressedGradients(partition, local, plans, method, watch)
-            return Gradients(partition, local, plans, self.weights.master if config.split else None, watch)
+            sharded = self.weights.master if config.split else None
+            return Gradients(partition, local, plans, sharded, watch)
 
         try:
             self.gradients = gradients_for(execution)
@@ -344,9 +353,12 @@ class Trainer:
                 raise
             self.gradients = gradients_for(execution.undecided(config))
         self.gradients.require_library(config.algorithm)
-        reads_sums = type(self.model).adjust is not Model.adjust or config.reproducible  # exact norms do so
-        if not reads_sums and (note := self.gradients.share_on_node(self.weights)):
-            self.notes.append(note)
+        # Sharing leaves the summed gradient unwritten, but `Model.adjust` and exact norms read it.
+        reads_sums = type(self.model).adjust is not Model.adjust or config.reproducible
+        if not reads_sums:
+            note = self.gradients.share_on_node(self.weights)
+            if note:
+                self.notes.append(note)
         if self.model.runs_user_code and not self.weights.loss_scale:
             layers = [layer for bucket in partition.buckets for layer in bucket.layers]
             self.failures.probe = GradientProbe(local, layers)
@@ -426,13 +438,14 @@ class Trainer:
     @cached_property
     def total_steps(self) -> int:
         """The number of steps in the whole run. With `--lr-schedule noise-scale`, this is an upper bound."""
-        steps, seen = self.completed_steps, self.samples_seen
+        steps = self.completed_steps
+        seen = self.samples_seen
         if self.config.steps:
             return self.config.steps
         if self.config.policy not in GROWTHS and seen < self.total_samples:
-            epoch, place = divmod(seen, self.epoch_samples)
+            epoch, offset = divmod(seen, self.epoch_samples)
             per_epoch = math.ceil(self.epoch_samples / self.config.batch)
-            in_this_epoch = math.ceil((self.epoch_samples - place) / self.config.batch)
+            in_this_epoch = math.ceil((self.epoch_samples - offset) / self.config.batch)
             return steps + in_this_epoch + (self.config.epochs - epoch - 1) * per_epoch
         while seen < self.total_samples:
             seen += min(self.epoch_samples - seen % self.epoch_samples, self.schedule.policy.at(steps, seen).batch)
@@ -456,7 +469,8 @@ class Trainer:
 
     def summarize(self) -> tuple[list[str], dict[str, Any]]:
         """See `RunState`. Raise `AgreedError` if no step has updated the parameters."""
-        steps, notes = self.completed_steps, self.skipped.summary()
+        steps = self.completed_steps
+        notes = self.skipped.summary()
         if skipped := steps - int(self.updater.optimizer.steps[0]):
             if skipped == steps:
                 symptom = f"all {steps} steps were skipped because their gradients overflowed"
@@ -482,25 +496,31 @@ class Trainer:
         """See `RunState`. Raise `AgreedError` if a loss is not finite or the replicas differ."""
         self._check_replicas()
         self.weights.invalidate()
-        buffers = self.gradients.local, self.strategy.earlier_sum  # both are free between two steps
-        spare = next((flat for flat in buffers if flat is not None and flat.dtype == self.weights.master.dtype), None)
-        self.replicas.watch(self.updater.wait_for_master, everything=True, spare=spare)
+        self.replicas.watch(self.updater.wait_for_master, everything=True, spare=self._spare_buffer())
         run = self.strategy.evaluation_pass(self.weights.master, self.updater.wait_for)
         try:
             scores = self.evaluator.all_splits(run, should_stop)
-            for split, (loss, *_) in scores.items():
-                if not math.isfinite(loss):
-                    what = f"the {split} loss became {loss} after step {self.completed_steps}"
-                    raise self.failures.non_finite_error(what, self.evaluator.suspects(split))
+            for split, score in scores.items():
+                if not math.isfinite(score.loss):
+                    symptom = f"the {split} loss became {score.loss} after step {self.completed_steps}"
+                    raise self.failures.non_finite_error(symptom, self.evaluator.suspects(split))
             self.skipped.collect()
             self.replicas.unify()
         except UserCodeError as error:
             raise self.failures.roll_back(error) from None
         return scores
 
+    def _spare_buffer(self) -> np.ndarray | None:
+        """Return a buffer like the flat parameters that is free between two steps, if there is one."""
+        for buffer in (self.gradients.local, self.strategy.earlier_sum):
+            if buffer is not None and buffer.dtype == self.weights.master.dtype:
+                return buffer
+        return None
+
     def evaluate(self) -> tuple[float, float]:
         """Return the mean loss and the accuracy on the test set. Collective."""
-        return self.evaluate_splits()["test"][:2]
+        scores = self.evaluate_splits()["test"]
+        return scores.loss, scores.accuracy
 
     # --- checkpoints ---
 
@@ -515,8 +535,10 @@ class Trainer:
 
     def _check_finite(self, what: str, arrays: list[Any]) -> None:
         are_finite = all(map(is_finite, arrays))
-        # Not `allreduce`: mpi4py runs it on a private communicator, which a revocation after a failure does not reach.
-        if not (all(self.comm.allgather(are_finite)) if self.updater.is_sharded else are_finite):
+        if self.updater.is_sharded:
+            # mpi4py runs `allreduce` on a private communicator, which a revocation after a failure does not reach.
+            are_finite = all(self.comm.allgather(are_finite))
+        if not are_finite:
             raise self.failures.divergence_error(f"{what} are not finite after step {self.completed_steps}")
 
     def _check_replicas(self) -> None:
@@ -528,8 +550,8 @@ class Trainer:
         arrays = state.untrained_arrays(self.model)
         if self.strategy.holds_all:
             return arrays
-        held = {f"{state.BUFFERS}{name}" for name in self.strategy.untrained}
-        return {name: Shard.whole(values) for name, values in arrays.items() if name in held}
+        own_names = {f"{state.BUFFERS}{name}" for name in self.strategy.untrained}
+        return {name: Shard.whole(values) for name, values in arrays.items() if name in own_names}
 
     def model_entries(self) -> Entries:
         """Return the part of `shards` that belongs to the model and not to its training."""
@@ -547,7 +569,9 @@ class Trainer:
 
     def state_dict(self) -> dict[str, np.ndarray]:
         """Return the arrays of `shards`, with a whole copy of each sharded one. Collective if any is sharded."""
-        return gathered(self.comm, self.shards()) if self.updater.is_sharded else self.shards()
+        if self.updater.is_sharded:
+            return gathered(self.comm, self.shards())
+        return self.shards()
 
     def per_rank_state(self) -> Entries:
         """See `RunState`."""
@@ -593,8 +617,10 @@ class Trainer:
         self.skipped.restore(metadata.get(SKIPPED, ()))
         self.schedule.load_state_dict(arrays)
         self.gradients.load_state_dict(step, arrays)
-        if self.rebalancer and (placement := self.rebalancer.restore(metadata.get(EXPERTS))):
-            self._place_experts(placement)
+        if self.rebalancer:
+            placement = self.rebalancer.restore(metadata.get(EXPERTS))
+            if placement:
+                self._place_experts(placement)
 
     arrays = Renamed("state_dict")
     facts = Renamed("metadata")
