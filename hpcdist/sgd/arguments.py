@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from numbers import Integral, Real
 from typing import Annotated, Any
 
@@ -69,10 +70,10 @@ def checked_arrays(comm: MPI.Intracomm, parameters: Any, settings: Settings, sam
     """Return the parameters by name. Raise `ArgumentError` on all ranks unless the arguments are valid and equal."""
     leaves = [(name, leaf) for name, leaf in tree.leaves_of(parameters) if leaf is not None]
     arrays = {name: as_array(leaf) for name, leaf in leaves}
-    problem = next(_problems_with_parameters(parameters, leaves), None) or next(
-        _problems(arrays, settings, sampler), None
-    )
-    agree(comm, problem is None, problem or "", ArgumentError)
+    # Only the first problem is taken, because each check assumes that the earlier ones have passed.
+    problems = chain(_problems_with_parameters(parameters, leaves), _problems_with_settings(arrays, settings, sampler))
+    problem = next(problems, "")
+    agree(comm, not problem, problem, ArgumentError)
     layout = [f"{name} {array.dtype}{list(array.shape)}" for name, array in arrays.items()]
     on_gpu = any(map(is_on_gpu, arrays.values()))
     agree_on(comm, {"the number of parameters": len(layout), "whether they are on a GPU": on_gpu}, ArgumentError)
@@ -119,18 +120,19 @@ def _problems_with_parameters(parameters: Any, leaves: list[tuple[str, Any]]) ->
         names.add(name)
 
 
-def _problems(parameters: Mapping[str, Array], settings: Settings, sampler: Any) -> Iterator[str]:
+def _problems_with_settings(parameters: Mapping[str, Array], settings: Settings, sampler: Any) -> Iterator[str]:
     for name, kind in KINDS.items():
         if not isinstance(value := getattr(settings, name), kind):
             yield f"{name} must be {WORDS[kind]}, got {value!r:.60}"
     for name, rule in violations(settings):
         yield f"{name} must be {rule}, got {getattr(settings, name)!r:.60}"
-    known = HYPERPARAMETERS[settings.optimizer]
+    allowed = HYPERPARAMETERS[settings.optimizer]
     for name, value in settings.hyperparameters.items():
-        if name not in known:
-            yield f"there is no argument {name!r}; the hyperparameters of {settings.optimizer} are {', '.join(known)}"
+        if name not in allowed:
+            yield f"there is no argument {name!r}; the hyperparameters of {settings.optimizer} are {', '.join(allowed)}"
         elif not _is_hyperparameter(name, value):
-            yield f"{name} must be {'two numbers' if name == 'betas' else 'a number'} in [0, 1), got {value!r:.60}"
+            expected = "two numbers" if name == "betas" else "a number"
+            yield f"{name} must be {expected} in [0, 1), got {value!r:.60}"
     if not isinstance(sampler, DistributedSampler | None):
         yield f"sampler must be a DistributedSampler, got {type(sampler).__name__}"
     if sampler is None and settings.schedule != "constant":
@@ -151,15 +153,19 @@ def _problems(parameters: Mapping[str, Array], settings: Settings, sampler: Any)
 
 def _is_hyperparameter(name: str, value: Any) -> bool:
     numbers = np.asarray(value)
-    is_numeric = numbers.dtype.kind in "iuf" and numbers.shape == ((2,) if name == "betas" else ())
-    return is_numeric and bool(((numbers >= 0) & ((numbers < 1) | (name in ("epsilon", "trust")))).all())
+    shape = (2,) if name == "betas" else ()
+    if numbers.dtype.kind not in "iuf" or numbers.shape != shape:
+        return False
+    if name in ("epsilon", "trust"):  # these have no upper limit
+        return bool((numbers >= 0).all())
+    return bool(((numbers >= 0) & (numbers < 1)).all())
 
 
 def problem_with_gradient(name: str, gradient: Any, buffer: Array) -> str:
     """Return why the gradient of the parameter `name` cannot be copied to `buffer`, or ""."""
     if not isinstance(gradient, type(buffer)):
-        kinds = [f"{type(array).__module__}.{type(array).__name__}" for array in (buffer, gradient)]
-        return f"the gradient of {name!r} must be a {kinds[0]}, got {kinds[1]}"
+        expected, got = [f"{type(array).__module__}.{type(array).__name__}" for array in (buffer, gradient)]
+        return f"the gradient of {name!r} must be a {expected}, got {got}"
     if gradient.shape != buffer.shape:
         return f"the gradient of {name!r} must have the shape {buffer.shape}, got {gradient.shape}"
     if gradient.dtype.kind not in "fiu" and gradient.dtype != TYPES["bfloat16"]:

@@ -37,17 +37,19 @@ def table_selects_messages(
     comm: MPI.Intracomm, buckets: Sequence[Bucket], dtype: DTypeLike, selection: str = ""
 ) -> bool:
     """Return whether rank 0's table takes a bucket out of shared memory, so that gradients stay private. Collective."""
-    if not comm.bcast(bool(selection or os.environ.get(ENVIRONMENT))):
+    has_table = comm.bcast(bool(selection or os.environ.get(ENVIRONMENT)))
+    if not has_table:
         return False
     transport = transport_of(comm)
     private = np.empty(0, dtype)
     signature = signature_of("allreduce", private, "sum", AUTO)
     info, table, _ = gather(transport, signature, None, private, None, selection or None)
     # On one node, only a measurement on these very ranks is worth the copies.
-    binding = Source.EXACT_RULE if len(set(transport.topology)) == 1 else Source.RULES
+    is_one_node = len(set(transport.topology)) == 1
+    trusted_sources = Source.EXACT_RULE if is_one_node else Source.RULES
     for count in sorted({bucket.stop - bucket.start for bucket in buckets}):
         decision = decide_together(transport, replace(info, signature=replace(signature, count=count)), table)
-        if decision.source in binding and not is_shared(decision.signature.algorithm):
+        if decision.source in trusted_sources and not is_shared(decision.signature.algorithm):
             return True
     return False
 

@@ -117,8 +117,8 @@ class Gradients:
     def require_library(self, algorithm: object) -> None:
         """Raise `ArgumentError` on all ranks if `algorithm` is "mpi" or "nccl", and a plan has had to use another."""
         if algorithm in LIBRARIES:
-            others = (plan for plan in self.plans if plan.algorithm.partition("@")[0] != algorithm)
-            why = next((plan.collective.decision.refusal or plan.why for plan in others), "")
+            fallbacks = (plan for plan in self.plans if plan.algorithm.partition("@")[0] != algorithm)
+            why = next((plan.collective.decision.refusal or plan.why for plan in fallbacks), "")
             message = f"the algorithm {algorithm} cannot be the baseline here: {why}"
             agree(self.partition.comm, not why, message, ArgumentError)
 
@@ -172,13 +172,13 @@ class Gradients:
         """Give this rank the whole sums of some layers, even if it owns only a shard of them. Collective."""
         if not self.reducer.is_sharded:
             return
-        for (comm, bucket, _), (start, stop) in zip(self.partition.groups, self.reducer.own_ranges, strict=True):
-            for layer in bucket.layers:
+        for group, (start, stop) in zip(self.partition.groups, self.reducer.own_ranges, strict=True):
+            for layer in group.bucket.layers:
                 if layer.name in names:
                     values = self.local[layer.start : layer.stop]
-                    values[: max(0, start - layer.start)] = 0
+                    values[: max(0, start - layer.start)] = 0  # outside the shard, another rank has the sum
                     values[max(0, stop - layer.start) :] = 0
-                    calls.allreduce(comm, values)
+                    calls.allreduce(group.comm, values)
 
     def reduced(self) -> tuple[Array, float]:
         """Return the flat gradient after `wait`, and the factor that makes this rank's ranges of it the mean."""
@@ -229,15 +229,16 @@ class CompressedGradients(Gradients):
         watch: Watch | None = None,
     ) -> None:
         self._method = method
-        self._held_back: list[str] | None = None
-        self._dense = partition.without_padding()
+        self._deferred: list[str] | None = None  # the ready layers, until `set_factor` has been called
+        self._unpadded = partition.without_padding()
         self._mean = np.empty_like(local, dtype=np.float32) if local.itemsize < 4 else local
-        self._wide = self._mean  # what the codec reduces
-        self._padder = None
-        if (count := self._dense.layers[-1].stop) < partition.layers[-1].stop:
+        self._codec_buffer = self._mean
+        self._padder = None  # copies `_codec_buffer` into `_mean`, if the layers are padded
+        count = self._unpadded.layers[-1].stop
+        if count < partition.layers[-1].stop:
             from hpcdist.kernels import bucket as packing
 
-            self._wide = np.zeros_like(self._mean, shape=count)
+            self._codec_buffer = np.zeros_like(self._mean, shape=count)
             self._padder = packing.Bucket([self._mean[layer.start : layer.stop] for layer in partition.layers])
         super().__init__(partition, local, plans, None, watch)
         self.applies_momentum = self.reducer.bucket_reducers[0].applies_momentum
@@ -245,12 +246,12 @@ class CompressedGradients(Gradients):
             self.reducer.enable_rollback()
 
     def _reduction(self) -> tuple[Array, Partition, Callable[[BucketTask], BucketReducer]]:
-        return self._wide, self._dense, self._method
+        return self._codec_buffer, self._unpadded, self._method
 
     def begin(self, step: int, momentum: float, measures_norm: bool) -> None:
         """See `Gradients.begin`."""
         super().begin(step, momentum, measures_norm)
-        self._held_back = []
+        self._deferred = []
         for bucket in self.reducer.bucket_reducers:
             bucket.prepare(step, momentum)
         codec_state.reseed(self.reducer, step)
@@ -258,15 +259,15 @@ class CompressedGradients(Gradients):
     def set_factor(self, factor: float) -> None:
         """See `Gradients.set_factor`."""
         super().set_factor(factor)
-        held_back = self._held_back or []
-        self._held_back = None
-        for name in held_back:
+        deferred = self._deferred or []
+        self._deferred = None
+        for name in deferred:
             self.ready(name)
 
     def ready(self, name: str) -> None:
         """See `Gradients.ready`."""
-        if self._held_back is not None:
-            self._held_back.append(name)
+        if self._deferred is not None:
+            self._deferred.append(name)
             return
         if self._measures_norm:
             self._measure(name)
@@ -274,23 +275,24 @@ class CompressedGradients(Gradients):
         self.reducer.ready(name)
 
     def _prepare(self, layers: Sequence[Layer]) -> None:
+        # Without padding, the layers are contiguous in both buffers, and one multiplication covers them all.
         runs = [(layer, layer) for layer in layers] if self._padder else [(layers[0], layers[-1])]
-        dense = self._dense.layers
+        unpadded = self._unpadded.layers
         for first, last in runs:
-            target = self._wide[dense[first.number].start : dense[last.number].stop]
+            target = self._codec_buffer[unpadded[first.number].start : unpadded[last.number].stop]
             np.multiply(self.local[first.start : last.stop], np.float32(self._factor), out=target)
 
     def reduced(self) -> tuple[Array, float]:
         """See `Gradients.reduced`. The codec has reduced shares of the mean."""
         if self._padder:
-            self._padder.unpack(self._wide)
+            self._padder.unpack(self._codec_buffer)
         return self._mean, 1.0
 
     def norms_before_compression(self) -> Array:
         """See `Gradients.norms_before_compression`."""
         if self.reducer.bucket_reducers[0].norms is None:
             return None
-        norms = np.zeros_like(self._wide, shape=len(self._layers))
+        norms = np.zeros_like(self._codec_buffer, shape=len(self._layers))
         for bucket, reducer in zip(self.partition.buckets, self.reducer.bucket_reducers, strict=True):
             norms[bucket.layers[0].number : bucket.layers[-1].number + 1] = reducer.norms
         return norms
@@ -310,13 +312,13 @@ class CompressedGradients(Gradients):
         return {f"{CODEC}{name}": self._entry(name, values) for name, values in state.items()}
 
     def _entry(self, name: str, values: Array) -> Any:
-        partition = self._dense
+        partition = self._unpadded
         if partition.holds_all:
             return values
         if name not in self._per_element:
             return Shard.whole(values)
-        held = np.concatenate([values[start:stop] for start, stop in partition.held_ranges])
-        return Shard(held, (partition.model_size,), partition.in_whole_model(partition.held_ranges))
+        own_values = np.concatenate([values[start:stop] for start, stop in partition.held_ranges])
+        return Shard(own_values, (partition.model_size,), partition.in_whole_model(partition.held_ranges))
 
     def load_state_dict(self, step: int, stored: Mapping[str, Any]) -> None:
         """See `Gradients.load_state_dict`."""
@@ -332,12 +334,12 @@ class CompressedGradients(Gradients):
 
     def _in_own_layout(self, entry: Any) -> Array:
         """Return the elements of this rank's layers, from a shard or a whole array, in the codec's layout."""
-        ranges = self._dense.held_ranges
+        ranges = self._unpadded.held_ranges
         if isinstance(entry, Shard):
             parts = [values for _, _, values in entry.parts()]
         else:
-            parts = [entry[start:stop] for start, stop in self._dense.in_whole_model(ranges)]
-        flat = np.zeros_like(parts[0], shape=self._wide.size)
+            parts = [entry[start:stop] for start, stop in self._unpadded.in_whole_model(ranges)]
+        flat = np.zeros_like(parts[0], shape=self._codec_buffer.size)
         for (start, stop), values in zip(ranges, parts, strict=True):
             flat[start:stop] = values
         return flat

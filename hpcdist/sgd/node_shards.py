@@ -23,9 +23,11 @@ from hpcdist.transport.shared_memory import views
 def can_replace(comm: MPI.Intracomm, plans: Sequence[Plan], local: Array) -> bool:
     """Return whether these reduce-scatters of `local` add in rank order through one node's memory. Collective."""
     is_one_node = comm.size > 1 and len(set(transport_of(comm).topology)) == 1
-    if not (is_one_node and local.itemsize > 2 and all(plan.collective.decision.is_direct for plan in plans)):
+    if not is_one_node or local.itemsize <= 2:
         return False
-    return all(comm.allgather(loops_for() is not None))
+    if not all(plan.collective.decision.is_direct for plan in plans):
+        return False
+    return all(comm.allgather(loops_for() is not None))  # the fused pass exists only in C
 
 
 class NodeShards:

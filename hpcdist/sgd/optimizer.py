@@ -125,9 +125,10 @@ class DistributedOptimizer:
         on_gpu = any(is_on_gpu(leaf) for _, leaf in tree.leaves_of(parameters))
         if bucket_bytes is None:  # a codec's results depend on the buckets, which a stored state does not record
             bucket_bytes = buckets.GPU_DEFAULT if on_gpu and not codec else buckets.DEFAULT
+        peak_rate = 1.0 if callable(learning_rate) else learning_rate  # a function's result multiplies it
         settings = Settings(
             optimizer=optimizer,
-            learning_rate=1.0 if callable(learning_rate) else learning_rate,
+            learning_rate=peak_rate,
             schedule=schedule,
             warmup=warmup,
             weight_decay=weight_decay,
@@ -145,7 +146,8 @@ class DistributedOptimizer:
             self._warn("hpcdist: some parameters are float64, so the float32 ones are converted to float64 too")
 
         shapes = {name: array.shape for name, array in arrays.items()}
-        layers = layers_of(shapes, ALIGNMENT if on_gpu else 1)
+        alignment = ALIGNMENT if on_gpu else 1
+        layers = layers_of(shapes, alignment)
         master = calls.bcast(comm, flattened(arrays, layers))
         self._weights = Weights(master, layers, precision, loss_scale)
         self._gradients = self._make_gradients(settings)
@@ -156,7 +158,8 @@ class DistributedOptimizer:
             OPTIMIZERS[optimizer].make, weight_decay=weight_decay, threads=threads, **hyperparameters
         )
         self._updater = Updater(self._weights, self._gradients, make_optimizer, clip)
-        batch, samples = (sampler.batch, sampler.total) if sampler is not None else (1, 1)
+        batch = 1 if sampler is None else sampler.batch
+        samples = 1 if sampler is None else sampler.total
         self._schedule = LearningSchedule(Policy(schedule, settings.learning_rate, batch, samples, warmup, 16 * batch))
         self._position = None if sampler is None else Position(sampler)
         self._scalars = bytearray(SCALARS.size)
@@ -169,7 +172,8 @@ class DistributedOptimizer:
         self.weights = tree.copy_with(parameters, for_passes)
         self._rate_factor = np.ones(1)
         self._assigned_rate = np.zeros(1).view(ZeroIfAbsent)
-        self._handed_out = np.zeros(1, np.int64), 0  # the entry `STEPS` of the latest `state_dict`, and its due value
+        self._steps_entry = np.zeros(1, np.int64)  # the entry `STEPS` of the latest `state_dict`
+        self._expected_steps = 0  # its value, unless a checkpoint has been restored into it
         self._live_counters: list[tuple[str, weakref.ref[NDArray]]] = []
         self._is_closed = False
         self._device = accelerator_of(master)
@@ -184,14 +188,17 @@ class DistributedOptimizer:
             logger.warning(note)
 
     def _make_gradients(self, settings: Settings) -> Gradients:
-        comm, weights = self._comm, self._weights
+        """Allocate the gradient buffer, and plan the reduction of its buckets. Collective."""
+        comm = self._comm
+        weights = self._weights
         layers = [*weights.layers.values()]
         device = accelerator_of(weights.master) or Host()
         algorithm = settings.algorithm
         itemsize = weights.dtype.itemsize * methods.compression_ratio(settings.codec, comm.size)
         nbytes = bucket_bytes_for(algorithm, settings.bucket_bytes, weights.master.size * weights.dtype.itemsize)
         all_buckets = buckets.buckets_of(layers, itemsize, nbytes)
-        shared = not (settings.codec or settings.shard) and uses_shared_memory(comm, device, algorithm)
+        is_plain_allreduce = not (settings.codec or settings.shard)
+        shared = is_plain_allreduce and uses_shared_memory(comm, device, algorithm)
         if shared and not is_shared(algorithm):
             shared = not table_selects_messages(comm, all_buckets, weights.dtype)
         wanted = [(weights.master.size, weights.dtype)]
@@ -203,7 +210,8 @@ class DistributedOptimizer:
         if settings.codec:
             method = methods.method_of(settings.codec, settings.warmup, settings.clip)
             return CompressedGradients(partition, local, plans, method)
-        return Gradients(partition, local, plans, weights.master if settings.shard else None)
+        sharded = weights.master if settings.shard else None
+        return Gradients(partition, local, plans, sharded)
 
     @property
     def loss_scale(self) -> float:
@@ -216,8 +224,9 @@ class DistributedOptimizer:
 
         A rate that is assigned while the schedule gives 0 holds for as long as the schedule does so.
         """
-        scheduled = self._scheduled_rate()
-        return float(scheduled * self._rate_factor.item() if scheduled else self._assigned_rate.item())
+        if scheduled := self._scheduled_rate():
+            return float(scheduled * self._rate_factor.item())
+        return float(self._assigned_rate.item())
 
     @learning_rate.setter
     def learning_rate(self, rate: float) -> None:
@@ -228,7 +237,8 @@ class DistributedOptimizer:
 
     def _scheduled_rate(self) -> float:
         self._follow_sampler()
-        return self._settings.rate * (float(self._rate_at(self.steps)) if self._rate_at else 1.0)
+        factor = float(self._rate_at(self.steps)) if self._rate_at else 1.0
+        return self._settings.rate * factor
 
     def _begin(self) -> None:
         """Bring the arrays that the caller reads up to date, and prepare the next step."""
@@ -237,8 +247,10 @@ class DistributedOptimizer:
         self._packer.begin()
         if self._position:
             self._position.advance()
-        self._prepare(0 if self._sampler is None else self._sampler.seen)
-        if self._sampler is not None:
+        if self._sampler is None:
+            self._prepare(0)
+        else:
+            self._prepare(self._sampler.seen)
             self._sampler.batch = self._settings.batch
 
     def _prepare(self, seen: int) -> None:
@@ -278,8 +290,10 @@ class DistributedOptimizer:
 
     def _share(self) -> float:
         """Return the weight of this rank's gradient in the mean."""
-        sizes = () if self._sampler is None else self._sampler.sizes
-        return sizes[self._comm.rank] / sum(sizes) if sizes else 1 / self._comm.size
+        if self._sampler is None or not self._sampler.sizes:
+            return 1 / self._comm.size
+        sizes = self._sampler.sizes
+        return sizes[self._comm.rank] / sum(sizes)
 
     def step(self, gradients: Tree = None) -> bool:
         """Wait for the gradients of all ranks, and update the parameters.
@@ -305,7 +319,11 @@ class DistributedOptimizer:
             if self._packer.has_seen_jax:
                 wait_for_jax()
             self._parameters.warn_if_dropped()
-            problem = self._misuse(learning_rate) or self._parameters.adopt_changes() or self._packer.problem
+            problem = self._problem_with_loop(learning_rate)
+            if not problem:
+                problem = self._parameters.adopt_changes()
+            if not problem:
+                problem = self._packer.problem
             squares, unused = self._agree(problem, learning_rate)
             try:
                 update = self._updater.apply(learning_rate, unused)
@@ -337,12 +355,11 @@ class DistributedOptimizer:
                 entry[...] = counters[name]
                 alive.append((name, reference))
         self._live_counters = alive
-        self._handed_out = self._handed_out[0], self.steps
+        self._expected_steps = self.steps
 
-    def _misuse(self, learning_rate: float) -> str:
+    def _problem_with_loop(self, learning_rate: float) -> str:
         """Return what is wrong with the caller's loop, or ""."""
-        entry, value = self._handed_out
-        if entry.item() != value:
+        if self._steps_entry.item() != self._expected_steps:
             return "a checkpoint was restored into the result of state_dict(); pass that to load_state_dict() too"
         if not 0 <= learning_rate < math.inf:
             return f"the learning rate must be finite and at least 0, got {learning_rate}"
@@ -359,13 +376,14 @@ class DistributedOptimizer:
         Raises:
             ArgumentError: On all ranks, if one has a `problem`, or another learning rate or batch.
         """
-        code = hash((learning_rate, self._seen)) % 4093  # so small that the sums below are exact
+        checksum = hash((learning_rate, self._seen)) % 4093  # so small that the sums below are exact
         own_unused = self._packer.unused
         own_squares = float(self._gradients.local_squares)
-        SCALARS.pack_into(self._scalars, 0, bool(problem), own_squares, code, code * code, not own_unused)
+        SCALARS.pack_into(self._scalars, 0, bool(problem), own_squares, checksum, checksum * checksum, not own_unused)
         self._scalar_plan()
-        problems, squares, codes, squared_codes, ranks_that_used_all = SCALARS.unpack(self._scalars)
-        if problems or codes * codes != self._comm.size * squared_codes:
+        problems, squares, checksums, squared_checksums, ranks_that_used_all = SCALARS.unpack(self._scalars)
+        ranks_differ = checksums * checksums != self._comm.size * squared_checksums  # their variance is not 0
+        if problems or ranks_differ:
             compared: dict[str, object] = {
                 "the position in the sampler": self._seen,
                 "the learning rate": learning_rate,
@@ -377,7 +395,8 @@ class DistributedOptimizer:
             return squares, []
         is_unused = np.zeros(len(self._weights.layers), np.int8)
         is_unused[own_unused] = 1
-        return squares, [*compress(self._weights.layers, calls.allreduce(self._comm, is_unused, op="min").tolist())]
+        is_unused_everywhere = calls.allreduce(self._comm, is_unused, op="min")
+        return squares, [*compress(self._weights.layers, is_unused_everywhere.tolist())]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the parameters and the state of the optimizer, schedule, codec and sampler, for a `Store`.
@@ -392,7 +411,8 @@ class DistributedOptimizer:
         self._parameters.adopt_changes()
         counters = self._counters()
         self._live_counters += [(name, weakref.ref(entry)) for name, entry in counters.items()]
-        self._handed_out = counters[STEPS], self.steps
+        self._steps_entry = counters[STEPS]
+        self._expected_steps = self.steps
         return {
             **self._weights.state_dict(self._gradients.partition),
             **self._updater.empty_shards(),

@@ -43,11 +43,13 @@ class Packer:
         self._layers = gradients.partition.layers
         self._numbers = {layer.name: layer.number for layer in self._layers}
         self._shapes = tuple(layer.shape for layer in self._layers)
-        self._places = [*views(gradients.local, {layer.name: layer.shape for layer in self._layers}).values()]
+        shapes = {layer.name: layer.shape for layer in self._layers}
+        self._views = [*views(gradients.local, shapes).values()]
         self._tiles = [tile_table(bucket.layers) for bucket in gradients.partition.buckets]
         self._loops = None if accelerator_of(gradients.local) else loops_for()
-        on_gpu = gradients.partition.buckets if is_on_gpu(gradients.local) else []
-        self._gpu_buckets = [GpuBucket(gradients.local, bucket) for bucket in on_gpu]
+        self._gpu_buckets: list[GpuBucket] = []
+        if is_on_gpu(gradients.local):
+            self._gpu_buckets = [GpuBucket(gradients.local, bucket) for bucket in gradients.partition.buckets]
         self._flat = with_format(gradients.local)
         self._bypasses_caches = bool(gradients.node) and gradients.local.nbytes >= UNCACHED  # nothing reads it soon
         self.begin()
@@ -73,6 +75,7 @@ class Packer:
                 self._gradients.ready(name)
 
     def _leaves(self, path: str, gradient: Any) -> Iterator[tuple[str, Any]]:
+        """Yield the name and the gradient of each leaf. None for a subtree stands for all parameters below it."""
         for name, leaf in tree.leaves_of(gradient, path, self._numbers):
             if leaf is None and name not in self._numbers:
                 yield from ((below, None) for below in self._numbers if below.startswith(f"{name}/"))
@@ -81,10 +84,12 @@ class Packer:
 
     def reduce(self, rest: Any, share: float) -> None:
         """Take the remaining gradients, and complete all buckets, also after a problem, so that no rank waits."""
-        if not self.taken and share and (leaves := self._structure.leaves(rest)):
-            self._look_for_jax(leaves)
-            self._gradients.reduce_all(lambda bucket: self._pack(bucket, leaves, share))
-            return
+        if not self.taken and share:
+            leaves = self._structure.leaves(rest)
+            if leaves:  # the usual case: all gradients at once, which takes no Python for each layer
+                self._look_for_jax(leaves)
+                self._gradients.reduce_all(lambda bucket: self._pack(bucket, leaves, share))
+                return
         if tree.is_branch(rest):
             self.add("", rest, share)
         elif rest is not None:
@@ -100,26 +105,27 @@ class Packer:
             self.has_seen_jax = any(kind.__module__.startswith("jax") for kind in set(map(type, leaves)))
 
     def _pack(self, bucket: int, leaves: tuple[Any, ...], share: float) -> None:
+        """Fill a bucket with one C loop or kernel, and write the layers that it cannot take one by one."""
         tiles = self._tiles[bucket]
         if self._loops:
-            left = self._loops.pack_layers(tiles, leaves, self._shapes, *self._flat, share, self._bypasses_caches)
+            remaining = self._loops.pack_layers(tiles, leaves, self._shapes, *self._flat, share, self._bypasses_caches)
         elif self._gpu_buckets and self._gpu_buckets[bucket].pack(leaves, share):
-            left = []
+            remaining = []
         else:
-            left = tiles[:, LAYER].tolist()
-        for number in left:
+            remaining = tiles[:, LAYER].tolist()
+        for number in remaining:
             self._write(number, leaves[number], share)
 
     def _write(self, number: int, gradient: Any, share: float) -> None:
-        place = self._places[number]
+        target = self._views[number]
         if gradient is not None:
             gradient = as_array(gradient)
-            self._note(problem_with_gradient(self._layers[number].name, gradient, place))
+            self._note(problem_with_gradient(self._layers[number].name, gradient, target))
         if gradient is None or self.problem or not share:  # the mean of no samples may be NaN
-            place[...] = 0
+            target[...] = 0
             self.unused.append(number)
         else:
-            np.multiply(gradient, share, out=place, casting="unsafe")
+            np.multiply(gradient, share, out=target, casting="unsafe")
 
     def _note(self, problem: str) -> None:
         self.problem = self.problem or problem
@@ -138,12 +144,16 @@ class GpuBucket:
 
     def pack(self, leaves: tuple[Any, ...], share: float) -> bool:
         """Write this bucket's `leaves` times `share`. Return False unless all are valid, contiguous and alike."""
-        values, arrays = self._values, leaves[self._numbers]
+        values = self._values
+        arrays = leaves[self._numbers]
+        # `map` and `attrgetter` run no Python code for each layer.
         if {*map(type, arrays)} != {type(values)} or [*map(attrgetter("shape"), arrays)] != self._shapes:
             return False
         dtype = arrays[0].dtype
-        forms = {*map(attrgetter("dtype", "flags.c_contiguous", "data.device_id"), arrays)}
-        if forms != {(dtype, True, values.data.device_id)} or not (dtype.kind == "f" or dtype == values.dtype):
+        layouts = {*map(attrgetter("dtype", "flags.c_contiguous", "data.device_id"), arrays)}
+        if layouts != {(dtype, True, values.data.device_id)}:
+            return False
+        if dtype.kind != "f" and dtype != values.dtype:
             return False
         packed = values if dtype == values.dtype else np.zeros_like(values, dtype)
         gather(packed, [*map(attrgetter("data.ptr"), arrays)], self._segments)

@@ -63,10 +63,10 @@ class BoundParameters:
         self._was_kept = False
         self.views = views(weights.master, {name: layer.shape for name, layer in weights.layers.items()})
         self.structure = tree.Structure(root, [*self.views])
-        chains = [self._originals_of(name, leaf) for name, leaf in tree.leaves_of(root) if name in self.views]
-        self._copies = [
-            Originals(references, weights) for references in zip_longest(*chains, fillvalue=_constant(None))
-        ]
+        by_layer = [self._originals_of(name, leaf) for name, leaf in tree.leaves_of(root) if name in self.views]
+        # A layer has several originals if it has passed through earlier optimizers, one for each generation.
+        generations = zip_longest(*by_layer, fillvalue=_constant(None))
+        self._copies = [Originals(references, weights) for references in generations]
         self._shared: dict[str, SharedLayer] = {}
         self._conflict = ""
         for other in [*_OPEN]:
@@ -88,7 +88,8 @@ class BoundParameters:
             )
         view = self.views[name]
         # Only weakly, for a view of an earlier optimizer: a series of optimizers must not keep all their buffers.
-        _ORIGINALS[id(view)] = [weakref.ref(leaf) if id(leaf) in _ORIGINALS else own, *earlier]
+        remembered = weakref.ref(leaf) if id(leaf) in _ORIGINALS else own
+        _ORIGINALS[id(view)] = [remembered, *earlier]
         weakref.finalize(view, _ORIGINALS.pop, id(view))
         return [own, *earlier]
 
@@ -112,8 +113,9 @@ class BoundParameters:
             return self._conflict
         present = dict(tree.leaves_of(self._root, names=self.views))
         assigned = []
-        for (name, view), known in zip(self.views.items(), self._in_root, strict=True):
-            if (array := present.get(name, known)) is not known:
+        for (name, view), previous in zip(self.views.items(), self._in_root, strict=True):
+            array = present.get(name, previous)
+            if array is not previous:
                 if getattr(array, "shape", None) != view.shape:
                     return f"parameters[{name!r}] must keep its shape {view.shape}"
                 assigned.append((view, like(view, array).copy()))  # it may be the view of another layer
@@ -124,7 +126,8 @@ class BoundParameters:
 
     def warn_if_dropped(self) -> None:
         """Warn if the program has let go of its container since the last call, as `w = tree_map(f, w)` does."""
-        was_kept, self._was_kept = self._was_kept, self._is_kept()
+        was_kept = self._was_kept
+        self._was_kept = self._is_kept()
         if was_kept and not self._was_kept and self._warns:
             logger.warning(
                 "hpcdist: the program no longer has the container whose arrays the optimizer trains. To replace the "
@@ -160,22 +163,22 @@ class BoundParameters:
 
     def _share_with(self, other: BoundParameters) -> None:
         """Link the layers that an earlier optimizer has too."""
-        theirs = {address_of(array): (name, array) for name, array in other._aliases()}
+        other_by_address = {address_of(array): (name, array) for name, array in other._aliases()}
         common: dict[str, str] = {}
-        has_their_views = False
+        has_views_of_other = False
         for name, array in self._aliases():
-            if address_of(array) not in theirs:
+            if address_of(array) not in other_by_address:
                 continue
-            their_name, their_array = theirs[address_of(array)]
-            if (array.shape, array.strides) == (their_array.shape, their_array.strides):
-                common[name] = their_name
-                has_their_views |= their_array is other.views[their_name]
+            other_name, other_array = other_by_address[address_of(array)]
+            if (array.shape, array.strides) == (other_array.shape, other_array.strides):
+                common[name] = other_name
+                has_views_of_other |= other_array is other.views[other_name]
             else:
                 other._conflict = (
-                    f"{their_name!r} overlaps {name!r} of a later optimizer in another shape or order; pass the same "
+                    f"{other_name!r} overlaps {name!r} of a later optimizer in another shape or order; pass the same "
                     "array to both"
                 )
-        is_twin = len(common) == len(self.views) == len(other.views) and not has_their_views
+        is_twin = len(common) == len(self.views) == len(other.views) and not has_views_of_other
         if is_twin and other._is_read_through_its_root():
             if self._warns:
                 logger.warning(
@@ -183,10 +186,10 @@ class BoundParameters:
                     "model in its own container. For one model, pass them one container; for two, copy the arrays"
                 )
             return
-        for name, their_name in common.items():
-            if their_name not in other._shared:
-                other._shared[their_name] = SharedLayer(other, their_name)
-            self._shared[name] = other._shared[their_name]
+        for name, other_name in common.items():
+            if other_name not in other._shared:
+                other._shared[other_name] = SharedLayer(other, other_name)
+            self._shared[name] = other._shared[other_name]
             self._shared[name].names[self] = name
 
     def _is_read_through_its_root(self) -> bool:
@@ -210,14 +213,14 @@ class SharedLayer:
 
     def __init__(self, first: BoundParameters, name: str) -> None:
         self.names = weakref.WeakKeyDictionary({first: name})
-        self._agreed = first.views[name].copy()
+        self._last_value = first.views[name].copy()
 
     def spread_change(self, caller: BoundParameters) -> list[BoundParameters]:
         """Copy a changed copy, the caller's first, to the others. Return their owners if there was one."""
         copies = {owner: owner.views[self.names[owner]] for owner in (caller, *self.names)}
         for source in copies.values():
-            if not np.array_equal(source, self._agreed, equal_nan=True):
-                for target in (self._agreed, *copies.values()):
+            if not np.array_equal(source, self._last_value, equal_nan=True):
+                for target in (self._last_value, *copies.values()):
                     target[...] = source
                 return [*copies]
         return []
@@ -236,18 +239,18 @@ class Originals:
         self._is_on_gpu = is_on_gpu(self._master)
         self._bucket: Bucket | None = None  # the GPU arrays that one launch fills
         self._unbucketed: list[int] = []
-        self._gone = -1  # the number of missing arrays when these two were chosen
+        self._dead_count = -1  # the number of freed arrays when these two were chosen
 
     def update(self) -> bool:
         """Copy the parameters to the arrays, and return whether the program still has any of them."""
         arrays = tuple(map(call, self._references))
         if self._loops:
-            left = self._loops.unpack_layers(self._tiles, arrays, self._shapes, self._master)
+            remaining = self._loops.unpack_layers(self._tiles, arrays, self._shapes, self._master)
         elif self._is_on_gpu:
-            left = self._unpack_on_gpu(arrays)
+            remaining = self._unpack_on_gpu(arrays)
         else:
-            left = self._tiles[:, LAYER].tolist()
-        for number in left:
+            remaining = self._tiles[:, LAYER].tolist()
+        for number in remaining:
             layer = self._layers[number]
             if arrays[number] is None:
                 self._tiles = self._tiles[self._tiles[:, LAYER] != number]
@@ -257,12 +260,14 @@ class Originals:
 
     def _unpack_on_gpu(self, arrays: tuple[Array, ...]) -> list[int]:
         """Fill the contiguous arrays of the parameters' dtype, and return the layers of the other arrays."""
-        gone = sum(map(is_, arrays, repeat(None)))
-        if gone != self._gone:
-            self._gone = gone
+        dead_count = sum(map(is_, arrays, repeat(None)))
+        if dead_count != self._dead_count:
+            self._dead_count = dead_count
             alive = {number: array for number, array in enumerate(arrays) if array is not None}
             dtype = self._master.dtype
-            fitting = {n: array for n, array in alive.items() if array.flags.c_contiguous and array.dtype == dtype}
+            fitting = {
+                number: array for number, array in alive.items() if array.flags.c_contiguous and array.dtype == dtype
+            }
             starts = [self._layers[number].start for number in fitting]
             self._bucket = Bucket([*fitting.values()], starts=starts, borrowed=True) if fitting else None
             self._unbucketed = sorted(alive.keys() - fitting.keys())

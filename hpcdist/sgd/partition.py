@@ -73,27 +73,29 @@ class Partition:
         return [whole[bucket.layers[0].number].start - bucket.start for bucket in self.buckets]
 
     def in_whole_model(self, ranges: Sequence[Range]) -> tuple[Range, ...]:
-        """Return the place in the whole model, which has no padding, of one range of each bucket."""
+        """Return the position in the whole model, which has no padding, of one range of each bucket."""
 
-        def place(offset: int, bucket: Bucket, shift: int) -> int:
+        def whole_offset(offset: int, bucket: Bucket, shift: int) -> int:
             before = owned(bucket.layers, [(bucket.start, offset)])
             return bucket.start + shift + sum(layer.size for layer in before)
 
         return tuple(
-            (place(start, bucket, shift), place(stop, bucket, shift))
+            (whole_offset(start, bucket, shift), whole_offset(stop, bucket, shift))
             for (start, stop), bucket, shift in zip(ranges, self.buckets, self.shifts, strict=True)
         )
 
     def without_padding(self) -> Partition:
         """Return the same layers and buckets for a buffer that has no padding."""
         layers = layers_of({layer.name: layer.shape for layer in self.layers})
-        groups = [
-            group._replace(bucket=Bucket(tuple(layers[layer.number] for layer in group.bucket.layers)))
-            for group in self.groups
-        ]
+        groups = []
+        for group in self.groups:
+            bucket = Bucket(tuple(layers[layer.number] for layer in group.bucket.layers))
+            groups.append(group._replace(bucket=bucket))
         return replace(self, layers=layers, groups=groups)
 
 
 def bucket_bytes_for(algorithm: str, wanted: int, model_bytes: float) -> int:
     """Return the bucket size `wanted`, or a larger one if the MPI library could not have a plan for each bucket."""
-    return max(wanted, int(model_bytes / LIBRARY_BUCKETS) + 1) if wanted and algorithm == LIBRARY else wanted
+    if wanted and algorithm == LIBRARY:
+        return max(wanted, int(model_bytes / LIBRARY_BUCKETS) + 1)
+    return wanted

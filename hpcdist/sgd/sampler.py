@@ -65,7 +65,8 @@ class DistributedSampler:
         agree(comm, not problems, "; ".join(problems), ArgumentError)
         settings = {name: int(value) for name, (value, _) in numbers.items()}
         agree_on(comm, {**settings, "drop_last": bool(drop_last)}, ArgumentError)
-        self._rank, self._size = comm.rank, comm.size
+        self._rank = comm.rank
+        self._size = comm.size
         dropped = samples % batch if drop_last else 0
         self._order = Sampler(int(samples - dropped), int(seed), dropped=int(dropped))
         self._epochs = int(epochs)
@@ -107,7 +108,8 @@ class DistributedSampler:
             if self._has_optimizer:
                 self._untrained += len(indices)
             if len(indices) != sum(self.sizes):
-                self.sizes = np.diff(np.arange(self._size + 1) * len(indices) // self._size).tolist()
+                bounds = np.arange(self._size + 1) * len(indices) // self._size
+                self.sizes = np.diff(bounds).tolist()
             yield indices[part(len(indices), self._rank, self._size)]
         self._is_exhausted = True
 
@@ -130,11 +132,13 @@ class DistributedSampler:
         Raises:
             ArgumentError: The stored order is that of another training set, seed or `drop_last`.
         """
-        seen, *stored = state[ENTRY].tolist()
-        own = self.state_dict()[ENTRY][1:].tolist()
-        if stored != own:
-            before, now = ("{} samples, {} per epoch, and seed {}".format(*numbers) for numbers in (stored, own))
-            raise ArgumentError(f"the stored sampler had {before}, but this one has {now}")
+        seen, *stored_order = state[ENTRY].tolist()
+        _, *own_order = self.state_dict()[ENTRY].tolist()
+        if stored_order != own_order:
+            describe = "{} samples, {} per epoch, and seed {}".format
+            raise ArgumentError(
+                f"the stored sampler had {describe(*stored_order)}, but this one has {describe(*own_order)}"
+            )
         self.seen = seen
         self._untrained = 0
         self._is_exhausted = False
@@ -160,6 +164,6 @@ class Position:
         return bool(self._sampler.sizes) and not self._sampler._is_exhausted
 
     def advance(self) -> None:
-        """Note that all batches that have been drawn are done with."""
+        """Record that the optimizer has finished with all batches that have been drawn."""
         self._after_step = self._sampler.seen
         self._sampler._untrained = 0

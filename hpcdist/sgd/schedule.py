@@ -35,7 +35,8 @@ class LearningSchedule:
 
     def at(self, step: int, samples: int) -> StepParams:
         """Return the settings of the step that follows `step` completed ones and `samples` samples."""
-        return self.policy.at(step, samples, self.noise.samples if self.noise else math.nan)
+        noise_scale = self.noise.samples if self.noise else math.nan
+        return self.policy.at(step, samples, noise_scale)
 
     def observe(self, local_squares: float, factor: float, norm: float, sizes: Sequence[int]) -> None:
         """Add a step to the estimate of the noise scale.

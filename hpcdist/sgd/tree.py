@@ -56,11 +56,16 @@ def copy_with(node: Any, leaves: Mapping[str, Any], path: str = "") -> Any:
 
 
 def _like(node: Any, children: list[Any]) -> Any:
-    return getattr(node, "_make", tuple)(children) if isinstance(node, tuple) else children
+    """Return `children` as a list, a tuple or a named tuple, whichever `node` is."""
+    if not isinstance(node, tuple):
+        return children
+    make = getattr(node, "_make", tuple)
+    return make(children)
 
 
 def _children(node: Any) -> Iterable[tuple[Any, Any]]:
-    return [*(node.items() if isinstance(node, Mapping) else enumerate(node))]
+    pairs = node.items() if isinstance(node, Mapping) else enumerate(node)
+    return [*pairs]  # a copy, because `put_leaves` assigns while it iterates
 
 
 def _joined(path: str, key: object) -> str:
@@ -76,26 +81,25 @@ class Structure:
     """
 
     def __init__(self, root: Any, names: Sequence[str]) -> None:
-        nodes = [("", root)]
-        self._levels = []  # for the nodes of each: what fetches their parents, and their keys
-        first = 0
-        while edges := [
-            (number, key, child)
-            for number in range(first, len(nodes))
-            if is_branch(nodes[number][1])
-            for key, child in _children(nodes[number][1])
-        ]:
+        nodes = [("", root)]  # the path and the value of each node, breadth first
+        self._levels = []  # for each level: the function that fetches its nodes' parents, and the nodes' keys
+        first = 0  # the first node of the deepest level so far
+        while edges := _edges(nodes, first):
             first = len(nodes)
             parents, keys, _ = zip(*edges, strict=True)
             self._levels.append((_picker(parents), keys))
-            nodes += [(_joined(nodes[parent][0], key), child) for parent, key, child in edges]
+            for parent, key, child in edges:
+                parent_path, _ = nodes[parent]
+                nodes.append((_joined(parent_path, key), child))
         branches = {number: len(node) for number, (_, node) in enumerate(nodes) if is_branch(node)}
         numbers = {name: number for number, (name, _) in enumerate(nodes) if number not in branches}
         self._branches = _picker([*branches])
         self._lengths = [*branches.values()]
         self._leaves = _picker([numbers[name] for name in names])
-        is_flat = len(branches) == 1 and len(names) > 1
-        self._flat_leaves = itemgetter(*self._leaves([None, *self._levels[0][1]])) if is_flat else None
+        self._flat_leaves = None  # fetches all leaves in one call, if nothing is nested
+        if len(branches) == 1 and len(names) > 1:
+            _, keys = self._levels[0]
+            self._flat_leaves = itemgetter(*self._leaves([None, *keys]))  # None stands for the root
 
     def leaves(self, root: Any) -> tuple[Any, ...] | None:
         """Return the leaves of `root` in the order of `names`, or None if it has another structure."""
@@ -105,10 +109,23 @@ class Structure:
                 return self._flat_leaves(root) if len(root) == self._lengths[0] else None
             for parents, keys in self._levels:
                 nodes += map(getitem, parents(nodes), keys)
-            return self._leaves(nodes) if [*map(len, self._branches(nodes))] == self._lengths else None
+            lengths = [*map(len, self._branches(nodes))]
+            return self._leaves(nodes) if lengths == self._lengths else None
         except (LookupError, TypeError):
             return None
 
 
+def _edges(nodes: Sequence[tuple[str, Any]], first: int) -> list[tuple[int, Any, Any]]:
+    """Return the parent's index, the key and the value of each child of the nodes from index `first` on."""
+    edges = []
+    for number, (_, node) in enumerate(nodes[first:], first):
+        if is_branch(node):
+            edges += [(number, key, child) for key, child in _children(node)]
+    return edges
+
+
 def _picker(numbers: Sequence[int]) -> Callable[[list[Any]], tuple[Any, ...]]:
-    return itemgetter(*numbers) if len(numbers) > 1 else lambda nodes: (nodes[numbers[0]],)
+    """Return an `itemgetter` whose result is a tuple even for a single index."""
+    if len(numbers) > 1:
+        return itemgetter(*numbers)
+    return lambda nodes: (nodes[numbers[0]],)

@@ -39,26 +39,28 @@ class Weights:
         self, master: Array, layers: Sequence[Layer], precision: str, loss_scale: float = 0.0, autocast: bool = False
     ) -> None:
         self._autocast = autocast
-        self.dtype = np.dtype(master.dtype if master.itemsize == 8 else TYPES[precision])
+        dtype = master.dtype if master.itemsize == 8 else TYPES[precision]
+        self.dtype = np.dtype(dtype)
         self.loss_scale = LossScale(loss_scale) if self.dtype.itemsize < 4 else None
-        self._current: set[str] = set()  # the layers whose copy is up to date
+        self._up_to_date: set[str] = set()  # layers of `compute`
         self.move_to(master, layers)
 
     def move_to(self, master: Array, layers: Sequence[Layer]) -> None:
         """Use another buffer with another layout from now on."""
         self.master = master
         self.layers = {layer.name: layer for layer in layers}
-        self.compute = np.empty_like(master, dtype=self.dtype) if self.loss_scale and not self._autocast else master
+        needs_copy = self.loss_scale and not self._autocast
+        self.compute = np.empty_like(master, dtype=self.dtype) if needs_copy else master
         self.invalidate()
 
     def invalidate(self) -> None:
         """Note that `master` has changed."""
-        self._current.clear()
+        self._up_to_date.clear()
 
     def refresh(self, name: str) -> None:
         """Bring a layer of `compute` up to date."""
-        if self.compute is not self.master and name not in self._current:
-            self._current.add(name)
+        if self.compute is not self.master and name not in self._up_to_date:
+            self._up_to_date.add(name)
             layer = self.layers[name]
             self.compute[layer.start : layer.stop] = self.master[layer.start : layer.stop]
 
@@ -69,10 +71,10 @@ class Weights:
 
     def state_dict(self, partition: Partition) -> Entries:
         """Return views of the parameters that this rank holds, and of the loss scale."""
-        held = {layer.name for bucket in partition.buckets for layer in bucket.layers}
+        own_names = {layer.name for bucket in partition.buckets for layer in bucket.layers}
         entries: Entries = {}
         for name, layer in self.layers.items():
-            if name in held:
+            if name in own_names:
                 values = self.master[layer.start : layer.stop].reshape(layer.shape)
                 entries[f"{PARAMETERS}{name}"] = values if partition.holds_all else Shard.whole(values)
         if self.loss_scale:
