@@ -57,7 +57,8 @@ class Bucket:
         if not tensors:
             raise ValueError("a bucket needs at least one tensor, got none")
         self.tensors = () if borrowed else tuple(tensors)
-        self.on, self.kind = on, element(tensors[0])
+        self.on = on
+        self.kind = element(tensors[0])
         for number, tensor in enumerate(tensors):
             if element(tensor) != self.kind:
                 raise TypeError(f"tensors[{number}] must have dtype {self.kind} like tensors[0], got {element(tensor)}")
@@ -91,22 +92,24 @@ class Bucket:
         self._launch("unpack", flat)
 
     def _launch(self, direction: str, flat: Any) -> None:
-        count = {"flat": self.segments.count}
-        at = addresses(self.on, {"flat": flat}, {}, counts=count, types={"flat": self.kind})["flat"]
-        common = np.flatnonzero((self._begin < at + np.uint64(flat.nbytes)) & (at < self._end))
-        if flat.nbytes and common.size:
-            raise ValueError(f"flat and tensors[{common[0]}] share memory; they must not overlap")
+        counts = {"flat": self.segments.count}
+        flat_address = addresses(self.on, {"flat": flat}, {}, counts=counts, types={"flat": self.kind})["flat"]
+        flat_end = flat_address + np.uint64(flat.nbytes)
+        overlapping = np.flatnonzero((self._begin < flat_end) & (flat_address < self._end))
+        if flat.nbytes and overlapping.size:
+            raise ValueError(f"flat and tensors[{overlapping[0]}] share memory; they must not overlap")
         pointers = np.uint64(self.on.address("the table of tensors", self._pointers))
-        ends = (at, pointers) if direction == "pack" else (pointers, at)
+        target_and_source = (flat_address, pointers) if direction == "pack" else (pointers, flat_address)
         tables = self.segments.offsets, self.segments.table, self.segments.tiles
         if self.segments.count:
-            self.on.launch("bucket", f"{direction}_{flat.itemsize}", self.segments.blocks, (*ends, *tables))
+            kernel = f"{direction}_{flat.itemsize}"
+            self.on.launch("bucket", kernel, self.segments.blocks, (*target_and_source, *tables))
 
 
 def gather(flat: Any, sources: Sequence[int], segments: Segments) -> None:
     """Pack tensors that are new in each call into `flat`, given their addresses. The caller has checked them."""
     on = segments.on
     pointers = on.put(np.array(sources, np.uint64))
-    ends = np.uint64(on.address("flat", flat)), np.uint64(on.address("the table of tensors", pointers))
+    target_and_source = np.uint64(on.address("flat", flat)), np.uint64(on.address("the table of tensors", pointers))
     tables = segments.offsets, segments.table, segments.tiles
-    on.launch("bucket", f"pack_{flat.itemsize}", segments.blocks, (*ends, *tables))
+    on.launch("bucket", f"pack_{flat.itemsize}", segments.blocks, (*target_and_source, *tables))

@@ -20,9 +20,9 @@ def tiles_of(sizes: Sequence[int]) -> tuple[NDArray[np.int64], NDArray[np.int64]
         [segments + 1], and the offset of each segment's first element [segments + 1].
     """
     offsets = np.concatenate(([0], np.cumsum(np.asarray(sizes, np.int64)))).astype(np.int64)
-    numbers = -(-np.diff(offsets) // TILE)
-    first = np.concatenate(([0], np.cumsum(numbers))).astype(np.int64)
-    segment = np.repeat(np.arange(len(sizes)), numbers)
+    tile_counts = -(-np.diff(offsets) // TILE)
+    first = np.concatenate(([0], np.cumsum(tile_counts))).astype(np.int64)
+    segment = np.repeat(np.arange(len(sizes)), tile_counts)
     begin = offsets[segment] + TILE * (np.arange(first[-1]) - first[segment])
     end = np.minimum(begin + TILE, offsets[segment + 1])
     return np.stack([begin, end, segment], axis=1).astype(np.int64), first, offsets
@@ -41,13 +41,18 @@ class Segments:
         """
         if any(size < 0 for size in sizes):
             raise ValueError(f"segment sizes must not be negative, got {list(sizes)}")
-        self.sizes, self.on = tuple(sizes), on
+        self.sizes = tuple(sizes)
+        self.on = on
         table, first, offsets = tiles_of(sizes)
         if starts is not None:
-            table[:, :2] += (np.asarray(starts) - offsets[:-1])[table[:, 2:]]
+            shifts = np.asarray(starts) - offsets[:-1]
+            begin, end, segment = table.T  # views
+            begin += shifts[segment]
+            end += shifts[segment]
             offsets = np.array([*starts, starts[-1] + sizes[-1]], np.int64)
-        self.count, self.tiles = int(offsets[-1]), len(table)
-        self._arrays = on.put(table.reshape(-1)), on.put(first), on.put(offsets)
+        self.count = int(offsets[-1])
+        self.tiles = len(table)
+        self._arrays = on.put(table.reshape(-1)), on.put(first), on.put(offsets)  # keeps the addresses below valid
         self.table, self.first, self.offsets = (np.uint64(on.address("a table", array)) for array in self._arrays)
 
     @property

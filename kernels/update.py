@@ -105,22 +105,25 @@ class TiledUpdate:
     """
 
     def __init__(self, tiles: NDArray[np.int64], weights: Any, state: Sequence[Any], *, on: Device = CUDA) -> None:
-        self._kind = element(weights)
-        if self._kind not in GRADIENT_TYPES:
-            raise TypeError(f"weights must have dtype float32 or float64, got {self._kind}")
+        self._dtype_name = element(weights)
+        if self._dtype_name not in GRADIENT_TYPES:
+            raise TypeError(f"weights must have dtype float32 or float64, got {self._dtype_name}")
         starts, stops, self.layers, offsets = tiles.T
         if (stops > weights.size).any() or (offsets + stops - starts > state[0].size).any():
             raise ValueError(f"the tiles must lie within {weights.size} weights and {state[0].size} elements of state")
         self._on = on
         self._weights = weights
+        # The launches use only the addresses of these arrays, so this reference must keep them alive.
         self._written = dict(zip(("weights", "first", "second"), (weights, *state), strict=False))
         counts = dict.fromkeys(self._written, state[0].size) | {"weights": weights.size}
-        at = addresses(on, self._written, {}, counts=counts, types=dict.fromkeys(counts, self._kind))
-        self._targets = at["weights"], at["first"], at.get("second", at["first"])
+        pointers = addresses(on, self._written, {}, counts=counts, types=dict.fromkeys(counts, self._dtype_name))
+        self._weights_address = pointers["weights"]
+        second = pointers.get("second", pointers["first"])  # the kernel always takes two state arrays
+        self._targets = self._weights_address, pointers["first"], second
         self._layer_count = int(self.layers.max(initial=-1)) + 1
         self._tiles = on.put(tiles.reshape(-1))
         self.squares = on.zeros(len(tiles), np.float64)
-        self._tables = self._address(self._tiles), len(tiles), self._address(self.squares)
+        self._common_arguments = self._address(self._tiles), len(tiles), self._address(self.squares)
 
     def update(self, gradient: Any, scales: Scales, steps: NDArray[np.float64]) -> None:
         """Change the weights and the state in place. `Rule.LAMB_MOMENTS` writes `squares` instead of the weights.
@@ -137,9 +140,9 @@ class TiledUpdate:
         """Allocate what `update_lars` needs. The tiles must cover all layers, in their order."""
         bounds = np.searchsorted(self.layers, np.arange(len(is_plain) + 1))
         spans = self._on.put(np.column_stack([bounds[:-1], bounds[1:], is_plain]).astype(np.int64).reshape(-1))
-        return LarsTables(
-            spans, self._on.zeros(len(self.layers), np.float64), self._on.zeros(len(is_plain), np.float32)
-        )
+        weight_squares = self._on.zeros(len(self.layers), np.float64)
+        ratios = self._on.zeros(len(is_plain), np.float32)
+        return LarsTables(spans, weight_squares, ratios)
 
     def update_lars(
         self, gradient: Any, scales: Scales, steps: NDArray[np.float64], tables: LarsTables, trust: float, decay: float
@@ -147,7 +150,7 @@ class TiledUpdate:
         """Do as `update`, with the layers' common rate times their trust ratios. The host reads nothing."""
         table = self._table(steps)
         spans, weight_squares, ratios = map(self._address, tables)
-        self._launch("norms", gradient, scales, weight_squares, self._targets[0])
+        self._launch("norms", gradient, scales, weight_squares, self._weights_address)
         scalars = steps[0, RATE], np.float32(trust), np.float32(decay)
         squares = weight_squares, self._address(self.squares)
         arguments = spans, self._layer_count, *squares, *scalars, ratios, self._address(table)
@@ -167,9 +170,13 @@ class TiledUpdate:
         return np.uint64(self._on.address("a table", table))
 
     def _launch(self, job: str, gradient: Any, scales: Scales, *arguments: np.uint64) -> None:
-        kind = element(gradient)
-        types = {"gradient": kind if kind in GRADIENT_TYPES[self._kind] else self._kind}
-        at = addresses(self._on, {}, {"gradient": gradient}, counts={"gradient": self._weights.size}, types=types)
-        if blocks := min(len(self.layers), MAX_BLOCKS):
+        dtype_name = element(gradient)
+        # For an unsupported dtype, `addresses` raises an error that names the weights' dtype.
+        expected = dtype_name if dtype_name in GRADIENT_TYPES[self._dtype_name] else self._dtype_name
+        counts = {"gradient": self._weights.size}
+        pointers = addresses(self._on, {}, {"gradient": gradient}, counts=counts, types={"gradient": expected})
+        blocks = min(len(self.layers), MAX_BLOCKS)
+        if blocks:
             factors = map(self._weights.dtype.type, scales)
-            self._on.launch("update", f"{job}_{kind}", blocks, (*self._tables, at["gradient"], *factors, *arguments))
+            all_arguments = *self._common_arguments, pointers["gradient"], *factors, *arguments
+            self._on.launch("update", f"{job}_{dtype_name}", blocks, all_arguments)

@@ -29,7 +29,8 @@ class Adam(Optimizer):
 
     def __init__(self, *args: Any, betas: tuple[float, float] = BETAS, epsilon: float = 1e-8, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.betas, self.epsilon = betas, epsilon
+        self.betas = betas
+        self.epsilon = epsilon
 
     def _coefficients(self, rate: float, decay: float, momentum: float | None, count: int) -> Coefficients:
         beta1 = self.betas[0] if momentum is None else momentum
@@ -48,7 +49,10 @@ class Adam(Optimizer):
     def _update_block(self, weights: Array, gradient: Array, *buffers: Array, step: Coefficients) -> None:
         if step.shrink != 1:
             weights *= step.shrink
-        _update_moments(gradient + weights * step.decay if step.decay else gradient, buffers, step)
+        if step.decay:
+            _update_moments(gradient + weights * step.decay, buffers, step)
+        else:
+            _update_moments(gradient, buffers, step)
         weights -= _direction(buffers, step) * step.rate
 
 
@@ -91,25 +95,28 @@ class LAMB(Adam):
 
     def step(self, gradient: Array, rate: float, momentum: float | None = None, scales: Scales = UNSCALED) -> None:
         """See `Optimizer.step`. The update is computed twice, for its norm and for its use, and is never stored."""
-        steps = self._begin_step(rate, momentum)
+        by_group = self._begin_step(rate, momentum)
         selection = self._selection
-        first_pass = tuple(step._replace(rule=Rule.LAMB_MOMENTS) for step in steps)
+        first_pass = tuple(step._replace(rule=Rule.LAMB_MOMENTS) for step in by_group)
         if not self._is_exact and self._update_tiles(gradient, scales, first_pass):
             self._set_ratios(self._measured_norms(selection))
-            self._update_tiles(gradient, scales, tuple(step._replace(rule=Rule.LAMB) for step in steps))
+            second_pass = tuple(step._replace(rule=Rule.LAMB) for step in by_group)
+            self._update_tiles(gradient, scales, second_pass)
             return
 
         def update_of(block: Block, step: Coefficients) -> Array:
             direction = _direction(self._state_of(block), step)
-            return direction + self.parameters[block.parameters] * step.decay if step.decay else direction
+            if step.decay:
+                return direction + self.parameters[block.parameters] * step.decay
+            return direction
 
         def advance(block: Block) -> Array:
-            step = self._step_of(block, steps)
+            step = self._coefficients_of(block, by_group)
             _update_moments(self._scaled(gradient[block.parameters], scales), self._state_of(block), step)
             return update_of(block, step)
 
         def apply(block: Block) -> None:
-            step = self._step_of(block, steps)
+            step = self._coefficients_of(block, by_group)
             self.parameters[block.parameters] -= update_of(block, step) * step.rate
 
         self._set_ratios(self._norms_of(advance, selection))
@@ -141,7 +148,9 @@ class RMSProp(Optimizer):
         self, *args: Any, smoothing: float = 0.99, epsilon: float = 1e-8, momentum: float = 0.0, **kwargs: Any
     ) -> None:
         super().__init__(*args, **kwargs)
-        self.smoothing, self.epsilon, self.momentum = smoothing, epsilon, momentum
+        self.smoothing = smoothing
+        self.epsilon = epsilon
+        self.momentum = momentum
 
     def _coefficients(self, rate: float, decay: float, momentum: float | None, count: int) -> Coefficients:
         momentum = self.momentum if momentum is None else momentum

@@ -9,7 +9,7 @@ from typing import Any
 
 from hpcdist.device import accelerator_of
 
-# On a GPU, each layer begins at a multiple of so many elements. In float32, these are the 512 bytes of PyTorch's and
+# On a GPU, each layer begins at a multiple of this many elements. In float32, these are the 512 bytes of PyTorch's and
 # CuPy's allocators. Compiled kernels rely on aligned parameters without checking their addresses.
 ALIGNMENT = 128
 
@@ -59,13 +59,14 @@ def layers_of(shapes: Mapping[str, tuple[int, ...]], alignment: int = 1) -> tupl
 
     Each begins at a multiple of `alignment` elements. The padding between them belongs to no layer, and holds zeros.
     """
-    found, start = [], 0
+    layers = []
+    start = 0
     for number, (name, shape) in enumerate(shapes.items()):
         start += -start % alignment
         stop = start + math.prod(shape)
-        found.append(Layer(name, number, start, stop, start, shape))
+        layers.append(Layer(name, number, start, stop, start, shape))
         start = stop
-    return tuple(found)
+    return tuple(layers)
 
 
 def owned(layers: Sequence[Layer], ranges: Iterable[tuple[int, int]], lanes: int = 1) -> tuple[Layer, ...]:
@@ -73,12 +74,14 @@ def owned(layers: Sequence[Layer], ranges: Iterable[tuple[int, int]], lanes: int
 
     The offsets of a shard in that buffer and in the state are equal modulo `lanes`, which vector loads need.
     """
-    found, at = [], 0
+    shards = []
+    state_offset = 0
     for begin, end in ranges:
         for layer in layers:
-            start, stop = max(begin, layer.start), min(end, layer.stop)
+            start = max(begin, layer.start)
+            stop = min(end, layer.stop)
             if start < stop:
-                at += (start - at) % lanes
-                found.append(Layer(layer.name, layer.number, start, stop, at, layer.shape))
-                at += stop - start
-    return tuple(found)
+                state_offset += (start - state_offset) % lanes
+                shards.append(Layer(layer.name, layer.number, start, stop, state_offset, layer.shape))
+                state_offset += stop - start
+    return tuple(shards)

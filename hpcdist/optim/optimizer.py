@@ -68,7 +68,8 @@ class Selection:
         self.groups = np.zeros(len(missed), np.int64)
         kinds: dict[tuple[bool, int], int] = {}
         for layer in layers:
-            self.groups[layer.number] = kinds.setdefault((layer.plain, int(missed[layer.number])), len(kinds))
+            kind = layer.plain, int(missed[layer.number])
+            self.groups[layer.number] = kinds.setdefault(kind, len(kinds))
         self.kinds = [*kinds]
 
 
@@ -108,22 +109,23 @@ class Optimizer(ABC):
         self._is_exact = exact
         self.parameters = parameters
         self.weight_decay = weight_decay
-        self._total = total
+        self._sum_over_shards = total
         gpu = on or kernels_for(parameters)
-        self.layers = layers if ranges is None else owned(layers, ranges, update.LANES if gpu else 1)
-        self._count = len(layers)
+        lanes = update.LANES if gpu else 1
+        self.layers = layers if ranges is None else owned(layers, ranges, lanes)
+        self._layer_count = len(layers)
         self.steps = np.zeros(1, np.int64)
         self.copies: tuple[Array, ...] = ()
         self._names = [layer.name for layer in layers]
         self._is_plain = np.array([layer.plain for layer in layers], bool)
         self._rate_factors = np.ones(len(layers))  # the trust ratios of LARS and LAMB
-        count = max((layer.at + layer.size for layer in self.layers), default=0)
+        state_size = max((layer.at + layer.size for layer in self.layers), default=0)
         self._is_on_host = accelerator_of(parameters) is None
         has_loops = self._is_on_host and parameters.dtype in (np.float32, np.float64)
         self._loops: Any = loops_for(parameters) if has_loops else None
-        self._threads = max(1, min(threads, count // PER_THREAD)) if self._is_on_host else 1
+        self._threads = max(1, min(threads, state_size // PER_THREAD)) if self._is_on_host else 1
         self._pool = ThreadPoolExecutor(self._threads, "hpcdist optimizer") if self._threads > 1 else None
-        self.buffers = {name: _zeros(count, parameters, 1 + index) for index, name in enumerate(self.buffer_names)}
+        self.buffers = {name: _zeros(state_size, parameters, 1 + index) for index, name in enumerate(self.buffer_names)}
         self._kernels = None
         if gpu:
             tiles = tile_table(self.layers, update.TILE)
@@ -140,7 +142,7 @@ class Optimizer(ABC):
     def missed(self, counts: Mapping[str, int]) -> None:
         self._missed = np.array([counts.get(name, 0) for name in self._names], np.int64)
         self._select(frozenset())
-        self._all = self._selection
+        self._all_layers = self._selection
 
     def leave_out(self, names: Collection[str]) -> None:
         """Make the next steps leave these layers and their state unchanged, like PyTorch's without a gradient."""
@@ -163,27 +165,28 @@ class Optimizer(ABC):
             momentum: Overrides the optimizer's momentum for this step, if it has one.
             scales: The factors that make `gradient` the clipped gradient of the mean loss.
         """
-        steps = self._begin_step(rate, momentum)
-        if self._update_tiles(gradient, scales, steps):
+        by_group = self._begin_step(rate, momentum)
+        if self._update_tiles(gradient, scales, by_group):
             return
 
         def apply(block: Block) -> None:
             weights = self.parameters[block.parameters]
             scaled = self._scaled(gradient[block.parameters], scales)
-            self._update_block(weights, scaled, *self._state_of(block), step=self._step_of(block, steps))
+            self._update_block(weights, scaled, *self._state_of(block), step=self._coefficients_of(block, by_group))
 
         self._map(apply, self._blocks(self._selection))
 
     def _begin_step(self, rate: float, momentum: float | None) -> tuple[Coefficients, ...]:
         """Count a step, and return its coefficients for each group of layers."""
-        self.steps[0] = count = self.steps.item() + 1
+        count = self.steps.item() + 1
+        self.steps[0] = count
         if self._left_out:
             self._missed += self._is_left_out
-        steps = [
-            self._coefficients(rate, 0.0 if is_plain else self.weight_decay, momentum, count - missed)
-            for is_plain, missed in self._selection.kinds
-        ]
-        return tuple(steps)
+        by_group = []
+        for is_plain, missed in self._selection.kinds:
+            decay = 0.0 if is_plain else self.weight_decay
+            by_group.append(self._coefficients(rate, decay, momentum, count - missed))
+        return tuple(by_group)
 
     @abstractmethod
     def _coefficients(self, rate: float, decay: float, momentum: float | None, count: int) -> Coefficients:
@@ -208,28 +211,30 @@ class Optimizer(ABC):
         """
         if self._kernels and not self._is_exact:
             self._kernels.sum_squares(array, scales)
-            return self._measured_norms(self._all)
+            return self._measured_norms(self._all_layers)
         summands = None if self._is_exact else self._summands(array)
         if summands is None:
-            return self._norms_of(lambda block: self._scaled(array[block.parameters], scales), self._all)
-        optional = () if sum_into is None else (sum_into,)
-        self._run(self._loops.sum_squares, self._all, summands, scales, self.parameters.itemsize == 8, *optional)
-        return self._measured_norms(self._all)
+            return self._norms_of(lambda block: self._scaled(array[block.parameters], scales), self._all_layers)
+        is_float64 = self.parameters.itemsize == 8
+        outputs = () if sum_into is None else (sum_into,)
+        self._run(self._loops.sum_squares, self._all_layers, summands, scales, is_float64, *outputs)
+        return self._measured_norms(self._all_layers)
 
     kept = Renamed("buffers")
 
-    def _roots(self, layers: Array, sums: Array) -> Array:
+    def _norms_from_tiles(self, layers: Array, sums: Array) -> Array:
         """Return the norm of each layer, given the layer and the sum of squares of each tile."""
-        squares = np.bincount(layers, sums, self._count).astype(np.float64, copy=False)  # integers if there are none
-        return np.sqrt(self._total(squares)).astype(np.float32)
+        squares = np.bincount(layers, sums, self._layer_count)
+        squares = squares.astype(np.float64, copy=False)  # `bincount` returns integers if there are no tiles
+        return np.sqrt(self._sum_over_shards(squares)).astype(np.float32)
 
     # --- with the C loops or the CUDA kernels ---
 
     def _measured_norms(self, selection: Selection) -> Array:
         """Return the norm of each layer from the sums of squares that the last pass over `selection` has written."""
         if self._kernels:
-            return self._roots(self._kernels.layers, self._download_squares())
-        return self._roots(selection.tiles[:, LAYER], selection.squares)
+            return self._norms_from_tiles(self._kernels.layers, self._download_squares())
+        return self._norms_from_tiles(selection.tiles[:, LAYER], selection.squares)
 
     def _summands(self, gradient: Array) -> tuple[tuple[Array, ...], int] | None:
         """Return a gradient as the C loops take it, or None if they cannot."""
@@ -240,30 +245,30 @@ class Optimizer(ABC):
         if gradient.dtype == self.parameters.dtype:
             return (gradient,), NATIVE
         if gradient.itemsize == 2 and self.parameters.itemsize == 4:
-            bits, kind = with_format(gradient)
-            return (bits,), kind
+            bits, half_format = with_format(gradient)
+            return (bits,), half_format
         return None
 
-    def _update_tiles(self, gradient: Array, scales: Scales, steps: tuple[Coefficients, ...]) -> bool:
+    def _update_tiles(self, gradient: Array, scales: Scales, by_group: tuple[Coefficients, ...]) -> bool:
         """Update all layers in one call. Return False, and do nothing, if only array operations can update them."""
         if self._kernels:
-            self._kernels.update(gradient, scales, self._steps_by_layer(steps))
+            self._kernels.update(gradient, scales, self._coefficient_table(by_group))
             return True
         summands = self._summands(gradient)
         if summands is None:
             return False
         state = [*self.buffers.values()]
         by_layer = self._selection.groups, self._rate_factors
-        arrays = self.parameters, state[0], state[-1], self.copies
+        arrays = self.parameters, state[0], state[-1], self.copies  # the loop always takes two state arrays
         is_large = self.parameters.nbytes >= UNCACHED
-        self._run(self._loops.update, self._selection, summands, scales, steps, *by_layer, *arrays, is_large)
+        self._run(self._loops.update, self._selection, summands, scales, by_group, *by_layer, *arrays, is_large)
         return True
 
-    def _steps_by_layer(self, steps: tuple[Coefficients, ...]) -> Array:
+    def _coefficient_table(self, by_group: tuple[Coefficients, ...]) -> Array:
         """Return the table of coefficients that the CUDA kernel takes, given those of each group."""
-        table = np.zeros((self._count, len(Coefficients._fields)))
-        if steps:
-            table[:] = np.array(steps)[self._selection.groups]
+        table = np.zeros((self._layer_count, len(Coefficients._fields)))
+        if by_group:
+            table[:] = np.array(by_group)[self._selection.groups]
         table[:, update.RATE] *= self._rate_factors
         table[self._is_left_out, update.RULE] = update.LEFT_OUT
         return table
@@ -273,8 +278,9 @@ class Optimizer(ABC):
         if self._pool is None:
             loop(selection.tiles, selection.squares, *arguments)
             return
-        for share in [self._pool.submit(loop, *rows, *arguments) for rows in selection.shares]:
-            share.result()
+        futures = [self._pool.submit(loop, *rows, *arguments) for rows in selection.shares]
+        for future in futures:
+            future.result()
 
     # --- with array operations ---
 
@@ -284,25 +290,27 @@ class Optimizer(ABC):
         if not self._is_exact:
             squares = self._map(lambda block: _squares(values_of(block)).sum(), blocks)
             layers = np.array([block.layer for block in blocks], np.int64)
-            return self._roots(layers, on_host(np.stack(squares)) if squares else [])
-        sums = np.zeros((self._count, WIDTH), np.int64)
+            block_sums: Array = on_host(np.stack(squares)) if squares else []
+            return self._norms_from_tiles(layers, block_sums)
+        sums = np.zeros((self._layer_count, WIDTH), np.int64)
         for block in blocks:
             values = values_of(block)
             for start in range(0, len(values), EXACT_BLOCK):
                 sums[block.layer] += accumulate(_squares(values[start : start + EXACT_BLOCK]))
-        return np.sqrt([*map(rounded, self._total(sums))]).astype(np.float32)
+        return np.sqrt([*map(rounded, self._sum_over_shards(sums))]).astype(np.float32)
 
     def _blocks(self, selection: Selection) -> list[Block]:
         """Cut the layers into the pieces that one sequence of array operations processes."""
-        tiles = tile_table(selection.layers, BLOCK if self._is_on_host else DEVICE_BLOCK)
+        size = BLOCK if self._is_on_host else DEVICE_BLOCK
+        tiles = tile_table(selection.layers, size)
         return [
             Block(layer, slice(start, stop), slice(state, state + stop - start))
             for start, stop, layer, state in tiles.tolist()
             if start < stop
         ]
 
-    def _step_of(self, block: Block, steps: Sequence[Coefficients]) -> Coefficients:
-        step: Coefficients = steps[self._selection.groups[block.layer]]
+    def _coefficients_of(self, block: Block, by_group: Sequence[Coefficients]) -> Coefficients:
+        step: Coefficients = by_group[self._selection.groups[block.layer]]
         return step._replace(rate=step.rate * float(self._rate_factors[block.layer]))
 
     def _state_of(self, block: Block) -> list[Array]:
@@ -318,8 +326,8 @@ class Optimizer(ABC):
             with np.errstate(**errors):
                 return [*map(function, blocks[thread :: self._threads])]
 
-        shares = [*self._pool.map(run_share, range(self._threads))]
-        return [shares[number % self._threads][number // self._threads] for number in range(len(blocks))]
+        by_thread = [*self._pool.map(run_share, range(self._threads))]
+        return [by_thread[number % self._threads][number // self._threads] for number in range(len(blocks))]
 
     def _scaled(self, values: Array, scales: Scales) -> Array:
         values = values.astype(self.parameters.dtype, copy=False)
@@ -339,7 +347,8 @@ def _zeros(count: int, parameters: Array, quarters: int) -> Array:
         return np.zeros(count, parameters.dtype, like=parameters)
     padded = np.zeros(count + PAGE // parameters.itemsize, parameters.dtype)
     offset = (parameters.ctypes.data + quarters * PAGE // 4 - padded.ctypes.data) % PAGE
-    return padded[offset // parameters.itemsize :][:count]
+    start = offset // parameters.itemsize
+    return padded[start : start + count]
 
 
 def _squares(values: Array) -> Array:

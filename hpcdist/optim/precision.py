@@ -14,7 +14,8 @@ from hpcdist.compat.deprecation import Renamed
 TYPES = {"float32": np.dtype(np.float32), "float16": np.dtype(np.float16), "bfloat16": np.dtype(ml_dtypes.bfloat16)}
 INITIAL_SCALE = 2.0**15  # initial dynamic loss scale
 GROWTH_INTERVAL = 500  # consecutive finite steps after which the scale is doubled
-MIN_SCALE, MAX_SCALE = 1.0, 2.0**24
+MIN_SCALE = 1.0
+MAX_SCALE = 2.0**24
 MAX_SKIPPED_STEPS = 20  # consecutive skipped steps after which training fails, if the scale cannot be lowered
 
 
@@ -55,18 +56,23 @@ class LossScale:
         Raises:
             OverflowError: If at least `MAX_SKIPPED_STEPS` consecutive steps overflowed and the scale cannot be lowered.
         """
-        scale, good, lost = self.state.tolist()
+        scale, finite_steps, skipped_steps = self.state.tolist()
         if finite:
-            good, lost = good + 1, 0.0
-            if not self._constant and good >= GROWTH_INTERVAL and scale < MAX_SCALE:
-                scale, good = scale * 2, 0.0
+            finite_steps += 1
+            skipped_steps = 0.0
+            if not self._constant and finite_steps >= GROWTH_INTERVAL and scale < MAX_SCALE:
+                scale *= 2
+                finite_steps = 0.0
         else:
-            good, lost = 0.0, lost + 1
-            scale = scale if self._constant else max(MIN_SCALE, scale / 2)
-            if lost >= MAX_SKIPPED_STEPS and (self._constant or scale == MIN_SCALE):
+            finite_steps = 0.0
+            skipped_steps += 1
+            if not self._constant:
+                scale = max(MIN_SCALE, scale / 2)
+            if skipped_steps >= MAX_SKIPPED_STEPS and (self._constant or scale == MIN_SCALE):
+                advice = " (use --loss-scale 0 for dynamic loss scaling)" if self._constant else ""
                 raise OverflowError(
-                    f"{lost:.0f} steps in a row had infinite gradients, the last at a loss scale of {scale:g}"
-                    + " (use --loss-scale 0 for dynamic loss scaling)" * bool(self._constant)
+                    f"{skipped_steps:.0f} steps in a row had infinite gradients, the last at a loss scale of "
+                    f"{scale:g}{advice}"
                 )
-        self.state[:] = scale, good, lost
+        self.state[:] = scale, finite_steps, skipped_steps
         return finite

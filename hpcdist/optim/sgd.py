@@ -35,7 +35,8 @@ class Momentum(Optimizer):
         self.momentum = momentum
 
     def _coefficients(self, rate: float, decay: float, momentum: float | None, count: int) -> Coefficients:
-        return Coefficients(self.rule, rate, decay, self.momentum if momentum is None else momentum)
+        momentum = self.momentum if momentum is None else momentum
+        return Coefficients(self.rule, rate, decay, momentum)
 
     def _update_block(self, weights: Array, gradient: Array, *buffers: Array, step: Coefficients) -> None:
         (velocity,) = buffers
@@ -89,9 +90,9 @@ class LARS(Momentum):
         self.trust = trust
         self.gradient_norms: Array | None = None
         self._ratios: Array = np.ones(0, np.float32)
-        self._tables = None
+        self._tables = None  # set if the GPU can compute the trust ratios itself, so that the host need not wait
         has_own_norms = kwargs.get("ranges") is None and "total" not in kwargs and not self._is_exact
-        is_in_order = [layer.number for layer in self.layers] == [*range(self._count)]
+        is_in_order = [layer.number for layer in self.layers] == [*range(self._layer_count)]
         if self._kernels and has_own_norms and is_in_order and self.layers:
             self._tables = self._kernels.lars_tables(self._is_plain)
 
@@ -104,8 +105,8 @@ class LARS(Momentum):
         """See `Optimizer.step`. `rate` is the global learning rate."""
         if self._kernels and self._tables and self.gradient_norms is None:
             self._use_trust_ratios(1.0)
-            steps = self._steps_by_layer(self._begin_step(rate, momentum))
-            self._kernels.update_lars(gradient, scales, steps, self._tables, self.trust, self.weight_decay)
+            coefficients = self._coefficient_table(self._begin_step(rate, momentum))
+            self._kernels.update_lars(gradient, scales, coefficients, self._tables, self.trust, self.weight_decay)
             self._ratios = self._tables.ratios
             return
         self._ratios = self._trust_ratios(gradient, scales)
@@ -122,7 +123,8 @@ class LARS(Momentum):
 
     def _trust_ratios(self, gradient: Array, scales: Scales) -> Array:
         weight_norms = self.norms(self.parameters)
-        gradient_norms = self.norms(gradient, scales) if self.gradient_norms is None else on_host(self.gradient_norms)
+        uncompressed = self.gradient_norms
+        gradient_norms = self.norms(gradient, scales) if uncompressed is None else on_host(uncompressed)
         with np.errstate(all="ignore"):
             ratios = self.trust * weight_norms / (gradient_norms + self.weight_decay * weight_norms)
         return np.where((weight_norms > 0) & (gradient_norms > 0), ratios, 1.0)
