@@ -39,15 +39,15 @@ def buckets_of(layers: Sequence[Layer], itemsize: float, nbytes: int = DEFAULT) 
     Returns:
         The buckets, last layers first.
     """
-    found: list[Bucket] = []
-    waiting: list[Layer] = []
+    buckets: list[Bucket] = []
+    pending: list[Layer] = []
     count = 0
     for layer in reversed(layers):
-        waiting.insert(0, layer)
+        pending.insert(0, layer)
         count += layer.size
-        full = nbytes and count * itemsize >= nbytes
-        if full or layer is layers[0]:
-            found.append(Bucket(tuple(waiting)))
-            waiting = []
+        is_full = nbytes and count * itemsize >= nbytes
+        if is_full or layer is layers[0]:
+            buckets.append(Bucket(tuple(pending)))
+            pending = []
             count = 0
-    return tuple(found)
+    return tuple(buckets)

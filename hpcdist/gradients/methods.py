@@ -9,10 +9,13 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from hpcdist.gradients.bucket_reducers import BucketReducer, BucketTask
 
-DEEP, MAJORITY, LOW_RANK = "dgc", "signsgd", "powersgd"
+DEEP = "dgc"
+MAJORITY = "signsgd"
+LOW_RANK = "powersgd"
 # The codecs are named here, so that runs without compression do not import them.
 METHODS = ("blockwise8", "levels", "multihop", "onebit", "qsgd", "terngrad", "topk", DEEP, MAJORITY, LOW_RANK)
-PART, RANK = "0.001", "2"  # default arguments of dgc and powersgd
+PART = "0.001"  # the default argument of dgc: the fraction of the elements that it sends
+RANK = "2"  # the default argument of powersgd: the rank of the approximation
 SIDE = 256  # side length of the typical weight matrix that `compression_ratio` assumes
 
 
@@ -22,16 +25,18 @@ def check(name: str) -> None:
     Raises:
         ValueError: The name is unknown or the argument is invalid.
     """
-    family, _, given = name.partition(":")
-    if family not in METHODS or name == f"{MAJORITY}:{given}":
+    family, _, argument = name.partition(":")
+    if family not in METHODS or name == f"{MAJORITY}:{argument}":
         raise ValueError(f"unknown codec {name!r} for gradients; choose from {', '.join(METHODS)}")
     if family == LOW_RANK:
-        if not (given or RANK).isdecimal() or not int(given or RANK):
+        rank = argument or RANK
+        if not rank.isdecimal() or int(rank) == 0:
             raise ValueError(f"{name}: the argument must be the rank of the approximation, an integer of at least 1")
     elif family != MAJORITY:
         from hpcdist.codecs import codec_of
 
-        codec_of(f"topk:{given or PART}" if family == DEEP else name)
+        codec_name = f"topk:{argument or PART}" if family == DEEP else name
+        codec_of(codec_name)  # raises if the argument is invalid
 
 
 def compression_ratio(name: str, ranks: int) -> float:
@@ -44,7 +49,8 @@ def compression_ratio(name: str, ranks: int) -> float:
     if not name:
         return 1.0
     if name.startswith(LOW_RANK):
-        return 2 * int(name.partition(":")[2] or RANK) / SIDE
+        _, _, argument = name.partition(":")
+        return 2 * int(argument or RANK) / SIDE
     from hpcdist.codecs import codec_of
 
     return codec_of(hop_codec(name, ranks)).nbytes(SIDE * SIDE) / (4 * SIDE * SIDE)
@@ -52,8 +58,12 @@ def compression_ratio(name: str, ranks: int) -> float:
 
 def hop_codec(name: str, ranks: int) -> str:
     """Return the name of the codec in `hpcdist.codecs` that the method `name` applies to its messages."""
-    family, _, given = name.partition(":")
-    return {DEEP: f"topk:{given or PART}", MAJORITY: f"votes:{ranks}"}.get(family, name)
+    family, _, argument = name.partition(":")
+    if family == DEEP:
+        return f"topk:{argument or PART}"
+    if family == MAJORITY:
+        return f"votes:{ranks}"
+    return name
 
 
 def method_of(name: str, warmup: int = 0, clip: float = 0.0) -> Callable[[BucketTask], BucketReducer]:
@@ -68,20 +78,20 @@ def method_of(name: str, warmup: int = 0, clip: float = 0.0) -> Callable[[Bucket
     # Imported late: these modules initialize MPI, and validating settings must not.
     from hpcdist.gradients import bucket_reducers, low_rank
 
-    family, _, given = name.partition(":")
+    family, _, argument = name.partition(":")
     if not name:
         return bucket_reducers.uncompressed_reducer
     if family == DEEP:
-        return partial(bucket_reducers.DeepCompression, part=float(given or PART), warmup=warmup, clip=clip)
+        return partial(bucket_reducers.DeepCompression, part=float(argument or PART), warmup=warmup, clip=clip)
 
-    def late(task: BucketTask) -> BucketReducer:
+    def make_reducer(task: BucketTask) -> BucketReducer:
         if family == MAJORITY:
-            made: BucketReducer = bucket_reducers.MajorityVote(task)
+            reducer: BucketReducer = bucket_reducers.MajorityVote(task)
         elif family == LOW_RANK:
-            made = low_rank.LowRank(task, int(given or RANK))
+            reducer = low_rank.LowRank(task, int(argument or RANK))
         else:
-            made = bucket_reducers.CodecReducer(task, name)
-        made.plain = 2 * warmup
-        return made
+            reducer = bucket_reducers.CodecReducer(task, name)
+        reducer.plain = 2 * warmup  # the number of steps without compression
+        return reducer
 
-    return late
+    return make_reducer

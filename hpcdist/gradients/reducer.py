@@ -82,7 +82,7 @@ class Reducer:
         method: Callable[[BucketTask], BucketReducer] = uncompressed_reducer,
         calls: Any = None,
     ) -> None:
-        self.calls = calls = calls or _mpi_calls()
+        self.calls = calls or _mpi_calls()
         self.comm = comm
         self.gradient = gradient
         self.buckets = buckets
@@ -93,16 +93,11 @@ class Reducer:
         plan_options = [*how] * len(buckets) if len(how) == 1 else how
         collective = "reduce_scatter" if self.is_sharded else "allreduce"
         self.bucket_reducers: list[BucketReducer] = []
-        for ranks, bucket, options in zip(self.comms, buckets, plan_options, strict=True):
-            make_plan = partial(calls.plan, ranks, collective=collective, **options)
-            task = BucketTask(ranks, gradient[bucket.start : bucket.stop], bucket.layers, make_plan)
+        for bucket_comm, bucket, options in zip(self.comms, buckets, plan_options, strict=True):
+            make_plan = partial(self.calls.plan, bucket_comm, collective=collective, **options)
+            task = BucketTask(bucket_comm, gradient[bucket.start : bucket.stop], bucket.layers, make_plan)
             self.bucket_reducers.append(method(task))
-        gathers: list[Plan] = []
-        if parameters is not None:
-            for ranks, bucket, options in zip(self.comms, buckets, plan_options, strict=True):
-                chosen = {**options, "algorithm": AUTO} if is_reproducible(options.get("algorithm")) else options
-                shards = parameters[bucket.start : bucket.stop]
-                gathers.append(calls.plan(ranks, shards, collective="allgather", **chosen))
+        gathers = [] if parameters is None else self._plan_allgathers(parameters, plan_options)
         self._watch = watch or _unwatched
         self._gathers = _PlanSequence(gathers[::-1], self._watch)
         first = self.bucket_reducers[0].plan
@@ -112,8 +107,8 @@ class Reducer:
             share_one_stream([reducer.plan for reducer in self.bucket_reducers])
         self._gathering = BackgroundRun(self._gathers, first.topology, first.accelerator)
         self._bucket_of = {layer.name: number for number, bucket in enumerate(buckets) for layer in bucket.layers}
-        self._missing: list[dict[str, Layer]] = []
-        self._started = 0
+        self._missing: list[dict[str, Layer]] = []  # for each bucket, the layers that are not ready yet
+        self._started = 0  # the number of buckets that have been started in this step
         self._in_flight: list[BucketReducer] = []  # started, but not yet seen to complete
         self._warned: set[str] = set()
         self._layers = [{layer.name: layer for layer in bucket.layers} for bucket in buckets]
@@ -121,13 +116,24 @@ class Reducer:
         # On one node, buckets gain nothing from running concurrently, and the engine's own wait does not sleep.
         self._waits_in_order = (
             method is uncompressed_reducer
-            and all(ranks is comm for ranks in self.comms)
+            and all(bucket_comm is comm for bucket_comm in self.comms)
             and first.accelerator is None
             and len(set(first.topology)) == 1
         )
         # Nothing overlaps with the last bucket, and a blocking run of a plan takes less Python.
-        self._overlapped = len(buckets) - (self._waits_in_order and watch is None)
+        last_is_blocking = self._waits_in_order and watch is None
+        self._overlapped = len(buckets) - 1 if last_is_blocking else len(buckets)  # the buckets that `_start` starts
         self._reset()
+
+    def _plan_allgathers(self, parameters: NDArray, plan_options: Sequence[Mapping[str, Any]]) -> list[Plan]:
+        """Return the plan that all-gathers the updated parameters of each bucket. Collective."""
+        plans = []
+        for comm, bucket, options in zip(self.comms, self.buckets, plan_options, strict=True):
+            if is_reproducible(options.get("algorithm")):  # an all-gather adds nothing, so any algorithm will do
+                options = {**options, "algorithm": AUTO}
+            values = parameters[bucket.start : bucket.stop]
+            plans.append(self.calls.plan(comm, values, collective="allgather", **options))
+        return plans
 
     def owned(self, rank: int) -> list[tuple[int, int]]:
         """Return, for each bucket, the (start, stop) range of the gradient buffer whose sum `rank` receives.
@@ -136,18 +142,14 @@ class Reducer:
         """
         if not self.is_sharded:
             return [(bucket.start, bucket.stop) for bucket in self.buckets]
-        size = self.comm.size
-        counts = [(bucket.start, bucket.stop - bucket.start) for bucket in self.buckets]
-        return [(start + count * rank // size, start + count * (rank + 1) // size) for start, count in counts]
+        return [_shard_of(bucket, rank, self.comm.size) for bucket in self.buckets]
 
     @property
     def own_ranges(self) -> list[tuple[int, int]]:
-        """`owned` for this rank, which also holds if the buckets have their own communicators."""
-        shares = [(comm.rank, comm.size) if self.is_sharded else (0, 1) for comm in self.comms]
-        parts = [part(bucket.stop - bucket.start, *share) for bucket, share in zip(self.buckets, shares, strict=True)]
-        return [
-            (bucket.start + own.start, bucket.start + own.stop) for bucket, own in zip(self.buckets, parts, strict=True)
-        ]
+        """The result of `owned` for this rank. It is also correct if the buckets have their own communicators."""
+        if not self.is_sharded:
+            return [(bucket.start, bucket.stop) for bucket in self.buckets]
+        return [_shard_of(bucket, comm.rank, comm.size) for bucket, comm in zip(self.buckets, self.comms, strict=True)]
 
     @property
     def has_started(self) -> bool:
@@ -205,10 +207,10 @@ class Reducer:
         if self._in_flight:
             self._progress([reducer for reducer in self._in_flight if not reducer.in_background])
         while self._started < self._overlapped and not self._missing[self._started]:
-            following = self.bucket_reducers[self._started]
-            self._watch(following.plan, False)
-            following.start()
-            self._in_flight.append(following)
+            reducer = self.bucket_reducers[self._started]
+            self._watch(reducer.plan, False)
+            reducer.start()
+            self._in_flight.append(reducer)
             self._started += 1
 
     def wait(self) -> None:
@@ -259,7 +261,7 @@ class Reducer:
         gathers = self._gathers
         if gathers.running:
             with watchdog.waiting(gathers.describe):
-                # sleep while the progress thread polls; polling here too would double the CPU use
+                # Sleep while the progress thread polls, because polling here too would double the CPU use.
                 with gathers.advanced:
                     while gathers.complete < needed and self._gathering.in_background:
                         gathers.advanced.wait(FAILURE_CHECK_INTERVAL)
@@ -275,9 +277,10 @@ class Reducer:
 
         Every one is polled, because another rank may be waiting for any of them.
         """
-        for done in [reducer for reducer in reducers if reducer.test()]:
-            self._in_flight.remove(done)
-            self._watch(done.plan, True)
+        completed = [reducer for reducer in reducers if reducer.test()]
+        for reducer in completed:
+            self._in_flight.remove(reducer)
+            self._watch(reducer.plan, True)
         return not self._in_flight
 
     def stop_communicating(self, gradient: NDArray) -> None:
@@ -304,7 +307,13 @@ class Reducer:
     forget = Renamed("roll_back")
 
 
-def _unwatched(plan: Plan, ends: bool) -> None:
+def _shard_of(bucket: Bucket, rank: int, size: int) -> tuple[int, int]:
+    """Return the (start, stop) range of the flat buffer that one of `size` ranks owns in a bucket."""
+    shard = part(bucket.stop - bucket.start, rank, size)
+    return bucket.start + shard.start, bucket.start + shard.stop
+
+
+def _unwatched(plan: Plan, finished: bool) -> None:
     """Do nothing; the default `watch` callback."""
 
 
@@ -322,8 +331,10 @@ class _PlanSequence:
     """
 
     def __init__(self, plans: Sequence[Plan], watch: Watch) -> None:
-        self.plans, self._watch = plans, watch
-        self.complete, self.advanced = len(plans), Condition()
+        self.plans = plans
+        self._watch = watch
+        self.complete = len(plans)
+        self.advanced = Condition()
 
     @property
     def running(self) -> bool:
