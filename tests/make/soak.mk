@@ -15,6 +15,18 @@ soak: test-soak builds-soak native-soak torch-soak generated-runs cupy-soak torc
 
 # The guest runs this machine's own programs, so the tests are skipped on other architectures.
 RDMA_KERNEL := $(if $(filter x86_64,$(shell uname -m)),$(abspath $(BUILDS))/rdma)
+# Line coverage of the packages that pyproject.toml names, over all ranks of all jobs that COVERED starts. A suite that
+# fails still counts, because tracing changes the tests' counts of Python lines and their timing.
+COVERED ?= test test-long test-cupy test-cuda-aware test-cluster test-slurm test-storage test-torch test-mpio
+.PHONY: coverage
+coverage: export HPCDIST_COVERAGE_DIR := $(abspath build/coverage)
+coverage: $(STAMP) other-environments
+	for environment in $(VENV) $(CUPY) $(TORCH) $(MPIO); do $$environment/bin/python $(PIP) 'coverage>=7.13' || exit 1; done
+	rm -rf $(HPCDIST_COVERAGE_DIR) && mkdir -p -m 777 $(HPCDIST_COVERAGE_DIR)
+	-COVERAGE_PROCESS_START=$(abspath pyproject.toml) $(MAKE) --no-print-directory --keep-going $(COVERED)
+	$(BIN)/coverage combine --quiet
+	$(BIN)/coverage report
+
 .PHONY: test-rdma
 test-rdma: $(STAMP) $(RDMA_KERNEL:%=%/initrd)
 	HPCDIST_RDMA_KERNEL=$(RDMA_KERNEL) $(BIN)/python -m pytest -q $(or $(TESTS),tests/rdma)
