@@ -35,30 +35,28 @@ class Obstacles(NamedTuple):
 
 def find_obstacles(transport: MpiTransport, device: Accelerator, arrays: Sequence[DeviceArray]) -> Obstacles:
     """Map the `arrays` of the node's ranks, and test with data if the GPUs are new to the communicator. Collective."""
-    shares = problem = no_access = None
+    shares = None
+    share_problem = None
     try:
         shares = [device.share(array) for array in arrays]
     except Exception as error:
-        problem = f"its memory cannot be shared: {error}"
-    devices, given = zip(*transport.exchange((device.identity, shares), "share their buffers"), strict=True)
-    for peer in neighbors(transport):
-        try:
-            for share in given[peer] or () if peer != transport.rank else ():
-                device.opened(share, arrays[0].dtype)
-        except NoPeerAccessError as error:
-            no_access = no_access or str(error)
-        except Exception as error:
-            problem = problem or f"cannot open the memory of rank {peer}: {error}"
-    answers = transport.exchange((problem, no_access), "open each other's buffers")
-    unopened, no_peer_access = (format_rank_messages(column) or None for column in zip(*answers, strict=True))
-    obstacles = Obstacles(unopened, no_peer_access)
+        share_problem = f"its memory cannot be shared: {error}"
+    answers = transport.exchange((device.identity, shares), "share their buffers")
+    devices, shares_by_rank = zip(*answers, strict=True)
+
+    open_problem, access_problem = _open_peer_arrays(transport, device, arrays, shares_by_rank)
+    answers = transport.exchange((share_problem or open_problem, access_problem), "open each other's buffers")
+    open_problems, access_problems = zip(*answers, strict=True)
+    obstacles = Obstacles(unopened=_summary(open_problems), no_peer_access=_summary(access_problems))
     if any(obstacles) or transport.size == 1:
         return obstacles
+
     if devices not in transport.lost_peer_data:
-        transport.lost_peer_data[devices] = _lost_data(transport, device)
+        transport.lost_peer_data[devices] = _probe_with_data(transport, device)
         trim(device)
-    lost = transport.lost_peer_data[devices]
-    return Obstacles(lost, None, first_shared_gpu(transport.topology, devices), loses_data=lost is not None)
+    data_loss = transport.lost_peer_data[devices]
+    shared_gpu = first_shared_gpu(transport.topology, devices)
+    return Obstacles(unopened=data_loss, shared_gpu=shared_gpu, loses_data=data_loss is not None)
 
 
 def neighbors(transport: MpiTransport) -> list[int]:
@@ -66,48 +64,93 @@ def neighbors(transport: MpiTransport) -> list[int]:
     return [rank for rank, node in enumerate(transport.topology) if node == transport.topology[transport.rank]]
 
 
-def _lost_data(transport: MpiTransport, device: Accelerator) -> str | None:
+def _summary(problems: Sequence[str | None]) -> str | None:
+    """Join the problems of all ranks into one message, or return None if no rank has one."""
+    return format_rank_messages(problems) or None
+
+
+def _open_peer_arrays(
+    transport: MpiTransport,
+    device: Accelerator,
+    arrays: Sequence[DeviceArray],
+    shares_by_rank: Sequence[Sequence[Share] | None],
+) -> tuple[str | None, str | None]:
+    """Map the node's other ranks' `arrays`. Return the first failure to open one, and the first lack of peer access."""
+    open_problem = None
+    access_problem = None
+    for peer in neighbors(transport):
+        shares = shares_by_rank[peer]
+        if peer == transport.rank or shares is None:
+            continue
+        try:
+            for share in shares:
+                device.opened(share, arrays[0].dtype)
+        except NoPeerAccessError as error:
+            access_problem = access_problem or str(error)
+        except Exception as error:
+            open_problem = open_problem or f"cannot open the memory of rank {peer}: {error}"
+    return open_problem, access_problem
+
+
+def _probe_with_data(transport: MpiTransport, device: Accelerator) -> str | None:
     """Return which ranks' data does not arrive, or None. Collective.
 
     Each rank has a table: its random values, a row for each peer to write into, and a row for its copy of each peer's.
     """
-    ranks = neighbors(transport)
-    rank, size = ranks.index(transport.rank), len(ranks)
-    table, share, problem = np.zeros((1 + 2 * size, PROBE_VALUES), np.float32), None, None
+    node_ranks = neighbors(transport)
+    local_rank = node_ranks.index(transport.rank)
+    table = np.zeros((1 + 2 * len(node_ranks), PROBE_VALUES), np.float32)
     table[0] = np.random.default_rng().integers(1, LARGEST, PROBE_VALUES)
+
+    share = None
+    problem = None
     try:
-        share = device.share(own := device.put(table.ravel()))
+        device_table = device.put(table.ravel())
+        share = device.share(device_table)
     except Exception as error:
         problem = f"cannot test peer access: {error}"
     answers = transport.exchange((table[0], share), "test peer access")
-    values, shares = zip(*(answers[member] for member in ranks), strict=True)
+    node_answers = [answers[rank] for rank in node_ranks]
+    values, shares = zip(*node_answers, strict=True)
+
     try:
         if all(shares):
-            _move(device, own, shares, rank)
+            _access_peer_tables(device, device_table, shares, local_rank)
     except Exception as error:
         problem = f"cannot test peer access: {error}"
-    if failed := format_rank_messages(transport.exchange(problem, "write to each other's memory")):
-        return failed
-    lost = [ranks[index] for index in _wrong_peers(device.get(own).reshape(-1, PROBE_VALUES), values, rank)]
-    problem = f"data to or from the GPU of rank {lost[0]} is lost; check the IOMMU and PCIe ACS" if lost else None
-    return format_rank_messages(transport.exchange(problem, "check each other's data")) or None
+    # This exchange is also the barrier after which all peers have written to this rank's table.
+    failure = _summary(transport.exchange(problem, "write to each other's memory"))
+    if failure:
+        return failure
+
+    result = device.get(device_table).reshape(-1, PROBE_VALUES)
+    wrong_peers = _wrong_peers(result, values, local_rank)
+    data_loss = None
+    if wrong_peers:
+        rank = node_ranks[wrong_peers[0]]
+        data_loss = f"data to or from the GPU of rank {rank} is lost; check the IOMMU and PCIe ACS"
+    return _summary(transport.exchange(data_loss, "check each other's data"))
 
 
-def _move(device: Accelerator, own: DeviceArray, shares: Sequence[Share], rank: int) -> None:
+def _access_peer_tables(device: Accelerator, own_table: DeviceArray, shares: Sequence[Share], local_rank: int) -> None:
     """Use each peer's memory as the executors do: a kernel reads and writes it, and a copy reads it."""
 
     def row(table: DeviceArray, number: int) -> DeviceArray:
-        return table[number * PROBE_VALUES :][:PROBE_VALUES]
+        return table[number * PROBE_VALUES : (number + 1) * PROBE_VALUES]
 
+    first_sum_row = 1
+    first_copy_row = 1 + len(shares)
     stream = shared_streams(device).peer
-    tables = {peer: device.opened(share, np.float32) for peer, share in enumerate(shares) if peer != rank}
+    tables = {peer: device.opened(share, np.float32) for peer, share in enumerate(shares) if peer != local_rank}
     for peer, peer_table in tables.items():
-        stream.combine("sum", [row(peer_table, 1 + rank)], [row(peer_table, 0), row(own, 0)])
-        stream.copy(row(own, 1 + len(shares) + peer), row(peer_table, 0))
+        stream.combine("sum", [row(peer_table, first_sum_row + local_rank)], [row(peer_table, 0), row(own_table, 0)])
+        stream.copy(row(own_table, first_copy_row + peer), row(peer_table, 0))
     stream.record().wait()
 
 
-def _wrong_peers(table: NDArray, values: Sequence[NDArray], rank: int) -> list[int]:
+def _wrong_peers(table: NDArray, values: Sequence[NDArray], local_rank: int) -> list[int]:
+    """Return the local ranks whose sum or copy in this rank's `table` does not match the `values` that MPI carried."""
     sums, copies = table[1:].reshape(2, len(values), PROBE_VALUES)
-    is_right = ((sums == values[rank] + np.array(values)) & (copies == values)).all(axis=1)
-    return [peer for peer in range(len(values)) if peer != rank and not is_right[peer]]
+    expected_sums = values[local_rank] + np.array(values)
+    is_right = ((sums == expected_sums) & (copies == values)).all(axis=1)
+    return [peer for peer in range(len(values)) if peer != local_rank and not is_right[peer]]
