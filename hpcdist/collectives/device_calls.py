@@ -61,18 +61,20 @@ class Workspace:
     """
 
     def __init__(self, device: Accelerator, nbytes: int) -> None:
-        self.device, self.data = device, idle(device, nbytes, np.uint8)
+        self.device = device
+        self.data = idle(device, nbytes, np.uint8)
         self.peers: list[DeviceArray] = []
         self._scratch: dict[tuple[str, bool], DeviceArray] = {}
 
     def scratch(self, purpose: str, count: int, dtype: DTypeLike, pinned: bool) -> DeviceArray:
         """Return `count` elements of the device or pinned memory for `purpose`, replacing it if it is too small."""
-        nbytes, held = count * np.dtype(dtype).itemsize, self._scratch.get((purpose, pinned))
-        if held is None or held.size < nbytes:
-            size = max(nbytes, 0 if held is None else int(GROWTH * held.size))
-            held = self.device.pinned(size, np.uint8) if pinned else idle(self.device, size, np.uint8)
-            self._scratch[purpose, pinned] = held
-        return held[:nbytes].view(dtype)
+        nbytes = count * np.dtype(dtype).itemsize
+        memory = self._scratch.get((purpose, pinned))
+        if memory is None or memory.size < nbytes:
+            size = nbytes if memory is None else max(nbytes, int(GROWTH * memory.size))
+            memory = self.device.pinned(size, np.uint8) if pinned else idle(self.device, size, np.uint8)
+            self._scratch[purpose, pinned] = memory
+        return memory[:nbytes].view(dtype)
 
 
 class _Entry(NamedTuple):
@@ -88,84 +90,103 @@ class DeviceCalls:
 
     def __init__(self, transport: MpiTransport, same_call: Callable[..., bool]) -> None:
         """`same_call` is the communicator's check that all ranks make the same call; see `BlockingCalls`."""
-        self._transport, self._same_call = transport, same_call
+        self._transport = transport
+        self._same_call = same_call
         self.plans = PlanCache(transport, same_call)
         self._workspace: Workspace | None = None
         self._infos: dict[Signature, tuple[CallInfo, Selection | None]] = {}  # by `_kind`; the same keys on all ranks
         self._entries: dict[tuple, _Entry] = {}
         self._one_kernel: OneKernel | None = None
         self._launches: dict[tuple[str, np.dtype], Launch] = {}  # of `_one_kernel`, by operator and dtype
-        self._tag = 0  # that keeps the memory of `_one_kernel` alive
+        self._one_kernel_tag = 0  # the transport keeps the memory of `_one_kernel` alive under this tag
         self._cupy: Any = None
         transport.on_free.append(self._forget)
 
     def repeat(self, given: Arguments) -> bool | None:
         """Run an all-reduce of plain CuPy arrays like an earlier one. Return whether it ran, or None if it is new."""
-        collective, buffer, out, op, algorithm = given[:5]
-        if not self._entries or collective != "allreduce" or type(buffer) is not self._cupy.ndarray:
+        buffer = given.buffer
+        if not self._entries or given.collective != "allreduce" or type(buffer) is not self._cupy.ndarray:
             return None
-        if type(op) is not str or type(algorithm) is not str or not buffer.flags.c_contiguous:
+        if type(given.op) is not str or type(given.algorithm) is not str or not buffer.flags.c_contiguous:
             return None
-        entry = self._entries.get(_entry_key(buffer.dtype, op, algorithm, buffer.size))
-        if entry is None or not buffer.data.device_id == entry.device.number == self._cupy.cuda.runtime.getDevice():
+        entry = self._entries.get(_entry_key(buffer.dtype, given.op, given.algorithm, buffer.size))
+        if entry is None:
             return None
-        if out is not None and not _is_plain_output(out, buffer):
+        is_on_current_gpu = buffer.data.device_id == entry.device.number == self._cupy.cuda.runtime.getDevice()
+        if not is_on_current_gpu:
             return None
-        if same := self._same_call(entry.identity ^ buffer.size):
-            entry.run(buffer, buffer if out is None else out)
-        return same
+        out = given.out
+        if out is None:
+            out = buffer
+        elif not _is_plain_output(out, buffer):
+            return None
+        is_same_call = self._same_call(entry.identity ^ buffer.size)  # an entry serves a whole size class
+        if is_same_call:
+            entry.run(buffer, out)
+        return is_same_call
 
     def attempt(self, call: DeviceCall) -> bool:
         """Run `call` if all ranks make it and have made one of its kind. Return whether it ran. Collective.
 
         The ranks of an all-to-all with counts must already have compared those.
         """
-        signature = _padded(call)
-        if (
-            not self._fits(call)
-            or _is_split(call)
-            or _kind(signature) not in self._infos
-            or self._is_interrupted(signature)
-        ):
-            return self._same_call()
-        if not self._same_call(identity_of(signature) ^ (0 if call.has_own_counts else call.count)):
+        signature = _padded_signature(call)
+        fits_in_one_piece = self._fits(call) and not _needs_pieces(call)
+        is_set_up = fits_in_one_piece and _kind(signature) in self._infos
+        if not is_set_up or self.plans.is_interrupted(_plan_key(signature)):
+            return self._same_call()  # the other ranks may be set up, and must learn that this one is not
+        identity = identity_of(signature)
+        if not call.has_own_counts:
+            identity ^= call.count  # the signature may hold only the size class
+        if not self._same_call(identity):
             return False
-        self._run_known(call, signature)
+        self._run_agreed(call, signature)
         return True
 
     def run(self, call: DeviceCall) -> None:
         """Run a call that all ranks have agreed on, with a new plan or workspace if necessary. Collective."""
-        if _is_split(call):
-            for piece in _pieces(call):
-                if not self.attempt(piece):
-                    self.run(piece)
-            call.copy_back()
-            call.device.current().record().wait()
+        if _needs_pieces(call):
+            self._run_in_pieces(call)
             return
-        if any(self._transport.exchange(not self._fits(call), "check their device workspaces")):
-            size = self._workspace.data.size if self._workspace else 0
-            size = size if _nbytes(call) <= size else max(_nbytes(call), min(int(GROWTH * size), LARGEST_PIECE))
-            self.release()
-            self._workspace = on_all(self._transport.comm, lambda: Workspace(call.device, size))
-            self.plans.scratch = self._workspace.scratch
+        # Ranks map each other's workspaces, so if one rank needs a new workspace, all ranks replace theirs.
+        is_too_small = self._transport.exchange(not self._fits(call), "check their device workspaces")
+        if any(is_too_small):
+            self._replace_workspace(call)
         assert self._workspace
-        signature = _padded(call)
+        signature = _padded_signature(call)
         problem = problem_of_sharing(signature) or problem_of_options(signature, self._transport)
-        problem = problem or (INTERRUPTED if self._is_interrupted(signature) else None)
+        if not problem and self.plans.is_interrupted(_plan_key(signature)):
+            problem = INTERRUPTED
         info, table, _ = gather(self._transport, signature, problem, self._workspace.data, None, None)
         self._infos[_kind(signature)] = info, table
-        self._run_known(call, signature)
+        self._run_agreed(call, signature)
 
-    def _is_interrupted(self, signature: Signature) -> bool:
-        known = self.plans.collectives.get((signature, None))
-        return known is not None and known.interrupted
+    def _run_in_pieces(self, call: DeviceCall) -> None:
+        """Run an elementwise collective whose array is larger than the largest workspace. Collective."""
+        for piece in _pieces(call):
+            if not self.attempt(piece):
+                self.run(piece)
+        call.copy_back()
+        call.device.current().record().wait()
 
-    def _run_known(self, call: DeviceCall, signature: Signature) -> None:
+    def _replace_workspace(self, call: DeviceCall) -> None:
+        """Free all plans, and allocate a workspace that `call` fits and that is no smaller than before. Collective."""
+        nbytes = self._workspace.data.size if self._workspace else 0
+        needed = _workspace_nbytes(call)
+        if needed > nbytes:
+            grown = min(int(GROWTH * nbytes), LARGEST_PIECE)
+            nbytes = max(needed, grown)
+        self.release()
+        self._workspace = on_all(self._transport.comm, lambda: Workspace(call.device, nbytes))
+        self.plans.scratch = self._workspace.scratch
+
+    def _run_agreed(self, call: DeviceCall, signature: Signature) -> None:
         """Run a call that all ranks make, and whose kind they have agreed on. Collective."""
-        key, planned = (signature, None), self._on_workspace(call, signature)
-        if known := self.plans.collectives.get(key):
-            (plan,) = known.plans.values()
-            run: Callable[[], None] = partial(self.plans.execute, plan)
+        key = _plan_key(signature)
+        planned = self._on_workspace(call, signature)
+        if collective := self.plans.collectives.get(key):
+            (plan,) = collective.plans.values()
+            run_plan: Callable[[], None] = partial(self.plans.execute, plan)
         else:
             info, table = self._infos[_kind(signature)]
             decision = decide_together(self._transport, replace(info, signature=signature), table)
@@ -173,11 +194,12 @@ class DeviceCalls:
                 self._run_one_kernel(call, signature)
                 return
             plan = self._bind(key, decision, planned)
-            run = partial(self.plans.keep, key, plan)
+            run_plan = partial(self.plans.keep, key, plan)
+
         stream = call.device.current()
         if call.source is not None:
             stream.copy(planned.buffer[call.source_first :][: call.source.size], call.source)
-        run()
+        run_plan()
         if call.target is not None:
             result = planned.buffer if planned.out is None else planned.out
             stream.copy(call.target, result[call.target_first :][: call.target.size])
@@ -187,44 +209,57 @@ class DeviceCalls:
 
     def _bind(self, key: tuple, decision: Decision, planned: PlannedCall) -> Plan:
         """Create a plan on all ranks or on none. Collective."""
-        workspace, transport, before = self._workspace, self._transport, len(self.plans.collectives)
-        assert workspace
+        assert self._workspace
+        cached_before = len(self.plans.collectives)
         collective = self.plans.collective_for(key, decision, planned.starts)
-        if len(self.plans.collectives) < before:
-            self._entries.clear()  # one may belong to the evicted plan
-        if not workspace.peers and decision.maps_peer_memory:
-            shares = transport.exchange(workspace.device.share(workspace.data), "share their workspaces")
-            opened = (workspace.device.opened(shares[rank], np.uint8) for rank in neighbors(transport))
-            workspace.peers = on_all(transport.comm, partial(list, opened))
+        if len(self.plans.collectives) < cached_before:
+            self._entries.clear()  # an entry may belong to the evicted plan
+        if not self._workspace.peers and decision.maps_peer_memory:
+            self._map_peer_workspaces(self._workspace)
         return collective.bind_together(planned.buffer, planned.out, self.plans.all_true)
 
-    def _run_through_workspace(self, plan: Plan, data: DeviceArray, buffer: DeviceArray, out: DeviceArray) -> None:
+    def _map_peer_workspaces(self, workspace: Workspace) -> None:
+        """Keep the node's workspaces mapped, so that a new plan opens no IPC handle. Collective."""
+        transport = self._transport
+        device = workspace.device
+        shares = transport.exchange(device.share(workspace.data), "share their workspaces")
+
+        def open_all() -> list[DeviceArray]:
+            return [device.opened(shares[rank], np.uint8) for rank in neighbors(transport)]
+
+        workspace.peers = on_all(transport.comm, open_all)
+
+    def _run_through_workspace(self, plan: Plan, padded: DeviceArray, buffer: DeviceArray, out: DeviceArray) -> None:
+        """All-reduce `buffer` into `out` with `plan`, which is bound to the part `padded` of the workspace."""
         assert plan.accelerator
-        stream, used = plan.accelerator.current(), data if data.size == buffer.size else data[: buffer.size]
-        stream.copy(used, buffer)
+        stream = plan.accelerator.current()
+        unpadded = padded if padded.size == buffer.size else padded[: buffer.size]
+        stream.copy(unpadded, buffer)
         try:
             self.plans.execute(plan)
         except BaseException:
-            self._entries.clear()
+            self._entries.clear()  # `repeat` does not check for interrupted plans
             raise
-        stream.copy(out, used)
+        stream.copy(out, unpadded)
         stream.record().wait()
 
     def _run_one_kernel(self, call: DeviceCall, signature: Signature) -> None:
         """Run an all-reduce without an entry, and wait, as its arrays may belong to another library. Collective."""
         if self._one_kernel is None:
-            self._tag = self._transport.take_tag()
-            self._one_kernel = OneKernel(self._transport, call.device, self._tag, LARGEST_PIECE)
-        group, key = self._one_kernel, (call.op, call.dtype)
+            self._one_kernel_tag = self._transport.take_tag()
+            self._one_kernel = OneKernel(self._transport, call.device, self._one_kernel_tag, LARGEST_PIECE)
+        kernel = self._one_kernel
+        key = (call.op, call.dtype)
         if key not in self._launches:
-            self._launches[key] = on_all(self._transport.comm, partial(group.bind, *key))
+            self._launches[key] = on_all(self._transport.comm, partial(kernel.bind, call.op, call.dtype))
         launch = self._launches[key]
-        group.enqueue(launch, call.source, call.target)
+        kernel.enqueue(launch, call.source, call.target)
         call.copy_back()
-        group.wait()
-        self._add_entry(call, signature, partial(group.enqueue, launch))
+        kernel.wait()
+        self._add_entry(call, signature, partial(kernel.enqueue, launch))
 
     def _add_entry(self, call: DeviceCall, signature: Signature, run: Callable[..., None]) -> None:
+        """Let `repeat` serve later all-reduces like `call`, by calling `run(buffer, out)`."""
         if call.collective == "allreduce" and call.device.kind == "cuda":
             self._cupy = sys.modules["cupy"]
             key = _entry_key(call.dtype, call.op, call.algorithm, call.count)
@@ -232,14 +267,16 @@ class DeviceCalls:
 
     def release(self) -> None:
         """Free the plans, and return the workspace to the device. Collective."""
-        device, had_one_kernel = self._workspace and self._workspace.device, self._one_kernel is not None
+        device = self._workspace.device if self._workspace else None
+        had_one_kernel = self._one_kernel is not None
         self._forget()
         self.plans.clear()
-        if had_one_kernel or device:
+        if had_one_kernel or device:  # memory must not be freed while a peer still maps it
             self._transport.exchange(None, "unmap each other's memory")
         if had_one_kernel:
-            self._transport.return_tag(self._tag)
-        self._workspace = self.plans.scratch = None
+            self._transport.return_tag(self._one_kernel_tag)
+        self._workspace = None
+        self.plans.scratch = None
         if device:
             trim(device)
 
@@ -256,21 +293,29 @@ class DeviceCalls:
 
     def _fits(self, call: DeviceCall) -> bool:
         workspace = self._workspace
-        return workspace is not None and workspace.device is call.device and _nbytes(call) <= workspace.data.size
+        if workspace is None or workspace.device is not call.device:
+            return False
+        return _workspace_nbytes(call) <= workspace.data.size
 
     def _on_workspace(self, call: DeviceCall, signature: Signature) -> PlannedCall:
         """Return the call on the workspace's arrays."""
         assert self._workspace
-        data, stored = (
-            self._workspace.data,
-            next(array for array in (call.source, call.target) if array is not None).dtype,
-        )
-        buffer, *out = (data[start:stop].view(stored) for start, stop in _ranges(call))
-        return PlannedCall(signature, buffer, out[0] if out else None, call.starts)
+        array = call.target if call.source is None else call.source
+        assert array is not None
+        views = [self._workspace.data[start:stop].view(array.dtype) for start, stop in _workspace_ranges(call)]
+        out = views[1] if call.collective == "alltoall" else None
+        return PlannedCall(signature, views[0], out, call.starts)
 
 
 def _entry_key(dtype: np.dtype, op: str, algorithm: str, count: int) -> tuple:
-    return dtype, op, algorithm, size_class(count) if algorithm in PADDED else count, os.environ.get(paths.ENVIRONMENT)
+    if algorithm in PADDED:
+        count = size_class(count)
+    return dtype, op, algorithm, count, os.environ.get(paths.ENVIRONMENT)
+
+
+def _plan_key(signature: Signature) -> tuple:
+    """Return the key in the `PlanCache`. It has no location of the arrays, because all plans use the workspace."""
+    return signature, None
 
 
 def _is_plain_output(out: Any, buffer: DeviceArray) -> bool:
@@ -284,41 +329,46 @@ def _is_plain_output(out: Any, buffer: DeviceArray) -> bool:
 def _padded_count(call: DeviceCall) -> int:
     if call.collective != "allreduce" or call.algorithm not in PADDED:
         return call.count
-    return max(call.count, min(size_class(call.count), LARGEST_PIECE // call.dtype.itemsize))
+    padded = min(size_class(call.count), LARGEST_PIECE // call.dtype.itemsize)
+    return max(call.count, padded)
 
 
-def _padded(call: DeviceCall) -> Signature:
+def _padded_signature(call: DeviceCall) -> Signature:
     """Return the signature of the plan that runs `call`."""
-    signature = call.signature
-    return signature if call.starts else replace(signature, count=_padded_count(call))
+    if call.starts:
+        return call.signature
+    return replace(call.signature, count=_padded_count(call))
 
 
 def _kind(signature: Signature) -> Signature:
+    """Return what the calls that differ only in their counts have in common."""
     return replace(signature, count=0, counts=None)
 
 
-def _is_split(call: DeviceCall) -> bool:
-    return call.collective in ELEMENTWISE and _nbytes(call) > LARGEST_PIECE
+def _needs_pieces(call: DeviceCall) -> bool:
+    return call.collective in ELEMENTWISE and _workspace_nbytes(call) > LARGEST_PIECE
 
 
 def _pieces(call: DeviceCall) -> Iterator[DeviceCall]:
     length = LARGEST_PIECE // call.dtype.itemsize
     for start in range(0, call.count, length):
-        source, target = (
-            None if array is None else array[start : start + length] for array in (call.source, call.target)
-        )
+        stop = start + length
+        source = None if call.source is None else call.source[start:stop]
+        target = None if call.target is None else call.target[start:stop]
         yield replace(call, count=min(length, call.count - start), source=source, target=target, staged=None)
 
 
-def _ranges(call: DeviceCall) -> list[tuple[int, int]]:
-    """Return the bytes of the workspace for the call's whole array and, in an all-to-all, for its output."""
-    nbytes = (1 if call.algorithm == ONE_KERNEL else _padded_count(call)) * call.dtype.itemsize  # that has its own
+def _workspace_ranges(call: DeviceCall) -> list[tuple[int, int]]:
+    """Return the byte ranges of the workspace for the call's whole array and, in an all-to-all, for its output."""
+    count = 1 if call.algorithm == ONE_KERNEL else _padded_count(call)  # "one_kernel" has memory of its own
+    nbytes = count * call.dtype.itemsize
     if call.collective != "alltoall":
         return [(0, nbytes)]
     assert call.target is not None
-    start = -(-nbytes // ALIGNMENT) * ALIGNMENT
-    return [(0, nbytes), (start, start + call.target.nbytes)]
+    out_start = -(-nbytes // ALIGNMENT) * ALIGNMENT
+    return [(0, nbytes), (out_start, out_start + call.target.nbytes)]
 
 
-def _nbytes(call: DeviceCall) -> int:
-    return _ranges(call)[-1][1]
+def _workspace_nbytes(call: DeviceCall) -> int:
+    _, stop = _workspace_ranges(call)[-1]
+    return stop

@@ -76,16 +76,21 @@ class Plan:
         self, collective: Collective, buffer: NDArray, out: NDArray | None, wrap: Wrapper | None = None
     ) -> None:
         """Bind `collective` to this rank's arrays. Use `hpcdist.plan` instead of calling this directly."""
-        self.collective, self.key = collective, addresses_of(buffer, out)
+        self.collective = collective
+        self.key = addresses_of(buffer, out)
         self.last_call = 0  # sequence number of the last blocking call that ran this plan, for LRU eviction
         decision = collective.decision
         self.algorithm = decision.signature.algorithm
         self.segment_nbytes = decision.segment_nbytes
         self.topology: Sequence[int] = decision.topology
-        self.why, self.why_path, self.path = decision.why, decision.why_path, decision.path
+        self.why = decision.why
+        self.why_path = decision.why_path
+        self.path = decision.path
         self.node_path = decision.node_path
         self.schedule = collective.schedule
-        self.accelerator = next(filter(None, map(accelerator_of, (buffer, out))), None)
+        self.accelerator = accelerator_of(buffer)
+        if self.accelerator is None:
+            self.accelerator = accelerator_of(out)
         self.in_shared_memory = any(map(memory_of, (buffer, out)))
         self._unwrapped = collective.bound(buffer, out)
         self.bound = wrap(self._unwrapped) if wrap else self._unwrapped
@@ -192,8 +197,10 @@ class Plan:
         from hpcdist.executor.bind import BoundProgram
         from hpcdist.transport.coded import CodedTransport
 
-        carrier = self._unwrapped.transport if isinstance(self._unwrapped, BoundProgram) else None
-        return carrier if isinstance(carrier, CodedTransport) else None
+        if not isinstance(self._unwrapped, BoundProgram):
+            return None
+        transport = self._unwrapped.transport
+        return transport if isinstance(transport, CodedTransport) else None
 
     def free(self) -> None:
         """Release this rank's requests and buffers without communicating. The plan cannot run again."""
@@ -213,13 +220,13 @@ class Plan:
             return
         transport = self.collective.transport
         if not transport.freed:
-            running = "the plan is still running and cannot be closed; call wait() first" if self.running else None
-            raise_together(transport.exchange(running, "close a plan"))
+            problem = "the plan is still running and cannot be closed; call wait() first" if self.running else None
+            raise_together(transport.exchange(problem, "close a plan"))
         self._closed = True
         self.free()
         self.collective.forget_scratch()
         if not transport.freed:
-            if self.collective.decision.maps_peer_memory:
+            if self.collective.decision.maps_peer_memory:  # memory must not be freed while a peer still maps it
                 transport.exchange(None, "unmap each other's memory")
             transport.return_tag(self.collective.tag)
         if self.accelerator:
@@ -296,14 +303,19 @@ class Collective:
             starts: For unequal counts, the chunk offsets of the input and of the output, each followed by the total.
             scratch: Allocates the scratch memory for device buffers, if that is shared with other collectives.
         """
-        self.transport, self.decision, self.signature = transport, decision, decision.signature
-        self.shared = is_shared(self.signature.algorithm)
-        name = self.signature.algorithm
-        self.schedule = Schedule(name, transport.size, 1, ()) if name in LIBRARIES else chosen_schedule(decision)
+        self.transport = transport
+        self.decision = decision
+        self.signature = decision.signature
+        algorithm = self.signature.algorithm
+        self.shared = is_shared(algorithm)
+        if algorithm in LIBRARIES:
+            self.schedule = Schedule(algorithm, transport.size, chunks=1, steps=())
+        else:
+            self.schedule = chosen_schedule(decision)
         self.tag = transport.take_tag()
         self.identity = identity
-        kind = next(kind for kind in executors() if kind.takes(decision))
-        self._executor = kind(SetUp(transport, decision, self.schedule, self.tag, starts, scratch))
+        executor_class = next(candidate for candidate in executors() if candidate.takes(decision))
+        self._executor = executor_class(SetUp(transport, decision, self.schedule, self.tag, starts, scratch))
         self.plans: dict[tuple[int, int], Plan] = {}
         self.last_call = 0  # sequence number of the last blocking call that used it, for LRU eviction
         self.interrupted = False  # a run was interrupted, so its messages or flag updates may still arrive
@@ -333,18 +345,23 @@ class Collective:
         Raises:
             AgreedError: On all ranks, if any rank cannot bind its buffers.
         """
-        plan, failure = None, None
+        plan = None
+        failure = None
+        problem = None
         try:
             self._executor.connect(buffer)
             plan = Plan(self, buffer, out, wrap)
-        except AgreedError:
+        except AgreedError:  # all ranks have raised it, so they need no exchange
             self.transport.return_tag(self.tag)
             raise
         except Exception as error:
             failure = error
-        message = None if failure is None else f"the buffers cannot be bound: {type(failure).__name__}: {failure}"
-        all_bound = all_true and all_true(failure is None)
-        if not all_bound and any(problems := self.transport.exchange(message, "bind a plan")):
+            problem = f"the buffers cannot be bound: {type(error).__name__}: {error}"
+
+        problems: Sequence[str | None] = ()
+        if all_true is None or not all_true(failure is None):
+            problems = self.transport.exchange(problem, "bind a plan")
+        if any(problems):
             if plan:
                 plan.free()
             self.transport.return_tag(self.tag)
@@ -352,7 +369,8 @@ class Collective:
                 raise_together(problems)
             except AgreedError as agreed:
                 raise agreed from failure
-        return plan  # type: ignore[return-value]  # None only if an error was raised above
+        assert plan is not None
+        return plan
 
     def plan_for(self, buffer: NDArray, out: NDArray | None) -> Plan:
         """Return this rank's cached plan for `buffer` and `out`, creating it if necessary.
@@ -363,7 +381,8 @@ class Collective:
         if key in self.plans:
             return self.plans[key]
         if len(self.plans) == CACHED_BUFFERS:
-            self.drop(min(self.plans, key=lambda key: self.plans[key].last_call))
+            oldest = min(self.plans, key=lambda cached: self.plans[cached].last_call)
+            self.drop(oldest)
         self.plans[key] = Plan(self, buffer, out)
         return self.plans[key]
 
@@ -395,5 +414,6 @@ class Collective:
 
 def addresses_of(buffer: NDArray, out: NDArray | None) -> tuple[int, int]:
     """Return the addresses of `buffer` and `out` (-1 for one that is no array), as the key of a cached plan."""
-    first, second = (address_of(array) if hasattr(array, "flags") else -1 for array in (buffer, out))
-    return first, second
+    buffer_address = address_of(buffer) if hasattr(buffer, "flags") else -1
+    out_address = address_of(out) if hasattr(out, "flags") else -1
+    return buffer_address, out_address

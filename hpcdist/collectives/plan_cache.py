@@ -40,7 +40,8 @@ class PlanCache:
     def __init__(self, transport: MpiTransport, same_call: Callable[..., bool]) -> None:
         """`same_call` is the communicator's check that all ranks make the same call; see `BlockingCalls`."""
         self.collectives: dict[tuple, Collective] = {}
-        self._transport, self._same_call = transport, same_call
+        self._transport = transport
+        self._same_call = same_call
         self._calls = 0
         self.scratch: Scratch | None = None
         self.rest: Callable[[Hashable], object] | None = None
@@ -55,48 +56,59 @@ class PlanCache:
 
     def attempt(self, call: PlannedCall) -> bool:
         """Run `call` if all ranks have cached its set-up, even for other arrays. Return whether it ran. Collective."""
-        known, plan = self.collectives.get(self.key_of(call)), None
-        if known and not known.interrupted:
+        collective = self.collectives.get(self.key_of(call))
+        plan = None
+        if collective and not collective.interrupted:
             with suppress(Exception):  # `run` tries again, and reports the error on all ranks
-                plan = known.plan_for(call.buffer, call.out)
+                plan = collective.plan_for(call.buffer, call.out)
         if plan is None:
-            return self._same_call()
-        if same := self._same_call(plan.collective.identity):
+            return self._same_call()  # the other ranks may have a plan, and must learn that this one has none
+        is_same_call = self._same_call(plan.collective.identity)
+        if is_same_call:
             self.execute(plan)
-        return same
+        return is_same_call
 
     def run(self, call: PlannedCall) -> None:
         """Exchange and validate the arguments of all ranks, and run a cached or new plan for them. Collective."""
         signature, buffer, out, starts = call
-        key, otherwise = self.key_of(call), (signature, DIFFERENT)
-        interrupted = any(
-            self.collectives[candidate].interrupted for candidate in (key, otherwise) if candidate in self.collectives
-        )
+        key = self.key_of(call)
+        key_if_different = (signature, DIFFERENT)
+        is_interrupted = self.is_interrupted(key) or self.is_interrupted(key_if_different)
         problem = problem_of_sharing(signature) or problem_of_options(signature, self._transport)
-        problem = problem or (INTERRUPTED if interrupted else None)
-        info, table, alike = gather(self._transport, signature, problem, buffer, out, None)
-        key = key if alike else otherwise
+        if not problem and is_interrupted:
+            problem = INTERRUPTED
+        info, table, has_same_places = gather(self._transport, signature, problem, buffer, out, None)
+        if not has_same_places:
+            key = key_if_different
         if key in self.collectives:
             self.execute(self.collectives[key].bind_cached(buffer, out))
             return
-        info = replace(info, not_bounced=info.not_bounced or "the arrays were to be reduced without copies")
+        if not info.not_bounced:
+            info = replace(info, not_bounced="the arrays were to be reduced without copies")
         decision = decide_together(self._transport, info, table)
-        self.keep(key, self.collective_for(key, decision, starts).bind_together(buffer, out))
+        collective = self.collective_for(key, decision, starts)
+        self.keep(key, collective.bind_together(buffer, out))
+
+    def is_interrupted(self, key: tuple) -> bool:
+        """Return whether a set-up is cached for `key`, and one of its runs was interrupted."""
+        collective = self.collectives.get(key)
+        return collective is not None and collective.interrupted
 
     def collective_for(self, key: tuple, decision: Decision, starts: tuple[NDArray, NDArray] | None) -> Collective:
         """Return a new set-up for the cache key `key`, and evict another if the cache is full. Collective."""
         if len(self.collectives) == CACHED_PLANS:
-            oldest = min(
-                self.collectives, key=lambda cached: self.collectives[cached].last_call
-            )  # the same on all ranks
+            # All ranks have made the same calls, so they evict the same set-up.
+            oldest = min(self.collectives, key=lambda cached: self.collectives[cached].last_call)
             self.collectives.pop(oldest).free(self.all_true)
         return Collective(self._transport, decision, identity_of(key), starts, self.scratch)
 
     def keep(self, key: tuple, plan: Plan) -> None:
         """Cache the first plan of a result of `collective_for`, and run it. Collective."""
-        plan.collective.plans[plan.key], self.collectives[key] = plan, plan.collective
+        plan.collective.plans[plan.key] = plan
+        self.collectives[key] = plan.collective
         self.execute(plan)
-        if key[0].counts == PER_RANK:  # the key does not identify such counts
+        signature, _ = key
+        if signature.counts == PER_RANK:  # the key does not identify such counts
             self.collectives.pop(key).free(self.all_true)
 
     def all_true(self, is_true: bool) -> bool:
@@ -121,5 +133,5 @@ class PlanCache:
 
     def clear(self) -> None:
         """Free all plans, and with them their references to arrays. Collective."""
-        for key in [*self.collectives]:
+        for key in list(self.collectives):
             self.collectives.pop(key).free()

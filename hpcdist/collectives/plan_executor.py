@@ -69,6 +69,8 @@ class PlanExecutor(ABC):
     def _host_call(self, buffer: NDArray, out: NDArray | None) -> ValidCall:
         """Return the call on these host arrays."""
         signature = self.decision.signature
-        counts = [np.diff(starts) for starts in self.starts] if self.starts else [None, None]
-        given = Arguments(signature.call, buffer, out, signature.op, AUTO, signature.root, *counts)
-        return validated_for_plan(given, self.transport)
+        arguments = Arguments(signature.call, buffer, out, signature.op, AUTO, signature.root)
+        if self.starts:
+            input_starts, output_starts = self.starts
+            arguments = arguments._replace(counts=np.diff(input_starts), out_counts=np.diff(output_starts))
+        return validated_for_plan(arguments, self.transport)

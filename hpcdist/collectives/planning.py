@@ -62,28 +62,40 @@ def make_plan(transport: MpiTransport, given: Arguments, options: PlanOptions) -
         return _make_plan(transport, viewed, options, gpu)
 
 
-def _make_plan(transport: MpiTransport, given: Arguments, options: PlanOptions, gpu: int | None) -> Plan:
+def _make_plan(transport: MpiTransport, arguments: Arguments, options: PlanOptions, gpu: int | None) -> Plan:
     """Create a plan on NumPy or CuPy arrays. `gpu` is their GPU if they are views of PyTorch's tensors."""
-    buffer, out, stored = given.buffer, given.out, options.topology
-    stand_ins = None
-    if isinstance(stored, Hierarchy):  # from a checkpoint, whose order of sums must be kept
-        options = options._replace(topology=stored.nodes.tolist())
-    call, signature, problem = None, Signature(str(given.collective), -1, "", "", ""), None
+    hierarchy = None
+    if isinstance(options.topology, Hierarchy):  # from a checkpoint, whose order of sums must be kept
+        hierarchy = options.topology
+        options = options._replace(topology=hierarchy.nodes.tolist())
+
+    # A rank with invalid arguments still takes part in `gather`, which raises the error on all ranks.
+    call = None
+    problem = None
     try:
-        call, signature = _validated(transport, given, options)
-        if gpu is not None and isinstance(call, DeviceCall) and (stand_ins := _stand_ins(call.device, buffer, out)):
-            buffer, out = stand_ins.before[0], None if out is None else stand_ins.after[1]
+        call, signature = _validated(transport, arguments, options)
     except InvalidCallError as error:
+        signature = Signature(str(arguments.collective), count=-1, dtype="", op="", algorithm="")
         problem = str(error)
-    info, table, _ = gather(transport, signature, problem, out if buffer is None else buffer, out, options.selection)
+    stand_ins = None
+    if gpu is not None and isinstance(call, DeviceCall):
+        stand_ins = _stand_ins(call.device, arguments.buffer, arguments.out)
+    buffer, out = _arrays_to_bind(arguments, stand_ins)
+    if buffer is None:  # only the root of a scatter has an input
+        buffer = out
+    info, table, _ = gather(transport, signature, problem, buffer, out, options.selection)
     assert call
-    if isinstance(stored, Hierarchy):
-        info = replace(info, domains=stored.domains, nics=stored.nics, racks=stored.racks)
+
+    if hierarchy is not None:
+        info = replace(info, domains=hierarchy.domains, nics=hierarchy.nics, racks=hierarchy.racks)
     if call.has_own_counts:
-        info = replace(info, signature=replace(signature, count=_largest_count(transport, call) * transport.size))
+        largest_count = _largest_count(transport, call)
+        info = replace(info, signature=replace(signature, count=largest_count * transport.size))
     decision = decide_together(transport, info, table)
+
     if not _exposes_arrays(decision):
-        buffer, out, stand_ins = given.buffer, given.out, None
+        stand_ins = None
+    buffer, out = _arrays_to_bind(arguments, stand_ins)
     wrap = None
     if gpu is not None:
         from hpcdist.executor.gpu.tensor_run import TensorRun
@@ -95,6 +107,8 @@ def _make_plan(transport: MpiTransport, given: Arguments, options: PlanOptions, 
         if not decision.bounced:
             raise
         info = replace(info, not_bounced=error.reason)
+
+    # The bounce buffers could not be allocated, so all ranks choose again without them.
     decision = decide_together(transport, info, table)
     return Collective(transport, decision, starts=call.starts).bind_together(buffer, out)
 
@@ -107,90 +121,118 @@ def _stand_ins(device: Accelerator, buffer: DeviceArray, out: DeviceArray | None
     from hpcdist.executor.gpu.tensor_run import StandIns
 
     try:
-        own = [idle(device, array.size, array.dtype).reshape(array.shape) for array in arrays]
+        shareable = [idle(device, array.size, array.dtype).reshape(array.shape) for array in arrays]
     except MemoryError:  # the data is then staged through the host, and `why_path` says why
         return None
-    return StandIns(device, (own[0], buffer), (arrays[-1], own[-1]))
+    return StandIns(device, before=(shareable[0], buffer), after=(arrays[-1], shareable[-1]))
+
+
+def _arrays_to_bind(arguments: Arguments, stand_ins: StandIns | None) -> tuple[Any, Any]:
+    """Return the plan's `buffer` and `out`: the stand-ins if there are any, or else the caller's arrays."""
+    if stand_ins is None:
+        return arguments.buffer, arguments.out
+    buffer, _ = stand_ins.before
+    if arguments.out is None:
+        return buffer, None
+    _, out = stand_ins.after
+    return buffer, out
 
 
 def _exposes_arrays(decision: Decision) -> bool:
     """Return whether other processes, or the MPI library on their behalf, access a plan's device arrays."""
-    algorithm = decision.signature.algorithm
-    return algorithm not in (ONE_KERNEL, NCCL) and (decision.path != STAGED or decision.maps_peer_memory)
+    if decision.signature.algorithm in (ONE_KERNEL, NCCL):
+        return False
+    return decision.path != STAGED or decision.maps_peer_memory
 
 
-def _validated(transport: MpiTransport, given: Arguments, options: PlanOptions) -> tuple[ValidCall, Signature]:
+def _validated(transport: MpiTransport, arguments: Arguments, options: PlanOptions) -> tuple[ValidCall, Signature]:
     """Check this rank's arguments, and return its arrays and what must be equal on all ranks."""
-    collective = given.collective
+    collective = arguments.collective
     if collective not in CALLS:
         raise InvalidCallError(f"there is no collective {collective!r} for plans; choose from {', '.join(CALLS)}")
-    try:
-        nodes = None if options.topology is None else tuple(options.topology)
-    except TypeError as error:
-        raise InvalidCallError(
-            f"the topology must be node numbers, one per rank, not {options.topology!r:.60}: {error}"
-        ) from None
-    refuse_function(given.algorithm)
-    call = validated_for_plan(given._replace(algorithm=AUTO), transport)
+    nodes = _node_numbers(options.topology)
+    refuse_function(arguments.algorithm)
+    call = validated_for_plan(arguments._replace(algorithm=AUTO), transport)
     if collective == "allreduce":
-        algorithm = settled(given.algorithm, transport.size, nodes or transport.topology)
+        algorithm = settled(arguments.algorithm, transport.size, nodes or transport.topology)
     else:
-        algorithm = _known_or_first(collective, str(given.algorithm))
-    is_on_device = isinstance(call, DeviceCall)
+        algorithm = _algorithm_or_fallback(collective, str(arguments.algorithm))
+    path = asked_for(options.path) if isinstance(call, DeviceCall) else options.path
     signature = replace(
         call.signature,
         algorithm=str(algorithm),
         segment_nbytes=options.segment_nbytes,
         topology=nodes,
-        path=str(asked_for(options.path) if is_on_device else options.path),
+        path=str(path),
         codec=str(options.codec),
     )
-    problem = _device_problem(call, given) if is_on_device else None
-    if (
-        problem := problem
-        or next(plan_problems(signature, transport), None)
-        or problem_of_options(signature, transport)
-    ):
+    if isinstance(call, DeviceCall) and (problem := _device_problem(call, arguments)):
+        raise InvalidCallError(problem)
+    if problem := next(plan_problems(signature, transport), None):
+        raise InvalidCallError(problem)
+    if problem := problem_of_options(signature, transport):
         raise InvalidCallError(problem)
     return call, signature
 
 
-def _device_problem(call: ValidCall, given: Arguments) -> str | None:
+def _node_numbers(topology: Any) -> tuple[int, ...] | None:
+    if topology is None:
+        return None
+    try:
+        return tuple(topology)
+    except TypeError as error:
+        raise InvalidCallError(
+            f"the topology must be node numbers, one per rank, not {topology!r:.60}: {error}"
+        ) from None
+
+
+def _device_problem(call: ValidCall, arguments: Arguments) -> str | None:
     """Return an error message unless every rank's device arrays are whole, as the GPU executors need them."""
     if call.collective in ("gather", "scatter"):
         return f"a plan on device arrays cannot {call.collective}; use hpcdist.{call.collective}"
-    if (
-        call.collective in ("allgather", "reduce_scatter")
-        and given.out is not None
-        and given.out.size != given.buffer.size
-    ):
+    may_hold_a_shard = call.collective in ("allgather", "reduce_scatter") and arguments.out is not None
+    if may_hold_a_shard and arguments.out.size != arguments.buffer.size:
         return f"a plan on device arrays takes only whole arrays; omit out, or use hpcdist.{call.collective}"
-    return None if call.has_own_counts else problem_of_buffers(call.collective, given.buffer, given.out)
+    if call.has_own_counts:
+        return None
+    return problem_of_buffers(call.collective, arguments.buffer, arguments.out)
 
 
-def _known_or_first(collective: str, algorithm: str) -> str:
+def _algorithm_or_fallback(collective: str, algorithm: str) -> str:
     """Replace an unknown algorithm for bcast, reduce or alltoall with the one that releases ran for any name."""
-    known = BY_COLLECTIVE[collective] if collective in ("bcast", "reduce", "alltoall") else None
-    if not known or algorithm in (AUTO, SHARED, LIBRARY, *known) or is_reproducible(algorithm):
+    if collective not in ("bcast", "reduce", "alltoall"):
         return algorithm
-    first = next(iter(known))
+    names = list(BY_COLLECTIVE[collective])
+    if algorithm in (AUTO, SHARED, LIBRARY, *names) or is_reproducible(algorithm):
+        return algorithm
+    fallback = names[0]
     warnings.warn(
-        f"{collective} has no algorithm {algorithm!r}, so {first!r} is used; choose from {AUTO}, {', '.join(known)}",
-        stacklevel=6,
+        f"{collective} has no algorithm {algorithm!r}, so {fallback!r} is used; choose from {AUTO}, {', '.join(names)}",
+        stacklevel=6,  # the caller of `hpcdist.plan`
     )
-    return first
+    return fallback
 
 
 def _largest_count(transport: MpiTransport, call: ValidCall) -> int:
     """Check that the ranks of an all-to-all expect what their peers send, and return the largest count. Collective."""
     assert call.starts
-    sent, expected = (np.diff(starts).tolist() for starts in call.starts)
-    arriving, rank = transport.comm.alltoall(sent), transport.rank
-    problems = (
-        f"the ranks' counts do not match: rank {peer} has counts[{rank}]={count}, but out_counts[{peer}]={due}"
-        for peer, (count, due) in enumerate(zip(arriving, expected, strict=True))
-        if count != due
-    )
-    errors, largest = zip(*transport.exchange((next(problems, None), max(sent)), "compare their counts"), strict=True)
-    raise_together(errors, ArgumentError)
-    return int(max(largest))
+    input_starts, output_starts = call.starts
+    send_counts = np.diff(input_starts).tolist()
+    receive_counts = np.diff(output_starts).tolist()
+    incoming_counts = transport.comm.alltoall(send_counts)
+    problem = _count_mismatch(transport.rank, incoming_counts, receive_counts)
+    answers = transport.exchange((problem, max(send_counts)), "compare their counts")
+    problems, largest_counts = zip(*answers, strict=True)
+    raise_together(problems, ArgumentError)
+    return int(max(largest_counts))
+
+
+def _count_mismatch(rank: int, incoming_counts: list[int], receive_counts: list[int]) -> str | None:
+    """Return an error message for the first peer that sends `rank` another count than it expects, or None."""
+    for peer, (count, expected) in enumerate(zip(incoming_counts, receive_counts, strict=True)):
+        if count != expected:
+            return (
+                f"the ranks' counts do not match: rank {peer} has counts[{rank}]={count}, "
+                f"but out_counts[{peer}]={expected}"
+            )
+    return None
