@@ -43,7 +43,8 @@ def why_no_device_plan(transport: MpiTransport) -> str | None:
         problem = "its calls on device memory need MPI_THREAD_MULTIPLE, and MPI was initialized without it"
     elif transport in _WORKERS:
         problem = _WORKERS[transport].order.why_full()
-    return format_rank_messages(transport.exchange(problem, "compare their thread levels")) or None
+    problems = transport.exchange(problem, "compare their thread levels")
+    return format_rank_messages(problems) or None
 
 
 class _Worker:
@@ -104,11 +105,18 @@ class DeviceLibraryPlans(PlanExecutor):
         """See `PlanExecutor`."""
         device = accelerator_of(buffer)
         assert device
-        array = (buffer if out is None else out).reshape(-1)
+        if out is None:
+            array = buffer.reshape(-1)
+            input_copy = None
+        else:  # the library works in place on `out`
+            array = out.reshape(-1)
+            input_copy = (out, buffer)
         call = self.decision.signature.call
-        build = {"allreduce": self._allreduce, "reduce_scatter": self._reduce_scatter, "allgather": self._allgather}
-        steps = [device.use, *build[call](array, device)] if array.size else []
-        input_ready = InputReady(device, None if out is None else (out, buffer))
+        builders = {"allreduce": self._allreduce, "reduce_scatter": self._reduce_scatter, "allgather": self._allgather}
+        steps: list[Step] = []
+        if array.size:
+            steps = [device.use, *builders[call](array, device)]
+        input_ready = InputReady(device, input_copy)
         where = f"rank {self.transport.rank} of {self.transport.size} in MPI's {call} ({array.nbytes} bytes on a GPU)"
         return DeviceLibraryRun(self._worker, self.tag, input_ready, steps, where)
 
@@ -118,17 +126,21 @@ class DeviceLibraryPlans(PlanExecutor):
 
     def _offsets(self, count: int) -> list[int]:
         """Return the offset of each rank's part, followed by `count`."""
+        if self.starts:
+            input_starts, _ = self.starts
+            return input_starts.tolist()
         size = self.transport.size
-        return self.starts[0].tolist() if self.starts else [count * rank // size for rank in range(size + 1)]
+        return [count * rank // size for rank in range(size + 1)]
 
     def _allreduce(self, array: DeviceArray, device: Accelerator) -> list[Step]:
         return [partial(self._worker.comm.Allreduce, MPI.IN_PLACE, _typed(array), self._op)]
 
     def _allgather(self, array: DeviceArray, device: Accelerator) -> list[Step]:
         offsets = self._offsets(array.size)
-        layout = np.diff(offsets).tolist(), offsets[:-1]
-        parts = [array.view(np.uint8), layout, opaque_datatype(array.dtype.itemsize)]
-        return [partial(self._worker.comm.Allgatherv, MPI.IN_PLACE, parts)]
+        counts = np.diff(offsets).tolist()
+        displacements = offsets[:-1]
+        message = [array.view(np.uint8), (counts, displacements), opaque_datatype(array.dtype.itemsize)]
+        return [partial(self._worker.comm.Allgatherv, MPI.IN_PLACE, message)]
 
     def _reduce_scatter(self, array: DeviceArray, device: Accelerator) -> list[Step]:
         """Pad unequal parts for MPI_Reduce_scatter_block: Open MPI's MPI_Reduce_scatter cannot take device memory."""
@@ -141,13 +153,14 @@ class DeviceLibraryPlans(PlanExecutor):
             copies = [(blocks[rank * longest :][: part.size], part) for rank, part in enumerate(parts)]
             steps.append(partial(_copy, device, copies))
         total = idle(device, longest, array.dtype)
-        own = parts[self.transport.rank]
+        own_part = parts[self.transport.rank]
         steps.append(partial(self._worker.comm.Reduce_scatter_block, _typed(blocks), _typed(total), self._op))
-        steps.append(partial(_copy, device, [(own, total[: own.size])]))
+        steps.append(partial(_copy, device, [(own_part, total[: own_part.size])]))
         return steps
 
 
 def _typed(array: DeviceArray) -> list[object]:
+    """Return mpi4py's buffer specification for `array`."""
     return [array.view(np.uint8), MPI.Datatype.fromcode(array.dtype.char)]
 
 

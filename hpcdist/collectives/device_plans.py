@@ -18,7 +18,7 @@ from hpcdist.collectives.peer_access import neighbors
 from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
 from hpcdist.device import Accelerator, accelerator_of
 from hpcdist.device.paths import HOST, STAGED
-from hpcdist.executor.averaged import Averaged, accumulator_format
+from hpcdist.executor.averaged import AccumulatorFormat, Averaged, accumulator_format
 from hpcdist.executor.bind import BoundProgram, scratch_array
 from hpcdist.executor.gpu.one_kernel import OneKernel, OneKernelProgram
 from hpcdist.executor.gpu.peer_memory import PeerMemoryProgram
@@ -57,7 +57,8 @@ class OneKernelPlans(PlanExecutor):
     def bind(self, buffer: NDArray, out: NDArray | None) -> Bound:
         """See `PlanExecutor`."""
         assert self._kernel
-        return OneKernelProgram(self._kernel, self.decision.signature.op, buffer, buffer if out is None else out)
+        result = buffer if out is None else out
+        return OneKernelProgram(self._kernel, self.decision.signature.op, buffer, result)
 
     def forget_memory(self) -> None:
         """See `PlanExecutor`."""
@@ -88,8 +89,10 @@ class LoweredPlans(PlanExecutor):
         return 0
 
     def _by_peer(self, within_node: T, between_nodes: T) -> list[T]:
+        """Return one of the two values for each rank, depending on whether it is on this rank's node."""
         topology = self.transport.topology
-        return [within_node if node == topology[self.transport.rank] else between_nodes for node in topology]
+        own_node = topology[self.transport.rank]
+        return [within_node if node == own_node else between_nodes for node in topology]
 
     def _staged_peers(self) -> list[bool]:
         """Return for each rank whether messages to and from it pass through host memory."""
@@ -97,13 +100,16 @@ class LoweredPlans(PlanExecutor):
 
     def bind(self, buffer: NDArray, out: NDArray | None) -> Bound:
         """See `PlanExecutor`."""
-        signature, device = self.decision.signature, accelerator_of(buffer)
-        if self._format == (1, HOST_DTYPES[signature.dtype], signature.op):
+        signature = self.decision.signature
+        device = accelerator_of(buffer)
+        input_format = AccumulatorFormat(1, HOST_DTYPES[signature.dtype], signature.op)
+        if self._format == input_format:
             return self._bind_as_is(buffer, out, device)
         assert device  # codecs need no accumulator
         accumulator = self._array("accumulator", self._format.each * signature.count, self._format.dtype, device)
         reduction = self._bind_as_is(accumulator, None, device)
-        return Averaged(reduction, accumulator, buffer, buffer if out is None else out, self.transport.size, device)
+        result = buffer if out is None else out
+        return Averaged(reduction, accumulator, buffer, result, self.transport.size, device)
 
     def forget_memory(self) -> None:
         """See `PlanExecutor`."""
@@ -112,33 +118,48 @@ class LoweredPlans(PlanExecutor):
     def _program(self, reads_input: bool) -> Program:
         """Return this rank's operations. With `reads_input`, they read a separate input instead of working in place."""
         if reads_input not in self._programs:
-            decision = self.decision
-            between, inside = (
-                max(1, nbytes // self._format.dtype.itemsize)
-                for nbytes in (decision.segment_nbytes, decision.node_segment_nbytes)
-            )
-            self._programs[reads_input] = lower(
-                self.schedule,
-                self.transport.rank,
-                self._chunk_map(),
-                self._by_peer(inside, between),
-                staged=False if decision.signature.codec else self._staged_peers(),  # a codec stages its own messages
-                average=self._format.op == "avg",
-                reachable=self._reach(),
-                reads_input=reads_input,
-                piece=self._piece(),
-            )
+            self._programs[reads_input] = self._lowered(reads_input)
         return self._programs[reads_input]
 
+    def _lowered(self, reads_input: bool) -> Program:
+        decision = self.decision
+        itemsize = self._format.dtype.itemsize
+        segments = self._by_peer(
+            within_node=max(1, decision.node_segment_nbytes // itemsize),
+            between_nodes=max(1, decision.segment_nbytes // itemsize),
+        )
+        staged = False if decision.signature.codec else self._staged_peers()  # a codec stages its own messages
+        return lower(
+            self.schedule,
+            self.transport.rank,
+            self._chunk_map(),
+            segments,
+            staged=staged,
+            average=self._format.op == "avg",
+            reachable=self._reach(),
+            reads_input=reads_input,
+            piece=self._piece(),
+        )
+
     def _chunk_map(self) -> ChunkMap:
-        schedule, count = self.schedule, self.decision.signature.count
-        chunk_map = ChunkMap.near_equal(schedule, count, count if schedule.input_chunks else 0)
+        """Return the offsets of the chunks, in elements of the accumulator's dtype."""
+        schedule = self.schedule
+        count = self.decision.signature.count
+        input_count = count if schedule.input_chunks else 0
+        chunk_map = ChunkMap.near_equal(schedule, count, input_count)
         if self.starts:
-            source, target = (tuple(offsets.tolist()) for offsets in self.starts)
-            chunk_map = ChunkMap(schedule.chunks, target[-1], starts=target)
-            if inputs := schedule.input_chunks:
-                chunk_map = replace(chunk_map, input_chunks=inputs, input_count=source[-1], input_starts=source)
-        return chunk_map.stretched(self._format.each) if self._format.each > 1 else chunk_map
+            input_starts, output_starts = (tuple(offsets.tolist()) for offsets in self.starts)
+            chunk_map = ChunkMap(schedule.chunks, output_starts[-1], starts=output_starts)
+            if schedule.input_chunks:
+                chunk_map = replace(
+                    chunk_map,
+                    input_chunks=schedule.input_chunks,
+                    input_count=input_starts[-1],
+                    input_starts=input_starts,
+                )
+        if self._format.each > 1:
+            return chunk_map.stretched(self._format.each)
+        return chunk_map
 
     def _inbox(self, program: Program, buffer: NDArray, device: Accelerator | None) -> NDArray:
         return self._array("messages", program.inbox + program.outbox, buffer.dtype, device, pinned=program.staged)
@@ -149,7 +170,8 @@ class LoweredPlans(PlanExecutor):
         """Return the scratch array for `purpose`, which all plans on `device` share."""
         if self._scratch:
             return self._scratch(purpose, count, dtype, pinned)
-        key = device.identity if device else HOST, purpose, count
+        location = device.identity if device else HOST
+        key = (location, purpose, count)
         if key not in self._arrays:
             self._arrays[key] = scratch_array(count, dtype, device, pinned)
         return self._arrays[key]
@@ -176,7 +198,8 @@ class PeerMemoryPlans(LoweredPlans):
     def _bind_as_is(self, buffer: NDArray, out: NDArray | None, device: Accelerator | None) -> Bound:
         result = buffer if out is None else out
         self.transport.exported.setdefault(self.tag, []).extend((buffer, result))
-        program = self._program(reads_input=out is not None and self.decision.signature.call == "allreduce")
+        reads_input = out is not None and self.decision.signature.call == "allreduce"
+        program = self._program(reads_input)
         inbox = self._inbox(program, buffer, device)
         return PeerMemoryProgram(program, self.transport, buffer, result, self._format.op, self.tag, inbox)
 
@@ -190,14 +213,20 @@ class MessagePlans(LoweredPlans):
         return True
 
     def _bind_as_is(self, buffer: NDArray, out: NDArray | None, device: Accelerator | None) -> Bound:
-        program = self._program(False)
-        source = buffer if self.schedule.input_chunks else None
+        program = self._program(reads_input=False)
+        result = buffer if out is None else out
+        source = None
+        copy_from = None
+        if self.schedule.input_chunks:  # the schedule reads a separate input, as an all-to-all does
+            source = buffer
+        elif out is not None:  # the schedule works in place, on a copy of the input in `out`
+            copy_from = buffer
         return BoundProgram(
             program,
-            self._carrier(program, device),
-            buffer if out is None else out,
+            self._message_transport(program, device),
+            result,
             source=source,
-            copy_from=buffer if out is not None and source is None else None,
+            copy_from=copy_from,
             op=self._format.op,
             tag=self.tag,
             inbox=self._inbox(program, buffer, device),
@@ -205,12 +234,16 @@ class MessagePlans(LoweredPlans):
             device_inbox=self._array("unstaged messages", program.device_inbox, buffer.dtype, device),
         )
 
-    def _carrier(self, program: Program, device: Accelerator | None) -> Transport:
-        carrier: Transport = self.transport
+    def _message_transport(self, program: Program, device: Accelerator | None) -> Transport:
+        """Return the MPI transport, wrapped for CUDA IPC and for the codec if the decision uses them."""
+        transport: Transport = self.transport
         if device and self.decision.maps_peer_memory:
-            carrier = IpcTransport(self.transport, device, self.transport.exported.setdefault(self.tag, []))
+            exported = self.transport.exported.setdefault(self.tag, [])
+            transport = IpcTransport(self.transport, device, exported)
         if not self.decision.signature.codec:
-            return carrier
+            return transport
         starts = [program.chunk_map.start(chunk) for chunk in range(self.schedule.chunks + 1)]
-        coded = carrier, codec_of(self.decision.signature.codec), starts
-        return DeviceCodedTransport(*coded, device, self._staged_peers()) if device else CodedTransport(*coded)
+        codec = codec_of(self.decision.signature.codec)
+        if device:
+            return DeviceCodedTransport(transport, codec, starts, device, self._staged_peers())
+        return CodedTransport(transport, codec, starts)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cached_property, partial
 
 import numpy as np
@@ -29,6 +30,7 @@ from hpcdist.util.backoff import AWAKE
 from hpcdist.util.sizes import format_bytes
 
 ABORTABLE_POLL_NS = 500_000  # how long a wait that can be aborted lasts between two checks
+_NO_CONVERSION = tuple  # a call that does nothing, and needs no Python frame
 
 
 class HostPlans(PlanExecutor):
@@ -36,9 +38,9 @@ class HostPlans(PlanExecutor):
 
     def __init__(self, set_up: SetUp) -> None:
         super().__init__(set_up)
-        transport, decision = self.transport, self.decision
+        decision = self.decision
         self._is_zero_copy = is_shared(decision.signature.algorithm) and not decision.bounced
-        self._neighbors = decision.hierarchy.node_of(transport.rank, 0).ranks
+        self._neighbors = decision.hierarchy.node_of(self.transport.rank, 0).ranks
         self._banks: Banks | None = None
         self._accumulator: NDArray | None = None
         self._programs: dict[bool, UnboundProgram] = {}  # by whether the neighbors read a separate input
@@ -56,92 +58,141 @@ class HostPlans(PlanExecutor):
     def bind(self, buffer: NDArray, out: NDArray | None) -> HostRun:
         """See `PlanExecutor`. The first call is collective if the plans share memory."""
         call = self._host_call(buffer, out)
-        transport, decision = self.transport, self.decision
-        at_once = decision.is_direct or (self._reach.at_once and len(self._neighbors) == transport.size)
-        data = Format.of(call.collective, call.dtype, call.op, at_once, transport.size)
-        count = _count_to_serve(call, decision)
+        transport = self.transport
+        decision = self.decision
+        data_format = Format.of(call.collective, call.dtype, call.op, self._sums_at_once(), transport.size)
+        capacity = _count_to_serve(call, decision)
         if not self._is_set_up:
-            self._set_up(count, call.count, data)
-        arguments, conversions = call.run_arguments(count // transport.size), None
-        source, target = call.source, call.target
-        if (wide := self._accumulator) is not None:
-            conversions = conversions_for(call, wide, transport.size)
-            arguments = arguments._replace(source=address_of(wide), target=address_of(wide))
-            source = target = wide
+            self._set_up(capacity, call.count, data_format)
+
+        arguments = call.run_arguments(capacity // transport.size)
+        conversions = None
+        source = call.source
+        target = call.target
+        accumulator = self._accumulator
+        if accumulator is not None:
+            conversions = conversions_for(call, accumulator, transport.size)
+            arguments = arguments._replace(source=address_of(accumulator), target=address_of(accumulator))
+            source = target = accumulator
+
         reads_input = self._is_zero_copy and source is not target and memory_of(source) is not None
         if reads_input not in self._programs:
-            self._programs[reads_input] = self._lowered(count, data, reads_input)
-        program = TypedProgram(self._programs[reads_input], data.elements, f"{call.op}, {call.dtype}")
+            self._programs[reads_input] = self._lowered(capacity, data_format, reads_input)
+        program = TypedProgram(self._programs[reads_input], data_format.elements, f"{call.op}, {call.dtype}")
         if is_read_only(source) and not reads_input and program.sends_input(target is not None):
+            # UCX cannot send from read-only pages over RDMA, so each run sends a copy.
             call.source = np.empty_like(source)
-            conversions = partial(np.copyto, call.source.view(np.uint8), source.view(np.uint8)), tuple
+            copy_input = partial(np.copyto, call.source.view(np.uint8), source.view(np.uint8))
+            conversions = (copy_input, _NO_CONVERSION)
             arguments = call.run_arguments(arguments.largest)
-        arrays: list[list[NDArray]] = []
-        if self._is_zero_copy:
-            assert source is not None
-            assert target is not None
-            arrays = [views(transport, array, self._neighbors) for array in (source if reads_input else target, target)]
-        addresses = [(address_of(one), address_of(other)) for one, other in zip(*arrays, strict=True)]
+
+        node_arrays = self._node_arrays(source, target, reads_input)
+        addresses = [(address_of(node_source), address_of(node_target)) for node_source, node_target in node_arrays]
         executor = Executor(transport, self.tag, decision.compiled, self._banks, addresses)
         _make_abortable(executor, transport)
-        run = HostRun(executor, program, arguments, (call, wide, arrays), conversions, decision.bounced)
-        starts = call.starts and (call.starts[0].tolist(), call.starts[1].tolist())
-        run.payload = program.sent_nbytes(call.count, starts)
+        owners = (call, accumulator, node_arrays)
+        run = HostRun(executor, program, arguments, owners, conversions, decision.bounced)
+        run.payload = _sent_nbytes(program, call)
         return run
 
-    def _set_up(self, count: int, length: int, data: Format) -> None:
-        """Allocate the banks for up to `count` elements, and any accumulator for `length`. Collective."""
-        transport, decision = self.transport, self.decision
+    def _sums_at_once(self) -> bool:
+        """Return whether every sum combines the contributions of all ranks in one pass."""
+        if self.decision.is_direct:
+            return True
+        return self._reach.at_once and len(self._neighbors) == self.transport.size
+
+    def _node_arrays(
+        self, source: NDArray | None, target: NDArray | None, reads_input: bool
+    ) -> list[tuple[NDArray, NDArray]]:
+        """Return the (input, output) of each rank of the node, or nothing unless the plan is zero-copy."""
+        if not self._is_zero_copy:
+            return []
+        assert source is not None
+        assert target is not None
+        if not reads_input:
+            source = target
+        sources = views(self.transport, source, self._neighbors)
+        targets = views(self.transport, target, self._neighbors)
+        return list(zip(sources, targets, strict=True))
+
+    def _set_up(self, capacity: int, count: int, data_format: Format) -> None:
+        """Allocate the banks for up to `capacity` elements, and any accumulator for `count`. Collective."""
+        transport = self.transport
+        decision = self.decision
+        itemsize = data_format.elements.itemsize
         if decision.bounced:
-            # A pairwise reduction may publish the whole array in every step.
-            copies = len(self.schedule.steps) if algorithms.is_reproducible(decision.signature.algorithm) else 1
-            bank_nbytes = bank_nbytes_for(copies * count * data.elements.itemsize, decision.hierarchy)
-            memory = pool_of(transport).bounce_buffer(self.tag, buffer_nbytes(bank_nbytes), not decision.is_explicit)
-            self._banks = Banks(transport, decision.hierarchy, memory, bank_nbytes)
-            if wants_single_copy(decision):
-                probes = transport.exchange(own_probe(), "offer their memory")
-                if all(transport.exchange(all(map(can_read, probes)), "read each other's memory")):
-                    self._banks.processes = [probe.process for probe in probes]
+            self._set_up_bounce_buffer(capacity * itemsize)
         elif self._is_zero_copy and decision.compiled:
             self._banks = Banks(transport, decision.hierarchy, pool_of(transport).flag(self.tag), CACHE_LINE)
-        if data.accumulator:
-            nbytes = length * data.elements.itemsize
-            what = f"an average's accumulator of {format_bytes(nbytes)}"
-            memory = pool_of(transport).allocate(nbytes, what) if self._is_zero_copy else np.empty(nbytes, np.uint8)
-            self._accumulator = memory.view(data.accumulator.dtype)
+        if data_format.accumulator:
+            nbytes = count * itemsize
+            if self._is_zero_copy:
+                memory = pool_of(transport).allocate(nbytes, f"an average's accumulator of {format_bytes(nbytes)}")
+            else:
+                memory = np.empty(nbytes, np.uint8)
+            self._accumulator = memory.view(data_format.accumulator.dtype)
         self._is_set_up = True
 
-    def _lowered(self, count: int, data: Format, reads_input: bool) -> UnboundProgram:
-        transport, elements = self.transport, data.elements
+    def _set_up_bounce_buffer(self, nbytes: int) -> None:
+        """Allocate the banks for arrays of `nbytes`, and probe for single-copy reads if they are wanted. Collective."""
+        transport = self.transport
+        decision = self.decision
+        # A pairwise reduction may publish the whole array in every step.
+        copies = len(self.schedule.steps) if algorithms.is_reproducible(decision.signature.algorithm) else 1
+        bank_nbytes = bank_nbytes_for(copies * nbytes, decision.hierarchy)
+        memory = pool_of(transport).bounce_buffer(self.tag, buffer_nbytes(bank_nbytes), not decision.is_explicit)
+        self._banks = Banks(transport, decision.hierarchy, memory, bank_nbytes)
+        if wants_single_copy(decision):
+            probes = transport.exchange(own_probe(), "offer their memory")
+            can_read_all = all(map(can_read, probes))
+            if all(transport.exchange(can_read_all, "read each other's memory")):
+                self._banks.processes = [probe.process for probe in probes]
+
+    def _lowered(self, capacity: int, data_format: Format, reads_input: bool) -> UnboundProgram:
+        transport = self.transport
+        elements = data_format.elements
         if self._is_zero_copy:
-            sizes = sizes_for(transport, self.decision, count, elements.itemsize)
+            sizes = sizes_for(transport, self.decision, capacity, elements.itemsize)
             barrier = self._banks.node if self._banks else algorithms.recursive_doubling(len(self._neighbors))
             average = elements.op == "avg"
             return lower_zero_copy(self.schedule, transport.rank, sizes, self._reach, barrier, average, reads_input)
-        program = lowered(transport, self.decision, self.schedule, count, elements, self._banks)
-        return _renumbered(program, transport) if transport.peers else program
+        program = lowered(transport, self.decision, self.schedule, capacity, elements, self._banks)
+        if transport.peers:
+            return _renumbered(program, transport.peers)
+        return program
 
     def forget_memory(self) -> None:
         """Drop the references to the banks and the accumulator, so that their memory can be released."""
-        self._banks = self._accumulator = None
+        self._banks = None
+        self._accumulator = None
 
 
 def _count_to_serve(call: ValidCall, decision: Decision) -> int:
     """Return the length of an array with equal chunks that are as large as the largest chunk of any rank."""
     if not call.starts or call.has_own_counts:
         return decision.signature.count
-    return int(np.diff(call.starts[0]).max()) * len(decision.topology)
+    input_starts, _ = call.starts
+    largest_chunk = int(np.diff(input_starts).max())
+    return largest_chunk * len(decision.topology)
 
 
-def _renumbered(program: UnboundProgram, transport: MpiTransport) -> UnboundProgram:
-    """Address the messages of `program` to the ranks of the transport's communicator."""
-    peers, messages = transport.peers or (), (Action.SEND, Action.RECEIVE)
+def _sent_nbytes(program: TypedProgram, call: ValidCall) -> int:
+    """Return the bytes that this rank sends in messages in one run."""
+    if not call.starts:
+        return program.sent_nbytes(call.count)
+    input_starts, output_starts = call.starts
+    return program.sent_nbytes(call.count, (input_starts.tolist(), output_starts.tolist()))
+
+
+def _renumbered(program: UnboundProgram, peers: Sequence[int]) -> UnboundProgram:
+    """Address the messages of `program` to the communicator's ranks, which `peers` lists for the schedule's."""
     stages = []
     for stage in program.stages:
-        instructions = (
-            instruction._replace(peer=peers[instruction.peer]) if instruction.action in messages else instruction
-            for instruction in stage.instructions
-        )
+        instructions = []
+        for instruction in stage.instructions:
+            if instruction.action in (Action.SEND, Action.RECEIVE):
+                instruction = instruction._replace(peer=peers[instruction.peer])
+            instructions.append(instruction)
         stages.append(stage._replace(instructions=tuple(instructions)))
     return program._replace(stages=tuple(stages))
 

@@ -49,8 +49,8 @@ def why_no_nccl(transport: MpiTransport, gpus: Sequence[GpuAssignment]) -> str |
     """Return why the ranks, which use `gpus`, cannot have another plan with NCCL, or None if they can. Collective."""
     if transport.tolerates_failures:
         return "a fault-tolerant job must be able to abandon a collective"
-    if shared := first_shared_gpu(transport.topology, [gpu.taken for gpu in gpus]):
-        return f"{shared}, and NCCL needs one for each"
+    if shared_gpu := first_shared_gpu(transport.topology, [gpu.taken for gpu in gpus]):
+        return f"{shared_gpu}, and NCCL needs one for each"
     group = _GROUPS.get(transport)
     problem = None
     if bindings() is None:
@@ -59,7 +59,8 @@ def why_no_nccl(transport: MpiTransport, gpus: Sequence[GpuAssignment]) -> str |
         problem = "this communicator uses NCCL on another GPU"
     elif group:
         problem = group.order.why_full()
-    return format_rank_messages(transport.exchange(problem, "look for NCCL")) or None
+    problems = transport.exchange(problem, "look for NCCL")
+    return format_rank_messages(problems) or None
 
 
 def group_of(transport: MpiTransport, device: Any) -> NcclGroup:
@@ -79,7 +80,7 @@ def _join(comm: MPI.Intracomm, unique_id: Any) -> Any:
         agree(comm, False, Failure.of(error))
         raise
     with watchdog.waiting(f"rank {comm.rank} of {comm.size} waits for all ranks to start NCCL"):
-        comm.Ibarrier().Wait()
+        comm.Ibarrier().Wait()  # matches the barrier in `_end_job_unless_all_return`
     agree(comm, True, "")
     return communicator
 
@@ -118,10 +119,15 @@ class NcclGroup:
         self.device = device
         self.rank = transport.rank
         self.size = transport.size
-        self._nccl = nccl = bindings()
+        self._nccl = bindings()
         comm = transport.comm
         device.use()
-        unique_id = comm.bcast(on_all(comm, lambda: nccl.get_unique_id() if comm.rank == 0 else None))
+
+        def create_id_on_rank_0() -> Any:
+            return self._nccl.get_unique_id() if comm.rank == 0 else None
+
+        unique_id = on_all(comm, create_id_on_rank_0)
+        unique_id = comm.bcast(unique_id)
         self._communicator = _join(comm, unique_id)
         self.stream = high_priority_stream(device)
         self.order = StartOrder(comm)
@@ -130,9 +136,11 @@ class NcclGroup:
 
     def enqueue(self, op: str, buffer: DeviceArray, out: DeviceArray, stream: Any) -> None:
         """Call ncclAllReduce on a `CudaStream`. All ranks must do so in the same order, while no plan is running."""
-        datatype, parts = NCCL_TYPES[buffer.dtype.name]
-        codes = (getattr(self._nccl, f"NCCL_{name.upper()}") for name in (datatype, op))
-        self._communicator.allReduce(buffer.data.ptr, out.data.ptr, parts * buffer.size, *codes, stream.raw.ptr)
+        type_name, values_per_element = NCCL_TYPES[buffer.dtype.name]
+        count = values_per_element * buffer.size
+        nccl_type = getattr(self._nccl, f"NCCL_{type_name.upper()}")
+        nccl_op = getattr(self._nccl, f"NCCL_{op.upper()}")
+        self._communicator.allReduce(buffer.data.ptr, out.data.ptr, count, nccl_type, nccl_op, stream.raw.ptr)
 
     def poll(self) -> None:
         """Enqueue the plans that all ranks have started.
@@ -174,7 +182,8 @@ class NcclPlans(PlanExecutor):
 
     def bind(self, buffer: DeviceArray, out: DeviceArray | None) -> NcclRun:
         """See `PlanExecutor`."""
-        return NcclRun(self._group, self.tag, self.decision.signature.op, buffer, buffer if out is None else out)
+        result = buffer if out is None else out
+        return NcclRun(self._group, self.tag, self.decision.signature.op, buffer, result)
 
 
 class NcclRun(Bound):
@@ -186,7 +195,8 @@ class NcclRun(Bound):
         self._group = group
         self._tag = tag
         self._arguments: tuple[Any, ...] = op, buffer, out
-        self._where = f"rank {group.rank} of {group.size} in ncclAllReduce ({op}, {buffer.dtype}, {buffer.nbytes} bytes"
+        self._where = f"rank {group.rank} of {group.size} in ncclAllReduce"
+        self._details = f"{op}, {buffer.dtype}, {buffer.nbytes} bytes"
         self._input_ready: Event
         self._finished: Event | None = None
         self.requests = []
@@ -225,6 +235,6 @@ class NcclRun(Bound):
     def describe(self) -> str:
         """Return whether this rank waits for the other ranks or for the GPU."""
         if not self.running:
-            return f"{self._where}) is between two runs"
+            return f"{self._where} ({self._details}) is between two runs"
         awaited = "the other ranks to start it" if self._finished is None else "NCCL's kernel"
-        return f"{self._where}, run {self._run}): waits for {awaited}"
+        return f"{self._where} ({self._details}, run {self._run}): waits for {awaited}"
