@@ -55,7 +55,8 @@ class Hazards:
         parts = self._parts(start, stop)
         for part in parts:
             self.readers[part].add(operation)
-        return {w for w in (self.writer[part] for part in parts) if w is not None}
+        writers = (self.writer[part] for part in parts)
+        return {writer for writer in writers if writer is not None}
 
     def is_written(self, start: int, stop: int) -> bool:
         """Return whether any recorded operation has written any of the elements `start` to `stop - 1`."""
@@ -66,7 +67,9 @@ class Hazards:
         ranges: list[tuple[int, int]] = []
         for part in self._parts(start, stop):
             if self.writer[part] is None:
-                begin = ranges.pop()[0] if ranges and ranges[-1][1] == self.cuts[part] else self.cuts[part]
+                begin = self.cuts[part]
+                if ranges and ranges[-1][1] == begin:  # merge adjacent ranges
+                    begin, _ = ranges.pop()
                 ranges.append((begin, self.cuts[part + 1]))
         return ranges
 
@@ -77,7 +80,8 @@ class Hazards:
             before |= self.readers[part]
             if (writer := self.writer[part]) is not None:
                 before.add(writer)
-            self.writer[part], self.readers[part] = operation, set()
+            self.writer[part] = operation
+            self.readers[part] = set()
         return before - {operation}
 
 
@@ -120,22 +124,32 @@ class _Lowering:
         self.reach = reach
         self._piece = piece
         self._smallest_segment = min(segments)
-        rows_of = {number: rows for number in steps if len(rows := schedule.steps[number].rows_of(rank))}
-        numbers = sorted({*rows_of, *reach.barriers})
-        self.steps = [(number, self._messages(rows_of.get(number, NO_ROWS))) for number in numbers]
+        self.steps = self._own_steps(steps)
         self.incoming = [self._incoming(number, messages) for number, messages in self.steps]
         self.unstaged: list[dict[int, int]] = [{} for _ in self.steps]
         if any(staged):
             self._separate_unstaged()
-        self.device_inboxes = _two_boxes(self.unstaged)
+        self.device_inboxes = _double_buffer_sizes(self.unstaged)
         self.outgoing = [self._outgoing(messages) for _, messages in self.steps]
-        self.inboxes, self.outboxes = _two_boxes(self.incoming), _two_boxes(self.outgoing)
+        self.inboxes = _double_buffer_sizes(self.incoming)
+        self.outboxes = _double_buffer_sizes(self.outgoing)
         self.hazards: dict[int, Hazards] = defaultdict(Hazards)  # keyed by the rank that owns the memory
         self.operations: list[Operation] = []
         self.barrier: int | None = None  # index of the most recent barrier
         self.at_once = average and at_once
         self._prescale = prescale_for(schedule.size) if average and not at_once else 1
-        self.sums = completed_sums(schedule, rank) if schedule.size % self._prescale else {}
+        needs_final_division = schedule.size % self._prescale != 0
+        self.sums = completed_sums(schedule, rank) if needs_final_division else {}
+
+    def _own_steps(self, numbers: Sequence[int]) -> list[tuple[int, list[_Message]]]:
+        """Return (step number, messages) for the steps in which this rank has a transfer or a barrier."""
+        rows_by_step = {}
+        for number in numbers:
+            rows = self.schedule.steps[number].rows_of(self.rank)
+            if len(rows):
+                rows_by_step[number] = rows
+        own_numbers = sorted({*rows_by_step, *self.reach.barriers})
+        return [(number, self._messages(rows_by_step.get(number, NO_ROWS))) for number in own_numbers]
 
     def _messages(self, rows: Rows) -> list[_Message]:
         """Convert the transfers of a step to messages, dropping empty ones."""
@@ -143,19 +157,21 @@ class _Lowering:
         messages = []
         for row in rows:
             # With unequal counts, a sender knows the length of its input chunk, but not of the receiver's chunks.
-            known = row.src_chunk if self.chunk_map.input_starts and row.src == self.rank else row.dst_chunk
-            if count := self.chunk_map.elements(known, row.count):
+            sends_input = self.chunk_map.input_starts and row.src == self.rank
+            first_chunk = row.src_chunk if sends_input else row.dst_chunk
+            if count := self.chunk_map.elements(first_chunk, row.count):
                 messages.append(_Message(row, start(row.src_chunk), start(row.dst_chunk), count))
         return messages
 
-    def _is_sent(self, m: _Message) -> bool:
-        return m.row.src != m.row.dst and not self.reach.inside(m.row.src, m.row.dst)
+    def _is_sent(self, message: _Message) -> bool:
+        """Return whether a transfer needs a send and a receive, instead of a direct access to memory."""
+        return message.row.src != message.row.dst and not self.reach.inside(message.row.src, message.row.dst)
 
-    def _sends(self, m: _Message) -> bool:
-        return m.row.src == self.rank and self._is_sent(m)
+    def _sends(self, message: _Message) -> bool:
+        return message.row.src == self.rank and self._is_sent(message)
 
-    def _receives(self, m: _Message) -> bool:
-        return m.row.dst == self.rank and self._is_sent(m)
+    def _receives(self, message: _Message) -> bool:
+        return message.row.dst == self.rank and self._is_sent(message)
 
     def _incoming(self, number: int, messages: list[_Message]) -> dict[int, int]:
         """Return {message index: element count} for a step's messages that need the receive staging buffer (inbox).
@@ -163,28 +179,40 @@ class _Lowering:
         A message needs it if its sender is staged, if it is to be reduced, or if the same step also sends from its
         target range. In the last case, receiving in place would deadlock: both ranks would wait for their send first.
         """
-        reads = sorted((m.src_start, m.src_start + m.count) for m in messages if m.row.src == self.rank)
+        reads = sorted(
+            (message.src_start, message.src_start + message.count)
+            for message in messages
+            if message.row.src == self.rank
+        )
         furthest = [0, *accumulate((stop for _, stop in reads), max)]  # the highest end among the first i reads
-        boxed = {}
-        for index, m in enumerate(messages):
-            start, stop = m.dst_start, m.dst_start + m.count
-            unfit = self.staged[m.row.src] or m.row.reduce or start < furthest[bisect_left(reads, (stop, 0))]
-            if (self._receives(m) and unfit) or (number in self.reach.boxed and m.row.dst == self.rank):
-                boxed[index] = m.count
-        return boxed
+        counts = {}
+        for index, message in enumerate(messages):
+            if number in self.reach.boxed and message.row.dst == self.rank:
+                counts[index] = message.count
+            elif self._receives(message):
+                reads_before_stop = bisect_left(reads, (message.dst_start + message.count, 0))
+                overlaps_a_read = message.dst_start < furthest[reads_before_stop]
+                if self.staged[message.row.src] or message.row.reduce or overlaps_a_read:
+                    counts[index] = message.count
+        return counts
 
     def _separate_unstaged(self) -> None:
         """Move the messages that need no staging from the inbox, which is in host memory, to the device inbox."""
         for (_, messages), incoming, unstaged in zip(self.steps, self.incoming, self.unstaged, strict=True):
-            for index in [index for index in incoming if not self.staged[messages[index].row.src]]:
-                unstaged[index] = incoming.pop(index)
+            for index in list(incoming):
+                if not self.staged[messages[index].row.src]:
+                    unstaged[index] = incoming.pop(index)
 
     def _outgoing(self, messages: list[_Message]) -> dict[tuple[int, int], int]:
         """Return {(start, count): count} for the distinct ranges that a step copies to the send staging buffer.
 
         The result is empty unless messages are staged, as they are for device memory that MPI cannot read.
         """
-        return {(m.src_start, m.count): m.count for m in messages if self.staged[m.row.dst] and self._sends(m)}
+        return {
+            (message.src_start, message.count): message.count
+            for message in messages
+            if self.staged[message.row.dst] and self._sends(message)
+        }
 
     def run(self) -> tuple[Operation, ...]:
         """Return all operations of the rank, in dependency order."""
@@ -200,144 +228,162 @@ class _Lowering:
         for (number, messages), incoming, unstaged, outgoing in steps:
             if number in self.reach.barriers:
                 self._barrier(number)
-            self._send_all(number, messages, _places(outgoing, outboxes))
-            places = _places(incoming, inboxes) | _places(unstaged, device_inboxes)
-            for index, m in enumerate(messages):
-                if self._receives(m):
-                    self._receive(number, m, places.get(index, m.dst_start))
+            self._send_all(number, messages, _lay_out(outgoing, outboxes))
+            offsets = _lay_out(incoming, inboxes) | _lay_out(unstaged, device_inboxes)
+            for index, message in enumerate(messages):
+                if self._receives(message):
+                    self._receive(number, message, offsets.get(index, message.dst_start))
             if number in self.reach.boxed:
-                self._fetch(number, messages, places)
+                self._fetch(number, messages, offsets)
             else:
-                self._exchange(number, messages)
-            for index, place in sorted(places.items()):  # the order of a sum must not depend on the path
-                self._consume(number, messages[index], Location(HERE, place))
+                self._access_directly(number, messages)
+            for index, offset in sorted(offsets.items()):  # the order of a sum must not depend on the path
+                self._consume(number, messages[index], Location(HERE, offset))
             self._divide_sums(number)
-        self._copy_the_rest()
+        self._copy_unwritten_chunks()
         return tuple(self.operations)
 
     # --- messages ---
 
-    def _send_all(self, step: int, messages: list[_Message], places: dict[tuple[int, int], int]) -> None:
-        """Add the sends of a step. Ranges in `places` are first copied to that offset of the send staging buffer."""
-        sent = [m for m in messages if self._sends(m)]
-        for m in sent:
-            self._predivide(step, m.src_start, m.count)
-        first_of = {(m.src_start, m.count): m for m in reversed(sent) if self.staged[m.row.dst]}
-        for source, place in places.items():
-            m = first_of[source]
-            self._work(OpKind.COPY, step, m, Location(HERE, place), [self._source(step, m)], m.row.dst)
+    def _send_all(self, step: int, messages: list[_Message], offsets: dict[tuple[int, int], int]) -> None:
+        """Add the sends of a step. Ranges in `offsets` are first copied to that offset of the send staging buffer."""
+        sent = [message for message in messages if self._sends(message)]
+        first_staged: dict[tuple[int, int], _Message] = {}  # by range; one copy serves all messages from a range
+        for message in sent:
+            self._predivide(step, message.src_start, message.count)
+            if self.staged[message.row.dst]:
+                first_staged.setdefault((message.src_start, message.count), message)
+        for source_range, offset in offsets.items():
+            message = first_staged[source_range]
+            self._copy_source(step, message, Location(HERE, offset), message.row.dst)
         # Start with the next rank: if all ranks sent to rank 0 first, its link would be the bottleneck.
-        for m in sorted(sent, key=lambda m: (m.row.dst - self.rank) % self.schedule.size):
-            start = places[m.src_start, m.count] if self.staged[m.row.dst] else self._source(step, m).start
-            self._send(step, m, start)
+        sent.sort(key=lambda message: (message.row.dst - self.rank) % self.schedule.size)
+        for message in sent:
+            if self.staged[message.row.dst]:
+                start = offsets[message.src_start, message.count]
+            else:
+                start = self._source(step, message).start
+            self._send(step, message, start)
 
-    def _cut(self, m: _Message) -> Iterator[tuple[int, int]]:
+    def _cut(self, message: _Message) -> Iterator[tuple[int, int]]:
         """Yield (offset, count) for each segment of a message, or each piece of a transfer through shared memory."""
-        if self.reach.inside(m.row.src, m.row.dst):
-            return m.cut(self._piece or m.count)
-        return m.cut(self.segments[m.row.dst if m.row.src == self.rank else m.row.src])
+        row = message.row
+        if self.reach.inside(row.src, row.dst):
+            return message.cut(self._piece or message.count)
+        peer = row.dst if row.src == self.rank else row.src
+        return message.cut(self.segments[peer])
 
-    def _send(self, step: int, m: _Message, place: int) -> None:
-        for segment, (offset, count) in enumerate(self._cut(m)):
-            start = place + offset
+    def _send(self, step: int, message: _Message, message_start: int) -> None:
+        row = message.row
+        for segment, (offset, count) in enumerate(self._cut(message)):
+            start = message_start + offset
             before = self.hazards[HERE].read(len(self.operations), start, start + count)
-            self._add(OpKind.SEND, step, start, count, before, peer=m.row.dst, row=m.row.dst_chunk, segment=segment)
+            self._add(OpKind.SEND, step, start, count, before, peer=row.dst, row=row.dst_chunk, segment=segment)
 
-    def _receive(self, step: int, m: _Message, place: int) -> None:
-        for segment, (offset, count) in enumerate(self._cut(m)):
-            start = place + offset
+    def _receive(self, step: int, message: _Message, message_start: int) -> None:
+        row = message.row
+        for segment, (offset, count) in enumerate(self._cut(message)):
+            start = message_start + offset
             before = self.hazards[HERE].write(len(self.operations), start, start + count)
-            self._add(OpKind.RECV, step, start, count, before, peer=m.row.src, row=m.row.dst_chunk, segment=segment)
+            self._add(OpKind.RECV, step, start, count, before, peer=row.src, row=row.dst_chunk, segment=segment)
 
-    def _consume(self, step: int, m: _Message, operand: Location) -> None:
-        """Add operations that reduce or copy the data at `operand` into the destination of message `m`."""
-        target, operands = Location(HERE, m.dst_start), [operand]
-        if m.row.reduce:
-            self._predivide(step, m.dst_start, m.count)
-            mine = self._own_operand(step, m)
-            operands = [operand, mine] if m.row.src < m.row.dst else [mine, operand]
-        self._work(OpKind.REDUCE if m.row.reduce else OpKind.COPY, step, m, target, operands, m.row.src)
+    def _consume(self, step: int, message: _Message, operand: Location) -> None:
+        """Add operations that reduce or copy the data at `operand` into the destination of `message`."""
+        row = message.row
+        target = Location(HERE, message.dst_start)
+        if not row.reduce:
+            self._add_segments(OpKind.COPY, step, message, target, [operand], row.src)
+            return
+        self._predivide(step, message.dst_start, message.count)
+        own_operand = self._own_operand(step, message)
+        in_rank_order = [operand, own_operand] if row.src < row.dst else [own_operand, operand]
+        self._add_segments(OpKind.REDUCE, step, message, target, in_rank_order, row.src)
 
     # --- direct access to the memory of other ranks ---
 
-    def _source(self, step: int, m: _Message) -> Location:
-        """Return the location from which the data of message `m` is read."""
-        if self.reach.ranks and m.row.src in self.reach.ranks:
-            return self._read_at(step, m.row.src, m.row.src_chunk)
-        return Location(HERE, m.src_start)
+    def _source(self, step: int, message: _Message) -> Location:
+        """Return the location from which the data of `message` is read."""
+        if self.reach.ranks and message.row.src in self.reach.ranks:
+            return self._read_at(step, message.row.src, message.row.src_chunk)
+        return Location(HERE, message.src_start)
 
-    def _own_operand(self, step: int, m: _Message) -> Location:
-        """Return where this rank's operand for reducing message `m` is: its original data or an earlier partial sum."""
-        if self.hazards[HERE].is_written(m.dst_start, m.dst_start + m.count):
-            return Location(HERE, m.dst_start)
-        return self._read_at(step, self.rank, m.row.dst_chunk)
+    def _own_operand(self, step: int, message: _Message) -> Location:
+        """Return where this rank's operand for reducing `message` is: its original data or an earlier partial sum."""
+        if self.hazards[HERE].is_written(message.dst_start, message.dst_start + message.count):
+            return Location(HERE, message.dst_start)
+        return self._read_at(step, self.rank, message.row.dst_chunk)
 
     def _read_at(self, step: int, rank: int, chunk: int) -> Location:
         """Return where step `step` reads a chunk of `rank`.
 
         This is the result buffer, unless the rank has a separate input array and no earlier step has written the chunk.
         """
-        here = HERE if rank == self.rank else rank
-        start = self.chunk_map.start
+        owner = HERE if rank == self.rank else rank
         if self.chunk_map.input_chunks and self.reach.ranks:
-            written = self.reach.first_write[self.reach.ranks.index(rank), chunk]
-            return Location(here, start(self.chunk_map.chunks + chunk) if written >= step else start(chunk))
-        return Location(here, start(chunk))
+            first_write = self.reach.first_write[self.reach.ranks.index(rank), chunk]
+            if first_write >= step:
+                chunk += self.chunk_map.chunks  # the input's chunks follow those of the result buffer
+        return Location(owner, self.chunk_map.start(chunk))
 
-    def _exchange(self, step: int, messages: list[_Message]) -> None:
+    def _access_directly(self, step: int, messages: list[_Message]) -> None:
         """Add the transfers of a step that access a peer's memory directly instead of sending a message.
 
         The sender performs copies. The receiver performs reductions, combining the operands in rank order.
         """
-        sums: dict[tuple[int, int], list[_Message]] = {}
-        for m in messages:
-            if self._is_sent(m):
+        sums: dict[tuple[int, int], list[_Message]] = {}  # by target range
+        for message in messages:
+            if self._is_sent(message):
                 continue
-            if m.row.src == m.row.dst:
-                self._consume(step, m, self._source(step, m))
-            elif not m.row.reduce and m.row.src == self.rank:
-                self._work(OpKind.COPY, step, m, Location(m.row.dst, m.dst_start), [self._source(step, m)], m.row.dst)
-            elif m.row.reduce and m.row.dst == self.rank:
-                sums.setdefault((m.dst_start, m.count), []).append(m)
-        for group in sums.values():
-            m = group[0]
-            operands = sorted(
-                [
-                    (self.rank, self._own_operand(step, m)),
-                    *((message.row.src, self._source(step, message)) for message in group),
-                ]
-            )
-            places = [place for _, place in operands]
-            divisor = len(places) if self.at_once else 1
-            self._work(OpKind.REDUCE, step, m, Location(HERE, m.dst_start), places, m.row.src, divisor=divisor)
+            row = message.row
+            if row.src == row.dst:
+                self._consume(step, message, self._source(step, message))
+            elif not row.reduce and row.src == self.rank:
+                self._copy_source(step, message, Location(row.dst, message.dst_start), row.dst)
+            elif row.reduce and row.dst == self.rank:
+                sums.setdefault((message.dst_start, message.count), []).append(message)
+        for terms in sums.values():
+            self._reduce_directly(step, terms)
 
-    def _fetch(self, step: int, messages: list[_Message], places: dict[int, int]) -> None:
+    def _reduce_directly(self, step: int, terms: list[_Message]) -> None:
+        """Add one reduction of this rank's operand and the sources of `terms`, which all have the same target range."""
+        first = terms[0]
+        operands_with_ranks = [(self.rank, self._own_operand(step, first))]
+        operands_with_ranks += [(message.row.src, self._source(step, message)) for message in terms]
+        operands = [operand for _, operand in sorted(operands_with_ranks)]
+        divisor = len(operands) if self.at_once else 1
+        target = Location(HERE, first.dst_start)
+        self._add_segments(OpKind.REDUCE, step, first, target, operands, first.row.src, divisor=divisor)
+
+    def _fetch(self, step: int, messages: list[_Message], offsets: dict[int, int]) -> None:
         """Add copies from the peers' memory into the receive staging buffer, followed by a barrier.
 
         The barrier keeps each rank from overwriting data that another rank is still copying.
         """
-        for index, m in enumerate(messages):
-            if m.row.dst == self.rank and not self._is_sent(m):
-                self._work(OpKind.COPY, step, m, Location(HERE, places[index]), [self._source(step, m)], m.row.src)
+        for index, message in enumerate(messages):
+            if message.row.dst == self.rank and not self._is_sent(message):
+                self._copy_source(step, message, Location(HERE, offsets[index]), message.row.src)
         self._barrier(step)
 
     def _barrier(self, step: int) -> None:
         """Add a barrier that depends on all earlier operations and that all later operations depend on."""
-        since = range(self.barrier or 0, len(self.operations))
-        self._add(OpKind.BARRIER, step, 0, 0, set(since))
+        first = 0 if self.barrier is None else self.barrier
+        before = set(range(first, len(self.operations)))
+        self._add(OpKind.BARRIER, step, 0, 0, before)
         self.barrier = len(self.operations) - 1
 
-    def _copy_the_rest(self) -> None:
+    def _copy_unwritten_chunks(self) -> None:
         """Add copies from the separate input array to the result buffer for the chunks that no step writes."""
         if not (self.reach.ranks and self.chunk_map.input_chunks):
             return
-        written = self.reach.first_write[self.reach.ranks.index(self.rank)] != NEVER
-        for chunk in (~written).nonzero()[0].tolist():
-            start, stop = self.chunk_map.start(chunk), self.chunk_map.start(chunk + 1)
+        after_last_step = len(self.schedule.steps)
+        first_write = self.reach.first_write[self.reach.ranks.index(self.rank)]
+        for chunk in np.flatnonzero(first_write == NEVER).tolist():
+            start = self.chunk_map.start(chunk)
+            stop = self.chunk_map.start(chunk + 1)
             if start < stop:
-                m = _Message(Transfer(self.rank, self.rank, chunk, chunk, 1, False), start, start, stop - start)
-                last = len(self.schedule.steps)
-                self._work(OpKind.COPY, last, m, Location(HERE, start), [self._source(last, m)], self.rank)
+                row = Transfer(self.rank, self.rank, chunk, chunk, count=1, reduce=False)
+                message = _Message(row, start, start, stop - start)
+                self._copy_source(after_last_step, message, Location(HERE, start), self.rank)
 
     # --- averages ---
 
@@ -352,49 +398,63 @@ class _Lowering:
 
     def _divide_sums(self, step: int) -> None:
         """Turn the sums completed in `step` into averages, allowing for the scaling already applied to their terms."""
-        if step in self.sums:
-            edges = np.flatnonzero(np.diff(self.sums[step], prepend=False, append=False))
-            for run, behind in edges.reshape(-1, 2).tolist():
-                start, stop = self.chunk_map.start(run), self.chunk_map.start(behind)
-                self._divide(step, start, stop, self.schedule.size / self._prescale, self._piece)
+        if step not in self.sums:
+            return
+        # The chunk mask changes its value at both ends of each run of consecutive chunks.
+        edges = np.flatnonzero(np.diff(self.sums[step], prepend=False, append=False))
+        for first_chunk, stop_chunk in edges.reshape(-1, 2).tolist():
+            start = self.chunk_map.start(first_chunk)
+            stop = self.chunk_map.start(stop_chunk)
+            self._divide(step, start, stop, self.schedule.size / self._prescale, self._piece)
 
     def _divide(self, step: int, start: int, stop: int, divisor: float, piece: int = 0) -> None:
         """Add a division of a range, segment by segment, so that each send waits only for its own segment."""
-        segment = (piece or stop - start) if self.reach.ranks else self._smallest_segment
-        for at in range(start, stop, segment or 1):
-            count = min(segment, stop - at)
-            before = self.hazards[HERE].write(len(self.operations), at, at + count)
-            self._add(OpKind.DIVIDE, step, at, count, before, divisor=divisor)
+        if start == stop:
+            return
+        if not self.reach.ranks:
+            segment = self._smallest_segment
+        elif piece:
+            segment = piece
+        else:
+            segment = stop - start
+        for offset in range(start, stop, segment):
+            count = min(segment, stop - offset)
+            before = self.hazards[HERE].write(len(self.operations), offset, offset + count)
+            self._add(OpKind.DIVIDE, step, offset, count, before, divisor=divisor)
 
     # --- operations ---
 
-    def _work(
+    def _copy_source(self, step: int, message: _Message, target: Location, peer: int) -> None:
+        """Add the operations that copy the data of `message` from its source to `target`."""
+        self._add_segments(OpKind.COPY, step, message, target, [self._source(step, message)], peer)
+
+    def _add_segments(
         self,
         kind: OpKind,
         step: int,
-        m: _Message,
+        message: _Message,
         target: Location,
         operands: Sequence[Location],
         peer: int,
         divisor: float = 1,
     ) -> None:
         """Add one REDUCE or COPY operation per segment, reading `operands` and writing `target`."""
-        for offset, count in self._cut(m):
+        for offset, count in self._cut(message):
             number = len(self.operations)
             before: set[int] = set()
-            places = tuple(Location(rank, start + offset) for rank, start in operands)
-            for rank, start in places:
+            sources = tuple(Location(rank, start + offset) for rank, start in operands)
+            for rank, start in sources:
                 before |= self.hazards[rank].read(number, start, start + count)
             start = target.start + offset
             before |= self.hazards[target.rank].write(number, start, start + count)
-            more = {"peer": peer, "operands": places, "owner": target.rank, "divisor": divisor}
-            self._add(kind, step, start, count, before, **more)
+            self._add(kind, step, start, count, before, peer=peer, operands=sources, owner=target.rank, divisor=divisor)
 
-    def _add(self, kind: OpKind, step: int, start: int, count: int, before: set[int], **more: Any) -> None:
+    def _add(self, kind: OpKind, step: int, start: int, count: int, before: set[int], **fields: Any) -> None:
+        """Append an operation that waits for the operations in `before`, and for the most recent barrier."""
         if self.barrier is not None:
             before.add(self.barrier)
         after = tuple(sorted(before))
-        self.operations.append(Operation(kind, step, start, start + count, after=after, **more))
+        self.operations.append(Operation(kind, step, start, start + count, after=after, **fields))
 
 
 def prescale_for(size: int) -> int:
@@ -404,35 +464,40 @@ def prescale_for(size: int) -> int:
 
 def completed_sums(schedule: Schedule, rank: int) -> dict[int, NDArray[np.bool_]]:
     """Return {step: chunk mask} for the chunks whose final sum `rank` completes in each step."""
-    last, adds = np.full(schedule.chunks, -1), np.zeros(schedule.chunks, bool)
+    last_write = np.full(schedule.chunks, -1)
+    completes_sum = np.zeros(schedule.chunks, bool)
     for number, rows in schedule.rows_of(rank):
         for row in rows:
             if row.dst == rank:
                 written = slice(row.dst_chunk, row.dst_chunk + row.count)
-                last[written], adds[written] = number, row.reduce
+                last_write[written] = number
+                completes_sum[written] = row.reduce
     owner = schedule.contract.owner
     if owner is not None:  # the owner divides, even if it receives a sum that another rank completed
-        adds = (last >= 0) & (np.asarray(owner) == rank)
-    return {number: adds & (last == number) for number in set(last[adds].tolist())}
+        completes_sum = (last_write >= 0) & (np.asarray(owner) == rank)
+    steps = set(last_write[completes_sum].tolist())
+    return {number: completes_sum & (last_write == number) for number in steps}
 
 
-def _two_boxes(wanted: Sequence[dict[Any, int]]) -> tuple[int, int]:
+def _double_buffer_sizes(counts_by_step: Sequence[dict[Any, int]]) -> tuple[int, int]:
     """Return the sizes of two staging buffers that steps use alternately, given each step's message sizes."""
-    needs = [sum(counts.values()) for counts in wanted if counts]
-    return max(needs[::2], default=0), max(needs[1::2], default=0)
+    totals = [sum(counts.values()) for counts in counts_by_step if counts]
+    return max(totals[::2], default=0), max(totals[1::2], default=0)
 
 
-def _places(wanted: dict[T, int], boxes: Iterator[int]) -> dict[T, int]:
+def _lay_out(counts: dict[T, int], buffer_starts: Iterator[int]) -> dict[T, int]:
     """Lay out one step's messages in the next staging buffer, and return the offset of each.
 
-    `wanted` maps each message to its element count, and `boxes` yields the buffers' start offsets. A step without
-    messages does not advance `boxes`.
+    `counts` maps each message to its element count. A step without messages does not advance `buffer_starts`.
     """
-    free = next(boxes) if wanted else 0
-    places = {}
-    for key, count in wanted.items():
-        places[key], free = free, free + count
-    return places
+    if not counts:
+        return {}
+    offset = next(buffer_starts)
+    offsets = {}
+    for key, count in counts.items():
+        offsets[key] = offset
+        offset += count
+    return offsets
 
 
 def lower(
@@ -485,7 +550,8 @@ def lower(
     reads_input = reads_input and reachable.input_is_read and (at_once or not divides)
     if reads_input:
         chunk_map = replace(chunk_map, input_chunks=chunk_map.chunks, input_count=chunk_map.count)
-    steps = range(len(schedule.steps)) if steps is None else steps
+    if steps is None:
+        steps = range(len(schedule.steps))
     is_staged = staged if isinstance(staged, Sequence) else [staged] * schedule.size
     lowering = _Lowering(schedule, rank, chunk_map, segments, is_staged, reachable, divides, at_once, steps, piece)
     return Program(

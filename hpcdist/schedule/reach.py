@@ -66,15 +66,17 @@ class _Analysis:
     """
 
     def __init__(self, schedule: Schedule, ranks: list[int]) -> None:
-        self.schedule, self.ranks = schedule, ranks
+        self.schedule = schedule
+        self.ranks = ranks
         self.index = np.full(schedule.size, NO_RANK)  # position of each rank in `ranks`
         self.index[ranks] = np.arange(len(ranks))
         self.owner = np.repeat(np.arange(len(ranks)), schedule.chunks)  # owner of each cell
         self.writer = self.owner.copy()
-        self.readers = np.empty((2, len(self.owner)), np.int64)  # lowest and highest reader of each cell
-        self._forget_readers()
+        self.lowest_reader = np.full_like(self.owner, NEVER)
+        self.highest_reader = np.full_like(self.owner, NO_RANK)
         self.first_write = np.full_like(self.owner, NEVER)
-        self.input_is_read = self.at_once = True
+        self.input_is_read = True
+        self.at_once = True
         self.barriers: set[int] = set()
         self.boxed: set[int] = set()
 
@@ -82,12 +84,13 @@ class _Analysis:
         """Scan all steps of the schedule, and return where the ranks need barriers, including after the last step."""
         if meet_first and len(self.ranks) > 1:
             self.barriers.add(0)
-            self._forget()
+            self._forget_accesses()
         for number, step in enumerate(self.schedule.steps):
             rows = Rows.concatenate([step.rows_of(rank) for rank in self.ranks])
             if len(rows):
                 self._step(number, rows)
-        if self._is_touched(np.arange(len(self.owner)), self.owner):
+        all_cells = np.arange(len(self.owner))
+        if self._is_accessed_by_others(all_cells, self.owner):  # each rank may overwrite its buffer afterwards
             self.barriers.add(len(self.schedule.steps))
         first_write = self.first_write.reshape(len(self.ranks), -1)
         return Reach(
@@ -100,29 +103,42 @@ class _Analysis:
         )
 
     def _step(self, number: int, rows: Rows) -> None:
-        src, dst = self.index[rows.src], self.index[rows.dst]
+        """Record the accesses of a step, after a barrier if they conflict with earlier ones."""
+        src = self.index[rows.src]
+        dst = self.index[rows.dst]
         inside = (src != NO_RANK) & (dst != NO_RANK)
-        sent, source = self._cells(src, rows.src_chunk, rows.count)
-        received, target = self._cells(dst, rows.dst_chunk, rows.count)
-        added = rows.reduce[received]
-        self._check_input_reads(number, sent, source)
-        self._check_input_reads(number, received[added], target[added])
-        boxed = bool(inside.any() and np.isin(source, target).any())
-        if added.any():
-            self.at_once &= not boxed and self._are_whole(target[added], rows.src[received[added]])
-        by_receiver = inside & (rows.reduce | boxed)
-        reader, writer = np.where(by_receiver, dst, src)[sent], np.where(inside & ~by_receiver, src, dst)[received]
-        if self._is_written(source, reader) or (not boxed and self._is_touched(target, writer)):
+        source_rows, source_cells = self._cells(src, rows.src_chunk, rows.count)
+        target_rows, target_cells = self._cells(dst, rows.dst_chunk, rows.count)
+        is_reduced = rows.reduce[target_rows]
+        reduced_rows = target_rows[is_reduced]
+        reduced_cells = target_cells[is_reduced]
+        self._check_input_reads(number, source_rows, source_cells)
+        self._check_input_reads(number, reduced_rows, reduced_cells)
+
+        is_boxed = bool(inside.any() and np.isin(source_cells, target_cells).any())
+        if is_reduced.any():
+            self.at_once &= not is_boxed and self._are_complete_sums(reduced_cells, rows.src[reduced_rows])
+
+        # Outside the group a transfer is a message, for which each side accesses only its own memory.
+        is_pulled = inside & (rows.reduce | is_boxed)
+        is_pushed = inside & ~is_pulled
+        reader = np.where(is_pulled, dst, src)[source_rows]
+        writer = np.where(is_pushed, src, dst)[target_rows]
+        needs_barrier = self._is_written_by_others(source_cells, reader)
+        if not needs_barrier and not is_boxed:  # a boxed step has its own barrier before its writes
+            needs_barrier = self._is_accessed_by_others(target_cells, writer)
+        if needs_barrier:
             self.barriers.add(number)
-            self._forget()
-        if boxed:
+            self._forget_accesses()
+
+        if is_boxed:
             self.boxed.add(number)
-            self._forget()
+            self._forget_accesses()
         else:
-            np.minimum.at(self.readers[0], source, reader)
-            np.maximum.at(self.readers[1], source, reader)
-        self.writer[target] = writer
-        self.first_write[target] = np.minimum(self.first_write[target], number)
+            np.minimum.at(self.lowest_reader, source_cells, reader)
+            np.maximum.at(self.highest_reader, source_cells, reader)
+        self.writer[target_cells] = writer
+        self.first_write[target_cells] = np.minimum(self.first_write[target_cells], number)
 
     def _cells(self, index: Ints, first: Ints, count: Ints) -> tuple[Ints, Ints]:
         """List the chunks that transfers access on one side, sender or receiver, skipping ranks without direct access.
@@ -130,43 +146,42 @@ class _Analysis:
         Returns two arrays: the transfer index and the flat (rank, chunk) index of each accessed chunk.
         """
         row_index, offset = each_chunk(count)
-        here = index[row_index] != NO_RANK
+        in_group = index[row_index] != NO_RANK
         cells = index[row_index] * self.schedule.chunks + first[row_index] + offset
-        return row_index[here], cells[here]
+        return row_index[in_group], cells[in_group]
 
-    def _are_whole(self, sums: Ints, src: Ints) -> bool:
+    def _are_complete_sums(self, sums: Ints, src: Ints) -> bool:
         """Return whether each reduction target in `sums` receives data from all other ranks in this one step.
 
         `sums[i]` is a flat (rank, chunk) index, and `src[i]` is a rank that sends to it.
         """
         size = self.schedule.size
         pairs, _ = np.unique(sums * size + src, return_counts=True)  # without counts, it imports the large numpy.ma
-        _, adding = np.unique(pairs // size, return_counts=True)
-        return bool((adding == size - 1).all())
+        _, senders = np.unique(pairs // size, return_counts=True)
+        return bool((senders == size - 1).all())
 
     def _check_input_reads(self, number: int, rows: Ints, cells: Ints) -> None:
         """Rule out reading from a separate input array if a transfer mixes original and already written chunks."""
-        touched = self.first_write[cells] < number
-        written, read = (np.bincount(rows, weights) for weights in (touched, None))
-        self.input_is_read &= bool(((written == 0) | (written == read)).all())
+        is_written = self.first_write[cells] < number
+        written_chunks = np.bincount(rows, weights=is_written)
+        read_chunks = np.bincount(rows)
+        is_unmixed = (written_chunks == 0) | (written_chunks == read_chunks)
+        self.input_is_read &= bool(is_unmixed.all())
 
-    def _is_written(self, cells: Ints, by: Ints) -> bool:
-        """Return whether a rank other than `by` wrote any of `cells`, (rank, chunk) indices, since the last barrier."""
-        written_by = self.writer[cells]
-        return bool(((written_by != NO_RANK) & (written_by != by)).any())
+    def _is_written_by_others(self, cells: Ints, ranks: Ints) -> bool:
+        """Return whether any `cells[i]` has been written since the last barrier by a rank other than `ranks[i]`."""
+        writer = self.writer[cells]
+        return bool(((writer != NO_RANK) & (writer != ranks)).any())
 
-    def _is_touched(self, cells: Ints, by: Ints) -> bool:
-        """Return whether a rank other than `by` has read or written any of `cells` since the last barrier.
+    def _is_accessed_by_others(self, cells: Ints, ranks: Ints) -> bool:
+        """Like `_is_written_by_others`, but reads count too."""
+        if self._is_written_by_others(cells, ranks):
+            return True
+        is_read_by_others = (self.lowest_reader[cells] < ranks) | (self.highest_reader[cells] > ranks)
+        return bool(is_read_by_others.any())
 
-        `cells` holds flat (rank, chunk) indices.
-        """
-        first, last = self.readers[:, cells]
-        return self._is_written(cells, by) or bool(((first < by) | (last > by)).any())
-
-    def _forget(self) -> None:
+    def _forget_accesses(self) -> None:
         """Clear the recorded readers and writers after a barrier."""
         self.writer[:] = NO_RANK
-        self._forget_readers()
-
-    def _forget_readers(self) -> None:
-        self.readers[0], self.readers[1] = NEVER, NO_RANK
+        self.lowest_reader[:] = NEVER
+        self.highest_reader[:] = NO_RANK
