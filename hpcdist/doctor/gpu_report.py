@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 import shlex
 import shutil
 import subprocess
@@ -34,11 +35,19 @@ GRACE = 20  # seconds for a launcher to end its ranks
 
 
 class Step(NamedTuple):
-    """One command of the report. `obstacle` is the reason why it cannot run, if any."""
+    """One command of the report.
+
+    Attributes:
+        title: The name of the step.
+        command: The command line.
+        obstacle: The reason why the command cannot run, if any.
+        runs_tests: Whether the command is pytest, which also succeeds if it skips every test.
+    """
 
     title: str
     command: Sequence[str]
     obstacle: str = ""
+    runs_tests: bool = False
 
 
 class Outcome(NamedTuple):
@@ -68,7 +77,15 @@ def run_step(step: Step, limit: float) -> Outcome:
         else:
             break
     code = process.wait()
-    return Outcome(step, status or (f"FAILED with exit code {code}" if code else PASSED), output)
+    return Outcome(step, status or _status_of(step, code, output), output)
+
+
+def _status_of(step: Step, code: int, output: str) -> str:
+    if code:
+        return f"FAILED with exit code {code}"
+    if step.runs_tests and not re.search(r"\b\d+ passed\b", output):
+        return "NOT RUN: every test was skipped; the report has the reasons"
+    return PASSED
 
 
 def environment() -> Iterator[str]:
@@ -121,7 +138,7 @@ def steps_of(launch: Sequence[str], tests: Path, max_bytes: str) -> Iterator[Ste
         yield Step("GPU topology", ["nvidia-smi", "topo", "-m"])
     yield Step("Doctor", [*launch, *HPCDIST, "doctor"])
     pytest = [*PYTHON, "-m", "pytest", "-q", "--color=no", "--tb=short", "-p", "no:cacheprovider", "--with-mpi"]
-    yield Step("Tests", [*launch, *pytest, "-m", "gpu_sample", str(tests)], obstacle_to_tests(tests))
+    yield Step("Tests", [*launch, *pytest, "-m", "gpu_sample", str(tests)], obstacle_to_tests(tests), runs_tests=True)
     yield Step("Sweep", [*launch, *HPCDIST, *SWEEP.split(), "--max-bytes", max_bytes])
 
 

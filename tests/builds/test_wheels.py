@@ -106,7 +106,7 @@ class Installation:
 
     def check_gpu_report(self) -> None:
         """Check that `gpu-report` finds the installed tests. tests/gpu/test_commands.py checks that they are whole."""
-        self.run("hpcdist", "gpu-report", "--launcher", "echo")
+        self.run("hpcdist", "gpu-report", "--launcher", "echo", status=1)  # because no test has run
         tests = self.venv.resolve() / "share/hpcdist/tests/gpu"
         assert f"-m gpu_sample {tests}\n" in (self.folder / "gpu-report.md").read_text()
         assert (tests / "test_gpu_collectives.py").exists()

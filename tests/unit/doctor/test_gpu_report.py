@@ -2,6 +2,7 @@
 
 import sys
 
+import pytest
 from click.testing import CliRunner
 
 from hpcdist.cli.main import main
@@ -16,6 +17,13 @@ def test_every_step_is_tried_and_reported_although_all_fail(tmp_path):
     assert "- Doctor: FAILED with exit code 3\n- Tests: NOT RUN: " in report
     assert "- Sweep: FAILED with exit code 3\n" in report
     assert report.count("\nno such partition\n") == 2
+
+
+@pytest.mark.parametrize(("body", "status"), [("pytest.skip('no GPU')", "NOT RUN"), ("pass", "passed")])
+def test_tests_that_are_all_skipped_have_not_passed(tmp_path, body, status):
+    (tmp_path / "test_one.py").write_text(f"import pytest\ndef test_one():\n    {body}\n")
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(tmp_path)]
+    assert run_step(Step("Tests", command, runs_tests=True), 200).status.startswith(status)
 
 
 def test_step_that_hangs_is_ended():
