@@ -20,7 +20,7 @@ from hpcdist.util.signals import handled
 # Open MPI MCA parameters: shared memory within a host, TCP between hosts.
 MCA = {
     "pml": "ob1",
-    "btl": "self,sm,tcp",
+    "btl": "self,vader,tcp",  # Open MPI 4 refuses the name sm, and 5 accepts vader for it
     "btl_tcp_if_include": "eth0",
     "mpi_yield_when_idle": "1",  # all hosts share this machine's cores
 }

@@ -23,7 +23,7 @@ def debian_open_mpi(folder):
     if not DEBIAN_OPEN_MPI.exists():
         pytest.skip("needs Debian's openmpi-bin")
     with centre(folder) as site:
-        site.variables |= {"MPI4PY_LIBMPI": str(DEBIAN_OPEN_MPI), "OMPI_MCA_btl": "self,vader,tcp"}
+        site.variables |= {"MPI4PY_LIBMPI": str(DEBIAN_OPEN_MPI)}
         yield site
 
 

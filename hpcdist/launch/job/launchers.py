@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import textwrap
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -32,6 +33,9 @@ if MPI.COMM_WORLD.rank == 0:
 """
 LAUNCHER = re.compile(r"srun|mpirun(\.\w+)?|mpiexec(\.\w+)?")
 SETS_RANKS = re.compile(r"-n\d*|--?np|--?ppn(=.*)?|--ntasks\S*|--?npernode|.*ppr:.*")
+# The first paragraph of Open MPI's first help message. Later ones only say that MPI_Init has failed.
+OPEN_MPI_HELP = re.compile(r"^-{60,}\n(.+?)\n(?:\n|-{60,})", re.MULTILINE | re.DOTALL)
+CAUSE_LENGTH = 250  # characters
 
 
 class Library(NamedTuple):
@@ -158,6 +162,13 @@ def _problem_of(launcher: Sequence[str], ranks: int) -> str | None:
         return None
     if code == 0 and worlds:
         return "gave each process an MPI world of its own"
+    return f"failed with code {code}: {cause_in(output)}"
+
+
+def cause_in(output: str) -> str:
+    """Return the part of a failed launcher's output that most likely names the cause, in one line."""
+    if box := OPEN_MPI_HELP.search(output):
+        return textwrap.shorten(box[1], CAUSE_LENGTH)
     lines = [line.strip() for line in output.splitlines() if re.search("[a-z]", line)]
     errors = [line for line in lines if re.search("error|abort|fatal", line, re.IGNORECASE)]
-    return f"failed with code {code}: {next(iter(errors or lines), 'no message')}"
+    return next(iter(errors or lines), "no message")

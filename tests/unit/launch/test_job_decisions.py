@@ -97,6 +97,25 @@ def test_a_slow_trial_counts_for_more_than_a_failed_one(monkeypatch, outcomes, c
     assert launchers.choose(job, shape_of(job, {}), Library(), False, tries=True)[0] == options[chosen]
 
 
+BORDER = "-" * 74 + "\n"
+
+
+@pytest.mark.parametrize(
+    ("output", "cause"),
+    [
+        (
+            f"[n1] OPAL ERROR: Unreachable\n{BORDER}The component\nis missing.\n\nMore.\n{BORDER}",
+            "The component is missing.",
+        ),
+        (f"{BORDER}No slots.\n{BORDER}{BORDER}The process is\nlikely to abort.\n{BORDER}", "No slots."),
+        ("starting\nsrun: error: Invalid MPI type 'pmix'\n", "srun: error: Invalid MPI type 'pmix'"),
+        (BORDER, "no message"),
+    ],
+)
+def test_a_failed_trial_is_reported_with_its_first_cause(output, cause):
+    assert launchers.cause_in(output) == cause
+
+
 def test_the_users_flags_follow_the_trainers_defaults(monkeypatch):
     monkeypatch.setenv("OUT", "other")
     request = Request(job_with("GPUS_ON_NODE=1"), ("hpcdist", "train", "--out=a b", "--device", "cpu"))
