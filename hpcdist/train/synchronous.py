@@ -36,7 +36,7 @@ from hpcdist.train.setup import DamagedCopies, check_model_fits, check_own_model
 from hpcdist.train.step.batches import UserCodeError
 from hpcdist.train.step.trainer import Trainer
 from hpcdist.transport.mpi import transport_of
-from hpcdist.tuning.choice import NCCL
+from hpcdist.tuning.choice import NCCL, Source
 from hpcdist.util.sizes import plural
 from hpcdist.util.stop_request import ENDED_WAIT
 
@@ -113,6 +113,8 @@ class Synchronous:
         uses_shared_memory = plan.executor == "bounce_buffers" or plan.in_shared_memory
         sends_messages = len(set(execution.topology or ())) > 1 or (execution.ranks > 1 and not uses_shared_memory)
         notes = [*trainer.notes, *self._notes]
+        if plan.collective.decision.source in Source.RULES and not explain:
+            notes.append(f"the all-reduce is {plan.algorithm}, because {plan.why}")
         if plan.accelerator is not None:
             from hpcdist.train.output import gpu_paths
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from pathlib import Path
 from typing import Any
 
@@ -41,8 +42,10 @@ def test_selection_table_takes_precedence_over_shared_memory(shared: Path) -> No
     if COMM.rank == 0:
         Selection((Rule(COMM.size, 1, "float32", (Bracket(None, "tree"),)),)).write(table)
     COMM.Barrier()
-    train(shared / "out", epochs=1, selection=str(table))
+    printed = io.StringIO()
+    train(shared / "out", console=Console(file=printed, width=1000), epochs=1, selection=str(table))
     assert execution(shared / "out")["algorithm"] == "tree"
+    assert COMM.rank or f"note: the all-reduce is tree, because {table} selects it" in printed.getvalue()
 
 
 @pytest.mark.mpi(min_size=2)
