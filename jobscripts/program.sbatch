@@ -23,6 +23,6 @@ job=(--only-launch --devices unchanged -- "$@")
 ! command -v hpcdist >/dev/null || exec hpcdist job "${job[@]}"
 
 # hpcdist is only in a container.
-read -ra launch <<<"${LAUNCH:?hpcdist is not in PATH: set HPCDIST_VENV, or end LAUNCH with the command of a container}"
+read -ra launch <<<"${LAUNCH:?hpcdist is not in PATH: activate its environment, set HPCDIST_VENV, or end LAUNCH with the command of a container}"
 plan=$(env -0 | SLURM_EXPORT_ENV=ALL "${launch[@]}" hpcdist job --role plan "${job[@]}" | sed -n 's/^[ 0-9:]*hpcdist-host: //p')
 eval "${plan:?}"

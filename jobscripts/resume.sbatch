@@ -29,6 +29,6 @@ hold=$(env --block-signal=USR1 echo --block-signal=USR1 2>/dev/null || true) # k
 
 # hpcdist is only in a container.
 trap 'export asked=yes' USR1
-read -ra launch <<<"${LAUNCH:?hpcdist is not in PATH: set HPCDIST_VENV, or end LAUNCH with the command of a container}"
+read -ra launch <<<"${LAUNCH:?hpcdist is not in PATH: activate its environment, set HPCDIST_VENV, or end LAUNCH with the command of a container}"
 plan=$(env -0 | SLURM_EXPORT_ENV=ALL "${launch[@]}" hpcdist job --role plan "${job[@]}" | sed -n 's/^[ 0-9:]*hpcdist-host: //p')
 eval "${plan:?}"

@@ -23,7 +23,7 @@ set -euo pipefail
 job() (
     ! command -v hpcdist >/dev/null || exec hpcdist job "$@"
     # hpcdist is only in a container.
-    read -ra launch <<<"${LAUNCH:?hpcdist is not in PATH: set HPCDIST_VENV, or end LAUNCH with the command of a container}"
+    read -ra launch <<<"${LAUNCH:?hpcdist is not in PATH: activate its environment, set HPCDIST_VENV, or end LAUNCH with the command of a container}"
     plan=$(env -0 | SLURM_EXPORT_ENV=ALL "${launch[@]}" hpcdist job --role plan "$@" | sed -n 's/^[ 0-9:]*hpcdist-host: //p')
     eval "${plan:?}"
 )
