@@ -174,7 +174,7 @@ def _shape_and_dtype(shape: Any, dtype: Any) -> tuple[tuple[int, ...], np.dtype,
         dimensions = shape if isinstance(shape, Iterable) else [shape]
         sizes = tuple(map(operator.index, dimensions))
         element = np.dtype(dtype)
-    except TypeError as error:
+    except (TypeError, ValueError, SyntaxError) as error:  # NumPy parses a dtype string that has commas
         problem = f"shape {shape!r:.60} and dtype {dtype!r:.60} do not describe a valid array: {error}"
         return (0,), np.dtype(np.uint8), problem
     if any(size < 0 for size in sizes):
