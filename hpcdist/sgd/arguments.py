@@ -152,7 +152,10 @@ def _problems_with_settings(parameters: Mapping[str, Array], settings: Settings,
 
 
 def _is_hyperparameter(name: str, value: Any) -> bool:
-    numbers = np.asarray(value)
+    try:
+        numbers = np.asarray(value)
+    except (TypeError, ValueError, RuntimeError):  # such as a ragged sequence, or an array on a GPU
+        return False
     shape = (2,) if name == "betas" else ()
     if numbers.dtype.kind not in "iuf" or numbers.shape != shape:
         return False
