@@ -38,7 +38,7 @@ from hpcdist.sgd.gradients import CompressedGradients, Gradients
 from hpcdist.sgd.packing import Packer
 from hpcdist.sgd.parameters import BoundParameters, wait_for_jax
 from hpcdist.sgd.partition import Group, Partition, bucket_bytes_for
-from hpcdist.sgd.sampler import DistributedSampler, Position
+from hpcdist.sgd.sampler import DistributedSampler, Position, problem_with_order
 from hpcdist.sgd.schedule import LearningSchedule
 from hpcdist.sgd.update import Updater
 from hpcdist.sgd.weights import Weights
@@ -431,10 +431,8 @@ class DistributedOptimizer:
             ArgumentError: On all ranks, if the state does not fit, or the stored sampler had another order.
         """
         self._require_open()
-        own = self._weights.state_dict(self._gradients.partition) | self._updater.state_dict()
-        problem = problem_with_entries(own | {STEPS: np.zeros(1), RATE_FACTOR: self._rate_factor}, state)
-        advice = "each rank must load its own result of state_dict(), which a Store fills"
-        agree(self._comm, not problem, f"{problem}; {advice}", ArgumentError)
+        problem = self._problem_with_state(state)
+        agree(self._comm, not problem, problem, ArgumentError)
         self._abandon_step()
         if self._sampler is not None:
             self._sampler.load_state_dict(state)
@@ -450,6 +448,20 @@ class DistributedOptimizer:
         self._parameters.put_views()
         self._begin()
         self._refresh_counters()
+
+    def _problem_with_state(self, state: Mapping[str, Any]) -> str:
+        """Return why this rank cannot load `state`, or ""."""
+        required = {
+            **self._weights.state_dict(self._gradients.partition),
+            **self._updater.state_dict(),
+            **self._schedule.state_dict(),
+            **({} if self._sampler is None else self._sampler.state_dict()),
+            STEPS: np.zeros(1),
+            RATE_FACTOR: self._rate_factor,
+        }
+        if problem := problem_with_entries(required, state):
+            return f"{problem}; each rank must load its own result of state_dict(), which a Store fills"
+        return "" if self._sampler is None else problem_with_order(self._sampler, state)
 
     def _abandon_step(self) -> None:
         """Complete the reductions that `ready` has started on any rank, and discard them."""

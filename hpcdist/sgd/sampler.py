@@ -132,16 +132,21 @@ class DistributedSampler:
         Raises:
             ArgumentError: The stored order is that of another training set, seed or `drop_last`.
         """
-        seen, *stored_order = state[ENTRY].tolist()
-        _, *own_order = self.state_dict()[ENTRY].tolist()
-        if stored_order != own_order:
-            describe = "{} samples, {} per epoch, and seed {}".format
-            raise ArgumentError(
-                f"the stored sampler had {describe(*stored_order)}, but this one has {describe(*own_order)}"
-            )
-        self.seen = seen
+        if problem := problem_with_order(self, state):
+            raise ArgumentError(problem)
+        self.seen = state[ENTRY].tolist()[0]
         self._untrained = 0
         self._is_exhausted = False
+
+
+def problem_with_order(sampler: DistributedSampler, state: Mapping[str, Any]) -> str:
+    """Return how the order of the samples in `state` differs from that of `sampler`, or ""."""
+    _, *stored_order = state[ENTRY].tolist()
+    _, *own_order = sampler.state_dict()[ENTRY].tolist()
+    if stored_order == own_order:
+        return ""
+    describe = "{} samples, {} per epoch, and seed {}".format
+    return f"the stored sampler had {describe(*stored_order)}, but this one has {describe(*own_order)}"
 
 
 class Position:
