@@ -409,3 +409,14 @@ def test_watchdog_describes_the_waiting_run(comm, tmp_path, topology):
     assert f"rank 0 of {SIZE} in shared (sum, float64, 80000 bytes, run 1), " in seen.read_text()
     assert plan.bound.progress() is None
     assert "between two runs" in plan.bound.describe()
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("waiting", ["flags"], indirect=True)
+def test_a_plan_that_waits_for_flags_refuses_an_injected_fault_and_still_runs(comm):
+    buffer = filled(comm, np.ones((SIZE, 8)))
+    with hpcdist.plan(comm, buffer, algorithm="shared") as plan:
+        with pytest.raises(ValueError, match="faults can be inserted only into plans that send messages"):
+            plan.bound.insert(0, pytest.fail)
+        plan()
+    np.testing.assert_array_equal(buffer, SIZE)

@@ -21,7 +21,7 @@ from hpcdist.executor.host.interleavings import (
 )
 from hpcdist.schedule.layout import near_equal
 from hpcdist.schedule.stages import CheckPattern, Sizes, riding_with_check
-from hpcdist.schedule.unbound import Action
+from hpcdist.schedule.unbound import Action, Instruction, Place, Region, Stage
 
 PARTED = [
     (name, algorithm) for name in ("reduce_scatter", "allgather") for algorithm in ("direct", "ring", "circulant")
@@ -106,3 +106,37 @@ def test_programs_without_one_kind_of_wait_are_caught(monkeypatch, action, mode,
     monkeypatch.setattr(interleavings, "programs_for", without)
     with pytest.raises(ScheduleError, match=said):
         check_program(schedule, [0] * 3, mode, LONG * schedule.chunks)
+
+
+def copy_whole(source, target):
+    return [Instruction(Action.COMBINE, 0, 1, Place(Region.TARGET, 0), (source,), (target,))]
+
+
+def message(action, peer, units):
+    place = Place(Region.TARGET, 0)
+    return [Instruction(action, 0, units, place, (place,), (place,), peer), Instruction(Action.WAIT)]
+
+
+SOURCE, TARGET = Place(Region.SOURCE, 0), Place(Region.TARGET, 0)
+WRONG_STAGES = {  # the chunks of an additional stage, and its instructions on both ranks
+    "accesses memory outside of all arrays": (1, copy_whole(Place(Region.INBOX, 1 << 20), TARGET), []),
+    "the input of rank 0 was modified": (1, copy_whole(TARGET, SOURCE), []),
+    "rank 1 writes outside its part of the output": (1, [], copy_whole(SOURCE, TARGET)),
+    "rank 0 sends more than rank 1 expects": (2, message(Action.SEND, 1, 2), message(Action.RECEIVE, 0, 1)),
+    "rank 1 gets a message of the wrong size": (2, message(Action.SEND, 1, 1), message(Action.RECEIVE, 0, 2)),
+}
+
+
+@pytest.mark.parametrize("problem", WRONG_STAGES)
+def test_programs_with_a_wrong_stage_are_caught(monkeypatch, problem):
+    chunks, *by_rank = WRONG_STAGES[problem]
+
+    def with_wrong_stage(*arguments, right=interleavings.programs_for):
+        return [
+            program._replace(stages=(*program.stages, Stage(tuple(instructions), chunks, capacity=8)))
+            for program, instructions in zip(right(*arguments), by_rank, strict=True)
+        ]
+
+    monkeypatch.setattr(interleavings, "programs_for", with_wrong_stage)
+    with pytest.raises(ScheduleError, match=rf"on 2 ranks, with messages \(seed 0\): .*{problem}"):
+        check_program(algorithms.reduce(2, 0), [0, 1], MESSAGES, 8)
