@@ -311,7 +311,7 @@ class Store:
         if any(self.comm.allgather(bool(shards))):
             sharded = plan_writes(self.comm, shards, self.compare)
             if both := sorted(sharded.shapes.keys() & arrays.keys()):
-                raise ArgumentError(f"{both[0]} is sharded on some ranks and replicated on others")
+                raise ArgumentError(f"{both[0]} names both a replicated array and a rank's PerRank array; rename one")
             if self.layout != "shards":
                 arrays = {**arrays, **gathered(self.comm, shards)}
                 sharded = ShardedWrites({}, {}, {})
