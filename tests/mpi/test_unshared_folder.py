@@ -1,5 +1,7 @@
 """A checkpoint directory that the last rank's node does not see, because a relative path leads elsewhere there."""
 
+import errno
+import os
 import socket
 from pathlib import Path
 
@@ -42,3 +44,26 @@ def test_a_run_that_could_not_save_takes_no_step(comm, root, setting):
     with pytest.raises(AgreedError, match=UNSEEN):
         train(comm, {"data": "digits", "epochs": 1, "out": "run", setting: True})
     assert not (root / "run/log.csv").exists()
+
+
+def fail_probe(monkeypatch, code):
+    def touch(path):
+        raise OSError(code, os.strerror(code), str(path))
+
+    monkeypatch.setattr(Path, "touch", touch)
+
+
+def test_probe_on_a_full_disk_only_warns(comm, root, monkeypatch, caplog):
+    with monkeypatch.context() as patch:
+        fail_probe(patch, errno.ENOSPC)
+        store = Store(comm, root / "saved")
+    with store:
+        store.save(1, {"w": np.arange(100)}, {})
+    assert caplog.text.count("cannot check that all nodes see") == (comm.rank == 0)
+    assert newest(root / "saved")[0].step == 1
+
+
+def test_probe_that_fails_otherwise_raises_on_all_ranks(comm, root, monkeypatch):
+    fail_probe(monkeypatch, errno.EROFS)
+    with pytest.raises(AgreedError, match=os.strerror(errno.EROFS)):
+        Store(comm, root / "saved")
