@@ -71,7 +71,9 @@ def job(role: str | None, state: Path | None, once: bool, print_launcher: bool, 
     if role == "survey" and state:
         devices.survey(State(state))
         return
-    if not (command or print_launcher) or (command and command[0].startswith("-") and not options["only_launch"]):
+    program = command[0] if command else ""
+    needs_program = once or not print_launcher
+    if (needs_program and not program) or (program.startswith("-") and not options["only_launch"]):
         raise click.UsageError("no program given; name one, as in `hpcdist train --data mine.h5` or `python mine.py`")
     try:
         if state:
