@@ -72,7 +72,11 @@ class Allocation:
         is_open_mpi = "Open MPI" in library
         # There is no trial step, which a dead host would hold up.
         srun = ["srun", *(f"--mpi={plugin}" for plugin in slurm.plugins_for(library)[:1])]
-        self._launcher = shlex.split(settings.launcher) or ([mpirun] if mpirun else srun)
+        try:
+            self._launcher = shlex.split(settings.launcher) or ([mpirun] if mpirun else srun)
+        except ValueError as error:
+            message = f"--launcher must be a command as in a shell, got {settings.launcher!r}: {str(error).lower()}"
+            raise click.UsageError(message) from None
         self._per_host, self._is_open_mpi = settings.ranks_per_host, is_open_mpi
         job = batch_job(os.environ)
         self._job = job.id if job else settings.job
