@@ -141,7 +141,10 @@ class Supervisor:
                 start_new_session=True,
             )
         except OSError as error:
-            raise click.ClickException(f"cannot start the launcher {argv[0]}: {error.strerror}") from None
+            attempt.cause = record.ERROR
+            attempt.detail = f"cannot start the launcher {argv[0]}: {error.strerror}"
+            self.record.save(retries=True)
+            raise click.ClickException(attempt.detail) from None
         running = _Running(self, attempt, launcher)
         try:
             running.follow()
