@@ -1,0 +1,246 @@
+"""The refusals and failures of `hpcdist job`, with stand-ins for Slurm's programs."""
+
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from hpcdist.errors import STOPPED, TOO_FEW_HOSTS
+from hpcdist.launch import slurm
+from hpcdist.launch.job import devices, launchers, outcome, plan, rank, steps, supervise
+from hpcdist.launch.job import state as notes
+from hpcdist.launch.job.command import job
+from hpcdist.launch.job.launchers import Library, loaded_library
+from hpcdist.launch.job.request import Request
+from hpcdist.launch.job.shape import shape_of
+from hpcdist.launch.job.state import State
+from hpcdist.util.launcher_variables import batch_job
+
+TOOLS = {name: shutil.which(name) for name in ("bash", "sleep", "timeout")}
+ALLOCATION = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "2", "SLURM_JOB_CPUS_PER_NODE": "4(x2)"}
+SIGNALS = signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ
+
+
+@pytest.fixture(autouse=True)
+def install(tmp_path, monkeypatch):
+    """Enter a job of two nodes without any of Slurm's programs. Return a function that adds a script to PATH."""
+    (folder := tmp_path / "bin").mkdir()
+    for name, path in TOOLS.items():
+        (folder / name).symlink_to(path)
+
+    def add(name, script):
+        (folder / name).write_text(f"#!/bin/sh\n{script}\n")
+        (folder / name).chmod(0o755)
+
+    add("hpcdist", "exit 1")  # or the job would add Python's folder to PATH
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(launchers, "loaded_library", Library)
+    environment = dict(os.environ)
+    handlers = {number: signal.getsignal(number) for number in SIGNALS}
+    os.environ.clear()
+    os.environ.update(ALLOCATION, PATH=str(folder))
+    yield add
+    os.environ.clear()
+    os.environ.update(environment)
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+
+
+def invoke(arguments, variables=""):
+    os.environ.update(entry.split("=") for entry in variables.split())
+    return CliRunner().invoke(job, arguments, catch_exceptions=False)
+
+
+@pytest.mark.parametrize(
+    "arguments", [[], ["--", "--data", "mine.h5"], ["--once", "--print-launcher"], ["--once", ""]], ids=str
+)
+def test_a_job_needs_a_program(arguments):
+    result = invoke(arguments)
+    assert result.exit_code == 2
+    assert "Error: no program given; name one" in result.output
+
+
+@pytest.mark.parametrize(
+    ("arguments", "variables", "code", "message"),
+    [
+        ("true", "SLURM_PROCID=1", 1, "hpcdist job starts the ranks itself; run it once, without srun"),
+        ("true", "SLURM_JOB_ID=", 1, "this is no Slurm or PBS job; submit the script with sbatch or qsub"),
+        ("true", "SLURM_JOB_ID= PBS_JOBID=7 PBS_NODEFILE=gone", 1, "[Errno 2] No such file or directory: 'gone'"),
+        ("--once absent", "", 1, "cannot start absent: No such file or directory"),
+        ("--nodes 1 true", "SLURM_NTASKS=3", 1, "--nodes needs the same number of ranks on each node"),
+        ("true", "LAUNCH=absent", 2, "LAUNCH must begin with a launcher such as srun, but absent is not in PATH"),
+        ("--restarts true", "SPARES=2", 2, "SPARES must be less than the job's 2 nodes, got 2"),
+        ("--restarts true", "RESTARTS=-1", 2, "RESTARTS must be a whole number, got '-1'"),
+        ("true", "LAUNCH=bash IDLE_STARTS=many", 2, "IDLE_STARTS must be a whole number, got 'many'"),
+        ("true", "HPCDIST_CHECK_TIMEOUT=0", 2, "HPCDIST_CHECK_TIMEOUT must be a positive whole number of seconds"),
+        ("true", "HPCDIST_CHECK_TIMEOUT=1.5", 2, "HPCDIST_CHECK_TIMEOUT must be a positive whole number of seconds"),
+    ],
+)
+def test_a_job_that_cannot_run_is_refused_before_it_writes(tmp_path, arguments, variables, code, message):
+    result = invoke(arguments.split(), variables)
+    assert result.exit_code == code
+    assert f"Error: {message}" in result.output
+    assert [path.name for path in tmp_path.iterdir()] == ["bin"]
+
+
+def test_an_output_folder_that_cannot_be_made_is_named(tmp_path):
+    (tmp_path / "file").touch()
+    result = invoke(["true"], "LAUNCH=bash OUT=file/out")
+    assert result.exit_code == 1
+    assert f"cannot write into {tmp_path}/file/out: Not a directory; set OUT to another folder" in result.output
+
+
+@pytest.mark.parametrize("script", [None, "exit 1"])
+def test_the_gpus_count_as_spread_evenly_if_scontrol_fails(install, script):
+    if script:
+        install("scontrol", script)
+    result = invoke(["--dry-run", "true"], "SLURM_GPUS=4")
+    assert result.exit_code == 0
+    assert "warning: assuming that the GPUs are spread evenly, because scontrol failed" in result.output
+    assert "ranks: 4 on 2 nodes, one per GPU" in result.output
+
+
+def test_the_log_warns_of_a_wheel_that_hides_the_sites_mpi(tmp_path, monkeypatch):
+    monkeypatch.setattr("hpcdist.launch.checks.MPI_WHEELS", ("pytest",))
+    monkeypatch.setattr(launchers, "loaded_library", lambda: Library("Open MPI", f"{sys.prefix}/lib/libmpi.so.40"))
+    (site := tmp_path / "libmpi.so.40").touch()
+    result = invoke(["--dry-run", "true"], f"LD_LIBRARY_PATH={tmp_path}")
+    assert result.exit_code == 0
+    assert f"warning: mpi4py loads the MPI of the pytest wheel, which hides {site}; " in result.output
+
+
+def test_queries_have_no_answer_without_slurms_programs():
+    assert slurm.default_plugin() == ""
+    assert slurm.environment_of_step() == {}
+    assert slurm.plugins_for("Open MPI") == ["pmix", "pspmix", "pmi2"]
+
+
+def test_the_library_is_unknown_if_mpi4py_loads_none():
+    os.environ["PYTHONPATH"] = os.getcwd()
+    with open("mpi4py.py", "w", encoding="utf-8") as file:
+        file.write("raise ImportError('cannot load MPI library')")
+    assert loaded_library() == Library("", "")
+
+
+@pytest.mark.parametrize(
+    ("script", "problem"),
+    [
+        (None, "failed: No such file or directory"),
+        ("echo 'srun: error: Invalid MPI type' >&2; exit 3", "failed with code 3: srun: error: Invalid MPI type"),
+        ("exec sleep 600", "took over 1 s (HPCDIST_CHECK_TIMEOUT)"),
+    ],
+)
+def test_a_failed_trial_is_logged_and_the_launcher_is_still_used(install, monkeypatch, capsys, script, problem):
+    if script:
+        install("start", script)
+    if "took over" in problem:
+        os.environ["HPCDIST_CHECK_TIMEOUT"] = "1"
+    monkeypatch.setattr(launchers, "candidates", lambda *_: [["start"]])
+    allocation = batch_job(os.environ)
+    assert launchers.choose(allocation, shape_of(allocation, {}), Library(), False, tries=True)[0] == ["start"]
+    assert f"the trial of `start` {problem}\n" in capsys.readouterr().err
+
+
+def test_a_slow_check_that_ignores_sigterm_is_killed(monkeypatch):
+    monkeypatch.setattr(steps, "check_timeout", lambda: 0)
+    monkeypatch.setattr(steps, "GRACE", 0)
+    started = []
+
+    def start(*arguments, **options):
+        started.append(subprocess.Popen(*arguments, **options))
+        return started[0]
+
+    monkeypatch.setattr(steps, "subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": start}))
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the check inherits this
+    assert steps.run_check(["sleep", "600"]) is None
+    assert started[0].returncode == -signal.SIGKILL
+
+
+def run_plan(monkeypatch, request, script, checks=()):
+    """Supervise a job whose launcher is a shell script, and return the exit code."""
+    planned = plan.Plan({}, [], [*checks], ["bash", "-c", script])
+    monkeypatch.setattr(supervise, "make_plan", lambda *_, **__: planned)
+    return supervise.supervise(request)
+
+
+def test_the_job_runs_although_an_optional_check_fails(monkeypatch, capsys):
+    request = Request(batch_job(os.environ), ("true",))
+    check = plan.Check("the survey", ["bash", "-c", "exit 4"], is_required=False)
+    assert run_plan(monkeypatch, request, f"echo 0 > {request.state.folder / notes.EXITED}", [check]) == 0
+    assert "warning: the survey failed with code 4, so the job runs without it" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("command", "setting"), [(("true",), ""), (("hpcdist", "train"), " with OUT=job-7")])
+def test_a_refused_requeue_says_how_to_continue(install, monkeypatch, capsys, command, setting):
+    install("scontrol", "exit 1")
+    request = Request(batch_job(os.environ), command, requeue=True)
+    assert run_plan(monkeypatch, request, f": > {request.state.folder / notes.STOPPED}") == STOPPED
+    assert capsys.readouterr().err.endswith(f"refused the requeue; to continue, submit the job again{setting}\n")
+    assert not request.state.of_all_starts.folder.exists()
+
+
+@pytest.mark.parametrize(
+    ("srun", "code", "message"),
+    [
+        ('case "$*" in *--nodes=2*) exit 1;; esac', TOO_FEW_HOSTS, "a node does not answer; requeueing job 7"),
+        ("exit 0", 9, "failed with code 9"),
+        ("exit 1", 9, "failed with code 9"),  # no step runs at all, so nothing points to a node
+    ],
+)
+def test_a_failed_job_is_requeued_only_if_another_node_is_silent(
+    install, tmp_path, monkeypatch, capsys, srun, code, message
+):
+    install("srun", srun)
+    install("scontrol", 'echo "$@" > asked')
+    request = Request(batch_job(os.environ)._replace(this_node="n1"), ("true",), requeue=True)
+    assert run_plan(monkeypatch, request, "exit 9") == code
+    assert message in capsys.readouterr().err
+    assert [path.read_text() for path in tmp_path.glob("asked")] == (["requeue 7\n"] if code == TOO_FEW_HOSTS else [])
+
+
+def test_a_sweep_that_is_cut_short_is_not_requeued():
+    request = Request(batch_job(os.environ), ("sweep",), requeue=True)
+    outcome.begin(request)
+    request.state.write(notes.FAILED, outcome.CUT_SHORT)
+    verdict = outcome.judge(request, outcome.Ending(1, was_asked=True), lambda: False)
+    assert verdict == (outcome.CUT_SHORT, "stopped before the time limit, with the results so far", False)
+
+
+@pytest.fixture
+def as_rank(monkeypatch):
+    """Let this process be local rank 2, without tying its life to its parent's."""
+    monkeypatch.setattr(rank, "end_with_parent", lambda *_: None)
+    os.environ.update(OMPI_COMM_WORLD_RANK="2", OMPI_COMM_WORLD_LOCAL_RANK="2", OMPI_COMM_WORLD_SIZE="3")
+
+
+@pytest.mark.usefixtures("as_rank")
+@pytest.mark.parametrize(
+    ("visible", "message"),
+    [("", "no GPU is visible"), ("0,1", "no GPU for local rank 2: only 2 are visible; lower --ntasks-per-node")],
+)
+def test_a_rank_without_a_gpu_does_not_start_its_program(tmp_path, monkeypatch, capsys, visible, message):
+    monkeypatch.setattr(devices, "_visible_gpus", list)
+    os.environ["CUDA_VISIBLE_DEVICES"] = visible
+    assert rank.run(["bash", "-c", ": > ran"], devices.FIRST, State(tmp_path), is_check=False) == 1
+    assert f"{socket.gethostname()}: {message}\n" in capsys.readouterr().err
+    assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.usefixtures("as_rank")
+def test_the_signal_that_ends_a_rank_is_logged(tmp_path, capsys):
+    assert rank.run(["bash", "-c", "kill -KILL $$"], devices.UNCHANGED, State(tmp_path), is_check=False) == 137
+    assert f"rank 2 on {socket.gethostname()}: Killed\n" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("as_rank")
+def test_a_stop_that_cannot_be_noted_reaches_the_launcher(tmp_path, capsys):
+    (tmp_path / "file").touch()
+    state = State(tmp_path / "file" / "notes")
+    assert rank.run(["bash", "-c", f"exit {STOPPED}"], devices.UNCHANGED, state, is_check=False) == STOPPED
+    assert f"cannot write {state.folder / notes.STOPPED}: Not a directory" in capsys.readouterr().err
