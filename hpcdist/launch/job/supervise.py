@@ -63,10 +63,19 @@ def supervise(request: Request) -> int:
     ending = Ending(code, signals.was_asked, signals.was_cancelled)
     verdict = outcome.judge(request, ending, partial(_has_lost_node, request.job))
     log(verdict.message)
-    if verdict.requeues and subprocess.run(["scontrol", "requeue", request.job.id], check=False).returncode:
+    if verdict.requeues and not _requeue(request.job):
         log(refused_requeue(request))
         request.state.of_all_starts.remove()
     return verdict.code
+
+
+def _requeue(job: BatchJob) -> bool:
+    """Ask Slurm to requeue the job, and return whether it has agreed."""
+    try:
+        return subprocess.run(["scontrol", "requeue", job.id], check=False).returncode == 0
+    except OSError as error:
+        log(f"cannot start scontrol: {error.strerror}")
+        return False
 
 
 def refused_requeue(request: Request) -> str:

@@ -177,8 +177,10 @@ def test_the_job_runs_although_an_optional_check_fails(monkeypatch, capsys):
 
 
 @pytest.mark.parametrize(("command", "setting"), [(("true",), ""), (("hpcdist", "train"), " with OUT=job-7")])
-def test_a_refused_requeue_says_how_to_continue(install, monkeypatch, capsys, command, setting):
-    install("scontrol", "exit 1")
+@pytest.mark.parametrize("has_scontrol", [True, False])
+def test_a_refused_requeue_says_how_to_continue(install, monkeypatch, capsys, command, setting, has_scontrol):
+    if has_scontrol:
+        install("scontrol", "exit 1")
     request = Request(batch_job(os.environ), command, requeue=True)
     assert run_plan(monkeypatch, request, f": > {request.state.folder / notes.STOPPED}") == STOPPED
     assert capsys.readouterr().err.endswith(f"refused the requeue; to continue, submit the job again{setting}\n")
