@@ -211,9 +211,10 @@ def lines_of_a_step(layers, name, dtype, **settings):
         optimizer.step(gradients)
         gc.collect()  # a finalizer would count
         with collector_paused():
+            earlier_trace = sys.gettrace()  # that of `make coverage`
             sys.settrace(trace)
             optimizer.step(gradients)
-            sys.settrace(None)
+            sys.settrace(earlier_trace)
     assert originals[-1]["b"][0] < 1
     return Counter(lines)
 
