@@ -73,8 +73,8 @@ PAIRS ?= 4
 bench-dropin: $(OUTSIDE)/.installed
 	PYTHONPATH=tests $(OUTSIDE)/bin/python -m soak.dropin_speed --pairs $(PAIRS) --out results/dropin/programs.md
 
-bench-backend: $(STAMP) $(TORCH)/.transformers traffic-control
-	$(HPCDIST) bench backend --torch $(TORCH)/bin/python --rounds 5
+bench-backend: $(STAMP) $(TORCH)/.transformers
+	$(HPCDIST) bench backend --torch $(TORCH)/bin/python --hosts 0 --rounds 5
 
 bench-accuracy: $(STAMP) $(FASHION)
 	$(HPCDIST) bench training --data $(FASHION) --only recipe --out results/training/recipe
