@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
@@ -21,6 +22,7 @@ import click
 from hpcdist._version import __version__
 from hpcdist.device import cuda_aware, driver
 from hpcdist.util.atomic_files import write_text
+from hpcdist.util.parameters import shell_words
 
 # Without -P, an unpacked source distribution in the working directory would hide the installation under test.
 PYTHON = (sys.executable, "-P")
@@ -115,9 +117,10 @@ def installed_tests() -> Path:
     marker = Path(__file__).parents[2] / TESTS_MARKER
     if marker.exists():
         return marker.parent
-    for file in metadata.files("hpcdist") or []:
-        if file.match(TESTS_MARKER):
-            return Path(str(file.locate())).resolve().parent
+    with suppress(metadata.PackageNotFoundError):  # a copy of the package that no installer has made
+        for file in metadata.files("hpcdist") or []:
+            if file.match(TESTS_MARKER):
+                return Path(str(file.locate())).resolve().parent
     return Path(sys.prefix, "share", "hpcdist", TESTS_MARKER).parent  # some installers keep no list of files
 
 
@@ -167,7 +170,7 @@ def gpu_report(ranks: int | None, launcher: str | None, tests: Path, max_bytes: 
     """
     if launcher and ranks:
         raise click.UsageError("-n has no effect with --launcher; put the number of ranks in that command")
-    launch = shlex.split(launcher) if launcher else [*HPCDIST, "run", "-n", str(ranks or _gpu_count()), "--"]
+    launch = shell_words("--launcher", launcher or "") or [*HPCDIST, "run", "-n", str(ranks or _gpu_count()), "--"]
     outcomes = [Outcome(step, "NOT RUN: interrupted") for step in steps_of(launch, tests, max_bytes)]
     try:
         write_text(out, markdown(outcomes))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 from collections.abc import Callable, Collection
 from functools import reduce, wraps
 from typing import IO, Any
@@ -67,6 +68,14 @@ class _OneLineUsageError(click.UsageError):
     def show(self, file: IO[Any] | None = None) -> None:
         """Print the error message without the command's usage line."""
         click.ClickException.show(self, file)
+
+
+def shell_words(flag: str, text: str) -> list[str]:
+    """Split the value of `flag` as a shell would. Raise a usage error if a quote is not closed."""
+    try:
+        return shlex.split(text)
+    except ValueError as error:
+        raise click.UsageError(f"{flag} must be a command as in a shell, got {text!r}: {str(error).lower()}") from None
 
 
 def options(*each: Callable) -> Callable[[Callable], Callable]:

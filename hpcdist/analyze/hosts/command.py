@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 import shutil
 import signal
 import subprocess
@@ -32,7 +31,7 @@ from hpcdist.simulate import hostlist, slurm_topology, topology_file
 from hpcdist.sweep.record import grouped
 from hpcdist.util import atomic_files
 from hpcdist.util.launcher_variables import slurm_job_id
-from hpcdist.util.parameters import Finite, reported
+from hpcdist.util.parameters import Finite, reported, shell_words
 from hpcdist.util.signals import interrupt_on_termination
 from hpcdist.util.text_files import TextFileError, printable
 
@@ -110,7 +109,8 @@ def slow_hosts(
 
 def _launcher(text: str) -> tuple[list[str], bool]:
     """Return the launcher with its options, and whether it is Open MPI's mpirun."""
-    if not (argv := shlex.split(text)):  # concurrent steps of `srun --mpi=pmix` can hang in MPI_Init on healthy hosts
+    argv = shell_words("--launcher", text)
+    if not argv:  # concurrent steps of `srun --mpi=pmix` can hang in MPI_Init on healthy hosts
         argv = [find(None).path]
     if not shutil.which(argv[0]):
         raise ValueError(f"--launcher must be srun or mpirun with options, but {argv[0]} is not in PATH")

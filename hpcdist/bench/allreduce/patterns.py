@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import shutil
 import sys
 from collections.abc import Sequence
@@ -35,6 +34,7 @@ from hpcdist.bench.harness.launch import Hosts
 from hpcdist.bench.harness.peers import NAMES, Peer, PeerUnavailable, peer_of
 from hpcdist.bench.standalone.harness import PATTERNS
 from hpcdist.cluster import plan
+from hpcdist.util.parameters import shell_words
 
 PART = CALLS
 SIZES = "64,4KiB,64KiB,1MiB,16MiB"
@@ -70,10 +70,7 @@ def local_pairs(part: AllreducePart) -> tuple[tuple[str, str], ...]:
 
 
 def _split_command(context: click.Context, option: click.Parameter, text: str | None) -> list[str]:
-    try:
-        argv = shlex.split(text or "")
-    except ValueError as error:
-        raise click.BadParameter(f"cannot split {text!r} into words: {error}") from None
+    argv = shell_words(option.opts[0], text or "")
     if argv and not shutil.which(argv[0]):
         raise click.BadParameter(f"{argv[0]} is not in PATH")
     return argv

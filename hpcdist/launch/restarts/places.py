@@ -5,7 +5,6 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
-import shlex
 import socket
 import subprocess
 from collections.abc import Sequence
@@ -18,6 +17,7 @@ import click
 from hpcdist.launch import slurm
 from hpcdist.launch.restarts.options import Settings
 from hpcdist.util.launcher_variables import batch_job
+from hpcdist.util.parameters import shell_words
 
 WATCHERS = 3  # agents that may requeue the job; they poll Slurm, so not all do
 # srun reads these as options. They would give an agent GPUs, or change its standard streams.
@@ -72,11 +72,7 @@ class Allocation:
         is_open_mpi = "Open MPI" in library
         # There is no trial step, which a dead host would hold up.
         srun = ["srun", *(f"--mpi={plugin}" for plugin in slurm.plugins_for(library)[:1])]
-        try:
-            self._launcher = shlex.split(settings.launcher) or ([mpirun] if mpirun else srun)
-        except ValueError as error:
-            message = f"--launcher must be a command as in a shell, got {settings.launcher!r}: {str(error).lower()}"
-            raise click.UsageError(message) from None
+        self._launcher = shell_words("--launcher", settings.launcher) or ([mpirun] if mpirun else srun)
         self._per_host, self._is_open_mpi = settings.ranks_per_host, is_open_mpi
         job = batch_job(os.environ)
         self._job = job.id if job else settings.job
