@@ -69,7 +69,7 @@ class LossScale:
             if not self._constant:
                 scale = max(MIN_SCALE, scale / 2)
             if skipped_steps >= MAX_SKIPPED_STEPS and (self._constant or scale == MIN_SCALE):
-                advice = " (use --loss-scale 0 for dynamic loss scaling)" if self._constant else ""
+                advice = " (use --loss-scale 0, or loss_scale=0, for dynamic loss scaling)" if self._constant else ""
                 raise OverflowError(
                     f"{skipped_steps:.0f} steps in a row had infinite gradients, the last at a loss scale of "
                     f"{scale:g}{advice}"

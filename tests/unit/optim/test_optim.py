@@ -189,7 +189,9 @@ def test_loss_scale_halves_on_overflow_and_grows_again() -> None:
     assert loss_scale.scale == first
 
 
-@pytest.mark.parametrize(("constant", "end"), [(0.0, "1"), (8.0, r"8 \(use --loss-scale 0 for dynamic loss scaling\)")])
+@pytest.mark.parametrize(
+    ("constant", "end"), [(0.0, "1"), (8.0, r"8 \(use --loss-scale 0, or loss_scale=0, for dynamic loss scaling\)")]
+)
 def test_loss_scale_raises_after_too_many_consecutive_overflows(constant: float, end: str) -> None:
     loss_scale = LossScale(constant)
     for _ in range(MAX_SKIPPED_STEPS - 1):
