@@ -22,7 +22,7 @@ Scratch = Callable[[str, int, DTypeLike, bool], NDArray]  # (purpose, count, dty
 
 
 class SetUp(NamedTuple):
-    """What the plans that differ only in their arrays have in common.
+    """The settings shared by plans that differ only in their arrays.
 
     Attributes:
         transport: The ranks.

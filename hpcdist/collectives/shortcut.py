@@ -31,7 +31,7 @@ SLOTS = {
 
 
 class ShortcutSource(NamedTuple):
-    """What compiled code needs to stand in for a blocking call.
+    """The description of a blocking call from which the C extension builds its fast path.
 
     Attributes:
         function: The call in Python.

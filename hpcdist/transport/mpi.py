@@ -34,7 +34,7 @@ progress_mpi: Callable[[], object] = MPI.COMM_SELF.Iprobe  # drives MPI progress
 
 
 class _RankInfo(NamedTuple):
-    """What a rank tells the others when a transport is created.
+    """The description of a rank that all ranks exchange when a transport is created.
 
     Attributes:
         leader: The first rank of its host.

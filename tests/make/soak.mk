@@ -13,8 +13,6 @@ soak: test-soak builds-soak native-soak torch-soak generated-runs cupy-soak torc
 	$(MAKE) --no-print-directory release-behaviour RELEASE=f32bfe4
 	$(MAKE) --no-print-directory release-behaviour RELEASE=1e1522c
 
-# The guest runs this machine's own programs, so the tests are skipped on other architectures.
-RDMA_KERNEL := $(if $(filter x86_64,$(shell uname -m)),$(abspath $(BUILDS))/rdma)
 # Line coverage of the packages that pyproject.toml names, over all ranks of all jobs that COVERED starts. A suite that
 # fails still counts, because tracing changes the tests' counts of Python lines and their timing.
 COVERED ?= test test-long test-cupy test-cuda-aware test-cluster test-slurm test-storage test-torch test-mpio
@@ -27,6 +25,8 @@ coverage: $(STAMP) other-environments
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage report
 
+# The guest runs this machine's own programs, so the tests are skipped on other architectures.
+RDMA_KERNEL := $(if $(filter x86_64,$(shell uname -m)),$(abspath $(BUILDS))/rdma)
 .PHONY: test-rdma
 test-rdma: $(STAMP) $(RDMA_KERNEL:%=%/initrd)
 	HPCDIST_RDMA_KERNEL=$(RDMA_KERNEL) $(BIN)/python -m pytest -q $(or $(TESTS),tests/rdma)

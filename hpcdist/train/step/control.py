@@ -21,7 +21,7 @@ LOSS, CORRECT, WEIGHT, LABELLED, STOP, SQUARES, FAILED, NEWS, REPORT, SCALARS = 
 
 
 class Flags(NamedTuple):
-    """What a rank needs all ranks to know after a step.
+    """The flags that the ranks all-reduce after each step.
 
     Attributes:
         stop: The run is to stop.

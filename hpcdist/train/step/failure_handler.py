@@ -1,4 +1,4 @@
-"""What a synchronous step does about bad samples, exceptions in the user's code, and values that are not finite.
+"""Failure handling in a synchronous step: bad samples, exceptions in the user's code, and non-finite values.
 
 A rank that fails cannot simply raise, because the other ranks would wait for its gradient. It records the error and
 finishes the step's collectives with empty batches. A flag that is all-reduced with the loss tells all ranks before the
