@@ -74,8 +74,9 @@ class PeerMemoryProgram(BoundCalls):
         source = buffer if program.reads_input else None
         if scratch is None:
             scratch = allocate_scratch(program, self.dtype, accelerator)
-        shared_arrays = [out] if source is None else [out, source]
-        peers = _PeerArrays(transport, program, accelerator, tag, shared_arrays)
+        # Peers access these arrays even if none of this rank's calls refers to them.
+        self._shared_arrays = [out] if source is None else [out, source]
+        peers = _PeerArrays(transport, program, accelerator, tag, self._shared_arrays)
         input_copy = None if buffer is out or program.reads_input else (out, buffer)
         binder = _Binder(accelerator, op, Memory(out, source, scratch), peers)
         groups = _fusion_groups(program.operations)
@@ -89,6 +90,10 @@ class PeerMemoryProgram(BoundCalls):
         sent = sum(operation.count for operation in program.operations if operation.kind is OpKind.SEND)
         self.payload = sent * self.dtype.itemsize
         super().__init__()
+
+    def _forget(self) -> None:
+        super()._forget()
+        self._shared_arrays = []
 
     def describe(self) -> str:
         """Return the algorithm, the step, and the rank or device that this rank is waiting for."""
