@@ -103,7 +103,7 @@ def test_incorrect_result_is_reported_and_excluded():
     text, cells = told(row(wrong={"circulant": 3}))
     where = f"200mbit, 6 ranks, {OPEN_MPI}, circulant, 1 MiB, round 1"
     assert f"- algorithms, 200mbit, 6 ranks: {where}: 3 incorrect elements" in text
-    assert text.count("**WRONG**") == 2  # its efficiency and its time
+    assert text.count("**WRONG**") == 3  # its ratio to Open MPI, its efficiency and its time
     assert cells["auto / fastest algorithm"] == "1.33 (binary_blocks)"
 
 
