@@ -19,6 +19,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -28,7 +29,7 @@ from hpcdist.mpi import deadlock
 from hpcdist.mpi.collective_errors import format_ranks, on_all
 from hpcdist.util.deadlines import map_within
 from hpcdist.util.launcher_variables import from_launcher
-from hpcdist.util.listener import Contact, JsonRequest, Listener, PeerUnresponsive, ask, write
+from hpcdist.util.listener import Contact, JsonRequest, Listener, PeerUnresponsive, ask, connect, write
 from hpcdist.util.shutdown import finish_work
 from hpcdist.util.watchdog import PACKAGE, WATCHDOG, action, timeout
 
@@ -231,8 +232,33 @@ class OutOfBand:
         peers = [peer for rank, peer in sorted(self.known.items()) if rank != self._rank]
         del peers[MAX_CONCURRENT_REQUESTS - 1 : -1]
         for peer in peers:
-            if self.ask(peer, "finish", SAVE_LIMIT)[0] in (MUTE, CUT):  # further timeouts would delay the abort
+            if not self._await_saves(peer):  # further timeouts would delay the abort
                 return
+
+    def _await_saves(self, peer: Peer) -> bool:
+        """Wait until `peer` has finished its saves or has ended. Return False if it is silent or unreachable.
+
+        A rank that exits during the request never replies: Python ends its threads, and the connection stays open
+        while it waits in MPI_Finalize. It has closed its port by then.
+        """
+        deadline = time.monotonic() + SAVE_LIMIT
+        request = {"question": "finish", "about": {}}
+        try:
+            with connect(peer.contact, bytes.fromhex(peer.secret), request, LIMIT) as connection:
+                while time.monotonic() < deadline:
+                    with suppress(TimeoutError):
+                        connection.recv(1)
+                        return True
+                    if self._has_ended(peer):
+                        return True
+        except PeerUnresponsive:
+            return self._has_ended(peer)
+        except OSError as error:
+            return isinstance(error, ConnectionError)
+        return False
+
+    def _has_ended(self, peer: Peer) -> bool:
+        return self.ask(peer, "ping")[0] == DEAD
 
     def confirmed_deadlock(self) -> str:
         """Return why the main thread's wait can never end, or "" if it still may."""

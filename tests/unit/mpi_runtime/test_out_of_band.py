@@ -68,6 +68,26 @@ def test_query_is_answered_only_with_the_correct_secret(own):
     assert own.ask(me._replace(secret="0123"), "state", limit=0.5) == (MUTE, None)
 
 
+@pytest.mark.parametrize("connection_ends", [False, True])
+def test_abort_waits_for_later_ranks_after_one_that_exits_without_replying(own, monkeypatch, connection_ends):
+    exiting, saving = OutOfBand(), OutOfBand()
+    asked = []
+    done = threading.Event()
+
+    def exit_without_replying(question, about):
+        exiting.close()
+        if not connection_ends:
+            done.wait()  # as in MPI_Finalize
+        raise OSError
+
+    monkeypatch.setattr(exiting, "answer", exit_without_replying)
+    monkeypatch.setattr(saving, "answer", lambda question, about: asked.append(question))
+    own.meet([own.peer(0), exiting.peer(1), saving.peer(2)])
+    own.finish_work_of_others()
+    done.set()
+    assert asked[0] == "finish"
+
+
 def test_no_listener_is_started_when_the_timeout_is_off(own, monkeypatch):
     monkeypatch.setenv("HPCDIST_TIMEOUT", "off")
     assert own.peer(0) is None
