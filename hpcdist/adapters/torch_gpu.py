@@ -47,7 +47,9 @@ def visiting(parts: Iterable[nn.Module], device: torch.device) -> Iterator[None]
 
     hooks = []
     for part in dict.fromkeys(parts):
-        hooks += [part.register_forward_pre_hook(arrive, prepend=True), part.register_forward_hook(leave)]
+        # A TorchScript module refuses these methods, but runs the hooks whenever Python calls it.
+        hooks.append(nn.Module.register_forward_pre_hook(part, arrive, prepend=True))
+        hooks.append(nn.Module.register_forward_hook(part, leave))
     try:
         yield
     finally:

@@ -30,6 +30,12 @@ def wide():
     return nn.Sequential(nn.Flatten(), nn.Linear(36, 512), *layers, nn.Linear(512, 4))
 
 
+def wide_with_script():
+    module = wide()
+    module[2] = torch.jit.script(module[2])
+    return module
+
+
 def channels_last():
     module = nn.Sequential(
         nn.Conv2d(1, 3, 2), nn.Conv2d(3, 3, 2).requires_grad_(False), nn.Conv2d(3, 4, 4), nn.Flatten()

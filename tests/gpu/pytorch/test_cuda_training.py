@@ -199,8 +199,10 @@ def test_the_passes_wait_for_a_batch_and_it_is_not_overwritten_before_they_have_
 
 
 @sample
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+@pytest.mark.parametrize("model", ["wide", "wide_with_script"])
 @pytest.mark.parametrize("pp", [1, pytest.param(2, marks=pytest.mark.ranks(2))])
-def test_a_gpu_holds_one_copy_of_only_its_own_layers(shared, monkeypatch, pp):
+def test_a_gpu_holds_one_copy_of_only_its_own_layers(shared, monkeypatch, pp, model):
     found = []
 
     def first_step(trainer, *_):
@@ -213,7 +215,7 @@ def test_a_gpu_holds_one_copy_of_only_its_own_layers(shared, monkeypatch, pp):
     before = torch.cuda.memory_allocated()
     torch.cuda.reset_peak_memory_stats()
     with pytest.raises(StopIteration):
-        train(shared / "out", device="cuda", pp=pp, **BASE | {"model": f"{FILE}:wide"})
+        train(shared / "out", device="cuda", pp=pp, **BASE | {"model": f"{FILE}:{model}"})
     assert found == ([4, 4] if pp == 1 else [2, 2])  # MiB at the peak, and frozen tensors on the GPU
 
 
