@@ -55,6 +55,8 @@ def own_standstill(known: Collection[int]) -> Standstill | None:
     needs = WATCHDOG.needs(known)
     frames = sys._current_frames()
     entry = _entry_of(frames.get(threading.main_thread().ident or 0))
+    has_other_callers = any(_may_call(thread, frames.get(thread.ident or 0)) for thread in threading.enumerate())
+    frames.clear()  # it includes this frame, and that cycle would keep the arrays of all threads alive
     if not needs or not entry:
         return None
     return Standstill(
@@ -64,7 +66,7 @@ def own_standstill(known: Collection[int]) -> Standstill | None:
         repr(sorted(f"{need.call} {need.position}" for need in needs)),
         sum(need.nbytes for need in needs),
         any(need.on_device for need in needs),
-        any(_may_call(thread, frames.get(thread.ident or 0)) for thread in threading.enumerate()),
+        has_other_callers,
     )
 
 

@@ -1,5 +1,6 @@
 """Out-of-band hang diagnosis: which rank is blamed, given each rank's state and reachability."""
 
+import gc
 import os
 import signal
 import socket
@@ -7,7 +8,9 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 
+import numpy as np
 import pytest
 
 from hpcdist.mpi import out_of_band
@@ -86,6 +89,22 @@ def test_abort_waits_for_later_ranks_after_one_that_exits_without_replying(own, 
     own.finish_work_of_others()
     done.set()
     assert asked[0] == "finish"
+
+
+@pytest.mark.parametrize("question", ["state", "standstill"])
+def test_answering_keeps_no_array_of_the_main_thread_alive(own, question):
+    def wait_with_an_array():
+        array = np.zeros(1)
+        answering = threading.Thread(target=own.answer, args=(question, {}))
+        answering.start()
+        answering.join()
+        return weakref.ref(array)
+
+    gc.disable()
+    try:
+        assert wait_with_an_array()() is None
+    finally:
+        gc.enable()
 
 
 def test_no_listener_is_started_when_the_timeout_is_off(own, monkeypatch):
