@@ -168,7 +168,7 @@ def check_same_losses():
 
 def check_resume(teams, case, config, steps):
     code = {name: each for name, each in case.settings.items() if name in CODE_SETTINGS or name in ("preset", "device")}
-    train(teams, case.ranks, "resumed", case.settings, StopAfter("resumed", int(case.stop_at * (steps - 1))))
+    first = train(teams, case.ranks, "resumed", case.settings, StopAfter("resumed", int(case.stop_at * (steps - 1))))
     teams.check(lambda: shutil.copytree("resumed", "moved"))
     assert train(teams, case.ranks, "resumed", code | {"resume": "auto"}).completed
     if config.preset:  # timing decides what an asynchronous run merges, so it is compared with its own replay
@@ -177,7 +177,9 @@ def check_resume(teams, case, config, steps):
         return
     teams.check(check_same_bits)
     is_portable = reference.exists(case, config) and not reference.depends_on_split(case.task)
-    if is_portable and config.policy != "noise-scale":
+    # A run of one step finishes before it can stop. Without an interval, another --pp then starts a new run.
+    starts_anew = first.completed and config.pp > 1 and not config.checkpoint_every
+    if is_portable and config.policy != "noise-scale" and not starts_anew:
         train(teams, case.other_ranks, "moved", code | {"resume": "auto", "pp": 1, "schedule": "1f1b"})
         teams.check(check_same_losses)
 
