@@ -1,4 +1,4 @@
-"""What `hpcdist train --device cuda` adds for a PyTorch module: its GPU, and copying batches there ahead of their step.
+"""GPU support for a PyTorch module in `hpcdist train`: its GPU, and copying batches there ahead of their step.
 
 The passes, hpcdist's kernels and the optimizer all run on the default stream. Batches have a stream of their own.
 """

@@ -1,4 +1,4 @@
-"""The scalars that each training step all-reduces beside the gradients: the tally, and stop and failure flags."""
+"""The scalars that each training step all-reduces with the gradients: the tally, and stop and failure flags."""
 
 from __future__ import annotations
 
