@@ -9,7 +9,7 @@ from dataclasses import dataclass
 HEAD = "head"  # host name of the head node, where mpirun runs
 HEAD_ADDRESS = "10.77.255.254"
 PREFIX = 16  # a single subnet, so that MPI considers every pair of hosts directly reachable
-CORE = "core"
+CORE = "eth0"  # the core bridge is the head node's interface, which Open MPI looks for under the same name as on hosts
 FRONT, FRONT_NET = "front", "10.78."  # bridge name and address prefix of the optional front-end network
 MTU = 9000
 MAX_HOSTS = 200

@@ -71,6 +71,12 @@ def four():
     assert not members(NAME)
 
 
+def test_a_single_rank_on_the_head_node_finds_its_interface(four):
+    done = hpcdist("exec", "--", "python", "-c", "from mpi4py import MPI; print(MPI.COMM_WORLD.size)")
+    assert done.stdout == "1\n"
+    assert "btl" not in done.stderr
+
+
 WHERE = """
 import socket
 from mpi4py import MPI
@@ -286,7 +292,7 @@ def test_sigterm_ends_the_job_on_all_hosts(four):
 
 def ours(listing):
     """Return the names in `listing` that only an hpcdist cluster would create."""
-    return [word for word in listing.split() if word.startswith(("port-", "rack", "core", "up1", "down1", "n1@"))]
+    return [word for word in listing.split() if word.startswith(("port-", "rack", "up1", "down1", "n1@"))]
 
 
 def test_down_cleans_up_even_while_a_job_runs(own):

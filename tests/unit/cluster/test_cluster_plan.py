@@ -91,14 +91,14 @@ def test_racks_connect_only_through_uplinks_limited_in_both_directions():
     commands = plan.switch_commands(network)
     assert shapes(commands) == dict.fromkeys(("up1", "down1", "up2", "down2"), 50 * MBIT)
     plugs = {c[3]: c[5] for c in commands if c[:3] == ("ip", "link", "set") and "master" in c}
-    assert plugs == {"up1": "rack1", "down1": "core", "up2": "rack2", "down2": "core"}
+    assert plugs == {"up1": "rack1", "down1": "eth0", "up2": "rack2", "down2": "eth0"}
     ports = [plan.port_commands(network, host, 77)[-1] for host in network.hosts]
     assert [c[c.index("master") + 1] for c in ports] == ["rack1", "rack1", "rack2", "rack2"]
 
 
 def test_mac_addresses_are_fixed_and_rack_bridges_disable_arp():
     network = plan.network(4, MBIT, racks=2, rack_rate=MBIT)
-    core = next(c for c in plan.switch_commands(network) if c[:4] == ("ip", "link", "add", "core"))
+    core = next(c for c in plan.switch_commands(network) if c[:4] == ("ip", "link", "add", "eth0"))
     assert core[core.index("address") + 1] == "02:00:0a:4d:ff:fe"
     again = [plan.port_commands(network, network.hosts[2], pid)[0] for pid in (77, 78)]
     assert {c[c.index("address") + 1] for c in again} == {"02:00:0a:4d:02:03"}
@@ -108,7 +108,7 @@ def test_mac_addresses_are_fixed_and_rack_bridges_disable_arp():
 
 def test_without_racks_hosts_are_plugged_into_the_core():
     network = plan.network(2, MBIT)
-    assert all("core" in plan.port_commands(network, host, 77)[-1] for host in network.hosts)
+    assert all(plan.CORE in plan.port_commands(network, host, 77)[-1] for host in network.hosts)
 
 
 def test_hosts_file_lists_every_host():
