@@ -43,6 +43,7 @@ EXPLANATION = f"""\
   cases are interleaved sample by sample on the same buffers, and their ratio is the median over samples.
 - A sample is the slowest rank's time for several back-to-back calls after a barrier. The operation is an in-place
   float32 sum unless stated otherwise. Buffers are refilled before each sample with nonzero values that do not overflow.
+  On one machine, an untimed call of the same case precedes each sample.
 - Each case is verified once per job, element by element. WRONG marks a case that gave an incorrect result in any job.
 - A ratio from 1/{TIE} to {TIE} is a tie; below that, hpcdist is faster. **Bold** marks a missed target.
 - "hpcdist" is a plan bound to one reused ordinary array, with the `auto` algorithm. "registered" is a plan on an array

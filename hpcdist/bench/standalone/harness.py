@@ -234,10 +234,14 @@ class InterleavedCases:
     def _sample(self, case: Case) -> None:
         """Take one timing sample of the operation `case`.
 
-        On virtual hosts, the links' rate limiters (token buckets) are drained first, so that no burst is possible.
+        On one machine, an untimed call comes first. Without it, cases that share their buffers would find them in the
+        cache, and a case with buffers of its own would not. On virtual hosts, the links' rate limiters (token buckets)
+        are drained first, so that no burst is possible.
         """
         self._fill(case)
         if self.task.link is None:
+            self.sample(case, 1)
+            self._fill(case)
             case.times.append(self.sample(case, self.iterations))
             return
         self.drain()

@@ -245,8 +245,10 @@ def test_all_cases_get_the_same_number_of_calls_per_sample():
             case.call = lambda name=case.name: calls.append(name)
         size.cases[1].call = lambda: (calls.append(COPY), time.sleep(0.02))
         assert size.measure() == 1
-    timed = calls[2:]  # skip the warm-up calls
-    assert 1 <= timed.count(LIBRARY) == timed.count(COPY) <= 5
+    assert 1 <= size.iterations <= 5
+    warm_up = [LIBRARY, COPY]
+    untimed = 1
+    assert calls == warm_up + [LIBRARY] * (untimed + size.iterations) + [COPY] * (untimed + size.iterations)
 
 
 def test_alignment_cases_use_the_stated_offsets_and_give_correct_results():
