@@ -43,11 +43,11 @@ $(TORCH)/.transformers: $(TORCH)/.installed
 PEERS := --environments $(BENCH) --torch $(TORCH)/bin/python
 bench-calls: $(STAMP) bench-peers traffic-control
 	$(HPCDIST) bench calls $(PEERS) --hosts 0 --seconds 170
-	$(HPCDIST) bench calls $(PEERS) --ranks 0 --hosts 6 --seconds 150
+	$(HPCDIST) bench calls $(PEERS) --ranks 0 --hosts 6 --rounds 3
 
 bench-algorithms: $(STAMP) $(BENCH)/openmpi/.installed traffic-control
 	$(HPCDIST) bench algorithms $(PEERS) --ranks 0 --hosts 6,8 --rates 200mbit --sizes 1KiB,64KiB,1MiB,4MiB \
-	    --algorithms ring,halving_doubling,binary_blocks --rounds 5 --seconds 150 --out results/algorithms
+	    --algorithms ring,halving_doubling,binary_blocks --rounds 4 --seconds 150 --out results/algorithms
 
 bench-own-loop: $(STAMP) $(FASHION)
 	mkdir -p build results/own-loop && rm -f build/fashion.h5
@@ -55,7 +55,7 @@ bench-own-loop: $(STAMP) $(FASHION)
 	OMP_NUM_THREADS=1 PYTHONPATH=tests $(HPCDIST) run -n 2 -- python -m soak.own_loop_speed build/fashion.h5 results/own-loop/step.md
 
 bench-training: $(STAMP) $(TORCH)/.transformers traffic-control
-	$(HPCDIST) bench backend --torch $(TORCH)/bin/python --only trainer --hosts 2 --rounds 5 --out results/trainer
+	$(HPCDIST) bench backend --torch $(TORCH)/bin/python --only trainer --hosts 2 --rounds 4 --out results/trainer
 	PYTHONPATH=tests $(TORCH)/bin/python -m soak.training_memory --out results/trainer/memory.md
 
 SCRATCH ?= .

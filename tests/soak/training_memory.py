@@ -17,7 +17,7 @@ from hpcdist.util.sampling import Spread, order
 from soak import reports
 
 RANKS = 2
-STEPS = 4
+STEPS = 3
 INTERVAL = 0.05  # seconds between samples
 MODEL = Path(hpcdist.__file__).parent / "bench" / "standalone" / "distilgpt2.py"
 TRAIN = (
