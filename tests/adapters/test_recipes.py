@@ -119,7 +119,8 @@ def test_resnet50_matches_plain_pytorch(images):
 
 
 def test_gpt2_with_lora_resumes_and_exports(text):
-    _, arrays = assert_resumes(LORA, 3, f"{FEW_TOKENS} --steps 20", step=18)
+    """The run is short, because a step takes PyTorch many seconds on a CPU without bfloat16 instructions."""
+    _, arrays = assert_resumes(LORA, 3, f"{FEW_TOKENS} --steps 4", step=3)
     assert {values.dtype.name for name, values in arrays.items() if name.startswith("buffers/")} == {"uint16"}
     subprocess.run([HPCDIST, "checkpoint", "export", "whole/checkpoints", "model.pt"], check=True)
     assert {tensor.dtype for tensor in torch.load("model.pt").values()} == {torch.bfloat16, torch.float32}
