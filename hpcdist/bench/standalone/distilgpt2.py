@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
+from huggingface_hub import try_to_load_from_cache
 from mpi4py import MPI
 from transformers import AutoModelForCausalLM
 
+NAME = "distilbert/distilgpt2"
 TOKENS, VOCABULARY = 64, 50257
 
 
 def model() -> Any:
     """Return distilgpt2 without dropout, so that the losses of two runs can be compared."""
-    return AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2", attn_pdrop=0, embd_pdrop=0, resid_pdrop=0)
+    # By name, it would ask the hub even if cached. Virtual hosts cannot reach the hub, and would retry for minutes.
+    cached = try_to_load_from_cache(NAME, "model.safetensors")
+    source = Path(cached).parent if isinstance(cached, str) else NAME
+    return AutoModelForCausalLM.from_pretrained(source, attn_pdrop=0, embd_pdrop=0, resid_pdrop=0)
 
 
 def data(sequences: int = 1) -> tuple[list[dict[str, torch.Tensor]], ...]:
