@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from hpcdist.collectives.stop_signal import StopSignal
     from hpcdist.device.local import select_gpu
     from hpcdist.dropin.communicator import wrap
-    from hpcdist.errors import STOPPED, AgreedError, ArgumentError, GraphError, HostError, LaunchError, ScheduleError
+    from hpcdist.errors import STOPPED, AgreedError, ArgumentError, DivergedError, GraphError, HostError, LaunchError, ScheduleError, StorageError
     from hpcdist.faults.replication.replicated import Replicated
     from hpcdist.faults.resilient import Resilient
     from hpcdist.graph.graph import Form, Graph
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
 _WITHOUT_MPI = {
     "device.local": ("select_gpu",),
     "algorithms": ("register",),
-    "errors": ("STOPPED", "AgreedError", "ArgumentError", "GraphError", "HostError", "LaunchError", "ScheduleError"),
+    "errors": (*("STOPPED", "AgreedError", "ArgumentError", "DivergedError", "StorageError"), *("GraphError", "HostError", "LaunchError", "ScheduleError"),),
     "graph.graph": ("Form", "Graph"),
     "schedule.ir": ("Rows", "Schedule", "Step"),
     "schedule.layout": ("Layout",),
@@ -94,6 +94,7 @@ __all__ = [
     "ArgumentError",
     "DistributedOptimizer",
     "DistributedSampler",
+    "DivergedError",
     "Form",
     "Graph",
     "GraphError",
@@ -109,6 +110,7 @@ __all__ = [
     "ScheduleError",
     "Step",
     "StopSignal",
+    "StorageError",
     "__version__",
     "algorithms",
     "allgather",

@@ -30,6 +30,24 @@ class ArgumentError(AgreedError, ValueError):
     """Some ranks passed an invalid argument, or the ranks' arguments do not match. Raised on every rank."""
 
 
+class DivergedError(AgreedError):
+    """Training has diverged: the state or the gradients are not finite. No rank has failed in any other way."""
+
+
+class StorageError(AgreedError):
+    """Reading or writing a file has failed, for example on a full disk. No rank has failed in any other way.
+
+    Attributes:
+        errno: The system's error number on the lowest rank that has one, such as `errno.ENOSPC`, or None.
+    """
+
+    errno: int | None = None
+
+
+class WaitStoppedError(AgreedError):
+    """A stop request has ended a wait. Internal: the commands turn it into the exit code `STOPPED`."""
+
+
 class LaunchError(RuntimeError):
     """The processes were started by a launcher that does not match the loaded MPI library."""
 

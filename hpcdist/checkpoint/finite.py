@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from hpcdist.device import accelerator_of
 from hpcdist.device.buffers import address_of
+from hpcdist.errors import DivergedError
 
 BLOCK = 1 << 22  # elements that are tested at once, which bounds the temporary memory
 
@@ -56,7 +57,7 @@ def is_finite(array: NDArray) -> bool:
 
 
 def refuse_diverged(arrays: Mapping[str, Any]) -> None:
-    """Raise ValueError if one of `arrays` violates `require_finite`."""
+    """Raise `DivergedError` if one of `arrays` violates `require_finite`."""
     regions = list(_REGIONS)
     if not regions:
         return
@@ -66,7 +67,7 @@ def refuse_diverged(arrays: Mapping[str, Any]) -> None:
         address = address_of(array)
         region = next((region for region in regions if region.start <= address < region.stop), None)
         if region and (_any(np.isnan, array) if region.allows_infinity else not is_finite(array)):
-            raise ValueError(
+            raise DivergedError(
                 f"training diverged: {name} is not finite, so nothing was saved. The earlier checkpoints are kept; "
                 "restore the newest, and check the data and the learning rate"
             )

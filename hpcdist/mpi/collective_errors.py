@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from xxhash import xxh3_64_digest
 
-from hpcdist.errors import AgreedError
+from hpcdist.errors import AgreedError, DivergedError
 from hpcdist.mpi.comm_cache import world_ranks_of
 from hpcdist.util import watchdog
 
@@ -149,7 +149,9 @@ def raise_together(problems: Sequence[str | None], error: type[AgreedError] = Ag
 
     All ranks must pass the same list, so that all raise the same error. This function does not communicate.
     """
-    if any(problem is not None for problem in problems):
+    if failed := [problem for problem in problems if problem is not None]:
+        if error is AgreedError and all(DivergedError.__name__ in getattr(problem, "kinds", ()) for problem in failed):
+            error = DivergedError
         agreed = error(format_rank_messages(problems))
         agreed.problems = tuple(problems)
         raise agreed
