@@ -12,10 +12,13 @@ from support.released import (
     ALL,
     FIFTH,
     FOURTH,
+    SIXTH,
     THIRD,
     check_api,
     check_evaluation,
     check_export,
+    check_finished,
+    check_finishes_on_its_own_nodes,
     check_rerun,
     check_resume,
     copy_files,
@@ -24,6 +27,7 @@ from support.released import (
     lines,
     old_names_allowed,
     printed_score,
+    resume,
     run_script,
     summary,
 )
@@ -51,6 +55,11 @@ def fourth_release(tmp_path, monkeypatch):
 @pytest.fixture
 def fifth_release(tmp_path, monkeypatch):
     copy_files(FIFTH, tmp_path, monkeypatch)
+
+
+@pytest.fixture
+def sixth_release(tmp_path, monkeypatch):
+    copy_files(SIXTH, tmp_path, monkeypatch)
 
 
 @old_names_allowed
@@ -151,3 +160,21 @@ def test_a_new_export_keeps_frozen_weights_in_bfloat16(fifth_release):
     new = dict(safetensors.deserialize(Path("new.safetensors").read_bytes()))
     assert new == old
     assert "BF16" in {tensor["dtype"] for tensor in new.values()}
+
+
+@soak
+@pytest.mark.parametrize("run", ["stopped/torch-fields", "stopped/torch-sharded"])
+def test_unfinished_runs_finish_on_their_own_nodes(sixth_release, run):
+    check_finishes_on_its_own_nodes(run)
+
+
+def test_a_sharded_run_with_nested_samples_finishes_on_one_rank(sixth_release):
+    check_finished("stopped/torch-sharded", resume("stopped/torch-sharded"))
+
+
+def test_a_new_export_keeps_complex_weights(sixth_release):
+    hpcdist("checkpoint", "export", "stopped/torch-fields/checkpoints", "new.safetensors")
+    old = dict(safetensors.deserialize(Path("exports/torch-fields.safetensors").read_bytes()))
+    new = dict(safetensors.deserialize(Path("new.safetensors").read_bytes()))
+    assert new == old
+    assert "C64" in {tensor["dtype"] for tensor in new.values()}

@@ -6,7 +6,6 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from support import pages
 from support.released import (
     FIFTH,
     check_evaluation,
@@ -17,6 +16,7 @@ from support.released import (
     check_resume,
     hpcdist,
     newest_arrays,
+    on_ranks,
     printed_score,
     run_script,
     summary,
@@ -32,10 +32,6 @@ REPLAY = "hpcdist train --replay runs/preset/decisions.jsonl --out replayed"
 @pytest.fixture(autouse=True)
 def release_files(stored):
     stored(FIFTH)
-
-
-def on_ranks(ranks, command):
-    return pages.run(f"hpcdist run -n {ranks} -- {command}", Path.cwd())
 
 
 def run_program(ranks, *argv):

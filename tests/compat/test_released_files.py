@@ -52,7 +52,7 @@ def rewrite_manifest(path, change):
     (path / "manifest.json").write_text(json.dumps(outer))
 
 
-@pytest.mark.parametrize(("release", "run"), found("runs/*"))
+@pytest.mark.parametrize(("release", "run"), found("runs/*") + found("stopped/*"))
 def test_training_checkpoints_are_verified_exported_and_converted(stored, release, run):
     stored(release)
     before = contents(run)
@@ -155,7 +155,7 @@ def test_a_flat_run_recognises_its_data_by_content_or_by_attribute(stored):
     hpcdist("evaluate", "runs/own/checkpoints")
 
 
-@pytest.mark.parametrize(("release", "run"), found("runs/*"))
+@pytest.mark.parametrize(("release", "run"), found("runs/*") + found("stopped/*"))
 def test_config_files_keep_their_settings(stored, release, run):
     text = (stored(release) / run / "config.toml").read_text()
     assert tomllib.loads(text).items() <= asdict(config.Config(**config_file.parse(text))).items()
@@ -191,10 +191,11 @@ def test_a_checkpoint_with_an_infinite_fact_is_converted(stored):
 def test_data_sets_are_checked_and_trained_on(stored, release, file):
     stored(release)
     hpcdist("data", "check", file)
-    train(data=file, epochs=1, warmup=1)
+    if file != "data/fields.h5":  # its targets are arrays, which no built-in model predicts
+        train(data=file, epochs=1, warmup=1)
 
 
-@pytest.mark.parametrize(("release", "file"), found("sweeps/*.json"))
+@pytest.mark.parametrize(("release", "file"), found("sweeps/*.json") + found("study/sweep.json"))
 def test_sweeps_are_merged_without_loss_and_compared(stored, monkeypatch, release, file):
     monkeypatch.setenv("HPCDIST_ALLOW_CODE", "algorithm.py:star")
     stored(release)
@@ -216,7 +217,7 @@ def test_records_of_an_old_merged_sweep_find_their_sweeps(stored):
     assert set(ranks) == {2, 3}
 
 
-@pytest.mark.parametrize(("release", "file"), found("tables/*.json"))
+@pytest.mark.parametrize(("release", "file"), found("tables/*.json") + found("study/selection.json"))
 def test_selection_tables_make_their_stored_choices(stored, monkeypatch, release, file):
     monkeypatch.setenv("HPCDIST_ALLOW_CODE", "algorithm.py:star")
     stored(release)

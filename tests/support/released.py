@@ -4,6 +4,7 @@ import csv
 import enum
 import importlib
 import inspect
+import io
 import json
 import re
 import runpy
@@ -17,12 +18,13 @@ import pytest
 from click.testing import CliRunner
 from release_behaviour.comparison import Comparison
 from release_behaviour.results import read_files
+from rich.console import Console
 
 from hpcdist.cli.main import main
 from support import pages
 
 RELEASES = Path(__file__).parents[1] / "compat" / "releases"
-FIRST, SECOND, THIRD, FOURTH, FIFTH = ALL = ("ccea8a9", "89905e5", "1e1522c", "f32bfe4", "0b673a2")
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = ALL = ("ccea8a9", "89905e5", "1e1522c", "f32bfe4", "0b673a2", "0279a36")
 REMOVED = set((RELEASES / "removed.txt").read_text().split())
 OPTIONAL = ("torch", "numba", "simgrid", "harness", "google")  # what some modules need and may not find
 
@@ -123,6 +125,10 @@ def hpcdist(*words, code=0):
     return result.output
 
 
+def on_ranks(ranks, command, **environment):
+    return pages.run(f"hpcdist run -n {ranks} -- {command}", Path.cwd(), environment)
+
+
 def run_script(*argv):
     """Run a stored program, which asserts its own results, in this process."""
     with pytest.MonkeyPatch.context() as patch:
@@ -176,7 +182,7 @@ def log(run):
     return list(csv.DictReader(Path(run, "log.csv").read_text().splitlines()))
 
 
-def train(**settings):
+def train(console=None, **settings):
     """Train on one rank in this process."""
     from mpi4py import MPI  # imported late: it initializes MPI, which the Slurm tests must not do
 
@@ -185,7 +191,7 @@ def train(**settings):
 
     with pytest.MonkeyPatch.context() as patch:
         draw_nothing(patch)
-        assert life_cycle.train(MPI.COMM_SELF, settings).completed
+        assert life_cycle.train(MPI.COMM_SELF, settings, console).completed
 
 
 def flags(run):
@@ -231,22 +237,30 @@ def check_evaluation(run):
         assert accuracy == pytest.approx([100 * old["test_accuracy"]], abs=0.006)
 
 
+def resume(run, ranks=1, **settings):
+    """Train with `--resume auto`, and return the output. One rank runs in this process."""
+    words = flags(run)
+    functions = {flag.removeprefix("--"): value for flag, value in zip(words[::2], words[1::2], strict=True)}
+    settings = {"out": run, "resume": "auto"} | functions | settings
+    if ranks > 1:
+        given = " ".join(f"--{name.replace('_', '-')} {value}" for name, value in settings.items())
+        return on_ranks(ranks, f"hpcdist train {given} 2>&1")
+    output = io.StringIO()
+    train(Console(file=output, soft_wrap=True), **settings)
+    return output.getvalue()
+
+
 def check_resume(run, ranks, **settings):
-    """Train one more epoch, and compare its losses and final state with those that the release got."""
-    old, rows, words = summary(run), log(run), flags(run)
-    settings |= {"out": run, "resume": "auto", "epochs": old["configuration"]["epochs"] + 1}
-    settings |= {flag.removeprefix("--"): value for flag, value in zip(words[::2], words[1::2], strict=True)}
-    if ranks == 1:
-        train(**settings)
-    else:
-        given = " ".join(f"--{name} {value}" for name, value in settings.items())
-        pages.run(f"hpcdist run -n {ranks} -- hpcdist train {given}", Path.cwd())
+    """Train one more epoch, compare its losses and final state with the release's, and return the output."""
+    old, rows = summary(run), log(run)
+    output = resume(run, ranks, epochs=old["configuration"]["epochs"] + 1, **settings)
     new, new_rows = summary(run), log(run)
     assert new["steps"] > new["resumed_from"] == old["steps"]
     assert [{name: now[name] for name in then} for then, now in zip(rows, new_rows, strict=False)] == rows
     losses = [float(row["loss"]) for row in new_rows[len(rows) :]]
     state = newest_arrays(f"{run}/checkpoints")
     check_recorded(run, tolerance(run), losses=losses, test_loss=new["test_loss"], **state)
+    return output
 
 
 def check_rerun(run):
@@ -255,3 +269,50 @@ def check_rerun(run):
     ranks = old["execution"]["ranks"]
     pages.run(f"hpcdist run -n {ranks} -- hpcdist train --config {run}/config.toml --out again", Path.cwd())
     assert summary("again")["test_loss"] == pytest.approx(old["test_loss"], rel=10 * tolerance(run))
+
+
+# --- runs with a run.json, which the sixth release added ---
+
+
+def run_record(run):
+    return json.loads(Path(run, "run.json").read_text())
+
+
+def check_new_launch(run, action, output):
+    """Check that run.json keeps its ID, keys and launches, and gains one launch that sees the same code and data."""
+    old = run_record(RELEASES / SIXTH / run)
+    new = run_record(run)
+    *earlier, last = new["launches"]
+    assert (new["id"], new["outcome"], last["action"]) == (old["id"], "complete", action)
+    expected = [
+        {"id": launch["id"], "outcome": "killed"} if launch["outcome"] == "running" else launch
+        for launch in old["launches"]
+    ]
+    assert list(Comparison(1e-12).differences(expected, earlier)) == []
+    assert old.keys() <= new.keys()
+    assert old["launches"][-1].keys() <= last.keys()
+    assert '\n "outcome": "complete"' in Path(run, "run.json").read_text()  # the manual greps for this line
+    assert not re.search("warning.*(changed|other data)", output)
+
+
+def check_finished(run, output):
+    """Check that an unfinished run has continued from its checkpoint to the release's losses and final state."""
+    saved = max((RELEASES / SIXTH / run).glob("checkpoints/step-*"))
+    new = summary(run)
+    assert new["resumed_from"] == int(saved.name.removeprefix("step-"))
+    stored = json.loads((saved / "manifest.json").read_text())["manifest"]["facts"]["execution"]
+    used = new["execution"]
+    if used["ranks"] == stored["ranks"]:  # the bits depend on the reduction order
+        assert [algorithm for algorithm, _ in used["plans"]] == [algorithm for algorithm, _ in stored["plans"]]
+        assert used["topology"] == stored["topology"]
+    check_new_launch(run, "continue", output)
+    losses = [float(row["loss"]) for row in log(run)]
+    check_recorded(run, 1e-4, losses=losses, test_loss=new["test_loss"], **newest_arrays(f"{run}/checkpoints"))
+    assert list(Path(run).rglob("previous-*")) == []
+
+
+def check_finishes_on_its_own_nodes(run):
+    ranks, ranks_per_node = map(int, Path(run, "shape").read_text().split())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HPCDIST_TOPOLOGY", f"node={ranks_per_node}")
+        check_finished(run, resume(run, ranks))
