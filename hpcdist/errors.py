@@ -15,6 +15,10 @@ class GraphError(ValueError):
     """A computation graph (`hpcdist.Graph`) is invalid and cannot run. The message names the graph nodes involved."""
 
 
+class SettingError(ValueError):
+    """A flag's value cannot be used. Internal: `hpcdist train` exits with code 2 if all ranks raise it alike."""
+
+
 class AgreedError(RuntimeError):
     """An error raised identically on every rank of a communicator. The message names the ranks that failed.
 
@@ -28,6 +32,10 @@ class AgreedError(RuntimeError):
 
 class ArgumentError(AgreedError, ValueError):
     """Some ranks passed an invalid argument, or the ranks' arguments do not match. Raised on every rank."""
+
+
+class AgreedSettingError(ArgumentError, SettingError):
+    """A `SettingError` that is raised on every rank."""
 
 
 class DivergedError(AgreedError):

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map
 
+from hpcdist.errors import SettingError
 from hpcdist.kernels.device import cupy_with_gpu
 
 
@@ -27,7 +28,7 @@ def share_current_gpu() -> torch.device:
 
     if not torch.cuda.is_available():
         why = "finds no GPU, perhaps because the driver is too old for it" if torch.version.cuda else "has no CUDA"
-        raise ValueError(f"--device cuda needs a PyTorch that can use the GPU, but {torch.__version__} {why}")
+        raise SettingError(f"--device cuda needs a PyTorch that can use the GPU, but {torch.__version__} {why}")
     cupy = cupy_with_gpu()
     gpu = cuda.accelerator(cupy.cuda.runtime.getDevice())
     cupy.cuda.set_allocator(gpu.malloc)

@@ -29,6 +29,7 @@ from hpcdist.device import accelerator_of
 from hpcdist.device.buffers import address_of
 from hpcdist.device.foreign import as_array
 from hpcdist.device.kinds import Device
+from hpcdist.errors import SettingError
 from hpcdist.models.layers import Arrays, Intermediates, Layer, NameCallback, SavedActivations
 from hpcdist.models.model import Model, Tally, ignore_name, views
 
@@ -376,7 +377,7 @@ class TorchModel(Model):
             arrays: tuple[Any, Any] = tree_map_only(Tensor, to_array, (predictions if is_array else whole, target))
             return arrays
         if predictions is None or not isinstance(target, Tensor | None):
-            raise ValueError("--metric FILE.py:FUNCTION needs a module's output and targets that are tensors")
+            raise SettingError("--metric FILE.py:FUNCTION needs a module's output and targets that are tensors")
         return to_array(predictions), y if target is None else to_array(target)
 
     def for_metric(self, values: np.ndarray) -> Tensor:

@@ -9,6 +9,7 @@ from hpcdist.asynchrony.messages import Answer, Complete, Join, Leave
 from hpcdist.asynchrony.server import Send, server_lost_message
 from hpcdist.asynchrony.worker import Worker
 from hpcdist.data.dataset import DataError
+from hpcdist.mpi.collective_errors import Failure
 
 
 class WorkerPool:
@@ -74,5 +75,5 @@ class WorkerPool:
         try:
             return sum(worker.act() for worker in self.workers.values()) > 0  # any() would skip later workers
         except DataError as error:
-            self.data_error = str(error)
+            self.data_error = Failure.of(error, str(error))
             return False

@@ -33,8 +33,8 @@ from hpcdist.checkpoint.hdf5 import ALIGNMENT, Layout
 from hpcdist.checkpoint.layout import row_nbytes, rows_of, shapes_of
 from hpcdist.checkpoint.part import WriterResult
 from hpcdist.checkpoint.partition import Share, shares
-from hpcdist.errors import AgreedError
-from hpcdist.mpi.collective_errors import on_all, on_root
+from hpcdist.errors import StorageError
+from hpcdist.mpi.collective_errors import Failure, on_all, on_root
 from hpcdist.mpi.library import libraries
 from hpcdist.mpi.world import abort_job
 from hpcdist.util import watchdog
@@ -189,7 +189,7 @@ def _abort_on_error(comm: MPI.Intracomm, path: Path, file: h5py.File) -> Iterato
         if comm.size == 1:
             with suppress(Exception):  # closing may fail for the same reason
                 file.close()
-            raise AgreedError(text) from error
+            raise Failure.of(error, text).as_error(StorageError) from error
         logger.critical("hpcdist: rank %d aborts the job because other ranks are waiting for it: %s", comm.rank, text)
         abort_job(1)
 

@@ -29,6 +29,7 @@ from hpcdist.checkpoint.layout import (
     rows_of,
 )
 from hpcdist.compat.formats import NewerFormatError
+from hpcdist.errors import StorageError
 from hpcdist.util import attribute_cache
 from hpcdist.util.open_files import allow_open_files
 from hpcdist.util.storage import error_number, patiently
@@ -59,6 +60,8 @@ class DamagedCheckpoint(RuntimeError):
 
 class UnreadableCheckpoint(DamagedCheckpoint):
     """Raised when the system keeps failing to read a checkpoint. It may well be intact, and is never set aside."""
+
+    agreed_as = StorageError
 
     def __str__(self) -> str:
         advice = "nothing was changed; check the file system and try again"

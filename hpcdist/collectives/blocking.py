@@ -41,7 +41,7 @@ from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.executor.host.arguments import DONE, MISMATCH, REFUSED, Entry, RunArguments
 from hpcdist.executor.host.banks import BANK_NBYTES, Banks, buffer_nbytes
 from hpcdist.executor.host.executor import Executor
-from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
+from hpcdist.mpi.collective_errors import Failure, format_rank_messages, raise_together
 from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.schedule.hierarchy import hierarchy_of
 from hpcdist.transport.cross_memory import Probe, can_read, own_probe
@@ -343,7 +343,7 @@ class BlockingCalls:
             try:
                 table = load_selection(selection)
             except Exception as error:
-                problem = f"the selection table cannot be used: {error}"
+                problem = Failure.of(error, f"the selection table cannot be used: {error}")
         table, problem = self.transport.from_rank_0((table, problem), "receive the selection table")
         if problem:
             raise ArgumentError(problem)

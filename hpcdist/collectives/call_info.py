@@ -21,7 +21,7 @@ from hpcdist.device import Accelerator, accelerator_of, current_gpu, paths
 from hpcdist.device.paths import AUTO, PEER
 from hpcdist.errors import ArgumentError
 from hpcdist.executor.host.executor import load_engine
-from hpcdist.mpi.collective_errors import format_rank_messages, on_all, raise_together
+from hpcdist.mpi.collective_errors import Failure, format_rank_messages, on_all, raise_together
 from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.transport.members import Members
 from hpcdist.transport.shared_memory import Place, place_of, why_not_shared
@@ -233,7 +233,7 @@ def _local_info(
         try:
             selection = load_selection(table)
         except (OSError, TypeError, ValueError) as error:
-            table_error = f"the selection table cannot be used: {error}"
+            table_error = Failure.of(error, f"the selection table cannot be used: {error}")
     gpu = _gpu_of(device) if device else None
     return _RankInfo(signature, problem, compiled, places, unshareable, aware, selection, table_error, dropped, gpu)
 

@@ -25,7 +25,7 @@ from hpcdist.errors import AgreedError
 from hpcdist.executor.lifecycle import Bound
 from hpcdist.executor.progress_thread import AUTO, BackgroundRun
 from hpcdist.kernels.extension import ENGINE, load
-from hpcdist.mpi.collective_errors import on_all, raise_together
+from hpcdist.mpi.collective_errors import Failure, on_all, raise_together
 from hpcdist.schedule.ir import Schedule
 from hpcdist.transport import Request
 from hpcdist.transport.mpi import MpiTransport
@@ -356,7 +356,7 @@ class Collective:
             raise
         except Exception as error:
             failure = error
-            problem = f"the buffers cannot be bound: {type(error).__name__}: {error}"
+            problem = Failure.of(error, f"the buffers cannot be bound: {type(error).__name__}: {error}")
 
         problems: Sequence[str | None] = ()
         if all_true is None or not all_true(failure is None):

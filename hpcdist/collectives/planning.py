@@ -34,7 +34,7 @@ from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.foreign import as_array
 from hpcdist.device.paths import AUTO, STAGED, asked_for
 from hpcdist.errors import ArgumentError
-from hpcdist.mpi.collective_errors import raise_together
+from hpcdist.mpi.collective_errors import Failure, raise_together
 from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import SharedMemoryError
@@ -76,7 +76,7 @@ def _make_plan(transport: MpiTransport, arguments: Arguments, options: PlanOptio
         call, signature = _validated(transport, arguments, options)
     except InvalidCallError as error:
         signature = Signature(str(arguments.collective), count=-1, dtype="", op="", algorithm="")
-        problem = str(error)
+        problem = Failure.of(error, str(error))
     stand_ins = None
     if gpu is not None and isinstance(call, DeviceCall):
         stand_ins = _stand_ins(call.device, arguments.buffer, arguments.out)

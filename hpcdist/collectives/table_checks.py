@@ -15,7 +15,7 @@ from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.situation import Situation
 from hpcdist.device.paths import HOST
 from hpcdist.errors import ArgumentError
-from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
+from hpcdist.mpi.collective_errors import Failure, format_rank_messages, raise_together
 from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.simulate import cost
 from hpcdist.tuning import levels, racks
@@ -148,9 +148,9 @@ def agree_on_rule(transport: Members, situation: Situation) -> None:
             name = algorithms.settled(rule.algorithm, transport.size, situation.info.topology)
             algorithms.allreduce(name, transport.size, situation.info.topology)
     except ArgumentError as error:
-        problem = str(error)
+        problem = Failure.of(error, str(error))
     except ValueError as error:
-        problem = f"{table.path} selects an algorithm that cannot run: {error}"
+        problem = Failure.of(error, f"{table.path} selects an algorithm that cannot run: {error}")
     _agree_on_definition(transport, table, name, problem)
 
 

@@ -26,6 +26,7 @@ from hpcdist.compat.formats import refuse_newer
 from hpcdist.data import reading_rules
 from hpcdist.data.files import close_file, is_hdf5, open_file, raise_if_outage
 from hpcdist.data.scaling import Scaling
+from hpcdist.errors import SettingError, StorageError
 from hpcdist.util.atomic_files import replacing
 from hpcdist.util.sizes import abridged
 from hpcdist.util.storage import exists, patiently
@@ -65,8 +66,14 @@ class DataError(ValueError):
     """A file is not a usable data set. The message names the file, the invalid value and its position in the file."""
 
 
+class DataSettingError(DataError, SettingError):
+    """A flag does not fit the data set."""
+
+
 class UnreadableData(DataError):
     """The storage has not delivered samples, despite the retries."""
+
+    agreed_as = StorageError
 
     @classmethod
     def of(cls, path: Path, error: OSError) -> UnreadableData:

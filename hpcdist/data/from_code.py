@@ -17,8 +17,9 @@ import numpy as np
 import xxhash
 
 from hpcdist.data.collating import STACK, Collated, arrays_in, from_collated, has_inner_parts, is_flat, nested, stacked
-from hpcdist.data.dataset import SPLITS, DataError, Dataset, Samples, UnreadableData
+from hpcdist.data.dataset import SPLITS, DataError, Dataset, DataSettingError, Samples, UnreadableData
 from hpcdist.data.files import raise_if_outage
+from hpcdist.mpi.collective_errors import Failure
 from hpcdist.util.import_hooks import after_import
 from hpcdist.util.storage import patiently
 from hpcdist.util.user_code import call_seeded, describe_failure, load_seeded, names_code, seed_generators
@@ -48,7 +49,7 @@ class _Survey(NamedTuple):
     notes: list[str]
 
 
-class _CollateError(DataError):
+class _CollateError(DataSettingError):
     """The user's collate function has failed."""
 
 
@@ -333,7 +334,8 @@ class CodeDataset(Dataset):
             if len(samples) == count:
                 break
         if not samples:
-            raise DataError(f"none of the first samples is readable: {[*self.skipped.values()][-1]}")
+            latest = [*self.skipped.values()][-1]
+            raise DataError(Failure.joined(f"none of the first samples is readable: {latest}", [latest]))
         return samples
 
     def _randomness_warnings(self, is_repeatable: bool) -> Iterator[str]:
@@ -387,7 +389,7 @@ class CodeDataset(Dataset):
         )
         if not self._skips:
             raise self._wrong(f"{problem} (--skip-unreadable N leaves out up to N such samples)") from failure
-        self.skipped[split, index] = f"{self.path}: {problem}"
+        self.skipped[split, index] = Failure.of(failure, f"{self.path}: {problem}")
         return []
 
     def _batch(self, split: str, samples: list[Any], collate: str) -> Samples:

@@ -28,6 +28,7 @@ from hpcdist.data.dataset import (
     STANDARDISED,
     DataError,
     Dataset,
+    DataSettingError,
     check_size,
 )
 from hpcdist.data.encoding import Split
@@ -122,7 +123,7 @@ def _read_one(path: Path, options: TableOptions, scratch: Path | None, test: flo
     if is_hdf5(path):
         return hdf5_arrays.read(path, options)
     if options.samples:
-        raise DataError(f"--samples names datasets of an HDF5 file, but {path} is none")
+        raise DataSettingError(f"--samples names datasets of an HDF5 file, but {path} is none")
     if is_dir(path) and not is_table(path):
         return arrays.read_folder(path, options.task)
     if not is_table(path):

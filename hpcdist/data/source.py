@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.data.dataset import DataError
+from hpcdist.data.dataset import DataError, DataSettingError
 from hpcdist.data.encoding import Encoding
 from hpcdist.data.labels import quoted
 from hpcdist.data.reading_rules import CURRENT, ReadingRules
@@ -214,7 +214,7 @@ def standardised(source: Source) -> Source:
     """Scale every feature to mean 0 and variance 1 over the training set. A constant feature becomes 0."""
     x, _ = source.parts["train"]
     if x.dtype.kind == "c":
-        raise DataError("--standardise needs real samples, but these are complex; omit it")
+        raise DataSettingError("--standardise needs real samples, but these are complex; omit it")
     mean = np.asarray(sum(block.sum(0, np.float64) for block in blocks_of(x))) / x.shape[0]
     spread = np.sqrt(sum(np.square(block - mean).sum(0) for block in blocks_of(x)) / x.shape[0])
     scale = np.divide(1, spread, out=np.zeros_like(spread), where=spread > 0)

@@ -22,6 +22,8 @@ from typing import Any, NoReturn
 from threadpoolctl import threadpool_limits
 
 from hpcdist.data.dataset import DataError, Dataset, Reply
+from hpcdist.errors import WaitStoppedError
+from hpcdist.mpi.collective_errors import Failure
 from hpcdist.util.stop_request import ENDED_WAIT, is_stop_requested
 from hpcdist.util.storage import patiently
 
@@ -82,7 +84,7 @@ class Worker:
                 if self._wait():
                     reply: Reply = pickle.loads(self._pipe.recv_bytes())
                     return reply
-                self._problem = f"{ENDED_WAIT}: {self._activity()}"
+                self._problem = Failure.of(WaitStoppedError(), f"{ENDED_WAIT}: {self._activity()}")
                 self.close()
             except (EOFError, OSError):
                 self._problem = (
@@ -153,6 +155,7 @@ def _serve(data: Dataset, pipe: Connection, rank: int, offsets: dict[int, int], 
                 # Not `pipe.send`: PyTorch would pass its tensors through /dev/shm, which is often small.
                 reply = pickle.dumps(Reply(getattr(data, method)(*arguments), data.skipped), pickle.HIGHEST_PROTOCOL)
             except DataError as error:
+                error.args = (Failure.of(error, str(error)),)  # pickle drops the cause
                 reply = pickle.dumps(Reply(error, {}))
             except Exception as error:
                 reply = pickle.dumps(Reply(DataError(f"a data worker cannot send its batch: {error}"), {}))

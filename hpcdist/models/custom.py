@@ -9,6 +9,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from hpcdist.device.transfers import on_host
+from hpcdist.errors import SettingError
 from hpcdist.kernels.bucket import Bucket
 from hpcdist.models.layers import Arrays, NameCallback
 from hpcdist.models.model import Model, Number, ignore_name, views
@@ -51,7 +52,7 @@ class CustomModel(Model):
     def output_for(self, parameters: np.ndarray, x: np.ndarray) -> Any:
         """Return the result of the model's `predict`."""
         if not (predict := getattr(self._model, "predict", None)):
-            raise ValueError("--metric FILE.py:FUNCTION needs a model with the method predict(weights, x)")
+            raise SettingError("--metric FILE.py:FUNCTION needs a model with the method predict(weights, x)")
         return predict(views(parameters, self.shapes), x)
 
     def loss(self, parameters: np.ndarray, x: np.ndarray, y: np.ndarray) -> tuple[Number, Number]:

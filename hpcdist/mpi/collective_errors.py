@@ -5,13 +5,14 @@ If only one rank raises, for example rank 0 while writing a file, the other rank
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, TypeVar
 
 from xxhash import xxh3_64_digest
 
-from hpcdist.errors import AgreedError, DivergedError
+from hpcdist.errors import AgreedError, DivergedError, StorageError, WaitStoppedError
 from hpcdist.mpi.comm_cache import world_ranks_of
 from hpcdist.util import watchdog
 
@@ -21,25 +22,82 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 # The messages of these exceptions, such as the key of a KeyError, mean little without the name of the class.
 TERSE = (LookupError, AttributeError, NameError, AssertionError, ArithmeticError)
+KEPT = (DivergedError, StorageError, WaitStoppedError)  # raised on all ranks if every failure is of that kind
+# These come from the storage even if the error names no file. Others may come from a socket or a lack of memory.
+FILE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EIO, errno.ESTALE, errno.ENOLCK)
 
 
 class Failure(str):
-    """An exception as the text "Class: message", which can be sent to other ranks even if the exception cannot.
+    """The text and the kind of an exception, which can be sent to other ranks even if the exception cannot.
+
+    An exception that has a `Failure` as its message or among its `problems` inherits the attributes.
 
     Attributes:
         plain: The message for users; see `plain_message`.
-        kinds: The names of the exception's class and its base classes.
+        kinds: The `repr` of the exception's class and its bases. A user's class may have the same bare name.
+        origins: Like `kinds`, but including the exceptions that it was raised from.
+        errnos: The system's error numbers in all those exceptions.
+        agreed_as: The class to raise on all ranks. An exception can choose it with an attribute of this name.
     """
 
     plain: str
-    kinds: tuple[str, ...]
+    kinds: frozenset[str] = frozenset()
+    origins: frozenset[str]
+    errnos: tuple[int, ...]
+    agreed_as: type[AgreedError]
 
     @classmethod
-    def of(cls, error: Exception) -> Failure:
-        """Return the description of `error`."""
-        failure = cls(f"{type(error).__name__}: {error}")
-        failure.plain, failure.kinds = plain_message(error), tuple(kind.__name__ for kind in type(error).__mro__)
+    def of(cls, error: Exception, text: str = "") -> Failure:
+        """Return the description of `error`, which reads `text`, or by default "Class: message"."""
+        chain: list[BaseException] = []
+        cause: BaseException | None = error
+        while cause is not None and not any(cause is seen for seen in chain):
+            chain.append(cause)
+            cause = cause.__cause__ or (cause.__context__ if cause.__suppress_context__ else None)
+        failure = cls.joined(text or f"{type(error).__name__}: {error}", [*map(cls._without_causes, chain)])
+        own = cls._without_causes(error)
+        failure.plain = text or plain_message(error)
+        failure.kinds = own.kinds
+        failure.agreed_as = own.agreed_as
         return failure
+
+    @classmethod
+    def _without_causes(cls, error: BaseException) -> Failure:
+        parts = error.problems if isinstance(error, AgreedError) and error.problems else error.args[:1]
+        failure = cls.joined("", parts)
+        inherited = (part.kinds for part in parts if isinstance(part, Failure))
+        failure.kinds = frozenset(map(repr, type(error).__mro__)).union(*inherited)
+        failure.origins |= failure.kinds
+        if isinstance(error, OSError | StorageError) and isinstance(error.errno, int):
+            failure.errnos += (error.errno,)
+            if error.errno in FILE_ERRNOS or getattr(error, "filename", None):
+                failure.agreed_as = StorageError
+        kept = (kind for kind in KEPT if issubclass(getattr(type(error), "agreed_as", type(error)), kind))
+        failure.agreed_as = next(kept, failure.agreed_as)
+        return failure
+
+    @classmethod
+    def joined(cls, text: str, problems: Sequence[str | None]) -> Failure:
+        """Return a failure that reads `text` and stems from all `problems`. A plain string is of no special kind."""
+        parts = [problem for problem in problems if isinstance(problem, Failure)]
+        classes = {getattr(problem, "agreed_as", AgreedError) for problem in problems if problem is not None}
+        failure = cls(text)
+        failure.plain = text
+        failure.origins = frozenset(name for part in parts for name in part.origins)
+        failure.errnos = tuple(dict.fromkeys(number for part in parts for number in part.errnos))
+        failure.agreed_as = classes.pop() if len(classes) == 1 else AgreedError
+        return failure
+
+    def stems_from(self, kind: type[Exception]) -> bool:
+        """Return whether a `kind` on any rank has led to this failure."""
+        return repr(kind) in self.origins
+
+    def as_error(self, kind: type[AgreedError] = AgreedError) -> AgreedError:
+        """Return an exception of class `kind` with this message. `AgreedError` stands for its matching subclass."""
+        error = (self.agreed_as if kind is AgreedError else kind)(self)
+        if isinstance(error, StorageError):
+            error.errno = next(iter(self.errnos), None)
+        return error
 
 
 def plain_message(error: Exception) -> str:
@@ -56,10 +114,7 @@ def plain_message(error: Exception) -> str:
 
 def is_caused_by(error: Exception, kind: type[Exception]) -> bool:
     """Return whether `error` is a `kind`, or reports that one was raised on some rank in `on_all` or `on_root`."""
-    problems = error.problems if isinstance(error, AgreedError) else ()
-    return isinstance(error, kind) or any(
-        isinstance(problem, Failure) and kind.__name__ in problem.kinds for problem in problems
-    )
+    return repr(kind) in Failure.of(error).kinds
 
 
 def waiting_for_all(comm: MPI.Intracomm, purpose: str) -> AbstractContextManager[None]:
@@ -74,7 +129,8 @@ def on_all(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
     `action` must not communicate.
 
     Raises:
-        AgreedError: On all ranks, if `action` raised on any rank.
+        AgreedError: On all ranks, if `action` raised on any rank. It is a `DivergedError` or a `StorageError` if
+            all failures are of that kind.
     """
     result, own_error = None, None
     try:
@@ -108,7 +164,7 @@ def agree(comm: MPI.Intracomm, ok: bool, message: str, error: type[AgreedError] 
     Args:
         comm: The participating ranks.
         ok: Whether this rank succeeded.
-        message: Description of this rank's failure. Ignored if `ok` is true.
+        message: Description of this rank's failure. A `Failure` keeps its kind. Ignored if `ok` is true.
         error: Exception class to raise.
 
     Raises:
@@ -149,10 +205,8 @@ def raise_together(problems: Sequence[str | None], error: type[AgreedError] = Ag
 
     All ranks must pass the same list, so that all raise the same error. This function does not communicate.
     """
-    if failed := [problem for problem in problems if problem is not None]:
-        if error is AgreedError and all(DivergedError.__name__ in getattr(problem, "kinds", ()) for problem in failed):
-            error = DivergedError
-        agreed = error(format_rank_messages(problems))
+    if any(problem is not None for problem in problems):
+        agreed = Failure.joined(format_rank_messages(problems), problems).as_error(error)
         agreed.problems = tuple(problems)
         raise agreed
 

@@ -10,6 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from hpcdist.errors import SettingError
+
 if TYPE_CHECKING:  # the simulator uses this module without MPI
     from mpi4py import MPI
 
@@ -46,7 +48,7 @@ class Mesh:
         """
         copies = copies or max(1, size // (stages * sharers))
         if (wanted := copies * stages * sharers) != size:
-            raise ValueError(
+            raise SettingError(
                 f"--dp {copies} x --pp {stages} x --ep {sharers} requires {wanted} ranks, but the world size is {size}"
             )
         return cls(copies, stages, sharers, rank)

@@ -22,7 +22,6 @@ from numpy.typing import ArrayLike, NDArray
 from hpcdist.compat.deprecation import Renamed
 
 Ints = NDArray[np.int64]
-FAULT_MARK = "<-- here"  # follows the faulty step in the listing of a schedule
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,7 +282,7 @@ class Schedule:
         width = len(str(max(0, len(self.steps) - 1)))
         lines = [f"{self.name}: {self.size} ranks, {self.chunks} chunks, {len(self.steps)} steps"]
         for number, step in enumerate(self.steps):
-            here = f"   {FAULT_MARK}" if number == guilty else ""
+            here = "   <-- here" if number == guilty else ""
             lines.append(f"{number:>{width}}: {step}{here}")
         return "\n".join(lines)
 

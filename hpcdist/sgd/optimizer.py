@@ -21,7 +21,7 @@ from hpcdist.collectives import calls
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.device import accelerator_of
 from hpcdist.device.host import Host
-from hpcdist.errors import AgreedError, ArgumentError
+from hpcdist.errors import ArgumentError, DivergedError
 from hpcdist.gradients import buckets, methods
 from hpcdist.models.model import flattened, views
 from hpcdist.mpi.collective_errors import agree, agree_on, waiting_for_all
@@ -308,7 +308,7 @@ class DistributedOptimizer:
 
         Raises:
             ArgumentError: On all ranks, if a gradient is missing or invalid on any. The parameters are unchanged.
-            AgreedError: On all ranks, if many steps in a row overflowed at the lowest loss scale.
+            DivergedError: On all ranks, if many steps in a row overflowed at the lowest loss scale.
         """
         self._require_open()
         self._follow_last_stream()
@@ -328,7 +328,7 @@ class DistributedOptimizer:
             try:
                 update = self._updater.apply(learning_rate, unused)
             except OverflowError as error:
-                raise AgreedError(f"training diverged: {error}") from error
+                raise DivergedError(f"training diverged: {error}") from error
         if self._schedule.noise and update.applied and self._sampler is not None:
             self._schedule.observe(squares, 1 / loss_scale, update.norm, self._sampler.sizes)
         self.steps += 1

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,9 +16,8 @@ from rich.console import Console
 from hpcdist.data import reading_rules
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
-from hpcdist.errors import AgreedError, LaunchError
+from hpcdist.errors import AgreedError, LaunchError, SettingError, WaitStoppedError
 from hpcdist.launch.restarts.reports import report_cause
-from hpcdist.schedule.ir import FAULT_MARK
 from hpcdist.train.settings import config_file
 from hpcdist.train.settings.config import (
     AUTO,
@@ -33,7 +31,7 @@ from hpcdist.train.settings.config import (
 )
 from hpcdist.train.settings.options import GroupedCommand, options, without_old_flags
 from hpcdist.util.caches import substitute_cache
-from hpcdist.util.stop_request import ENDED_WAIT, STOPPED, StopRequest
+from hpcdist.util.stop_request import STOPPED, StopRequest
 from hpcdist.util.storage import TRANSIENT, exists
 from hpcdist.util.text_files import printable
 from hpcdist.util.user_code import names_code
@@ -89,7 +87,7 @@ def _train(
     flags: dict[str, Any],
     comm: MPI.Intracomm,
 ) -> Ending:
-    from hpcdist.mpi.collective_errors import agree_on, on_root, plain_message
+    from hpcdist.mpi.collective_errors import Failure, agree_on, on_root, plain_message
     from hpcdist.train import run  # imported late: these initialize MPI, which --help must not do
     from hpcdist.train.inputs import rules_of_config_file
     from hpcdist.train.resuming.survey import missing_settings
@@ -133,7 +131,7 @@ def _train(
         try:
             outcome = run.train(comm, settings, Console(), explain, stop)
         except AgreedError as error:
-            if ENDED_WAIT not in str(error):
+            if not Failure.of(error).stems_from(WaitStoppedError):
                 raise
             return STOPPED, f"stopped before training; {plain_message(error)}"
     return (0 if outcome.completed else STOPPED), final_message(outcome)
@@ -185,7 +183,7 @@ def run_on_all_ranks(work: Callable[[MPI.Intracomm], Ending]) -> None:
     An invalid setting (exit code 2) or another `AgreedError` (exit code 1) is printed once, as a single line. Only
     the listing of a wrong schedule keeps its lines.
     """
-    from hpcdist.mpi.collective_errors import is_caused_by, plain_message
+    from hpcdist.mpi.collective_errors import Failure, is_caused_by, plain_message
     from hpcdist.mpi.world import world
 
     try:
@@ -195,9 +193,11 @@ def run_on_all_ranks(work: Callable[[MPI.Intracomm], Ending]) -> None:
     try:
         ending = work(comm)
     except (ConfigError, AgreedError) as error:
-        message = str(error) if FAULT_MARK in str(error) else plain_message(error)
-        # The layers below `train` have no ConfigError, but their errors about a setting begin with its flag.
-        is_setting = is_caused_by(error, ConfigError) or (is_caused_by(error, ValueError) and message[:2] == "--")
+        from hpcdist.schedule.verify import StepError
+
+        message = str(error) if Failure.of(error).stems_from(StepError) else plain_message(error)
+        is_unanimous = len(set(getattr(error, "problems", ()))) <= 1  # otherwise a host may be at fault
+        is_setting = is_caused_by(error, ConfigError) or (is_caused_by(error, SettingError) and is_unanimous)
         ending = 2 if is_setting else 1, f"Error: {message}"
         if comm.rank == 0:
             _report_cause(error, comm.size)
@@ -206,8 +206,11 @@ def run_on_all_ranks(work: Callable[[MPI.Intracomm], Ending]) -> None:
 
 def _report_cause(error: Exception, size: int) -> None:
     """Tell `hpcdist run --restarts` which ranks had the error. They all exit at once, so it cannot see that."""
-    numbers = {int(number) for number in re.findall(r"\[Errno (\d+)\]", str(error))}
-    is_from_storage = "UnreadableCheckpoint" in str(error) or not numbers.isdisjoint(TRANSIENT)
+    from hpcdist.checkpoint.reader import UnreadableCheckpoint
+    from hpcdist.mpi.collective_errors import Failure
+
+    failure = Failure.of(error)
+    is_from_storage = failure.stems_from(UnreadableCheckpoint) or not TRANSIENT.isdisjoint(failure.errnos)
     problems = error.problems if isinstance(error, AgreedError) and len(error.problems) == size else ()
     ranks = [rank for rank, problem in enumerate(problems) if problem is not None] or getattr(error, "ranks", [])
     report_cause([] if is_from_storage else ranks, recurs=not is_from_storage)

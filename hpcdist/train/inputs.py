@@ -24,8 +24,8 @@ from hpcdist.data.dataset import (
     DATASETS,
     STANDARDISED,
     BlockSummary,
-    DataError,
     Dataset,
+    DataSettingError,
     as_note,
     needs_import,
 )
@@ -43,8 +43,8 @@ from hpcdist.data.matching import (
 )
 from hpcdist.data.reading_rules import CURRENT, PLAIN, RELEASE_0_4, RELEASE_0_5, RULE_SETS, ReadingRules
 from hpcdist.data.scaling import Scaling
-from hpcdist.errors import AgreedError
-from hpcdist.mpi.collective_errors import agree_on, on_all, on_root
+from hpcdist.errors import AgreedError, SettingError
+from hpcdist.mpi.collective_errors import Failure, agree_on, on_all, on_root
 from hpcdist.train.settings.config import AUTO, MOE, Config, ConfigError, flag
 from hpcdist.util import interfaces
 from hpcdist.util.lazy import LazyTable
@@ -332,12 +332,12 @@ def _require_table(data: str) -> None:
     from hpcdist.data import importing
 
     if data not in BUILTIN_DATASETS and importing.is_foreign_hdf5(Path(data)):
-        raise DataError(
+        raise DataSettingError(
             f"--label chooses a column of a table; for an HDF5 or NetCDF file, run `hpcdist data import {data} "
             "--label NAME -o NEW.h5`, and train on NEW.h5"
         )
     if (data in BUILTIN_DATASETS or names_code(data) or exists(Path(data))) and not _is_table(data):
-        raise DataError(f"--label chooses a column of a table, but {data} has its labels already")
+        raise DataSettingError(f"--label chooses a column of a table, but {data} has its labels already")
 
 
 def _file_of(config: Config, stored: Mapping[str, Any] | None) -> Path:
@@ -440,9 +440,8 @@ def _advising_import() -> Iterator[None]:
     except ValueError as error:
         if set(re.findall(r" (--[a-z-]+)", str(error))) <= {"--label", "--task", "--data"}:
             raise
-        raise ValueError(
-            f"{error} (for these flags, run hpcdist data import first, and pass its output to --data)"
-        ) from None
+        advice = "for these flags, run hpcdist data import first, and pass its output to --data"
+        raise ValueError(Failure.of(error, f"{error} ({advice})")) from None
 
 
 def _scaling_for(config: Config, data: Dataset, stored: Mapping[str, Any] | None) -> Scaling | None:
@@ -481,12 +480,14 @@ def check_back_end_unused(back_end: str, paths: dict[str, Path]) -> None:
     from hpcdist.util.mounts import mount_of
 
     if back_end not in (names := interfaces.names()):
-        raise ValueError(f"--back-end: there is no interface {back_end}; choose from {', '.join(names)}")
+        raise SettingError(f"--back-end: there is no interface {back_end}; choose from {', '.join(names)}")
     for name, path in paths.items():
         server = mount_of(path).server
         if server and (interface := interfaces.interface_for_host(server)) in (back_end, ""):
             how = f"over the --back-end interface {back_end}" if interface else "over an unknown interface"
-            raise ValueError(f"{flag(name)} {path} is mounted from {server} {how}; use a path on the front-end network")
+            raise SettingError(
+                f"{flag(name)} {path} is mounted from {server} {how}; use a path on the front-end network"
+            )
 
 
 def validate_dataset(comm: MPI.Intracomm, data: Dataset, before: Dataset | None = None) -> None:

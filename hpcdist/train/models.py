@@ -16,6 +16,7 @@ from mpi4py import MPI
 from hpcdist.data.dataset import DataError, Dataset
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import Device
+from hpcdist.errors import SettingError
 from hpcdist.models import MODELS
 from hpcdist.models.layers import Shape
 from hpcdist.models.model import Model
@@ -103,7 +104,7 @@ def _check_has_arrays(config: Config, data: Dataset) -> None:
     if data.sample_shape or not isinstance(data.first_batch("train")[0], Collated):
         return
     if names_code(config.collate):
-        raise ValueError(f"--collate {config.collate} must return two arrays (x, y), unless the model is PyTorch's")
+        raise SettingError(f"--collate {config.collate} must return two arrays (x, y), unless the model is PyTorch's")
     raise ValueError(
         f"a sample of {config.data} must be numbers in the form (x, y), x or a dict, unless the model is PyTorch's; "
         "or give --collate FILE.py:FUNCTION, which returns two arrays (x, y)"
@@ -160,7 +161,7 @@ def _adapted(config: Config, data: Dataset, make: Callable[[], Any], micro_batch
         return load(made)
     _check_has_arrays(config, data)
     if config.loss != AUTO:
-        raise ValueError(f"--loss {config.loss} needs a PyTorch model; any other model computes its loss itself")
+        raise SettingError(f"--loss {config.loss} needs a PyTorch model; any other model computes its loss itself")
     if isinstance(made, Model):
         return made
     from hpcdist.models.custom import CustomModel

@@ -15,7 +15,7 @@ from hpcdist.checkpoint import Fence
 from hpcdist.checkpoint.visibility import Visibility
 from hpcdist.errors import AgreedError
 from hpcdist.launch.restarts.reports import report_step
-from hpcdist.mpi.collective_errors import on_all, on_root, plain_message
+from hpcdist.mpi.collective_errors import Failure, on_all, on_root, plain_message
 from hpcdist.mpi.network import Observation
 from hpcdist.train.method import Outcome, RunState
 from hpcdist.train.output import log
@@ -275,7 +275,8 @@ class Reporter:
             self._saver.after_step(stopping=True, finished=False)
             self._saver.finish()
         except AgreedError as failure:
-            return extended(error, f"step {state.completed_steps} could not be saved: {plain_message(failure)}")
+            clause = f"step {state.completed_steps} could not be saved: {plain_message(failure)}"
+            return extended(error, Failure.of(failure, clause))
         return extended(error, f"step {state.completed_steps} is saved for --resume auto", UserCodeError)
 
     def after_ended_wait(self, error: UserCodeError) -> Outcome:

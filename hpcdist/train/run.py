@@ -23,7 +23,7 @@ from hpcdist.checkpoint.visibility import Visibility
 from hpcdist.checkpoint.writer import claim, make_room
 from hpcdist.data.dataset import Dataset, as_note
 from hpcdist.errors import AgreedError
-from hpcdist.mpi.collective_errors import agree, agree_on, on_all, on_root, plain_message
+from hpcdist.mpi.collective_errors import Failure, agree, agree_on, on_all, on_root, plain_message
 from hpcdist.mpi.network import Observation
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.optim.policy import NOISE_SCALE_POLICY
@@ -305,7 +305,8 @@ def _restore(run: Run, fence: Fence) -> str:
     except setup.DamagedCopies as error:
         return str(error)
     except DamagedCheckpoint as error:
-        agree(run.comm, run.start.config.resume == AUTO, str(error))  # one that was requested by path has no fallback
+        # A checkpoint that was requested by path has no fallback.
+        agree(run.comm, run.start.config.resume == AUTO, Failure.of(error, str(error)))
         put_aside(run.comm, fence, error)
         return f"{error}; set aside"
     return ""

@@ -18,7 +18,7 @@ from hpcdist.checkpoint.shards import Shard
 from hpcdist.checkpoint.store import check_arguments
 from hpcdist.data.dataset import Dataset
 from hpcdist.device.kinds import Device
-from hpcdist.errors import AgreedError
+from hpcdist.errors import AgreedError, SettingError
 from hpcdist.models import Model
 from hpcdist.mpi.collective_errors import agree, on_all, on_root
 from hpcdist.train.method import RunState
@@ -129,7 +129,7 @@ def check_folders(config: Config) -> None:
     for name, folder in (("out", Path(config.out)), ("checkpoint_dir", config.checkpoints)):
         there = next(each for each in (folder.absolute(), *folder.absolute().parents) if exists(each))
         if not (is_dir(there) and may_write(there)):
-            raise ValueError(f"{flag(name)}: {there} is not a writable directory")
+            raise SettingError(f"{flag(name)}: {there} is not a writable directory")
 
 
 def check_places(config: Config, size: int) -> None:
@@ -142,7 +142,7 @@ def check_places(config: Config, size: int) -> None:
     with blaming(f"--checkpoint-layout {config.checkpoint_layout}"):
         check_arguments(config.keep, config.checkpoint_layout, writers, size, config.checkpoint_compression)
     if config.partner_every and not Path(config.partner_dir).is_dir():
-        raise ValueError(f"--partner-dir must be an existing directory on every node, got {config.partner_dir}")
+        raise SettingError(f"--partner-dir must be an existing directory on every node, got {config.partner_dir}")
 
 
 def check_model_fits(model: Model, data: Dataset) -> None:

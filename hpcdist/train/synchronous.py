@@ -18,9 +18,9 @@ from hpcdist.data.dataset import Dataset
 from hpcdist.data.prefetch import Prefetcher
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
-from hpcdist.errors import AgreedError, ArgumentError
+from hpcdist.errors import AgreedError, ArgumentError, WaitStoppedError
 from hpcdist.mpi import machine
-from hpcdist.mpi.collective_errors import on_all, on_root
+from hpcdist.mpi.collective_errors import Failure, on_all, on_root
 from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.train.default_rate import stable_rate
 from hpcdist.train.method import Outcome
@@ -38,7 +38,6 @@ from hpcdist.train.step.trainer import Trainer
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.choice import NCCL, Source
 from hpcdist.util.sizes import plural
-from hpcdist.util.stop_request import ENDED_WAIT
 
 if TYPE_CHECKING:
     from hpcdist.checkpoint.partner import PartnerCopies, Recovery
@@ -181,7 +180,7 @@ class Synchronous:
             outcome = reporter.finish()
         except UserCodeError as error:
             self._report_warnings()
-            if ENDED_WAIT not in str(error):
+            if not Failure.of(error).stems_from(WaitStoppedError):
                 raise reporter.after_failure(error) from None
             outcome = reporter.after_ended_wait(error)
         finally:

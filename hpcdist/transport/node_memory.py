@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.mpi.collective_errors import Failure
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
@@ -161,7 +162,7 @@ def _last_error() -> OSError:
 
 
 def _failure(what: str, error: OSError) -> str:
-    return f"shared memory for {what} cannot be set up: {error}"
+    return Failure.of(error, f"shared memory for {what} cannot be set up: {error}")
 
 
 def _create(nbytes: int, stack: ExitStack) -> int:

@@ -13,7 +13,7 @@ from hpcdist.util.signals import handled
 __all__ = ["ENDED_WAIT", "SIGNALS", "STOPPED", "StopRequest", "is_stop_requested"]
 
 SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
-ENDED_WAIT = "a stop request has ended the wait"  # in the message of an error, which is all that other ranks get
+ENDED_WAIT = "a stop request has ended the wait"  # begins the message of a `WaitStoppedError`
 
 _listening: list[StopRequest] = []
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from hpcdist.errors import SettingError
 from hpcdist.mpi.collective_errors import agree, on_all, on_root
 from hpcdist.train.command import run_on_all_ranks
 from hpcdist.train.settings.config import ConfigError
@@ -20,7 +21,7 @@ CASES = {
     "agree": (lambda comm: agree(comm, False, "differs"), 1, "differs"),
     "terse": (lambda comm: on_all(comm, lambda: {}["label"]), 1, "KeyError: 'label'"),
     "setting": (lambda comm: on_root(comm, lambda: fail(ConfigError("too many stages"))), 2, "too many stages"),
-    "flag": (lambda comm: on_all(comm, lambda: fail(ValueError("--pp is wrong"))), 2, "--pp is wrong"),
+    "flag": (lambda comm: on_all(comm, lambda: fail(SettingError("--pp is wrong"))), 2, "--pp is wrong"),
 }
 
 

@@ -22,8 +22,8 @@ from hpcdist.checkpoint.partner import PartnerCopies
 from hpcdist.checkpoint.restoring import restore_arrays
 from hpcdist.data.dataset import Dataset
 from hpcdist.device.host import Host
-from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.mpi.collective_errors import agree, format_ranks, on_all, on_root
+from hpcdist.errors import AgreedError, AgreedSettingError, DivergedError
+from hpcdist.mpi.collective_errors import Failure, agree, format_ranks, on_all, on_root
 from hpcdist.mpi.failures import survives
 from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.train.asynchronous.merged import MERGES, MergedModel
@@ -71,7 +71,7 @@ class Asynchronous:
         self._stop = stop
         self._roles = on_all(comm, lambda: RoleAssignment.of(config, comm.size))
         if config.spares and not survives():
-            raise ArgumentError("--spares requires a fault-tolerant job; launch it with hpcdist run --survive")
+            raise AgreedSettingError("--spares requires a fault-tolerant job; launch it with hpcdist run --survive")
         threads = start.decisions.heads[0]["threads"] if start.decisions else config.threads or threads_per_rank(comm)
         model = on_all(comm, lambda: model_of(config, data, shards=self._roles.workers))
         on_all(comm, lambda: check_model_fits(model, data))
@@ -187,7 +187,10 @@ class Asynchronous:
         own = self._error(), self._messenger.nbytes
         reports = self._retry(lambda comm: comm.allgather(own))
         self.state.sent_bytes = sum(nbytes for _, nbytes in reports)
-        error = next((error for error, _ in reports if error), None)
+        errors = [error for error, _ in reports if error]
+        error = next(iter(errors), None)
+        if isinstance(error, DivergedError) and not all(isinstance(other, DivergedError) for other in errors):
+            error = AgreedError(str(error))
         ending = self._end(error)
         endings = self._retry(lambda comm: comm.allgather(ending))
         result = endings[0] or error or AgreedError("rank 0, which records the results, has failed")
@@ -228,7 +231,7 @@ class Asynchronous:
                 reporter.close()
                 return error or outcome
         except (OSError, AgreedError) as failure:
-            return AgreedError(str(failure))
+            return Failure.of(failure, str(failure)).as_error()
 
     def close(self) -> None:
         """See `Method`. There is nothing to free, and ranks may have failed."""

@@ -16,9 +16,10 @@ from hpcdist.asynchrony.messages import Snapshot
 from hpcdist.asynchrony.shard import KNOWN, PARAMETERS
 from hpcdist.checkpoint.finite import is_finite
 from hpcdist.data.dataset import DataError, Dataset, Samples, UnreadableData
-from hpcdist.errors import AgreedError
+from hpcdist.errors import DivergedError
 from hpcdist.models import Model
 from hpcdist.models.model import views
+from hpcdist.mpi.collective_errors import Failure
 from hpcdist.train.asynchronous.roles import stored_name, whole
 from hpcdist.train.execution import Execution
 from hpcdist.train.output.log import Row, Scores
@@ -139,7 +140,8 @@ class MergedModel:
                     self.model.calibrate(self._parameters(), filterfalse(has_non_finite, self._readable(parts)))
             except Exception as error:  # the state is saved all the same, and a resumed run calibrates again
                 where = describe_failure(error, self.config.model, self.config.loss)
-                self._calibration_error = f"{self.config.model} fails while its buffers are computed: {where}"
+                text = f"{self.config.model} fails while its buffers are computed: {where}"
+                self._calibration_error = Failure.of(error, text)
         self._is_calibrated = True
 
     def _readable(self, batches: Sequence[NDArray[np.int64]]) -> Iterator[Samples]:
@@ -147,7 +149,7 @@ class MergedModel:
             try:
                 yield self.data.read("train", indices)
             except UnreadableData as error:  # the state is saved all the same, and a resumed run calibrates again
-                self._calibration_error = str(error)
+                self._calibration_error = Failure.of(error, str(error))
                 return
             except DataError:  # a worker reports the sample
                 continue
@@ -160,14 +162,14 @@ class MergedModel:
         scores = self.evaluator.all_splits(whole_model_pass(self.model, self._parameters()), should_stop)
         if "test" in scores and not math.isfinite(loss := scores["test"].loss):
             suspects = self.evaluator.suspects("test")
-            kind = UserCodeError if suspects.are_bad else AgreedError
+            kind = UserCodeError if suspects.are_bad else DivergedError
             raise kind(f"the test loss is {loss}: {suspects.text}")
         return scores
 
     def check_state(self, alone: bool = False) -> None:
         """See `RunState`."""
         if not is_finite(self._parameters()):
-            raise AgreedError(f"parameters are not finite after step {self.completed_steps}: training diverged")
+            raise DivergedError(f"parameters are not finite after step {self.completed_steps}: training diverged")
 
     def state_dict(self) -> dict[str, NDArray[Any]]:
         """Return the text of the decision log, the servers' state with an array per layer, and the model's buffers."""

@@ -16,7 +16,8 @@ from typing import Any
 import numpy as np
 
 from hpcdist.asynchrony.messages import Line, Snapshot, Update
-from hpcdist.errors import AgreedError
+from hpcdist.errors import AgreedError, DivergedError
+from hpcdist.mpi.collective_errors import Failure
 from hpcdist.train.asynchronous.guarded_steps import ModelWarning
 from hpcdist.train.asynchronous.merged import MergedModel
 from hpcdist.train.output import progress
@@ -81,7 +82,8 @@ class RunRecorder:
         try:
             action()
         except (OSError, AgreedError) as error:
-            self.error = self.error or (error if isinstance(error, AgreedError) else AgreedError(str(error)))
+            agreed = error if isinstance(error, AgreedError) else Failure.of(error, str(error)).as_error()
+            self.error = self.error or agreed
 
     def take(self, message: Line | Snapshot) -> None:
         """Append a line to the decision log, or take a snapshot, after which a checkpoint or evaluation may be due."""
@@ -130,7 +132,7 @@ class RunRecorder:
         self._row = Row(step, epoch, loss / samples, correct / samples, rate, int(samples), now - self._since)
         self._since = now
         if not math.isfinite(self._row.loss):
-            self.error = AgreedError(
+            self.error = DivergedError(
                 f"the loss became {self._row.loss} after {self._samples} samples: training diverged; lower "
                 f"--learning-rate, or raise --warmup ({config.warmup} steps)"
             )

@@ -24,6 +24,7 @@ from hpcdist.asynchrony.worker_pool import WorkerPool
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.prefetch import SampleCache
 from hpcdist.data.sampler import Sampler, part
+from hpcdist.errors import SettingError
 from hpcdist.models import Model
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
@@ -63,18 +64,18 @@ class RoleAssignment:
         busy, rules = size - config.servers - config.spares, config.waits
         if busy < 1 and config.replay:
             least = config.servers + config.spares + 1
-            raise ValueError(
+            raise SettingError(
                 f"--replay needs at least {least} ranks, because each recorded server has a rank without workers, got "
                 f"{size}; start it with hpcdist run -n {least} -- hpcdist train --replay ..."
             )
         if busy < 1:
-            raise ValueError(
+            raise SettingError(
                 f"--servers {config.servers} and --spares {config.spares} leave no worker among {size} ranks: "
                 f"start at least {config.servers + config.spares + 1} ranks"
             )
         workers = max(rules.round, busy)
         if workers > config.batch:
-            raise ValueError(f"--batch must be at least the number of workers ({workers}), got {config.batch}")
+            raise SettingError(f"--batch must be at least the number of workers ({workers}), got {config.batch}")
         if rules.clients and workers > rules.clients:
             raise ValueError(
                 f"clients=N in --rules must be at least the number of workers ({workers}), got {rules.clients}"

@@ -15,7 +15,7 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.errors import AgreedError, ArgumentError
+from hpcdist.errors import AgreedError, AgreedSettingError
 from hpcdist.mpi.collective_errors import agree_on, format_ranks
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.large_messages import as_bytes
@@ -149,10 +149,10 @@ def train_with_recovery(
     """
     agree_on(comm, {"--spares": spares})
     if spares >= comm.size:
-        raise ArgumentError(f"--spares must be less than the number of ranks ({comm.size}), got {spares}")
+        raise AgreedSettingError(f"--spares must be less than the number of ranks ({comm.size}), got {spares}")
     if not survives():
         if spares:
-            raise ArgumentError("--spares requires a fault-tolerant job; launch it with hpcdist run --survive")
+            raise AgreedSettingError("--spares requires a fault-tolerant job; launch it with hpcdist run --survive")
         return train(comm, RecoveryState())
     from hpcdist.faults.resilient import Resilient
 

@@ -19,7 +19,7 @@ from hpcdist.device.kinds import Device
 from hpcdist.device.transfers import on_host
 from hpcdist.errors import AgreedError
 from hpcdist.models.model import Model, Tally
-from hpcdist.mpi.collective_errors import agree
+from hpcdist.mpi.collective_errors import Failure, agree
 from hpcdist.train.output.log import EVALUATED, Scores
 from hpcdist.train.settings.config import Config
 from hpcdist.train.step.batches import NO_INDICES, UserCodeError, extended
@@ -121,7 +121,8 @@ class Evaluator:
         except DataError as error:  # the other stages of a pipeline still expect this batch
             from hpcdist.train.step.bad_samples import with_samples
 
-            self._error = self._error or with_samples(str(error), self._data, Request(split, indices))
+            problem = Failure.of(error, str(error))
+            self._error = self._error or with_samples(problem, self._data, Request(split, indices))
             x, y = self._data.read(split, NO_INDICES)
         return int(indices[0]) if len(indices) else 0, self._model.batch_on(self._device or Host(), x, y)
 
@@ -206,7 +207,7 @@ class Evaluator:
                 raise
             if not self._error:
                 where = describe_failure(error, config.model, config.loss)
-                self._error = f"{config.model} fails in evaluation: {where}"
+                self._error = Failure.of(error, f"{config.model} fails in evaluation: {where}")
                 self._failed[split] = [*range(number * self._width, (number + 1) * self._width)]
             return []
 
@@ -236,7 +237,8 @@ class Evaluator:
                 seed_generators(self._config.seed)
                 value = float(function(*arguments))
             except Exception as failure:
-                error = f"--metric {name} must return a number, but failed: {describe_failure(failure, name)}"
+                where = describe_failure(failure, name)
+                error = Failure.of(failure, f"--metric {name} must return a number, but failed: {where}")
         value, error = self._comm.bcast((value, error))
         if error:
             raise UserCodeError(error)

@@ -13,6 +13,7 @@ from mpi4py import MPI
 from hpcdist.data.collating import arrays_in
 from hpcdist.data.dataset import DataError, Dataset
 from hpcdist.data.prefetch import Prefetcher, Request
+from hpcdist.mpi.collective_errors import Failure
 
 LISTED = 32  # the most batches that are examined
 
@@ -49,7 +50,8 @@ def with_samples(problem: str, data: Dataset, request: Request) -> str:
     """Add the samples to the message of a failed read if they could not be collated. Other messages name them."""
     if "collate" not in problem:
         return problem
-    return f"{problem}; it happened on {data.name_samples(request.split, request.indices)}"
+    samples = data.name_samples(request.split, request.indices)
+    return Failure.of(DataError(problem), f"{problem}; it happened on {samples}")
 
 
 def has_non_finite(batch: Any) -> bool:

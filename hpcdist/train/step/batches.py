@@ -10,7 +10,7 @@ from hpcdist.data.dataset import DataError, Dataset, Samples
 from hpcdist.data.prefetch import Prefetcher, Request
 from hpcdist.data.sampler import Sampler, part
 from hpcdist.errors import AgreedError
-from hpcdist.mpi.collective_errors import plain_message
+from hpcdist.mpi.collective_errors import Failure, plain_message
 from hpcdist.train.settings.config import Config, ConfigError
 
 NO_INDICES = np.zeros(0, np.int64)
@@ -28,7 +28,8 @@ class UserCodeError(AgreedError):
 
 def extended(error: AgreedError, clause: str, kind: type[AgreedError] = AgreedError) -> AgreedError:
     """Return an error of class `kind` with the message of `error`, followed by `clause` if there is one."""
-    longer = kind("; ".join(filter(None, (plain_message(error), clause))))
+    text = "; ".join(filter(None, (plain_message(error), clause)))
+    longer = kind(Failure.joined(text, [Failure.of(error), clause or None]))
     if isinstance(longer, UserCodeError):
         failed = tuple(rank for rank, problem in enumerate(error.problems) if problem is not None)
         longer.ranks = failed or getattr(error, "ranks", ())
@@ -112,6 +113,6 @@ class MicroBatches:
             if not 0 < len(x) < self._least:
                 return x, y
         except DataError as error:
-            self.error = str(error)
+            self.error = Failure.of(error, str(error))
             self.failed = request
         return self._loader.read(NO_INDICES)

@@ -18,9 +18,9 @@ from mpi4py import MPI
 
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.prefetch import Prefetcher, Request
-from hpcdist.errors import AgreedError
+from hpcdist.errors import AgreedError, DivergedError
 from hpcdist.models.model import Model
-from hpcdist.mpi.collective_errors import agree, on_all
+from hpcdist.mpi.collective_errors import Failure, agree, on_all
 from hpcdist.optim.policy import Policy
 from hpcdist.sgd.update import Updater
 from hpcdist.train.settings.config import Config
@@ -115,7 +115,7 @@ class FailureHandler:
         if self.pass_error:
             return
         description = describe_failure(error, config.model, config.loss)
-        self.pass_error = f"{config.model} fails in step {self._step}: {description}"
+        self.pass_error = Failure.of(error, f"{config.model} fails in step {self._step}: {description}")
         failed_part = self._strategy.failed_part
         self._failed_micro_batch = self.micro_batch if failed_part is None else failed_part
 
@@ -236,7 +236,8 @@ class FailureHandler:
         try:
             on_all(self._comm, self._replicas.roll_back)
         except AgreedError as failure:
-            return extended(error, f"nothing was saved, because the model's state cannot be restored: {failure}")
+            clause = f"nothing was saved, because the model's state cannot be restored: {failure}"
+            return extended(error, Failure.of(failure, clause))
         return error
 
     def _lacks_only_samples(self) -> bool:
@@ -255,10 +256,10 @@ class FailureHandler:
             return UserCodeError(f"{symptom}: {finding}; check the model and the loss on them, or {self._remedy}")
         return self.divergence_error(symptom, finding)
 
-    def divergence_error(self, symptom: str, finding: str = "") -> AgreedError:
+    def divergence_error(self, symptom: str, finding: str = "") -> DivergedError:
         """Return the error for divergence. All ranks see the same values, so they raise it without communicating."""
         clauses = f"{symptom}: training diverged", finding, self._remedy, "nothing more was saved"
-        return AgreedError("; ".join(filter(None, clauses)))
+        return DivergedError("; ".join(filter(None, clauses)))
 
     @property
     def _remedy(self) -> str:

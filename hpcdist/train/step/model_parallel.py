@@ -17,6 +17,7 @@ from numpy.typing import DTypeLike, NDArray
 from hpcdist.data.dataset import Dataset
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import Device
+from hpcdist.errors import SettingError
 from hpcdist.gradients.buckets import buckets_of
 from hpcdist.models.layers import NameCallback
 from hpcdist.models.model import Model, Tally, ignore_name
@@ -236,7 +237,7 @@ def order_of(config: Config) -> Order:
     with blaming(f"--schedule {config.schedule}"):
         order = make(config.schedule, config.pp, config.parts)
     if len(order.rank_of) > order.depth:
-        raise ValueError(
+        raise SettingError(
             f"--schedule {order.name} needs two replicas of each stage, which hpcdist train does not support; "
             "use another schedule, such as dualpipev"
         )

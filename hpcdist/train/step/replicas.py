@@ -14,7 +14,7 @@ from hpcdist.device.transfers import like, on_host
 from hpcdist.errors import AgreedError
 from hpcdist.models.layers import Arrays, NameCallback
 from hpcdist.models.model import views
-from hpcdist.mpi.collective_errors import agree, on_all, raise_together
+from hpcdist.mpi.collective_errors import Failure, agree, on_all, raise_together
 from hpcdist.train.step.batches import UserCodeError
 from hpcdist.train.step.buffer_broadcast import BufferBroadcast
 from hpcdist.train.step.strategy import DataParallel
@@ -177,7 +177,8 @@ class Replicas:
         try:
             own = self._encoded_extra_state()
         except Exception as error:
-            problem = f"the extra state cannot be read: {describe_failure(error, strategy.config.model)}"
+            where = describe_failure(error, strategy.config.model)
+            problem = Failure.of(error, f"the extra state cannot be read: {where}")
         own_keys = own if strategy.holds_all else strategy.untrained
         sent = {key: value for key, value in own.items() if key in own_keys and strategy.replicas.rank == source}
         problems, parts = zip(*strategy.comm.allgather((problem, sent)), strict=True)
@@ -189,7 +190,8 @@ class Replicas:
             self._model.load_extra_state({key: decode(value) for key, value in changed.items()})
         except Exception as error:
             where = describe_failure(error, strategy.config.model)
-            self.error = f"the extra state cannot be set: {where}; nothing was saved, because the replicas differ"
+            text = f"the extra state cannot be set: {where}; nothing was saved, because the replicas differ"
+            self.error = Failure.of(error, text)
 
     def _encoded_extra_state(self) -> dict[str, Any]:
         """Return the extra state that can be saved, and warn once about each value that cannot."""

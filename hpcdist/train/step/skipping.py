@@ -9,6 +9,7 @@ from typing import Any
 from mpi4py import MPI
 
 from hpcdist.data.dataset import Dataset
+from hpcdist.mpi.collective_errors import Failure
 from hpcdist.train.step.batches import UserCodeError
 
 
@@ -42,10 +43,12 @@ class SkippedSamples:
         own = {sample: why for sample, why in self._data.skipped.items() if sample not in self._known}
         new = {sample: why for skipped in self._comm.allgather(own) for sample, why in skipped.items()}
         if len(self._known) + len(new) > self._limit:
-            raise UserCodeError(
+            latest = [*new.values()][-1] if new else "before this launch"
+            text = (
                 f"{len(self._known) + len(new)} samples are unreadable, which is more than --skip-unreadable "
-                f"{self._limit}; the latest: {[*new.values()][-1] if new else 'before this launch'}"
+                f"{self._limit}; the latest: {latest}"
             )
+            raise UserCodeError(Failure.joined(text, [latest]))
         for sample, why in new.items():
             self._known.add(sample)
             self.warnings.append(f"warning: skipped ({len(self._known)} of {self._limit}): {why}")
