@@ -50,6 +50,7 @@ nav:
       - gpu.md
       - tuning.md
   - Training:
+      - run.md
       - training.md
       - own-models.md
       - data.md

@@ -49,10 +49,21 @@ if TYPE_CHECKING:
     from hpcdist.collectives.stop_signal import StopSignal
     from hpcdist.device.local import select_gpu
     from hpcdist.dropin.communicator import wrap
-    from hpcdist.errors import STOPPED, AgreedError, ArgumentError, DivergedError, GraphError, HostError, LaunchError, ScheduleError, StorageError
+    from hpcdist.errors import (
+        STOPPED,
+        AgreedError,
+        ArgumentError,
+        DivergedError,
+        GraphError,
+        HostError,
+        LaunchError,
+        ScheduleError,
+        StorageError,
+    )
     from hpcdist.faults.replication.replicated import Replicated
     from hpcdist.faults.resilient import Resilient
     from hpcdist.graph.graph import Form, Graph
+    from hpcdist.loop.run import Run
     from hpcdist.schedule.ir import Rows, Schedule, Step
     from hpcdist.schedule.layout import Layout
     from hpcdist.schedule.verify import verify
@@ -64,8 +75,12 @@ if TYPE_CHECKING:
 _WITHOUT_MPI = {
     "device.local": ("select_gpu",),
     "algorithms": ("register",),
-    "errors": (*("STOPPED", "AgreedError", "ArgumentError", "DivergedError", "StorageError"), *("GraphError", "HostError", "LaunchError", "ScheduleError"),),
+    "errors": (
+        *("STOPPED", "AgreedError", "ArgumentError", "DivergedError", "StorageError"),
+        *("GraphError", "HostError", "LaunchError", "ScheduleError"),
+    ),
     "graph.graph": ("Form", "Graph"),
+    "loop.run": ("Run",),
     "schedule.ir": ("Rows", "Schedule", "Step"),
     "schedule.layout": ("Layout",),
     "schedule.verify": ("verify",),
@@ -106,6 +121,7 @@ __all__ = [
     "Replicated",
     "Resilient",
     "Rows",
+    "Run",
     "Schedule",
     "ScheduleError",
     "Step",

@@ -29,7 +29,10 @@ def check_alike(comm: MPI.Intracomm, tensors: Mapping[str, torch.Tensor]) -> Non
 
 def _problem_with(name: str, tensor: torch.Tensor) -> str | None:
     if not tensor.is_cpu:
-        return f"{name} is not in host memory; Distributed supports only CPU models, so call model.cpu()"
+        return (
+            f"{name} is not in host memory; Distributed supports only CPU models. On GPUs, use PyTorch's DDP "
+            '(DistributedDataParallel) on the backend "hpcdist", with hpcdist.Run: see docs/run.md'
+        )
     if torch.nn.parameter.is_lazy(tensor):
         return f"{name} is not initialized yet; run one forward pass before you create Distributed"
     if tensor.requires_grad and (tensor.dtype not in NUMPY_DTYPES or tensor.layout is not torch.strided):

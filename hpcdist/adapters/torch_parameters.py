@@ -19,7 +19,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from hpcdist.util.sizes import abridged
 
-USE_DDP = "train with DDP on hpcdist's backend (docs/pytorch.md)"
+USE_DDP = "keep your own loop, with DDP and hpcdist.Run (docs/run.md)"
 DEPTH = 3  # of the containers and unregistered modules in which tensors are looked for
 UNFROZEN = (
     "frozen or absent when the module was created. Create it with requires_grad=True, and freeze it in forward() "

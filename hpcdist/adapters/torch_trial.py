@@ -227,7 +227,10 @@ class Trial:
         ), whole
 
     def _first_that_runs(self) -> tuple[Conversion, Conversion, Result]:
-        """Return the first conversions with which the module and the loss run, if possible without autograd."""
+        """Return the first conversions with which the module and the loss run, if possible without autograd.
+
+        These guesses are frozen. A module that needs another call takes --collate, --loss or `hpcdist.Run`.
+        """
         errors: dict[tuple[bool, Conversion], Exception] = {}
         for passes_dict, differentiates, (inputs, targets) in product(
             (False, True), (False, True), self._conversions()

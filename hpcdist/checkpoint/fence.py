@@ -30,6 +30,7 @@ T = TypeVar("T")
 
 OWNER, LOCK = "OWNER", "LOCK"
 WHOLE_FILE = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)  # Linux's struct flock
+UNLOCKED = struct.pack("hhqqi4x", fcntl.F_UNLCK, os.SEEK_SET, 0, 0, 0)
 PATIENCE = 60.0  # lock timeout in seconds; the lock is normally held only for a rename
 MAKE_ROOM = "to make room, resume with a lower --keep, run `hpcdist checkpoint prune`, or move to a larger disk"
 
@@ -166,7 +167,13 @@ def lock(directory: Path, patience: float = PATIENCE) -> Iterator[None]:
                     "a run may be suspended or hung. Run fuser -v on the file to find the process"
                 )
             time.sleep(0.02)
-        yield
+        try:
+            yield
+        finally:  # closing is not enough: a data worker that was forked meanwhile has the file open too
+            with suppress(OSError):
+                fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, UNLOCKED)
+            with suppress(OSError):
+                fcntl.flock(descriptor, fcntl.LOCK_UN)
 
 
 def acquired(descriptor: int, directory: Path) -> bool:

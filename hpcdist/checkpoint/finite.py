@@ -6,12 +6,12 @@ Arrays are recognized by their memory, so the check holds however a program name
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
+from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.device import accelerator_of
 from hpcdist.device.buffers import address_of
 from hpcdist.errors import DivergedError
@@ -29,31 +29,46 @@ class _Region(NamedTuple):
 _REGIONS: weakref.WeakValueDictionary[_Region, Any] = weakref.WeakValueDictionary()
 
 
-def require_finite(*arrays: NDArray) -> None:
+def require_finite(*arrays: Any) -> None:
     """Make `Store.save` and `PartnerCopies.save` refuse these arrays, and views of them, while they hold NaN or inf.
 
     An array that holds an infinity already, such as a mask, is refused only for NaN. Copies are not checked.
     `DistributedOptimizer` calls this for its parameters and its state. This does not communicate.
 
     Args:
-        *arrays: Contiguous NumPy or CuPy arrays. They are not kept alive.
+        *arrays: Contiguous NumPy or CuPy arrays, or dense tensors on their final device. They are not kept alive.
 
     Raises:
         ValueError: An array is not contiguous.
     """
     for array in arrays:
+        if is_tensor(array):
+            _require_finite_tensor(_local(array))
+            continue
         if not (array.flags.c_contiguous or array.flags.f_contiguous):
             raise ValueError(f"require_finite needs contiguous arrays, got strides {array.strides}; pass its base")
         owner: Any = array
         while isinstance(owner.base, (np.ndarray, type(array))):
             owner = owner.base
         start = address_of(array)
-        _REGIONS[_Region(start, start + array.nbytes, _any(np.isinf, array))] = owner
+        _REGIONS[_Region(start, start + array.nbytes, _any("isinf", array))] = owner
 
 
-def is_finite(array: NDArray) -> bool:
-    """Return whether a host or device array holds neither NaN nor an infinity."""
-    return all(bool(np.isfinite(block).all()) for block in _blocks(array))
+def _require_finite_tensor(tensor: Any) -> None:
+    if tensor.numel() and not tensor.permute(tensor.dim_order()).is_contiguous():
+        raise ValueError(f"require_finite needs dense tensors, got strides {tensor.stride()}; pass its base")
+    start = tensor.data_ptr()
+    _REGIONS[_Region(start, start + tensor.nbytes, _any("isinf", tensor))] = tensor.untyped_storage()
+
+
+def is_finite(array: Any) -> bool:
+    """Return whether a host array, a device array or a tensor holds neither NaN nor an infinity."""
+    return all(bool(flags.all()) for flags in _tested("isfinite", array))
+
+
+def has_nan(array: Any) -> bool:
+    """Return whether a host array, a device array or a tensor holds NaN."""
+    return _any("isnan", array)
 
 
 def refuse_diverged(arrays: Mapping[str, Any]) -> None:
@@ -62,21 +77,42 @@ def refuse_diverged(arrays: Mapping[str, Any]) -> None:
     if not regions:
         return
     for name, array in arrays.items():
-        if not (isinstance(array, np.ndarray) or accelerator_of(array)):
-            continue
-        address = address_of(array)
+        address = memory_of(array)
         region = next((region for region in regions if region.start <= address < region.stop), None)
-        if region and (_any(np.isnan, array) if region.allows_infinity else not is_finite(array)):
-            raise DivergedError(
-                f"training diverged: {name} is not finite, so nothing was saved. The earlier checkpoints are kept; "
-                "restore the newest, and check the data and the learning rate"
-            )
+        if region and (has_nan(array) if region.allows_infinity else not is_finite(array)):
+            raise diverged(name)
 
 
-def _any(test: Callable[[NDArray], NDArray], array: NDArray) -> bool:
-    return any(bool(test(block).any()) for block in _blocks(array))
+def diverged(name: str) -> DivergedError:
+    """Return the error for a save that the array `name` prevents."""
+    return DivergedError(
+        f"training diverged: {name} is not finite, so nothing was saved. The earlier checkpoints are kept; "
+        "restore the newest, and check the data and the learning rate"
+    )
 
 
-def _blocks(array: NDArray) -> list[NDArray]:
-    flat = array.reshape(-1)
-    return [flat[start : start + BLOCK] for start in range(0, flat.size, BLOCK)]
+def memory_of(value: Any) -> int:
+    """Return the address of a mutable array or tensor, and 0 for any other value."""
+    if is_tensor(value):
+        return _local(value).data_ptr()
+    return address_of(value) if isinstance(value, np.ndarray) or accelerator_of(value) else 0
+
+
+def _local(tensor: Any) -> Any:
+    tensor = tensor.detach()
+    return tensor.to_local() if hasattr(tensor, "placements") else tensor
+
+
+def _any(test: str, array: Any) -> bool:
+    return any(bool(flags.any()) for flags in _tested(test, array))
+
+
+def _tested(test: str, array: Any) -> Iterator[Any]:
+    """Yield the results of a function such as "isnan" for each block of an array."""
+    flat = (_local(array) if is_tensor(array) else array).reshape(-1)
+    for start in range(0, len(flat), BLOCK):
+        block = flat[start : start + BLOCK]
+        if is_tensor(block):  # PyTorch lacks some of the tests for 8-bit floats
+            yield getattr(block.float() if block.itemsize == 1 else block, test)()
+        else:
+            yield getattr(np, test)(block)

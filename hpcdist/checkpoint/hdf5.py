@@ -43,6 +43,9 @@ SLICE, LEAST = 0.02, 4096  # a rate-limited write covers SLICE seconds, and at l
 BEHIND = 0.1  # seconds of backlog that a rate-limited writer may catch up in a burst
 WINDOW = 4  # blocks under writeback at a time, enough to keep the disk busy
 
+# A data worker that is forked during a background save must not inherit h5py's lock. Only newer h5py does this itself.
+os.register_at_fork(before=phil.acquire, after_in_parent=phil.release, after_in_child=phil.release)
+
 
 class SparseMemoryFile(io.RawIOBase):
     """A sparse in-memory file that captures the HDF5 metadata. Only the written byte ranges are stored."""

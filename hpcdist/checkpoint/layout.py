@@ -35,6 +35,7 @@ BLOCKS: Rule = "blocks"
 DIGESTS, WHOLE = "__digests__", "__whole__"  # in the files of such arrays: the checksums, and the virtual datasets
 IN_TABLE = "table:"  # followed by an index into `DIGESTS`, in place of a piece's digest
 PROVENANCE = "hpcdist_run"  # the metadata with the ID of a training run and the digests of its code
+LOOP = "hpcdist_loop"  # the metadata of a checkpoint of `hpcdist.Run`
 TABLE_LEVELS = "table_levels"  # how a run reads selection tables; releases would refuse this key in "execution"
 STATE_DICT = "state_dict"  # the fact that maps the keys of a trained PyTorch module to the arrays
 TORCH_DTYPES = "torch_dtypes"  # key in the metadata: the true dtype of each array that is stored as another
@@ -347,9 +348,15 @@ def stored_metadata(metadata: Mapping[str, Any]) -> dict[str, Any]:
         ValueError: JSON cannot hold a value, such as an array or a set.
     """
     try:
-        return json.loads(json.dumps(metadata))
+        return json.loads(json.dumps(metadata, default=_plain_number))
     except (TypeError, ValueError) as error:
         raise ValueError(f"the checkpoint metadata must be JSON-serializable: {error}") from None
+
+
+def _plain_number(value: object) -> Any:
+    if isinstance(value, np.generic) and isinstance(value.item(), int | float):
+        return value.item()
+    raise TypeError(f"it has a value of type {type(value).__name__}")
 
 
 def canonical(body: dict[str, Any]) -> bytes:

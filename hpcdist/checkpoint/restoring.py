@@ -22,7 +22,15 @@ from hpcdist.checkpoint.host import RestoreBuffers, raw, writable
 from hpcdist.checkpoint.layout import ArrayEntry, Piece
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, PieceReader, UnreadableCheckpoint
 from hpcdist.checkpoint.shards import PerRank, Shard, per_rank_name, separate
-from hpcdist.checkpoint.state_dicts import OUTLINE, Destinations, is_flat, is_immutable, zeroed_if_absent
+from hpcdist.checkpoint.state_dicts import (
+    OUTLINE,
+    Destinations,
+    inner,
+    is_flat,
+    is_immutable,
+    outlines_for,
+    zeroed_if_absent,
+)
 from hpcdist.device import accelerator_of
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all
@@ -52,19 +60,23 @@ def restore(comm: MPI.Intracomm, checkpoint: Checkpoint, into: Mapping[Any, Any]
             `into` are then undefined.
     """
     guard(comm)
-    entries, outline = checkpoint.manifest.arrays, None
-    if not any(comm.allgather(not is_flat(into) or any(map(is_immutable, into.values())))):
+    entries = checkpoint.manifest.arrays
+    is_nested = not is_flat(into) or any(
+        is_immutable(inner(value)) or f"{name}/{per_rank_name(OUTLINE, 0)}" in entries for name, value in into.items()
+    )
+    if not any(comm.allgather(is_nested)):
         restore_arrays(comm, checkpoint, into)
         return
-    if OUTLINE in entries:
-        outline = np.empty(entries[OUTLINE].shape, np.uint8)
-        restore_arrays(comm, checkpoint, {OUTLINE: outline})
-    destinations = _or_argument_error(comm, lambda: Destinations(into, outline, entries))
+    outlines = outlines_for(entries, comm.rank)
+    restore_arrays(comm, checkpoint, outlines)
+    destinations = or_argument_error(comm, lambda: Destinations(into, outlines, entries, comm.rank))
+    refuse_other_rank_count(comm, entries, destinations.per_rank)
     restore_arrays(comm, checkpoint, destinations.arrays)
     destinations.finish()
 
 
-def _or_argument_error(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
+def or_argument_error(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
+    """Act like `on_all`, but raise `ArgumentError`."""
     try:
         return on_all(comm, action)
     except AgreedError as error:
@@ -75,8 +87,9 @@ def restore_arrays(comm: MPI.Intracomm, checkpoint: Checkpoint, arrays: Mapping[
     """Act like `restore`, on arrays and shards under their stored names."""
     entries = checkpoint.manifest.arrays
     arrays = {name: array for name, array in arrays.items() if not zeroed_if_absent(array, entries.get(name))}
-    into, shards = _or_argument_error(comm, lambda: separate(arrays, comm.rank))
-    problem = _other_rank_count(entries, arrays, comm.size) or _misfit(entries, shards, str(checkpoint.path))
+    into, shards = or_argument_error(comm, lambda: separate(arrays, comm.rank))
+    per_rank = [name for name, array in arrays.items() if isinstance(array, PerRank)]
+    problem = _other_rank_count(entries, per_rank, comm.size) or _misfit(entries, shards, str(checkpoint.path))
     agree(comm, problem is None, problem or "", ArgumentError)
     agree_on_arrays(comm, entries, into, str(checkpoint.path))
     pieces = [(name, piece) for name, entry in entries.items() if name in into for piece in entry.pieces]
@@ -143,11 +156,18 @@ def agree_on_arrays(
     agree_on(comm, {"the names of the arrays to read": sorted(into)}, ArgumentError)
 
 
-def _other_rank_count(entries: Mapping[str, ArrayEntry], arrays: Mapping[str, Any], size: int) -> str | None:
-    for name in (name for name, each in arrays.items() if isinstance(each, PerRank)):
+def refuse_other_rank_count(comm: MPI.Intracomm, entries: Mapping[str, ArrayEntry], names: Sequence[str]) -> None:
+    """Raise `ArgumentError` on all ranks if another number of ranks saved one of these `PerRank` arrays."""
+    problem = _other_rank_count(entries, names, comm.size)
+    agree(comm, problem is None, problem or "", ArgumentError)
+
+
+def _other_rank_count(entries: Mapping[str, ArrayEntry], names: Sequence[str], size: int) -> str | None:
+    for name in names:
         saved = next(rank for rank in count() if per_rank_name(name, rank) not in entries)
         if saved not in (0, size):
-            return f"{name} was saved per rank by {saved} ranks, so {size} cannot restore it; leave it out"
+            path = name.removesuffix(f"/{OUTLINE}")
+            return f"{path} was saved per rank by {saved} ranks, so {size} cannot restore it; leave it out"
     return None
 
 

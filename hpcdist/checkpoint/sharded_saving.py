@@ -98,7 +98,7 @@ def _refuse_different_copies(comm: MPI.Intracomm, regular: Regular, shards: Mapp
             part = f"part {split.part_of(comm.rank)} of {split.parts}"
             groups[f"{part}, {split.stride} apart"][f"{part} of {name}"] = shards[name].values
     checksums = on_all(
-        comm, lambda: {key: np.array([*map(_checksum, each.values())], "u8") for key, each in groups.items()}
+        comm, lambda: {key: np.array([*map(checksum_of, each.values())], "u8") for key, each in groups.items()}
     )
     try:
         refuse_differences(comm, checksums)
@@ -181,7 +181,7 @@ def refuse_differences(comm: MPI.Intracomm, arrays: Mapping[str, Any]) -> None:
     """Raise ArgumentError on all ranks if two ranks have different values under one name. Collective."""
     if comm.size == 1:
         return
-    reports = comm.gather(on_all(comm, lambda: {name: _checksum(each) for name, each in arrays.items()})) or []
+    reports = comm.gather(on_all(comm, lambda: {name: checksum_of(each) for name, each in arrays.items()})) or []
     first: dict[str, tuple[int, int]] = {}
     problems = (
         f"{name} differs between rank {first[name][0]} and rank {rank}, but is saved as one array; if each rank has "
@@ -195,7 +195,7 @@ def refuse_differences(comm: MPI.Intracomm, arrays: Mapping[str, Any]) -> None:
         raise ArgumentError(problem)
 
 
-def _checksum(values: Any) -> int:
+def checksum_of(values: Any) -> int:
     """Hash an array in C order. Device arrays and strided arrays are copied one piece at a time."""
     state = xxhash.xxh3_64()
     step = max(1, PIECE * len(values) // max(1, values.nbytes)) if values.ndim else 0

@@ -32,15 +32,16 @@ class Sharded:
 
 @dataclass(frozen=True)
 class PerRank:
-    """An array of which each rank has its own, of any shape, such as the state of a random number generator.
+    """A value of which each rank has its own, such as the state of a random number generator.
 
-    It can be restored only on the number of ranks that saved it.
+    It can be restored only on the number of ranks that saved it. A restore fills arrays and dicts in place. To get any
+    other value, read the `PerRank` from the restored state again.
 
     Attributes:
-        values: This rank's array.
+        values: This rank's array of any shape, plain value or nested state.
     """
 
-    values: NDArray
+    values: Any
 
 
 @dataclass(frozen=True)

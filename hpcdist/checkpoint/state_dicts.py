@@ -10,21 +10,29 @@ import json
 import math
 import sys
 from collections.abc import Callable, Mapping, MutableMapping
+from copy import copy
+from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.checkpoint import nested
 from hpcdist.checkpoint.layout import ArrayEntry
-from hpcdist.checkpoint.shards import PerRank, Shard, Sharded
+from hpcdist.checkpoint.nested import Node, children_of, is_tensor, items_of, path_of, values_of
+from hpcdist.checkpoint.shards import PerRank, Shard, Sharded, per_rank_name
+from hpcdist.compat.formats import refuse_newer
 from hpcdist.device import accelerator_of
 
 OUTLINE = "__outline__"
-PLAIN_VALUES = (bool, int, float, str, type(None), np.generic)
+OUTLINE_FORMAT = 2  # an outline without a number has format 1, which has only the keys `FIRST_KEYS`
+FIRST_KEYS = frozenset({"dict", "list", "tuple", "value", "array", "whole", "torch"})
+TYPE_KEYS = frozenset({"format", "type", "fields", "maxlen", "on"})  # they give the class of a value, not its content
+PLAIN_VALUES = (bool, int, float, str, type(None))
 
-# One of {"dict": [[key, node], ...]}, {"list": [...]}, {"tuple": [...]}, {"value": ...} and {"array": name}.
-Node = dict[str, Any]
+Pending = Callable[[], Any]  # returns a restored value, once the arrays have been read
 
 
 class ZeroIfAbsent(np.ndarray):
@@ -39,27 +47,9 @@ def zeroed_if_absent(value: object, entry: ArrayEntry | None) -> bool:
     return True
 
 
-def is_tensor(value: object) -> bool:
-    """Return whether `value` is a PyTorch tensor, without importing PyTorch."""
-    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
-
-
-def values_of(tensor: Any) -> NDArray:
-    """Return a tensor as a NumPy array, which shares the memory of a contiguous tensor on the CPU.
-
-    Dtypes that NumPy lacks, such as bfloat16, are viewed as unsigned integers.
-    """
-    torch, host = sys.modules["torch"], tensor.detach().cpu().resolve_conj().contiguous()
-    is_odd = host.is_floating_point() and host.dtype not in (torch.float16, torch.float32, torch.float64)
-    values: NDArray = (host.view(getattr(torch, f"uint{8 * host.itemsize}")) if is_odd else host).numpy()
-    return values
-
-
 def is_flat(state: Mapping[Any, Any]) -> bool:
     """Return whether `state` maps names to NumPy or device arrays only, so that it needs no outline."""
-    return all(
-        isinstance(name, str) and _is_array(each) and not is_tensor(_inner(each)) for name, each in state.items()
-    )
+    return all(isinstance(name, str) and _is_array(each) and not is_tensor(inner(each)) for name, each in state.items())
 
 
 def is_immutable(value: object) -> bool:
@@ -71,46 +61,125 @@ def is_immutable(value: object) -> bool:
 
 
 def _is_array(value: object) -> bool:
-    return isinstance(value, PerRank | Sharded | Shard) or hasattr(value, "dtype")
+    return hasattr(inner(value), "dtype")
 
 
-def _inner(leaf: Any) -> Any:
+def inner(leaf: Any) -> Any:
+    """Return the content of a `PerRank`, `Sharded` or `Shard`, and any other value as it is."""
     return leaf.values if isinstance(leaf, PerRank | Sharded | Shard) else leaf
 
 
-def _path(parent: str, key: object) -> str:
-    return f"{parent}/{key}" if parent else str(key)
+def describe_array(array: Any) -> dict[str, str]:
+    """Return the entries of a node that give an array's library and device. A NumPy array has none."""
+    if is_tensor(array):
+        device = {} if array.device.type == "cpu" else {"on": array.device.type}
+        return {"torch": str(array.dtype).removeprefix("torch."), **device}
+    library = type(array).__module__.partition(".")[0].removesuffix("lib")
+    return {"on": library} if library in ("cupy", "jax") else {}
+
+
+# --- outlines ---
+
+
+def _stored(root: Node) -> NDArray:
+    text = json.dumps(root)
+    keys: set[str] = set()
+    json.loads(text, object_hook=keys.update)
+    if keys - FIRST_KEYS:
+        text = json.dumps({**root, "format": OUTLINE_FORMAT})
+    return np.frombuffer(text.encode(), np.uint8)
+
+
+def top_nodes(outline: NDArray) -> dict[Any, Node]:
+    """Return the node of each top-level key, given the contents of the array `OUTLINE`."""
+    root = json.loads(outline.tobytes())
+    refuse_newer(root.get("format"), OUTLINE_FORMAT, "the checkpoint's nested state")
+    return children_of(root) or {}
+
+
+def first_difference(one: NDArray, other: NDArray) -> str | None:
+    """Return the path of the first value that differs between two outlines in more than its class, or None."""
+
+    def without_types(node: Node) -> Node:
+        return {key: content for key, content in node.items() if key not in TYPE_KEYS}
+
+    def search(path: str, left: Node, right: Node) -> str | None:
+        if json.dumps(left) == json.dumps(right):  # unlike `==`, this takes NaN as equal to itself
+            return None
+        lefts = children_of(left) or {}
+        rights = children_of(right) or {}
+        below = (search(path_of(path, key), lefts.get(key), rights.get(key)) for key in lefts | rights)
+        return next(filter(None, below), path or "the order of the keys")
+
+    if np.array_equal(one, other):
+        return None
+    return search("", *(json.loads(outline.tobytes(), object_hook=without_types) for outline in (one, other)))
+
+
+def torch_dtypes(outline: NDArray) -> dict[str, str]:
+    """Return the PyTorch dtype of each array that was a tensor, given the contents of the array `OUTLINE`."""
+    found: dict[str, str] = {}
+    json.loads(
+        outline.tobytes(),
+        object_hook=lambda node: "torch" in node and found.update({node.get("array", ""): node["torch"]}),
+    )
+    return found
 
 
 # --- saving ---
 
 
-def flatten(state: Mapping[Any, Any]) -> dict[str, Any]:
-    """Return the arrays of a nested state by name, and its outline. Collective if a DTensor must be redistributed.
+class Flattened:
+    """The arrays of a nested state. The constructor is collective if a DTensor must be redistributed.
+
+    Attributes:
+        arrays: The arrays by name, in forms that the store takes, and the outline if the state needs one.
+        originals: The state's own arrays and tensors under the same names.
 
     Raises:
         TypeError: A value is neither a container, an array, a tensor nor a plain value.
     """
-    if is_flat(state):
-        return dict(state)
-    arrays: dict[str, Any] = {}
 
-    def visit(path: str, value: Any) -> Node:
-        if isinstance(value, Mapping) and all(isinstance(key, str | int) for key in value):
-            return {"dict": [[key, visit(_path(path, key), each)] for key, each in value.items()]}
-        if isinstance(value, list | tuple):
-            kind = "list" if isinstance(value, list) else "tuple"
-            return {kind: [visit(_path(path, index), each) for index, each in enumerate(value)]}
+    def __init__(self, state: Mapping[Any, Any], rank: int) -> None:
+        self._rank = rank
+        self.arrays: dict[str, Any] = {}
+        self.originals: dict[str, Any] = {}
+        if is_flat(state):
+            self.arrays = dict(state)
+            self.originals = {name: inner(array) for name, array in state.items()}
+            return
+        try:
+            self.arrays[OUTLINE] = _stored(nested.walk(dict(state), self._leaf))
+        except nested.Unsupported as error:
+            raise TypeError(f"a dict cannot be saved, because a key is {error}; use strings or numbers") from error
+
+    def _leaf(self, path: str, value: Any, is_own: bool = False) -> Node:
+        if isinstance(value, PerRank) and not _is_array(value):
+            return self._per_rank(path, value.values)
+        if isinstance(value, np.generic) and isinstance(value.item(), PLAIN_VALUES):
+            return {"value": value.item(), **({"type": value.dtype.name} if value.dtype.kind in "biuf" else {})}
         if isinstance(value, PLAIN_VALUES):
-            return {"value": value.item() if isinstance(value, np.generic) else value}
-        if not _is_array(value) or path in arrays:
-            raise TypeError(f"{path} cannot be saved: it is a {type(value).__name__}, or its name is used twice")
-        arrays[path] = _View(value).leaf
-        dtype = {"torch": str(_inner(value).dtype).removeprefix("torch.")} if is_tensor(_inner(value)) else {}
-        return {"array": path, "whole": not isinstance(arrays[path], PerRank | Sharded | Shard), **dtype}
+            return {"value": value}
+        try:
+            if isinstance(value, np.generic) or not _is_array(value):
+                return nested.encode(value)
+            leaf = _View(value).leaf
+        except nested.Unsupported as error:
+            raise TypeError(f"{path} cannot be saved: it is {error}; convert it to {nested.SUPPORTED}") from error
+        is_whole = leaf is inner(leaf)
+        if path in self.arrays:
+            raise TypeError(f"{path} cannot be saved: in the flattened state, its name is used twice")
+        if is_own and not is_whole:
+            raise TypeError(f"{path} cannot be saved: it is sharded or per rank itself, so move it out of PerRank")
+        self.arrays[path] = Shard.whole(leaf) if is_own else leaf
+        self.originals[path] = inner(value)
+        return {"array": path, "whole": is_whole, **describe_array(inner(value))}
 
-    outline = json.dumps(visit("", state))
-    return arrays | {OUTLINE: np.frombuffer(outline.encode(), np.uint8)}
+    def _per_rank(self, path: str, value: Any) -> Node:
+        """Add this rank's own state, with an outline of its own."""
+        node = nested.walk(value, partial(self._leaf, is_own=True), path_of(per_rank_name(path, self._rank), "values"))
+        self.arrays[path_of(path, OUTLINE)] = PerRank(_stored({"dict": [["values", node]]}))
+        return {"per_rank": path}
 
 
 class _View:
@@ -122,19 +191,19 @@ class _View:
     """
 
     def __init__(self, given: Any) -> None:
-        self.leaf, tensor = given, _inner(given)
+        self.leaf, tensor = given, inner(given)
         self.write_back: Callable[[], object] = tuple
         if not is_tensor(tensor):
             return
         tensor = tensor.detach()
         by_rows = _sharded_by_rows(tensor) if hasattr(tensor, "placements") else None
         local = tensor if by_rows is None else by_rows.to_local()
-        host = local.cpu().resolve_conj().contiguous()
+        host = local if local.is_sparse else local.cpu().resolve_conj().contiguous()
         values = values_of(host)
         if by_rows is not None:
             self.leaf = _shard_of(by_rows, values)
         else:
-            self.leaf = values if given is _inner(given) else type(given)(**{**vars(given), "values": values})
+            self.leaf = values if given is inner(given) else replace(given, values=values)
 
         def write_back() -> None:
             if host is not local:
@@ -164,6 +233,15 @@ def _shard_of(tensor: Any, values: NDArray) -> Shard:
 # --- restoring ---
 
 
+def outlines_for(entries: Mapping[str, ArrayEntry], rank: int) -> dict[str, Any]:
+    """Return destinations for a checkpoint's outline, and for those of one rank's nested `PerRank` values."""
+    own = per_rank_name(f"/{OUTLINE}", rank)
+    arrays = {
+        name: np.empty(entries[name].shape, np.uint8) for name in entries if name == OUTLINE or name.endswith(own)
+    }
+    return {name: array if name == OUTLINE else Shard.whole(array) for name, array in arrays.items()}
+
+
 class Destinations:
     """The arrays into which a nested state is restored.
 
@@ -172,53 +250,100 @@ class Destinations:
 
     Args:
         into: The nested state.
-        outline: The contents of the checkpoint's array `OUTLINE`, or None if it has none.
+        outlines: Those of the checkpoint's outlines that concern this rank; see `outlines_for`.
         entries: The checkpoint's arrays.
+        rank: This rank's number.
 
     Attributes:
         arrays: The destinations by name.
+        per_rank: The names of further `PerRank` arrays, which as many ranks must have saved as restore them.
 
     Raises:
         ValueError: The nesting does not match the checkpoint's.
     """
 
-    def __init__(self, into: Mapping[Any, Any], outline: NDArray | None, entries: Mapping[str, ArrayEntry]) -> None:
-        self._into, self._entries = into, entries
+    def __init__(
+        self, into: Mapping[Any, Any], outlines: Mapping[str, Any], entries: Mapping[str, ArrayEntry], rank: int
+    ) -> None:
+        self._into = into
+        self._outlines = outlines
+        self._entries = entries
+        self._rank = rank
         self.arrays: dict[str, Any] = {}
+        self.per_rank: list[str] = []
         self._views: list[_View] = []
-        stored = {} if outline is None else dict(json.loads(outline.tobytes())["dict"])
-        self._values = {key: self._merged(str(key), each, stored.get(key)) for key, each in into.items()}
+        self._updated: set[int] = set()  # the IDs of the containers that have been filled in place
+        stored = top_nodes(outlines[OUTLINE]) if OUTLINE in outlines else {}
+        self._pending = {key: self._merged(str(key), value, stored.get(key)) for key, value in into.items()}
 
-    def _merged(self, path: str, value: Any, node: Node | None) -> Any:
-        """Return what replaces `value`, which is None if only the checkpoint has this entry."""
+    def _merged(self, path: str, value: Any, node: Node) -> Pending:
+        """Plan the restore of `value`, which is None if only the checkpoint has this entry."""
         if node is None and (path in self._entries if is_immutable(value) else _is_array(value)):
             node = {"array": path}  # the restore reports it if there is no such array
+        if isinstance(value, PerRank) and (node is None or "array" in node):
+            name = per_rank_name(path, self._rank)
+            if name in self._entries and (value.values is None or is_immutable(value.values)):
+                return self._per_rank(path, value, {**(node or {}), "array": name, "whole": True})
         if node is None:
             raise ValueError(f"the checkpoint has no entry {path}")
-        if "value" in node:
-            return node["value"]
-        if "array" in node and is_immutable(value) and np.ndim(value) == len(self._entries[node["array"]].shape):
-            array = self.arrays[node["array"]] = np.empty(np.shape(value), self._entries[node["array"]].dtype)
-            return _Scalar(array) if np.isscalar(value) else array
+        if "per_rank" in node:
+            name = path_of(node["per_rank"], OUTLINE)
+            outline = self._outlines.get(per_rank_name(name, self._rank))
+            return self._per_rank(name, value, top_nodes(outline.values)["values"] if outline else {"value": None})
         if "array" in node:
-            value = self._created(node) if value is None else value
-            if not _is_array(value):
-                raise ValueError(f"{path} is an array in the checkpoint, but a {type(value).__name__} here")
-            if "torch" in node and is_tensor(tensor := _inner(value)) and str(tensor.dtype) != f"torch.{node['torch']}":
-                raise ValueError(f"{path} is torch.{node['torch']} in the checkpoint, but {tensor.dtype} here")
-            self._views.append(_View(value))
-            self.arrays[node["array"]] = self._views[-1].leaf
-            return value
-        if "dict" in node:
-            if not isinstance(value, Mapping | None):
-                raise ValueError(f"{path} is a dict in the checkpoint, but a {type(value).__name__} here")
-            stored, own = dict(node["dict"]), value or {}
-            merged = {key: self._merged(_path(path, key), own.get(key), stored.get(key)) for key in {**stored, **own}}
-            return _Update(value, merged) if isinstance(value, MutableMapping) else merged
-        ((kind, nodes),) = node.items()
-        items = value if isinstance(value, list | tuple) and len(value) == len(nodes) else [None] * len(nodes)
-        found = [self._merged(_path(path, i), *pair) for i, pair in enumerate(zip(items, nodes, strict=True))]
-        return found if kind == "list" else tuple(found)
+            return self._array(path, value, node)
+        children = children_of(node)
+        if children is None:
+            return partial(nested.decode, node)
+        own = self._own_items(path, value, node, children)
+        items = {key: self._merged(path_of(path, key), own.get(key), children.get(key)) for key in {**children, **own}}
+        return lambda: self._container(value, node, {key: item() for key, item in items.items()})
+
+    def _per_rank(self, name: str, value: Any, node: Node) -> Pending:
+        """Plan the restore of this rank's own state. Each rank that saved has stored a `PerRank` array `name`."""
+        self.per_rank.append(name)
+        shared = self.arrays
+        self.arrays = {}
+        pending = self._merged(name.removesuffix(f"/{OUTLINE}"), inner(value), node)
+        self.arrays = shared | {path: Shard.whole(array) for path, array in self.arrays.items()}
+        return lambda: PerRank(pending())
+
+    def _own_items(self, path: str, value: Any, node: Node, children: Mapping[Any, Node]) -> Mapping[Any, Any]:
+        """Return the items of the destination `value` that the stored `children` are restored into."""
+        if "dict" in node and not isinstance(value, Mapping | None):
+            raise ValueError(f"{path} is a dict in the checkpoint, but a {type(value).__name__} here")
+        own = items_of(value) or {}
+        return own if "dict" in node or own.keys() == children.keys() else {}
+
+    def _container(self, value: Any, node: Node, items: dict[Any, Any]) -> Any:
+        if "dict" not in node or not isinstance(value, MutableMapping):
+            return nested.rebuild(node, items, like=value)
+        if id(value) in self._updated:  # the state holds this dict twice, and the stored ones may differ
+            value = copy(value)
+        self._updated.add(id(value))
+        for key, item in items.items():  # not `update`, which adds in a Counter
+            value[key] = item
+        return value
+
+    def _array(self, path: str, value: Any, node: Node) -> Pending:
+        entry = self._entries.get(node["array"])
+        if entry and is_immutable(value) and np.ndim(value) == len(entry.shape):
+            if "torch" in node and np.isscalar(value) and "torch" in sys.modules:  # such as a best loss
+                return self._filled(node, self._created(node))
+            array = self.arrays[node["array"]] = np.empty(np.shape(value), entry.dtype)
+            return lambda: array[()] if np.isscalar(value) else array
+        if value is None:
+            return self._filled(node, self._created(node))
+        if not _is_array(value):
+            raise ValueError(f"{path} is an array in the checkpoint, but a {type(inner(value)).__name__} here")
+        if "torch" in node and is_tensor(tensor := inner(value)) and str(tensor.dtype) != f"torch.{node['torch']}":
+            raise ValueError(f"{path} is torch.{node['torch']} in the checkpoint, but {tensor.dtype} here")
+        return self._filled(node, value)
+
+    def _filled(self, node: Node, array: Any) -> Pending:
+        self._views.append(_View(array))
+        self.arrays[node["array"]] = self._views[-1].leaf
+        return lambda: array
 
     def _created(self, node: Node) -> Any:
         if not node["whole"]:
@@ -236,40 +361,6 @@ class Destinations:
         """Complete the nested state after `arrays` has been filled. Collective if a DTensor must be redistributed."""
         for view in self._views:
             view.write_back()
-        for key, value in self._values.items():
-            if (final := _applied(value)) is not self._into[key]:
+        for key, pending in self._pending.items():
+            if (final := pending()) is not self._into[key]:
                 self._into[key] = final  # type: ignore[index]
-
-
-class _Update:
-    """New contents for one of the caller's dicts, which stays unchanged until the restore has succeeded."""
-
-    def __init__(self, target: MutableMapping[Any, Any], contents: dict[Any, Any]) -> None:
-        self.target, self.contents = target, contents
-
-
-class _Scalar:
-    """A number that is restored into an array without axes."""
-
-    def __init__(self, array: NDArray) -> None:
-        self.array = array
-
-
-def _applied(value: Any) -> Any:
-    if isinstance(value, _Scalar):
-        return value.array[()]
-    if isinstance(value, _Update):
-        value.target.update(_applied(value.contents))
-        return value.target
-    if isinstance(value, dict):
-        return {key: _applied(each) for key, each in value.items()}
-    return type(value)(map(_applied, value)) if isinstance(value, list | tuple) else value
-
-
-def torch_dtypes(outline: NDArray) -> dict[str, str]:
-    """Return the PyTorch dtype of each array that was a tensor, given the contents of the array `OUTLINE`."""
-    found: dict[str, str] = {}
-    json.loads(
-        outline.tobytes(), object_hook=lambda node: "torch" in node and found.update({node["array"]: node["torch"]})
-    )
-    return found

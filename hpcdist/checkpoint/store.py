@@ -49,13 +49,13 @@ from hpcdist.checkpoint.restoring import restore
 from hpcdist.checkpoint.saving import BackgroundSave, SaveSpec, conclude
 from hpcdist.checkpoint.sharded_saving import ShardedWrites, gathered, plan_writes, refuse_differences
 from hpcdist.checkpoint.shards import Shard, separate
-from hpcdist.checkpoint.state_dicts import flatten
+from hpcdist.checkpoint.state_dicts import OUTLINE, Flattened, first_difference
 from hpcdist.checkpoint.visibility import Visibility
 from hpcdist.checkpoint.writer import begin, claim, make_room, set_aside
 from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.device import accelerator_of
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.mpi.collective_errors import on_all, on_root
+from hpcdist.mpi.collective_errors import agree, on_all, on_root
 from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.mpi.world import guard, sleeping_barrier
@@ -275,7 +275,9 @@ class Store:
     # --- writing ---
 
     @renamed_arguments(facts="metadata")
-    def save(self, step: int, arrays: Mapping[Any, Any], metadata: dict[str, Any], *, wait: bool = False) -> None:
+    def save(
+        self, step: int, arrays: Mapping[Any, Any], metadata: dict[str, Any] | None = None, *, wait: bool = False
+    ) -> None:
         """Save a checkpoint, then remove all but the newest `keep` checkpoints. Collective.
 
         The arrays may be modified as soon as this returns. In background mode, a thread writes a copy of them and rank
@@ -287,7 +289,7 @@ class Store:
             step: Number of completed steps. It must be greater than the step of every checkpoint in the directory.
                 If the store has just saved or restored this step with the same arrays, that checkpoint is kept.
             arrays: Boolean or numeric arrays by name, in host memory or C-contiguous on a device. Values may also be
-                tensors, DTensors, numbers, strings, and dicts, lists or tuples of these, as in PyTorch's state dicts.
+                tensors, DTensors, numbers, strings, bytes, sets, and dicts, lists or tuples of these.
             metadata: JSON-serializable metadata, returned as `Checkpoint.metadata`. Only rank 0's value is saved.
             wait: Whether to return only after the commit, also in background mode. Host arrays are then not copied.
 
@@ -301,8 +303,10 @@ class Store:
         self.wait()
         began = time.perf_counter()
         arrays, shards = on_all(self.comm, lambda: _storable(arrays, self.comm.rank))
+        given = {} if metadata is None else metadata
+        self._share_outline(arrays)
         _agree_on(self.comm, "the step and the names, shapes and dtypes of the saved arrays", (step, shapes_of(arrays)))
-        if step == self._latest_step and self._is_stored(step, arrays, shards, metadata):
+        if step == self._latest_step and self._is_stored(step, arrays, shards, given):
             return
         self._latest_step = step
         if self.compare:
@@ -317,7 +321,7 @@ class Store:
                 sharded = ShardedWrites({}, {}, {})
         self._require_writers(sharded)
         shapes = {**shapes_of(arrays), **sharded.shapes}
-        metadata, draft = on_root(self.comm, lambda: (stored_metadata(metadata), self._begin(step)))
+        stored, draft = on_root(self.comm, lambda: (stored_metadata(given), self._begin(step)))
         if self.layout == "collective":
             from hpcdist.checkpoint.collective import shares_of
 
@@ -330,7 +334,7 @@ class Store:
             self.fence,
             draft,
             step,
-            metadata,
+            stored,
             shapes,
             writers,
             keep=self.keep,
@@ -361,6 +365,16 @@ class Store:
             self._pending = PendingSave(self._saving)
         else:
             self.wait()
+
+    def _share_outline(self, arrays: dict[str, NDArray]) -> None:
+        """Give all ranks the outline of rank 0, after checking that their plain values are equal."""
+        first = self.comm.bcast(arrays.get(OUTLINE))
+        path = None
+        if first is not None and OUTLINE in arrays:
+            path = first_difference(first, arrays[OUTLINE]) if self.compare else None
+            arrays[OUTLINE] = first
+        advice = "if each rank has its own, wrap it in hpcdist.checkpoint.PerRank"
+        agree(self.comm, not path, f"{path} differs from that of rank 0, but is saved once; {advice}", ArgumentError)
 
     def _begin(self, step: int) -> Path:
         restored, self._restored = self._restored, None
@@ -543,15 +557,21 @@ def _contiguous(rows: Mapping[str, Any]) -> Mapping[str, NDArray]:
 
 def _storable(state: Mapping[Any, Any], rank: int) -> tuple[dict[str, NDArray], dict[str, Shard]]:
     """Return the replicated and the sharded arrays of a state, after checking their dtypes and `require_finite`."""
-    replicated, shards = separate(flatten(state), rank)
-    for name, values in (replicated | shards).items():
+    flattened = Flattened(state, rank)
+    replicated, shards = separate(flattened.arrays, rank)
+    check_dtypes(replicated | shards)
+    refuse_diverged(flattened.originals)
+    return replicated, shards
+
+
+def check_dtypes(arrays: Mapping[str, Any]) -> None:
+    """Raise TypeError if HDF5 cannot hold one of the arrays or shards."""
+    for name, values in arrays.items():
         if getattr(values.dtype, "kind", "O") not in STORABLE:
             raise TypeError(
                 f"{name} has dtype {values.dtype}, which HDF5 does not support; save it as another dtype, for example "
-                "bfloat16 as a view of uint16"
+                "bfloat16 as a view of uint16, or a JAX key as jax.random.key_data(key)"
             )
-    refuse_diverged(replicated | {name: shard.values for name, shard in shards.items()})
-    return replicated, shards
 
 
 def _check_communicator(comm: MPI.Intracomm) -> None:

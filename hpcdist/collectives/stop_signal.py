@@ -8,6 +8,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.collectives import calls
+from hpcdist.util.child_processes import sheltering_workers
 from hpcdist.util.stop_request import StopRequest
 
 
@@ -15,23 +16,27 @@ class StopSignal:
     """Turns SIGUSR1, SIGTERM and SIGINT, sent to any rank, into a request to stop. The constructor is collective.
 
     Create it in the main thread. The signals then no longer end the process, until `close` or the end of a `with`
-    block. A SIGINT after an earlier signal raises KeyboardInterrupt.
+    block. A SIGINT after an earlier signal raises KeyboardInterrupt. The workers that a PyTorch `DataLoader` starts
+    meanwhile ignore these signals, so that they can serve the last step.
 
     Example:
         stop = hpcdist.StopSignal(comm)
         for step in range(first, steps):
             ...
             if stop.received():
-                store.save(step + 1, state, {}, wait=True)
+                store.save(step + 1, state, wait=True)
                 sys.exit(hpcdist.STOPPED)
 
     Args:
         comm: The ranks that stop together.
     """
 
+    _FLAGS = 0  # further numbers in each all-reduce
+
     def __init__(self, comm: MPI.Intracomm) -> None:
-        self._requests = np.zeros(1)
+        self._requests = np.zeros(1 + self._FLAGS)
         with StopRequest() as self._request:  # first, because a signal may arrive while this rank waits for the others
+            self._request.enter_context(sheltering_workers())
             self._count_requests = calls.plan(comm, self._requests)
             self._handlers = self._request.pop_all()
 

@@ -22,7 +22,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from hpcdist.launch.launcher_output import Relay
-from hpcdist.launch.processes import family, handles, ranks_of, send
+from hpcdist.launch.processes import family, handlers_among, ranks_of, send
 from hpcdist.launch.supervisor import end_with_parent
 from hpcdist.util.signals import handled
 
@@ -120,11 +120,11 @@ class _Job:
             self._asked = monotonic()
 
     def _ask_to_stop(self) -> None:
-        """Send SIGTERM to the processes that handle it, or abort the job if a rank has none.
+        """Send SIGTERM to the processes that handle it, except workers, or abort the job if a rank has none.
 
         Ctrl-C is passed on as SIGTERM too, as mpirun does. Python always handles SIGINT, but not inside an MPI call.
         """
-        handlers = [[process for process in rank if handles(process, signal.SIGTERM)] for rank in self._ranks()]
+        handlers = [handlers_among(rank, signal.SIGTERM) for rank in self._ranks()]
         if not handlers or not all(handlers):
             self._abort()
             return

@@ -13,6 +13,8 @@ from hpcdist.util.launcher_variables import RANK_VARIABLES
 if TYPE_CHECKING:
     import psutil
 
+TORCH_WORKER = "pt_data_worker"  # the process name of a DataLoader's worker
+
 
 def ranks_of(job: int) -> dict[int, psutil.Process]:
     """Map each rank number to its local process under the MPI launcher with PID `job`.
@@ -52,6 +54,26 @@ def handles(process: psutil.Process, number: int) -> bool:
         return False
     caught = re.search(rb"^SigCgt:\s*(\w+)", status, re.MULTILINE)
     return bool(caught and int(caught[1], 16) >> (number - 1) & 1)
+
+
+def handlers_among(processes: list[psutil.Process], number: int) -> list[psutil.Process]:
+    """Return the processes of one rank that handle a signal, without the workers that the rank needs in order to stop.
+
+    A program below a wrapper script is no worker, even if the script handles the signal too.
+    """
+    import psutil
+
+    handlers = [process for process in processes if handles(process, number)]
+    workers = set()
+    for process in handlers:
+        with suppress(psutil.Error):
+            command = process.cmdline()
+            above = [parent.cmdline() for parent in process.parents() if parent in handlers]
+            is_spawned = bool(above) and any("from multiprocessing." in word for word in command)
+            is_forked = command in above and Path(process.exe()).name.startswith("python")
+            if is_forked or is_spawned or process.name() == TORCH_WORKER:
+                workers.update(family(process))
+    return [process for process in handlers if process not in workers]
 
 
 def send(processes: list[psutil.Process], *numbers: int) -> None:

@@ -30,6 +30,7 @@ from hpcdist.mpi.comm_cache import WORLD_RANKS, CommCache, world_ranks_of
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.util import watchdog
+from hpcdist.util.child_processes import prepare_spawning
 from hpcdist.util.placement import numbered
 from hpcdist.util.shutdown import finish_work
 
@@ -55,6 +56,7 @@ def guard(comm: object) -> None:
         return
     abort_on_error()
     warn_of_wrong_launcher()
+    prepare_spawning(MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size)
     _AT_FINALIZE.store(MPI.COMM_SELF, OUT_OF_BAND.close)  # a call of MPI.Finalize frees this communicator first
     groups = comm.Get_group(), MPI.COMM_WORLD.Get_group()
     ranks = groups[0].Translate_ranks(None, groups[1])

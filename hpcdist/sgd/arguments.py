@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.checkpoint.state_dicts import is_tensor
+from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.device import accelerator_of
 from hpcdist.device.buffers import address_of
 from hpcdist.errors import ArgumentError

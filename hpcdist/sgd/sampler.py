@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import math
+import sys
+import threading
 from collections.abc import Iterator, Mapping
 from numbers import Integral
 from typing import Any
@@ -15,6 +18,8 @@ from hpcdist.data.sampler import Sampler, part
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on
 from hpcdist.mpi.world import guard
+
+logger = logging.getLogger(__name__)
 
 ENTRY = "sampler"  # its name in a checkpoint
 
@@ -76,6 +81,10 @@ class DistributedSampler:
         self._is_exhausted = False
         self._has_optimizer = False
         self._untrained = 0  # the samples that have been handed out since an optimizer's last step
+        self._children: set[int] | None = None  # the child processes when an iteration was asked for
+        self._has_workers = False  # whether more had started by its first batch, as those of a DataLoader do
+        self._thread: int | None = None  # the one that iterates
+        self._has_warned = False
 
     @property
     def total(self) -> int:
@@ -94,6 +103,14 @@ class DistributedSampler:
 
     def __iter__(self) -> Iterator[NDArray[np.int64]]:
         """Yield the indices for each remaining step."""
+        if self._children is None:
+            self._children = _child_processes()
+        return self._remaining()
+
+    def _remaining(self) -> Iterator[NDArray[np.int64]]:
+        if self._children is not None and _child_processes() - self._children:
+            self._has_workers = True
+        self._children = None
         if self._is_exhausted and self._has_optimizer:
             raise RuntimeError(
                 "the sampler has already yielded all its epochs: pass epochs=N and iterate over it once; `epoch` and "
@@ -102,7 +119,13 @@ class DistributedSampler:
         if self._is_exhausted:
             self.seen = 0
             self._is_exhausted = False
-        while self.seen < self.total:
+        for indices in self._until(self.total):
+            self._thread = threading.get_ident()
+            yield indices
+        self._is_exhausted = True
+
+    def _until(self, end: int) -> Iterator[NDArray[np.int64]]:
+        while self.seen < end:
             indices = self._order.indices(self.seen, self.batch)
             self.seen += len(indices)
             if self._has_optimizer:
@@ -111,18 +134,23 @@ class DistributedSampler:
                 bounds = np.arange(self._size + 1) * len(indices) // self._size
                 self.sizes = np.diff(bounds).tolist()
             yield indices[part(len(indices), self._rank, self._size)]
-        self._is_exhausted = True
 
     def __len__(self) -> int:
         """Return the number of remaining steps at the present batch size."""
-        epochs, rest = divmod(max(0, self.total - self.seen), self._order.count)
-        return epochs * math.ceil(self._order.count / self.batch) + math.ceil(rest / self.batch)
+        return SamplerEpoch(self, None, 1).steps_after(self.seen)
 
     def state_dict(self) -> dict[str, NDArray[np.int64]]:
         """Return the position in the data, and what defines the order, for `Store.save` and `Store.restore`.
 
         With an optimizer, that is the position after its last step. Batches that were drawn since are drawn again.
         """
+        is_read_ahead = self._has_workers or self._thread not in (None, threading.get_ident())
+        if is_read_ahead and self._rank == 0 and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "hpcdist: warning: a DataLoader's workers or a thread read ahead in the sampler, so a resume from its "
+                "state_dict() skips the prefetched batches; iterate over the loader with hpcdist.Run instead"
+            )
         position = self.seen - self._untrained
         return {ENTRY: np.array([position, self._order.size, self._order.count, self._order.seed], np.int64)}
 
@@ -137,6 +165,47 @@ class DistributedSampler:
         self.seen = state[ENTRY].tolist()[0]
         self._untrained = 0
         self._is_exhausted = False
+
+
+def _child_processes() -> set[int]:
+    multiprocessing = sys.modules.get("multiprocessing")
+    return {child.pid for child in multiprocessing.active_children()} if multiprocessing else set()
+
+
+class SamplerEpoch:
+    """One of a sampler's epochs for a loop that counts them itself, or all of them if `epoch` is None.
+
+    Attributes:
+        order: What defines the order of the samples.
+
+    Raises:
+        ArgumentError: An optimizer's schedule ends with the sampler, before the loop's `epochs`.
+    """
+
+    def __init__(self, sampler: DistributedSampler, epoch: int | None, epochs: int) -> None:
+        if sampler._has_optimizer and sampler._epochs < epochs:
+            raise ArgumentError(
+                f"the loop has {epochs} epochs, but its sampler {sampler._epochs}; pass epochs={epochs}"
+            )
+        self._sampler = sampler
+        self._count = sampler._order.count
+        self._start = (epoch or 0) * self._count
+        self._end = sampler.total if epoch is None else self._start + self._count
+        self.order = f"{sampler._order.size} {self._count} {sampler._order.seed}"
+
+    def steps_after(self, samples: int) -> int:
+        """Return the number of steps that follow the first `samples`, at the present batch size."""
+        epochs, rest = divmod(max(0, self._end - self._start - samples), self._count)
+        return epochs * math.ceil(self._count / self._sampler.batch) + math.ceil(rest / self._sampler.batch)
+
+    def batches_after(self, samples: int) -> Iterator[NDArray[np.int64]]:
+        """Move the sampler past the first `samples`, and return its remaining batches."""
+        sampler = self._sampler
+        if sampler._has_optimizer:
+            sampler._untrained += self._start + samples - sampler.seen
+        sampler.seen = self._start + samples
+        sampler._is_exhausted = False
+        return sampler._until(self._end)
 
 
 def problem_with_order(sampler: DistributedSampler, state: Mapping[str, Any]) -> str:

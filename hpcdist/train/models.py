@@ -93,7 +93,8 @@ def _failure_on_samples(config: Config, data: Dataset, error: BaseException) -> 
     """Return the error for a user's model or loss that has raised `error` on the first samples."""
     shape = f", of shape {list(data.sample_shape)}" if data.sample_shape else ""
     where = describe_failure(error, config.model, config.loss)
-    return ValueError(f"{config.model} fails on the samples of {config.data}{shape}: {where}")
+    advice = "if it needs another way of calling, use --collate or --loss, or your own loop with DDP and hpcdist.Run"
+    return ValueError(f"{config.model} fails on the samples of {config.data}{shape}: {where}; {advice}")
 
 
 def _check_has_arrays(config: Config, data: Dataset) -> None:
@@ -169,7 +170,7 @@ def _adapted(config: Config, data: Dataset, make: Callable[[], Any], micro_batch
     if not (hasattr(made, "loss_and_gradients") and getattr(made, "parameters", None)):
         raise ValueError(
             f"{config.model} must return a torch.nn.Module, or an object with `parameters` and `loss_and_gradients`, "
-            f"got {made!r:.80}. For parameter groups or an optimizer of your own, train with PyTorch's DDP on "
-            "hpcdist's backend: see docs/pytorch.md"
+            f"got {made!r:.80}. For parameter groups or an optimizer of your own, train with PyTorch's DDP and "
+            "hpcdist.Run: see docs/run.md"
         )
     return CustomModel(made)

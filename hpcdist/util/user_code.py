@@ -86,13 +86,18 @@ def call_seeded(name: str, seed: int, **arguments: Any) -> Any:
 
 def seed_generators(*key: int | bytes) -> None:
     """Seed the global generators of Python, NumPy and PyTorch as a function of `key`, without importing PyTorch."""
+    seed = xxhash.xxh32_intdigest(b" ".join(part if isinstance(part, bytes) else b"%d" % part for part in key))
+    set_seeds(seed, seed, seed)
+
+
+def set_seeds(python: int, numpy: int, torch: int) -> None:
+    """Give each library's global generator its own 32-bit seed. PyTorch gets its seed when it is imported."""
     import random
 
-    seed = xxhash.xxh32_intdigest(b" ".join(part if isinstance(part, bytes) else b"%d" % part for part in key))
-    random.seed(seed)
-    np.random.seed(seed)  # noqa: NPY002, the user's code may draw from the global generator
+    random.seed(python)
+    np.random.seed(numpy)  # noqa: NPY002, the user's code may draw from the global generator
     is_first = not _torch_seed
-    _torch_seed[:] = [seed]
+    _torch_seed[:] = [torch]
     if is_first:
         from hpcdist.util.import_hooks import after_import
 

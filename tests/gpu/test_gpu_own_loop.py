@@ -3,7 +3,7 @@
 import gpus
 import numpy as np
 import pytest
-from support import explicit_cases
+from support import explicit_cases, run_cases
 from support.own_loop import MODES, Problem, assert_resumes
 from support.train_folders import shared
 
@@ -49,3 +49,8 @@ def test_an_own_loop_matches_the_host_and_resumes(comm, gpu, memory, shared, mod
     tolerance = 1e-4 if mode in ("plain", "sharded") else 0.05
     np.testing.assert_allclose(problem.train(comm, **MODES[mode]), Problem().train(comm, **MODES[mode]), atol=tolerance)
     assert_resumes(problem, comm, shared, MODES[mode])
+
+
+@pytest.mark.gpu_sample
+def test_a_loop_under_run_resumes_exactly(comm, gpu, shared):
+    run_cases.assert_exact(run_cases.regression(comm, gpus.cupy, algorithm="binary_blocks"), shared, comm)

@@ -57,7 +57,7 @@ def test_example_programs_run_with_their_documented_commands(name, tmp_path):
 
 
 def test_the_readme_quotes_the_example_programs():
-    programs = "".join(path.read_text() for path in (ROOT / "jobscripts").glob("sgd_*.py"))
+    programs = "".join(path.read_text() for path in (ROOT / "jobscripts").glob("*.py"))
     quoted = [line.strip() for _, text in blocks(ROOT / "README.md", "py") for line in text.splitlines()]
     assert quoted
     assert [line for line in quoted if line != "..." and f"{line}\n" not in programs] == []

@@ -54,6 +54,10 @@ bench-own-loop: $(STAMP) $(FASHION)
 	$(HPCDIST) data import $(FASHION) -o build/fashion.h5
 	OMP_NUM_THREADS=1 PYTHONPATH=tests $(HPCDIST) run -n 2 -- python -m soak.own_loop_speed build/fashion.h5 results/own-loop/step.md
 
+.PHONY: bench-run
+bench-run: $(TORCH)/.installed
+	PYTHONPATH=tests $(TORCH)/bin/hpcdist run -n 2 -- python -m soak.run_overhead results/own-loop/run.md
+
 bench-training: $(STAMP) $(TORCH)/.transformers traffic-control
 	$(HPCDIST) bench backend --torch $(TORCH)/bin/python --only trainer --hosts 2 --rounds 4 --out results/trainer
 	PYTHONPATH=tests $(TORCH)/bin/python -m soak.training_memory --out results/trainer/memory.md

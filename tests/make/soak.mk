@@ -9,7 +9,7 @@ SOAK = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
 .PHONY: soak generated-runs large-jobs mutants outside-suites random-calls crash-report replica-trials fault-report worker-trials island-kills
 soak: test-soak builds-soak native-soak torch-soak generated-runs cupy-soak torch-cuda-soak outside-suites random-calls crash-report replica-trials fault-report \
     worker-trials island-kills large-jobs generated-programs host-trials cluster-trials slow-host-trials storage-soak storage-trials \
-    test-rdma release-behaviour
+    generated-loops test-rdma release-behaviour
 	$(MAKE) --no-print-directory release-behaviour RELEASE=0b673a2
 	$(MAKE) --no-print-directory release-behaviour RELEASE=f32bfe4
 	$(MAKE) --no-print-directory release-behaviour RELEASE=1e1522c
@@ -35,6 +35,11 @@ test-rdma: $(STAMP) $(RDMA_KERNEL:%=%/initrd)
 RUNS ?= 500
 generated-runs: $(TORCH)/.installed
 	cd tests && $(abspath $(TORCH))/bin/hpcdist run -n 4 -- python -m generated_runs $$(($(SEED) * $(RUNS))) $(RUNS)
+
+LOOPS ?= 100
+.PHONY: generated-loops
+generated-loops: $(TORCH)/.installed
+	cd tests && $(abspath $(TORCH))/bin/python -m generated_loops $$(($(SEED) * $(LOOPS))) $(LOOPS)
 
 # Each library runs PROGRAMS programs, on its own seeds.
 PROGRAMS ?= 1000

@@ -10,8 +10,9 @@ from pathlib import Path
 import psutil
 import pytest
 from centre_profiles import apptainer, container
-from centres import ENDINGS, centre
+from centres import ENDINGS, centre, provided
 from cuda_emulation import aware_library
+from support import pages
 from support.waiting import eventually
 
 from hpcdist.checkpoint import committed, inspect, read
@@ -22,7 +23,7 @@ SCRIPT = "jobscripts/job.sbatch"
 EXPLICIT = ["jobscripts/sgd_explicit.py", "fashion.h5", "--algorithm", "binary_blocks"]
 TRAIN = ["hpcdist", "train", "--data", "digits", "--model", "mlp", "--algorithm", "binary_blocks"]
 ON_GPUS = ["--nodes=3", "--gpus-per-node=1", "--cpus-per-task=1"]
-# Runs a program. In the first starts of its job, the fifth step lasts until the signal arrives.
+# Runs a program. In the first starts of its job, the fifth step, or LONG_STEP, lasts until the signal arrives.
 WITH_A_LONG_STEP = """
 import itertools, os, pathlib, runpy, sys, time, hpcdist
 _, limits, *sys.argv = sys.argv
@@ -30,9 +31,9 @@ start = int(os.environ.get("SLURM_RESTART_COUNT", 0))
 steps = itertools.count(1)
 received = hpcdist.StopSignal.received
 def received_late(stop):
-    if next(steps) == 5 and start < int(limits):
+    if next(steps) == int(os.environ.get("LONG_STEP", 5)) and start < int(limits):
         pathlib.Path(f"waiting-{start}").touch()
-        while not received(stop):
+        while not stop._request.requested:
             time.sleep(0.1)
     return received(stop)
 hpcdist.StopSignal.received = received_late
@@ -145,3 +146,32 @@ def test_the_explicit_loop_crosses_two_limits_on_a_cuda_aware_mpi(tmp_path):
         site.completed(site.sbatch(*ON_GPUS, SCRIPT, "python", *EXPLICIT, "--gpu", "--checkpoints", "undisturbed"))
     assert log.count("CUDA-aware MPI: yes") == 3
     assert final_state(tmp_path / "requeued") == final_state(tmp_path / "undisturbed")
+
+
+@pytest.mark.soak
+def test_a_ddp_script_with_workers_learns_fashion_mnist_across_two_limits_and_saves_when_cancelled(tmp_path):
+    script = ["jobscripts/torch_run.py", "real.h5", "--algorithm", "binary_blocks", "--out"]
+    assert (pages.ROOT / script[0]).read_text().count("# hpcdist\n") == 4
+    pages.run("hpcdist data import /usr/share/datasets/fashion-mnist -o real.h5", tmp_path)
+    environment = provided("HPCDIST_TORCH_VENV")
+    with centre(tmp_path, nodes=3, software=[environment]) as site:
+        site.variables |= {"HPCDIST_VENV": str(environment), "LONG_STEP": "200"}
+        python = ["--nodes=3", "--cpus-per-task=1", SCRIPT, "python"]
+        site.completed(site.sbatch(*python, *script, "whole"))
+        job = site.sbatch(*python, "-c", WITH_A_LONG_STEP, 2, *script, "stopped")
+        for start in range(2):
+            wait_until(site, job, (tmp_path / f"waiting-{start}").exists)
+            shorten_limit(site, job)
+            restart(site, job, start + 1)
+        log = site.completed(job)
+
+        (tmp_path / "waiting-0").unlink()
+        job = site.sbatch(*python, "-c", WITH_A_LONG_STEP, 1, *script, "cancelled")
+        wait_until(site, job, (tmp_path / "waiting-0").exists)
+        site.as_user("scancel", job)
+        site.wait_for(job, "CANCELLED")
+    print(log)
+    assert log.count("stopped with a checkpoint; requeueing") == 2
+    assert float(re.findall(r"test accuracy (\S+) %", log)[-1]) >= 87
+    assert final_state(tmp_path / "stopped") == final_state(tmp_path / "whole")
+    assert final_state(tmp_path / "cancelled")[0] == 199

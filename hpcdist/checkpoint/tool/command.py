@@ -240,7 +240,7 @@ def prune(directory: Path, keep: int, damaged: bool, force: bool) -> None:
     "--only",
     metavar="PATTERN",
     help="Arrays to export: an array name, an HDF5 group such as optimizer, or a shell pattern ('*' for all). "
-    "Default: the model of a training run.",
+    "Default: the model, or all arrays if the checkpoint names none.",
 )
 @_reported
 def export(path: Path, file: Path, only: str | None) -> None:
@@ -256,6 +256,7 @@ def export(path: Path, file: Path, only: str | None) -> None:
     if file.suffix == ".pt" and (why := exporting.torch_missing()):
         raise click.ClickException(why)
     found = whole(_resolve(path))
+    only = exporting.default_pattern(found) if only is None else only
     keys = exporting.state_dict_keys(found, only, file.suffix)
     names = [*keys.values()] if keys else exporting.matching(found, "parameters*" if only is None else only)
     nbytes = exporting.nbytes_of(found, names)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import importlib
+import re
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from fnmatch import fnmatchcase
@@ -16,7 +17,7 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint import hdf5
 from hpcdist.checkpoint.extra_state import EXTRA_STATE, decode, tensor_in, unsaved_warnings
-from hpcdist.checkpoint.layout import STATE_DICT, TORCH_DTYPES, rows
+from hpcdist.checkpoint.layout import LOOP, STATE_DICT, TORCH_DTYPES, rows
 from hpcdist.checkpoint.reader import Checkpoint, PieceReader
 from hpcdist.checkpoint.state_dicts import OUTLINE, torch_dtypes
 from hpcdist.checkpoint.tool import companion
@@ -25,6 +26,8 @@ from hpcdist.checkpoint.tool.rows import entry_nbytes, placeholder_array, read_r
 from hpcdist.util.atomic_files import replacing
 
 SAFETENSORS = ".safetensors"
+PROGRAMS_OWN = "/"  # a pattern for all arrays but those that hpcdist adds
+INTERNAL = re.compile(r"(^|/)__(outline|step|rank-\d+)__(/|$)")
 RESERVED = "__metadata__"  # the key of a safetensors header that is not an array
 
 
@@ -78,11 +81,24 @@ def matching(checkpoint: Checkpoint, pattern: str) -> list[str]:
         ValueError: No array matches.
     """
     names = list(checkpoint.manifest.arrays)
+    if pattern == PROGRAMS_OWN:
+        return [name for name in names if not INTERNAL.search(name)]
     found = [name for name in names if fnmatchcase(name, pattern)]
     found = found or [name for name in names if fnmatchcase(name, f"{pattern}/*")]
     if not found:
         raise ValueError(f"no array of {checkpoint.path} matches --only {pattern!r}; available: {', '.join(names)}")
     return found
+
+
+def default_pattern(checkpoint: Checkpoint) -> str | None:
+    """Return the arrays that an export takes without `--only`: the model, or else all. None stands for a trainer's."""
+    names = checkpoint.manifest.arrays
+    record = checkpoint.metadata.get(LOOP, {})
+    has_parameters = any(name.startswith("parameters") for name in names)
+    if STATE_DICT in checkpoint.metadata or (has_parameters and not record.get("model")):
+        return None
+    model = record.get("model") or "model"
+    return model if any(name.startswith(f"{model}/") for name in names) else PROGRAMS_OWN
 
 
 def nbytes_of(checkpoint: Checkpoint, names: list[str]) -> int:

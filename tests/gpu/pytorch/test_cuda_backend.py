@@ -7,8 +7,10 @@ import gpus
 import pytest
 from cuda_emulation import counting
 from default_path import automatic_path
+from support.run_cases import assert_exact
 from torch_gpus import RANK, SIZE, TOTAL, WORLD, expandable_segments, late_stream, peek, slow, torch, values
 
+import hpcdist
 from hpcdist.adapters.compression import CompressionState
 from hpcdist.collectives import nccl
 from hpcdist.errors import AgreedError
@@ -225,3 +227,25 @@ def test_the_timeout_ends_a_wait_for_the_gpu(new_group):
     with cuda_emulation.held(gpus.cupy.cuda.Stream.null), pytest.raises(dist.DistBackendError, match="Timed out"):
         dist.all_reduce(x, group=group)
     WORLD.Barrier()
+
+
+def test_a_ddp_loop_under_run_resumes_exactly(new_group, tmp_path):
+    group = new_group(algorithm="ring")
+
+    def train(folder, tick):
+        torch.manual_seed(RANK)
+        model = ddp(cnn().insert(5, nn.Dropout(0.2)).cuda(), group)
+        optimizer = torch.optim.Adam(model.parameters())
+        loader = torch.utils.data.DataLoader(torch.randn(6, 1, 8, 8), 2, shuffle=True)
+        run = hpcdist.Run(folder, model=model, optimizer=optimizer, values={"total": 0})
+        for _ in run.epochs(2):
+            for _, x in run.enumerate(loader):
+                optimizer.zero_grad()
+                output = model(x.cuda())
+                output.square().mean().backward()
+                optimizer.step()
+                run.values.total += output.detach()
+                tick(run)
+        return [tensor.tolist() for tensor in (*model.state_dict().values(), run.values.total)]
+
+    assert_exact(train, WORLD.bcast(tmp_path), WORLD, (2, 3))

@@ -1,7 +1,7 @@
 """A module's extra state survives JSON exactly, and other types are refused by name."""
 
 import json
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, UserDict, defaultdict, deque
 from pathlib import Path
 
 import ml_dtypes
@@ -12,6 +12,7 @@ from hpcdist.checkpoint.extra_state import decode, encode
 
 VALUES = [
     None,
+    [Counter("aab"), deque([1, 2], 3), defaultdict(list, a=[1])],
     [True, 0, -(1 << 70), 0.1, -0.0, 1.0, float("nan"), float("-inf"), complex(1, float("inf"))],
     ("é", "", b"\x00\xff", bytearray(b"a")),
     {"z": {1, 2}, 3: frozenset({(1, "a")}), (1, None): OrderedDict(b=[], a=()), "tuple": {}},
@@ -27,7 +28,7 @@ def test_values_come_back_with_their_types(value):
 
 
 @pytest.mark.parametrize(
-    ("value", "named"), [(Path("a"), "PosixPath"), (Counter("ab"), "Counter"), (np.array([None]), "dtype object")]
+    ("value", "named"), [(Path("a"), "PosixPath"), (UserDict(a=1), "UserDict"), (np.array([None]), "dtype object")]
 )
 def test_other_types_are_refused_by_name(value, named):
     with pytest.raises(ValueError, match=f"{named} cannot be saved as extra state"):
@@ -37,3 +38,7 @@ def test_other_types_are_refused_by_name(value, named):
 def test_unknown_stored_type_is_refused():
     with pytest.raises(ValueError, match="unknown type 'eval'"):
         decode({"eval": "1"})
+
+
+def test_the_ordered_dict_of_earlier_releases_is_read():
+    assert repr(decode({"OrderedDict": [["b", 1], ["a", {"tuple": []}]]})) == repr(OrderedDict(b=1, a=()))

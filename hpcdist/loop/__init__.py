@@ -1,0 +1,11 @@
+"""`hpcdist.Run`, which makes a user's own training loop resumable. See docs/run.md.
+
+Modules, from the user's loop downwards. Those named `torch_*` are imported only if the program has imported PyTorch.
+    run: The public class.
+    driver: The two loops, and the position in them.
+    saver: When the ranks save or stop.
+    batches, torch_loader: Continue a loader in mid-epoch.
+    parts, torch_parts, torch_step: Take the state from the user's objects, and give it back.
+    storage, destinations: That state in a checkpoint.
+    seeds: Random numbers as a function of the position.
+"""

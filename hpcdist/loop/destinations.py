@@ -1,0 +1,116 @@
+"""Restore state exactly as it was saved, whatever the program's objects hold at the moment."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Container, Mapping, MutableMapping, Sequence
+from copy import copy
+from importlib import import_module
+from typing import Any
+
+import numpy as np
+
+from hpcdist.checkpoint import nested
+from hpcdist.checkpoint.finite import memory_of
+from hpcdist.checkpoint.host import in_host, writable
+from hpcdist.checkpoint.layout import ArrayEntry
+from hpcdist.checkpoint.nested import Node, is_tensor, items_of, values_of
+from hpcdist.checkpoint.state_dicts import Destinations, Pending, describe_array, inner
+from hpcdist.device.transfers import like
+
+
+class ExactDestinations(Destinations):
+    """Destinations that follow the checkpoint: an array is filled in place if it fits, and is replaced otherwise.
+
+    Args:
+        into: The state of each part to restore. Of two parts that share an array, the first one keeps it.
+        outlines: See `Destinations`.
+        entries: See `Destinations`.
+        rank: See `Destinations`.
+        plain: The parts whose containers are the program's own, and are filled in place. The others get copies,
+            because `load_state_dict` may clear a container before it reads the new one.
+        kept: The state of the parts that are not restored, and must not change.
+    """
+
+    def __init__(
+        self,
+        into: dict[str, Any],
+        outlines: Mapping[str, Any],
+        entries: Mapping[str, ArrayEntry],
+        rank: int,
+        plain: Container[str],
+        kept: Sequence[Any],
+    ) -> None:
+        self._addresses = {memory_of(inner(value)) for value in _members(kept)}
+        self._in_place = {id(value) for name in into if name in plain for value in _members(into[name])}
+        self._in_place -= {id(value) for value in _members(kept)}
+        super().__init__(into, outlines, entries, rank)
+
+    def _own_items(self, path: str, value: Any, node: Node, children: Mapping[Any, Node]) -> Mapping[Any, Any]:
+        return {key: item for key, item in (items_of(value) or {}).items() if key in children}
+
+    def _container(self, value: Any, node: Node, items: dict[Any, Any]) -> Any:
+        rebuilt = nested.rebuild(node, items, like=value)
+        is_in_place = id(value) in self._in_place
+        self._in_place.discard(id(value))  # if the state holds it twice, the stored ones may differ
+        if is_in_place and isinstance(value, list | deque) and isinstance(value, type(rebuilt)):
+            value.clear()
+            value.extend(rebuilt)
+            return value
+        if "dict" not in node or not isinstance(value, MutableMapping):
+            return rebuilt
+        if "type" in node and not isinstance(value, type(rebuilt)):
+            return rebuilt
+        mapping = value if is_in_place else copy(value)  # a module's state dict has its versions in an attribute
+        mapping.clear()
+        for key, item in items.items():
+            mapping[key] = item
+        return mapping
+
+    def _array(self, path: str, value: Any, node: Node) -> Pending:
+        if not node.get("whole") or value is not inner(value) or hasattr(value, "placements"):
+            return super()._array(path, value, node)
+        fits = _fits(value, node, self._entries[node["array"]])
+        is_first = fits and memory_of(value) not in self._addresses
+        if is_first:
+            self._addresses.add(memory_of(value))
+        if is_first and (is_tensor(value) or writable(value)):
+            return self._filled(node, value)
+        stored = self._created(node)
+        self._filled(node, stored)
+
+        def result() -> Any:
+            if is_first:
+                value[...] = like(value, stored)
+            return value if fits and _bytes_of(value) == _bytes_of(stored) else _placed(stored, node)
+
+        return result
+
+
+def _members(value: Any) -> list[Any]:
+    """Return a value, and all containers and leaves below it."""
+    return [value, *(member for item in (items_of(value) or {}).values() for member in _members(item))]
+
+
+def _fits(value: Any, node: Node, entry: ArrayEntry) -> bool:
+    """Return whether `value` is a mutable array that can hold the stored one."""
+    if not memory_of(value) or tuple(value.shape) != entry.shape:
+        return False
+    if is_tensor(value):
+        return describe_array(value)["torch"] == node.get("torch") and 0 not in value.stride()
+    is_read_only = isinstance(value, np.ndarray) and not value.flags.writeable
+    return value.dtype.str == entry.dtype and "torch" not in node and node.get("on") != "jax" and not is_read_only
+
+
+def _bytes_of(array: Any) -> bytes:
+    return (values_of(array) if is_tensor(array) else in_host(array)).tobytes()
+
+
+def _placed(array: Any, node: Node) -> Any:
+    """Return a restored host array in the library and on the kind of device that it was saved from."""
+    place = node.get("on")
+    if place == "cuda":
+        return array.cuda() if import_module("torch").cuda.is_available() else array
+    if place in ("cupy", "jax"):
+        return import_module("cupy" if place == "cupy" else "jax.numpy").asarray(array)
+    return array

@@ -1,0 +1,164 @@
+"""Keep the workers that a rank starts through `multiprocessing` out of MPI, and alive until the rank has stopped.
+
+Neither `multiprocessing` nor PyTorch has a hook for this, so three of their functions are wrapped, once. A spawned
+worker imports this module before the program's script, so it must import nothing heavy.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache, partial, wraps
+from types import FrameType
+from typing import Any, NoReturn
+
+from hpcdist.util.import_hooks import after_import
+from hpcdist.util.launcher_variables import rank_variable
+from hpcdist.util.signals import handled
+from hpcdist.util.stop_request import SIGNALS
+
+# `Process.terminate` sends this too, because Python does not show a handler who has sent SIGTERM. Others ignore it.
+FROM_PARENT = signal.SIGURG
+WORKER_EXIT = 5.0  # seconds for a data worker to act on that, which it cannot do inside a C function
+
+_sheltering: list[None] = []
+
+
+class OnArrival:
+    """Calls a function in the process that unpickles it, and becomes the result."""
+
+    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
+        self._call = function, arguments
+
+    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
+        return self._call
+
+
+def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Replace a function or a method by `wrapper`, which gets the original as its first argument."""
+    original = getattr(owner, name)
+    setattr(owner, name, wraps(original)(lambda *arguments, **named: wrapper(original, *arguments, **named)))
+
+
+# --- MPI in spawned workers ---
+
+
+@cache
+def prepare_spawning(rank: int, size: int) -> None:
+    """Keep spawned workers, which import the script again, from joining the MPI job as copies of this rank."""
+
+    def preparation(original: Callable[[str], dict[str, Any]], name: str) -> dict[str, Any]:
+        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [])
+        return {**original(name), "hpcdist": OnArrival(_begin_spawned, rank, size, blocked)}
+
+    def preload_no_script() -> None:
+        with suppress(ValueError):  # a fork server gets no preparation; each of its children imports the script instead
+            sys.modules["multiprocessing.forkserver"]._forkserver._preload_modules.remove("__main__")
+
+    spawn = "multiprocessing.spawn"
+    after_import(spawn, lambda: _wrap(sys.modules[spawn], "get_preparation_data", preparation))
+    after_import("multiprocessing.forkserver", preload_no_script)
+
+
+def _begin_spawned(rank: int, size: int, blocked: set[int]) -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, blocked)  # a fork server keeps the mask that it was started with
+    if rank_variable(os.environ):
+        import mpi4py
+
+        mpi4py.rc(initialize=False, finalize=False)
+        after_import("mpi4py.MPI", lambda: setattr(sys.modules["mpi4py.MPI"], "COMM_WORLD", _RanksWorld(rank, size)))
+        prepare_spawning(rank, size)
+
+
+class _RanksWorld:
+    """MPI.COMM_WORLD in a spawned worker: it knows the parent's rank and the size, and cannot communicate."""
+
+    def __init__(self, rank: int, size: int) -> None:
+        self.rank = rank
+        self.size = size
+        self.Get_rank = lambda: rank
+        self.Get_size = lambda: size
+
+    def __getattr__(self, name: str) -> NoReturn:
+        kind = AttributeError if name.startswith("_") else SystemExit
+        raise kind(
+            f"hpcdist: a spawned worker of rank {self.rank} uses MPI.COMM_WORLD.{name}, but it is no MPI rank. Such a "
+            'worker imports the script again: move the MPI calls under `if __name__ == "__main__":`, or start the '
+            'workers with "fork"'
+        )
+
+
+# --- stop signals ---
+
+
+@contextmanager
+def sheltering_workers() -> Iterator[None]:
+    """Make the DataLoader workers that start in this block ignore the stop signals, which Slurm sends to all processes.
+
+    Call this after installing the rank's handlers. Other forked processes inherit those. `terminate` still ends both.
+    """
+    _wrap_for_signals()
+    rank = os.getpid()
+    inherited = signal.getsignal(signal.SIGTERM)
+
+    def end_forked(number: int, frame: FrameType | None) -> None:
+        if os.getpid() != rank and signal.getsignal(signal.SIGTERM) == inherited:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGTERM)
+
+    is_unused = bool(_sheltering) or signal.getsignal(FROM_PARENT) == signal.SIG_DFL
+    _sheltering.append(None)
+    try:
+        with handled([FROM_PARENT] if is_unused else [], end_forked):
+            yield
+    finally:
+        _sheltering.pop()
+
+
+@cache
+def _wrap_for_signals() -> None:
+    forking = "multiprocessing.popen_fork"
+    loading = "torch.utils.data.dataloader"
+    after_import(forking, lambda: _wrap(sys.modules[forking].Popen, "terminate", _terminate))
+    after_import(loading, lambda: _wrap(sys.modules[loading].DataLoader, "_get_iterator", _start_workers))
+
+
+def _terminate(original: Callable[[Any], None], child: Any) -> None:
+    original(child)
+    child._send_signal(FROM_PARENT)
+    if getattr(child, "is_sheltered", False) and child.wait(WORKER_EXIT) is None:
+        child.kill()
+
+
+def _start_workers(original: Callable[[Any], Any], loader: Any) -> Any:
+    """Start a DataLoader's workers with the signals blocked, until `_begin_worker` has replaced PyTorch's handler."""
+    if not (_sheltering and loader.num_workers):
+        return original(loader)
+    import multiprocessing.resource_tracker
+
+    own_start = loader.worker_init_fn
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    try:
+        if (loader.multiprocessing_context or multiprocessing).get_start_method() != "fork":
+            multiprocessing.resource_tracker.ensure_running()  # starting it unblocks the signals
+        signal.pthread_sigmask(signal.SIG_BLOCK, [*SIGNALS, FROM_PARENT])
+        loader.worker_init_fn = partial(_begin_worker, own_start)
+        iterator = original(loader)
+    finally:
+        loader.worker_init_fn = own_start
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+    for worker in iterator._workers:
+        worker._popen.is_sheltered = True
+    return iterator
+
+
+def _begin_worker(own_start: Callable[[int], None] | None, number: int) -> None:
+    for stop in SIGNALS:
+        signal.signal(stop, lambda *_: None)  # unlike SIG_IGN, a handler does not pass to the worker's subprocesses
+    signal.signal(FROM_PARENT, lambda *_: os._exit(0))  # as PyTorch's own handler does
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [*SIGNALS, FROM_PARENT])
+    if own_start:
+        own_start(number)

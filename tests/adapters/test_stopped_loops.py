@@ -1,0 +1,57 @@
+"""Real signals and kills in PyTorch loops with workers. `make generated-loops` runs 100 of the generated loops."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+from support import pages
+
+from hpcdist.checkpoint import committed
+
+pytestmark = pytest.mark.limit(900)
+
+# In step 3, the signal goes to `hpcdist run`, or to all processes of the rank, as Slurm sends it.
+SCRIPT = """
+import os, signal, sys, time
+import psutil, torch
+from mpi4py import MPI
+import hpcdist
+from hpcdist.checkpoint import Store
+from hpcdist.util.stop_request import is_stop_requested
+
+RANK = MPI.COMM_WORLD.rank
+
+if __name__ == "__main__":
+    method, target = sys.argv[1:]
+    train, test = (
+        torch.utils.data.DataLoader(range(9), num_workers=1, multiprocessing_context=method, persistent_workers=True)
+        for _ in range(2)
+    )
+    if target == "launcher":
+        list(test)  # its worker is older than the Run, so only the launcher can spare it
+    run = hpcdist.Run("out")
+    for i, batch in run.enumerate(train):
+        if run.step == 3:
+            own = psutil.Process()
+            for process in [own.parent().parent()] if target == "launcher" else [*own.children(True), own]:
+                process.send_signal(signal.SIGTERM)
+            while not is_stop_requested():
+                time.sleep(0.01)
+        assert len(list(test)) == 9
+"""
+
+
+@pytest.mark.parametrize("how", ["fork launcher", "forkserver all", pytest.param("spawn all", marks=pytest.mark.soak)])
+def test_workers_serve_the_last_step_and_end_with_their_rank(tmp_path, how):
+    (tmp_path / "mine.py").write_text(SCRIPT)
+    output = pages.run(f"hpcdist run -n 1 -- python mine.py {how} 2>&1; test $? = 85", tmp_path)
+    assert [path.name for path in committed(tmp_path / "out")] == ["step-00000003"]
+    assert "Traceback" not in output
+
+
+def test_generated_loops_end_with_the_bits_of_their_undisturbed_runs():
+    outcome = json.loads(pages.run(f"{sys.executable} -m generated_loops 0 4", Path(__file__).parents[1], limit=800))
+    assert outcome["exact"] == 4
+    assert outcome["stops"]
+    assert outcome["SIGKILL"]

@@ -1,0 +1,70 @@
+"""One launch: take each unfinished case to its next disturbance or its end. A kill ends the launch."""
+
+import json
+import logging
+import multiprocessing
+import os
+import signal
+import sys
+import threading
+import warnings
+from contextlib import suppress
+from pathlib import Path
+
+import torch.distributed as dist
+from mpi4py.MPI import COMM_WORLD as COMM
+
+from generated_loops.cases import case_of
+from generated_loops.loop import train
+from hpcdist.checkpoint import committed
+
+
+def note(folder, **event):
+    with (folder / "events").open("a") as file:
+        file.write(json.dumps(event) + "\n")
+
+
+def send(name):
+    """Signal this rank and its workers, as Slurm does."""
+    for pid in (*(child.pid for child in multiprocessing.active_children()), os.getpid()):
+        with suppress(ProcessLookupError):
+            os.kill(pid, getattr(signal, name))
+
+
+def advance(case, folder, events):
+    if not events:
+        bits = COMM.gather(train(case, folder / "undisturbed", 0, 10**6, lambda step: None))
+        if COMM.rank == 0:
+            note(folder, expected=bits)
+    done = sum("signal" in event for event in events)
+    pending = [each for each in case.disturbances[done : done + 1] if each.rank == COMM.rank]
+    timers = []
+
+    def after_step(step):
+        for timer in timers:
+            timer.join()
+        if pending and pending[0].step <= step < 15:  # each loop has a later step
+            disturbance = pending.pop()
+            note(folder, signal=disturbance.signal)
+            timers.append(threading.Timer(disturbance.delay, send, [disturbance.signal]))
+            timers[0].start()
+
+    launch = COMM.bcast(done if committed(folder / "disturbed") else 0)
+    try:
+        outcome = {"found": COMM.gather(train(case, folder / "disturbed", launch, case.save_every, after_step))}
+    except SystemExit as stop:
+        outcome = {"code": stop.code}
+    if COMM.rank == 0:
+        note(folder, **outcome)
+
+
+if __name__ == "__main__":
+    warnings.simplefilter("ignore")  # PyTorch comments on the order of the calls
+    logging.basicConfig(format="%(message)s")
+    dist.init_process_group("hpcdist")
+    for folder in map(Path, sys.argv[1:]):
+        events = COMM.bcast([*map(json.loads, (folder / "events").read_text().splitlines())])
+        if COMM.rank == 0:
+            print(case_of(int(folder.name)), file=sys.stderr, flush=True)
+        advance(case_of(int(folder.name)), folder, events)
+    dist.destroy_process_group()
