@@ -44,7 +44,6 @@ from hpcdist.checkpoint.reader import (
     newest_to_resume,
 )
 from hpcdist.checkpoint.regular import writers_of_regular
-from hpcdist.checkpoint.repeats import holds
 from hpcdist.checkpoint.restoring import restore
 from hpcdist.checkpoint.saving import BackgroundSave, SaveSpec, conclude
 from hpcdist.checkpoint.sharded_saving import ShardedWrites, gathered, plan_writes, refuse_differences
@@ -296,7 +295,8 @@ class Store:
         Raises:
             AgreedError: On all ranks, if this save or the previous one failed on any rank. Causes include a write
                 error, a takeover of the directory, and a step, name, shape, dtype or value that differs between ranks.
-                The state of a diverged optimizer is refused too; see `require_finite`.
+            StorageError: That subclass, if a write failed.
+            DivergedError: That subclass, if an array violates `require_finite`, as a diverged optimizer's do.
         """
         if step == self._interrupted_step:  # the program repeats that save
             self._give_up()
@@ -405,6 +405,8 @@ class Store:
         self, step: int, arrays: Mapping[str, NDArray], shards: Mapping[str, Shard], metadata: Mapping[str, Any]
     ) -> bool:
         """Return whether the checkpoint of `step` exists and has these values. Warn if only its metadata differs."""
+        from hpcdist.checkpoint.repeats import holds
+
         path = self.directory / directory_name(step)
         checkpoint = on_root(
             self.comm, lambda: self.fence.run(lambda: inspect(path) if exists(path) else None, writes=False)

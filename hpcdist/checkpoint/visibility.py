@@ -20,7 +20,6 @@ from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.mpi.world import topology_of
 from hpcdist.util.atomic_files import new_draft
-from hpcdist.util.mounts import mount_of
 from hpcdist.util.storage import NO_SPACE, exists, patiently, poll_intervals, retried
 
 logger = logging.getLogger(__name__)
@@ -97,6 +96,8 @@ def _appears(probe: Path) -> bool:
         with suppress(PermissionError):  # this node's directory of that name is another user's
             if exists(probe):
                 return True
+        from hpcdist.util.mounts import mount_of  # a healthy start does not get here
+
         if probe.parent in _UNSHARED or mount_of(probe).kind in LOCAL or time.monotonic() > deadline:
             return False
         time.sleep(next(pauses))

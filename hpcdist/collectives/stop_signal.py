@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from typing import Self
 
 import numpy as np
@@ -34,10 +35,10 @@ class StopSignal:
     _FLAGS = 0  # further numbers in each all-reduce
 
     def __init__(self, comm: MPI.Intracomm) -> None:
-        self._requests = np.zeros(1 + self._FLAGS)
+        self._requests = array("d", [0] * (1 + self._FLAGS))  # its items are cheaper to reach than NumPy's
         with StopRequest() as self._request:  # first, because a signal may arrive while this rank waits for the others
             self._request.enter_context(sheltering_workers())
-            self._count_requests = calls.plan(comm, self._requests)
+            self._count_requests = calls.plan(comm, np.frombuffer(self._requests))
             self._handlers = self._request.pop_all()
 
     def received(self) -> bool:

@@ -68,8 +68,9 @@ class ExactDestinations(Destinations):
         return mapping
 
     def _array(self, path: str, value: Any, node: Node) -> Pending:
-        if not node.get("whole") or value is not inner(value) or hasattr(value, "placements"):
+        if node["array"] not in self._entries or value is not inner(value) or hasattr(value, "placements"):
             return super()._array(path, value, node)
+        node = {**node, "whole": True}  # what FSDP2 has saved can continue without it
         fits = _fits(value, node, self._entries[node["array"]])
         is_first = fits and memory_of(value) not in self._addresses
         if is_first:

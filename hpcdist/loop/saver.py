@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 from hpcdist.checkpoint.frequency import Frequency
 from hpcdist.collectives.stop_signal import StopSignal
 from hpcdist.errors import ArgumentError, StorageError
-from hpcdist.launch.restarts.reports import report_step
+from hpcdist.launch.restarts.reports import AGENT, report_step
 from hpcdist.loop.storage import RunStore
 
 BUDGET = 0.01  # the share of the run time that saving by time may take
@@ -24,7 +25,8 @@ class Poll(StopSignal):
 
     def count(self, *flags: bool) -> list[float]:
         """Return the number of ranks that have received a signal, and of those that pass each flag. Collective."""
-        self._requests[1:] = flags
+        for index, flag in enumerate(flags, 1):
+            self._requests[index] = flag
         self.received()
         return self._requests.tolist()
 
@@ -47,6 +49,8 @@ class Saver:
     def __init__(self, store: RunStore, poll: Poll, every: int, step: int, updates: Callable[[], int | None]) -> None:
         self._store = store
         self._poll = poll
+        self._size = store.comm.size
+        self._is_supervised = AGENT in os.environ
         self._frequency = Frequency(every, BUDGET, MTBF)
         self._frequency.begin(step)
         self._updates = updates
@@ -64,7 +68,8 @@ class Saver:
             ArgumentError: On all ranks, if only some of them have a batch.
             AgreedError: On all ranks, if the save in the background has failed.
         """
-        report_step(step)
+        if self._is_supervised:
+            report_step(step)
         updates = self._updates()
         is_idle = begins_epoch and updates == self._updates_at_epoch
         accumulates = has_batch and updates is not None and updates == self._updates_at_batch and not is_idle
@@ -73,9 +78,9 @@ class Saver:
         if begins_epoch:
             self._updates_at_epoch = updates
         signals, batches, accumulating, failures = self._poll.count(has_batch, accumulates, self._store.failed)
-        if 0 < batches < self._store.comm.size:
+        if 0 < batches < self._size:
             raise ArgumentError(
-                f"after step {step}, only {batches:.0f} of {self._store.comm.size} ranks continue the epoch; give all "
+                f"after step {step}, only {batches:.0f} of {self._size} ranks continue the epoch; give all "
                 "ranks the same number of batches, as DistributedSampler does, and break out of a loop on all at once"
             )
         self.is_stopping = bool(signals)

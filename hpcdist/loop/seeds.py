@@ -73,16 +73,16 @@ class Seeds:
         """Derive the rest of the epoch from the program's seed, if it has called `torch.manual_seed` in this epoch."""
         torch = sys.modules.get("torch")
         if torch and torch.initial_seed() != self._torch_seed:
-            self._torch_base = torch.initial_seed()
+            self._torch_base = mixed(torch.initial_seed())
 
     def apply(self, *key: object) -> None:
         """Seed all generators as a function of `key`."""
         place = mixed(*key)
-        self._torch_seed = mixed(2, self._torch_base, place)
-        set_seeds(mixed(0, self.bases["random"], place), mixed(1, self.bases["numpy"], place), self._torch_seed)
+        self._torch_seed = self._torch_base ^ place
+        set_seeds(self.bases["random"] ^ place, self.bases["numpy"] ^ place, self._torch_seed)
         self.apply_to_own(place)
         for generator in _cupy_generators():
-            generator.seed(mixed(3, self.bases["cupy"], place))
+            generator.seed(self.bases["cupy"] ^ place)
 
     def apply_to_own(self, place: int) -> None:
         """Seed the program's own generators."""
@@ -102,7 +102,7 @@ class Seeds:
 
 def seeded(seed: int, indices: Any) -> Any:
     """Seed this process for reading a batch, and return the batch's `indices`."""
-    set_seeds(mixed(0, seed), mixed(1, seed), mixed(2, seed))
+    set_seeds(seed, seed ^ 1, seed ^ 2)  # with one seed, NumPy and PyTorch would draw the same bits
     for seeds in _latest:
         seeds.apply_to_own(seed)
     return indices

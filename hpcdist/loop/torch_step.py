@@ -18,6 +18,7 @@ from hpcdist.loop.parts import Part
 from hpcdist.loop.torch_parts import Module, is_sharded, parameters_of
 
 APPLIED = "_hpcdist_applied"  # an attribute of a gradient: its version when an optimizer last used it
+BUCKETS = "rebuilt_per_bucket_param_indices"  # in DDP's logging data
 ZEROS = "zeros"  # stands for a gradient whose values no longer matter; unlike None, it lets the parameter decay
 
 
@@ -61,11 +62,23 @@ class StepState(Part):
             self._note_step(optimizer)
 
     def _note_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Mark one gradient. While that is unchanged, the loop has yet to clear all those of this optimizer."""
         self.updates += 1
         self._stepped.add(optimizer)
-        for parameter in parameters_of(optimizer):
-            if (gradient := parameter.grad) is not None:
-                setattr(gradient, APPLIED, gradient._version)
+        for group in optimizer.param_groups:
+            for parameter in reversed(group["params"]):
+                if (gradient := parameter.grad) is not None:
+                    setattr(gradient, APPLIED, gradient._version)
+                    return
+
+    def _applied(self) -> set[torch.Tensor]:
+        """Return the parameters whose gradients have served their optimizer's step."""
+        applied = set()
+        for parameters in map(parameters_of, self._stepped):
+            gradients = (parameter.grad for parameter in parameters if parameter.grad is not None)
+            if any(getattr(gradient, APPLIED, None) == gradient._version for gradient in gradients):
+                applied.update(parameters)
+        return applied
 
     def _parameters(self) -> dict[str, torch.Tensor]:
         """Return each parameter of the modules and the optimizers once, by name."""
@@ -89,10 +102,11 @@ class StepState(Part):
     def state(self) -> Any:
         """See `Part`. Collective over DDP's groups."""
         gradients: dict[str, Any] = {}
+        applied = self._applied()
         for name, parameter in self._parameters().items():
             if (gradient := parameter.grad) is None:
                 continue
-            is_applied = getattr(gradient, APPLIED, None) == gradient._version
+            is_applied = parameter in applied
             if not gradient.is_sparse:
                 is_pending = not is_applied and (is_sharded(gradient) or gradient.any())
                 gradients[name] = gradient if is_pending else ZEROS
@@ -206,18 +220,18 @@ def _final_buckets(ddp: DistributedDataParallel) -> list[list[int]] | None:
         ddp._has_rebuilt_buckets = ddp.reducer._rebuild_buckets()  # as the next forward pass would
     if not ddp._has_rebuilt_buckets:
         return None
-    numbers = {parameter: number for number, parameter in enumerate(ddp.parameters())}
-    return [[numbers[each] for each in bucket.parameters()] for bucket in ddp.reducer._get_zeros_like_grad_buckets()]
+    if BUCKETS not in ddp._get_ddp_logging_data():
+        ddp.logger.set_runtime_stats_and_log()  # as a later forward pass would
+    listed = ddp._get_ddp_logging_data().get(BUCKETS)
+    return [[*map(int, bucket.split())] for bucket in listed.split(",")] if listed else None
 
 
 def _lay_out(ddp: DistributedDataParallel, buckets: list[list[int]]) -> None:
     """Give a new DDP these buckets, by a backward pass in which the gradients arrive in their order. Collective."""
-    named = enumerate(ddp.module.named_parameters())
-    reduced = {
-        number: each for number, (name, each) in named if each.requires_grad and name not in ddp.parameters_to_ignore
-    }
+    named = ddp.module.named_parameters()
+    reduced = [each for name, each in named if each.requires_grad and name not in ddp.parameters_to_ignore]
     numbers = [number for bucket in buckets for number in bucket]
-    if reduced.keys() != set(numbers):
+    if len(numbers) != len(reduced):
         return
     order = [reduced[number] for number in numbers]
     tables = (layer for layer in ddp.modules() if isinstance(layer, torch.nn.Embedding | torch.nn.EmbeddingBag))

@@ -30,7 +30,7 @@ from hpcdist.mpi.comm_cache import WORLD_RANKS, CommCache, world_ranks_of
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.util import watchdog
-from hpcdist.util.child_processes import prepare_spawning
+from hpcdist.util.import_hooks import after_import
 from hpcdist.util.placement import numbered
 from hpcdist.util.shutdown import finish_work
 
@@ -56,13 +56,25 @@ def guard(comm: object) -> None:
         return
     abort_on_error()
     warn_of_wrong_launcher()
-    prepare_spawning(MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size)
+    _guard_spawned_workers()
     _AT_FINALIZE.store(MPI.COMM_SELF, OUT_OF_BAND.close)  # a call of MPI.Finalize frees this communicator first
     groups = comm.Get_group(), MPI.COMM_WORLD.Get_group()
     ranks = groups[0].Translate_ranks(None, groups[1])
     for group in groups:
         group.Free()
     WORLD_RANKS.store(comm, () if MPI.UNDEFINED in ranks else ranks)
+
+
+@functools.cache
+def _guard_spawned_workers() -> None:
+    place = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
+
+    def prepare() -> None:
+        from hpcdist.util.child_processes import prepare_spawning
+
+        prepare_spawning(*place)
+
+    after_import("multiprocessing.popen_fork", prepare)  # each start method imports this for its first process
 
 
 def world() -> MPI.Intracomm:
