@@ -31,6 +31,7 @@ from hpcdist.checkpoint.layout import (
 from hpcdist.compat.formats import NewerFormatError
 from hpcdist.errors import StorageError
 from hpcdist.util import attribute_cache
+from hpcdist.util.hdf5_files import open_hdf5
 from hpcdist.util.open_files import allow_open_files
 from hpcdist.util.storage import error_number, patiently
 from hpcdist.util.text_files import printable
@@ -260,14 +261,14 @@ UNREADABLE = (OSError, KeyError, RuntimeError, ValueError, TypeError)  # h5py ra
 
 
 def open_state(path: Path) -> h5py.File:
-    """Open a checkpoint's HDF5 file read-only, without locking: it is immutable, and some file systems cannot lock."""
+    """Open a checkpoint's HDF5 file read-only."""
     try:
-        return h5py.File(path, "r", locking=False)
+        return open_hdf5(path)
     except OSError as error:
         if error_number(error):
             raise
     attribute_cache.refresh(path)  # a stale size makes an intact file look truncated
-    return h5py.File(path, "r", locking=False)
+    return open_hdf5(path)
 
 
 def read_into(rows: NDArray, data: h5py.Dataset, start: int) -> None:

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import h5py
 
+from hpcdist.util.hdf5_files import open_hdf5
 from hpcdist.util.storage import TRANSIENT, error_number, is_file, retried
 
 HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
 SMALLEST_USER_BLOCK = 512  # bytes; the signature may follow a block of this size times a power of two
-CACHE_SLOTS = 100_003  # a prime well above the number of cached chunks, because two in one slot evict each other
 
 
 def raise_if_outage(error: BaseException, path: Path) -> None:
@@ -55,24 +55,9 @@ def is_hdf5(path: Path) -> bool:
 
 
 def open_file(path: Path, cache: int = 0) -> h5py.File:
-    """Open an HDF5 file read-only, without file locking.
-
-    Some file systems refuse locks, and a file that never changes needs none.
-
-    Args:
-        path: The file.
-        cache: Bytes of decompressed chunks to cache per array; 0 for HDF5's default.
-
-    Raises:
-        OSError: The file cannot be opened. Unlike HDF5's own error, the message always names it.
-    """
-    access = h5py.h5p.create(h5py.h5p.FILE_ACCESS)
-    access.set_file_locking(False, False)
-    access.set_sieve_buf_size(0)  # or HDF5 reads 64 KiB for each scattered sample
-    if cache:
-        access.set_cache(0, CACHE_SLOTS, cache, 0)
+    """Act like `open_hdf5`. Unlike HDF5's own error, the message of an `OSError` always names the file."""
     try:
-        return h5py.File(h5py.h5f.open(os.fsencode(path), h5py.h5f.ACC_RDONLY, access))
+        return open_hdf5(path, cache)
     except OSError as error:
         raise_if_outage(error, path)
         raise OSError(f"{path} cannot be read as an HDF5 file: {error}") from error
@@ -80,7 +65,7 @@ def open_file(path: Path, cache: int = 0) -> h5py.File:
 
 def close_file(file: h5py.File) -> None:
     """Close a read-only HDF5 file, even during an outage."""
-    if file and file.driver == "sec2" and h5py.h5f.get_obj_count(file.id, h5py.h5f.OBJ_FILE) == 1:
+    if file and file.id.get_access_plist().get_driver() == h5py.h5fd.LOG and h5py.h5f.get_obj_count(file.id, h5py.h5f.OBJ_FILE) == 1:
         # HDF5 keeps a half-closed file if `close` fails. `dup2` closes the descriptor and ignores errors.
         with open(os.devnull, "rb") as null:
             os.dup2(null.fileno(), file.id.get_vfd_handle(), inheritable=False)

@@ -20,6 +20,7 @@ from hpcdist.data.files import close_file
 from hpcdist.data.packing import Packing
 from hpcdist.data.source import ALL, Source, blocks_of, rows_per_block
 from hpcdist.data.table_options import TableOptions
+from hpcdist.util.hdf5_files import open_hdf5
 from hpcdist.util.text_files import printable, suggestion
 
 MOST_LISTED = 20
@@ -30,7 +31,7 @@ class _OpenFile:
     """Keeps an HDF5 file open while any of its datasets is in use."""
 
     def __init__(self, path: Path) -> None:
-        self.file = h5py.File(path, "r", locking=False)
+        self.file = open_hdf5(path)
         weakref.finalize(self, close_file, self.file)
 
 
