@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -57,13 +59,15 @@ def _content(path: Path) -> bytes | None:
 
 def _move_run(run: StoredRun, folder: Path, claimed: Path) -> None:
     """Move `run` into `folder`, with its checkpoints if they are in its `--out` or in the directory `claimed`."""
-    (folder / CHECKPOINTS).mkdir(parents=True, exist_ok=True)
+    folder.mkdir(parents=True, exist_ok=True)
     for name in COPIED:
         if exists(run.out / name):
             shutil.copy2(run.out / name, folder)
             fsync(folder / name)
     if run.owns(run.directory) and run.directory.place in (claimed, resolved(run.out / CHECKPOINTS)):
-        _move_checkpoints(run.directory.path, folder / CHECKPOINTS)
+        _move_checkpoints(run.directory.path, _place_for_checkpoints(run, folder / CHECKPOINTS))
+    if not os.path.lexists(folder / CHECKPOINTS):
+        (folder / CHECKPOINTS).mkdir()
     for name in MOVED:
         if exists(run.out / name):
             (run.out / name).rename(folder / name)
@@ -72,16 +76,26 @@ def _move_run(run: StoredRun, folder: Path, claimed: Path) -> None:
     fsync(run.out)
 
 
+def _place_for_checkpoints(run: StoredRun, usual: Path) -> Path:
+    """Return where the checkpoints of `run` move. If they are outside its `--out`, `usual` becomes a link to that."""
+    place = run.directory.place
+    is_inside = place.is_relative_to(resolved(run.out)) and not os.path.ismount(place)
+    if is_inside and place.stat().st_dev == run.out.stat().st_dev:
+        return usual
+    if usual.is_symlink():  # a killed launch has begun the move
+        return resolved(usual)
+    folder = _numbered_folders(place)[-1]
+    with suppress(OSError):  # without the link, the run still finds them by its ID
+        usual.symlink_to(folder)
+    return folder
+
+
 def _move_checkpoints(directory: Path, folder: Path) -> None:
     folder.mkdir(exist_ok=True)
     if exists(directory / RESULT):
         shutil.copy2(directory / RESULT, folder)
     for path in matching(directory, "step-*"):
-        if exists(folder / path.name):  # a move to another file system was killed while it copied
-            shutil.copytree(path, folder / path.name, dirs_exist_ok=True)
-            shutil.rmtree(path)
-        else:
-            shutil.move(path, folder)
+        path.rename(folder / path.name)
     (directory / RESULT).unlink(missing_ok=True)
     fsync(folder)
     fsync(directory)

@@ -37,12 +37,13 @@ class BestCheckpoint:
     Attributes:
         is_wanted: Whether the run keeps such a checkpoint.
         record: The step, criterion and scores of the best checkpoint, or None.
-        warning: Why an earlier best checkpoint was moved aside, or "".
+        warning: Why an earlier best checkpoint was moved aside or may not be comparable, or "".
     """
 
     def __init__(self, state: RunState, fence: Fence, only_reports: bool) -> None:
         self._fence = fence
         self._comm = state.comm
+        self._code = state.provenance["code"]
         self._config = config = state.config
         self._directory = Path(config.out) / BEST
         has_validation = "validation" in state.data.sizes
@@ -67,12 +68,27 @@ class BestCheckpoint:
         if not self.is_wanted:
             return None, ""
         reason = self._why_incomparable(stored, state)
-        if not reason:
+        if reason:
+            return (
+                None,
+                f"warning: {stored.path} {reason}; it was moved to {self._move_aside(stored)}, and {ONLY_LATER}",
+            )
+        if not self._has_other_code(stored):
             return stored.metadata[BEST], ""
+        return stored.metadata[BEST], (
+            f"warning: {stored.path} was scored before the code was edited, and stays the best until that score is "
+            f"beaten; if the edit changes the scores, rename {self._directory} and resume"
+        )
+
+    def _move_aside(self, stored: Checkpoint) -> Path:
         folder = next(path for number in count(1) if not exists(path := self._directory / f"{PREVIOUS}{number}"))
         make_folder(folder)
         patiently(lambda: committed(folder) or stored.path.rename(folder / stored.path.name))
-        return None, f"warning: {stored.path} {reason}; it was moved to {folder}, and {ONLY_LATER}"
+        return folder
+
+    def _has_other_code(self, stored: Checkpoint) -> bool:
+        before = stored.metadata.get(PROVENANCE, {}).get("code", self._code)
+        return any(before.get(name) != self._code.get(name) for name in SCORING_CODE)
 
     def _why_incomparable(self, stored: Checkpoint, state: RunState) -> str:
         now = state.provenance
@@ -85,8 +101,6 @@ class BestCheckpoint:
             return f"was chosen for the {criterion}"
         if stored.metadata["data"]["digest"] != state.data.digest:
             return "was scored on other data"
-        if any(before["code"].get(name) != now["code"].get(name) for name in SCORING_CODE):
-            return "was scored with other code"
         return "lies beyond the run's new end" if stored.step > state.total_steps and not self._config.preset else ""
 
     def forget_if_lost(self) -> str:
@@ -134,6 +148,9 @@ class BestCheckpoint:
 
     def _remove_from(self, fence: Fence, step: int) -> None:
         """Remove a worse checkpoint that a killed launch saved at this step or later, since a store cannot go back."""
+        stored, _ = newest_to_resume(self._directory)
+        if stored and self._has_other_code(stored):  # its score may have been on another scale, so it is kept
+            self._move_aside(stored)
         discard(fence, [path for path in committed(self._directory) if step_of(path.name) >= step])
 
     def describe(self) -> str:
