@@ -10,6 +10,7 @@
         manifest.json          step, user metadata, and the location and checksum of each range of array rows
       step-00000140.tmp-TOKEN/     unfinished checkpoint: being written, or left by a killed job
       step-00000100.damaged-TOKEN/ damaged checkpoint, set aside for inspection
+      step-00000130.superseded-TOKEN/  committed by a job after its successor had started, and set aside
 
 A checkpoint can be restored on any number of ranks. See docs/checkpoints.md and docs/checkpoint-format.md.
 """

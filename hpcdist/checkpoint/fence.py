@@ -3,6 +3,9 @@
 A rank can survive its killed launcher and still be writing after the next job has started. Each job therefore writes
 a token into the directory at start-up, and checks under a lock that the token is still its own before it commits.
 This is the fencing token of M. Kleppmann, "How to do distributed locking", 2016.
+
+A `Store` writes its token only at its first save, because it may only read. OWNER therefore also says when its job
+opened the directory, and a job that opened it earlier can no longer take it.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import json
+import math
 import os
 import socket
 import stat
@@ -24,7 +28,7 @@ from typing import Any, TypeVar
 from hpcdist.util.atomic_files import fsync, opened, write_text
 from hpcdist.util.attribute_cache import refresh_name
 from hpcdist.util.launcher_variables import job_of
-from hpcdist.util.storage import NO_SPACE, is_transient, make_folder, matching, retried
+from hpcdist.util.storage import NO_SPACE, exists, is_transient, make_folder, matching, may_write, retried
 
 T = TypeVar("T")
 
@@ -32,7 +36,10 @@ OWNER, LOCK = "OWNER", "LOCK"
 WHOLE_FILE = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)  # Linux's struct flock
 UNLOCKED = struct.pack("hhqqi4x", fcntl.F_UNLCK, os.SEEK_SET, 0, 0, 0)
 PATIENCE = 60.0  # lock timeout in seconds; the lock is normally held only for a rename
+INVALID_OWNER = (PermissionError, ValueError, KeyError, TypeError)  # such an OWNER file is replaced
 MAKE_ROOM = "to make room, resume with a lower --keep, run `hpcdist checkpoint prune`, or move to a larger disk"
+
+_RELEASED: set[str] = set()  # the tokens of this process's closed stores
 
 
 class FencedOut(RuntimeError):
@@ -56,10 +63,24 @@ class Fence:
     """
 
     def __init__(self, directory: Path) -> None:
+        self._open(directory)
+        self._take_over()
+
+    def _open(self, directory: Path) -> None:
         self.directory = directory
         self.token = uuid.uuid4().hex[:12]
         self._tokens = {self.token}  # those in OWNER that mean no later takeover: its own, and the one it found
-        self._take_over()
+        self._opened = time.time_ns()
+
+    def _follow_owner(self) -> None:
+        """Make this job later than the present owner, whatever the clocks of their hosts say."""
+        with suppress(*INVALID_OWNER):
+            owner = self._owner()
+            self._tokens.add(owner["token"])
+            self._opened = max(self._opened, owner.get("opened", 0) + 1)
+
+    def _before_signing(self) -> None:
+        self._follow_owner()
 
     @retried
     def _take_over(self) -> None:
@@ -70,8 +91,7 @@ class Fence:
             with lock(self.directory):
                 _share(self.directory / LOCK)
                 refresh_name(self.directory / OWNER)
-                with suppress(PermissionError, ValueError, KeyError, TypeError):  # such a file is replaced
-                    self._tokens.add(self._owner()["token"])
+                self._before_signing()
                 self._sign()
         except PermissionError as error:
             advice = "in a folder that several users share, each needs `umask 002`, and its owner `chmod -R g+rwX`"
@@ -90,8 +110,9 @@ class Fence:
             return {}
 
     def _sign(self) -> None:
+        owner = {"token": self.token, **identity(), "opened": self._opened}
         try:
-            write_text(self.directory / OWNER, json.dumps({"token": self.token, **identity()}) + "\n", parents=False)
+            write_text(self.directory / OWNER, json.dumps(owner) + "\n", parents=False)
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
@@ -123,13 +144,57 @@ class Fence:
     def checked_owner(self) -> dict[str, Any]:
         """Return the content of OWNER, or raise `FencedOut`. Outside `held`, a cache may delay news of a takeover."""
         owner = self._owner()
-        if owner and owner["token"] not in self._tokens:
+        if owner and owner["token"] not in self._tokens and owner.get("opened", math.inf) >= self._opened:
             raise FencedOut(
                 f"{self.directory} has been taken over by another run (process {owner['process']} on "
                 f"{owner['host']}, job {owner['job']}, since {owner['time']}), so this run must stop; "
                 "to run both, give each its own --checkpoint-dir"
             )
         return owner
+
+
+class DeferredFence(Fence):
+    """A job's place in the order of a directory's owners. It changes nothing in the directory until `claim`."""
+
+    @retried
+    def __init__(self, directory: Path) -> None:
+        self._open(directory)
+        make_folder(directory)
+        if not may_write(directory) and not matching(directory, "step-*"):
+            self.claim()  # there is nothing to read either, so raise the error now
+        refresh_name(directory / OWNER)
+        self._follow_owner()
+
+    def _before_signing(self) -> None:
+        with suppress(*INVALID_OWNER):
+            self.checked_owner()
+
+    def claim(self) -> None:
+        """Lock out the jobs that opened the directory earlier. Raises `FencedOut` if a later one has claimed it."""
+        self._take_over()
+
+    def release(self) -> None:
+        """Note that this job will not save again."""
+        _RELEASED.add(self.token)
+
+    @retried
+    def is_abandoned(self) -> bool:
+        """Return whether the directory's owner is known to have ended, which only its own host can tell."""
+        with suppress(FencedOut, *INVALID_OWNER):
+            owner = self.checked_owner()
+            is_local = owner.get("host") == socket.gethostname()
+            return (
+                not owner or owner["token"] in _RELEASED or (is_local and not exists(Path(f"/proc/{owner['process']}")))
+            )
+        return False
+
+
+class CleaningFence(Fence):
+    """The fence of a tool that only removes. It stops the owner, but not a later job that has yet to save."""
+
+    def _before_signing(self) -> None:
+        self._opened = 0
+        self._follow_owner()
 
 
 def _share(path: Path) -> None:

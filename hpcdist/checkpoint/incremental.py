@@ -17,8 +17,10 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from hpcdist.checkpoint.layout import Piece, digest
+from hpcdist.util.storage import days_old
 
 MOST = 2  # maximum linked file bytes per reused byte; bounds the stale data that a link keeps on disk
+OLDEST = 1  # days; a link keeps the file's date, and a purge by age must not reach a new checkpoint
 PAYS = 0.5  # minimum fraction of a writer's bytes that must be unchanged
 SLACK = 4 << 20  # bytes allowed on top of that for HDF5 metadata and alignment
 HEAD = 64 << 10  # leading bytes of a piece that are compared first; if they differ, the piece has changed
@@ -66,7 +68,7 @@ def keep_unchanged(folder: Path, pieces: Pieces, row_nbytes: Mapping[str, int], 
         previous: The files and pieces that this rank wrote for the previous checkpoint.
 
     Returns:
-        The reused pieces by (array name, first row). Empty if too little is unchanged or linking fails.
+        The reused pieces by (array name, first row). Empty if too little is unchanged, too old or not linkable.
     """
     same = {(name, piece.start): old for name, piece, old in _same(pieces, previous)}
     total = sum(_nbytes(piece, row_nbytes[name]) for name in pieces for piece in pieces[name])
@@ -76,7 +78,7 @@ def keep_unchanged(folder: Path, pieces: Pieces, row_nbytes: Mapping[str, int], 
     names = {file: file if file.startswith("step-") else f"{previous.path.name}.{file}" for file in files}
     if not same or useful < PAYS * total or sum(previous.files[file] for file in names) > MOST * useful + SLACK:
         return {}
-    if not _link(previous, folder, names):
+    if any(days_old(previous.path / file) > OLDEST for file in files) or not _link(previous, folder, names):
         return {}
     return {place: replace(old, file=names[old.file]) for place, old in same.items()}
 
@@ -104,7 +106,6 @@ def _link(previous: PreviousCheckpoint, folder: Path, names: Mapping[str, str]) 
         for file, name in names.items():
             (folder / name).unlink(missing_ok=True)  # left by a failed attempt
             os.link(previous.path / file, folder / name)
-            os.utime(folder / name)  # a link keeps the date of the first save, by which a purge would take it
             if (folder / name).stat().st_size != previous.files[file]:
                 raise OSError(f"{file} does not have the size that was written")
     except OSError:  # fall back to writing all pieces

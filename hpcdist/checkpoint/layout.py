@@ -44,6 +44,7 @@ LAYOUTS = ("shards", "single", "collective")  # how the files of a checkpoint ar
 COMPRESSIONS = ("none", "gzip")
 PIECE = 64 << 20  # maximum bytes per piece, the unit of checksumming; a piece is never smaller than one row
 COMMITTED = re.compile(r"step-(\d{8,})")
+SUPERSEDED = "superseded"  # in the name of a checkpoint that a job committed after its successor had started
 MAX_COMPRESSION = 1032  # deflate cannot shrink data by a larger factor
 MAX_AXES = 64  # NumPy's limit
 
@@ -356,7 +357,7 @@ def stored_metadata(metadata: Mapping[str, Any]) -> dict[str, Any]:
 def _plain_number(value: object) -> Any:
     if isinstance(value, np.generic) and isinstance(value.item(), int | float):
         return value.item()
-    raise TypeError(f"it has a value of type {type(value).__name__}")
+    return json.JSONEncoder().default(value)  # raises the usual error
 
 
 def canonical(body: dict[str, Any]) -> bytes:

@@ -186,16 +186,11 @@ def _write_changed(
             changed[name] = np.concatenate(list(_rows_of(new, values))) if values.ndim else values
             written[name] = tuple(_packed(file, new))
     part = _write(folder, file, changed, written, compression, rate)
+    stored = kept | {(name, piece.start): piece for name, new in part.pieces.items() for piece in new}
     whole = {
-        name: tuple(
-            sorted(
-                [*part.pieces.get(name, ()), *(piece for (owner, _), piece in kept.items() if owner == name)],
-                key=lambda piece: piece.start,
-            )
-        )
-        for name in arrays
+        name: tuple(stored[name, start] for start in sorted(piece.start for piece in pieces[name])) for name in arrays
     }
-    sizes = {piece.file: (folder / piece.file).stat().st_size for piece in kept.values()}
+    sizes = {name: (folder / name).stat().st_size for name in sorted({piece.file for piece in kept.values()})}
     return WriterResult({**part.files, **sizes}, whole)
 
 

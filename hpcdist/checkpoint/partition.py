@@ -1,17 +1,21 @@
-"""Partition a checkpoint's array rows among the ranks that write it, so that each writes about as many bytes."""
+"""Partition a checkpoint's array rows among the ranks that write or read it, so that each has about as many bytes."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.layout import STATE, Shapes, row_nbytes, rows, rows_of, shapes_of, shard_name
+from hpcdist.checkpoint.layout import STATE, ArrayEntry, Piece, Shapes, row_nbytes, rows, rows_of, shapes_of, shard_name
 
 LEAST = 4 << 20  # minimum bytes per writer; below this, an extra file costs more than it saves
 PER_NODE = 4  # default maximum of writers per node; a few saturate its link to the file system
+LEAST_READ = 256 << 10  # minimum bytes per reader
+ROUND = 8 << 20  # bytes that each reader has read when the ranks exchange them
 
 Share = dict[str, tuple[int, int]]  # array -> [first row, row after the last)
 
@@ -101,3 +105,37 @@ def _row(offset: float, nbytes: int, most: int) -> int:
 def own_rows(arrays: Mapping[str, NDArray], share: Share) -> dict[str, NDArray]:
     """Return a view of the rows that one rank writes of each array. `share` maps array names to row ranges."""
     return {name: rows_of(arrays[name], first, end) for name, (first, end) in share.items()}
+
+
+class Block(NamedTuple):
+    """Consecutive `rows` of a `piece` of the array `name`, which the rank `reader` reads in one call."""
+
+    reader: int
+    name: str
+    piece: Piece
+    rows: Piece
+
+
+def rounds_of(entries: Mapping[str, ArrayEntry], ranks: int) -> list[list[Block]]:
+    """Give the readers even, consecutive ranges of the arrays' bytes, and return their blocks for each round.
+
+    A row belongs to the reader and the round of its first byte.
+    """
+    total = sum(rows(entry) * row_nbytes(entry) for entry in entries.values())
+    readers = max(1, min(ranks, total // LEAST_READ))
+    share = max(1, math.ceil(total / readers))
+    rounds: list[list[Block]] = [[] for _ in range(math.ceil(share / ROUND))]
+    offset = 0
+    for name, entry in entries.items():
+        nbytes = row_nbytes(entry)
+        for piece in entry.pieces:
+            start = piece.start
+            while start < piece.stop and nbytes:
+                reader, within = divmod(offset, share)
+                left = min(share - within, ROUND - within % ROUND)
+                stop = min(piece.stop, start + math.ceil(left / nbytes))
+                part = replace(piece, at=piece.at + start - piece.start, start=start, stop=stop)
+                rounds[within // ROUND].append(Block(reader * ranks // readers, name, piece, part))
+                offset += (stop - start) * nbytes
+                start = stop
+    return rounds

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -132,7 +133,7 @@ class Checkpoint:
         return self.metadata
 
 
-def committed(directory: Path) -> list[Path]:
+def committed(directory: Path | str) -> list[Path]:
     """List the committed checkpoints in a directory, without checking their contents.
 
     Args:
@@ -148,12 +149,12 @@ def committed(directory: Path) -> list[Path]:
         names = patiently(partial(os.listdir, directory))  # `glob` would take an error for an empty directory
     except (FileNotFoundError, NotADirectoryError):
         return []
-    found = {directory / name: COMMITTED.fullmatch(name) for name in names}
+    found = {Path(directory, name): COMMITTED.fullmatch(name) for name in names}
     steps = {path: int(match[1]) for path, match in found.items() if match}
     return sorted(steps, key=steps.__getitem__)
 
 
-def newest(directory: Path) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
+def newest(directory: Path | str) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
     """Find the newest checkpoint with a valid manifest and correct file sizes. Array data is not read.
 
     Args:
@@ -165,29 +166,35 @@ def newest(directory: Path) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]
     Raises:
         NewerFormatError: The checkpoint was written by a newer hpcdist.
     """
-    return _newest(directory, skips_unreadable=True)
+    return _newest(Path(directory), skips_unreadable=True)
 
 
-def newest_to_resume(directory: Path) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
+def newest_to_resume(
+    directory: Path, skipped: Container[Path] = ()
+) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
     """Do as `newest`, but raise `UnreadableCheckpoint` instead of passing over a checkpoint that may be intact."""
-    return _newest(directory, skips_unreadable=False)
+    return _newest(directory, skips_unreadable=False, skipped=skipped)
 
 
-def _newest(directory: Path, skips_unreadable: bool) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
+def _newest(
+    directory: Path, skips_unreadable: bool, skipped: Container[Path] = ()
+) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
     damaged: list[DamagedCheckpoint] = []
     for path in reversed(committed(directory)):
+        if path in skipped:
+            continue
         try:
             return inspect(path), damaged
         except (DamagedCheckpoint, FileNotFoundError) as error:
             if path not in committed(directory):  # a running job pruned it, so newer checkpoints exist
-                return _newest(directory, skips_unreadable)
+                return _newest(directory, skips_unreadable, skipped)
             if isinstance(error, UnreadableCheckpoint) and not skips_unreadable:
                 raise
             damaged.append(error if isinstance(error, DamagedCheckpoint) else DamagedCheckpoint(path, str(error)))
     return None, damaged
 
 
-def inspect(path: Path) -> Checkpoint:
+def inspect(path: Path | str) -> Checkpoint:
     """Open a checkpoint: read its manifest and check the size of every file. Array data is not read.
 
     Args:
@@ -201,6 +208,7 @@ def inspect(path: Path) -> Checkpoint:
         DamagedCheckpoint: The manifest is invalid, or a file is missing or has the wrong size.
         NewerFormatError: The checkpoint was written by a newer hpcdist.
     """
+    path = Path(path)
     try:
         mode = patiently(path.stat).st_mode
     except OSError as error:
@@ -258,6 +266,16 @@ def check_size(path: Path, name: str, nbytes: int) -> None:
 
 
 UNREADABLE = (OSError, KeyError, RuntimeError, ValueError, TypeError)  # h5py raises any of these for a corrupt file
+# What HDF5 says of wrong bytes. Other errors, such as a lack of memory or a file being edited, prove nothing.
+CORRUPTION = re.compile(
+    r"incorrect metadata checksum|signature|truncated file|exceeds EOA|addr overflow|filter returned failure|"
+    r"inflate\(\) failed|\((bad|wrong|incorrect|unknown) .*(version|byte number|header|type|class)|"
+    r"doesn't exist|component not found|corrupt"
+)
+
+
+class _Mismatch(ValueError):
+    """A file's content contradicts the manifest."""
 
 
 def open_state(path: Path) -> h5py.File:
@@ -308,8 +326,16 @@ class PieceReader(ExitStack):
         Raises:
             DamagedCheckpoint: The piece cannot be read or does not match its checksum.
         """
+        self.read_unverified(name, piece, rows)
+        self.verify(name, piece, digest(rows))
+
+    def read_unverified(self, name: str, piece: Piece, rows: NDArray) -> None:
+        """Act like `read`, on any rows of a piece. The caller must `verify` the whole piece."""
         self._reading(name, piece, lambda: read_into(rows, self._dataset(name, piece), piece.at))
-        if digest(rows) != (expected := self.digest_of(piece)):
+
+    def verify(self, name: str, piece: Piece, found: str) -> None:
+        """Raise `DamagedCheckpoint` unless `found` is the stored checksum of a piece."""
+        if found != (expected := self.digest_of(piece)):
             which = named(name, self.entries[name], piece)
             raise DamagedCheckpoint(self.path, f"{piece.file}: checksum mismatch in {which}, expected {expected}")
 
@@ -346,10 +372,10 @@ class PieceReader(ExitStack):
         entry, end = self.entries[name], piece.at + piece.stop - piece.start
         data = self._file(piece.file)[name]
         if not isinstance(data, h5py.Dataset):
-            raise ValueError("it is not a dataset")
+            raise _Mismatch("it is not a dataset")
         if (data.dtype.str, data.shape[1:]) != (entry.dtype, entry.shape[1:]) or end > layout.rows(data):
             found = f"{data.dtype}{list(data.shape)}"
-            raise ValueError(f"the dataset is {found}, but the manifest has {entry.dtype}{list(entry.shape)}")
+            raise _Mismatch(f"the dataset is {found}, but the manifest has {entry.dtype}{list(entry.shape)}")
         return data
 
     def _reading(self, name: str, piece: Piece, action: Callable[[], T]) -> T:
@@ -368,7 +394,9 @@ class PieceReader(ExitStack):
             raise
         except (*UNREADABLE, IndexError) as error:
             _refuse_pruned(self.path)
-            raise DamagedCheckpoint(self.path, f"{piece.file}: {name} cannot be read: {error}") from error
+            is_certain = isinstance(error, _Mismatch | IndexError | FileNotFoundError | IsADirectoryError)
+            kind = DamagedCheckpoint if is_certain or CORRUPTION.search(str(error)) else UnreadableCheckpoint
+            raise kind(self.path, f"{piece.file}: {name} cannot be read: {error}") from error
 
     def _file(self, name: str) -> h5py.File:
         file = self._files.pop(name, None)
@@ -423,3 +451,16 @@ def check(checkpoint: Checkpoint) -> None:
         for name in contents.entries:
             for piece in contents.entries[name].pieces:
                 contents.check(name, piece)
+
+
+def is_damaged(path: Path) -> bool:
+    """Read a whole checkpoint, and return whether it exists and is damaged. Raises `UnreadableCheckpoint`."""
+    try:
+        check(inspect(path))
+    except (DamagedCheckpoint, FileNotFoundError) as error:
+        if path.name not in patiently(partial(os.listdir, path.parent)):
+            return False
+        if isinstance(error, UnreadableCheckpoint):
+            raise
+        return True
+    return False

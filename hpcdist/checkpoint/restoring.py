@@ -1,7 +1,7 @@
 """Restore a checkpoint on any number of ranks.
 
-Each rank reads and verifies some of the replicated data and sends it to all. Of a sharded array it reads only the
-pieces that overlap its own part.
+Each rank reads an even, consecutive range of the replicated bytes and sends it to all. Of a sharded array it reads only
+the pieces that overlap its own part.
 """
 
 from __future__ import annotations
@@ -10,16 +10,19 @@ import math
 import socket
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from itertools import accumulate, count
 from operator import itemgetter
 from typing import Any, TypeVar
 
 import numpy as np
+import xxhash
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.host import RestoreBuffers, raw, writable
+from hpcdist.checkpoint.host import RestoreBuffers, in_host, raw, writable
 from hpcdist.checkpoint.layout import ArrayEntry, Piece
+from hpcdist.checkpoint.partition import Block, rounds_of
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, PieceReader, UnreadableCheckpoint
 from hpcdist.checkpoint.shards import PerRank, Shard, per_rank_name, separate
 from hpcdist.checkpoint.state_dicts import (
@@ -92,11 +95,65 @@ def restore_arrays(comm: MPI.Intracomm, checkpoint: Checkpoint, arrays: Mapping[
     problem = _other_rank_count(entries, per_rank, comm.size) or _misfit(entries, shards, str(checkpoint.path))
     agree(comm, problem is None, problem or "", ArgumentError)
     agree_on_arrays(comm, entries, into, str(checkpoint.path))
-    pieces = [(name, piece) for name, entry in entries.items() if name in into for piece in entry.pieces]
+    rounds = rounds_of({name: entry for name, entry in entries.items() if name in into}, comm.size)
     landing = RestoreBuffers(into)
-    error = on_all(comm, lambda: _read(checkpoint, pieces[comm.rank :: comm.size], landing, shards))
-    _raise_together(comm, checkpoint, error)
-    broadcast_pieces(comm, landing, [(number % comm.size, *each) for number, each in enumerate(pieces)])
+    with PieceReader(checkpoint) as contents:
+        reader = _Reader(contents, landing)
+        own = [[block for block in blocks if block.reader == comm.rank] for blocks in rounds]
+        thread = ThreadPoolExecutor(1, "hpcdist restore")  # reads and hashes while this one broadcasts
+        try:
+            done = thread.map(reader.read, own) if len(rounds) > 1 else map(reader.read, own)
+            for blocks, _ in zip(rounds, done, strict=True):
+                broadcast_pieces(comm, landing, [(block.reader, block.name, block.rows) for block in blocks])
+        finally:
+            thread.shutdown(cancel_futures=True)
+        _raise_together(comm, checkpoint, reader.raise_error)  # first, or another rank's error would look like damage
+        _raise_together(comm, checkpoint, lambda: reader.finish(into, shards))
+
+
+class _Reader:
+    """Reads and verifies one rank's blocks. It keeps an error for later, because all ranks must finish all rounds."""
+
+    def __init__(self, contents: PieceReader, landing: RestoreBuffers) -> None:
+        self._contents = contents
+        self._landing = landing
+        self._error: Exception | None = None
+        self._hash = xxhash.xxh3_64()
+        self._unverified: Block | None = None  # the latest block of a piece that this rank has begun
+
+    def read(self, blocks: Sequence[Block]) -> None:
+        if self._error is None:
+            try:
+                for block in blocks:
+                    self._read_block(block)
+            except Exception as error:
+                self._error = error
+
+    def _read_block(self, block: Block) -> None:
+        memory = self._landing.memory(block.name, block.rows)
+        self._contents.read_unverified(block.name, block.rows, memory)
+        if block.rows.start == block.piece.start or self._unverified:
+            self._unverified = block
+            self._hash.update(raw(memory).data)
+            if block.rows.stop == block.piece.stop:
+                self._verify(block)
+
+    def _verify(self, block: Block) -> None:
+        self._contents.verify(block.name, block.piece, f"xxh3:{self._hash.hexdigest()}")
+        self._hash.reset()
+        self._unverified = None
+
+    def raise_error(self) -> None:
+        if self._error:
+            raise self._error
+
+    def finish(self, into: Mapping[str, NDArray], shards: Mapping[str, Shard]) -> None:
+        """Verify the piece whose last rows came from later ranks, and read this rank's shards."""
+        if block := self._unverified:
+            self._hash.update(raw(in_host(into[block.name][block.rows.stop : block.piece.stop])).data)
+            self._verify(block)
+        for name, shard in shards.items():
+            _read_shard(self._contents, name, shard)
 
 
 def broadcast_pieces(comm: MPI.Intracomm, landing: RestoreBuffers, read: Sequence[tuple[int, str, Piece]]) -> None:
@@ -184,21 +241,6 @@ def _misfit(entries: Mapping[str, ArrayEntry], into: Mapping[str, Any], where: s
     return None
 
 
-def _read(
-    checkpoint: Checkpoint, pieces: list[tuple[str, Piece]], landing: RestoreBuffers, shards: Mapping[str, Shard]
-) -> DamagedCheckpoint | None:
-    """Read and verify the row ranges `pieces` and this rank's `shards`. Return the first error of damage, or None."""
-    try:
-        with PieceReader(checkpoint) as contents:
-            for name, piece in pieces:
-                contents.read(name, piece, landing.memory(name, piece))
-            for name, shard in shards.items():
-                _read_shard(contents, name, shard)
-    except DamagedCheckpoint as error:
-        return error
-    return None
-
-
 def _read_shard(contents: PieceReader, name: str, shard: Shard) -> None:
     """Read the pieces that overlap a shard. One that lies partly outside it is verified in a temporary buffer."""
     row, parts = math.prod(shard.shape[1:]), list(shard.parts())
@@ -221,7 +263,17 @@ def _read_shard(contents: PieceReader, name: str, shard: Shard) -> None:
             del buffer  # before the next one is allocated
 
 
-def _raise_together(comm: MPI.Intracomm, checkpoint: Checkpoint, error: DamagedCheckpoint | None) -> None:
+def _raise_together(comm: MPI.Intracomm, checkpoint: Checkpoint, action: Callable[[], None]) -> None:
+    """Call `action`, and raise any rank's error on all ranks."""
+
+    def damage() -> DamagedCheckpoint | None:
+        try:
+            action()
+        except DamagedCheckpoint as error:
+            return error
+        return None
+
+    error = on_all(comm, damage)
     reports = comm.allgather(error and (socket.gethostname(), error.why, type(error)))
     found = [f"{each[1]} (read by rank {rank} on {each[0]})" for rank, each in enumerate(reports) if each]
     if found:

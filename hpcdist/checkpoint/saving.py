@@ -31,7 +31,7 @@ from hpcdist.checkpoint.part import WriterResult, assemble, write_index, write_p
 from hpcdist.checkpoint.partition import Share, Writer
 from hpcdist.checkpoint.reader import committed
 from hpcdist.checkpoint.regular import Regular, links_to, write_regular, writers_of_regular
-from hpcdist.checkpoint.writer import commit, prune, renew_kept
+from hpcdist.checkpoint.writer import commit, prune
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import replacing, write_text
 from hpcdist.util.storage import NO_SPACE, patiently, poll_intervals
@@ -54,6 +54,7 @@ class SaveSpec:
     rate: int = 0
     began: float = field(default_factory=time.perf_counter)
     regular: Regular = field(default_factory=dict)
+    superseded: Sequence[Path] = ()
 
     def writer(self, rank: int) -> Writer | None:
         """Return the file and the row ranges that `rank` writes, or None if the rank does not write."""
@@ -80,9 +81,8 @@ def conclude(spec: SaveSpec, parts: Sequence[WriterResult]) -> Path:
     if STATE not in manifest.files:
         manifest.files[STATE] = patiently(lambda: write_index(spec.draft, manifest.arrays, links_to(spec.regular)))
     manifest.arrays.update({name: each.entry for name, each in spec.regular.items()})
-    path = commit(spec.fence, spec.draft, manifest)
+    path = commit(spec.fence, spec.draft, manifest, spec.superseded)
     prune(spec.fence, spec.keep)
-    renew_kept(spec.fence.directory)
     return path
 
 

@@ -8,6 +8,7 @@ import shutil
 import time
 import zlib
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import TracebackType
@@ -17,7 +18,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.fence import Fence
+from hpcdist.checkpoint.fence import OWNER, DeferredFence, Fence
 from hpcdist.checkpoint.finite import refuse_diverged
 from hpcdist.checkpoint.host import Joined, Snapshot, in_host
 from hpcdist.checkpoint.incremental import PreviousCheckpoint
@@ -25,6 +26,7 @@ from hpcdist.checkpoint.layout import (
     COMPRESSIONS,
     LAYOUTS,
     STATE,
+    SUPERSEDED,
     Shapes,
     directory_name,
     shapes_of,
@@ -38,10 +40,11 @@ from hpcdist.checkpoint.reader import (
     Checkpoint,
     DamagedCheckpoint,
     UnreadableCheckpoint,
-    check,
     committed,
     inspect,
+    is_damaged,
     newest_to_resume,
+    read_manifest,
 )
 from hpcdist.checkpoint.regular import writers_of_regular
 from hpcdist.checkpoint.restoring import restore
@@ -50,7 +53,7 @@ from hpcdist.checkpoint.sharded_saving import ShardedWrites, gathered, plan_writ
 from hpcdist.checkpoint.shards import Shard, separate
 from hpcdist.checkpoint.state_dicts import OUTLINE, Flattened, first_difference
 from hpcdist.checkpoint.visibility import Visibility
-from hpcdist.checkpoint.writer import begin, claim, make_room, set_aside
+from hpcdist.checkpoint.writer import begin, check_step, make_room, remove_leftovers, set_aside
 from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.device import accelerator_of
 from hpcdist.errors import AgreedError, ArgumentError
@@ -59,10 +62,11 @@ from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.mpi.world import guard, sleeping_barrier
 from hpcdist.util.shutdown import finish_work
-from hpcdist.util.storage import exists, matching
+from hpcdist.util.storage import exists, matching, may_write, resolved
 
 logger = logging.getLogger(__name__)
 
+MOST_PRUNED = 5  # checkpoints that may disappear during one `restore_newest`
 STORABLE = "biufc"  # NumPy dtype kinds that every HDF5 library supports
 
 
@@ -84,9 +88,10 @@ class Timing:
 class Store:
     """Saves and restores checkpoints of replicated, sharded and per-rank arrays, and of PyTorch state dicts.
 
-    Creating a store takes ownership of the checkpoint directory, so that earlier jobs can no longer commit to it. The
-    constructor and all methods are collective over `comm`. Use the store as a context manager, or call `close`, to wait
-    for the last save. A rank that exits or raises an exception first waits for that save too, and logs its loss.
+    A store that only restores does not disturb a run in the same directory. The first `save` takes ownership of it,
+    so that stores that were created earlier can no longer commit. The constructor and all methods are collective over
+    `comm`. Use the store as a context manager, or call `close`, to wait for the last save. A rank that exits or raises
+    an exception first waits for that save too, and logs its loss.
 
     Args:
         comm: The ranks of the run. The communicator is duplicated.
@@ -132,17 +137,19 @@ class Store:
         guard(comm)
         _check_communicator(comm)
         directory = Path(directory)
-        # Taking ownership would discard the save of an earlier store that was not closed. Only rank 0 looks for a new
+        # The save of an earlier store that was not closed must not count as superseded. Only rank 0 looks for a new
         # directory, because other nodes would remember it as missing.
         if fence is None and on_root(comm, lambda: exists(directory)):
             finish_work(os.path.realpath(directory))
         on_all(comm, lambda: check_arguments(keep, layout, writers, comm.size, compression))
         settings = (str(directory), keep, layout, writers, background, compression, compare)
         _agree_on(comm, "the Store's directory, keep, layout, writers, background, compression and compare", settings)
-        self.fence: Fence = fence or on_root(comm, lambda: claim(directory))
-        self._visibility = visibility = Visibility(comm, directory)
-        if layout == "collective":
-            visibility.require(range(comm.size), "all ranks write in the collective layout")
+        self.fence: Fence = fence or on_root(comm, lambda: DeferredFence(directory))
+        self._deferred = self.fence if isinstance(self.fence, DeferredFence) else None
+        self._is_owner = self._deferred is None
+        # Until the first commit: the checkpoints that this job builds on. An earlier job may still add others.
+        self._known = None if fence else set(on_root(comm, lambda: committed(directory)))
+        self._damaged: list[DamagedCheckpoint] = []  # to set aside when this job owns the directory
         self.comm = revoke_with_parent(comm.Dup(), comm)
         guard(self.comm)
         if comm.size > 1:
@@ -157,8 +164,8 @@ class Store:
         self.compare = compare
         self.writers = 1 if layout == "single" else writers
         self.last: Timing | None = None
-        candidates = spread(visibility.topology, PER_NODE if not writers else comm.size)
-        self._ranks = [rank for rank in candidates if rank not in visibility.outsiders]
+        self._per_node = comm.size if writers else PER_NODE
+        self._seen_by: Visibility | None = None
         self._saving: BackgroundSave | None = None
         self._pending: PendingSave | None = None
         self._interrupted_step: int | None = None  # that of the pending save, if a wait for it was interrupted
@@ -168,6 +175,56 @@ class Store:
         self._blocking = 0.0
         self._latest_step: int | None = None  # the last one that this store has saved or restored
         self._restored: Path | None = None  # the checkpoint that was restored since the last save
+        if self._is_owner or not on_root(comm, lambda: self._known or exists(directory / OWNER)):
+            self._visibility()
+
+    def _visibility(self) -> Visibility:
+        """Return the nodes that see the directory. The first call creates a file there for a moment."""
+        self._seen_by = self._seen_by or Visibility(self.comm, self.directory)
+        if self.layout == "collective":
+            self._seen_by.require(range(self.comm.size), "all ranks write in the collective layout")
+        return self._seen_by
+
+    def _claim(self) -> None:
+        """Take ownership of the directory, and remove the unfinished saves of earlier jobs."""
+
+        def claim() -> None:
+            assert self._deferred
+            self._deferred.claim()
+            remove_leftovers(self.fence)
+
+        if not self._is_owner:
+            on_root(self.comm, claim)
+            self._is_owner = True
+            self._set_aside([])
+
+    def _set_aside(self, damaged: list[DamagedCheckpoint]) -> None:
+        """Rename damaged checkpoints. While another job may own the directory, only remember to skip them."""
+
+        def rename() -> bool:
+            is_free = self._is_owner or (self._deferred and self._deferred.is_abandoned() and may_write(self.directory))
+            if not is_free:
+                return False
+            for error in self._damaged:
+                if error in damaged or is_damaged(error.path):  # its owner may have replaced it since
+                    set_aside(self.fence, error.path)
+            return True
+
+        self._damaged += damaged
+        if self._damaged and on_root(self.comm, rename):
+            self._damaged = []
+
+    def _superseded(self) -> list[Path]:
+        """Return the checkpoints that an earlier job has committed since this one's restore."""
+        if self._known is None:
+            return []
+        return [path for path in committed(self.directory) if path not in self._known and not self._has_written(path)]
+
+    def _has_written(self, path: Path) -> bool:
+        """Return whether this job committed a checkpoint, as it may in a save that was interrupted."""
+        with suppress(DamagedCheckpoint):
+            return read_manifest(path).token == self.fence.token
+        return False
 
     def __enter__(self) -> Store:
         return self
@@ -185,8 +242,8 @@ class Store:
     def newest(self) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
         """Find the newest checkpoint with a valid manifest and correct file sizes. Collective.
 
-        Newer checkpoints that fail this check are renamed to step-N.damaged-TOKEN. Checksums of the array data are
-        verified later, by `restore`. A save in progress is waited for first.
+        Newer checkpoints that fail this check are renamed to step-N.damaged-TOKEN; see `put_aside`. Checksums of the
+        array data are verified later, by `restore`. A save in progress is waited for first.
 
         Returns:
             The checkpoint, or None if there is none, and one error for each checkpoint that was set aside.
@@ -196,14 +253,10 @@ class Store:
                 cannot be renamed, or the save in progress fails.
         """
         self.wait()
-
-        def find() -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
-            checkpoint, damaged = newest_to_resume(self.directory)
-            for error in damaged:
-                set_aside(self.fence, error.path)
-            return checkpoint, damaged
-
-        return on_root(self.comm, find)
+        skipped = [error.path for error in self._damaged]
+        checkpoint, damaged = on_root(self.comm, lambda: newest_to_resume(self.directory, skipped))
+        self._set_aside(damaged)
+        return checkpoint, damaged
 
     def restore(self, checkpoint: Checkpoint, into: Mapping[Any, Any]) -> None:
         """Load a checkpoint into existing arrays. Collective.
@@ -223,11 +276,14 @@ class Store:
         restore(self.comm, checkpoint, into)
         self._latest_step = checkpoint.step
         self._restored = checkpoint.path
+        if self._known is not None:
+            self._known.update(on_root(self.comm, lambda: _up_to(self.directory, checkpoint)))
 
     def put_aside(self, damaged: DamagedCheckpoint) -> None:
         """Rename a damaged checkpoint to step-N.damaged-TOKEN, so that `newest` skips it. Collective.
 
-        Rank 0 first reads the checkpoint to confirm the damage. Nothing is deleted.
+        Rank 0 first reads the checkpoint to confirm the damage. Nothing is deleted. If another job may own the
+        directory, the checkpoint is only skipped, and renamed at this store's first save.
 
         Args:
             damaged: The error that `restore` raised.
@@ -236,13 +292,14 @@ class Store:
             AgreedError: On all ranks, if rank 0 finds the checkpoint intact or cannot read it. The fault is then in a
                 file system, and the checkpoint is not renamed.
         """
-        put_aside(self.comm, self.fence, damaged)
+        on_root(self.comm, lambda: _confirm(damaged))
+        self._set_aside([damaged])
 
     def restore_newest(self, into: Mapping[Any, Any]) -> Checkpoint | None:
         """Load the newest intact checkpoint, if there is one. Collective.
 
         A save in progress is waited for first. Damaged checkpoints are set aside with a warning, and the one before
-        them is tried.
+        them is tried. If a running job prunes the checkpoint meanwhile, its next one is tried.
 
         Args:
             into: The destination, as for `restore`.
@@ -254,22 +311,33 @@ class Store:
             ArgumentError: On all ranks, if an array in `into` does not match the checkpoint.
             AgreedError: On all ranks, if the directory has only damaged checkpoints.
         """
+        pruned = 0
         while True:
             checkpoint, damaged = self.newest()
-            for error in damaged if self.comm.rank == 0 else ():
-                logger.warning("%s; set aside", error)
+            self._report(damaged)
             if checkpoint is None:
                 break
             try:
                 self.restore(checkpoint, into)
                 return checkpoint
             except DamagedCheckpoint as error:
+                if pruned < MOST_PRUNED and error.path not in on_root(self.comm, lambda: committed(self.directory)):
+                    pruned += 1
+                    continue
                 self.put_aside(error)
-                if self.comm.rank == 0:
-                    logger.warning("%s; set aside", error)
-        if on_root(self.comm, lambda: matching(self.directory, "step-*.damaged-*")):
+                self._report([error])
+        if self._damaged or on_root(self.comm, lambda: matching(self.directory, "step-*.damaged-*")):
             raise AgreedError(f"{self.directory} has only damaged checkpoints; to start from scratch, remove them")
+        if aside := on_root(self.comm, lambda: matching(self.directory, f"step-*.{SUPERSEDED}-*")):
+            raise AgreedError(f"no checkpoint is left but {aside[-1]}; rename it to {aside[-1].stem}, or remove it")
+        if pruned:
+            raise AgreedError(f"the checkpoints in {self.directory} were removed while they were being read")
         return None
+
+    def _report(self, damaged: list[DamagedCheckpoint]) -> None:
+        if self.comm.rank == 0:
+            for error in damaged:
+                logger.warning("%s; %s", error, "skipped" if error in self._damaged else "set aside")
 
     # --- writing ---
 
@@ -321,13 +389,20 @@ class Store:
                 sharded = ShardedWrites({}, {}, {})
         self._require_writers(sharded)
         shapes = {**shapes_of(arrays), **sharded.shapes}
-        stored, draft = on_root(self.comm, lambda: (stored_metadata(given), self._begin(step)))
+        if not self._is_owner:  # a save that will be refused must not stop the present owner
+            skipped = [error.path for error in self._damaged]
+            on_root(self.comm, lambda: stored_metadata(given))
+            on_root(self.comm, lambda: check_step(self.directory, step, [*skipped, *self._superseded()]))
+            self._claim()
+        stored, draft, superseded = on_root(self.comm, lambda: (stored_metadata(given), *self._begin(step)))
         if self.layout == "collective":
             from hpcdist.checkpoint.collective import shares_of
 
             writers = [Writer(rank, STATE, share) for rank, share in enumerate(shares_of(arrays, self.comm.size))]
         else:
-            writers = with_shards(writers_of(arrays, self._ranks, self.writers), sharded.ranges)
+            visibility = self._visibility()
+            ranks = [rank for rank in spread(visibility.topology, self._per_node) if rank not in visibility.outsiders]
+            writers = with_shards(writers_of(arrays, ranks, self.writers), sharded.ranges)
         if sharded.regular and writers[0].file == STATE:  # the index needs that name
             writers = [replace(writers[0], file=shard_name(0, 1))]
         spec = SaveSpec(
@@ -342,6 +417,7 @@ class Store:
             rate=self.rate,
             began=began,
             regular=sharded.regular,
+            superseded=superseded,
         )
         in_background = self.background and not wait
         try:
@@ -376,11 +452,13 @@ class Store:
         advice = "if each rank has its own, wrap it in hpcdist.checkpoint.PerRank"
         agree(self.comm, not path, f"{path} differs from that of rank 0, but is saved once; {advice}", ArgumentError)
 
-    def _begin(self, step: int) -> Path:
+    def _begin(self, step: int) -> tuple[Path, list[Path]]:
+        """Return the draft of a new checkpoint, and the checkpoints that its commit supersedes."""
         restored, self._restored = self._restored, None
         if restored and all(step > step_of(path.name) for path in committed(self.directory)):
             make_room(self.fence, self.keep, restored)
-        return begin(self.fence, step)
+        superseded = self._superseded()
+        return begin(self.fence, step, superseded), superseded
 
     def check_writers(self, state: Callable[[], Mapping[Any, Any]]) -> None:
         """Check ahead of the first save that every rank that will have to write sees the directory. Collective.
@@ -391,15 +469,15 @@ class Store:
         Raises:
             AgreedError: On all ranks, if such a node has to write sharded or per-rank arrays.
         """
-        if self._visibility.outsiders and self.layout == "shards":
+        if self._visibility().outsiders and self.layout == "shards":
             arrays = state()
             _, shards = on_all(self.comm, lambda: _storable(arrays, self.comm.rank))
             self._require_writers(plan_writes(self.comm, shards, check=False))
 
     def _require_writers(self, sharded: ShardedWrites) -> None:
-        if self._visibility.outsiders:
+        if self._visibility().outsiders:
             ranks = (*sharded.ranges, *writers_of_regular(sharded.regular))
-            self._visibility.require(ranks, "sharded and per-rank state is written by the ranks that hold it")
+            self._visibility().require(ranks, "sharded and per-rank state is written by the ranks that hold it")
 
     def _is_stored(
         self, step: int, arrays: Mapping[str, NDArray], shards: Mapping[str, Shard], metadata: Mapping[str, Any]
@@ -408,9 +486,11 @@ class Store:
         from hpcdist.checkpoint.repeats import holds
 
         path = self.directory / directory_name(step)
-        checkpoint = on_root(
-            self.comm, lambda: self.fence.run(lambda: inspect(path) if exists(path) else None, writes=False)
-        )
+
+        def find() -> Checkpoint | None:
+            return inspect(path) if exists(path) else None
+
+        checkpoint = on_root(self.comm, lambda: self.fence.run(find, writes=False) if self._is_owner else find())
         if checkpoint is None or not holds(self.comm, checkpoint, arrays, shards):
             return False
         if on_root(self.comm, lambda: stored_metadata(metadata) != checkpoint.metadata) and self.comm.rank == 0:
@@ -458,6 +538,7 @@ class Store:
         part = write_collective(spec.draft / STATE, self.comm, arrays, spec.share(self.comm.rank))
         parts = self.comm.gather(part)
         on_root(self.comm, lambda: conclude(spec, parts or []))
+        self._known = None
         seconds = time.perf_counter() - spec.began
         self.last = Timing(spec.nbytes, seconds, seconds)
 
@@ -497,6 +578,7 @@ class Store:
                 self._give_up()
             raise
         self._forget_save()
+        self._known = None
         part = saving.part if self.incremental else None
         self._previous = PreviousCheckpoint(path, part.pieces, part.files, part.heads) if part else None
         self._shapes = saving.spec.shapes
@@ -506,25 +588,29 @@ class Store:
     def close(self) -> None:
         """Wait for the save in progress, then free the duplicated communicator. Collective."""
         self.wait()
+        if self._deferred:
+            self._deferred.release()
         self.comm.Free()
 
 
 def put_aside(comm: MPI.Intracomm, fence: Fence, damaged: DamagedCheckpoint) -> None:
     """Do the work of `Store.put_aside` for the ranks `comm`, which own the directory through `fence`."""
+    on_root(comm, lambda: _confirm(damaged))
+    on_root(comm, lambda: set_aside(fence, damaged.path))
 
-    def confirm() -> None:
-        if isinstance(damaged, UnreadableCheckpoint):
-            raise damaged
-        try:
-            check(inspect(damaged.path))
-        except UnreadableCheckpoint:
-            raise
-        except DamagedCheckpoint:
-            set_aside(fence, damaged.path)
-        else:
-            raise OSError(f"{damaged.path} is intact on rank 0, so check the other node's file systems: {damaged.why}")
 
-    on_root(comm, confirm)
+def _confirm(damaged: DamagedCheckpoint) -> None:
+    if isinstance(damaged, UnreadableCheckpoint):
+        raise damaged
+    if not is_damaged(damaged.path):
+        state = "intact" if exists(damaged.path) else "gone"
+        raise OSError(f"{damaged.path} is {state} on rank 0, so check the other node's file systems: {damaged.why}")
+
+
+def _up_to(directory: Path, checkpoint: Checkpoint) -> list[Path]:
+    """Return the checkpoints of `directory` that lead up to `checkpoint`, if that is one of them."""
+    is_own = resolved(checkpoint.path.parent) == resolved(directory)
+    return [path for path in committed(directory) if is_own and step_of(path.name) <= checkpoint.step]
 
 
 def check_arguments(keep: int, layout: str, writers: int, size: int, compression: str) -> None:

@@ -10,17 +10,16 @@ import errno
 import logging
 import os
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import cache, partial
 from itertools import chain, count
 from pathlib import Path
 
-from hpcdist.checkpoint.fence import LOCK, OWNER, Fence
-from hpcdist.checkpoint.history import HISTORY
-from hpcdist.checkpoint.layout import MANIFEST, Manifest, directory_name, draft_suffix, step_of
+from hpcdist.checkpoint.fence import OWNER, Fence
+from hpcdist.checkpoint.layout import MANIFEST, SUPERSEDED, Manifest, directory_name, draft_suffix, step_of
 from hpcdist.checkpoint.reader import committed
 from hpcdist.util.atomic_files import drafts_of, fsync, write_text
-from hpcdist.util.storage import exists, is_dir, matching, may_write, patiently, renew, resolved
+from hpcdist.util.storage import exists, is_dir, matching, may_write, patiently, resolved
 
 logger = logging.getLogger(__name__)
 
@@ -35,26 +34,31 @@ def claim(directory: Path) -> Fence:
     return fence
 
 
-def begin(fence: Fence, step: int) -> Path:
+def begin(fence: Fence, step: int, superseded: Sequence[Path] = ()) -> Path:
     """Create and return the temporary directory in which the checkpoint for `step` is written before its commit.
 
     Raises:
         ValueError: `step` is negative.
         FencedOut: Another job has taken over the checkpoint directory.
-        FileExistsError: A checkpoint of this step or a later one exists.
+        FileExistsError: A checkpoint of this step or a later one exists, other than those `superseded`.
     """
-    final = fence.directory / directory_name(step)
-    if step < 0:
-        raise ValueError(f"step must be non-negative, got {step}")
 
     def create() -> Path:
-        _refuse_to_replace(final)
-        refuse_to_go_back(fence.directory, step)
-        draft = _unused(fence, final.name)
+        check_step(fence.directory, step, superseded)
+        draft = _unused(fence, directory_name(step))
         draft.mkdir()
         return draft
 
     return fence.run(create)
+
+
+def check_step(directory: Path, step: int, superseded: Sequence[Path]) -> None:
+    """Raise the errors of `begin` about `step`."""
+    if step < 0:
+        raise ValueError(f"step must be non-negative, got {step}")
+    if (final := directory / directory_name(step)) not in superseded:
+        _refuse_to_replace(final)
+    refuse_to_go_back(directory, step, superseded)
 
 
 def _unused(fence: Fence, name: str) -> Path:
@@ -67,10 +71,11 @@ def _unused(fence: Fence, name: str) -> Path:
     return next(draft for draft in drafts if not exists(draft))
 
 
-def commit(fence: Fence, draft: Path, manifest: Manifest) -> Path:
+def commit(fence: Fence, draft: Path, manifest: Manifest, superseded: Sequence[Path] = ()) -> Path:
     """Commit a checkpoint: write its manifest, and atomically rename its temporary directory `draft` to step-N.
 
-    The data files in `draft` must already be fsynced. Returns the new path.
+    The data files in `draft` must already be fsynced. Returns the new path. An earlier job's `superseded` checkpoints
+    are set aside as late as possible, so that a kill leaves one job's checkpoint to resume from.
 
     Raises:
         FencedOut: Another job has taken over the checkpoint directory. Nothing was committed.
@@ -79,8 +84,19 @@ def commit(fence: Fence, draft: Path, manifest: Manifest) -> Path:
     final = fence.directory / directory_name(manifest.step)
     write_text(draft / MANIFEST, manifest.to_json(), parents=False)
     patiently(partial(fsync, draft))
+    if final in superseded:
+        set_aside(fence, final, SUPERSEDED)
     _rename(fence, draft, final, commits=True)
+    for path in superseded:
+        if path != final:
+            set_aside(fence, path, SUPERSEDED)
     patiently(partial(fsync, fence.directory))
+    if superseded:
+        logger.warning(
+            "hpcdist: warning: an earlier job committed %s after this one had started; set aside as %s",
+            ", ".join(path.name for path in superseded),
+            fence.directory / f"step-*.{SUPERSEDED}-{fence.token}",
+        )
     return final
 
 
@@ -105,12 +121,12 @@ def _refuse_to_replace(final: Path) -> None:
         raise FileExistsError(f"{final} already exists; a committed checkpoint is never overwritten")
 
 
-def refuse_to_go_back(directory: Path, step: int) -> None:
+def refuse_to_go_back(directory: Path, step: int, superseded: Sequence[Path] = ()) -> None:
     """Raise `FileExistsError` if the checkpoint directory holds a checkpoint later than `step`.
 
     A checkpoint saved out of order would be pruned first, and a restart would never resume from it.
     """
-    newest = max((step_of(path.name) for path in committed(directory)), default=-1)
+    newest = max((step_of(path.name) for path in committed(directory) if path not in superseded), default=-1)
     if newest > step:
         raise FileExistsError(
             f"{directory} holds a checkpoint of step {newest}, which is later than {step}; "
@@ -174,17 +190,6 @@ def _warn_once(path: Path, why: str | None) -> None:
     logger.warning("hpcdist: %s cannot be removed, and keeps its space: %s", path, why)
 
 
-def renew_kept(directory: Path) -> None:
-    """Renew the dates of a running job's checkpoints once a day, so that a purge by age does not take them."""
-    whole = committed(directory)
-    if whole and (renew(whole[0] / MANIFEST) or renew(directory / OWNER)):
-        for name in (OWNER, LOCK, HISTORY):
-            renew(directory / name)
-        for checkpoint in whole:
-            for path in (checkpoint, *matching(checkpoint, "*")):
-                renew(path)
-
-
 def leftovers(directory: Path, token: str = "") -> list[Path]:
     """Return the unfinished checkpoints and temporary files in a checkpoint directory.
 
@@ -201,8 +206,8 @@ def remove_leftovers(fence: Fence) -> list[Path]:
     return [*discard(fence, drafts), *(path for path in found if path not in drafts and _delete(path))]
 
 
-def set_aside(fence: Fence, path: Path) -> Path:
-    """Rename a damaged checkpoint so that its step can be saved again, and return the new path."""
-    aside = path.with_name(f"{path.name}.damaged-{fence.token}")
+def set_aside(fence: Fence, path: Path, why: str = "damaged") -> Path:
+    """Rename a damaged or superseded checkpoint so that its step can be saved again, and return the new path."""
+    aside = path.with_name(f"{path.name}.{why}-{fence.token}")
     _rename(fence, path, aside)
     return aside

@@ -179,6 +179,8 @@ class Driver:
             self.finish()
 
     def _announce(self, is_complete: bool) -> None:
+        if not is_complete:
+            self._store.begin_training()
         if self._resumed and is_complete:
             self._note(f"{self._resumed.path} is the end of this run; to train further, make the loop longer")
         elif self._resumed:

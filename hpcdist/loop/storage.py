@@ -96,6 +96,11 @@ class RunStore(Store):
 
     # --- saving ---
 
+    def begin_training(self) -> None:
+        """Take ownership now, so that an unusable directory shows early, and no earlier job prunes the checkpoint."""
+        self._claim()
+        self._visibility()
+
     def save_parts(self, step: int, shared: dict[str, Any], own: dict[str, Any], wait: bool) -> None:
         """Save all parts, with the metadata that is `shared` by the ranks, and each rank's `own`.
 

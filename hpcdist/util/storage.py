@@ -31,7 +31,6 @@ FIRST_PAUSE = 0.05  # seconds
 LONGEST_PAUSE = 2.0
 MIN_POLL_INTERVAL = 0.001
 MAX_POLL_INTERVAL = 1.25
-RENEWAL_AGE = 24 * 3600.0  # seconds
 
 NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))  # other jobs may free some
 # Clients give these during an outage, a failover or an eviction, and afterwards for the files that were open.
@@ -193,10 +192,8 @@ def make_folder(path: Path) -> None:
         raise OSError(errno.ESTALE, "it exists, but this host does not see it yet", error.filename) from None
 
 
-def renew(path: Path) -> bool:
-    """Give a file that a running job still needs today's date if it is a day old, and return whether that was done."""
-    with suppress(OSError):  # it is missing or another user's, or the next call renews it
-        if time.time() - path.stat().st_mtime > RENEWAL_AGE:
-            os.utime(path)
-            return True
-    return False
+def days_old(path: Path) -> float:
+    """Return the days since a file was written, which is what a purge goes by, or 0 if that is unknown."""
+    with suppress(OSError):
+        return (time.time() - path.stat().st_mtime) / (24 * 3600)
+    return 0.0

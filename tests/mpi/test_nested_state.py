@@ -1,5 +1,6 @@
 """Nested state comes back from a `Store` as it was saved, replicated or per rank."""
 
+import copy
 import json
 import random
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
@@ -10,7 +11,7 @@ import pytest
 from mpi4py import MPI
 from support.train_folders import shared
 
-from hpcdist import AgreedError, ArgumentError
+from hpcdist import AgreedError, ArgumentError, DistributedOptimizer
 from hpcdist.checkpoint import PerRank, Store, newest, restore
 
 __all__ = ["shared"]
@@ -77,3 +78,18 @@ def test_an_outline_without_classes_is_restored_and_its_step_may_be_saved_again(
         store.restore_newest(state)
         store.save(1, state)
     assert repr(state["milestones"]) == "Counter({5: 1})"
+
+
+@pytest.mark.parametrize("kind", ["momentum", "adam"])
+def test_an_optimizer_continues_from_a_deep_copy_of_its_state(kind):
+    gradient = {"w": np.arange(4.0)}
+    weights = [{"w": np.zeros(4)}, {"w": np.ones(4)}]
+    with (
+        DistributedOptimizer(COMM, weights[0], kind, 0.1) as old,
+        DistributedOptimizer(COMM, weights[1], kind, 0.1) as new,
+    ):
+        old.step(gradient)
+        new.load_state_dict(copy.deepcopy(old.state_dict()))
+        old.step(gradient)
+        new.step(gradient)
+    assert weights[1]["w"].tolist() == weights[0]["w"].tolist()

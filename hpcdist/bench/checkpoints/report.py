@@ -13,7 +13,7 @@ from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes, parse_bytes
 
 SIZES = "1MiB,4MiB,16MiB,64MiB,256MiB,1GiB,4GiB"
-ARRAYS = 16  # equally sized, so that writers that do not split arrays can still balance them
+ARRAYS = 16  # the fewest elements of a state
 UNIT = 8 * ARRAYS  # the state size must be a multiple of this many bytes
 LEAST = 3  # minimum number of rounds, regardless of the time budget
 
@@ -111,6 +111,7 @@ def present(saves: Iterable[Save]) -> list[str]:
 EXPLANATION = f"""\
 This benchmark compares hpcdist's checkpoint methods with h5py, torch.distributed.checkpoint and raw file writes.
 
+- The state has the 148 arrays of GPT-2, scaled to its size.
 - All methods save the same arrays of random bits from the same memory to the same directory, in at least {LEAST} rounds
   with a rotating order. The disks are flushed (`sync`) before each sample, and its files are deleted afterwards.
 - **Blocking time** lasts until the slowest rank may modify its arrays again. **Total time** lasts until the checkpoint

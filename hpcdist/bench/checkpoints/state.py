@@ -1,6 +1,7 @@
 """The state that the checkpoint benchmark saves, and checks that it fits in memory and on disk.
 
-The state consists of arrays of random bits. It is identical on all ranks and stored once per node in shared memory.
+The state has the arrays of GPT-2, scaled to the requested size and filled with random bits. It is identical on all
+ranks and stored once per node in shared memory.
 """
 
 from __future__ import annotations
@@ -16,17 +17,19 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.bench.checkpoints.report import ARRAYS, BACKGROUND, TORCH_ASYNC, UNIT
+from hpcdist.bench.checkpoints.report import BACKGROUND, TORCH_ASYNC
 from hpcdist.checkpoint.incremental import HEAD
 from hpcdist.util.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
 MEMORY = Path("/dev/shm")  # memory-backed file system
 PAGE = mmap.PAGESIZE // 8  # int64 elements per page
+# The sizes of GPT-2's 148 arrays in order, in units of its width: the embeddings, 12 blocks and the last norm.
+GPT2 = (50257, 1024, *(1, 1, 2304, 3, 768, 1, 1, 1, 3072, 4, 3072, 1) * 12, 1, 1)
 
 
 class State:
-    """The data that the checkpoint benchmark saves: 16 random int64 arrays in memory shared by the ranks of a node.
+    """The data that the checkpoint benchmark saves: random int64 arrays in memory shared by the ranks of a node.
 
     Construction is collective over `comm`.
 
@@ -88,9 +91,10 @@ def _fill(nbytes: int) -> str:
     """Write files of random int64 values, `nbytes` bytes in total, to a new directory in /dev/shm; return its path."""
     folder = Path(tempfile.mkdtemp(prefix="hpcdist-state-", dir=MEMORY))
     generator = np.random.default_rng(0)
-    for number in range(ARRAYS):
-        values = generator.integers(-(2**63), 2**63 - 1, nbytes // UNIT, dtype=np.int64)
-        values.tofile(folder / f"{number:02d}")
+    counts = [count for share in GPT2 if (count := nbytes // 8 * share // sum(GPT2))]
+    counts[0] += nbytes // 8 - sum(counts)
+    for number, count in enumerate(counts):
+        generator.integers(-(2**63), 2**63 - 1, count, dtype=np.int64).tofile(folder / f"{number:03d}")
     return str(folder)
 
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from hpcdist.checkpoint.layout import MANIFEST, ArrayEntry, Manifest
+from hpcdist.checkpoint.layout import MANIFEST, SUPERSEDED, ArrayEntry, Manifest
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed
 from hpcdist.checkpoint.tool.find import whole
 from hpcdist.checkpoint.tool.owner import Owner, owner_of
@@ -49,6 +49,7 @@ class Listing:
     checkpoints: list[ListingRow]
     damaged: list[str]
     drafts: list[str]
+    superseded: list[str] = field(default_factory=list)
 
     def to_json(self) -> dict[str, Any]:
         """Return the listing as a JSON-serializable dictionary."""
@@ -60,7 +61,8 @@ def listing(directory: Path) -> Listing:
     lines = [line for path in committed(directory) if (line := _line(path))]
     damaged = sorted(path.name for path in directory.glob("step-*.damaged-*"))
     drafts = sorted(path.name for path in directory.glob("step-*.tmp-*"))
-    return Listing(directory, owner_of(directory), lines, damaged, drafts)
+    superseded = sorted(path.name for path in directory.glob(f"step-*.{SUPERSEDED}-*"))
+    return Listing(directory, owner_of(directory), lines, damaged, drafts, superseded)
 
 
 def _line(path: Path) -> ListingRow | None:
@@ -105,6 +107,7 @@ def text(found: Listing) -> list[str]:
         size = format_bytes(line.nbytes)
         lines.append(f"  {line.name:<15}{line.written:<27}{size:>10}{line.files or '?':>7}  {state}")
     lines += [f"  {name}  set aside as damaged" for name in found.damaged]
+    lines += [f"  {name}  set aside: a later job continued from an earlier step" for name in found.superseded]
     lines += [f"  {name}  {_draft(name, found.owner)}" for name in found.drafts]
     return lines if len(lines) > 1 else [*lines, "  no checkpoints"]
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from hpcdist.checkpoint import writer
-from hpcdist.checkpoint.fence import Fence
+from hpcdist.checkpoint.fence import CleaningFence
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed, read_manifest
 from hpcdist.checkpoint.tool.owner import refuse_if_owned
 from hpcdist.checkpoint.tool.progress import Bar
@@ -56,7 +56,7 @@ def prune(directory: Path, keep: int, force: bool, damaged: bool = False) -> Pru
         return Pruned([], committed(directory))
     if not force:
         refuse_if_owned(directory)
-    fence = Fence(directory)
+    fence = CleaningFence(directory)
     kept = committed(directory)[-keep:]
     whole, seen, removed = None, list[DamagedCheckpoint](), list[Path]()
     if too_many:

@@ -19,21 +19,22 @@ from rich.console import Console
 
 from hpcdist._version import __version__
 from hpcdist.checkpoint import Fence
-from hpcdist.checkpoint.layout import PROVENANCE
-from hpcdist.checkpoint.writer import renew_kept
+from hpcdist.checkpoint.layout import MANIFEST, PROVENANCE
+from hpcdist.checkpoint.reader import committed
 from hpcdist.train.output.log import Log, Row, Stopwatch, fixed_batch, read
 from hpcdist.train.output.progress import Display
 from hpcdist.train.output.record import RECORD, RecordWriter, Result
 from hpcdist.train.settings.config import BEST, Config
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import drafts_of, write_text
-from hpcdist.util.storage import exists, renew
+from hpcdist.util.storage import days_old, exists
 
 if TYPE_CHECKING:
     from hpcdist.train.output.tensorboard import Curves
 
 LOG, SETTINGS, FIGURE, SUMMARY, STOPPED = "log.csv", "config.toml", "training.png", "summary.json", "stopped.json"
 DECISIONS = "decisions.jsonl"  # of an asynchronous run
+OLD_BEST = 7  # days; the strictest centres purge after 10
 
 
 class Results:
@@ -70,7 +71,7 @@ class Results:
         self.directory = Path(config.out)
         self._fence = fence
         self._record = record
-        self._lost: set[str] = set()
+        self._warned: set[str] = set()
         self.resumed_from = done
 
         def begin() -> Log:
@@ -116,14 +117,19 @@ class Results:
         self._display.progress(details)
 
     def secure(self) -> None:
-        """Flush the log before a checkpoint, and keep a purge by age from the files that the run does not rewrite."""
+        """Flush the log before a checkpoint, and warn of what a purge by age has taken or may soon take."""
         self.log.sync()
-        for name in sorted({LOG, SETTINGS} - self._lost):
+        for name in sorted({LOG, SETTINGS} - self._warned):
             if not exists(self.directory / name):
-                self._lost.add(name)
+                self._warned.add(name)
                 self.note(f"warning: {self.directory / name} has been removed; the next launch starts a new one")
-        renew(self.directory / SETTINGS)
-        renew_kept(self.directory / BEST)
+        days = max((days_old(path / MANIFEST) for path in committed(self.directory / BEST)), default=0)
+        if days > OLD_BEST and BEST not in self._warned:
+            self._warned.add(BEST)
+            self.note(
+                f"warning: the checkpoint in {self.directory / BEST} is {days:.0f} days old; if that file system is "
+                "purged by age, copy it to lasting storage"
+            )
 
     def close(self) -> None:
         """Close the log and remove the progress bar."""

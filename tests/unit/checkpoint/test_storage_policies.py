@@ -17,8 +17,6 @@ from hpcdist.checkpoint.tool.prune import prune
 from hpcdist.errors import AgreedError
 from hpcdist.util import storage
 
-WEEK = 7 * 86400
-
 
 def state(step):
     return {"frozen": np.arange(1e5), "adapter": np.full(10, step)}
@@ -73,17 +71,22 @@ def test_a_lower_keep_makes_room_only_for_a_save_after_a_restore(over_quota):
         earlier.run(tuple)
 
 
-@pytest.mark.parametrize("keep", [1, 3])
-def test_a_purge_by_age_takes_no_kept_checkpoint_of_a_running_job(tmp_path, keep):
-    with Store(MPI.COMM_SELF, tmp_path, keep, background=False) as store:
-        for step in range(1, 6):
-            for path in tmp_path.rglob("*"):
-                os.utime(path, (time.time() - 2 * WEEK,) * 2)
-            store.save(step, state(step), {})
-            assert min(path.stat().st_mtime for path in tmp_path.rglob("*") if path.is_file()) > time.time() - WEEK
-            for name in ("OWNER", "LOCK"):
-                (tmp_path / name).unlink()
-    assert steps_in(tmp_path) == [3, 4, 5][-keep:]
+@pytest.mark.parametrize(("hours", "is_linked"), [(23, True), (25, False)])
+def test_a_save_changes_no_date_and_links_only_files_of_the_last_day(tmp_path, hours, is_linked):
+    date = int(time.time()) - 3600 * hours
+    with Store(MPI.COMM_SELF, tmp_path, background=False) as store:
+        store.save(1, state(1))
+        old = [*tmp_path.rglob("*")]
+        for path in old:
+            os.utime(path, (date, date))
+        store.save(2, state(2))
+        assert {path.stat().st_mtime for path in old} == {date}
+        assert (tmp_path / "step-00000001/state.h5").stat().st_nlink == 1 + is_linked
+        for path in filter(Path.is_file, old):
+            path.unlink()
+        store.save(3, state(3))
+        store.save(4, state(4))
+    assert steps_in(tmp_path) == [2, 3, 4]
 
 
 def test_a_colleagues_checkpoint_stays_whole_with_one_warning(tmp_path, monkeypatch, caplog):
