@@ -165,8 +165,8 @@ def __getattr__(name: str) -> Any:
         globals()[name] = getattr(importlib.import_module(f"hpcdist.{_MODULE_OF[name]}"), name)
     elif name == "cost":
         globals()[name] = importlib.import_module("hpcdist.simulate.cost")
-    elif name == "explicit":
-        return importlib.import_module("hpcdist.explicit")
+    elif name in ("codecs", "explicit"):
+        return importlib.import_module(f"hpcdist.{name}")
     elif modules := [module for module in _WITHOUT_MPI if module.partition(".")[0] == name]:
         for module in modules:  # these subpackages are usable after a plain `import hpcdist`
             importlib.import_module(f"hpcdist.{module}")

@@ -31,6 +31,7 @@ OUTLINE_FORMAT = 2  # an outline without a number has format 1, which has only t
 FIRST_KEYS = frozenset({"dict", "list", "tuple", "value", "array", "whole", "torch"})
 TYPE_KEYS = frozenset({"format", "type", "fields", "maxlen", "on"})  # they give the class of a value, not its content
 PLAIN_VALUES = (bool, int, float, str, type(None))
+OPTIONAL_ENTRIES = ("assigned learning rate", "missed steps")  # known by name too, since `np.copy` drops `ZeroIfAbsent`
 
 Pending = Callable[[], Any]  # returns a restored value, once the arrays have been read
 
@@ -39,9 +40,10 @@ class ZeroIfAbsent(np.ndarray):
     """An array that a restore sets to zero if the checkpoint lacks it, as an older one may, or has another shape."""
 
 
-def zeroed_if_absent(value: object, entry: ArrayEntry | None) -> bool:
+def zeroed_if_absent(value: object, entry: ArrayEntry | None, name: str = "") -> bool:
     """Return whether a restore skips the destination `value`, given its stored entry. It is then set to zero."""
-    if not isinstance(value, ZeroIfAbsent) or (entry and tuple(entry.shape) == value.shape):
+    kind = np.ndarray if str(name).endswith(OPTIONAL_ENTRIES) else ZeroIfAbsent
+    if not isinstance(value, kind) or (entry and tuple(entry.shape) == value.shape):
         return False
     value[...] = 0
     return True

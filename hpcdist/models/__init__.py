@@ -3,7 +3,7 @@
 Create a model with `MODELS[name](sample_shape, classes)`.
 """
 
-from collections.abc import Callable, MutableMapping
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from hpcdist.models.layers import Shape
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from hpcdist.models.convnet import ConvNet
     from hpcdist.models.transformer import Transformer
 
-MODELS: MutableMapping[str, Callable[[Shape, int], Model]] = LazyTable(
+MODELS: dict[str, Callable[[Shape, int], Model]] = LazyTable(
     {
         "softmax": Softmax,
         "mlp": MLP,
