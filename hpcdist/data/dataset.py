@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import io
 import math
+import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -24,7 +25,7 @@ import xxhash
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.compat.formats import refuse_newer
 from hpcdist.data import reading_rules
-from hpcdist.data.files import close_file, is_hdf5, open_file, raise_if_outage
+from hpcdist.data.files import SourceFiles, close_file, is_hdf5, open_file, raise_if_outage
 from hpcdist.data.scaling import Scaling
 from hpcdist.errors import SettingError, StorageError
 from hpcdist.util.atomic_files import replacing
@@ -184,8 +185,9 @@ class Dataset:
 
     Attributes:
         path: The file.
-        identity: The file's inode, size and modification time. Ranks compare these to detect whether they opened the
-            same file or separate copies.
+        identity: The file's inode, size and modification time, and a hash of those of any `sources`. Ranks compare
+            these to detect whether they opened the same file or separate copies.
+        sources: The status of each other file that holds samples or labels, such as a virtual dataset's.
         form: The dtypes and shapes of the training and test arrays and the attribute `classes`, as text.
         sizes: Number of samples in each split: "train", "test" and, if there is one, "validation".
         is_regression: Whether the labels are real-valued targets. `classes` is then 1.
@@ -206,7 +208,8 @@ class Dataset:
         target_scaling: The scaling that is applied to real-valued targets when they are read, or None.
         skipped: Why `read` has left out a sample, by its split and index. A file has no such samples.
         encoding: How the columns of a table became the features, or None if the file does not record that.
-        rules: The reading rules of the import.
+        import_rules: The reading rules of the import, or None if no import wrote the file.
+        rules: The reading rules of the run: at first those of the import.
         packing: The scale and the offset with which the import has unpacked "x" and "y", if it has.
         datasets: The names in an HDF5 source of the samples and then the labels, for each of its parts.
 
@@ -224,6 +227,7 @@ class Dataset:
     target_scaling: Scaling | None = None
     encoding: Encoding | None = None
     rules = reading_rules.CURRENT
+    import_rules: reading_rules.ReadingRules | None = None
     _in_memory: Samples | None = None
     _held: Mapping[str, np.ndarray] = MappingProxyType({})  # after `hold_out`: the rows of train/x in each split
 
@@ -243,22 +247,31 @@ class Dataset:
         self._cache_bytes = 0
         self._is_scattered = False
         self._must_reopen = False
+        self._arrays: dict[str, tuple[h5py.Dataset, h5py.Dataset]] = {}
         patiently(self._open)
 
     def _open(self) -> None:
         self._file = open_file(self.path)
         try:
+            self.sources = self._find_sources()
             self._read_header()
         except BaseException as error:
             self.close()
             raise_if_outage(error, self.path)
             raise
 
+    def _find_sources(self) -> dict[Path, os.stat_result]:
+        return SourceFiles(self._file, (f"{split}/{name}" for split in (*SPLITS, VALIDATION) for name in "xy")).status
+
     def _reopen(self) -> None:
         self._file = open_file(self.path, self._cache_bytes)
         status = self.path.stat()
-        if (status.st_size, status.st_mtime_ns) != self.identity[1:]:  # a new mount may have other inode numbers
+        if (status.st_size, status.st_mtime_ns) != self.identity[1:3]:  # a new mount may have other inode numbers
             raise OSError(f"{self.path} has changed since it was opened")
+        for path, now in self._find_sources().items():
+            before = self.sources.get(path)
+            if not before or (now.st_size, now.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
+                raise OSError(f"{path} has changed since {self.path} was opened")
         self._find_arrays()
         self._must_reopen = False
 
@@ -273,7 +286,7 @@ class Dataset:
                     return action()
                 except Exception as error:
                     self._must_reopen = True
-                    close_file(self._file)
+                    self._close_files()
                     raise_if_outage(error, self.path)
                     raise
 
@@ -329,7 +342,9 @@ class Dataset:
         self.standardised = np.array_equal(self._attribute(STANDARDISED, 0), 1)
         self._keep_chunks()
         stat = self.path.stat()
-        self.identity = stat.st_ino, stat.st_size, stat.st_mtime_ns
+        self.identity: tuple[int, ...] = stat.st_ino, stat.st_size, stat.st_mtime_ns
+        if stamps := [(source.st_ino, source.st_size, source.st_mtime_ns) for source in self.sources.values()]:
+            self.identity += (xxhash.xxh64_intdigest(repr(stamps).encode()),)
         arrays = (
             f"{split}/{name} {array.dtype.str} {array.shape}"
             for split in SPLITS
@@ -340,9 +355,9 @@ class Dataset:
     def _read_rules(self) -> None:
         number = self.encoding.rules if self.encoding else np.asarray(self._attribute(reading_rules.KEY, 0)).tolist()
         if number:
-            self.rules = reading_rules.numbered(number, str(self.path))
+            self.rules = self.import_rules = reading_rules.numbered(number, str(self.path))
         elif self.encoding or self.import_notes:
-            self.rules = reading_rules.RELEASE_0_5
+            self.rules = self.import_rules = reading_rules.RELEASE_0_5
         self.packing = {role: [*map(float, texts)] for role in "xy" if (texts := self._texts(PACKING + role))}
         for array in self._arrays["train"]:
             if not array.attrs:
@@ -451,7 +466,7 @@ class Dataset:
                 f"each rank caches {CACHE >> 20}, so samples are shuffled in windows of {self.window * self.block}; "
                 "for a full shuffle, decompress the file with `h5repack -f NONE`"
             )
-        close_file(self._file)
+        self._close_files()
         self._cache_bytes = min(wanted, CACHE)
         self._file = open_file(self.path, self._cache_bytes)
         self._find_arrays()
@@ -731,7 +746,12 @@ class Dataset:
         """Close the file."""
         self._in_memory = None
         with self._lock:
-            close_file(self._file)
+            self._close_files()
+
+    def _close_files(self) -> None:
+        close_file(self._file)
+        for array in (array for pair in self._arrays.values() for array in pair):
+            array.id.close()  # one behind an external link keeps its own file open
 
     def __enter__(self) -> Dataset:
         return self

@@ -7,17 +7,20 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 import h5py
 
 from hpcdist.util.hdf5_files import open_hdf5
 from hpcdist.util.storage import TRANSIENT, error_number, is_file, retried
+from hpcdist.util.text_files import printable
 
 HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
 SMALLEST_USER_BLOCK = 512  # bytes; the signature may follow a block of this size times a power of two
+SPARE_DESCRIPTORS = 512
+MOST_LINKS = 64  # a longer chain of links and virtual datasets is taken for a cycle
 
 
 def raise_if_outage(error: BaseException, path: Path) -> None:
@@ -65,8 +68,115 @@ def open_file(path: Path, cache: int = 0) -> h5py.File:
 
 def close_file(file: h5py.File) -> None:
     """Close a read-only HDF5 file, even during an outage."""
-    if file and file.id.get_access_plist().get_driver() == h5py.h5fd.LOG and h5py.h5f.get_obj_count(file.id, h5py.h5f.OBJ_FILE) == 1:
+    if (
+        file
+        and file.id.get_access_plist().get_driver() == h5py.h5fd.LOG
+        and h5py.h5f.get_obj_count(file.id, h5py.h5f.OBJ_FILE) == 1
+    ):
         # HDF5 keeps a half-closed file if `close` fails. `dup2` closes the descriptor and ignores errors.
         with open(os.devnull, "rb") as null:
             os.dup2(null.fileno(), file.id.get_vfd_handle(), inheritable=False)
     file.close()
+
+
+class SourceFiles:
+    """The other files that hold datasets of `file`, through virtual datasets, external links or external storage.
+
+    HDF5 itself returns fill values for a source that it cannot open.
+
+    Attributes:
+        status: That of each of these files, by its path.
+
+    Raises:
+        OSError: The source of one of the datasets `names` is missing or incomplete. The message names it.
+    """
+
+    def __init__(self, file: h5py.File, names: Iterable[str]) -> None:
+        self.status: dict[Path, os.stat_result] = {}
+        self._checked: set[tuple[str, str]] = set()
+        for name in names:
+            self._where = f"{file.filename}: {name}"
+            self._follow(file, name, 0)
+        if self._checked:
+            self._reserve_descriptors(file)
+
+    def _reserve_descriptors(self, file: h5py.File) -> None:
+        """Raise the limit on open files, because HDF5 keeps all sources open."""
+        from hpcdist.util.open_files import allow_open_files
+
+        opened = [os.path.realpath(path) for path in Path("/proc/self/fd").glob("*")]
+        needed = len(opened) + len({os.path.realpath(path) for path, _ in self._checked} - {*opened})
+        if allow_open_files(needed + SPARE_DESCRIPTORS) < needed:
+            raise OSError(f"{file.filename} and its sources need at least {needed} open files; raise `ulimit -Hn`")
+
+    def _missing(self, source: str) -> OSError:
+        return OSError(f"{self._where} needs {printable(source)}")
+
+    def _follow(self, file: h5py.File, name: str, depth: int) -> None:
+        if depth > MOST_LINKS:
+            raise self._missing(f"{name} in {file.filename}, which refers to itself")
+        parts = PurePosixPath("/", name).parts
+        for end in range(2, len(parts) + 1):
+            link = file.get(os.path.join(*parts[:end]), getlink=True)
+            if isinstance(link, h5py.ExternalLink):
+                path = self._find(file, link.filename, os.environ.get("HDF5_EXT_PREFIX", ""))
+                return self._enter(path, os.path.join(link.path, *parts[end:]), depth)
+            if isinstance(link, h5py.SoftLink):
+                return self._follow(file, os.path.join(*parts[: end - 1], link.path, *parts[end:]), depth + 1)
+        if name not in file:
+            if depth:  # otherwise the caller knows better what to advise
+                raise self._missing(f"the dataset {name} in {file.filename}, which has none of that name")
+        elif isinstance(array := file[name], h5py.Dataset):
+            self._follow_storage(file, array, depth)
+        return None
+
+    def _follow_storage(self, file: h5py.File, array: h5py.Dataset, depth: int) -> None:
+        access = array.id.get_access_plist()  # it has the prefixes of the environment, with ${ORIGIN} expanded
+        prefixes = f"{os.environ.get('HDF5_VDS_PREFIX', '')}:{os.fsdecode(access.get_virtual_prefix())}"
+        for file_name, name in dict.fromkeys(_virtual_sources(array)):
+            if file_name == ".":
+                self._follow(file, name, depth + 1)
+            else:
+                self._enter(self._find(file, file_name, prefixes), name, depth)
+        remaining = (array.size or 0) * array.id.get_type().get_size()
+        for file_name, offset, size in array.external or ():
+            if used := min(size, remaining):
+                path = Path(os.fsdecode(access.get_efile_prefix()), file_name)
+                if not is_file(path) or self.status.setdefault(path, path.stat()).st_size < offset + used:
+                    raise self._missing(f"{offset + used} bytes in {path}, which is missing or shorter; restore it")
+            remaining -= used
+
+    def _find(self, file: h5py.File, name: str, prefixes: str) -> Path:
+        """Search for a file in the order of HDF5, which tries only the last part of an absolute name that fails."""
+        own = Path(file.filename)
+        folders = [Path(prefix) for prefix in prefixes.split(":") if prefix]
+        folders += [own.parent, Path(), own.resolve().parent]
+        paths = [folder / name for folder in folders]
+        if os.path.isabs(name):
+            paths = [Path(name), *(folder / Path(name).name for folder in folders)]
+        for path in paths:
+            if is_file(path):
+                return path
+        raise self._missing(f"the file {name}, which was not found; restore it as {own.parent / name}")
+
+    def _enter(self, path: Path, name: str, depth: int) -> None:
+        if (str(path), name) not in self._checked:
+            self.status[path] = path.stat()
+            with open_file(path) as source:  # `close_file` would break a virtual dataset that shares the descriptor
+                self._follow(source, name, depth + 1)
+            self._checked.add((str(path), name))
+
+
+def _virtual_sources(array: h5py.Dataset) -> Iterator[tuple[str, ...]]:
+    """Yield the names of the file and the dataset of each source. In a pattern, %b is the number of a block."""
+    layout = array.id.get_create_plist()
+    for index in range(layout.get_virtual_count() if array.is_virtual else 0):
+        space = layout.get_virtual_vspace(index)
+        names = layout.get_virtual_filename(index), layout.get_virtual_dsetname(index)
+        blocks = int(space.get_select_type() != h5py.h5s.SEL_NONE)
+        if space.get_select_type() == h5py.h5s.SEL_HYPERSLABS and space.is_regular_hyperslab():
+            for start, stride, count, _, length in zip(*space.get_regular_hyperslab(), array.shape, strict=True):
+                if count == h5py.h5s.UNLIMITED and "%b" in "".join(names):
+                    blocks = len(range(start, length, stride))
+        for block in range(blocks):
+            yield tuple("%".join(part.replace("%b", str(block)) for part in name.split("%%")) for name in names)

@@ -16,8 +16,9 @@ from numpy.typing import NDArray
 
 from hpcdist.data import arrays
 from hpcdist.data.dataset import SPLITS, VALIDATION, DataError, check_size
-from hpcdist.data.files import close_file
+from hpcdist.data.files import SourceFiles, close_file, raise_if_outage
 from hpcdist.data.packing import Packing
+from hpcdist.data.reading_rules import FROM_HDF5, LEFT_PACKED, MARKED, UNPACKED, UNSIGNED
 from hpcdist.data.source import ALL, Source, blocks_of, rows_per_block
 from hpcdist.data.table_options import TableOptions
 from hpcdist.util.hdf5_files import open_hdf5
@@ -144,9 +145,14 @@ def read(path: Path, options: TableOptions) -> Source:
         with suppress(DataError):
             chosen = _choose(path, datasets, set(), options)
     if not any(datasets[name].ndim > 1 for name in chosen.values()):
-        chosen = _choose(path, variables, _coordinates(items) if is_netcdf else set(), options)
+        try:
+            chosen = _choose(path, variables, _coordinates(items) if is_netcdf else set(), options)
+        except DataError:
+            SourceFiles(file, (name for name in _names(file) if name not in items))  # a broken link may be the cause
+            raise
+    SourceFiles(file, chosen.values())
     unused = [name for name in variables if name not in chosen.values()]
-    notes = [f"read {', '.join(chosen.values())} (--samples, --label)"]
+    notes = [f"read {', '.join(chosen.values())} {FROM_HDF5}"]
     if options.datasets and not {*chosen.values()} <= {*options.datasets}:
         notes = [f"warning: read {', '.join(chosen.values())} in place of {', '.join(options.datasets)}"]
     if unused:
@@ -160,10 +166,36 @@ def read(path: Path, options: TableOptions) -> Source:
         for part in parts:
             notes += _decode(path, found, part, packings[part, "y"], chosen)
     packed = {key: packing for key, packing in packings.items() if packing.is_packed}
-    notes += [f"unpacked {chosen[key]} with its scale_factor and add_offset" for key in packed]
+    notes += [f"unpacked {chosen[key]} {UNPACKED}" for key in packed]
+    for key, name in chosen.items():
+        if key in packings and packings[key].is_unsigned and isinstance(found[key], _Decoded):
+            notes.append(f"read {name} as unsigned, {UNSIGNED}")
+        with suppress(ValueError):  # the older rules accept any attributes
+            if not packings and datasets[name].packing().is_packed:
+                notes.append(f"read {name} {LEFT_PACKED} (--reading-rules)")
     first = {role: (packing.scale, packing.offset) for (part, role), packing in packed.items() if part == parts[0]}
     source = arrays.source_of(path, found, notes, options.task, chosen)
     return replace(source, packing=first, datasets=[chosen[part, role] for part in parts for role in "xy"])
+
+
+def _names(file: h5py.File) -> list[str]:
+    names: list[bytes] = []
+    file.id.links.visit(names.append)
+    return [name.decode(errors="replace") for name in names]
+
+
+def describe_sources(path: Path) -> str:
+    """Return a text that changes with the other files behind the datasets of an HDF5 file, or "" if there are none."""
+    owner = _OpenFile(path)
+    lines = []
+    for name in _names(owner.file):
+        try:
+            sources = SourceFiles(owner.file, [name]).status.values()
+            lines += [f"{status.st_ino} {status.st_size} {status.st_mtime_ns}" for status in sources]
+        except OSError as error:  # `read` reports it, if the dataset is needed
+            raise_if_outage(error, path)
+            lines.append(name)
+    return "\n".join(lines)
 
 
 def _text(dataset: h5py.Dataset, attribute: str) -> str:
@@ -189,7 +221,6 @@ def _decode(
     if len(x) != len(y) or 0 in y.shape:  # `source_of` reports that
         return []
     check_size(f"{path}: {names[part, 'x']}", x.shape)
-    marked = "_FillValue, missing_value or the valid range"
     notes = []
     kept = np.arange(len(y))
     if label_packing.names:
@@ -198,16 +229,16 @@ def _decode(
         found[part, "y"] = _Decoded(y, kept) if isinstance(y, _Rows) else label_packing.unpack(y[kept])
     if not kept.size:
         amount = "in each sample, some values" if isinstance(y, _Rows) else "all values"
-        raise DataError(f"{path}: {amount} of {names[part, 'y']} are missing, according to {marked}")
+        raise DataError(f"{path}: {amount} of {names[part, 'y']} are missing, according to {MARKED}")
     if skipped := len(y) - len(kept):
-        notes.append(f"skipped {skipped} samples whose {names[part, 'y']} is missing, according to {marked}")
+        notes.append(f"skipped {skipped} samples whose {names[part, 'y']} is missing, according to {MARKED}")
     decoded = found[part, "x"] = _Decoded(x, kept)
     training = found.get(("train", "x"))
     if isinstance(training, _Decoded) and training.fill.any() and training.fill.shape == decoded.fill.shape:
         decoded.fill = training.fill
     if decoded.missing:
         notes.append(
-            f"warning: {decoded.missing} values of {names[part, 'x']} are missing, according to {marked}; they get "
+            f"warning: {decoded.missing} values of {names[part, 'x']} are missing, according to {MARKED}; they get "
             "the mean of their feature"
         )
     return notes

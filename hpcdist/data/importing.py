@@ -32,7 +32,7 @@ from hpcdist.data.dataset import (
     check_size,
 )
 from hpcdist.data.encoding import Split
-from hpcdist.data.files import close_file, is_hdf5, open_file
+from hpcdist.data.files import SourceFiles, close_file, is_hdf5, open_file
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
 from hpcdist.data.parquet_parts import parts_of
 from hpcdist.data.source import ALL, SEED, TEST, Source, Stream, blocks_of, joined, split, unsplit
@@ -237,6 +237,7 @@ def is_foreign_hdf5(path: Path) -> bool:
         return False
     file = open_file(path)
     try:
+        SourceFiles(file, ["train/x"])
         return "train/x" not in file
     finally:
         close_file(file)
@@ -317,4 +318,6 @@ def _cache_name(path: Path, options: object) -> str:
         with open(each, "rb") as file:
             while block := file.read(BLOCK):
                 digest.update(block)
+    if is_hdf5(path):
+        digest.update(hdf5_arrays.describe_sources(path).encode())
     return f"{path.absolute().stem[:100]}-{digest.hexdigest()}-v{VERSION}.h5"

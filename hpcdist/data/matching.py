@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from hpcdist.data import reading_rules, scaling
 from hpcdist.data.dataset import COLUMNS, REPRESENTATIVE, STANDARDISED, DataError, Dataset
-from hpcdist.data.reading_rules import ReadingRules
+from hpcdist.data.reading_rules import FROM_HDF5, LEFT_PACKED, MARKED, UNPACKED, UNSIGNED, ReadingRules
 from hpcdist.data.scaling import Scaling
 
 if TYPE_CHECKING:
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 ENCODING = "encoding"  # the key of a table's encoding in a checkpoint's description of its data
 TARGET_SHAPE = "target_shape"  # the key there of the shape of array-valued targets
+WAS_UNPACKED = "unpacked"  # the key there that is true if the import has applied a scale_factor or add_offset
 NEAR = 3  # a factor between the scales of two data sets that chance explains
 FAR = 30  # a factor that suggests other units
 LEAST_COMPARED = 10  # samples from which their spread is compared
@@ -73,16 +74,51 @@ def match_values(data: Dataset, metadata: Mapping[str, Any], name: str) -> None:
         data.convert_targets(unit_factor(data.encoding.label.unit, encoding.label.unit), 0.0)
 
 
-def match_packing(data: Dataset, metadata: Mapping[str, Any], name: str, was_checked: bool) -> list[str]:
-    """Pack the values of `data` again if the model seems to be trained on packed numbers, and return warnings.
+def import_advice(data: Dataset, rules: ReadingRules, name: str) -> str:
+    """Return a sentence to append to a message if the user has imported `data` by other `rules` than a run's, or ""."""
+    if data.import_rules is None or data.import_rules == rules or data.path != Path(name) or not data.import_notes:
+        return ""
+    return (
+        f". {name} was imported by the reading rules {data.import_rules.number}; to read its source as in training, "
+        f"import it with --reading-rules {rules.number}"
+    )
 
-    See `_scale_ratios` for `was_checked`.
+
+def match_decoding(data: Dataset, metadata: Mapping[str, Any], name: str, was_checked: bool) -> list[str]:
+    """Return warnings if the rules of only one of `data` and the model apply NetCDF's attributes.
+
+    The older rules did not record whether a source had such attributes, so the score may well be right. See
+    `_scale_ratios` for `was_checked`.
+
+    Raises:
+        DataError: The records show that the model needs unpacked values, and that `data` has packed ones.
     """
     trained = metadata["data"]
-    if ENCODING in trained or rules_of(metadata) != reading_rules.RELEASE_0_5 or not data.packing:
+    rules = rules_of(metadata)
+    record = "\n".join(data.import_notes)
+    if ENCODING in trained or FROM_HDF5 not in record or (data.import_rules or rules).units == rules.units:
         return []
+    advice = f"to read it as in training, import its source with --reading-rules {rules.number}"
+    is_other = trained["digest"] != data.digest
+    if rules.units:
+        if is_other and trained.get(WAS_UNPACKED) and LEFT_PACKED in record and not data.standardised:
+            raise DataError(f"the model was trained on unpacked values, but {name} holds packed numbers")
+        problem = f"the import of {name} has not decoded packed or missing NetCDF values, if its source has any"
+        return [f"warning: {problem}; {advice}"] if is_other else []
     if Path(trained["path"]) != Path(metadata["configuration"]["data"]):  # `train` itself never imports NetCDF
         return []
+    can_pack = rules == reading_rules.RELEASE_0_5 and data.packing and not data.target_shape
+    notes = _pack_again(data, name, was_checked) if can_pack else []
+    if is_other and (MARKED in record or UNSIGNED in record or (UNPACKED in record and not can_pack)):
+        notes.append(
+            f"warning: missing or packed values of {name} were decoded, but the model has learned any such values as "
+            f"they were stored, so the scores may be wrong; {advice}"
+        )
+    return notes
+
+
+def _pack_again(data: Dataset, name: str, was_checked: bool) -> list[str]:
+    """Undo the unpacking of `data`, unless the model's scaling shows that its own source was not packed."""
 
     def convert(role: str, factor: float, shift: float) -> None:
         if role == "x":
@@ -101,7 +137,7 @@ def match_packing(data: Dataset, metadata: Mapping[str, Any], name: str, was_che
         else:
             notes = [
                 f"warning: the model gets the packed numbers of {name}, because the import of its training data "
-                "ignored scale_factor and add_offset; they must be the same in both files"
+                "ignored scale_factor and add_offset (--reading-rules 3); they must be the same in both files"
             ]
     return notes
 

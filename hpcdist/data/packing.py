@@ -30,15 +30,16 @@ class Packing:
         names: Those of `ATTRIBUTES` that the array has. In a NetCDF file, `_FillValue` has a default.
         scale: A value is `stored * scale + offset`.
         offset: See `scale`.
+        is_unsigned: Whether the stored signed integers stand for unsigned ones.
 
     Raises:
         ValueError: An attribute does not hold numbers. The message starts with `where`.
     """
 
     def __init__(self, attributes: Mapping[str, Any], dtype: np.dtype, where: str, is_netcdf: bool) -> None:
-        is_unsigned = dtype.kind == "i" and "true" in str(attributes.get("_Unsigned")).lower()
-        self._dtype = np.dtype(f"u{dtype.itemsize}") if is_unsigned else dtype
-        if is_netcdf and not is_unsigned and dtype.name in DEFAULT_FILLS:
+        self.is_unsigned = dtype.kind == "i" and "true" in str(attributes.get("_Unsigned")).lower()
+        self._dtype = np.dtype(f"u{dtype.itemsize}") if self.is_unsigned else dtype
+        if is_netcdf and not self.is_unsigned and dtype.name in DEFAULT_FILLS:
             attributes = {"_FillValue": DEFAULT_FILLS[dtype.name], **attributes}
         self.names = [name for name in ATTRIBUTES if name in attributes and dtype.kind in "fiu"]
         try:

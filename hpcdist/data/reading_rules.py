@@ -12,6 +12,12 @@ from typing import Any
 from hpcdist.compat.formats import refuse_newer
 
 KEY = "reading_rules"  # under which settings, checkpoints, decision logs and imported arrays record the number
+# Phrases by which the stored notes of an import record how it has read an HDF5 source. They never change.
+FROM_HDF5 = "(--samples, --label)"
+MARKED = "_FillValue, missing_value or the valid range"
+UNPACKED = "with its scale_factor and add_offset"
+LEFT_PACKED = "without its scale_factor and add_offset"
+UNSIGNED = "according to _Unsigned"
 
 
 @dataclass(frozen=True)

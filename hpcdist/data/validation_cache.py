@@ -12,7 +12,7 @@ from xxhash import xxh3_128_hexdigest
 
 from hpcdist.data.dataset import BlockSummary, Dataset
 from hpcdist.util.atomic_files import write_text
-from hpcdist.util.caches import is_trusted, protect, user_cache, why_unwritable
+from hpcdist.util.caches import cached_file, is_trusted, user_cache, why_unwritable
 from hpcdist.util.storage import patiently
 
 SMALLEST = 4 << 20  # bytes; a smaller file is validated each time
@@ -26,8 +26,9 @@ def entry_for(data: Dataset) -> Path | None:
     """
     try:
         status = patiently(data.path.stat)
-        is_too_new = status.st_mtime_ns % 10**9 == 0 and time.time() - status.st_mtime < COARSE_CLOCK
-        if status.st_size < SMALLEST or is_too_new or data.identity[1:] != (status.st_size, status.st_mtime_ns):
+        files = status, *data.sources.values()
+        is_too_new = any(file.st_mtime_ns % 10**9 == 0 and time.time() - file.st_mtime < COARSE_CLOCK for file in files)
+        if status.st_size < SMALLEST or is_too_new or data.identity[1:3] != (status.st_size, status.st_mtime_ns):
             return None
         key = data.path.resolve(), data.identity, data.form, data.blocks()
         return user_cache() / "validated" / f"{xxh3_128_hexdigest(repr(key).encode())}.json"
@@ -47,5 +48,4 @@ def store(entry: Path | None, summaries: Sequence[BlockSummary]) -> None:
     """Store the result of each block. If the cache cannot be written, the next run validates the file again."""
     with suppress(OSError):
         if entry and not why_unwritable(entry.parent):
-            write_text(entry, msgspec.json.encode(summaries).decode())
-            protect(entry)
+            cached_file(entry, lambda draft: write_text(draft, msgspec.json.encode(summaries).decode()), load)

@@ -24,6 +24,7 @@ from hpcdist.data.dataset import (
     DATASETS,
     STANDARDISED,
     BlockSummary,
+    DataError,
     Dataset,
     DataSettingError,
     as_note,
@@ -33,10 +34,12 @@ from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
 from hpcdist.data.matching import (
     ENCODING,
     TARGET_SHAPE,
+    WAS_UNPACKED,
     encoding_of,
+    import_advice,
+    match_decoding,
     match_features,
     match_labels,
-    match_packing,
     match_values,
     rules_of,
     scale_warnings,
@@ -169,6 +172,7 @@ def data_metadata(data: Dataset) -> dict[str, Any]:
         DATASETS: data.datasets,
         TARGET_SHAPE: list(data.target_shape),
         STANDARDISED: data.standardised,
+        WAS_UNPACKED: bool(data.packing),
         ENCODING: data.encoding and data.encoding.to_json(),
         reading_rules.KEY: None if data.encoding else data.rules.number,
     }
@@ -296,10 +300,13 @@ def _closed_on_error(data: Dataset) -> Iterator[None]:
 
 
 def _match(data: Dataset, stored: Mapping[str, Any], name: str, splits: Sequence[str]) -> list[str]:
-    match_labels(data, stored["data"], name, splits, Scaling.from_json(stored.get(TARGET_SCALING)))
-    match_values(data, stored, name)
-    notes = match_packing(data, stored, name, _was_scale_checked(stored))
-    return notes + match_features(data, stored["data"], name, was_scaled=INPUT_SCALING in stored)
+    try:
+        match_labels(data, stored["data"], name, splits, Scaling.from_json(stored.get(TARGET_SCALING)))
+        match_values(data, stored, name)
+        notes = match_decoding(data, stored, name, _was_scale_checked(stored))
+        return notes + match_features(data, stored["data"], name, was_scaled=INPUT_SCALING in stored)
+    except DataError as error:
+        raise DataError(f"{error}{import_advice(data, rules_of(stored), name)}") from None
 
 
 def _was_scale_checked(stored: Mapping[str, Any]) -> bool:

@@ -9,17 +9,21 @@ import os
 import shutil
 import stat
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache
 from pathlib import Path
 
-from hpcdist.util.storage import NO_SPACE, TRANSIENT, patiently, retried
+from hpcdist.util.atomic_files import new_draft
+from hpcdist.util.attribute_cache import refresh_name
+from hpcdist.util.storage import NO_SPACE, TRANSIENT, is_file, patiently, poll_intervals, retried
 
 logger = logging.getLogger(__name__)
 
 WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
+LOCK_TIMEOUT = 10.0  # seconds; a lock covers one rename, and a killed job leaves it behind
 _substitute: ContextVar[Path | None] = ContextVar("substitute_cache", default=None)
 
 
@@ -58,15 +62,52 @@ def _status(path: Path, follow_symlinks: bool = True) -> os.stat_result | None:
         return None
 
 
-def cached_file(path: Path, make: Callable[[Path], object]) -> Path:
-    """Return `path`, after calling `make(path)` if the file is missing or another user could have written it."""
-    if status := _status(path):
-        if is_trusted(status):
-            return path
+def cached_file(path: Path, make: Callable[[Path], object], is_intact: Callable[[Path], object] = is_file) -> Path:
+    """Return `path`, after creating it if it is missing, is damaged, or another user could have written it.
+
+    `make` writes the file that it is given. If several jobs do so at once, the first to finish wins, because replacing
+    a file on NFS breaks the handles of its readers.
+    """
+
+    def is_usable() -> bool:
+        status = _status(path)
+        return bool(status and is_trusted(status) and is_intact(path))
+
+    if is_usable():
+        return path
+    if (status := _status(path)) and not is_trusted(status):
         logger.warning("hpcdist: creating %s again, because another user could have written it", path)
-    patiently(lambda: make(path))
-    protect(path)
+    draft = new_draft(path.with_stem(path.stem[:40]))  # `make` may lengthen the name once more
+    try:
+        patiently(lambda: make(draft))
+        protect(draft)
+        _publish(draft, path, is_usable)
+    finally:
+        with suppress(OSError):
+            patiently(draft.unlink)
     return path
+
+
+@retried
+def _publish(draft: Path, path: Path, is_usable: Callable[[], bool]) -> None:
+    """Give `draft` the name `path`, unless a usable file has that name."""
+    with suppress(OSError):  # the name is taken, or the file system has no hard links
+        return os.link(draft, path)
+    lock = path.with_name(f".{path.name}.lock")  # a folder, because some file systems have no locks either
+    deadline = time.monotonic() + LOCK_TIMEOUT
+    pauses = poll_intervals()
+    while time.monotonic() < deadline:
+        with suppress(FileExistsError):
+            lock.mkdir()
+            break
+        time.sleep(next(pauses))
+    try:
+        refresh_name(path)
+        if not is_usable():
+            os.replace(draft, path)
+    finally:
+        with suppress(OSError):
+            lock.rmdir()
 
 
 def in_cache(name: str, make: Callable[[Path], object]) -> Path:

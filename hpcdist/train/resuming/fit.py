@@ -8,6 +8,8 @@ from typing import Any, TypeVar
 from hpcdist.checkpoint import Checkpoint
 from hpcdist.checkpoint.layout import Shapes
 from hpcdist.data.dataset import Dataset
+from hpcdist.data.matching import import_advice
+from hpcdist.data.reading_rules import RULE_SETS
 from hpcdist.data.sampler import Sampler
 from hpcdist.models.model import Model
 from hpcdist.sgd.gradients import BY_RANK, CODEC
@@ -95,6 +97,8 @@ def check_same_data(start: Start, data: Dataset, epoch_samples: int) -> tuple[st
         return ()
     problem = f"{run} was trained on other data: {source} had the digest {digest}, {config.data} has {data.digest}"
     if not config.allow_changed_data:
+        rules = data.rules if checkpoint else RULE_SETS.get(config.reading_rules, data.rules)
+        problem += import_advice(data, rules, config.data)
         raise ResumeError(
             f"{problem}. If the change is intended, or is only the rounding of another processor, add "
             "--allow-changed-data"

@@ -73,6 +73,36 @@ def test_a_model_of_packed_numbers_gets_packed_numbers():
     assert scores("decoded.h5") == scores("d.nc") == scores("packed.h5")
 
 
+def import_by_both_rules(**attributes):
+    with h5py.File("d.nc", "w") as file:
+        file.update(x=np.arange(120, dtype=np.int16).reshape(60, 2) - 5, y=np.arange(60) // 30)
+        file["x"].attrs.update(attributes)
+    for number in (3, 4):
+        hpcdist(f"data import d.nc -o {number}.h5 --reading-rules {number}")
+
+
+@pytest.mark.parametrize(
+    "attributes", [{"_FillValue": 7}, {"scale_factor": 0.5}, {"_Unsigned": "true", "valid_min": 0}]
+)
+@pytest.mark.parametrize(("trained", "other"), [(3, 4), (4, 3)])
+def test_an_import_by_other_rules_names_those_of_the_model(attributes, trained, other):
+    import_by_both_rules(**attributes)
+    hpcdist(f"{TRAIN} --data {trained}.h5")
+    advice = f"--reading-rules {trained}"
+    is_surely_wrong = trained == 4 and "scale_factor" in attributes
+    assert advice in hpcdist(f"evaluate run --data {other}.h5", code=int(is_surely_wrong))
+    Path(f"{other}.h5").replace(f"{trained}.h5")
+    assert advice in hpcdist("train --resume auto --epochs 2", code=1)
+    assert advice in hpcdist("evaluate run", code=1)
+
+
+def test_other_rules_do_not_matter_if_nothing_is_decoded():
+    import_by_both_rules(_FillValue=-999)
+    hpcdist("data import d.nc -o other.h5 --seed 2")
+    hpcdist(f"{TRAIN} --data 3.h5")
+    assert "warning" not in hpcdist("evaluate run --data other.h5")
+
+
 def write_netcdf(name, **variables):
     """Write the variables with a coordinate x, and a bare dimension y."""
     with h5py.File(name, "w") as file:
