@@ -33,7 +33,6 @@ from hpcdist.compat.formats import NewerFormatError
 from hpcdist.errors import StorageError
 from hpcdist.util import attribute_cache
 from hpcdist.util.hdf5_files import open_hdf5
-from hpcdist.util.open_files import allow_open_files
 from hpcdist.util.storage import error_number, patiently
 from hpcdist.util.text_files import printable
 
@@ -315,9 +314,11 @@ class PieceReader(ExitStack):
         self._table_digests = checkpoint.manifest.tables
         self._tables: dict[str, NDArray] = {}
         self._files: dict[str, h5py.File] = {}  # the least recently used one first
-        self._most_files = max(
-            FEWEST_FILES, allow_open_files(len(checkpoint.manifest.files) + SPARE_FILES) - SPARE_FILES
-        )
+        self._most_files = FEWEST_FILES
+        if (files := len(checkpoint.manifest.files)) > FEWEST_FILES:
+            from hpcdist.util.open_files import allow_open_files
+
+            self._most_files = max(FEWEST_FILES, allow_open_files(files + SPARE_FILES) - SPARE_FILES)
         self.callback(self._close_files)
 
     def read(self, name: str, piece: Piece, rows: NDArray) -> None:

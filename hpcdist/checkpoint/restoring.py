@@ -89,7 +89,7 @@ def or_argument_error(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
 def restore_arrays(comm: MPI.Intracomm, checkpoint: Checkpoint, arrays: Mapping[str, Any]) -> None:
     """Act like `restore`, on arrays and shards under their stored names."""
     entries = checkpoint.manifest.arrays
-    arrays = {name: array for name, array in arrays.items() if not zeroed_if_absent(array, entries.get(name))}
+    arrays = {name: array for name, array in arrays.items() if not zeroed_if_absent(array, entries.get(name), name)}
     into, shards = or_argument_error(comm, lambda: separate(arrays, comm.rank))
     per_rank = [name for name, array in arrays.items() if isinstance(array, PerRank)]
     problem = _other_rank_count(entries, per_rank, comm.size) or _misfit(entries, shards, str(checkpoint.path))

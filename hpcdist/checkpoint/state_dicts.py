@@ -40,7 +40,7 @@ class ZeroIfAbsent(np.ndarray):
     """An array that a restore sets to zero if the checkpoint lacks it, as an older one may, or has another shape."""
 
 
-def zeroed_if_absent(value: object, entry: ArrayEntry | None, name: str = "") -> bool:
+def zeroed_if_absent(value: object, entry: ArrayEntry | None, name: str) -> bool:
     """Return whether a restore skips the destination `value`, given its stored entry. It is then set to zero."""
     kind = np.ndarray if str(name).endswith(OPTIONAL_ENTRIES) else ZeroIfAbsent
     if not isinstance(value, kind) or (entry and tuple(entry.shape) == value.shape):
@@ -159,7 +159,7 @@ class Flattened:
         if isinstance(value, PerRank) and not _is_array(value):
             return self._per_rank(path, value.values)
         if isinstance(value, np.generic) and isinstance(value.item(), PLAIN_VALUES):
-            return {"value": value.item(), **({"type": value.dtype.name} if value.dtype.kind in "biuf" else {})}
+            return {"value": value.item(), **({"type": value.dtype.name} if value.dtype.kind in "biufV" else {})}
         if isinstance(value, PLAIN_VALUES):
             return {"value": value}
         try:
@@ -167,7 +167,8 @@ class Flattened:
                 return nested.encode(value)
             leaf = _View(value).leaf
         except nested.Unsupported as error:
-            raise TypeError(f"{path} cannot be saved: it is {error}; convert it to {nested.SUPPORTED}") from error
+            advice = f"use {nested.SUPPORTED}; vars(x) gives the attributes of an object x"
+            raise TypeError(f"{path} cannot be saved: it is {error}; {advice}") from None
         is_whole = leaf is inner(leaf)
         if path in self.arrays:
             raise TypeError(f"{path} cannot be saved: in the flattened state, its name is used twice")

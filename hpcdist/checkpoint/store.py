@@ -8,7 +8,6 @@ import shutil
 import time
 import zlib
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import TracebackType
@@ -18,7 +17,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.fence import OWNER, DeferredFence, Fence
+from hpcdist.checkpoint.fence import Fence
 from hpcdist.checkpoint.finite import refuse_diverged
 from hpcdist.checkpoint.host import Joined, Snapshot, in_host
 from hpcdist.checkpoint.incremental import PreviousCheckpoint
@@ -34,6 +33,7 @@ from hpcdist.checkpoint.layout import (
     step_of,
     stored_metadata,
 )
+from hpcdist.checkpoint.ownership import Ownership
 from hpcdist.checkpoint.partition import PER_NODE, Writer, own_rows, spread, with_shards, writers_of
 from hpcdist.checkpoint.pending import PendingSave
 from hpcdist.checkpoint.reader import (
@@ -44,7 +44,6 @@ from hpcdist.checkpoint.reader import (
     inspect,
     is_damaged,
     newest_to_resume,
-    read_manifest,
 )
 from hpcdist.checkpoint.regular import writers_of_regular
 from hpcdist.checkpoint.restoring import restore
@@ -53,7 +52,7 @@ from hpcdist.checkpoint.sharded_saving import ShardedWrites, gathered, plan_writ
 from hpcdist.checkpoint.shards import Shard, separate
 from hpcdist.checkpoint.state_dicts import OUTLINE, Flattened, first_difference
 from hpcdist.checkpoint.visibility import Visibility
-from hpcdist.checkpoint.writer import begin, check_step, make_room, remove_leftovers, set_aside
+from hpcdist.checkpoint.writer import begin, make_room, set_aside
 from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.device import accelerator_of
 from hpcdist.errors import AgreedError, ArgumentError
@@ -62,7 +61,7 @@ from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.mpi.world import guard, sleeping_barrier
 from hpcdist.util.shutdown import finish_work
-from hpcdist.util.storage import exists, matching, may_write, resolved
+from hpcdist.util.storage import exists, matching
 
 logger = logging.getLogger(__name__)
 
@@ -144,16 +143,12 @@ class Store:
         on_all(comm, lambda: check_arguments(keep, layout, writers, comm.size, compression))
         settings = (str(directory), keep, layout, writers, background, compression, compare)
         _agree_on(comm, "the Store's directory, keep, layout, writers, background, compression and compare", settings)
-        self.fence: Fence = fence or on_root(comm, lambda: DeferredFence(directory))
-        self._deferred = self.fence if isinstance(self.fence, DeferredFence) else None
-        self._is_owner = self._deferred is None
-        # Until the first commit: the checkpoints that this job builds on. An earlier job may still add others.
-        self._known = None if fence else set(on_root(comm, lambda: committed(directory)))
-        self._damaged: list[DamagedCheckpoint] = []  # to set aside when this job owns the directory
         self.comm = revoke_with_parent(comm.Dup(), comm)
         guard(self.comm)
         if comm.size > 1:
             OUT_OF_BAND.meet(self.comm.allgather(OUT_OF_BAND.peer_or_warning(MPI.COMM_WORLD.rank)))
+        self._ownership = Ownership(self.comm, directory, fence)
+        self.fence = self._ownership.fence
         self.directory = directory
         self.keep = keep
         self.layout = layout
@@ -175,7 +170,7 @@ class Store:
         self._blocking = 0.0
         self._latest_step: int | None = None  # the last one that this store has saved or restored
         self._restored: Path | None = None  # the checkpoint that was restored since the last save
-        if self._is_owner or not on_root(comm, lambda: self._known or exists(directory / OWNER)):
+        if not self._ownership.may_be_in_use:
             self._visibility()
 
     def _visibility(self) -> Visibility:
@@ -184,47 +179,6 @@ class Store:
         if self.layout == "collective":
             self._seen_by.require(range(self.comm.size), "all ranks write in the collective layout")
         return self._seen_by
-
-    def _claim(self) -> None:
-        """Take ownership of the directory, and remove the unfinished saves of earlier jobs."""
-
-        def claim() -> None:
-            assert self._deferred
-            self._deferred.claim()
-            remove_leftovers(self.fence)
-
-        if not self._is_owner:
-            on_root(self.comm, claim)
-            self._is_owner = True
-            self._set_aside([])
-
-    def _set_aside(self, damaged: list[DamagedCheckpoint]) -> None:
-        """Rename damaged checkpoints. While another job may own the directory, only remember to skip them."""
-
-        def rename() -> bool:
-            is_free = self._is_owner or (self._deferred and self._deferred.is_abandoned() and may_write(self.directory))
-            if not is_free:
-                return False
-            for error in self._damaged:
-                if error in damaged or is_damaged(error.path):  # its owner may have replaced it since
-                    set_aside(self.fence, error.path)
-            return True
-
-        self._damaged += damaged
-        if self._damaged and on_root(self.comm, rename):
-            self._damaged = []
-
-    def _superseded(self) -> list[Path]:
-        """Return the checkpoints that an earlier job has committed since this one's restore."""
-        if self._known is None:
-            return []
-        return [path for path in committed(self.directory) if path not in self._known and not self._has_written(path)]
-
-    def _has_written(self, path: Path) -> bool:
-        """Return whether this job committed a checkpoint, as it may in a save that was interrupted."""
-        with suppress(DamagedCheckpoint):
-            return read_manifest(path).token == self.fence.token
-        return False
 
     def __enter__(self) -> Store:
         return self
@@ -253,9 +207,8 @@ class Store:
                 cannot be renamed, or the save in progress fails.
         """
         self.wait()
-        skipped = [error.path for error in self._damaged]
-        checkpoint, damaged = on_root(self.comm, lambda: newest_to_resume(self.directory, skipped))
-        self._set_aside(damaged)
+        checkpoint, damaged = on_root(self.comm, lambda: newest_to_resume(self.directory, self._ownership.skipped))
+        self._ownership.set_aside([error.path for error in damaged])
         return checkpoint, damaged
 
     def restore(self, checkpoint: Checkpoint, into: Mapping[Any, Any]) -> None:
@@ -276,8 +229,7 @@ class Store:
         restore(self.comm, checkpoint, into)
         self._latest_step = checkpoint.step
         self._restored = checkpoint.path
-        if self._known is not None:
-            self._known.update(on_root(self.comm, lambda: _up_to(self.directory, checkpoint)))
+        self._ownership.build_on(checkpoint)
 
     def put_aside(self, damaged: DamagedCheckpoint) -> None:
         """Rename a damaged checkpoint to step-N.damaged-TOKEN, so that `newest` skips it. Collective.
@@ -293,7 +245,7 @@ class Store:
                 file system, and the checkpoint is not renamed.
         """
         on_root(self.comm, lambda: _confirm(damaged))
-        self._set_aside([damaged])
+        self._ownership.set_aside([damaged.path])
 
     def restore_newest(self, into: Mapping[Any, Any]) -> Checkpoint | None:
         """Load the newest intact checkpoint, if there is one. Collective.
@@ -326,7 +278,7 @@ class Store:
                     continue
                 self.put_aside(error)
                 self._report([error])
-        if self._damaged or on_root(self.comm, lambda: matching(self.directory, "step-*.damaged-*")):
+        if self._ownership.skipped or on_root(self.comm, lambda: matching(self.directory, "step-*.damaged-*")):
             raise AgreedError(f"{self.directory} has only damaged checkpoints; to start from scratch, remove them")
         if aside := on_root(self.comm, lambda: matching(self.directory, f"step-*.{SUPERSEDED}-*")):
             raise AgreedError(f"no checkpoint is left but {aside[-1]}; rename it to {aside[-1].stem}, or remove it")
@@ -337,7 +289,7 @@ class Store:
     def _report(self, damaged: list[DamagedCheckpoint]) -> None:
         if self.comm.rank == 0:
             for error in damaged:
-                logger.warning("%s; %s", error, "skipped" if error in self._damaged else "set aside")
+                logger.warning("%s; %s", error, "skipped" if error.path in self._ownership.skipped else "set aside")
 
     # --- writing ---
 
@@ -389,12 +341,10 @@ class Store:
                 sharded = ShardedWrites({}, {}, {})
         self._require_writers(sharded)
         shapes = {**shapes_of(arrays), **sharded.shapes}
-        if not self._is_owner:  # a save that will be refused must not stop the present owner
-            skipped = [error.path for error in self._damaged]
-            on_root(self.comm, lambda: stored_metadata(given))
-            on_root(self.comm, lambda: check_step(self.directory, step, [*skipped, *self._superseded()]))
-            self._claim()
-        stored, draft, superseded = on_root(self.comm, lambda: (stored_metadata(given), *self._begin(step)))
+        stored = on_root(self.comm, lambda: stored_metadata(given))
+        self._ownership.claim(step)
+        superseded = self._ownership.superseded()
+        draft = on_root(self.comm, lambda: self._begin(step, superseded))
         if self.layout == "collective":
             from hpcdist.checkpoint.collective import shares_of
 
@@ -452,13 +402,11 @@ class Store:
         advice = "if each rank has its own, wrap it in hpcdist.checkpoint.PerRank"
         agree(self.comm, not path, f"{path} differs from that of rank 0, but is saved once; {advice}", ArgumentError)
 
-    def _begin(self, step: int) -> tuple[Path, list[Path]]:
-        """Return the draft of a new checkpoint, and the checkpoints that its commit supersedes."""
+    def _begin(self, step: int, superseded: list[Path]) -> Path:
         restored, self._restored = self._restored, None
         if restored and all(step > step_of(path.name) for path in committed(self.directory)):
             make_room(self.fence, self.keep, restored)
-        superseded = self._superseded()
-        return begin(self.fence, step, superseded), superseded
+        return begin(self.fence, step, superseded)
 
     def check_writers(self, state: Callable[[], Mapping[Any, Any]]) -> None:
         """Check ahead of the first save that every rank that will have to write sees the directory. Collective.
@@ -490,7 +438,8 @@ class Store:
         def find() -> Checkpoint | None:
             return inspect(path) if exists(path) else None
 
-        checkpoint = on_root(self.comm, lambda: self.fence.run(find, writes=False) if self._is_owner else find())
+        is_owner = self._ownership.is_owner
+        checkpoint = on_root(self.comm, lambda: self.fence.run(find, writes=False) if is_owner else find())
         if checkpoint is None or not holds(self.comm, checkpoint, arrays, shards):
             return False
         if on_root(self.comm, lambda: stored_metadata(metadata) != checkpoint.metadata) and self.comm.rank == 0:
@@ -538,7 +487,7 @@ class Store:
         part = write_collective(spec.draft / STATE, self.comm, arrays, spec.share(self.comm.rank))
         parts = self.comm.gather(part)
         on_root(self.comm, lambda: conclude(spec, parts or []))
-        self._known = None
+        self._ownership.note_commit()
         seconds = time.perf_counter() - spec.began
         self.last = Timing(spec.nbytes, seconds, seconds)
 
@@ -578,7 +527,7 @@ class Store:
                 self._give_up()
             raise
         self._forget_save()
-        self._known = None
+        self._ownership.note_commit()
         part = saving.part if self.incremental else None
         self._previous = PreviousCheckpoint(path, part.pieces, part.files, part.heads) if part else None
         self._shapes = saving.spec.shapes
@@ -588,8 +537,7 @@ class Store:
     def close(self) -> None:
         """Wait for the save in progress, then free the duplicated communicator. Collective."""
         self.wait()
-        if self._deferred:
-            self._deferred.release()
+        self._ownership.release()
         self.comm.Free()
 
 
@@ -605,12 +553,6 @@ def _confirm(damaged: DamagedCheckpoint) -> None:
     if not is_damaged(damaged.path):
         state = "intact" if exists(damaged.path) else "gone"
         raise OSError(f"{damaged.path} is {state} on rank 0, so check the other node's file systems: {damaged.why}")
-
-
-def _up_to(directory: Path, checkpoint: Checkpoint) -> list[Path]:
-    """Return the checkpoints of `directory` that lead up to `checkpoint`, if that is one of them."""
-    is_own = resolved(checkpoint.path.parent) == resolved(directory)
-    return [path for path in committed(directory) if is_own and step_of(path.name) <= checkpoint.step]
 
 
 def check_arguments(keep: int, layout: str, writers: int, size: int, compression: str) -> None:
@@ -658,7 +600,7 @@ def check_dtypes(arrays: Mapping[str, Any]) -> None:
         if getattr(values.dtype, "kind", "O") not in STORABLE:
             raise TypeError(
                 f"{name} has dtype {values.dtype}, which HDF5 does not support; save it as another dtype, for example "
-                "bfloat16 as a view of uint16, or a JAX key as jax.random.key_data(key)"
+                "bfloat16 as a view of uint16"
             )
 
 

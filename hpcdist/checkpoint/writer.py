@@ -10,7 +10,7 @@ import errno
 import logging
 import os
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import cache, partial
 from itertools import chain, count
 from pathlib import Path
@@ -44,7 +44,7 @@ def begin(fence: Fence, step: int, superseded: Sequence[Path] = ()) -> Path:
     """
 
     def create() -> Path:
-        check_step(fence.directory, step, superseded)
+        check_step(step, set(committed(fence.directory)).difference(superseded))
         draft = _unused(fence, directory_name(step))
         draft.mkdir()
         return draft
@@ -52,13 +52,14 @@ def begin(fence: Fence, step: int, superseded: Sequence[Path] = ()) -> Path:
     return fence.run(create)
 
 
-def check_step(directory: Path, step: int, superseded: Sequence[Path]) -> None:
-    """Raise the errors of `begin` about `step`."""
+def check_step(step: int, existing: Collection[Path]) -> None:
+    """Raise the errors of `begin` about `step`, given the `existing` checkpoints."""
     if step < 0:
         raise ValueError(f"step must be non-negative, got {step}")
-    if (final := directory / directory_name(step)) not in superseded:
-        _refuse_to_replace(final)
-    refuse_to_go_back(directory, step, superseded)
+    for path in existing:
+        if step_of(path.name) == step:
+            _refuse_to_replace(path)
+    _refuse_later(step, existing)
 
 
 def _unused(fence: Fence, name: str) -> Path:
@@ -121,15 +122,19 @@ def _refuse_to_replace(final: Path) -> None:
         raise FileExistsError(f"{final} already exists; a committed checkpoint is never overwritten")
 
 
-def refuse_to_go_back(directory: Path, step: int, superseded: Sequence[Path] = ()) -> None:
+def refuse_to_go_back(directory: Path, step: int) -> None:
     """Raise `FileExistsError` if the checkpoint directory holds a checkpoint later than `step`.
 
     A checkpoint saved out of order would be pruned first, and a restart would never resume from it.
     """
-    newest = max((step_of(path.name) for path in committed(directory) if path not in superseded), default=-1)
-    if newest > step:
+    _refuse_later(step, committed(directory))
+
+
+def _refuse_later(step: int, existing: Collection[Path]) -> None:
+    newest = max(existing, key=lambda path: step_of(path.name), default=None)
+    if newest and step_of(newest.name) > step:
         raise FileExistsError(
-            f"{directory} holds a checkpoint of step {newest}, which is later than {step}; "
+            f"{newest.parent} holds a checkpoint of step {step_of(newest.name)}, which is later than {step}; "
             "resume from it, or save to another directory"
         )
 

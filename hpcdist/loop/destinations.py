@@ -18,6 +18,8 @@ from hpcdist.checkpoint.nested import Node, is_tensor, items_of, values_of
 from hpcdist.checkpoint.state_dicts import Destinations, Pending, describe_array, inner
 from hpcdist.device.transfers import like
 
+KEY = "key:"  # begins the type of a JAX key, and is followed by its implementation
+
 
 class ExactDestinations(Destinations):
     """Destinations that follow the checkpoint: an array is filled in place if it fits, and is replaced otherwise.
@@ -71,6 +73,8 @@ class ExactDestinations(Destinations):
         if node["array"] not in self._entries or value is not inner(value) or hasattr(value, "placements"):
             return super()._array(path, value, node)
         node = {**node, "whole": True}  # what FSDP2 has saved can continue without it
+        if "type" in node:
+            return self._viewed(path, value, node)
         fits = _fits(value, node, self._entries[node["array"]])
         is_first = fits and memory_of(value) not in self._addresses
         if is_first:
@@ -86,6 +90,16 @@ class ExactDestinations(Destinations):
             return value if fits and _bytes_of(value) == _bytes_of(stored) else _placed(stored, node)
 
         return result
+
+    def _viewed(self, path: str, value: Any, node: Node) -> Pending:
+        """Plan the restore of an array that is stored as unsigned integers."""
+        kind = node.pop("type")
+        is_alike = memory_of(value) and str(value.dtype) == kind
+        bits = value.view(f"u{value.itemsize}") if is_alike else None
+        pending = self._array(path, bits, node)
+        if kind.startswith(KEY):
+            return lambda: import_module("jax.random").wrap_key_data(pending(), impl=kind.removeprefix(KEY))
+        return lambda: value if (stored := pending()) is bits else stored.view(np.dtype(kind))
 
 
 def _members(value: Any) -> list[Any]:

@@ -96,6 +96,7 @@ class Driver:
         self._samples: int = self._stored.get("samples", 0)
         self._count: int | None = None  # the number of epochs; None for a run that has only the inner loop
         self._source: Source | None = None  # that of the current epoch
+        self._open_step = 0  # the step whose batch the program is working on, if any
         self._has_begun = False
         self._is_in_epoch = False
         self._is_exhausted = False  # whether the inner loop of this epoch has reached its end
@@ -157,7 +158,10 @@ class Driver:
         self._seeds = Seeds(self._generators, seeds)
         self._saver = Saver(self._store, self._poll, self._every, self.step, self._updates)
         if self._torch:
+            from hpcdist.loop.torch_loader import watching_other_loaders
+
             self._hooks.callback(self._torch.watch())
+            self._hooks.enter_context(watching_other_loaders(lambda: self._open_step, self._warn))
         self._reminder = _Reminder(self._rank)
 
     def _updates(self) -> int | None:
@@ -180,13 +184,14 @@ class Driver:
 
     def _announce(self, is_complete: bool) -> None:
         if not is_complete:
-            self._store.begin_training()
+            self._store.begin_training(self.step)
         if self._resumed and is_complete:
-            self._note(f"{self._resumed.path} is the end of this run; to train further, make the loop longer")
+            longer = "run.enumerate() a longer loader" if self._count is None else "run.epochs() a larger count"
+            self._note(f"the run ended with {self._resumed.path}, so its loop is skipped; to continue, give {longer}")
         elif self._resumed:
             self._note(
-                f"resumed from {self._resumed.path}, at batch {self._index} of epoch {self._epoch}; sums and counters "
-                "outside run.values start anew"
+                f"resumed from {self._resumed.path}, at batch {self._index} of epoch {self._epoch}; local variables "
+                "start anew, so keep sums, counters and whatever else outlasts a batch in run.values"
             )
 
     def _begin_epoch(self) -> None:
@@ -194,11 +199,14 @@ class Driver:
         self._is_exhausted = False
         self._source = None
         self._step_at_epoch = self.step
+        self._updates_at_epoch = self._updates() or 0
         self._seeds.begin_epoch(self._epoch)
 
     def _end_epoch(self) -> bool:
         """Move to the next epoch, and return whether to save now, because this one had no batch to save before."""
         is_empty = self.step == self._step_at_epoch
+        if is_empty and (self._updates() or 0) > self._updates_at_epoch + 1:
+            self._warn("without run.enumerate(loader) as the inner loop, the run can save and stop only between epochs")
         self._is_in_epoch = False
         self._resumed = None
         if self._count is not None:
@@ -305,7 +313,11 @@ class Driver:
             self.step += 1
             self._index += 1
             self._samples += drawn.samples
-            yield self._index - 1, drawn.batch
+            self._open_step = self.step
+            try:
+                yield self._index - 1, drawn.batch
+            finally:
+                self._open_step = 0
         if not self._is_closed:
             self._saver.must_save(self.step, has_batch=False)
             if expected:
@@ -317,7 +329,8 @@ class Driver:
         if any(self._comm.allgather(found != expected)):
             self._warn(
                 "the first batch differs from the one that the stopped run had loaded, so the run is not exact; the "
-                "data has changed, or depends on a generator or a counter that Run was not given"
+                "data has changed, or depends on a generator or a counter that Run was not given. If the loader has "
+                "set_epoch(), call that in each epoch"
             )
 
     # --- saving ---

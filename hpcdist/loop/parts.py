@@ -105,8 +105,8 @@ def part_of(name: str, value: Any) -> Part:
     if not _is_mutable(value):
         raise TypeError(
             f"the part {name} is a {type(value).__name__}, which has no state_dict() and cannot be restored in place; "
-            "keep numbers in run.values, and JAX arrays in a dict that the loop updates. Run's settings are "
-            "save_every, keep, values and comm"
+            "keep numbers in run.values, pass an object's attributes as vars(x), and keep JAX arrays in a dict that "
+            "the loop updates. Run's settings are save_every, keep, values and comm"
         )
     return Arrays(value)
 

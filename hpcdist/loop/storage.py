@@ -7,10 +7,12 @@ show that. docs/checkpoint-format.md describes the files.
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import ml_dtypes
 import numpy as np
 import xxhash
 from mpi4py import MPI
@@ -28,7 +30,7 @@ from hpcdist.checkpoint.store import Store, check_dtypes
 from hpcdist.compat.formats import refuse_newer
 from hpcdist.device import accelerator_of
 from hpcdist.errors import ArgumentError
-from hpcdist.loop.destinations import ExactDestinations
+from hpcdist.loop.destinations import KEY, ExactDestinations
 from hpcdist.loop.parts import Part
 from hpcdist.mpi.collective_errors import on_all
 
@@ -60,6 +62,18 @@ class _Contents(Flattened):
             part: xxhash.xxh3_64_hexdigest(json.dumps([node, *map(checksums.get, _below(part, arrays))]).encode())
             for part, node in top_nodes(arrays[OUTLINE]).items()
         }
+
+    def _leaf(self, path: str, value: Any, is_own: bool = False) -> nested.Node:
+        """Store JAX's keys, and dtypes that HDF5 lacks such as bfloat16, as unsigned integers."""
+        dtype = None if isinstance(value, np.generic) else getattr(value, "dtype", None)
+        if str(dtype).startswith("key<"):
+            keys = sys.modules["jax"].random
+            return super()._leaf(path, keys.key_data(value), is_own) | {"type": KEY + str(keys.key_impl(value))}
+        if not isinstance(dtype, np.dtype) or not hasattr(ml_dtypes, dtype.name) or value is not inner(value):
+            return super()._leaf(path, value, is_own)
+        node = super()._leaf(path, value.view(f"u{dtype.itemsize}"), is_own)
+        self.originals[path] = value
+        return node | {"type": dtype.name}
 
 
 class RunStore(Store):
@@ -96,9 +110,9 @@ class RunStore(Store):
 
     # --- saving ---
 
-    def begin_training(self) -> None:
+    def begin_training(self, step: int) -> None:
         """Take ownership now, so that an unusable directory shows early, and no earlier job prunes the checkpoint."""
-        self._claim()
+        self._ownership.claim(step + 1)
         self._visibility()
 
     def save_parts(self, step: int, shared: dict[str, Any], own: dict[str, Any], wait: bool) -> None:
@@ -202,6 +216,8 @@ class RunStore(Store):
         if not self.is_resized(checkpoint):
             return
         ranks = len(record["ranks"])
+        if len({own["parts"]["values"] for own in record["ranks"]}) > 1:
+            self._warn(f"run.values differed between the {ranks} ranks that saved; all continue with those of rank 0")
         for name, part in self._parts.items():
             for path in _below(name, record["differing"]):
                 can_copy = part.can_copy(path.removeprefix(f"{name}/"))

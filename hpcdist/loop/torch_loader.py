@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import copy
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import chain, islice
 from numbers import Integral
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 from torch.utils import data
@@ -43,7 +45,7 @@ class Loaders:
             raise ArgumentError("a DataLoader with in_order=False has no position to resume from; leave that out")
         if isinstance(loader.dataset, data.IterableDataset) or type(loader).__iter__ is not data.DataLoader.__iter__:
             if loader.persistent_workers:
-                epoch.warn("persistent workers of a stream draw other random numbers after a resume; turn them off")
+                epoch.warn("persistent workers of a stream make a resume inexact if they draw random numbers")
             return Source(loader, epoch)
         return _Loaded(self._copied(loader), epoch, self._order_of(batcher, epoch), self._requests)
 
@@ -66,6 +68,33 @@ class Loaders:
         replaced = "sampler" if loader.batch_sampler is None else "batch_sampler"
         vars(self._copy).update({replaced: self._requests, "_iterator": workers})  # `setattr` refuses a new sampler
         return self._copy
+
+
+@contextmanager
+def watching_other_loaders(open_step: Callable[[], int], warn: Callable[[str], None]) -> Iterator[None]:
+    """Warn if the steps of a loop take turns at a DataLoader's iterator, whose position a run cannot restore."""
+    kind = data.dataloader._BaseDataLoaderIter
+    original = kind.__next__
+    latest: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+
+    def draw(iterator: Any) -> Any:
+        if step := open_step():
+            continues = iterator._num_yielded and latest.get(iterator, step) != step
+            if continues and not hasattr(iterator, "state_dict"):
+                warn(
+                    "the loop calls next() on a DataLoader, which starts over after a resume; iterate over it with "
+                    "run.enumerate(loader), or over several with run.enumerate(zip(first, second))"
+                )
+            elif continues and iterator._num_workers:
+                warn("random numbers in the workers of a loader outside run.enumerate() differ after a resume")
+            latest[iterator] = step
+        return original(iterator)
+
+    kind.__next__ = draw
+    try:
+        yield
+    finally:
+        kind.__next__ = original
 
 
 class _Requests:
@@ -130,14 +159,17 @@ class _AnyOrder(Source):
         self._upcoming = self._seeded(batcher)
 
     def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
-        return {"indices": fingerprint(upcoming.indices)} if upcoming else {}
+        return {"indices": self._fingerprint(upcoming.indices)} if upcoming else {}
+
+    def _fingerprint(self, indices: Any) -> str:
+        return fingerprint([indices, getattr(getattr(self._loader, "sampler", None), "weights", None)])
 
     def seek(self, index: int, samples: int, mark: dict[str, Any], is_resized: bool) -> bool:
         if not super().seek(index, samples, mark, is_resized):
             return False
         first = [*islice(self._upcoming, index, index + 1)]
         self._upcoming = chain(first, self._upcoming)
-        return not mark or [*map(fingerprint, first)] == [mark.get("indices")]
+        return not mark or [*map(self._fingerprint, first)] == [mark.get("indices")]
 
     def rewind(self) -> None:
         super().rewind()

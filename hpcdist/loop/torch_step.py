@@ -48,6 +48,12 @@ class StepState(Part):
         self._buckets: dict[int, list[list[int]]] = {}  # of each wrapper that has laid them out for good
         self._stepped: weakref.WeakSet[Any] = weakref.WeakSet()
         self._first_gradients: list[Any] = []
+        self._settings = {  # as the script gives them, before any restore or step
+            f"{key} of {name}": [group.get(f"initial_{key}", group.get(key)) for group in optimizer.param_groups]
+            for name, optimizer in self.optimizers.items()
+            for key in ("lr", "weight_decay")
+            if all(isinstance(group.get(key), int | float) for group in optimizer.param_groups)
+        }
         self.updates = 0
         self.model = "model" if "model" in self._modules else next(iter(self._modules), None)
 
@@ -117,6 +123,7 @@ class StepState(Part):
                 self._buckets[index] = buckets
         return {
             "gradients": gradients,
+            "settings": self._settings,
             "evaluating": [name for name, layer in self._layers().items() if not layer.training],
             "buckets": [self._buckets.get(index) for index in range(len(self._wrappers))],
             "broadcasts buffers": [ddp.require_forward_param_sync for ddp in self._wrappers],
@@ -142,6 +149,12 @@ class StepState(Part):
         for name, parameter in self._parameters().items():
             gradient = state["gradients"].get(name)
             parameter.grad = torch.zeros_like(parameter) if isinstance(gradient, str) else gradient
+        for key, first in state["settings"].items():
+            if (now := self._settings.get(key, first)) != first:
+                self._warn(
+                    f"the script sets {key} to {now}, but the run began with {first}, and keeps its stored state"
+                )
+        self._settings = state["settings"]
         evaluating = set(state["evaluating"])
         for name, layer in self._layers().items():
             layer.training = name not in evaluating
@@ -179,9 +192,11 @@ class StepState(Part):
         if has_opaque_part:
             return
         optimized = {parameter for optimizer in self.optimizers.values() for parameter in parameters_of(optimizer)}
+        wrappers = (each for each in given if not isinstance(each, torch.optim.lr_scheduler.LRScheduler))
+        known = {id(inner) for each in wrappers for inner in (each, *getattr(each, "__dict__", {}).values())}
         for optimizer in self._stepped:
             has_state = any(optimizer.state.values()) or "initial_lr" in optimizer.param_groups[0]
-            if has_state and not optimized.issuperset(parameters_of(optimizer)):
+            if has_state and id(optimizer) not in known:
                 self._warn(
                     f"the loop steps an optimizer ({type(optimizer).__name__}) that is not saved; pass it to Run"
                 )

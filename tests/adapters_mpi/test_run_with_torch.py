@@ -133,6 +133,7 @@ class Rotating(list):
         ({"without": "rng"}, "the first batch differs"),
         ({"without": "set_epoch"}, "call sampler.set_epoch"),
         ({"around": lambda pairs: (first for first, _ in itertools.pairwise(pairs))}, "If a prefetcher reads ahead"),
+        ({"around": lambda pairs: zip(pairs, data.DataLoader(Samples(99), 2), strict=False)}, "calls next() on a"),
         ({"sampler": Rotating(range(10))}, "the sampler's order differs"),
     ],
 )
@@ -140,6 +141,21 @@ def test_a_loop_that_cannot_be_exact_is_reported(shared_folder, caplog, options,
     stopped(train, shared_folder, 7, COMM, **options)
     finished(train, shared_folder, **options)
     assert COMM.bcast(message in caplog.text)
+
+
+def test_an_ignored_learning_rate_and_a_replaced_optimizer_are_reported(shared_folder, caplog):
+    model = network()
+    for epochs, rate in ((1, 0.5), (2, 0.25)):
+        run = hpcdist.Run(shared_folder, model=model, optimizer=torch.optim.Adam(model.parameters(), rate))
+        for _ in run.epochs(epochs):
+            optimizer = torch.optim.Adam(model.parameters())
+            for index in range(2):
+                model(torch.tensor(index)).backward()
+                optimizer.step()
+    log = COMM.bcast(caplog.text)
+    assert "sets lr of optimizer to [0.25], but the run began with [0.5]" in log
+    assert "an optimizer (Adam) that is not saved" in log
+    assert "only between epochs" in log
 
 
 def test_the_generated_loops_know_all_schedulers():

@@ -161,11 +161,11 @@ test-torch: $(TORCH)/.installed
 
 # More rank counts, the compiler, PyTorch's own suite, Fashion-MNIST, and a Hugging Face model, which is downloaded.
 torch-soak: $(TORCH)/.installed $(FASHION)
-	$(TORCH)/bin/python $(PIP) --no-compile transformers accelerate lightning deepspeed peft
+	$(TORCH)/bin/python $(PIP) --no-compile transformers accelerate lightning deepspeed peft jax
 	$(MAKE) --no-print-directory test-torch TORCH_SIZES="1 3 4" TORCH_NODES="1 2 3" MARKS= \
 	    WITHOUT_MPI="$(wildcard tests/adapters_mpi/test_backend_*.py) tests/adapters_mpi/test_compression_hook.py"
 	timeout -k 10 900 $(TORCH)/bin/hpcdist run -n 2 -- python -m pytest -q --color=no -p no:cacheprovider --with-mpi \
-	    -m soak tests/mpi/test_train_data_outage.py
+	    -m soak tests/mpi/test_train_data_outage.py tests/mpi/test_run.py
 
 .PHONY: test-builds builds-soak
 test-builds builds-soak: export HPCDIST_BUILD_TOOLS := $(abspath $(BUILDS))

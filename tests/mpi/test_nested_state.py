@@ -93,3 +93,11 @@ def test_an_optimizer_continues_from_a_deep_copy_of_its_state(kind):
         old.step(gradient)
         new.step(gradient)
     assert weights[1]["w"].tolist() == weights[0]["w"].tolist()
+
+
+def test_a_checkpoint_without_the_optional_entries_is_restored_into_plain_copies(shared):
+    with DistributedOptimizer(COMM, {"w": np.ones(4)}, "sgd", 0.1) as optimizer, Store(COMM, shared) as store:
+        state = optimizer.state_dict()
+        store.save(1, {name: state[name] for name in state if name not in ("missed steps", "assigned learning rate")})
+        store.restore_newest(copies := {name: np.full(array.shape, 5, array.dtype) for name, array in state.items()})
+    assert all(np.array_equal(copies[name], state[name]) for name in state)

@@ -3,7 +3,9 @@
 import errno
 import signal
 from collections import deque, namedtuple
+from types import SimpleNamespace
 
+import ml_dtypes
 import numpy as np
 import pytest
 from mpi4py import MPI
@@ -58,6 +60,38 @@ def test_a_functional_loop_whose_entries_start_as_one_array_resumes_exactly(shar
                 recent.append(np.float32(gradient[0]) + sum(recent))
                 tick(run)
         return state["average"]["w"].tobytes(), state["grown"].tolist(), columns.tolist(), repr(recent)
+
+    assert_exact(train, shared, COMM)
+
+
+def test_a_meter_and_bfloat16_weights_are_restored_in_place(shared):
+    def train(folder, tick):
+        weights = np.ones(3, ml_dtypes.bfloat16)
+        run = Run(folder, weights=weights)
+        for _ in run.epochs(2):
+            meter = SimpleNamespace(total=0)
+            run.values.meter = vars(meter)
+            for i, _ in run.enumerate(range(4)):
+                weights += i
+                meter.total += weights[0]
+                tick(run)
+        return weights.tobytes(), repr(meter)
+
+    assert_exact(train, shared, COMM)
+
+
+@pytest.mark.soak
+def test_a_jax_loop_gets_its_arrays_and_keys_back(shared):
+    jax = pytest.importorskip("jax")
+
+    def train(folder, tick):
+        state = {"w": jax.numpy.ones(3, "bfloat16"), "key": jax.random.key(COMM.rank)}
+        run = Run(folder, state=state)
+        for _, indices in run.enumerate(hpcdist.DistributedSampler(COMM, 24, 6, epochs=2)):
+            state["key"], key = jax.random.split(state["key"])
+            state["w"] = state["w"].at[indices[0] % 3].add(jax.random.normal(key, (), "bfloat16"))
+            tick(run)
+        return repr(state)
 
     assert_exact(train, shared, COMM)
 

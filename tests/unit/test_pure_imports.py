@@ -83,6 +83,8 @@ NEED_MPI = (
     "gradients.reducer",
     "gradients.bucket_reducers",
     "gradients.trial",
+    *("loop.batches", "loop.driver", "loop.saver", "loop.storage"),
+    *("loop.torch_loader", "loop.torch_parts", "loop.torch_step"),  # they need torch
     "mpi.collective_errors",
     "mpi.cvars",
     "mpi.failures",

@@ -210,7 +210,7 @@ def restore(transport: MpiTransport, recovery: Recovery, into: Mapping[str, NDAr
     Each shard is read by one rank, which sends it to the others.
     """
     entries = recovery.manifest.arrays
-    into = {name: array for name, array in into.items() if not zeroed_if_absent(array, entries.get(name))}
+    into = {name: array for name, array in into.items() if not zeroed_if_absent(array, entries.get(name), name)}
     agree_on_arrays(transport.comm, entries, into, "the partner copies")
     landing = RestoreBuffers(into)
     on_all(transport.comm, lambda: _read_own(transport.rank, recovery, into, landing))

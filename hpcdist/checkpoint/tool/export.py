@@ -101,6 +101,12 @@ def default_pattern(checkpoint: Checkpoint) -> str | None:
     return model if any(name.startswith(f"{model}/") for name in names) else PROGRAMS_OWN
 
 
+def other_groups(checkpoint: Checkpoint, group: str | None) -> list[str]:
+    """Return the top-level groups of a checkpoint besides `group`, if that is one."""
+    groups = {name.partition("/")[0] for name in matching(checkpoint, PROGRAMS_OWN)}
+    return sorted(groups - {group}) if group in groups else []
+
+
 def nbytes_of(checkpoint: Checkpoint, names: list[str]) -> int:
     """Return the total size in bytes of the named arrays."""
     return sum(entry_nbytes(checkpoint.manifest.arrays[name]) for name in names)
