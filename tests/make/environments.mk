@@ -173,13 +173,29 @@ file-systems:
 	$(call debian,tc mfsmaster mfschunkserver mfsmount glusterd glusterfs,\
 	    iproute2 fuse3 moosefs-master moosefs-chunkserver moosefs-client glusterfs-server glusterfs-client)
 
-.PHONY: soft-roce
-soft-roce:
-	$(call debian,qemu-system-x86_64 rdma depmod /usr/share/doc/busybox-static /etc/libibverbs.d/rxe.driver \
-	    /usr/lib/x86_64-linux-gnu/librdmacm.so.1,qemu-system-x86 iproute2 kmod busybox-static ibverbs-providers librdmacm1)
+.PHONY: qemu soft-roce nfs-libraries
+qemu:
+	$(call debian,qemu-system-x86_64 ip depmod /usr/share/doc/busybox-static,qemu-system-x86 iproute2 kmod busybox-static)
 
-$(abspath $(BUILDS))/rdma/initrd: tests/rdma/build_kernel.sh | soft-roce
-	$< $(@D)
+soft-roce: qemu
+	$(call debian,/etc/libibverbs.d/rxe.driver /usr/lib/x86_64-linux-gnu/librdmacm.so.1,ibverbs-providers librdmacm1)
+
+$(abspath $(BUILDS))/rdma/initrd: tests/support/guest/build_kernel.sh | soft-roce
+	$< $(@D) crc32_generic rdma_rxe rdma_ucm
+
+$(abspath $(BUILDS))/nfs/initrd: tests/support/guest/build_kernel.sh | qemu
+	$< $(@D) veth loop crc32c_generic ext4 nfsd nfsv3 nfsv4
+
+NFS_LIBRARIES := libtirpc3 libwrap0 libcap2 libevent-core-2.1-7 libsqlite3-0
+nfs-libraries: qemu
+	$(call debian,mkfs.ext4 $(NFS_LIBRARIES:%=/usr/share/doc/%),e2fsprogs $(NFS_LIBRARIES))
+
+# These packages are only unpacked, because installing them would start their services on this machine.
+$(abspath $(BUILDS))/nfs/tools/.unpacked: | nfs-libraries
+	mkdir -p $(@D)
+	cd $(@D) && apt-get download nfs-kernel-server nfs-common rpcbind libtirpc-common netbase
+	cd $(@D) && for package in *.deb; do dpkg-deb --extract $$package . && rm $$package || exit 1; done
+	touch $@
 
 extensions: $(STAMP)
 	HPCDIST_COMPILED=1 $(BIN)/python $(PIP) --no-compile --no-deps --editable .

@@ -9,7 +9,7 @@ SOAK = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
 .PHONY: soak generated-runs large-jobs mutants outside-suites random-calls crash-report replica-trials fault-report worker-trials island-kills
 soak: test-soak builds-soak native-soak torch-soak generated-runs cupy-soak torch-cuda-soak outside-suites random-calls crash-report replica-trials fault-report \
     worker-trials island-kills large-jobs generated-programs host-trials cluster-trials slow-host-trials storage-soak storage-trials \
-    generated-loops test-rdma release-behaviour
+    generated-loops test-rdma test-nfs release-behaviour
 	$(MAKE) --no-print-directory release-behaviour RELEASE=0b673a2
 	$(MAKE) --no-print-directory release-behaviour RELEASE=f32bfe4
 	$(MAKE) --no-print-directory release-behaviour RELEASE=1e1522c
@@ -31,6 +31,11 @@ RDMA_KERNEL := $(if $(filter x86_64,$(shell uname -m)),$(abspath $(BUILDS))/rdma
 .PHONY: test-rdma
 test-rdma: $(STAMP) $(RDMA_KERNEL:%=%/initrd)
 	HPCDIST_RDMA_KERNEL=$(RDMA_KERNEL) $(BIN)/python -m pytest -q $(or $(TESTS),tests/rdma)
+
+NFS_KERNEL := $(RDMA_KERNEL:%/rdma=%/nfs)
+.PHONY: test-nfs
+test-nfs: $(STAMP) $(NFS_KERNEL:%=%/initrd) $(NFS_KERNEL:%=%/tools/.unpacked)
+	HPCDIST_NFS_KERNEL=$(NFS_KERNEL) $(BIN)/python -m pytest -q $(or $(TESTS),tests/nfs)
 
 RUNS ?= 500
 generated-runs: $(TORCH)/.installed

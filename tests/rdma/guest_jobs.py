@@ -1,27 +1,12 @@
-"""Run the MPI jobs in the guest, with one rank on each host name.
+"""The guest's program: add a Soft-RoCE port, and run the MPI jobs."""
 
-Imports take most of the time under emulation, so this process makes them once and forks the ranks. mpirun starts only
-placeholders. Each rank takes over the environment and the host name of one.
-"""
-
-import ctypes
-import fcntl
-import gc
-import importlib
 import os
-import signal
 import subprocess
-import sys
 from functools import partial
-from pathlib import Path
 
-import mpi4py
+from support.guest.mpi_jobs import TCP, preload, run_job
 
-JOB = Path("/job")
-SECONDS = 900  # for one job
-SETTINGS = {
-    "HPCDIST_TIMEOUT": str(SECONDS),
-    "OMPI_MCA_mpi_yield_when_idle": "1",
+UCX_SETTINGS = {
     "UCX_TLS": "rc_verbs,ud_verbs,self",
     "UCX_RNDV_THRESH": "8k",  # small buffers are then registered, as large ones always are
     "UCX_UD_TIMEOUT": "30m",
@@ -35,65 +20,12 @@ VERBS = {
     "OMPI_MCA_opal_common_ucx_tls": "any",  # by default, Open MPI declines UCX on Soft-RoCE
     "OMPI_MCA_opal_common_ucx_devices": "any",
 }
-TCP = {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "self,tcp", "OMPI_MCA_osc": "^ucx"}
-
-
-def become_rank(placeholder, program, report):
-    """Run `program` as the rank that mpirun has started as the process `placeholder`, and exit."""
-    from mpi4py import MPI
-
-    signal.alarm(SECONDS)
-    variables = Path(f"/proc/{placeholder}/environ").read_text().rstrip("\0").split("\0")
-    os.environ.update(variable.split("=", 1) for variable in variables)
-    with Path(f"/proc/{placeholder}/ns/uts").open() as namespace:
-        assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
-    MPI.Init_thread()
-    program(report)
-    sys.exit()
-
-
-def run_job(name, size, transport, program):
-    """Run `program` on `size` hosts, and write the ranks' exit codes to NAME.codes."""
-    print(f"== {name}")
-    lock = os.open("/run/job", os.O_CREAT)
-    fcntl.flock(lock, fcntl.LOCK_EX)
-    hosts = ",".join(f"host{rank}" for rank in range(size))
-    command = ["mpirun", "--allow-run-as-root", "--bind-to", "none", "--host", hosts]
-    command += ["sh", "-c", "echo $$; flock /run/job true; exit"]
-    mpirun = subprocess.Popen(command, env=os.environ | transport, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
-    ranks = []
-    for placeholder in [int(mpirun.stdout.readline()) for _ in range(size)]:
-        if not (rank := os.fork()):
-            become_rank(placeholder, program, JOB / f"{name}.json")
-        ranks.append(rank)
-    codes = wait_for(ranks)
-    fcntl.flock(lock, fcntl.LOCK_UN)
-    mpirun.communicate()
-    (JOB / f"{name}.codes").write_text(str(codes))
-
-
-def wait_for(ranks):
-    """Return the exit codes of these processes. Kill them if any child fails, because mpirun cannot."""
-    codes = {}
-    while running := set(ranks) - codes.keys():
-        if any(codes.values()):
-            for rank in running:
-                os.kill(rank, signal.SIGKILL)
-        child, status = os.wait()
-        codes[child] = os.waitstatus_to_exitcode(status)
-    return [codes[rank] for rank in ranks]
 
 
 def main():
-    os.environ.update(SETTINGS)
-    mpi4py.rc(initialize=False, finalize=True)
-    gc.disable()
-    import rank_programs
-
-    for module in (JOB / "modules.txt").read_text().split():
-        importlib.import_module(module)
-    gc.freeze()
-    gc.enable()
+    subprocess.run(["rdma", "link", "add", "rxe0", "type", "rxe", "netdev", "eth0"], check=True)
+    os.environ.update(UCX_SETTINGS)
+    rank_programs = preload("rank_programs")
     run_job("verbs", 3, VERBS, rank_programs.collectives_and_training)
     run_job("tcp", 3, TCP, partial(rank_programs.collectives_and_training, kind="ordinary"))
     run_job("failed_send", 2, VERBS, rank_programs.failed_send)

@@ -6,7 +6,6 @@ As a script, this runs outside the guest. It writes the reference and the list o
 import json
 import os
 import shutil
-import sys
 import time
 from functools import partial
 from pathlib import Path
@@ -14,9 +13,9 @@ from pathlib import Path
 import numpy as np
 from mpi4py import MPI
 from support import buffer_kinds
+from support.guest.mpi_jobs import record_imports, run_training
 
 import hpcdist
-from hpcdist.cli.main import main
 
 COMM = MPI.COMM_WORLD
 MODEL = Path(__file__).with_name("line_model.py")
@@ -28,14 +27,9 @@ def sent_packets():
 
 
 def train(out, steps):
-    sys.modules["matplotlib"] = None  # its import is slow in the guest, and training only notes its absence
     options = ["--model", f"{MODEL}:Line", "--data", f"{MODEL}:data", "--out", out, "--steps", str(steps)]
     options += ["--algorithm", "ring", "--seed", "1", "--lr-schedule", "constant"]
-    try:
-        main(["train", *options, "--checkpoint-every", "2", "--resume", "auto"])
-    except SystemExit as end:
-        if end.code:
-            raise
+    run_training(*options, "--checkpoint-every", "2", "--resume", "auto")
 
 
 def collectives_and_training(report, kind="", count_packets=sent_packets):
@@ -83,5 +77,4 @@ def failed_send(report):
 if __name__ == "__main__":
     collectives_and_training(Path("reference.json"), count_packets=lambda: 0)
     if COMM.rank == 0:
-        modules = [name for name in sys.modules if name.startswith(("hpcdist.", "numpy.random"))]
-        Path("modules.txt").write_text("\n".join(modules))
+        record_imports()

@@ -9,7 +9,7 @@ import pytest
 from line_model import UNUSED_WEIGHTS
 from support.buffer_kinds import COUNT
 from support.commands import run_in
-from virtual_machine import ROOT, run_in_guest
+from support.guest.virtual_machine import ROOT, run_in_guest
 
 KERNEL = os.environ.get("HPCDIST_RDMA_KERNEL")
 HERE = Path(__file__).parent
@@ -30,7 +30,7 @@ def report_of(tmp_path_factory):
     command = sys.executable, "-m", "hpcdist", "run", "-n", "3", "--", sys.executable, HERE / "rank_programs.py"
     code, output = run_in(folder, *command, HPCDIST_TOPOLOGY="node=1", PYTHONPATH=f"{ROOT}:{ROOT}/tests")
     assert code == 0, output
-    console = run_in_guest(Path(KERNEL), folder, HERE / "guest_jobs.py", SECONDS)
+    console = run_in_guest(Path(KERNEL), folder, [HERE / "guest_jobs.py"], SECONDS, shares=["/etc/libibverbs.d"])
 
     def read(job, suffix="json"):
         codes = folder / f"{job}.codes"

@@ -1,4 +1,4 @@
-"""Run a Python program in a QEMU guest that has a Soft-RoCE port, and whose link leads nowhere.
+"""Run a Python program in a QEMU guest whose network link leads nowhere.
 
 The guest sees this machine's /usr, Python and checkout read-only, and the job's folder as /job. It needs no KVM.
 """
@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 # Ranks that poll would take most of the one emulated core from the rank that has work.
 SLEEPING_YIELD = "#include <unistd.h>\nint sched_yield(void) { return usleep(3000); }\n"
@@ -42,17 +42,19 @@ hostname host0
 ip link set lo up
 ip link set eth0 mtu 4200 up
 ip address add 10.9.0.1/24 dev eth0
-chroot . /usr/bin/rdma link add rxe0 type rxe netdev eth0
 ulimit -l unlimited
 chroot . /usr/bin/env --chdir /tmp {command}
 """
 KERNEL_OPTIONS = "console=ttyS0 quiet panic=-1 mitigations=off norandmaps nowatchdog no_timer_check tsc=reliable"
 
 
-def run_in_guest(kernel, folder, program, seconds):
-    """Boot the files that build_kernel.sh has put in `kernel`, run `program`, and return the console's output."""
+def run_in_guest(kernel, folder, program, seconds, shares=()):
+    """Boot the files that build_kernel.sh has put in `kernel`, run `program`, and return the console's output.
+
+    `program` lists a script and its arguments. The guest also sees the folders `shares`, read-only.
+    """
     prefix = Path(sys.prefix).resolve()
-    shared = sorted({Path("/usr"), Path("/etc/libibverbs.d"), Path(sys.base_prefix), prefix, ROOT})
+    shared = sorted({Path("/usr"), Path(sys.base_prefix), prefix, ROOT, *map(Path, shares)})
     _write_job(folder, shared, prefix, program)
     command = ["qemu-system-x86_64", "-accel", "tcg", "-cpu", "Nehalem", "-smp", "1", "-m", "2048"]
     command += ["-nodefaults", "-no-reboot", "-display", "none", "-serial", "file:console.log"]
@@ -81,5 +83,5 @@ def _write_job(folder, shared, prefix, program):
         "PRTE_MCA_plm_ssh_agent=/job/remote-shell",
     ]
     shares = "\n".join(shlex.join(["share", f"share{tag}", str(path)]) for tag, path in enumerate(shared))
-    command = shlex.join([*variables, "python", "-u", str(program)])
+    command = shlex.join([*variables, "python", "-u", *map(str, program)])
     (folder / "boot").write_text(BOOT.format(shares=shares, command=command))

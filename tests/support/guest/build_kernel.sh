@@ -1,6 +1,6 @@
 #!/bin/bash
-# Usage: build_kernel.sh FOLDER. Download Debian's kernel, without installing it, and write FOLDER/vmlinuz and
-# FOLDER/initrd. The initrd has BusyBox and the modules for 9p and Soft-RoCE, and runs the `boot` of the share "job".
+# Usage: build_kernel.sh FOLDER MODULE... Download Debian's kernel, without installing it, and write FOLDER/vmlinuz and
+# FOLDER/initrd. The initrd has BusyBox, loads 9p and each MODULE, and runs the `boot` of the share "job".
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
 mkdir -p "$1"
@@ -21,7 +21,7 @@ cp "$(command -v busybox)" root/bin
     echo '#!/bin/busybox sh'
     echo '/bin/busybox --install -s /bin'
     modprobe --dirname kernel --set-version "$version" --show-depends --all \
-        virtio_pci virtio_net 9pnet_virtio 9p crc32_generic rdma_rxe rdma_ucm |
+        virtio_pci virtio_net 9pnet_virtio 9p "${@:2}" |
         awk '$1 == "insmod" && !seen[$2]++ {print $2}' |
         while read -r module; do
             cp "$module" root/modules
