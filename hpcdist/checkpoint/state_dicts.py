@@ -29,7 +29,7 @@ from hpcdist.device import accelerator_of
 OUTLINE = "__outline__"
 OUTLINE_FORMAT = 2  # an outline without a number has format 1, which has only the keys `FIRST_KEYS`
 FIRST_KEYS = frozenset({"dict", "list", "tuple", "value", "array", "whole", "torch"})
-TYPE_KEYS = frozenset({"format", "type", "fields", "maxlen", "on"})  # they give the class of a value, not its content
+TYPE_KEYS = frozenset({"format", "type", "fields", "maxlen", "on", "order"})  # a value's form, and not its content
 PLAIN_VALUES = (bool, int, float, str, type(None))
 OPTIONAL_ENTRIES = ("assigned learning rate", "missed steps")  # known by name too, since `np.copy` drops `ZeroIfAbsent`
 
@@ -71,13 +71,23 @@ def inner(leaf: Any) -> Any:
     return leaf.values if isinstance(leaf, PerRank | Sharded | Shard) else leaf
 
 
-def describe_array(array: Any) -> dict[str, str]:
-    """Return the entries of a node that give an array's library and device. A NumPy array has none."""
+def describe_array(array: Any) -> dict[str, Any]:
+    """Return the entries of a node that give an array's library, device and memory order, unless they are NumPy's."""
+    entries: dict[str, Any] = {}
     if is_tensor(array):
-        device = {} if array.device.type == "cpu" else {"on": array.device.type}
-        return {"torch": str(array.dtype).removeprefix("torch."), **device}
-    library = type(array).__module__.partition(".")[0].removesuffix("lib")
-    return {"on": library} if library in ("cupy", "jax") else {}
+        entries["torch"] = str(array.dtype).removeprefix("torch.")
+        if array.device.type != "cpu":
+            entries["on"] = array.device.type
+        strides = array.stride()
+    else:
+        if (library := type(array).__module__.partition(".")[0].removesuffix("lib")) in ("cupy", "jax"):
+            entries["on"] = library
+        strides = array.strides if hasattr(array, "flags") and not array.flags.c_contiguous else ()
+    # A fused optimizer needs its state in the order of its parameter, such as channels last.
+    order = sorted(range(len(strides)), key=lambda axis: (-abs(strides[axis]), array.shape[axis] == 1))
+    if [*strides] != sorted(strides, reverse=True) and 0 not in strides:
+        entries["order"] = order
+    return entries
 
 
 # --- outlines ---
@@ -358,7 +368,8 @@ class Destinations:
         if "torch" not in node:
             return np.empty(entry.shape, entry.dtype)
         torch = import_module("torch")
-        return torch.empty(entry.shape, dtype=getattr(torch, node["torch"]), device="cpu")
+        order = node.get("order", [*range(len(entry.shape))])
+        return torch.empty_permuted(entry.shape, order, dtype=getattr(torch, node["torch"]), device="cpu")
 
     def finish(self) -> None:
         """Complete the nested state after `arrays` has been filled. Collective if a DTensor must be redistributed."""

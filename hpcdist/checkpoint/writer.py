@@ -11,7 +11,7 @@ import logging
 import os
 import shutil
 from collections.abc import Collection, Iterable, Sequence
-from functools import cache, partial
+from functools import partial
 from itertools import chain, count
 from pathlib import Path
 
@@ -22,6 +22,8 @@ from hpcdist.util.atomic_files import drafts_of, fsync, write_text
 from hpcdist.util.storage import exists, is_dir, matching, may_write, patiently, resolved
 
 logger = logging.getLogger(__name__)
+
+_UNREMOVABLE: set[Path] = set()
 
 
 def claim(directory: Path) -> Fence:
@@ -190,9 +192,10 @@ def _delete(path: Path) -> bool:
     return True
 
 
-@cache
 def _warn_once(path: Path, why: str | None) -> None:
-    logger.warning("hpcdist: %s cannot be removed, and keeps its space: %s", path, why)
+    if path not in _UNREMOVABLE:
+        _UNREMOVABLE.add(path)
+        logger.warning("hpcdist: %s cannot be removed, and keeps its space: %s", path, why)
 
 
 def leftovers(directory: Path, token: str = "") -> list[Path]:

@@ -122,10 +122,14 @@ def _bytes_of(array: Any) -> bytes:
 
 
 def _placed(array: Any, node: Node) -> Any:
-    """Return a restored host array in the library and on the kind of device that it was saved from."""
+    """Return a restored host array in the library, on the kind of device and in the order that it had."""
     place = node.get("on")
     if place == "cuda":
         return array.cuda() if import_module("torch").cuda.is_available() else array
-    if place in ("cupy", "jax"):
-        return import_module("cupy" if place == "cupy" else "jax.numpy").asarray(array)
-    return array
+    if is_tensor(array):
+        return array
+    if place == "jax":
+        return import_module("jax.numpy").asarray(array)
+    order = node.get("order", [*range(array.ndim)])
+    library = import_module("cupy") if place == "cupy" else np
+    return library.asarray(array.transpose(order), order="C").transpose(np.argsort(order).tolist())

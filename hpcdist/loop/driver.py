@@ -220,7 +220,7 @@ class Driver:
 
     # --- the inner loop ---
 
-    def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]:
+    def enumerate(self, loader: Any, start: int) -> Iterator[tuple[int, Any]]:
         """See `Run`."""
         if not self._is_in_epoch:
             self._begin(None)
@@ -233,14 +233,14 @@ class Driver:
         source = self._source = or_argument_error(self._comm, lambda: self._source_of(loader))
         if self._count is not None:
             expected = self._seek(source)
-            return Counted(self._batches(source, expected), source.remaining())
+            return Counted(self._batches(source, expected, start), source.remaining())
         is_complete = self._is_complete(source)
         self._announce(is_complete)
         if is_complete:
             self.finish()
             return Counted(iter(()), 0)
         expected = self._seek(source)
-        return Counted(self._only_loop(source, expected), source.remaining())
+        return Counted(self._only_loop(source, expected, start), source.remaining())
 
     def _source_of(self, loader: Any) -> Source:
         epoch = Epoch(None if self._count is None else self._epoch, self._count or 1, self._seeds, self._warn)
@@ -290,12 +290,12 @@ class Driver:
         self._samples = source.samples
         return record["next batch"] if is_alike else None
 
-    def _only_loop(self, source: Source, expected: str | None) -> Iterator[tuple[int, Any]]:
+    def _only_loop(self, source: Source, expected: str | None, start: int) -> Iterator[tuple[int, Any]]:
         with self._hooks:
-            yield from self._batches(source, expected)
+            yield from self._batches(source, expected, start)
             self.finish()
 
-    def _batches(self, source: Source, expected: str | None) -> Iterator[tuple[int, Any]]:
+    def _batches(self, source: Source, expected: str | None, start: int) -> Iterator[tuple[int, Any]]:
         for drawn in source.batches():
             if self._is_closed:
                 return
@@ -315,7 +315,7 @@ class Driver:
             self._samples += drawn.samples
             self._open_step = self.step
             try:
-                yield self._index - 1, drawn.batch
+                yield start + self._index - 1, drawn.batch
             finally:
                 self._open_step = 0
         if not self._is_closed:
@@ -364,7 +364,7 @@ class Driver:
         if self._has_begun:
             if self.step > self._saver.saved_step:
                 self._save(None, is_final=True)
-            self._seeds.apply("end")
+            self._seeds.begin_epoch(-1)  # for the code below the loop
         self._close()
 
     def _close(self) -> None:

@@ -93,23 +93,27 @@ class Run:
         """
         return self._driver.epochs(count)
 
-    def enumerate(self, loader: Iterable[T]) -> Iterator[tuple[int, T]]:
+    def enumerate(self, loader: Iterable[T], start: int = 0) -> Iterator[tuple[int, T]]:
         """Yield the number and the content of each remaining batch of the epoch, as `enumerate(loader)` does.
 
         Call this once in each epoch, for the training data. Without `epochs`, it is the run's only loop.
 
         Args:
             loader: A PyTorch `DataLoader`, an `hpcdist.DistributedSampler`, a sequence or any other iterable.
+            start: The number of an epoch's first batch.
 
         Raises:
             DivergedError: On all ranks, if a part is no longer finite when a checkpoint is due.
             StorageError: On all ranks, if a checkpoint cannot be written.
             SystemExit: With code 85, after a signal and a checkpoint.
         """
-        return self._driver.enumerate(loader)
+        return self._driver.enumerate(loader, start)
 
     def finish(self) -> None:
-        """End the run with a last checkpoint after a `break`. A loop that reaches its end has done this already."""
+        """End the run with a last checkpoint after a `break`. A loop that reaches its end has done this already.
+
+        If no loop has begun, as in a script that only evaluates, this saves nothing and restores the signal handlers.
+        """
         self._driver.finish()
 
 

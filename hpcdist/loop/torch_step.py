@@ -141,7 +141,7 @@ class StepState(Part):
         ):
             if buckets and not ddp.static_graph and not _final_buckets(ddp):
                 _lay_out(ddp, buckets)
-            is_alike = not ddp.static_graph and (not buckets or _final_buckets(ddp) == buckets)
+            is_alike = not ddp.static_graph and (not buckets or sorted(_final_buckets(ddp) or []) == sorted(buckets))
             if not is_alike and ddp.process_group.size() > 2:  # a sum of two does not depend on their order
                 why = "static_graph=True" if ddp.static_graph else "other settings"
                 self._warn(f"with {why}, DDP's buckets differ after a resume, which can change the rounding of sums")

@@ -92,6 +92,24 @@ def test_loops_resume_exactly_without_a_warning(shared_folder, caplog, name):
     assert "warning" not in caplog.text
 
 
+def test_a_fused_optimizer_with_channels_last_resumes_exactly(shared_folder):
+    def loop(folder, tick):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Conv2d(1, 2, 2), nn.Conv2d(2, 3, 2), nn.Conv2d(3, 2, 1))
+        optimizer = torch.optim.Adam(model.to(memory_format=torch.channels_last).parameters(), fused=True)
+        run = hpcdist.Run(folder, model=model, optimizer=optimizer)
+        for step, x in run.enumerate(torch.randn(8, 1, 1, 4, 4)):
+            run.values.setdefault("columns", np.full((2, 3), step, order="F"))
+            optimizer.zero_grad()
+            model(x).square().sum().backward()
+            optimizer.step()
+            tick(run)
+        moments = [state["exp_avg"] for state in optimizer.state.values()]
+        return [(moment.tolist(), moment.stride()) for moment in moments], run.values.columns.strides
+
+    assert_exact(loop, shared_folder, COMM)
+
+
 def test_a_resume_reads_no_earlier_sample_and_its_export_loads(shared_folder):
     stopped(train, shared_folder, 8, COMM)
     result = finished(train, shared_folder)

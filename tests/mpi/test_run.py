@@ -71,7 +71,8 @@ def test_a_meter_and_bfloat16_weights_are_restored_in_place(shared):
         for _ in run.epochs(2):
             meter = SimpleNamespace(total=0)
             run.values.meter = vars(meter)
-            for i, _ in run.enumerate(range(4)):
+            for i, batch in run.enumerate(range(4), 1):
+                assert i == batch + 1
                 weights += i
                 meter.total += weights[0]
                 tick(run)
