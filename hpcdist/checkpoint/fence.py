@@ -148,7 +148,7 @@ class Fence:
             raise FencedOut(
                 f"{self.directory} has been taken over by another run (process {owner['process']} on "
                 f"{owner['host']}, job {owner['job']}, since {owner['time']}), so this run must stop; "
-                "to run both, give each its own --checkpoint-dir"
+                "to run both, give each its own directory (for hpcdist train, --out and --checkpoint-dir)"
             )
         return owner
 

@@ -121,7 +121,8 @@ def _rename(fence: Fence, old: Path, new: Path, commits: bool = False) -> None:
 
 def _refuse_to_replace(final: Path) -> None:
     if exists(final):
-        raise FileExistsError(f"{final} already exists; a committed checkpoint is never overwritten")
+        advice = "to go back, move the later checkpoints away, or save to another directory"
+        raise FileExistsError(f"{final} already exists; a committed checkpoint is never overwritten; {advice}")
 
 
 def refuse_to_go_back(directory: Path, step: int) -> None:
@@ -187,7 +188,8 @@ def _delete(path: Path) -> bool:
             lambda: shutil.rmtree(path) if is_dir(path) and not path.is_symlink() else path.unlink(missing_ok=True)
         )
     except OSError as error:  # NFS keeps the files that are still open, and the next prune tries again
-        _warn_once(path, error.strerror)
+        if error.errno != errno.ENOENT:  # the job that was writing it is removing it too
+            _warn_once(path, error.strerror)
         return False
     return True
 

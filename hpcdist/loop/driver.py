@@ -23,7 +23,7 @@ from hpcdist.checkpoint.restoring import or_argument_error
 from hpcdist.errors import STOPPED, ArgumentError
 from hpcdist.loop.batches import Drawn, Epoch, Source, fingerprint, source_of
 from hpcdist.loop.parts import Part, Scores, named_objects, part_of
-from hpcdist.loop.saver import Poll, Saver
+from hpcdist.loop.saver import Poll, Saver, exiting_unless_polled
 from hpcdist.loop.seeds import Seeds, is_generator
 from hpcdist.loop.storage import STEP_STATE, RunStore
 from hpcdist.mpi.collective_errors import agree, agree_on
@@ -86,6 +86,8 @@ class Driver:
         self._optimizers = [part.given for part in self._parts.values() if isinstance(part.given, DistributedOptimizer)]
         with ExitStack() as hooks:
             self._poll = hooks.enter_context(Poll(comm))
+            self._before_loop = hooks.enter_context(ExitStack())
+            self._before_loop.enter_context(exiting_unless_polled())
             self._store = RunStore(comm, directory, self._agreed_count("keep", keep, 1), self._parts, self._warn)
             self._resumed = self._store.restore_parts()  # the checkpoint, until the loop has reached its position
             self._hooks = hooks.pop_all()
@@ -146,6 +148,12 @@ class Driver:
                 "a Run has one loop: call run.epochs() once, and run.enumerate() within it. For another phase of "
                 "training, create another Run with its own folder"
             )
+        if count is None and self._stored.get("has epochs"):
+            raise ArgumentError(
+                f"the run in {self._store.directory} has epochs, so call run.enumerate() within run.epochs(); to "
+                "evaluate it, iterate over the loader directly"
+            )
+        self._before_loop.close()
         self._has_begun = True
         self._count = count
         seeds: dict[str, int] = {}
@@ -339,6 +347,7 @@ class Driver:
         """Save the run as it is before the `upcoming` batch. Exit afterwards if a signal has asked for that."""
         position = {"epoch": self._epoch, "batch": self._index, "samples": self._samples, "in epoch": bool(upcoming)}
         shared: dict[str, Any] = {**position, "model": self._torch and self._torch.model}
+        shared["has epochs"] = self._count is not None
         if is_final:
             shared["finished"] = self._length if self._count is None else self._count
         own = {

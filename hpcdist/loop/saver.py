@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import os
+import signal
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import wraps
+from types import FrameType
 from typing import Any
 
 from hpcdist.checkpoint.frequency import Frequency
 from hpcdist.collectives.stop_signal import StopSignal
-from hpcdist.errors import ArgumentError, StorageError
+from hpcdist.errors import STOPPED, ArgumentError, StorageError
 from hpcdist.launch.restarts.reports import AGENT, report_step
 from hpcdist.loop.storage import RunStore
+from hpcdist.util.signals import handled
 
 BUDGET = 0.01  # the share of the run time that saving by time may take
 MTBF = 24 * 3600.0  # the assumed seconds between failures
+UNTIL_LOOP = 5.0  # seconds after a SIGTERM within which a loop must begin
 SHORTEST = 60.0  # seconds between saves by time
 
 
@@ -29,6 +36,26 @@ class Poll(StopSignal):
             self._requests[index] = flag
         self.received()
         return self._requests.tolist()
+
+
+@contextmanager
+def exiting_unless_polled() -> Iterator[None]:
+    """Let SIGTERM end a process that stays in this block, such as one that has only restored a run to evaluate it."""
+    note_request: Any = signal.getsignal(signal.SIGTERM)
+    timer = threading.Timer(UNTIL_LOOP, os._exit, [STOPPED])  # nothing is unsaved yet
+    timer.daemon = True
+
+    @wraps(note_request)
+    def handle(number: int, frame: FrameType | None) -> None:
+        note_request(number, frame)
+        with suppress(RuntimeError):  # it has been started already
+            timer.start()
+
+    try:
+        with handled([signal.SIGTERM], handle):
+            yield
+    finally:
+        timer.cancel()
 
 
 class Saver:

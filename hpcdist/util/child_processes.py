@@ -105,7 +105,8 @@ def sheltering_workers() -> Iterator[None]:
     inherited = signal.getsignal(signal.SIGTERM)
 
     def end_forked(number: int, frame: FrameType | None) -> None:
-        if os.getpid() != rank and signal.getsignal(signal.SIGTERM) == inherited:
+        handler = signal.getsignal(signal.SIGTERM)
+        if os.getpid() != rank and getattr(handler, "__wrapped__", handler) == inherited:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
 

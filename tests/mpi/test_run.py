@@ -239,3 +239,13 @@ def test_torchrun_is_refused_with_the_command_to_use(shared, monkeypatch):
     monkeypatch.setenv("WORLD_SIZE", "2")
     with pytest.raises(hpcdist.LaunchError, match="hpcdist run -n 2 -- python"):
         Run(shared)
+
+
+def test_an_evaluation_through_enumerate_is_refused_before_it_takes_the_run_over(shared):
+    stopped(counting, shared, 3, COMM)
+    owner = (shared / "OWNER").read_text()
+    run = Run(shared)
+    with pytest.raises(ArgumentError, match="iterate over the loader directly"):
+        run.enumerate(range(2))
+    run.finish()
+    assert (shared / "OWNER").read_text() == owner

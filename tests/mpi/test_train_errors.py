@@ -73,6 +73,23 @@ def test_takeover_by_another_run_raises_on_all_ranks(shared: Path, monkeypatch: 
     assert not (shared / "summary.json").exists()
 
 
+def test_a_run_without_an_interval_notices_a_takeover_before_its_end(shared, monkeypatch):
+    step = Trainer.step
+    taken = []
+
+    def replaced(trainer, stop):
+        taken.append(trainer.completed_steps)
+        if trainer.completed_steps == 3 and COMM.rank == 0:
+            Fence(shared / "checkpoints")
+        return step(trainer, stop)
+
+    monkeypatch.setattr(Trainer, "step", replaced)
+    monkeypatch.setattr("hpcdist.train.output.record.REFRESH", 0)
+    with pytest.raises(AgreedError, match="taken over by another run"):
+        train(shared, checkpoint_every=0)
+    assert len(taken) <= 6
+
+
 def test_a_run_that_was_taken_over_leaves_the_best_checkpoint(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     step = Trainer.step
 

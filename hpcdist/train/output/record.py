@@ -140,6 +140,7 @@ class RecordWriter:
     def __init__(self, out: Path, fence: Fence, record: RunRecord, launch: LaunchEntry) -> None:
         self._out = out
         self._fence = fence
+        self.is_taken_over = False
         self._record = record
         self._launch = launch
         self._step = launch.last_step
@@ -177,7 +178,7 @@ class RecordWriter:
             with self._fence.held():
                 self._write()
         except FencedOut:
-            pass  # the record belongs to the new owner, and the next save reports the takeover
+            self.is_taken_over = True  # the record belongs to the new owner
         except (OSError, ValueError) as error:
             logger.warning("hpcdist: %s was not updated: %s", self._out / RECORD, error)
 

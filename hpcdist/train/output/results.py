@@ -116,6 +116,11 @@ class Results:
         """Print a line about the latest step, followed by `details`."""
         self._display.progress(details)
 
+    @property
+    def failed(self) -> bool:
+        """Whether the log cannot be written, or another job has taken the run over. The next save raises the error."""
+        return self.log.failed or self._record.is_taken_over
+
     def secure(self) -> None:
         """Flush the log before a checkpoint, and warn of what a purge by age has taken or may soon take."""
         self.log.sync()

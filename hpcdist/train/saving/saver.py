@@ -50,7 +50,7 @@ class Saver:
     @property
     def failed(self) -> bool:
         """Whether this rank failed to write the log or a checkpoint. The next `save` or `wait` raises the error."""
-        return self._store.failed or bool(self._results and self._results.log.failed)
+        return self._store.failed or bool(self._results and self._results.failed)
 
     def due(self) -> bool:
         """Return whether a checkpoint is scheduled after the current step."""
