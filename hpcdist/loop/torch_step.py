@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.hooks import unserializable_hook
 
 from hpcdist.checkpoint import nested
 from hpcdist.checkpoint.finite import memory_of
@@ -47,7 +48,8 @@ class StepState(Part):
         self._wrappers = [*dict.fromkeys(layer for layer in layers if isinstance(layer, DistributedDataParallel))]
         self._buckets: dict[int, list[list[int]]] = {}  # of each wrapper that has laid them out for good
         self._stepped: weakref.WeakSet[Any] = weakref.WeakSet()
-        self._first_gradients: list[Any] = []
+        self._probes: list[Any] = []  # hooks that show whether the first batch had a backward pass
+        self._has_run_backward = False
         self._settings = {  # as the script gives them, before any restore or step
             f"{key} of {name}": [group.get(f"initial_{key}", group.get(key)) for group in optimizer.param_groups]
             for name, optimizer in self.optimizers.items()
@@ -168,22 +170,25 @@ class StepState(Part):
     def before_batch(self, number: int) -> None:
         """Check the loop before this process's batch `number`, counted from 0."""
         if number == 0:
-            self._first_gradients = self._gradient_versions()
+            trained = (parameter for parameter in self._parameters().values() if parameter.requires_grad)
+            self._probes = [parameter.register_hook(self._note_backward) for parameter in trained]
         elif number == 1:
             self._check_first_batch()
             self.check_parts()
 
+    @unserializable_hook
+    def _note_backward(self, gradient: torch.Tensor) -> None:
+        self._has_run_backward = True
+
     def _check_first_batch(self) -> None:
+        for probe in self._probes:
+            probe.remove()
         is_visible = self.optimizers and not any(map(is_sharded, self._parameters().values()))
-        if is_visible and self._gradient_versions() == self._first_gradients:
+        if is_visible and not (self._has_run_backward or self.updates):
             self._warn(
                 "the loop asked for a second batch before any backward pass. If a prefetcher reads ahead in "
                 "run.enumerate(), each resume loses its batches; leave the prefetching to the loader"
             )
-
-    def _gradient_versions(self) -> list[Any]:
-        gradients = (parameter.grad for parameter in self._parameters().values())
-        return [self.updates, *(None if each is None else (id(each), each._version) for each in gradients)]
 
     def check_parts(self) -> None:
         """Warn of the optimizers, schedulers, parameters and DDP wrappers that the run was not given."""

@@ -176,6 +176,15 @@ def test_an_ignored_learning_rate_and_a_replaced_optimizer_are_reported(shared_f
     assert "only between epochs" in log
 
 
+def test_a_first_step_that_a_loss_scaler_skips_is_not_taken_for_a_prefetcher(shared_folder, caplog):
+    model = DDP(network())
+    optimizer = torch.optim.SGD(model.parameters())
+    for _, index in hpcdist.Run(shared_folder, model=model, optimizer=optimizer).enumerate(torch.arange(2)):
+        model(index).backward()
+        optimizer.zero_grad()
+    assert "warning" not in caplog.text
+
+
 def test_the_generated_loops_know_all_schedulers():
     assert set(torch.optim.lr_scheduler.__all__) - set(SCHEDULERS) == {"LRScheduler"}
 
