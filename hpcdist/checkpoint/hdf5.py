@@ -1,4 +1,4 @@
-"""Write HDF5 files with plain system calls, using the HDF5 library only to compute their layout.
+"""Open HDF5 files to read them, and write them with plain system calls, leaving only their layout to the library.
 
 HDF5 crashes the process if the disk fills up while a file is open, and it holds the GIL while it writes. It therefore
 only sees an in-memory file, into which it writes a few kilobytes of metadata and in which it assigns each array an
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import fcntl
 import io
 import os
 import time
@@ -42,9 +43,37 @@ BLOCK = 4 << 20  # bytes per write call: few calls, yet still in the CPU cache a
 SLICE, LEAST = 0.02, 4096  # a rate-limited write covers SLICE seconds, and at least LEAST bytes
 BEHIND = 0.1  # seconds of backlog that a rate-limited writer may catch up in a burst
 WINDOW = 4  # blocks under writeback at a time, enough to keep the disk busy
+CACHE_SLOTS = 100_003  # a prime well above the number of cached chunks, because two in one slot evict each other
+# Older versions open linked files with the default locking, and read fill values if they are open with another.
+PASSES_LOCKING_ON = h5py.version.hdf5_version_tuple >= (1, 14, 4)
 
 # A data worker that is forked during a background save must not inherit h5py's lock. Only newer h5py does this itself.
 os.register_at_fork(before=phil.acquire, after_in_parent=phil.release, after_in_child=phil.release)
+
+
+def open_hdf5(path: Path, cache: int = 0) -> h5py.File:
+    """Open an HDF5 file read-only, and hold no lock on it: it does not change, and some file systems cannot lock.
+
+    HDF5 shares a file among all opens of a process that use one driver, and refuses those with other flags. The `log`
+    driver is the default one plus a log, which stays off, so the program's own opens never meet this one.
+
+    Args:
+        path: The file.
+        cache: Bytes of decompressed chunks to cache per array; 0 for HDF5's default.
+    """
+    access = h5py.h5p.create(h5py.h5p.FILE_ACCESS)
+    access.set_fapl_log(b"", 0, 0)
+    access.set_sieve_buf_size(0)  # or HDF5 reads 64 KiB for each scattered sample
+    if cache:
+        access.set_cache(0, CACHE_SLOTS, cache, 0)
+    if not PASSES_LOCKING_ON:
+        with suppress(OSError):  # any error but one of the lock recurs below
+            file = h5py.File(h5py.h5f.open(os.fsencode(path), h5py.h5f.ACC_RDONLY, access))
+            with suppress(OSError):
+                fcntl.flock(file.id.get_vfd_handle(), fcntl.LOCK_UN)
+            return file
+    access.set_file_locking(False, False)
+    return h5py.File(h5py.h5f.open(os.fsencode(path), h5py.h5f.ACC_RDONLY, access))
 
 
 class SparseMemoryFile(io.RawIOBase):

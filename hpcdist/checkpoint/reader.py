@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.checkpoint import layout
+from hpcdist.checkpoint.hdf5 import open_hdf5
 from hpcdist.checkpoint.layout import (
     COMMITTED,
     DIGESTS,
@@ -32,7 +33,6 @@ from hpcdist.checkpoint.layout import (
 from hpcdist.compat.formats import NewerFormatError
 from hpcdist.errors import StorageError
 from hpcdist.util import attribute_cache
-from hpcdist.util.hdf5_files import open_hdf5
 from hpcdist.util.storage import error_number, patiently
 from hpcdist.util.text_files import printable
 

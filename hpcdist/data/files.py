@@ -13,7 +13,7 @@ from pathlib import Path, PurePosixPath
 
 import h5py
 
-from hpcdist.util.hdf5_files import open_hdf5
+from hpcdist.checkpoint.hdf5 import open_hdf5
 from hpcdist.util.storage import TRANSIENT, error_number, is_file, retried
 from hpcdist.util.text_files import printable
 

@@ -14,6 +14,7 @@ import h5py
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.checkpoint.hdf5 import open_hdf5
 from hpcdist.data import arrays
 from hpcdist.data.dataset import SPLITS, VALIDATION, DataError, check_size
 from hpcdist.data.files import SourceFiles, close_file, raise_if_outage
@@ -21,7 +22,6 @@ from hpcdist.data.packing import Packing
 from hpcdist.data.reading_rules import FROM_HDF5, LEFT_PACKED, MARKED, UNPACKED, UNSIGNED
 from hpcdist.data.source import ALL, Source, blocks_of, rows_per_block
 from hpcdist.data.table_options import TableOptions
-from hpcdist.util.hdf5_files import open_hdf5
 from hpcdist.util.text_files import printable, suggestion
 
 MOST_LISTED = 20

@@ -64,7 +64,7 @@ class Driver:
     def __init__(
         self,
         comm: MPI.Intracomm,
-        directory: Path,
+        directory: Path | str,
         save_every: int | None,
         keep: int,
         values: dict[str, Any],
@@ -88,7 +88,7 @@ class Driver:
             self._poll = hooks.enter_context(Poll(comm))
             self._before_loop = hooks.enter_context(ExitStack())
             self._before_loop.enter_context(exiting_unless_polled())
-            self._store = RunStore(comm, directory, self._agreed_count("keep", keep, 1), self._parts, self._warn)
+            self._store = RunStore(comm, Path(directory), self._agreed_count("keep", keep, 1), self._parts, self._warn)
             self._resumed = self._store.restore_parts()  # the checkpoint, until the loop has reached its position
             self._hooks = hooks.pop_all()
         self._stored = self._resumed.metadata[LOOP] if self._resumed else {}

@@ -73,7 +73,7 @@ class Run:
         from hpcdist.loop.driver import Driver
 
         self._values = Values(values or {})
-        self._driver = Driver(comm, Path(directory), save_every, keep, self._values, parts)
+        self._driver = Driver(comm, directory, save_every, keep, self._values, parts)
 
     @property
     def values(self) -> Values:

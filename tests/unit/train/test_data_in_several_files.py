@@ -95,7 +95,10 @@ def test_more_sources_than_open_files():
     for row, values in enumerate(X):
         layout[row] = h5py.VirtualSource(write(f"{row}.h5", {"v": values}).name, "v", values.shape)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (len(os.listdir("/proc/self/fd")) + 10, limits[1]))
+    free = [os.open(os.devnull, os.O_RDONLY) for _ in range(10)]  # /proc hides those that a waiting accept() holds
+    for descriptor in free:
+        os.close(descriptor)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(free) + 1, limits[1]))
     try:
         with Dataset(write("all.h5", ARRAYS | {"train/x": layout})) as data:
             np.testing.assert_array_equal(data.representative(), X)

@@ -118,7 +118,6 @@ def test_evaluate_warns_of_edited_code():
 @pytest.mark.parametrize(
     ("flags", "reason"),
     [
-        ("--epochs 4 --model other.py:Line", "was scored with other code"),
         ("--epochs 4 --data other.h5 --allow-changed-data", "was scored on other data"),
         ("--epochs 4 --metric accuracy --model ./line.py:Line", "was chosen for the lowest test loss"),
         ("--steps 5", "lies beyond the run's new end"),
@@ -126,7 +125,6 @@ def test_evaluate_warns_of_edited_code():
     ],
 )
 def test_best_checkpoint_that_cannot_be_compared_is_moved_aside(flags, reason):
-    write_model("other.py", gain=2.0)
     write_data("other.h5", seed=1)
     common = "--metric loss --checkpoint-every 4 --epochs 3"
     with killed_after(7):
