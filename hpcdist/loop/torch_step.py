@@ -47,6 +47,7 @@ class StepState(Part):
         layers = (layer for part in self._modules.values() for layer in part.given.modules())
         self._wrappers = [*dict.fromkeys(layer for layer in layers if isinstance(layer, DistributedDataParallel))]
         self._buckets: dict[int, list[list[int]]] = {}  # of each wrapper that has laid them out for good
+        self._bucket_views: dict[torch.Tensor, Any] = {}
         self._stepped: weakref.WeakSet[Any] = weakref.WeakSet()
         self._probes: list[Any] = []  # hooks that show whether the first batch had a backward pass
         self._has_run_backward = False
@@ -109,22 +110,26 @@ class StepState(Part):
 
     def state(self) -> Any:
         """See `Part`. Collective over DDP's groups."""
+        for index, ddp in enumerate(self._wrappers):
+            if index not in self._buckets and (buckets := _final_buckets(ddp)):
+                self._buckets[index] = buckets
         gradients: dict[str, Any] = {}
+        views = []
         applied = self._applied()
         for name, parameter in self._parameters().items():
             if (gradient := parameter.grad) is None:
                 continue
             is_applied = parameter in applied
+            if gradient._base is not None:
+                views.append(name)
             if not gradient.is_sparse:
                 is_pending = not is_applied and (is_sharded(gradient) or gradient.any())
                 gradients[name] = gradient if is_pending else ZEROS
             elif not is_applied and gradient._nnz():
                 self._warn(f"the sparse gradient of {name} has not been applied yet, and a resume loses it")
-        for index, ddp in enumerate(self._wrappers):
-            if index not in self._buckets and (buckets := _final_buckets(ddp)):
-                self._buckets[index] = buckets
         return {
             "gradients": gradients,
+            "views": views,
             "settings": self._settings,
             "evaluating": [name for name, layer in self._layers().items() if not layer.training],
             "buckets": [self._buckets.get(index) for index in range(len(self._wrappers))],
@@ -138,19 +143,19 @@ class StepState(Part):
 
     def load(self, state: Any) -> None:
         """See `Part`. Collective over DDP's groups."""
+        parameters = self._parameters()
+        views = {parameters[name] for name in state["views"] if name in parameters}
         for ddp, buckets, broadcasts in zip(
             self._wrappers, state["buckets"], state["broadcasts buffers"], strict=False
         ):
-            if buckets and not ddp.static_graph and not _final_buckets(ddp):
-                _lay_out(ddp, buckets)
-            is_alike = not ddp.static_graph and (not buckets or sorted(_final_buckets(ddp) or []) == sorted(buckets))
-            if not is_alike and ddp.process_group.size() > 2:  # a sum of two does not depend on their order
-                why = "static_graph=True" if ddp.static_graph else "other settings"
-                self._warn(f"with {why}, DDP's buckets differ after a resume, which can change the rounding of sums")
+            self._restore_buckets(ddp, buckets, views)
             ddp.require_forward_param_sync = broadcasts
-        for name, parameter in self._parameters().items():
+        for name, parameter in parameters.items():
             gradient = state["gradients"].get(name)
-            parameter.grad = torch.zeros_like(parameter) if isinstance(gradient, str) else gradient
+            if isinstance(gradient, str):
+                gradient = torch.zeros_like(parameter)
+            view = self._bucket_views.get(parameter) if parameter in views else None
+            parameter.grad = gradient if view is None or gradient is None else view.copy_(gradient)
         for key, first in state["settings"].items():
             if (now := self._settings.get(key, first)) != first:
                 self._warn(
@@ -160,6 +165,19 @@ class StepState(Part):
         evaluating = set(state["evaluating"])
         for name, layer in self._layers().items():
             layer.training = name not in evaluating
+
+    def _restore_buckets(self, ddp: DistributedDataParallel, buckets: list[list[int]] | None, views: set[Any]) -> None:
+        """Lay out a wrapper's buckets. DDP rounds the mean differently for a gradient that is one of their `views`."""
+        lacks_views = ddp.gradient_as_bucket_view and views.intersection(ddp.parameters()) - self._bucket_views.keys()
+        if not ddp.static_graph and (lacks_views or (buckets and not _final_buckets(ddp))):
+            _lay_out(ddp, buckets)
+            _final_buckets(ddp)
+            if ddp.gradient_as_bucket_view:
+                self._bucket_views |= {parameter: parameter.grad for parameter in ddp.parameters()}
+        is_alike = not ddp.static_graph and (not buckets or sorted(_final_buckets(ddp) or []) == sorted(buckets))
+        if not is_alike and ddp.process_group.size() > 2:  # a sum of two does not depend on their order
+            why = "static_graph=True" if ddp.static_graph else "other settings"
+            self._warn(f"with {why}, DDP's buckets differ after a resume, which can change the rounding of sums")
 
     def can_copy(self, path: str) -> bool:
         """See `Part`."""
@@ -246,11 +264,11 @@ def _final_buckets(ddp: DistributedDataParallel) -> list[list[int]] | None:
     return [[*map(int, bucket.split())] for bucket in listed.split(",")] if listed else None
 
 
-def _lay_out(ddp: DistributedDataParallel, buckets: list[list[int]]) -> None:
+def _lay_out(ddp: DistributedDataParallel, buckets: list[list[int]] | None) -> None:
     """Give a new DDP these buckets, by a backward pass in which the gradients arrive in their order. Collective."""
     named = ddp.module.named_parameters()
     reduced = [each for name, each in named if each.requires_grad and name not in ddp.parameters_to_ignore]
-    numbers = [number for bucket in buckets for number in bucket]
+    numbers = [number for bucket in buckets for number in bucket] if buckets else range(len(reduced))
     if len(numbers) != len(reduced):
         return
     order = [reduced[number] for number in numbers]

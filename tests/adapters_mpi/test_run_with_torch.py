@@ -1,6 +1,7 @@
 """`hpcdist.Run` with PyTorch: what tests/generated_loops does not draw, and the reports of inexact loops."""
 
 import itertools
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import numpy as np
@@ -108,6 +109,24 @@ def test_a_fused_optimizer_with_channels_last_resumes_exactly(shared_folder):
         return [(moment.tolist(), moment.stride()) for moment in moments], run.values.columns.strides
 
     assert_exact(loop, shared_folder, COMM)
+
+
+@pytest.mark.parametrize("finds_unused", [False, True])
+@pytest.mark.parametrize("clears", [False, True])
+def test_accumulated_gradients_return_to_ddps_bucket_views(shared_folder, finds_unused, clears):
+    def loop(folder, tick):
+        model = DDP(network(), gradient_as_bucket_view=True, find_unused_parameters=finds_unused)
+        run = hpcdist.Run(folder, model=model, values={"seen": []})
+        for step, _ in run.enumerate(range(9)):
+            with model.no_sync() if step % 3 == 0 else nullcontext():
+                model(torch.arange(9) + COMM.rank).square().sum().backward()
+            run.values.seen.append([(each.grad.numpy().tobytes(), each.grad._is_view()) for each in model.parameters()])
+            if step % 3 == 2:
+                model.zero_grad(set_to_none=clears)
+            tick(run)
+        return run.values.seen
+
+    assert_exact(loop, shared_folder, COMM, (1, 2, 3, 4))
 
 
 def test_a_resume_reads_no_earlier_sample_and_its_export_loads(shared_folder):
