@@ -15,7 +15,8 @@ from hpcdist.checkpoint.layout import STATE, ArrayEntry, Piece, Shapes, row_nbyt
 LEAST = 4 << 20  # minimum bytes per writer; below this, an extra file costs more than it saves
 PER_NODE = 4  # default maximum of writers per node; a few saturate its link to the file system
 LEAST_READ = 256 << 10  # minimum bytes per reader
-ROUND = 8 << 20  # bytes that each reader has read when the ranks exchange them
+ROUND = 32 << 20  # the most bytes that each reader reads between two exchanges
+ROUNDS = 8  # a smaller state has shorter rounds, down to this fraction, because the last exchange overlaps nothing
 
 Share = dict[str, tuple[int, int]]  # array -> [first row, row after the last)
 
@@ -124,7 +125,8 @@ def rounds_of(entries: Mapping[str, ArrayEntry], ranks: int) -> list[list[Block]
     total = sum(rows(entry) * row_nbytes(entry) for entry in entries.values())
     readers = max(1, min(ranks, total // LEAST_READ))
     share = max(1, math.ceil(total / readers))
-    rounds: list[list[Block]] = [[] for _ in range(math.ceil(share / ROUND))]
+    per_round = min(ROUND, math.ceil(max(ROUND, share) / ROUNDS))
+    rounds: list[list[Block]] = [[] for _ in range(math.ceil(share / per_round))]
     offset = 0
     for name, entry in entries.items():
         nbytes = row_nbytes(entry)
@@ -132,10 +134,10 @@ def rounds_of(entries: Mapping[str, ArrayEntry], ranks: int) -> list[list[Block]
             start = piece.start
             while start < piece.stop and nbytes:
                 reader, within = divmod(offset, share)
-                left = min(share - within, ROUND - within % ROUND)
+                left = min(share - within, per_round - within % per_round)
                 stop = min(piece.stop, start + math.ceil(left / nbytes))
                 part = replace(piece, at=piece.at + start - piece.start, start=start, stop=stop)
-                rounds[within // ROUND].append(Block(reader * ranks // readers, name, piece, part))
+                rounds[within // per_round].append(Block(reader * ranks // readers, name, piece, part))
                 offset += (stop - start) * nbytes
                 start = stop
     return rounds

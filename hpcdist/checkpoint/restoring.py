@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import socket
+import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -44,6 +45,8 @@ T = TypeVar("T")
 
 AT_ONCE = 256 << 20  # bytes exchanged per batch; device arrays need as much host staging memory
 MOST_NAMED = 8  # ranks in the message about a failed restore
+POLLS = 20  # in a row, because each moves a transfer only one stage on
+PAUSE = 0.0005  # seconds between such bursts
 LARGE = 1 << 20  # pieces of at least this many bytes are broadcast in place instead of being packed
 
 
@@ -102,9 +105,14 @@ def restore_arrays(comm: MPI.Intracomm, checkpoint: Checkpoint, arrays: Mapping[
         own = [[block for block in blocks if block.reader == comm.rank] for blocks in rounds]
         thread = ThreadPoolExecutor(1, "hpcdist restore")  # reads and hashes while this one broadcasts
         try:
-            done = thread.map(reader.read, own) if len(rounds) > 1 else map(reader.read, own)
-            for blocks, _ in zip(rounds, done, strict=True):
-                broadcast_pieces(comm, landing, [(block.reader, block.name, block.rows) for block in blocks])
+            reads = [thread.submit(reader.read, blocks) for blocks in own] if len(rounds) > 1 else []
+            for number, blocks in enumerate(rounds):
+                if reads:
+                    reads[number].result()
+                else:
+                    reader.read(own[number])
+                pieces = [(block.reader, block.name, block.rows) for block in blocks]
+                broadcast_pieces(comm, landing, pieces, is_reading=lambda: bool(reads) and not reads[-1].done())
         finally:
             thread.shutdown(cancel_futures=True)
         _raise_together(comm, checkpoint, reader.raise_error)  # first, or another rank's error would look like damage
@@ -156,7 +164,12 @@ class _Reader:
             _read_shard(self._contents, name, shard)
 
 
-def broadcast_pieces(comm: MPI.Intracomm, landing: RestoreBuffers, read: Sequence[tuple[int, str, Piece]]) -> None:
+def broadcast_pieces(
+    comm: MPI.Intracomm,
+    landing: RestoreBuffers,
+    read: Sequence[tuple[int, str, Piece]],
+    is_reading: Callable[[], bool] = bool,
+) -> None:
     """Send each piece (a range of an array's rows) of a checkpoint from the rank that read it to all other ranks.
 
     Collective over `comm`.
@@ -165,19 +178,22 @@ def broadcast_pieces(comm: MPI.Intracomm, landing: RestoreBuffers, read: Sequenc
         comm: The ranks that restore.
         landing: The buffers that hold this rank's pieces and receive all other pieces.
         read: (reader rank, array name, piece) for every piece, the same on all ranks.
+        is_reading: Returns whether another thread needs the core. The waits then sleep between their polls.
     """
     ends, first = [0, *accumulate(landing.nbytes(name, piece) for _, name, piece in read)], 0
     while first < len(read):
         end = max(first + 1, bisect_right(ends, ends[first] + AT_ONCE) - 1)
         batch = read[first:end]
         if comm.size > 1:
-            _broadcast(comm, [(reader, raw(landing.memory(name, piece))) for reader, name, piece in batch])
+            _broadcast(comm, [(reader, raw(landing.memory(name, piece))) for reader, name, piece in batch], is_reading)
         for _, name, piece in batch:
             landing.deliver(name, piece)
         first = end
 
 
-def _broadcast(comm: MPI.Intracomm, pieces: Sequence[tuple[int, NDArray[np.uint8]]]) -> None:
+def _broadcast(
+    comm: MPI.Intracomm, pieces: Sequence[tuple[int, NDArray[np.uint8]]], is_reading: Callable[[], bool]
+) -> None:
     """Send each (reader, bytes) to all ranks: large ones in place and concurrently, small ones in one all-gather."""
     requests = []
     for reader, memory in pieces:
@@ -191,11 +207,17 @@ def _broadcast(comm: MPI.Intracomm, pieces: Sequence[tuple[int, NDArray[np.uint8
             counts[reader] += memory.nbytes
             if reader == comm.rank:
                 packed[start : start + memory.nbytes] = memory
-        comm.Allgatherv(MPI.IN_PLACE, [packed, counts])
+        _wait(comm.Iallgatherv(MPI.IN_PLACE, [packed, counts]), is_reading)
         for (_, memory), start in zip(small, starts, strict=False):
             memory[:] = packed[start : start + memory.nbytes]
     for request in requests:
-        request.Wait()
+        _wait(request, is_reading)
+
+
+def _wait(request: MPI.Request, is_reading: Callable[[], bool]) -> None:
+    while is_reading() and not any(request.Test() for _ in range(POLLS)):
+        time.sleep(PAUSE)
+    request.Wait()
 
 
 def agree_on_arrays(
