@@ -314,6 +314,7 @@ class PieceReader(ExitStack):
         self._table_digests = checkpoint.manifest.tables
         self._tables: dict[str, NDArray] = {}
         self._files: dict[str, h5py.File] = {}  # the least recently used one first
+        self._stream: dict[str, int] = {}  # the latest file that data was read from, and a descriptor of it
         self._most_files = FEWEST_FILES
         if (files := len(checkpoint.manifest.files)) > FEWEST_FILES:
             from hpcdist.util.open_files import allow_open_files
@@ -332,7 +333,33 @@ class PieceReader(ExitStack):
 
     def read_unverified(self, name: str, piece: Piece, rows: NDArray) -> None:
         """Act like `read`, on any rows of a piece. The caller must `verify` the whole piece."""
-        self._reading(name, piece, lambda: read_into(rows, self._dataset(name, piece), piece.at))
+        self._reading(name, piece, partial(self._fill, name, piece, rows))
+
+    def _fill(self, name: str, piece: Piece, rows: NDArray) -> None:
+        """Read contiguous data with plain system calls. HDF5's reads of metadata would disturb the read-ahead."""
+        data = self._dataset(name, piece)
+        offset = data.id.get_offset()
+        if offset is None or not rows.size or not rows.flags.c_contiguous or rows.dtype != data.dtype:
+            read_into(rows, data, piece.at)
+            return
+        if piece.file not in self._stream:
+            self._close_stream()
+            self._stream[piece.file] = os.open(self.path / piece.file, os.O_RDONLY)
+            with suppress(OSError):
+                os.posix_fadvise(self._stream[piece.file], 0, 0, os.POSIX_FADV_SEQUENTIAL)
+        offset += piece.at * layout.row_nbytes(self.entries[name])
+        remaining = np.asarray(rows).reshape(-1).view(np.uint8).data
+        while remaining:
+            count = os.preadv(self._stream[piece.file], [remaining], offset)
+            if not count:
+                raise _Mismatch("the file ends before its data")
+            offset += count
+            remaining = remaining[count:]
+
+    def _close_stream(self) -> None:
+        if self._stream:
+            with suppress(OSError):
+                os.close(self._stream.popitem()[1])
 
     def verify(self, name: str, piece: Piece, found: str) -> None:
         """Raise `DamagedCheckpoint` unless `found` is the stored checksum of a piece."""
@@ -409,6 +436,7 @@ class PieceReader(ExitStack):
         return file
 
     def _close(self, name: str) -> None:
+        self._close_stream()
         if (file := self._files.pop(name, None)) is not None:
             with suppress(*UNREADABLE):  # nothing was written
                 file.close()

@@ -33,8 +33,10 @@ def test_each_rank_reads_its_own_range_of_generated_arrays(shared, monkeypatch, 
         for key, shape in enumerate(shapes)
     }
     own = []
-    read_into = reader.read_into
-    monkeypatch.setattr(reader, "read_into", lambda rows, *where: read_into(rows, *where) or own.extend(rows.flat))
+    read = reader.PieceReader.read_unverified
+    monkeypatch.setattr(
+        reader.PieceReader, "read_unverified", lambda *given: read(*given) or own.extend(given[-1].flat)
+    )
     into = {name: np.full_like(array, -1) for name, array in state.items()}
     with Store(COMM, shared, writers=rng.randint(1, COMM.size), compression=rng.choice(["none", "gzip"])) as store:
         store.save(1, state)

@@ -15,7 +15,7 @@ from hpcdist.errors import AgreedError
 from hpcdist.train.output import log
 from hpcdist.util import storage
 
-CALLS = [(os, name) for name in ("open", "pwrite", "fsync", "rename", "replace", "listdir", "stat", "mkdir")]
+CALLS = [(os, name) for name in ("open", "preadv", "pwrite", "fsync", "rename", "replace", "listdir", "stat", "mkdir")]
 CALLS += [(io, "open"), (reader, "open_state"), (h5py.Dataset, "read_direct")]
 WEIGHTS = np.arange(1000.0)
 
