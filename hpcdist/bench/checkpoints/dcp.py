@@ -10,6 +10,7 @@ import json
 import mmap
 import os
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 from datetime import timedelta
@@ -62,6 +63,11 @@ def load(state: State, path: str, ranks: int) -> dict[str, Any]:
     into = {name: torch.zeros_like(values) for name, values in state.items()}
     for values in into.values():
         values.fill_(1)  # fault the pages in before timing
+    dist.barrier(group)
+    with tempfile.TemporaryFile(dir=path, buffering=0) as file:  # as `files.prefault_page_cache` for the other methods
+        file.truncate(sum(values.nbytes for values in state.values()) // ranks)
+        while file.read(1 << 20):
+            pass
     dist.barrier(group)
     began = time.perf_counter()
     checkpoint.load(into, storage_reader=checkpoint.FileSystemReader(path), process_group=group)

@@ -151,12 +151,18 @@ class Loads:
         (seconds,) = slowest(self.comm, way(folder))
         return seconds
 
+    def _start(self) -> None:
+        """Let the readers start together, with free pages for the cache, which their destinations may have taken."""
+        self._readers.Barrier()
+        files.prefault_page_cache(self.scratch, self.state.nbytes // self.count)
+        self._readers.Barrier()
+
     def _hpcdist(self, folder: Path) -> float:
         if self.comm.rank >= self.count:
             return 0.0
         checkpoint = inspect(committed(folder)[-1])
         into = {name: np.ones_like(values, subok=False) for name, values in self.state.arrays.items()}
-        self._readers.Barrier()
+        self._start()
         began = time.perf_counter()
         restore(self._readers, checkpoint, into)
         seconds = time.perf_counter() - began
@@ -176,7 +182,7 @@ class Loads:
             return 0.0
         buffer = memoryview(bytearray(files.BLOCK))
         own = sorted(folder.iterdir())[self.comm.rank :: self.count]
-        self._readers.Barrier()
+        self._start()
         began = time.perf_counter()
         for path in own:
             files.read(path, buffer)
