@@ -64,7 +64,7 @@ bench-training: $(STAMP) $(TORCH)/.transformers traffic-control
 
 SCRATCH ?= .
 bench-checkpoints: $(STAMP) $(TORCH)/.installed
-	$(HPCDIST) bench checkpoints --ranks 2 --sizes 64MiB,512MiB --rounds 5 --seconds 90 --torch $(TORCH)/bin/python \
+	$(HPCDIST) bench checkpoints --ranks 2 --sizes 64MiB,512MiB --rounds 5 --seconds 150 --torch $(TORCH)/bin/python \
 	    --scratch $(SCRATCH)
 
 # Every all-reduce benchmark with its defaults. BENCH_SECONDS is the approximate time for their measurements.
