@@ -55,5 +55,5 @@ def test_exchange(comm, array):
 
 def test_checkpoint_piece(comm, array):
     piece = array if comm.rank == 0 else np.zeros_like(array)
-    _broadcast(comm, [(0, piece)])
+    _broadcast(comm, [(0, piece)], is_reading=lambda: True)
     assert np.array_equal(piece, array)
