@@ -16,7 +16,7 @@ def after_import(name: str, action: Callable[[], object]) -> None:
     """
     if name in sys.modules:
         action()
-    else:
+    elif not sys.is_finalizing():  # Python then has no finders, and imports nothing more
         sys.meta_path.insert(0, _Finder(name, action))
 
 
