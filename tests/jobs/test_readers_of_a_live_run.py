@@ -77,7 +77,7 @@ with open("actions", "ab", buffering=0) as actions:
             for action in rng.sample(["restore", *COMMANDS], 5):
                 actions.write(b".")
                 time.sleep(rng.uniform(0, 0.05))
-                print(json.dumps([action, *act(action)]), flush=True)
+                os.write(1, json.dumps([action, *act(action)]).encode() + b"\\n")  # at once: the readers share the file
     finally:
         actions.write(bytes(10**5))
 """
