@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import socket
+import threading
 import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
@@ -104,8 +105,9 @@ def restore_arrays(comm: MPI.Intracomm, checkpoint: Checkpoint, arrays: Mapping[
         reader = _Reader(contents, landing)
         own = [[block for block in blocks if block.reader == comm.rank] for blocks in rounds]
         thread = ThreadPoolExecutor(1, "hpcdist restore")  # reads and hashes while this one broadcasts
+        overlaps = len(rounds) > 1 and threading.main_thread().is_alive()  # at exit, a pool takes no more work
         try:
-            reads = [thread.submit(reader.read, blocks) for blocks in own] if len(rounds) > 1 else []
+            reads = [thread.submit(reader.read, blocks) for blocks in own] if overlaps else []
             for number, blocks in enumerate(rounds):
                 if reads:
                     reads[number].result()

@@ -19,7 +19,7 @@ from hpcdist.sgd.sampler import DistributedSampler, SamplerEpoch
 
 @dataclass(frozen=True)
 class Epoch:
-    """What a source needs to know of the loop.
+    """The loop's context for a source of batches.
 
     Attributes:
         number: The epoch's number, or None if the loop has no epochs.

@@ -1,4 +1,4 @@
-"""What the next step of a PyTorch loop depends on besides the state dicts, and the checks that no part is missing."""
+"""The state of a PyTorch step outside the state dicts, and the checks that no part is missing."""
 
 from __future__ import annotations
 

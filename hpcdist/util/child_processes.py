@@ -20,7 +20,7 @@ from hpcdist.util.launcher_variables import rank_variable
 from hpcdist.util.signals import handled
 from hpcdist.util.stop_request import SIGNALS
 
-# `Process.terminate` sends this too, because Python does not show a handler who has sent SIGTERM. Others ignore it.
+# `Process.terminate` sends this too, because Python hides the sender of a SIGTERM from its handler. Others ignore it.
 FROM_PARENT = signal.SIGURG
 WORKER_EXIT = 5.0  # seconds for a data worker to act on that, which it cannot do inside a C function
 
