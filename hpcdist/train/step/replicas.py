@@ -99,10 +99,10 @@ class Replicas:
         """Fill `_before`, from which `unify` learns what the passes have written. See `watch`."""
         model = self._model
         if spare is None and everything:  # the allocator would keep the memory of many small copies
-            if self._written is None:  # the first step of every run gets here, and must not need more GPU memory
-                spare = np.empty(self._parameters.shape, self._parameters.dtype)
-            else:
+            if self._strategy.config.shadow:  # every step gets here, so downloading the parameters would be slow
                 spare = np.empty_like(self._parameters)
+            else:  # a rare step must not need more GPU memory than the others
+                spare = np.empty(self._parameters.shape, self._parameters.dtype)
         spare_views = {} if spare is None else views(spare, model.stored_shapes)
         copies_frozen = sum(values.nbytes for values in model.frozen.values()) <= MOST_FROZEN_BYTES
         for name, values in self._own_parameters().items():
