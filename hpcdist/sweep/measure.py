@@ -45,7 +45,7 @@ from hpcdist.sweep.library import ForcedAlgorithm, Library
 from hpcdist.sweep.paths import ON_HOST, Paths
 from hpcdist.sweep.pingpong import Pair, pair_of
 from hpcdist.sweep.record import CALL, FIXED, grouped, of_library
-from hpcdist.sweep.timing import SamplingBudget, collector_paused, sample
+from hpcdist.sweep.timing import LONG_CALL, SamplingBudget, collector_paused, sample
 from hpcdist.sweep.validation import Expected, Mismatch, bits, expected_result, gather_mismatches, load
 from hpcdist.transport.mpi import transport_of
 from hpcdist.tuning.choice import LIBRARY, NCCL
@@ -80,6 +80,7 @@ class Case:
     pair: Pair | None = None
     finish: Callable[[], object] | None = None
     reopen: Callable[[], Case] | None = None
+    is_long: bool = False  # whether a call takes `LONG_CALL` or more
 
     def close(self) -> None:
         """Release the plan and the memory that the call holds. Collective."""
@@ -355,7 +356,9 @@ class Bench:
         self._clear()
         for case in self.cases if cases is None else cases:
             seconds = [self.sample(case, 1) for _ in range(effort.warmup)]
-            case.samples, case.iterations = effort.divide(self.comm.allreduce(min(seconds), MPI.MAX))
+            operation = self.comm.allreduce(min(seconds), MPI.MAX)
+            case.samples, case.iterations = effort.divide(operation)
+            case.is_long = operation >= LONG_CALL
 
     def rounds(self, cases: Sequence[Case] | None = None, times: int = 1) -> Iterator[int]:
         """Time the benchmark cases in rounds of one sample per case, and yield the round number after each round.
@@ -370,7 +373,7 @@ class Bench:
             with collector_paused():
                 for case in order(cases, number):
                     if number < times * case.samples:
-                        case.times.append(self.sample(case, case.iterations))
+                        case.times.append(self.sample(case, case.iterations, warm=not case.is_long))
             yield number
 
     def time(self, cases: Sequence[Case], effort: SamplingBudget, times: int = 1) -> None:
@@ -408,14 +411,14 @@ class Bench:
             self.buffers.fill(self.source, 0)
             self._input = None
 
-    def sample(self, case: Case, iterations: int) -> float:
+    def sample(self, case: Case, iterations: int, warm: bool = False) -> float:
         """Time `iterations` calls of a benchmark case, and return the seconds per call on this rank.
 
-        For a ping-pong, return the one-way time.
+        For a ping-pong, return the one-way time. With `warm`, an untimed call comes first.
         """
         self._poll()
         with case.chosen():
-            seconds = sample(self.comm, case.call, iterations, case.finish)
+            seconds = sample(self.comm, case.call, iterations, case.finish, warm)
         if case.pair:
             sleeping_barrier(self.comm)  # idle ranks sleep, which frees the cores for the pair
         return seconds / 2 if case.pair else seconds

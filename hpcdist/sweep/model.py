@@ -215,7 +215,7 @@ def _seconds(comm: MPI.Intracomm, calls: Sequence[Callable[[], object]]) -> list
     batches: list[list[float]] = [[] for _ in calls]
     for turn in range(BATCHES):
         for at in order(range(len(calls)), turn):
-            batches[at].append(sample(comm, calls[at], numbers[at]))
+            batches[at].append(sample(comm, calls[at], numbers[at], warm=True))
     return [comm.allreduce(float(np.median(each)), MPI.MAX) for each in batches]
 
 

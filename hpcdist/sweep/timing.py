@@ -2,6 +2,7 @@
 
 A sample starts with a barrier. It is a batch of back-to-back operations ("pipelined", as in nccl-tests) or a single
 operation ("barrier", as in the OSU benchmarks). Its value is the time per operation on the slowest rank.
+Where cases alternate, an untimed call precedes the barrier, because the other cases have displaced the caches.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from hpcdist.collectives.library import LibraryCall
 from hpcdist.simulate.cost import Model
 
 LEAST_SAMPLES = 3
+LONG_CALL = 0.1  # seconds; cold caches add too little to a longer call to be worth an untimed one
 CHECK_SAMPLES, CHECK_ITERATIONS = 7, 10  # for timing the same-call check
 MESSAGES = 2  # a link's burst allowance stops refilling once a transfer takes longer than this many latencies
 BURSTS = 8  # minimum sample length in burst sizes; at most one of them can be saved up before the sample starts
@@ -44,13 +46,16 @@ class SamplingBudget:
 
     @property
     def fewest(self) -> int:
-        """The number of calls that are made even if they exceed the time budget: warm-up, result check and samples."""
+        """The number of long calls that are made even beyond the time budget: warm-up, result check and samples."""
         return self.warmup + 1 + min(self.samples, LEAST_SAMPLES)
 
     def divide(self, operation: float) -> tuple[int, int]:
         """Split the time budget into (number of samples, calls per sample), if one call takes `operation` seconds."""
         most = self.samples * self.iterations
-        number = min(most, max(LEAST_SAMPLES, int(self.seconds / operation)))
+        affordable = int(self.seconds / operation)
+        if operation < LONG_CALL:  # each sample also costs an untimed call
+            affordable -= min(affordable // 2, most if self.timing == "barrier" else self.samples)
+        number = min(most, max(LEAST_SAMPLES, affordable))
         if self.timing == "barrier":
             return number, 1
         samples = min(self.samples, number)
@@ -70,9 +75,18 @@ class SamplingBudget:
 
 
 def sample(
-    comm: MPI.Intracomm, call: Callable[[], object], iterations: int, finish: Callable[[], object] | None = None
+    comm: MPI.Intracomm,
+    call: Callable[[], object],
+    iterations: int,
+    finish: Callable[[], object] | None = None,
+    warm: bool = False,
 ) -> float:
-    """Run a barrier, `iterations` back-to-back calls and `finish`. Return this rank's seconds per call. Collective."""
+    """Run a barrier, `iterations` back-to-back calls and `finish`. Return this rank's seconds per call. Collective.
+
+    With `warm`, one untimed call completes before the barrier.
+    """
+    if warm:
+        sample(comm, call, 1, finish)
     comm.Barrier()
     start = perf_counter()
     for _ in range(iterations):
@@ -93,7 +107,7 @@ def check_seconds(comm: MPI.Intracomm) -> float:
         LibraryCall(comm, validated(given, blocking.transport))
         blocking.same_call(0)
 
-    times = np.array([sample(comm, check, CHECK_ITERATIONS) for _ in range(CHECK_SAMPLES)])
+    times = np.array([sample(comm, check, CHECK_ITERATIONS, warm=True) for _ in range(CHECK_SAMPLES)])
     comm.Allreduce(MPI.IN_PLACE, times, MPI.MAX)
     return float(np.median(times))
 

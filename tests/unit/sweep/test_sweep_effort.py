@@ -17,8 +17,9 @@ WORLD = MPI.COMM_WORLD
     ("effort", "operation", "shares"),
     [
         (SamplingBudget(samples=20, iterations=20, seconds=0.1), 1e-6, (20, 20)),
-        (SamplingBudget(samples=20, iterations=20, seconds=0.1), 1e-3, (20, 5)),
-        (SamplingBudget(samples=20, iterations=20, seconds=0.1), 0.01, (10, 1)),
+        (SamplingBudget(samples=20, iterations=20, seconds=0.1), 1e-3, (20, 4)),
+        (SamplingBudget(samples=20, iterations=20, seconds=0.1), 0.01, (5, 1)),
+        (SamplingBudget(samples=20, iterations=20, seconds=5), 0.5, (10, 1)),
         (SamplingBudget(samples=20, iterations=20, seconds=0.1), 10, (3, 1)),
         (SamplingBudget(samples=2, iterations=1, seconds=0.1), 10, (2, 1)),
         (SamplingBudget(samples=20, iterations=20, seconds=0.2, least=0.08), 4e-3, (3, 20)),
@@ -26,7 +27,7 @@ WORLD = MPI.COMM_WORLD
         (SamplingBudget(samples=20, iterations=20, seconds=0.2, least=0.08), 1e-4, (3, 800)),
         (SamplingBudget(samples=20, iterations=1, seconds=0.2, least=0.08), 4e-3, (3, 20)),
         (SamplingBudget(samples=2, iterations=20, seconds=0.2, least=0.08), 4e-3, (2, 20)),
-        (SamplingBudget("barrier", samples=20, iterations=20, seconds=0.1), 1e-3, (100, 1)),
+        (SamplingBudget("barrier", samples=20, iterations=20, seconds=0.1), 1e-3, (50, 1)),
     ],
 )
 def test_the_effort_is_bounded(effort, operation, shares):
