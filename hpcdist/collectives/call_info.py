@@ -377,7 +377,7 @@ def _path_support(
         obstacles = find_obstacles(transport, device, arrays)
     gpus = [rank_info.gpu for rank_info in rank_infos if rank_info.gpu]
     if transport.rank == 0 and gpus and (warning := needlessly_shared(transport.topology, gpus)):
-        _warn_once(warning)
+        warn_once(warning)
     awareness = cuda_aware.least(rank_info.aware for rank_info in rank_infos if rank_info.aware)
     return paths.PathSupport(
         nodes,
@@ -419,5 +419,6 @@ def gpu_for_messages(comm: MPI.Intracomm, path: str = AUTO) -> Accelerator | Non
 
 
 @cache
-def _warn_once(message: str) -> None:
+def warn_once(message: str) -> None:
+    """Log a warning, unless this process has logged the same one."""
     logging.getLogger(__name__).warning(message)

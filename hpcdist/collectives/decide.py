@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from hpcdist import algorithms
 from hpcdist.algorithms import SHARED, multilevel
 from hpcdist.algorithms.table import HIERARCHICAL, ON_RAILS, Trait, family_of, has_trait, parse
-from hpcdist.collectives.call_info import CallInfo, is_shared
+from hpcdist.collectives.call_info import CallInfo, is_shared, warn_once
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.situation import Situation
 from hpcdist.device import paths
@@ -54,18 +54,22 @@ def decide(info: CallInfo, table: Selection | None) -> Decision:
 
 
 def decide_together(transport: Members, info: CallInfo, table: Selection | None) -> Decision:
-    """Like `decide`, but log what is not used of `table`, and compare a custom algorithm of it between the ranks.
+    """Like `decide`, but log unrequested staging and what is not used of `table`.
 
-    Collective, but communicates only for that comparison.
+    Collective, but communicates only to compare a custom algorithm of `table` between the ranks.
     """
     if table is None:
-        return decide(info, None)
-    from hpcdist.collectives import table_checks
+        decision = decide(info, None)
+    else:
+        from hpcdist.collectives import table_checks
 
-    situation = Situation.of(info, table)
-    table_checks.agree_on_rule(transport, situation)
-    decision = decide_in(situation)
-    table_checks.log_unused(transport.rank, table, decision)
+        situation = Situation.of(info, table)
+        table_checks.agree_on_rule(transport, situation)
+        decision = decide_in(situation)
+        table_checks.log_unused(transport.rank, table, decision)
+    is_staged = STAGED in (decision.path, decision.node_path) and decision.signature.algorithm != NCCL
+    if is_staged and info.signature.path == AUTO and transport.rank == 0 and transport.size > 1:
+        warn_once(f"hpcdist: GPU data takes a slow path: {decision.why_path}")
     return decision
 
 

@@ -17,6 +17,8 @@ import hpcdist
 from hpcdist.collectives import blocking, call_info
 from hpcdist.collectives.plan import Collective
 from hpcdist.device import cuda_aware, paths
+from hpcdist.device.cuda_streams import CudaStream
+from hpcdist.device.transfers import downloader
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.transport import mpi as transports
 
@@ -194,11 +196,11 @@ def test_first_call_may_be_on_device_memory_across_unequal_nodes(comm, monkeypat
 @cuda_emulation.only
 @pytest.mark.mpi(min_size=2)
 def test_ranks_that_share_a_gpu_while_others_are_idle_get_one_warning(comm, caplog):
-    call_info._warn_once.cache_clear()
+    call_info.warn_once.cache_clear()
     with caplog.at_level(logging.WARNING), cupy.cuda.Device(0):
         for count in (1, 2):
             hpcdist.bcast(comm, cupy.zeros(count))
-    assert ["call hpcdist.select_gpu()" in each for each in caplog.messages] == [True] * (RANK == 0)
+    assert ["call hpcdist.select_gpu()" in each for each in caplog.messages].count(True) == (RANK == 0)
     assert hpcdist.select_gpu() == cupy.cuda.Device().id == gpus.GPU.number
 
 
@@ -213,3 +215,29 @@ def test_a_plan_that_one_rank_cannot_bind_fails_on_all_and_can_be_retried(comm, 
             hpcdist.allreduce(comm, x, algorithm="ring")
     hpcdist.allreduce(comm, x, algorithm="ring")
     assert x.tolist() == [SIZE] * 300
+
+
+@sample
+@pytest.mark.mpi(min_size=2)
+def test_any_stream_may_read_the_result_of_a_first_and_a_repeated_allreduce(comm, memory, monkeypatch):
+    copy = CudaStream.copy
+
+    def late_copy(stream, target, source):
+        gpus.slow(stream, 0.05)
+        copy(stream, target, source)
+
+    monkeypatch.setattr(CudaStream, "copy", late_copy)
+    for _ in range(3):
+        x = gpus.put(np.ones(8, np.float32))
+        hpcdist.allreduce(comm, x)
+        assert gpus.peek(x).tolist() == [SIZE] * 8
+
+
+@sample
+def test_a_download_waits_for_a_late_stream():
+    x = cupy.zeros(3)
+    download = downloader(x)
+    for value in (1, 2):
+        x.fill(value)
+        gpus.slow(gpus.GPU.current())
+        assert download().tolist() == [value] * 3

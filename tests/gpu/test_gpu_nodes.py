@@ -143,8 +143,7 @@ def test_blocking_phases_take_unequal_counts_on_rails(comm):
 
 
 @pytest.mark.parametrize("algorithm", ["ring", "shared:ring", "auto"])
-def test_the_trainers_notes_name_the_remedy_for_a_flat_ring_and_the_reason_for_staging(comm, algorithm):
+def test_the_trainers_notes_name_the_remedy_for_a_flat_ring(comm, algorithm):
     with hpcdist.plan(comm, gpus.put(numbers()), collective="reduce_scatter", algorithm=algorithm) as plan:
         notes = " ".join(gpu_paths.notes(plan))
     assert ("--algorithm shared:ring" in notes) == (algorithm == "ring")
-    assert ("not CUDA-aware" in notes) == (BETWEEN == STAGED)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from hpcdist.algorithms import layered
-from hpcdist.device.paths import AUTO, PEER, STAGED
+from hpcdist.device.paths import AUTO, PEER
 
 if TYPE_CHECKING:
     from hpcdist.collectives.plan import Plan
@@ -25,8 +25,6 @@ def notes(plan: Plan) -> Iterator[str]:
     nodes = plan.collective.transport.topology
     if plan.accelerator is None or not plan.schedule.steps:
         return
-    if STAGED in (plan.path, plan.node_path) and signature.path == AUTO and len(set(nodes)) > 1:
-        yield f"the gradients' path: {plan.why_path}"
     can_share = not signature.codec and (plan.node_path == PEER or signature.path != AUTO)
     is_flat_ring = plan.algorithm in ("ring", "by_rack:ring") and layered(nodes)
     has_weighed_it = not plan.collective.decision.is_explicit and signature.path == AUTO
