@@ -14,6 +14,7 @@ import numpy as np
 from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.device import accelerator_of
 from hpcdist.device.buffers import address_of
+from hpcdist.device.transfers import on_gpu_of
 from hpcdist.errors import DivergedError
 
 BLOCK = 1 << 22  # elements that are tested at once, which bounds the temporary memory
@@ -63,7 +64,8 @@ def _require_finite_tensor(tensor: Any) -> None:
 
 def is_finite(array: Any) -> bool:
     """Return whether a host array, a device array or a tensor holds neither NaN nor an infinity."""
-    return all(bool(flags.all()) for flags in _tested("isfinite", array))
+    with on_gpu_of(array):
+        return all(bool(flags.all()) for flags in _tested("isfinite", array))
 
 
 def has_nan(array: Any) -> bool:
@@ -104,7 +106,8 @@ def _local(tensor: Any) -> Any:
 
 
 def _any(test: str, array: Any) -> bool:
-    return any(bool(flags.any()) for flags in _tested(test, array))
+    with on_gpu_of(array):
+        return any(bool(flags.any()) for flags in _tested(test, array))
 
 
 def _tested(test: str, array: Any) -> Iterator[Any]:

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint.layout import Piece, rows_of
 from hpcdist.device import Event, accelerator_of
+from hpcdist.device.transfers import restore_into
 
 
 def raw(values: NDArray) -> NDArray[np.uint8]:
@@ -117,10 +118,8 @@ class RestoreBuffers:
         Does nothing for a host array, which is restored in place.
         """
         held = self._held.pop((name, piece.start), None)
-        rows = rows_of(self._into[name], piece.start, piece.stop)
-        device = accelerator_of(rows)
-        if device and held is not None:
-            rows[...] = device.put(held)
+        if held is not None:
+            restore_into(rows_of(self._into[name], piece.start, piece.stop), held)
 
 
 def writable(values: Any) -> bool:

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.checkpoint.host import in_host
-from hpcdist.device import accelerator_of
+from hpcdist.device.transfers import restore_into
 from hpcdist.schedule.layout import Layout
 
 Range = tuple[int, int]
@@ -79,12 +79,11 @@ class Shard:
 
     def fill(self, start: int, source: NDArray) -> None:
         """Copy what this rank holds of `source`, which has the whole array's elements from `start` on."""
-        flat, device = in_host(source).reshape(-1), accelerator_of(self.values)
+        flat = in_host(source).reshape(-1)
         for first, stop, part in self.parts():
             low, high = max(first, start), min(stop, start + flat.size)
             if low < high:
-                wanted = flat[low - start : high - start]
-                part[low - first : high - first] = device.put(wanted) if device else wanted
+                restore_into(part[low - first : high - first], flat[low - start : high - start])
 
 
 def per_rank_name(name: str, rank: int) -> str:

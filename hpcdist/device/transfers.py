@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.device.accelerator import accelerator_of
+from hpcdist.device.accelerator import accelerator_of, trim
 
 
 def on_host(array: Any) -> NDArray:
@@ -41,3 +42,17 @@ def like(array: Any, values: Any) -> Any:
     if device is None:
         return on_host(values)
     return values if accelerator_of(values) else device.put(values)
+
+
+def on_gpu_of(array: Any) -> AbstractContextManager[object]:
+    """Return a context that makes the GPU of a CuPy array current. CuPy computes on the current GPU's stream."""
+    device = accelerator_of(array)
+    return device.current().made_current() if device and device.kind == "cuda" else nullcontext()
+
+
+def restore_into(target: Any, values: Any) -> None:
+    """Copy `values` into `target`, and leave no temporary copy cached on its GPU. This may synchronize the device."""
+    with on_gpu_of(target):
+        target[...] = like(target, values)
+    if device := accelerator_of(target):
+        trim(device)

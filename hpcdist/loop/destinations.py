@@ -16,7 +16,7 @@ from hpcdist.checkpoint.host import in_host, writable
 from hpcdist.checkpoint.layout import ArrayEntry
 from hpcdist.checkpoint.nested import Node, is_tensor, items_of, values_of
 from hpcdist.checkpoint.state_dicts import Destinations, Pending, describe_array, inner
-from hpcdist.device.transfers import like
+from hpcdist.device.transfers import restore_into
 
 KEY = "key:"  # begins the type of a JAX key, and is followed by its implementation
 
@@ -86,7 +86,7 @@ class ExactDestinations(Destinations):
 
         def result() -> Any:
             if is_first:
-                value[...] = like(value, stored)
+                restore_into(value, stored)
             return value if fits and _bytes_of(value) == _bytes_of(stored) else _placed(stored, node)
 
         return result

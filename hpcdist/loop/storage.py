@@ -29,6 +29,7 @@ from hpcdist.checkpoint.state_dicts import OUTLINE, Flattened, inner, outlines_f
 from hpcdist.checkpoint.store import Store, check_dtypes
 from hpcdist.compat.formats import refuse_newer
 from hpcdist.device import accelerator_of
+from hpcdist.device.transfers import on_gpu_of
 from hpcdist.errors import ArgumentError
 from hpcdist.loop.destinations import KEY, ExactDestinations
 from hpcdist.loop.parts import Part
@@ -129,7 +130,7 @@ class RunStore(Store):
         comm.Allreduce(MPI.IN_PLACE, differs, MPI.BOR)
         differing = [name for name, flag in zip(first, differs, strict=True) if flag]
         arrays = {name: contents.arrays[name] for name, flag in zip(first, differs, strict=True) if not flag}
-        arrays = {name: array.copy() if _is_strided_on_gpu(array) else array for name, array in arrays.items()}
+        arrays = {name: _contiguous_on_gpu(array) for name, array in arrays.items()}
         arrays |= {name: array for name, array in contents.arrays.items() if name not in contents.whole}
         if comm.rank == 0:
             arrays |= {name: Shard.whole(contents.arrays[name]) for name in differing}
@@ -227,8 +228,9 @@ class RunStore(Store):
                     raise ValueError(f"{path} differs between the ranks of {checkpoint.path}; resume on {ranks} ranks")
 
 
-def _is_strided_on_gpu(array: Any) -> bool:
-    return bool(accelerator_of(array)) and not array.flags.c_contiguous
+def _contiguous_on_gpu(array: Any) -> Any:
+    with on_gpu_of(array):
+        return array.copy() if accelerator_of(array) and not array.flags.c_contiguous else array
 
 
 class _RankView:

@@ -18,7 +18,7 @@ import numpy as np
 from hpcdist.checkpoint import Checkpoint
 from hpcdist.checkpoint.layout import ArraySpec, Shapes
 from hpcdist.data.dataset import Dataset
-from hpcdist.device.transfers import like
+from hpcdist.device.transfers import restore_into
 from hpcdist.models.layers import Shape
 from hpcdist.models.model import views
 
@@ -113,5 +113,5 @@ def read_state(
     for name, values in flat.items():
         for layer, part in views(values, shapes).items():
             target = state[f"{name}/{layer}"]
-            target[...] = like(target, part)
+            restore_into(target, part)
     state[STEPS][...] = checkpoint.step

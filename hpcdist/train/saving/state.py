@@ -10,7 +10,7 @@ import numpy as np
 from hpcdist.checkpoint.extra_state import EXTRA_STATE, UNSAVED, decode, encode_supported
 from hpcdist.checkpoint.layout import PROVENANCE, STATE_DICT, TABLE_LEVELS, TORCH_DTYPES
 from hpcdist.checkpoint.shards import Shard
-from hpcdist.device.transfers import like
+from hpcdist.device.transfers import restore_into
 from hpcdist.models.model import Model
 from hpcdist.sgd.weights import PARAMETERS
 from hpcdist.train.inputs import data_metadata
@@ -40,7 +40,8 @@ def load_untrained(model: Model, stored: Mapping[str, Any], names: Container[str
     for name, target in _untrained(model).items():
         if name in names:
             source = stored[name]
-            target[...] = like(target, source.values if isinstance(source, Shard) else source).reshape(target.shape)
+            values = source.values if isinstance(source, Shard) else source
+            restore_into(target, values.reshape(target.shape))
 
 
 def model_metadata(model: Model) -> dict[str, Any]:

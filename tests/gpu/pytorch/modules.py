@@ -30,6 +30,10 @@ def wide():
     return nn.Sequential(nn.Flatten(), nn.Linear(36, 512), *layers, nn.Linear(512, 4))
 
 
+def wide_unfrozen():
+    return wide().requires_grad_(True)
+
+
 def wide_with_script():
     module = wide()
     module[2] = torch.jit.script(module[2])

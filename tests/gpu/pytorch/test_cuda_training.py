@@ -285,3 +285,17 @@ def test_a_label_out_of_range_is_found_before_the_gpu_aborts(shared):
     settings = BASE | {"model": f"{FILE}:two_classes", "data": f"{FILE}:mislabelled", "batch": 4}
     with pytest.raises(AgreedError, match=r"the label 7 is out of bounds .* 20\b.* is saved"):
         train(shared / "run", device="cuda", **settings)
+
+
+@sample
+@cuda_emulation.only
+@pytest.mark.mpi(min_size=2)
+def test_a_short_last_batch_and_a_resume_leave_no_copy_in_the_pool(shared, monkeypatch):
+    cached = []
+    spy(monkeypatch, Trainer, "step", lambda *_: None, lambda _: cached.append(gpus.GPU._pool.free_bytes()))
+    settings = BASE | {"model": f"{FILE}:wide_unfrozen", "batch": 47}  # of 48 samples
+    for epochs in (1, 2):
+        monkeypatch.setattr(gpus.GPU, "_pool", gpus.cupy.cuda.MemoryPool())  # without the blocks of earlier runs
+        train(shared, device="cuda", **settings | {"epochs": epochs, "resume": "auto"})
+    assert len(cached) == 4
+    assert max(cached) < 1 << 19, cached  # half of a layer
