@@ -27,6 +27,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.device import cuda_aware
+from hpcdist.device.transfers import on_gpu_of
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.library import libraries, query
 from hpcdist.mpi.partners import watched
@@ -222,7 +223,7 @@ def allreduce(comm: MPI.Intracomm, buffer: Array, algorithm: str = "ring") -> Ar
             compare their arguments.
     """
     guard(comm)
-    problem = _problem(buffer)
+    problem = _problem(comm, buffer)
     if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
         problem = f"the algorithm must be one of {', '.join(ALGORITHMS)}, got {algorithm!r:.40}"
     calls = {problem or f"{algorithm} on {buffer.size} elements of {buffer.dtype}"}
@@ -242,21 +243,23 @@ def allreduce(comm: MPI.Intracomm, buffer: Array, algorithm: str = "ring") -> Ar
 
 
 def _send_and_add(comm: MPI.Intracomm, outgoing: Array, destination: int, total: Array, source: int) -> None:
-    incoming = np.empty_like(total)  # a CuPy array if `total` is one
-    _send_and_receive(comm, outgoing, destination, incoming, source)
-    total += incoming
+    with on_gpu_of(total):
+        incoming = np.empty_like(total)  # a CuPy array if `total` is one
+        _send_and_receive(comm, outgoing, destination, incoming, source)
+        total += incoming
 
 
 def _send_and_receive(comm: MPI.Intracomm, outgoing: Array, destination: int, incoming: Array, source: int) -> None:
     """Send one array while receiving another. MPI.PROC_NULL as a rank leaves out that half."""
-    if not isinstance(outgoing, np.ndarray):  # MPI knows nothing of CUDA streams, so the additions must have finished
-        sys.modules["cupy"].cuda.get_current_stream().synchronize()
     if outgoing.itemsize == 2:  # MPI has no datatype for float16 or bfloat16
         outgoing, incoming = outgoing.view(np.uint16), incoming.view(np.uint16)
     if isinstance(outgoing, np.ndarray) and not (outgoing.flags.aligned and incoming.flags.aligned):
         outgoing, incoming = outgoing.view(np.uint8), incoming.view(np.uint8)  # mpi4py finds no datatype for these
-    with watched(comm, destination, source, TAG, outgoing.nbytes + incoming.nbytes):  # notices a rank that has left
-        comm.Sendrecv(outgoing, destination, TAG, incoming, source, TAG)
+    with on_gpu_of(outgoing):
+        if not isinstance(outgoing, np.ndarray):  # MPI knows nothing of CUDA streams, so the additions must finish
+            sys.modules["cupy"].cuda.get_current_stream().synchronize()
+        with watched(comm, destination, source, TAG, outgoing.nbytes + incoming.nbytes):  # notices a rank that has left
+            comm.Sendrecv(outgoing, destination, TAG, incoming, source, TAG)
 
 
 def _elements(flat: Array, numbers: range, chunks: int) -> slice:
@@ -266,12 +269,12 @@ def _elements(flat: Array, numbers: range, chunks: int) -> slice:
 
 def _flat(comm: MPI.Intracomm, buffer: Array) -> Array:
     guard(comm)  # an exception on one rank then ends the job
-    if problem := _problem(buffer):
+    if problem := _problem(comm, buffer):
         raise ArgumentError(problem)
     return buffer.reshape(-1)
 
 
-def _problem(buffer: Array) -> str:
+def _problem(comm: MPI.Intracomm, buffer: Array) -> str:
     """Return why the algorithms cannot work on `buffer`, or ""."""
     is_on_gpu = "cupy" in sys.modules and isinstance(buffer, sys.modules["cupy"].ndarray)
     if not (is_on_gpu or isinstance(buffer, np.ndarray)):
@@ -280,17 +283,23 @@ def _problem(buffer: Array) -> str:
         return "the buffer must be C-contiguous and writable; pass a copy"
     if not (buffer.dtype.isnative and (buffer.dtype.kind in "iufc" or buffer.dtype.name == "bfloat16")):
         return f"the buffer must hold numbers in this machine's byte order, got {buffer.dtype}"
-    return _problem_with_device_memory() if is_on_gpu else ""
+    if not (is_on_gpu and buffer.size and comm.size > 1):
+        return ""
+    runtime = sys.modules["cupy"].cuda.runtime
+    is_host_readable = runtime.pointerGetAttributes(buffer.data.ptr).type != runtime.memoryTypeDevice
+    return "" if is_host_readable else _problem_with_device_memory()
 
 
 @cache
 def _problem_with_device_memory() -> str:
-    """Return an error message if MPI is known not to be CUDA-aware, and warn if it says so itself."""
+    """Return an error message if MPI is not CUDA-aware, and warn if that cannot be determined."""
     library = next(iter(libraries()), "")
     awareness = cuda_aware.known(library, os.environ)
-    advice = "hpcdist.allreduce takes CuPy arrays under any MPI"
+    advice = f"hpcdist.allreduce takes CuPy arrays under any MPI, and {cuda_aware.ENVIRONMENT}=1 skips this check"
+    if awareness.aware is None and not query(library, "MPIX_Query_cuda_support"):
+        awareness = cuda_aware.probe()  # Open MPI also denies the support that it has through UCX
+        if awareness.aware is None:
+            logger.warning("this MPI may crash on CuPy buffers (%s); %s", awareness.source, advice)
     if awareness.aware is False:
         return f"a CuPy buffer needs a CUDA-aware MPI, and this one is not ({awareness.source}); {advice}"
-    if awareness.aware is None and not query(library, "MPIX_Query_cuda_support"):
-        logger.warning("this MPI may crash on CuPy buffers: check it with `hpcdist doctor`; %s", advice)
     return ""

@@ -10,6 +10,8 @@ from __future__ import annotations
 import importlib.util
 import json
 import os
+import subprocess
+import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -72,6 +74,15 @@ def verdict(library: str, environment: Mapping[str, str]) -> bool | None:
         return read(cache_file(environment)).get(key(library, environment))
     except OSError:  # for example, the user has no home directory
         return None
+
+
+def probe() -> Awareness:
+    """Run the doctor's probe in a child process, which also caches a conclusive result."""
+    command = [sys.executable, "-m", "hpcdist.doctor.aware"]
+    without_init = os.environ | {"MPI4PY_RC_INITIALIZE": "0"}
+    done = subprocess.run(command, env=without_init, capture_output=True, text=True, errors="replace", check=False)
+    answer = (done.stdout.strip() or done.stderr.strip()).rpartition("\n")[2]
+    return Awareness({"yes": True, "no": False}.get(answer.partition(",")[0]), answer)
 
 
 def least(known_by: Iterable[Awareness]) -> Awareness:

@@ -1,8 +1,10 @@
 """The textbook algorithms, fused calls and `DistributedOptimizer` on CuPy arrays."""
 
+import cuda_emulation
 import gpus
 import numpy as np
 import pytest
+from mpi4py import MPI
 from support import explicit_cases, run_cases
 from support.own_loop import MODES, Problem, assert_resumes
 from support.train_folders import shared
@@ -21,18 +23,51 @@ needs_aware_mpi = pytest.mark.skipif(not gpus.IS_AWARE, reason="needs a CUDA-awa
 @pytest.mark.gpu_sample
 @pytest.mark.parametrize("algorithm", explicit.ALGORITHMS)
 @pytest.mark.extra_ranks(7)
-def test_explicit_gives_the_engines_bits(comm, gpu, algorithm):
+def test_explicit_gives_the_engines_bits(comm, gpu, known_awareness, algorithm):
     with gpus.new_stream():
         explicit_cases.assert_same_bits_as_the_engine(comm, gpu, algorithm, seed=1, dtypes=("float32", "float16"))
 
 
-@pytest.mark.gpu_sample
-def test_explicit_refuses_an_mpi_that_is_known_not_to_be_aware(comm, monkeypatch):
-    monkeypatch.setenv(cuda_aware.ENVIRONMENT, "0")
+@pytest.fixture
+def unprobed(monkeypatch, tmp_path):
+    """Forget whether MPI is CUDA-aware, and let the library deny it."""
+    monkeypatch.delenv(cuda_aware.ENVIRONMENT, raising=False)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setattr(explicit, "query", lambda *_: 0)
     explicit._problem_with_device_memory.cache_clear()
+    yield
+    explicit._problem_with_device_memory.cache_clear()
+
+
+@pytest.mark.gpu_sample
+@pytest.mark.mpi(min_size=2)
+def test_explicit_refuses_an_mpi_that_is_known_not_to_be_aware(comm, unprobed, monkeypatch):
+    monkeypatch.setenv(cuda_aware.ENVIRONMENT, "0")
     with pytest.raises(hpcdist.ArgumentError, match="needs a CUDA-aware MPI"):
         explicit.allreduce(comm, gpus.cupy.ones(4))
-    explicit._problem_with_device_memory.cache_clear()
+
+
+@pytest.mark.gpu_sample
+@cuda_emulation.only
+@pytest.mark.ranks(2)
+def test_explicit_probes_an_mpi_that_denies_cuda_support(comm, unprobed, caplog):
+    if gpus.IS_AWARE:
+        assert explicit.allreduce(comm, gpus.cupy.ones(4)).tolist() == [2] * 4
+    else:
+        with pytest.raises(hpcdist.ArgumentError, match=r"needs a CUDA-aware MPI.*the probe process"):
+            explicit.allreduce(comm, gpus.cupy.ones(4))
+    assert not caplog.messages
+
+
+@pytest.mark.gpu_sample
+@cuda_emulation.only
+def test_explicit_takes_any_mpi_if_it_sends_no_device_memory(comm, unprobed, monkeypatch):
+    monkeypatch.setenv(cuda_aware.ENVIRONMENT, "0")
+    cupy = gpus.cupy
+    assert explicit.allreduce(MPI.COMM_SELF, cupy.ones(4)).tolist() == [1] * 4
+    assert explicit.allreduce(comm, cupy.ones(0)).size == 0
+    with cupy.cuda.using_allocator(cupy.cuda.malloc_managed):
+        assert explicit.allreduce(comm, cupy.ones(4)).tolist() == [comm.size] * 4
 
 
 def test_a_dict_of_host_and_device_arrays_is_reduced(comm, memory):
@@ -42,7 +77,7 @@ def test_a_dict_of_host_and_device_arrays_is_reduced(comm, memory):
 
 
 @pytest.mark.parametrize(
-    "mode", [pytest.param("plain", marks=pytest.mark.gpu_sample), *sorted(MODES.keys() - {"plain"})]
+    "mode", [pytest.param(mode, marks=pytest.mark.gpu_sample if mode in ("plain", "sharded") else ()) for mode in MODES]
 )
 def test_an_own_loop_matches_the_host_and_resumes(comm, gpu, memory, shared, mode):
     problem = Problem(gpu)

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import os
 import socket
-import subprocess
-import sys
 from typing import TYPE_CHECKING
 
 from hpcdist.launch.job import state as notes
@@ -45,12 +43,11 @@ def probe_cuda_aware() -> str:
     if given := os.environ.get("HPCDIST_CUDA_AWARE"):
         log(f"CUDA-aware MPI: not probed, because of HPCDIST_CUDA_AWARE={given}")
         return given
-    command = [sys.executable, "-m", "hpcdist.doctor.aware"]
-    without_init = os.environ | {"MPI4PY_RC_INITIALIZE": "0"}
-    done = subprocess.run(command, env=without_init, capture_output=True, text=True, errors="replace", check=False)
-    answer = (done.stdout.strip() or done.stderr.strip()).rpartition("\n")[2]
-    log(f"CUDA-aware MPI: {answer} (override: HPCDIST_CUDA_AWARE=0 or 1)")
-    return {"yes": "1", "no": "0"}.get(answer.partition(",")[0], "")
+    from hpcdist.device import cuda_aware
+
+    awareness = cuda_aware.probe()
+    log(f"CUDA-aware MPI: {awareness.source} (override: HPCDIST_CUDA_AWARE=0 or 1)")
+    return "" if awareness.aware is None else str(int(awareness.aware))
 
 
 def variables_for(mapping: str, state: State) -> dict[str, str]:
