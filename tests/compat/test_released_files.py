@@ -187,6 +187,7 @@ def test_a_checkpoint_with_an_infinite_fact_is_converted(stored):
     assert checkpoint.newest(Path("converted"))[0].metadata["best"] == np.inf
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("release", "file"), found("data/*.h5"))
 def test_data_sets_are_checked_and_trained_on(stored, release, file):
     stored(release)

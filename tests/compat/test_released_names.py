@@ -30,7 +30,7 @@ PROGRAMS = {
 
 
 @old_names_allowed
-@pytest.mark.parametrize("release", ALL)
+@pytest.mark.parametrize("release", [*(pytest.param(old, marks=pytest.mark.long) for old in ALL[:-1]), ALL[-1]])
 def test_exported_and_documented_names_take_their_old_arguments(release):
     check_api(lines(release, "api.txt"))
 

@@ -69,7 +69,9 @@ def data(tmp_path_factory):
 @pytest.mark.parametrize(
     ("program", "ending"),
     [
-        (program, ending) if program in in_ci else soak(program, ending)
+        pytest.param(program, ending, marks=pytest.mark.long if program == "explicit" else ())
+        if program in in_ci
+        else soak(program, ending)
         for program in PROGRAMS
         for ending, (_, _, in_ci) in ENDINGS.items()
     ],

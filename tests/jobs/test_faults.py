@@ -57,6 +57,7 @@ def test_invalid_label_is_reported_before_any_output_is_written(tmp_path, data):
     assert [path.name for path in tmp_path.iterdir()] == ["data.h5"]
 
 
+@pytest.mark.long
 def test_plain_hdf5_file_with_the_four_arrays_can_be_trained_on(tmp_path, data):
     done = called(*RUN, *HPCDIST, "train", "--data", data(), "--epochs", "1", "--warmup", "2", folder=tmp_path)
     assert done.returncode == 0, done.stderr

@@ -64,6 +64,7 @@ def test_skip_on_only_one_rank_fails_the_test(run):
     assert "rank 1 of 2:\npassed here" in output
 
 
+@pytest.mark.long
 def test_failure_while_another_rank_is_blocked_aborts_the_job_with_the_report(run):
     code, output = run("def test_it():\n    assert COMM.rank, 'the first gives up'\n    COMM.recv(source=0)\n")
     assert code != 0
@@ -71,6 +72,7 @@ def test_failure_while_another_rank_is_blocked_aborts_the_job_with_the_report(ru
     assert "the first gives up" in output
 
 
+@pytest.mark.long
 def test_mpi_deadlock_times_out_and_shows_the_blocked_line(run):
     code, output = run("def test_it():\n    COMM.recv(source=1 - COMM.rank)\n", limit="4")
     assert code != 0

@@ -90,11 +90,13 @@ def test_a_signal_while_python_starts_is_not_lost(site):
     assert "stopped with a checkpoint" in job.communicate()[0]
 
 
+@pytest.mark.long
 def test_requeues_without_progress_are_limited(site):
     codes = [site.run("bash", "-c", "exit 85", IDLE_STARTS="2", SLURM_RESTART_COUNT=count) for count in "01"]
     assert (codes, site.requeues) == ([85, 1], ["requeue 7"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("doctor", "seconds", "code"), [("exec sleep 200", "1", 0), ("exit 4", "100", 4)])
 def test_only_a_failed_check_fails_the_job_and_not_a_slow_one(site, doctor, seconds, code):
     site.tool("checked", f'[[ $* != *"hpcdist doctor"* ]] || {doctor}; exec enter "$@"')

@@ -232,6 +232,7 @@ plan()
 # --- launchers ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stuck_in", ["MPI", "Python"])
 def test_ranks_exit_when_their_launcher_is_killed(tmp_path, stuck_in):
     program = f"""

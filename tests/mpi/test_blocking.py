@@ -250,6 +250,7 @@ def test_large_chunks_are_copied_once_if_all_ranks_can_read_each_other(comm, med
     assert any(comm.allgather(Action.FETCH in actions)) == (medium == "one node")
 
 
+@pytest.mark.long
 @pytest.mark.sampled
 def test_calls_keep_no_array_alive_and_memory_stays_flat(comm, medium):
     def calls(number):

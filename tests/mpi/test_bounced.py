@@ -156,6 +156,7 @@ def test_plans_started_in_different_orders_do_not_interfere(comm):
         np.testing.assert_array_equal(buffers, values.sum(axis=0))
 
 
+@pytest.mark.long
 def test_blocking_calls_of_all_sizes_share_one_bounce_buffer(comm):
     luck, late = random.Random(0), random.Random(RANK)
     hpcdist.allreduce(comm, np.zeros(BANK_NBYTES))

@@ -45,6 +45,7 @@ def test_the_segment_size_never_changes_the_bits(monkeypatch, collective, algori
     comm.Free()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("split", [False, True], ids=["replicated", "sharded"])
 def test_a_resumed_run_keeps_its_racks_and_says_if_that_is_slower(shared, monkeypatch, split):
     def run(out, rack_of, **settings):

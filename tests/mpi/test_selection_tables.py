@@ -67,6 +67,7 @@ def test_every_operator_gives_its_documented_result_or_falls_back(comm, library_
             assert bool(library_calls) == library_limits.supports(Signature("allreduce", 300, dtype.name, op, "mpi"))
 
 
+@pytest.mark.long
 def test_random_calls_are_right_under_nearby_rules_with_many_brackets(comm):
     def brackets(collective):
         names = ["shared", "mpi", *blocking_cases.algorithms_of(collective, 4)]

@@ -93,6 +93,7 @@ def test_resume_prefers_newer_partner_copies(whole: list[Row], shared: Path, mem
     assert not list(memory.rglob("manifest.json"))  # a completed run removes its partner copies
 
 
+@pytest.mark.long
 def test_failed_partner_copies_are_reported_and_training_continues(
     whole: list[Row],
     shared: Path,

@@ -35,7 +35,7 @@ LONG = (
 SIDE_TOOLS = (
     *(
         f"tests/unit/{name}/"
-        for name in ("analyze", "asynchrony", "bench", "controller", "graph", "planner", "simulate")
+        for name in ("analyze", "asynchrony", "bench", "controller", "doctor", "graph", "planner", "simulate")
     ),
     *(f"tests/jobs/test_{name}" for name in ("attached", "bench", "controller", "doctor", "export", "islands")),
     "tests/crash/test_killed_replicas",

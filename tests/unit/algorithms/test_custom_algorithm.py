@@ -142,6 +142,7 @@ def called(*words):
     return CliRunner().invoke(main, [*map(str, words)])
 
 
+@pytest.mark.long
 def test_the_subcommands_accept_a_custom_algorithm():
     assert "verified for 6 sizes (1-6)" in called("verify", STAR, STARS, "-n", "1-6").output
     assert "0<-" not in called("show", STAR, "-n", "3").output

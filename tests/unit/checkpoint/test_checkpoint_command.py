@@ -322,6 +322,7 @@ main(["checkpoint", *sys.argv[1:]])
     assert read(inspect(tmp_path / "b" / path.name))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("verb", ["verify", pytest.param("compare", marks=pytest.mark.long)])
 def test_progress_bar_appears_only_on_a_terminal_and_does_not_garble_output(tmp_path: Path, verb: str) -> None:
     path, other = save(tmp_path / "a", 1), save(tmp_path / "b", 2)

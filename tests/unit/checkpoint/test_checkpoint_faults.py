@@ -80,6 +80,7 @@ def save_and_die(directory: Path, step: int, call: int, writers: int) -> bool:
 
 
 @pytest.mark.limit(300)
+@pytest.mark.parametrize("writers", [1, pytest.param(3, marks=pytest.mark.long)])
 def test_writer_killed_at_any_point_leaves_only_intact_checkpoints(tmp_path: Path, writers: int) -> None:
     start = tmp_path / "start"
     owner = claim(start)

@@ -35,6 +35,7 @@ def check(path: Path, nbytes: int) -> None:
     assert sum(sizes) <= budget(nbytes, len(sizes), pieces)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("compression", COMPRESSIONS)
 @pytest.mark.parametrize(("count", "nbytes"), [(1, 16), (200, 16), (100, 4 * KIB), (16, 128 * KIB)])
 def test_adapters_and_their_conversion_and_export(tmp_path: Path, count: int, nbytes: int, compression: str) -> None:

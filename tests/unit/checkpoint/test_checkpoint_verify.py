@@ -179,6 +179,7 @@ def test_a_checkpoint_set_aside_can_be_verified_by_its_name(tmp_path: Path) -> N
     assert "rows 0 to 99 of parameters" in failed("verify", path)
 
 
+@pytest.mark.long
 def test_verify_and_compare_hold_one_piece_in_memory_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     values = {"x": np.zeros(16 << 20, np.uint8), "y": np.zeros((16, 1 << 20), np.uint8)}
     monkeypatch.setattr(layout, "PIECE", 1 << 20)

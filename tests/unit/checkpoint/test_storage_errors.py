@@ -45,7 +45,9 @@ def fail_once(patch, number, is_carried_out):
     return counter
 
 
-@pytest.mark.parametrize("is_carried_out", [False, True], ids=["refused", "reply lost"])
+@pytest.mark.parametrize(
+    "is_carried_out", [False, pytest.param(True, marks=pytest.mark.long)], ids=["refused", "reply lost"]
+)
 def test_any_single_call_may_fail(tmp_path, patient, is_carried_out):
     for number in itertools.count():
         folder, found = tmp_path / str(number), np.zeros_like(WEIGHTS)

@@ -78,6 +78,7 @@ def random_case(generator):
     return info, Selection(rules, generator.choice([None, ALL_LATENCY]), path="t.json")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cases", [100, pytest.param(1500, marks=pytest.mark.soak)])
 def test_a_table_of_other_ranks_adds_no_bytes_between_nodes_or_racks(cases):
     for seed in range(cases):

@@ -31,7 +31,9 @@ def read(*lines, **options):
     return importing.read(Path("t.csv"), options=TableOptions(**options))
 
 
-@pytest.mark.parametrize(("rules", "count"), [(CURRENT, 200), (RELEASE_0_5, 20)], ids=["newest", "0.5.0"])
+@pytest.mark.parametrize(
+    ("rules", "count"), [pytest.param(CURRENT, 200, marks=pytest.mark.long), (RELEASE_0_5, 20)], ids=["newest", "0.5.0"]
+)
 def test_guesses_are_those_of_release_0b673a2(rules, count):
     recorded = Path(frozen_tables.__file__).with_suffix(".txt").read_text().split()
     assert [frozen_tables.digest(".", seed, rules=rules) for seed in range(count)] == recorded[:count]

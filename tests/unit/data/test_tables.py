@@ -232,6 +232,7 @@ def random_table(seed):
     return gzip.compress(raw) if pick.random() < 0.2 else raw, x.astype(np.float32), y.tolist()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(60), pytest.param(range(60, 5000), marks=pytest.mark.soak)])
 @pytest.mark.limit(1200)
 def test_random_tables_in_random_dialects_are_read_back(read, monkeypatch, seeds):

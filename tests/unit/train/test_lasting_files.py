@@ -41,6 +41,7 @@ def step_in(folder):
     return newest(folder)[0].step
 
 
+@pytest.mark.long
 def test_an_edit_keeps_the_best_checkpoint_even_when_its_score_is_beaten():
     train("--epochs 5")
     Path("mine.py").write_text(f"{CODE}\ndef unused(): pass\n")
@@ -74,7 +75,9 @@ def test_a_run_resumes_after_its_old_files_are_purged(kept):
     assert found == expected
 
 
-@pytest.mark.parametrize("place", ["inside", "flag", "link"])
+@pytest.mark.parametrize(
+    "place", ["inside", pytest.param("flag", marks=pytest.mark.long), pytest.param("link", marks=pytest.mark.long)]
+)
 def test_a_run_that_is_moved_aside_takes_its_best_along_and_leaves_scratch_on_scratch(place):
     options = "--checkpoint-dir scratch" if place == "flag" else ""
     if place == "link":

@@ -42,6 +42,7 @@ def loss(words):
     return float(re.search(r"test loss ([\d.]+\d)", hpcdist(f"evaluate {words}"))[1])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("trained", FORMS)
 def test_every_import_of_a_table_gives_the_same_loss(trained):
     store("first.h5", trained, measurements(0))
@@ -78,6 +79,7 @@ def test_features_that_cannot_be_converted_are_refused():
     assert "are scaled differently" in hpcdist("evaluate run --data unknown.h5", code=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("data", ["source.csv", "table.h5"])
 def test_changed_data_resumes_on_request_in_the_first_encoding(data):
     store("table.h5", "offset", measurements(0))

@@ -173,7 +173,14 @@ CHANGES = [
 ]
 
 
-@pytest.mark.parametrize("seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(6, 300))])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        0,
+        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 6)),
+        *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(6, 300)),
+    ],
+)
 def test_random_history(seed, monkeypatch):
     history = History(seed, monkeypatch)
     for _ in range(EVENTS):

@@ -10,6 +10,7 @@ import pytest
 HERE = Path(__file__).parent
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("case", "stride"),
     [("resume", 47), *(pytest.param(case, 1, marks=pytest.mark.soak) for case in ("resume", "replace"))],

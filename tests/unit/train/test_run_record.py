@@ -115,6 +115,7 @@ def test_evaluate_warns_of_edited_code():
     assert "warning: the code of --model line.py:Line has changed" in hpcdist("evaluate run --model line.py:Line")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("flags", "reason"),
     [
