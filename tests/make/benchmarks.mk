@@ -58,8 +58,10 @@ bench-own-loop: $(STAMP) $(FASHION)
 bench-run: $(TORCH)/.installed
 	PYTHONPATH=tests $(TORCH)/bin/hpcdist run -n 2 -- python -m soak.run_overhead results/own-loop/run.md
 
+BENCH_STEP = $(HPCDIST) bench backend --torch $(TORCH)/bin/python --rounds 4 --out results/trainer
 bench-training: $(STAMP) $(TORCH)/.transformers traffic-control
-	$(HPCDIST) bench backend --torch $(TORCH)/bin/python --only trainer --hosts 2 --rounds 4 --out results/trainer
+	$(BENCH_STEP) --hosts 0 --only trainer
+	$(BENCH_STEP) --ranks 0 --hosts 2 --only trainer --only sharded --only training
 	PYTHONPATH=tests $(TORCH)/bin/python -m soak.training_memory --out results/trainer/memory.md
 
 SCRATCH ?= .

@@ -15,13 +15,17 @@ import torch.distributed as dist
 from mpi4py import MPI
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from torch.nn.parallel import DistributedDataParallel
 
 from hpcdist.bench.backend.report import (
     ALONE,
     CALLS,
     DECODING,
+    NEED_MPI,
     OURS,
+    SHARDED,
     THEIRS,
     TRAINER,
     TRAINING,
@@ -138,13 +142,20 @@ def _decoding(groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
 # --- training ---
 
 
-def _ddp_sample(group: Any, sequences: int = 1, **options: Any) -> Sample:
+def _fsdp(model: Any, process_group: Any) -> nn.Module:
+    mesh = DeviceMesh.from_group(process_group, "cpu")
+    for module in (*model.transformer.h, model):
+        fully_shard(module, mesh=mesh, reshard_after_forward=False)
+    return model
+
+
+def _torch_sample(group: Any, sequences: int = 1, wrap: Callable[..., nn.Module] = DistributedDataParallel) -> Sample:
     from hpcdist.bench.standalone import distilgpt2
 
     model = distilgpt2.model().train()
     own = distilgpt2.data(sequences)[0][dist.get_rank() :: dist.get_world_size()]
     tokens = torch.stack([sample["input_ids"] for sample in own])
-    net = nn.parallel.DistributedDataParallel(model, process_group=group, **options) if group else model
+    net = wrap(model, process_group=group) if group else model
     optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE, fused=True)
     losses = []
 
@@ -159,20 +170,35 @@ def _ddp_sample(group: Any, sequences: int = 1, **options: Any) -> Sample:
 
 
 def _training(groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
-    yield "training", {variant: _ddp_sample(group) for variant, group in {ALONE: None, **groups}.items()}
+    yield "training", {variant: _torch_sample(group) for variant, group in {ALONE: None, **groups}.items()}
 
 
 def _trainer_sample(trainer: Trainer) -> Sample:
     rows = [trainer.step()[0]]
+
+    def overlapping_step() -> tuple[float, float]:
+        # A step completes the transfers of the previous one. Any pause between the two would hide that time.
+        loss = trainer.step()[0].loss
+        seconds = timed(trainer.step)
+        trainer.updater.settle()
+        return _reduced(seconds), loss
+
+    if trainer.updater.defers_layers:
+        trainer.updater.settle()
+        return overlapping_step
     return lambda: (together(lambda: rows.append(trainer.step()[0])), rows[-1].loss)
 
 
-def _trainer(groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
+def _trainer(groups: Groups, sharded: bool = False) -> Iterator[tuple[str, dict[str, Sample]]]:
     from hpcdist.bench.standalone import distilgpt2
 
     comm, file = MPI.COMM_WORLD, distilgpt2.__file__
     optimizer: Any = {"optimizer": "adamw", "learning_rate": LEARNING_RATE, "policy": "constant", "weight_decay": 0.01}
-    for function in ("short_steps", "long_steps"):
+    optimizer["split"] = sharded
+    label = "`hpcdist train --shard-optimizer` vs. FSDP2" if sharded else "`hpcdist train`"
+    wrap = _fsdp if sharded else partial(DistributedDataParallel, gradient_as_bucket_view=True)
+    functions = ["short_steps"] if sharded else ["short_steps", "long_steps"]
+    for function in functions:
         batch = len(getattr(distilgpt2, function)()[0])
         sequences = batch // comm.size
         config = Config(
@@ -182,13 +208,19 @@ def _trainer(groups: Groups) -> Iterator[tuple[str, dict[str, Sample]]]:
         with closing(Trainer(comm, config, model_of(config, data), data, how)) as trainer:
             samples = {
                 OURS: _trainer_sample(trainer),
-                THEIRS: _ddp_sample(groups[THEIRS], sequences, gradient_as_bucket_view=True),
+                THEIRS: _torch_sample(groups[THEIRS], sequences, wrap),
             }
-            yield f"`hpcdist train`, {sequences * distilgpt2.TOKENS:,} tokens per rank", samples
+            yield f"{label}, {sequences * distilgpt2.TOKENS:,} tokens per rank", samples
             samples.clear()
 
 
-WORKLOADS = {CALLS: _calls, DECODING: _decoding, TRAINING: _training, TRAINER: _trainer}
+WORKLOADS: dict[str, Callable] = {
+    CALLS: _calls,
+    DECODING: _decoding,
+    TRAINING: _training,
+    TRAINER: _trainer,
+    SHARDED: partial(_trainer, sharded=True),
+}
 
 
 def work(found: ResultCollector[BackendSection], workloads: Sequence[str], most: int) -> None:
@@ -196,13 +228,13 @@ def work(found: ResultCollector[BackendSection], workloads: Sequence[str], most:
     if dist.is_torchelastic_launched():  # each process is an MPI world of its own, which the backend does not use
         dist.init_process_group(OURS)
         found.out = None if dist.get_rank() else found.out
-        workloads = [each for each in workloads if each != TRAINER]
+        workloads = [each for each in workloads if each not in NEED_MPI]
     else:
         torch.set_num_threads(threads_per_rank(found.comm))
         dist.init_process_group(OURS, init_method="mpi://")
     groups = {THEIRS: dist.new_group(backend=THEIRS), OURS: dist.group.WORLD}
     for workload in workloads:
-        if workload in (TRAINING, TRAINER) and not find_spec("transformers"):
+        if workload in (TRAINING, TRAINER, SHARDED) and not find_spec("transformers"):
             found.part.missing.append(f"{workload} left out: it needs the package transformers")
             continue
         for operation, samples in WORKLOADS[workload](groups):

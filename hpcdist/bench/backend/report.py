@@ -16,12 +16,14 @@ from hpcdist.bench.harness.peers import GLOO, PeerUnavailable, peer_of
 from hpcdist.util.sampling import Spread, digits
 
 OURS, THEIRS, ALONE = "hpcdist", "gloo", "no communication"
-CALLS, DECODING, TRAINING, TRAINER = WORKLOADS = "calls", "decoding", "training", "trainer"
+CALLS, DECODING, TRAINING, TRAINER, SHARDED = WORKLOADS = "calls", "decoding", "training", "trainer", "sharded"
+NEED_MPI = {TRAINER, SHARDED}
 
 EXPLANATION = """\
 One job has a process group of each backend, with default settings, and alternates between them. A time is that of the
 slowest rank. Figures are medians over rounds, and ratios are paired by round, with the 10th to 90th percentile in
-parentheses. An MPI launcher starts the ranks, except in the sections that name torchrun.
+parentheses. An MPI launcher starts the ranks, except in the sections that name torchrun. If there is a CPU for each
+virtual host, its rank is pinned to that CPU, and MPI does not yield when idle.
 
 - **Collectives** are `torch.distributed` calls on float32 tensors that no earlier call has seen. The size is that of
   the whole tensor, rounded up to one element per rank. With `async_op`, `wait()` follows the call.
@@ -29,6 +31,9 @@ parentheses. An MPI launcher starts the ranks, except in the sections that name 
 - **Training** is a DistributedDataParallel step of `distilbert/distilgpt2` with fused AdamW, on 64 tokens per rank.
 - **`hpcdist train`** is a step of that model in hpcdist's own trainer, in float32 and without clipping, compared with
   DDP on Gloo with fused AdamW and `gradient_as_bucket_view`. Both use the same threads, and neither loads data.
+- **`hpcdist train --shard-optimizer`** is compared with FSDP2 on Gloo: `fully_shard` on each block and on the model,
+  with fused AdamW and `reshard_after_forward=False`, which saves an all-gather. hpcdist's all-gather continues into the
+  next step, so its timed step directly follows an untimed one.
 """
 
 
@@ -99,9 +104,9 @@ def measure(
     asked: dict[str, Any] = {"workloads": only or (CALLS, DECODING, TRAINING), "most": rounds}
     on_hosts = asked | {"workloads": only or [TRAINING]}
     for torchrun in (False, True):
-        if not torchrun or only != (TRAINER,):
+        if not torchrun or not NEED_MPI.issuperset(asked["workloads"]):
             run_jobs(draft, module, asked, ranks, peer=peer, torchrun=torchrun)
-            run_jobs(draft, module, on_hosts, (), hosts, rate, name, peer=peer, torchrun=torchrun)
+            run_jobs(draft, module, on_hosts, (), hosts, rate, name, peer=peer, torchrun=torchrun, pinned=True)
 
 
 command = options.subcommand(
@@ -122,7 +127,7 @@ command = options.subcommand(
         "--only",
         type=click.Choice(WORKLOADS),
         multiple=True,
-        help="Run only this workload. Repeatable. Default: all but trainer.",
+        help="Run only this workload. Repeatable. Default: all but trainer and sharded.",
     ),
     options.NAME,
 )

@@ -16,7 +16,7 @@ import click
 
 from hpcdist.bench.harness import options
 from hpcdist.bench.harness.draft import Draft, ReportKind
-from hpcdist.bench.harness.launch import LocalMachine, Place, place_of, under_torchrun
+from hpcdist.bench.harness.launch import Hosts, LocalMachine, Place, place_of, under_torchrun
 from hpcdist.bench.harness.peers import Peer
 from hpcdist.bench.harness.processes import call, temporary_folder
 from hpcdist.bench.harness.saved import ReportPart, builtins
@@ -38,6 +38,7 @@ def run_jobs(
     scratch: Path | None = None,
     peer: Peer = CURRENT_ENVIRONMENT,
     torchrun: bool = False,
+    pinned: bool = False,
     **network: Any,
 ) -> None:
     """Run a benchmark module as MPI jobs: once per rank count on this machine, and once per virtual host count.
@@ -57,6 +58,7 @@ def run_jobs(
         scratch: Directory for the jobs' files. Default: the system's temporary directory.
         peer: Environment whose Python interpreter runs the ranks that this function launches.
         torchrun: Whether torchrun starts the ranks, and not an MPI launcher.
+        pinned: Whether each rank on a virtual host gets its own CPU, if there are enough.
         network: Further keyword arguments for `plan.network`.
     """
     launcher = started(os.environ)
@@ -67,6 +69,8 @@ def run_jobs(
         return
 
     def launch(part: ReportPart, count: int, place: Place) -> None:
+        if isinstance(place, Hosts):
+            place.pins_ranks = pinned
         _job(draft, part, module, asked, scratch, partial(_launch_ranks, place, peer, count, torchrun, module))
 
     suffix = ", torchrun" * torchrun

@@ -40,6 +40,10 @@ AGENT = """#!/bin/sh
 while case $1 in -*) true ;; *) false ;; esac; do shift; done
 exec sh {agent} "$@"
 """
+# Runs a rank of Open MPI or Gloo on its entry of the CPU list $0. With a core of its own, it need not yield.
+PINNED = """cpu=$(echo "$0" | cut -d, -f$((${OMPI_COMM_WORLD_RANK:-$RANK} + 1)))
+OMPI_MCA_mpi_yield_when_idle=0 exec taskset -c "$cpu" "$@"
+"""
 
 
 class Place(Protocol):
@@ -92,7 +96,10 @@ class Hosts:
     """Runs benchmark jobs on a running virtual cluster. Consecutive ranks share a host only if hosts are too few.
 
     `agent` is the script that Hydra, the launcher of MPICH and Intel MPI, calls instead of ssh to enter a host.
+    If `pins_ranks` is set and this machine has enough CPUs, each rank gets one to itself.
     """
+
+    pins_ranks = False
 
     def __init__(self, cluster: str, network: Network, name: str, agent: Path) -> None:
         self.cluster, self.network, self.name, self.agent = cluster, network, name, agent
@@ -100,12 +107,18 @@ class Hosts:
     def _per_host(self, count: int) -> int:
         return -(-count // len(self.network.hosts))
 
+    def _python(self, peer: Peer, count: int) -> list[str]:
+        cpus = sorted(os.sched_getaffinity(0))
+        if self.pins_ranks and count <= len(cpus):
+            return ["sh", "-c", PINNED, ",".join(map(str, cpus)), str(peer.python)]
+        return [str(peer.python)]
+
     def ranks(self, peer: Peer, count: int, program: Sequence[str]) -> list[Process]:
         """Return the command that launches `count` MPI ranks on the virtual hosts, from the cluster's head node.
 
         The launcher is mpirun if the library `peer` is Open MPI, and Hydra if it is MPICH or Intel MPI.
         """
-        command = [str(peer.python), *program]
+        command = [*self._python(peer, count), *program]
         cluster = [str(peer.python), *CLI, "cluster"]
         if peer.name not in AGENT_OPTIONS:
             return [Process([*cluster, "run", "--name", self.cluster, "-n", str(count), "--", *command])]
@@ -125,7 +138,7 @@ class Hosts:
         enter = [sys.executable, *CLI, "cluster", "exec", "--name", self.cluster, "--host"]
         return [
             Process(
-                [*enter, host.name, "--", str(peer.python), *program],
+                [*enter, host.name, "--", *self._python(peer, count), *program],
                 rank_of(rank, count, used[0].address, port, "eth0"),
             )
             for rank, host in enumerate(used)
