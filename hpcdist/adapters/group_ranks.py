@@ -32,12 +32,12 @@ class GroupRanks:
         dist.all_gather_object(items, item, self.group)
         return items
 
-    def allreduce(self, _ranks: GroupRanks, values: NDArray, out: NDArray) -> None:
-        """Write the sum of `values` over all ranks to `out`. Collective."""
+    def allreduce(self, _ranks: GroupRanks, values: NDArray, out: NDArray, op: str = "sum") -> None:
+        """Write the sum or the maximum of `values` over all ranks to `out`. Collective."""
         out[...] = values
-        dist.all_reduce(torch.from_numpy(out), group=self.group)
+        dist.all_reduce(torch.from_numpy(out), getattr(dist.ReduceOp, op.upper()), self.group)
 
-    def plan(self, _ranks: GroupRanks, values: NDArray, codec: str = "", **_: Any) -> GroupPlan:
+    def plan_bucket(self, _ranks: GroupRanks, values: NDArray, codec: str = "", **_: Any) -> GroupPlan:
         """Return an in-place all-reduce of `values`."""
         return GroupPlan(self, values, codec)
 
@@ -81,7 +81,7 @@ class GroupPlan:
 
     algorithm = "ring"
     accelerator = None
-    in_background = False
+    running = False
 
     def __init__(self, ranks: GroupRanks, values: NDArray, codec: str) -> None:
         self._ranks, self._values, self.topology = ranks, values, range(ranks.size)
@@ -105,9 +105,6 @@ class GroupPlan:
     def test(self) -> bool:
         """Return True, because `start` has completed the all-reduce."""
         return True
-
-    def detach_progress(self) -> None:
-        """Do nothing, because no thread drives the all-reduce."""
 
     def describe(self) -> str:
         """Return what this rank waits for."""

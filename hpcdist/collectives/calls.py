@@ -110,6 +110,14 @@ def plan(
     return make_plan(transport_of(comm), arguments, PlanOptions(segment_nbytes, topology, selection, path, codec))
 
 
+def plan_bucket(comm: MPI.Intracomm, buffer: Any, collective: str, algorithm: Any = AUTO, **options: Any) -> Plan:
+    """Create an in-place plan that sums or gathers. Unlike `plan`, it takes the option `scratch` of `PlanOptions`."""
+    from hpcdist.collectives.planning import PlanOptions, make_plan
+
+    arguments = Arguments(collective, buffer, None, "sum", algorithm, 0)
+    return make_plan(transport_of(comm), arguments, PlanOptions(**options))
+
+
 # --- arrays in shared memory ---
 
 

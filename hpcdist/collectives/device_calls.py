@@ -17,7 +17,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
-from numpy.typing import DTypeLike
 
 from hpcdist.algorithms import ONE_KERNEL, REPRODUCIBLE, SHARED
 from hpcdist.collectives.arguments import Arguments, DeviceCall, PlannedCall
@@ -30,7 +29,7 @@ from hpcdist.collectives.plan_cache import INTERRUPTED, PlanCache
 from hpcdist.collectives.programs import identity_of
 from hpcdist.collectives.signature import Signature, problem_of_options, problem_of_sharing
 from hpcdist.device import Accelerator, DeviceArray, paths
-from hpcdist.device.accelerator import idle, trim
+from hpcdist.device.accelerator import ScratchMemory, idle, trim
 from hpcdist.executor.gpu.one_kernel import OneKernel
 from hpcdist.kernels.device import Launch
 from hpcdist.mpi.collective_errors import on_all
@@ -64,17 +63,7 @@ class Workspace:
         self.device = device
         self.data = idle(device, nbytes, np.uint8)
         self.peers: list[DeviceArray] = []
-        self._scratch: dict[tuple[str, bool], DeviceArray] = {}
-
-    def scratch(self, purpose: str, count: int, dtype: DTypeLike, pinned: bool) -> DeviceArray:
-        """Return `count` elements of the device or pinned memory for `purpose`, replacing it if it is too small."""
-        nbytes = count * np.dtype(dtype).itemsize
-        memory = self._scratch.get((purpose, pinned))
-        if memory is None or memory.size < nbytes:
-            size = nbytes if memory is None else max(nbytes, int(GROWTH * memory.size))
-            memory = self.device.pinned(size, np.uint8) if pinned else idle(self.device, size, np.uint8)
-            self._scratch[purpose, pinned] = memory
-        return memory[:nbytes].view(dtype)
+        self.scratch = ScratchMemory(device)
 
 
 class _Entry(NamedTuple):

@@ -21,7 +21,7 @@ from hpcdist.collectives.library import opaque_datatype
 from hpcdist.collectives.plan_executor import PlanExecutor
 from hpcdist.collectives.start_order import StartOrder
 from hpcdist.device import Accelerator, DeviceArray, accelerator_of
-from hpcdist.device.accelerator import idle
+from hpcdist.device.accelerator import ScratchMemory
 from hpcdist.device.paths import HOST
 from hpcdist.device.shared_streams import shared_streams
 from hpcdist.executor.lifecycle import Bound
@@ -29,7 +29,6 @@ from hpcdist.executor.stream_order import InputReady
 from hpcdist.mpi.collective_errors import format_rank_messages
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.tuning.choice import LIBRARY
-from hpcdist.util.backoff import wait_until
 
 Step = Callable[[], object]
 
@@ -147,12 +146,13 @@ class DeviceLibraryPlans(PlanExecutor):
         parts = [array[start:stop] for start, stop in pairwise(self._offsets(array.size))]
         longest = max(part.size for part in parts)
         steps: list[Step] = []
+        scratch = self._scratch or ScratchMemory(device)
         blocks = array
         if longest * len(parts) != array.size:
-            blocks = idle(device, longest * len(parts), array.dtype)
+            blocks = scratch("padded parts", longest * len(parts), array.dtype, False)
             copies = [(blocks[rank * longest :][: part.size], part) for rank, part in enumerate(parts)]
             steps.append(partial(_copy, device, copies))
-        total = idle(device, longest, array.dtype)
+        total = scratch("messages", longest, array.dtype, False)
         own_part = parts[self.transport.rank]
         steps.append(partial(self._worker.comm.Reduce_scatter_block, _typed(blocks), _typed(total), self._op))
         steps.append(partial(_copy, device, [(own_part, total[: own_part.size])]))
@@ -199,9 +199,6 @@ class DeviceLibraryRun(Bound):
             return False
         self._outcome.result()
         return True
-
-    def _complete(self) -> None:
-        wait_until(self._attempt)
 
     def _forget(self) -> None:
         self._steps.clear()

@@ -38,6 +38,7 @@ T = TypeVar("T")
 # Between nodes, "shared" reduces and gathers a rank's share in pieces, so that the network works in the meantime.
 MOST_PIECES = 8
 SMALLEST_PIECE = 1 << 20  # bytes; NVLink moves that in about the time of a launch
+VECTOR = 16  # bytes of a kernel's widest loads, which need operands with the same alignment
 
 
 class OneKernelPlans(PlanExecutor):
@@ -71,7 +72,6 @@ class LoweredPlans(PlanExecutor):
     def __init__(self, set_up: SetUp) -> None:
         super().__init__(set_up)
         signature = self.decision.signature
-        self._scratch = set_up.scratch
         self._format = accumulator_format(HOST_DTYPES[signature.dtype], signature.op, at_once=False)
         self._programs: dict[bool, Program] = {}  # by `reads_input`
         self._arrays: dict[tuple[str, str, int], NDArray] = {}  # scratch memory, by device, purpose and length
@@ -139,6 +139,7 @@ class LoweredPlans(PlanExecutor):
             reachable=self._reach(),
             reads_input=reads_input,
             piece=self._piece(),
+            alignment=max(1, VECTOR // itemsize),
         )
 
     def _chunk_map(self) -> ChunkMap:

@@ -89,6 +89,8 @@ class HostPlans(PlanExecutor):
         node_arrays = self._node_arrays(source, target, reads_input)
         addresses = [(address_of(node_source), address_of(node_target)) for node_source, node_target in node_arrays]
         executor = Executor(transport, self.tag, decision.compiled, self._banks, addresses)
+        if self._scratch:
+            executor.engine.scratch = self._scratch("messages", program.scratch_nbytes, np.uint8, False)
         _make_abortable(executor, transport)
         owners = (call, accumulator, node_arrays)
         run = HostRun(executor, program, arguments, owners, conversions, decision.bounced)

@@ -219,9 +219,6 @@ class NcclRun(Bound):
         self._group.poll()
         return self._finished is not None and self._finished.done()
 
-    def _complete(self) -> None:
-        wait_until(self._attempt)
-
     def _fail(self, error: BaseException) -> None:
         self._group.abort(error)
         super()._fail(error)

@@ -93,13 +93,17 @@ class Plan:
             self.accelerator = accelerator_of(out)
         self.in_shared_memory = any(map(memory_of, (buffer, out)))
         self._unwrapped = collective.bound(buffer, out)
+        self._unwrapped.spins = self.accelerator is not None and not collective.transport.oversubscribed
         self.bound = wrap(self._unwrapped) if wrap else self._unwrapped
+        self.bound.spins = self._unwrapped.spins
         self.executor = self.bound.executor
         nbytes = max(array.nbytes for array in (buffer, out) if array is not None)
         ranks = collective.transport.watched_ranks
         self.bound.needed = Need(f"plan {collective.tag}", ranks, nbytes, on_device=bool(self.accelerator))
         self._shortcut = self.bound.shortcut()
-        self._background = BackgroundRun(self.bound, self.topology, self.accelerator)
+        self._background = BackgroundRun(
+            self.bound, self.topology, self.accelerator, len(self.schedule.steps), self.payload
+        )
         tag = None if collective.identity else collective.tag  # the plans of a blocking call share its tag
         self._dropping = weakref.finalize(self.bound, drop, collective.transport, tag, self.bound.requests)
         self._dropping.atexit = False
@@ -301,7 +305,7 @@ class Collective:
             identity: For a blocking call such as `hpcdist.allreduce`, a hash of its arguments, which the ranks compare
                 each time. 0 for `hpcdist.plan`.
             starts: For unequal counts, the chunk offsets of the input and of the output, each followed by the total.
-            scratch: Allocates the scratch memory for device buffers, if that is shared with other collectives.
+            scratch: Allocates the scratch memory, if that is shared with other collectives.
         """
         self.transport = transport
         self.decision = decision

@@ -30,7 +30,7 @@ class SetUp(NamedTuple):
         schedule: The algorithm's schedule, which has no steps for a library.
         tag: The tag of all messages.
         starts: For unequal counts, the chunk offsets of the input and of the output, each followed by the total.
-        scratch: Allocates the scratch memory for device buffers, if that is shared with other collectives.
+        scratch: Allocates the scratch memory, if that is shared with other collectives.
     """
 
     transport: MpiTransport
@@ -50,6 +50,7 @@ class PlanExecutor(ABC):
         self.schedule = set_up.schedule
         self.tag = set_up.tag
         self.starts = set_up.starts
+        self._scratch = set_up.scratch
 
     @staticmethod
     @abstractmethod

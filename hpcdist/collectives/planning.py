@@ -22,6 +22,7 @@ from hpcdist.collectives.call_info import Table, gather
 from hpcdist.collectives.decide import decide_together
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.plan import Collective, Plan
+from hpcdist.collectives.plan_executor import Scratch
 from hpcdist.collectives.signature import (
     CALLS,
     Signature,
@@ -45,13 +46,14 @@ if TYPE_CHECKING:
 
 
 class PlanOptions(NamedTuple):
-    """The unvalidated arguments of `hpcdist.plan` that blocking calls do not have."""
+    """The unvalidated arguments of `hpcdist.plan` that blocking calls do not have, and any shared scratch memory."""
 
-    segment_nbytes: Any
-    topology: Any
-    selection: Table
-    path: Any
-    codec: Any
+    segment_nbytes: Any = None
+    topology: Any = None
+    selection: Table = None
+    path: Any = AUTO
+    codec: Any = ""
+    scratch: Scratch | None = None
 
 
 def make_plan(transport: MpiTransport, given: Arguments, options: PlanOptions) -> Plan:
@@ -101,8 +103,9 @@ def _make_plan(transport: MpiTransport, arguments: Arguments, options: PlanOptio
         from hpcdist.executor.gpu.tensor_run import TensorRun
 
         wrap = partial(TensorRun, gpu=gpu, stand_ins=stand_ins)
+    set_up = partial(Collective, transport, starts=call.starts, scratch=options.scratch)
     try:
-        return Collective(transport, decision, starts=call.starts).bind_together(buffer, out, wrap=wrap)
+        return set_up(decision).bind_together(buffer, out, wrap=wrap)
     except SharedMemoryError as error:
         if not decision.bounced:
             raise
@@ -110,7 +113,7 @@ def _make_plan(transport: MpiTransport, arguments: Arguments, options: PlanOptio
 
     # The bounce buffers could not be allocated, so all ranks choose again without them.
     decision = decide_together(transport, info, table)
-    return Collective(transport, decision, starts=call.starts).bind_together(buffer, out)
+    return set_up(decision).bind_together(buffer, out)
 
 
 def _stand_ins(device: Accelerator, buffer: DeviceArray, out: DeviceArray | None) -> StandIns | None:

@@ -169,6 +169,37 @@ def idle(accelerator: Accelerator, count: int, dtype: DTypeLike) -> DeviceArray:
     return memory
 
 
+class ScratchMemory:
+    """The scratch arrays of plans that never run at the same time, on `device` or, for None, on the host."""
+
+    GROWTH = 1.5  # the least factor by which an array grows; plans that are bound to the smaller one keep it
+    HOST_ALIGNMENT = 64  # bytes
+
+    def __init__(self, device: Accelerator | None) -> None:
+        self._device = device
+        self._arrays: dict[tuple[str, bool], DeviceArray] = {}
+
+    def __call__(self, purpose: str, count: int, dtype: DTypeLike, pinned: bool) -> DeviceArray:
+        """Return `count` elements of the memory for `purpose`, which is replaced if it is too small."""
+        nbytes = count * np.dtype(dtype).itemsize
+        memory = self._arrays.get((purpose, pinned))
+        if memory is None or memory.size < nbytes:
+            size = nbytes if memory is None else max(nbytes, int(self.GROWTH * memory.size))
+            memory = self._allocate(size, pinned)
+            self._arrays[purpose, pinned] = memory
+        return memory[:nbytes].view(dtype)
+
+    def _allocate(self, nbytes: int, pinned: bool) -> DeviceArray:
+        if self._device:
+            return self._device.pinned(nbytes, np.uint8) if pinned else idle(self._device, nbytes, np.uint8)
+        padded = np.empty(nbytes + self.HOST_ALIGNMENT, np.uint8)
+        return padded[-padded.ctypes.data % self.HOST_ALIGNMENT :][:nbytes]
+
+    def clear(self) -> None:
+        """Drop the arrays, so that they are freed with their plans."""
+        self._arrays.clear()
+
+
 _FINDERS: list[Callable[[Any], Accelerator | None]] = []
 
 

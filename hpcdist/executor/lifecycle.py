@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable
 
 from hpcdist.transport import Request
+from hpcdist.util.backoff import wait_until
 from hpcdist.util.watchdog import WATCHDOG, Need
 
 IDLE, STARTED, BLOCKED, FAILED, CLOSED = range(5)  # states
@@ -28,12 +29,14 @@ class Bound(ABC):
         requests: Transport requests that the program owns.
         payload: Bytes that this rank sends in messages per run.
         needed: Describes a run for the watchdog's search for deadlocks, or is None.
+        spins: Whether a wait that polls does so without sleeping.
     """
 
     executor: str
     requests: list[Request]
     payload = 0
     needed: Need | None = None
+    spins = False
 
     def __init__(self) -> None:
         self._state = IDLE
@@ -51,9 +54,9 @@ class Bound(ABC):
     def _attempt(self) -> bool:
         """Make as much progress as possible without blocking. Return whether the collective or graph is complete."""
 
-    @abstractmethod
     def _complete(self) -> None:
         """Block until the started collective or graph is complete."""
+        wait_until(self._attempt, self.spins)
 
     def _run_whole(self) -> None:
         """Execute the collective or graph once, blocking until it is complete."""

@@ -16,9 +16,10 @@ from typing import Protocol
 
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.device import Accelerator
+from hpcdist.util.backoff import SHORTEST_INTERVAL, Pace
 
 AUTO, CALLS, THREAD = "auto", "calls", "thread"  # progress modes: polled by the caller, or by the thread
-INTERVAL = 1e-4  # seconds that the thread sleeps between polling rounds
+INTERVAL = SHORTEST_INTERVAL  # seconds between two polls of a run, unless it asks for more
 
 
 class PendingRun:
@@ -28,9 +29,11 @@ class PendingRun:
         lock: Held by whichever thread is polling the run.
         over: Whether the progress thread should stop polling the run.
         error: Exception that the run raised in the progress thread, if any.
+        interval: The longest sleep between two polls, in seconds.
     """
 
-    def __init__(self, poll: Callable[[], bool]) -> None:
+    def __init__(self, poll: Callable[[], bool], interval: float = INTERVAL) -> None:
+        self.interval = interval
         self.lock = threading.Lock()
         self.over = False
         self.error: BaseException | None = None
@@ -41,8 +44,8 @@ class PendingRun:
         if not self.lock.acquire(blocking=False):
             return
         try:
-            if not self.over:
-                self.over = self._poll()
+            if not self.over and self._poll():
+                self.over = True
         except BaseException as error:
             self.over = True
             self.error = error  # re-raised in the caller's thread
@@ -83,8 +86,9 @@ class ProgressThread:
         while runs := self._wait_for_runs():
             for run in runs:
                 run.advance()
+            interval = min((run.interval for run in runs if not run.over), default=INTERVAL)
             del runs, run  # hold no references while sleeping
-            time.sleep(INTERVAL)
+            time.sleep(interval)
 
     def _wait_for_runs(self) -> list[PendingRun]:
         """Block until there are unfinished operations to poll and return them. Return an empty list at shutdown."""
@@ -187,14 +191,26 @@ class BackgroundRun:
     has observed completion.
     """
 
-    def __init__(self, program: Program, topology: Sequence[int], accelerator: Accelerator | None) -> None:
+    def __init__(
+        self,
+        program: Program,
+        topology: Sequence[int],
+        accelerator: Accelerator | None,
+        steps: int = 0,
+        nbytes: int = 0,
+    ) -> None:
         """Wrap the non-blocking operation `program` without starting it.
 
         Args:
             program: Program to run.
             topology: Node number of each rank.
             accelerator: Device that holds the program's buffers, or None for host memory.
+            steps: The steps of its schedule. If they are known, the polls for host memory follow their observed time.
+            nbytes: The bytes that this rank sends.
         """
+        self._size = steps, nbytes
+        self._pace = Pace() if steps and accelerator is None else None
+        self._began = 0.0  # the start of a run that has been handed to the thread, until it has been timed
         self._program = program
         self._topology = topology
         self._accelerator = accelerator
@@ -213,15 +229,26 @@ class BackgroundRun:
                 if self._pending.over:
                     self._pending = None
         self._program.start()
+        self._began = 0.0
         if mode == THREAD and self._program.running:
-            self._pending = PendingRun(self._poll)
+            self._began = time.perf_counter()
+            self._pending = PendingRun(self._poll, self._pace.interval if self._pace else INTERVAL)
             PROGRESS.take(self._pending)
 
     def _poll(self) -> bool:
         """Select the operation's GPU, if any, in the progress thread, and return whether the operation is complete."""
         if self._accelerator:
             self._accelerator.use()
-        return self._program.test()
+        is_complete = self._program.test()
+        if is_complete:
+            self._note_duration()
+        return is_complete
+
+    def _note_duration(self) -> None:
+        if self._pace and self._began:
+            self._pace.count(*self._size)
+            self._pace.end_period(time.perf_counter() - self._began)
+            self._began = 0.0
 
     def test(self) -> bool:
         """Make as much progress as possible without blocking. Return whether the result is ready."""
@@ -232,6 +259,7 @@ class BackgroundRun:
             self._raise_error_of(pending)
             pending.over = self._program.test()
         if pending.over:
+            self._note_duration()
             self._pending = None  # break the reference cycle, so that the buffers are freed with the plan
         return pending.over
 
@@ -253,6 +281,7 @@ class BackgroundRun:
         """Block until the started operation is complete."""
         self.detach_progress()
         self._program.wait()
+        self._note_duration()
 
     def _raise_error_of(self, pending: PendingRun) -> None:
         """Re-raise, once, any exception that the operation raised in the progress thread."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.executor.progress_thread import AUTO, CALLS
+from hpcdist.executor.progress_thread import CALLS
 from hpcdist.optim.layers import Layer
 from hpcdist.optim.optimizer import clip
 
@@ -69,7 +69,6 @@ class BucketReducer:
         self._steps: Iterator[Plan] = iter(())
         self._current: Plan | None = None  # the all-reduce in progress
         self._plain_plan: Plan | None = None  # uncompressed plan for the first `plain` steps
-        self._progress = AUTO
         self._before: list[Floats] | None = None  # state before the last run; None unless rollback is enabled
 
     # --- hooks for subclasses ---
@@ -118,30 +117,26 @@ class BucketReducer:
         """Start reducing the bucket without blocking."""
         if self._before is not None:
             self._before = [kept.copy() for kept in self._kept]
-        self._steps, self._progress = iter([self._plain_plan]) if self._plain_plan else self.steps(), AUTO
+        self._steps = iter([self._plain_plan]) if self._plain_plan else self.steps()
         self._advance()
 
     def _advance(self) -> None:
         self._current = next(self._steps, None)
         if self._current:
-            self._current.start(self._progress)
+            self._current.start(CALLS)
 
-    def test(self) -> bool:
+    def test(self, in_background: bool = False) -> bool:
         """Make progress without blocking, and return whether the reduction has completed."""
         while self._current and self._current.test():
+            if in_background and self.has_local_work:
+                break
             self._advance()
         return self._current is None
 
     @property
-    def in_background(self) -> bool:
-        """Whether the progress thread is driving the current all-reduce."""
-        return bool(self._current and self._current.in_background)
-
-    def detach_progress(self) -> None:
-        """Detach this reduction from the progress thread; the caller must then poll `test()`."""
-        self._progress = CALLS
-        if self._current:
-            self._current.detach_progress()
+    def has_local_work(self) -> bool:
+        """Whether the reducer computes around its plans, which needs the caller's stream and floating-point mode."""
+        return type(self) is not BucketReducer
 
     def describe(self) -> str:
         """Describe what the current all-reduce is waiting for, for watchdog reports."""

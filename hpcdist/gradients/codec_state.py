@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from hpcdist.device.transfers import like
+from hpcdist.device.transfers import restore_into
 from hpcdist.gradients.bucket_reducers import Floats
 from hpcdist.gradients.reducer import Reducer
 from hpcdist.schedule.layout import part
@@ -44,9 +44,9 @@ def restore(reducer: Reducer, step: int, found: Mapping[str, Floats]) -> None:
         stop = max(start, min(shard.stop - shift, bucket.stop))
         for name, values in each.per_rank_state.items():
             values[...] = 0
-            values[start - bucket.start : stop - bucket.start] = like(values, found[name][start:stop])
+            restore_into(values[start - bucket.start : stop - bucket.start], found[name][start:stop])
         for name, values in each.replicated_state.items():
-            values[...] = like(values, found[name])
+            restore_into(values, found[name])
     reseed(reducer, step)
 
 

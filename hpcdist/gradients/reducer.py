@@ -1,8 +1,8 @@
 """Bucketed gradient reduction that overlaps with the backward pass.
 
 The training loop or framework adapter calls `ready(name)` as soon as a layer's gradient is in the buffer, and `wait()`
-before it uses the sum. Buckets start in the same order on all ranks, regardless of the order in which gradients become
-ready.
+before it uses the sum. Buckets start in the same order on all ranks: at first from the last layer to the first, and
+then in the order in which they have been seen to fill. The order does not affect the results.
 
 By default, each bucket is all-reduced. In sharded mode, each bucket is reduce-scattered during the backward pass and
 each rank updates its own parameter shard. The shards are all-gathered during the next forward pass, which waits for
@@ -15,28 +15,25 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from threading import Condition
 from typing import TYPE_CHECKING, Any
 
 from numpy.typing import NDArray
 
 from hpcdist.algorithms import is_reproducible
 from hpcdist.compat.deprecation import Renamed
-from hpcdist.executor.progress_thread import AUTO, BackgroundRun
+from hpcdist.device.accelerator import ScratchMemory, accelerator_of
 from hpcdist.gradients.bucket_reducers import BucketReducer, BucketTask, uncompressed_reducer
-from hpcdist.gradients.buckets import Bucket
+from hpcdist.gradients.buckets import Bucket, BucketOrder
+from hpcdist.gradients.queue import BucketQueue, Transfer, Watch
 from hpcdist.optim.layers import Layer
 from hpcdist.schedule.layout import part
-from hpcdist.util import watchdog
-from hpcdist.util.backoff import wait_until
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdist.collectives.plan import Plan
-
-Watch = Callable[["Plan", bool], object]  # called with a plan and True on completion, or False at its start
-FAILURE_CHECK_INTERVAL = 0.05  # interval in seconds at which a waiter checks whether the progress thread has failed
+# The slots of scratch memory, and so the most buckets in flight. A GPU's buckets are larger, and its memory is scarcer.
+HOST_SLOTS = 8
+DEVICE_SLOTS = 4
 
 
 def _mpi_calls() -> Any:
@@ -61,7 +58,7 @@ class Reducer:
         watch: Called as `watch(plan, finished)` when a bucket starts and completes, possibly from another thread.
         comms: A communicator for each bucket, to use instead of `comm`.
         method: Factory for the bucket reducers; see `gradients.methods`. Sharded mode supports only the default.
-        calls: An object with the functions `plan` and `allreduce`, if `comm` only stands in for an MPI communicator.
+        calls: An object with `plan_bucket` and `allreduce`, if `comm` only stands in for an MPI communicator.
 
     Attributes:
         bucket_reducers: The reducer of each bucket.
@@ -90,50 +87,58 @@ class Reducer:
         self.shifts = [0] * len(buckets)
         self.comms = [*comms] or [comm] * len(buckets)
         self.is_sharded = parameters is not None
+        device = accelerator_of(gradient)
+        self._slots = [ScratchMemory(device) for _ in range(DEVICE_SLOTS if device else HOST_SLOTS)]
         plan_options = [*how] * len(buckets) if len(how) == 1 else how
         collective = "reduce_scatter" if self.is_sharded else "allreduce"
-        self.bucket_reducers: list[BucketReducer] = []
-        for bucket_comm, bucket, options in zip(self.comms, buckets, plan_options, strict=True):
-            make_plan = partial(self.calls.plan, bucket_comm, collective=collective, **options)
-            task = BucketTask(bucket_comm, gradient[bucket.start : bucket.stop], bucket.layers, make_plan)
-            self.bucket_reducers.append(method(task))
-        gathers = [] if parameters is None else self._plan_allgathers(parameters, plan_options)
-        self._watch = watch or _unwatched
-        self._gathers = _PlanSequence(gathers[::-1], self._watch)
-        first = self.bucket_reducers[0].plan
-        if first.accelerator and method is uncompressed_reducer:
+        self._reductions = self._plan(collective, gradient, plan_options, method)
+        self._gathers = []
+        if parameters is not None:
+            gather_options = [*map(_for_allgather, plan_options)]
+            self._gathers = self._plan("allgather", parameters, gather_options, uncompressed_reducer)
+        self.bucket_reducers = [transfer.run for transfer in self._reductions]
+        plans = [reducer.plan for reducer in self.bucket_reducers]
+        if device and method is uncompressed_reducer:
             from hpcdist.collectives.plan import share_one_stream  # starts MPI
 
-            share_one_stream([reducer.plan for reducer in self.bucket_reducers])
-        self._gathering = BackgroundRun(self._gathers, first.topology, first.accelerator)
-        self._bucket_of = {layer.name: number for number, bucket in enumerate(buckets) for layer in bucket.layers}
-        self._missing: list[dict[str, Layer]] = []  # for each bucket, the layers that are not ready yet
-        self._started = 0  # the number of buckets that have been started in this step
-        self._in_flight: list[BucketReducer] = []  # started, but not yet seen to complete
-        self._warned: set[str] = set()
-        self._layers = [{layer.name: layer for layer in bucket.layers} for bucket in buckets]
-        self._communicates = True
+            share_one_stream(plans)
         # On one node, buckets gain nothing from running concurrently, and the engine's own wait does not sleep.
         self._waits_in_order = (
             method is uncompressed_reducer
             and all(bucket_comm is comm for bucket_comm in self.comms)
-            and first.accelerator is None
-            and len(set(first.topology)) == 1
+            and device is None
+            and len(set(plans[0].topology)) == 1
         )
+        self._queue = BucketQueue(plans, watch, self._waits_in_order)
         # Nothing overlaps with the last bucket, and a blocking run of a plan takes less Python.
         last_is_blocking = self._waits_in_order and watch is None
-        self._overlapped = len(buckets) - 1 if last_is_blocking else len(buckets)  # the buckets that `_start` starts
+        self._overlapped = len(buckets) - 1 if last_is_blocking else len(buckets)  # the buckets that are queued
+        self._order = BucketOrder(comm, buckets, self.calls.allreduce)
+        self._bucket_of = {layer.name: number for number, bucket in enumerate(buckets) for layer in bucket.layers}
+        self._missing: list[dict[str, Layer]] = []  # for each bucket, the layers that are not ready yet
+        self._started = 0  # the number of buckets that have been queued in this step
+        self._warned: set[str] = set()
+        self._layers = [{layer.name: layer for layer in bucket.layers} for bucket in buckets]
+        self._communicates = True
         self._reset()
 
-    def _plan_allgathers(self, parameters: NDArray, plan_options: Sequence[Mapping[str, Any]]) -> list[Plan]:
-        """Return the plan that all-gathers the updated parameters of each bucket. Collective."""
-        plans = []
-        for comm, bucket, options in zip(self.comms, self.buckets, plan_options, strict=True):
-            if is_reproducible(options.get("algorithm")):  # an all-gather adds nothing, so any algorithm will do
-                options = {**options, "algorithm": AUTO}
-            values = parameters[bucket.start : bucket.stop]
-            plans.append(self.calls.plan(comm, values, collective="allgather", **options))
-        return plans
+    def _plan(
+        self,
+        collective: str,
+        flat: NDArray,
+        plan_options: Sequence[Mapping[str, Any]],
+        method: Callable[[BucketTask], BucketReducer],
+    ) -> list[Transfer]:
+        """Plan a collective on each bucket of `flat`. The largest come first, and so size the slots. Collective."""
+        transfers = {}
+        for number, bucket in sorted(enumerate(self.buckets), key=lambda pair: pair[1].start - pair[1].stop):
+            comm = self.comms[number]
+            slot = number % len(self._slots)
+            options = {**plan_options[number], "collective": collective, "scratch": self._slots[slot]}
+            make_plan = partial(self.calls.plan_bucket, comm, **options)
+            task = BucketTask(comm, flat[bucket.start : bucket.stop], bucket.layers, make_plan)
+            transfers[number] = Transfer(method(task), slot)
+        return [transfers[number] for number in range(len(self.buckets))]
 
     def owned(self, rank: int) -> list[tuple[int, int]]:
         """Return, for each bucket, the (start, stop) range of the gradient buffer whose sum `rank` receives.
@@ -180,63 +185,59 @@ class Reducer:
         """
         if name not in self._bucket_of:
             raise ValueError(f"unknown layer {name!r}; the layers are {', '.join(self._bucket_of)}.")
-        if self._missing[self._bucket_of[name]].pop(name, None) is None:
+        number = self._bucket_of[name]
+        if self._missing[number].pop(name, None) is None:
             raise ValueError(f"layer {name!r} was already marked ready; call wait() once in each step.")
         if self._overlapped:
-            self._start()
+            self._queue.advance()
+            if not self._missing[number]:
+                self._submit(number)
 
     def reduce_all(self, fill: Callable[[int], object]) -> None:
         """Call `fill` with the number of each bucket in turn, and reduce it. This replaces `ready` and `wait`."""
-        if not self._waits_in_order:
-            for number, missing in enumerate(self._missing):
+        if self._waits_in_order and self._order.is_as_declared:
+            for number, reducer in enumerate(self.bucket_reducers):
                 fill(number)
-                missing.clear()
-                self._start()
-            self.wait()
+                if self._communicates:
+                    reducer.plan()  # while the bucket is still in the cache
+            self._order.end_step()
             return
-        for number, reducer in enumerate(self.bucket_reducers):
+        for number, missing in enumerate(self._missing):
             fill(number)
-            if self._communicates:
-                reducer.plan()  # while the bucket is still in the cache
+            missing.clear()
+            self._queue.advance()
+            self._submit(number)
+        self.wait()
 
-    def _start(self) -> None:
-        """Start reducing, in order, the buckets whose gradients are all ready.
-
-        First poll the running reductions that the progress thread does not handle.
-        """
-        if self._in_flight:
-            self._progress([reducer for reducer in self._in_flight if not reducer.in_background])
-        while self._started < self._overlapped and not self._missing[self._started]:
-            reducer = self.bucket_reducers[self._started]
-            self._watch(reducer.plan, False)
-            reducer.start()
-            self._in_flight.append(reducer)
+    def _submit(self, filled: int) -> None:
+        """Note that a bucket has been `filled`, and queue the full buckets whose turn has come."""
+        self._order.note_full(filled)
+        transfers = []
+        while self._started < self._overlapped:
+            number = self._order.reductions[self._started]
+            if self._missing[number]:
+                break
+            transfers.append(self._reductions[number])
             self._started += 1
+        if transfers:
+            self._queue.submit(transfers)
 
     def wait(self) -> None:
         """Block until all gradient buckets are reduced.
 
         The gradient of a layer that was not marked ready is set to zero, with one warning per layer.
         """
-        for missing in self._missing:
-            for name, layer in missing.items():
-                self.gradient[layer.start : layer.stop] = 0
-                if name not in self._warned:
-                    warnings.warn(f"rank {self.comm.rank} has no gradient for layer {name}; using zeros.", stacklevel=2)
-                    self._warned.add(name)
-            missing.clear()
-        self._start()
-        self.finish_allgather()  # finish all-gathers that this rank skipped, since a peer may be waiting for them
-        while self._waits_in_order and self._in_flight:
-            self._in_flight[0].plan.wait()
-            self._progress(self._in_flight[:1])
-        if self._in_flight:
-            for reducer in self._in_flight:
-                reducer.detach_progress()  # a second polling thread would take CPU time from ranks that still compute
-            with watchdog.waiting(lambda: _awaited(self._in_flight)):
-                wait_until(lambda: self._progress(self._in_flight))
-        if self._communicates and self._started < len(self.bucket_reducers):
-            self.bucket_reducers[-1].plan()
+        for layer in self.missing:
+            self.gradient[layer.start : layer.stop] = 0
+            if layer.name not in self._warned:
+                message = f"rank {self.comm.rank} has no gradient for layer {layer.name}; using zeros."
+                warnings.warn(message, stacklevel=2)
+                self._warned.add(layer.name)
+            self.ready(layer.name)
+        self._queue.wait()
+        if self._communicates and self._started < len(self.buckets):
+            self.bucket_reducers[self._order.reductions[-1]].plan()
+        self._order.end_step()
         self._reset()
 
     def enable_rollback(self) -> None:
@@ -252,36 +253,22 @@ class Reducer:
     # --- the forward pass, in sharded mode ---
 
     def start_allgather(self) -> None:
-        """Start all-gathering the updated parameter shards, in layer order. Used when the optimizer is sharded."""
-        self._gathering.start(AUTO)
+        """Start all-gathering the updated parameter shards, in the order of their use."""
+        self._queue.submit([self._gathers[number] for number in self._order.gathers])
 
-    def wait_for_parameters(self, name: str) -> None:
-        """Block until the updated parameters of layer `name` have been all-gathered for the forward pass."""
-        needed = len(self.buckets) - self._bucket_of[name]  # the buckets are gathered in reverse order
-        gathers = self._gathers
-        if gathers.running:
-            with watchdog.waiting(gathers.describe):
-                # Sleep while the progress thread polls, because polling here too would double the CPU use.
-                with gathers.advanced:
-                    while gathers.complete < needed and self._gathering.in_background:
-                        gathers.advanced.wait(FAILURE_CHECK_INTERVAL)
-                wait_until(lambda: gathers.complete >= needed or self._gathering.test())
+    def wait_for_parameters(self, name: str, is_use: bool = True) -> None:
+        """Block until layer `name` has been all-gathered. `is_use` says whether a pass is about to read it."""
+        if self._gathers:
+            number = self._bucket_of[name]
+            if is_use:
+                self._order.note_use(number)
+            self._queue.wait(self._gathers[number])
 
     def finish_allgather(self) -> None:
         """Block until all parameter all-gathers have completed."""
-        if self.is_sharded and self._communicates:
-            self._gathering.wait()
-
-    def _progress(self, reducers: Sequence[BucketReducer]) -> bool:
-        """Poll the reductions of `reducers`, and return whether all started reductions have now completed.
-
-        Every one is polled, because another rank may be waiting for any of them.
-        """
-        completed = [reducer for reducer in reducers if reducer.test()]
-        for reducer in completed:
-            self._in_flight.remove(reducer)
-            self._watch(reducer.plan, True)
-        return not self._in_flight
+        if self._communicates:
+            for transfer in self._gathers:
+                self._queue.wait(transfer)
 
     def stop_communicating(self, gradient: NDArray) -> None:
         """Close the plans, because the caller sums `gradient` in another way. Collective over `comm`."""
@@ -293,10 +280,10 @@ class Reducer:
     def close(self) -> None:
         """Wait for pending all-gathers and close all plans. Collective over `comm`."""
         self.finish_allgather()
-        for reducer in self.bucket_reducers:
-            reducer.close()
-        for plan in self._gathers.plans:
-            plan.close()
+        for slot in self._slots:
+            slot.clear()
+        for transfer in self._reductions + self._gathers:
+            transfer.run.close()
 
     sums = Renamed("bucket_reducers")
     split = Renamed("is_sharded")
@@ -313,55 +300,6 @@ def _shard_of(bucket: Bucket, rank: int, size: int) -> tuple[int, int]:
     return bucket.start + shard.start, bucket.start + shard.stop
 
 
-def _unwatched(plan: Plan, finished: bool) -> None:
-    """Do nothing; the default `watch` callback."""
-
-
-def _awaited(runs: Sequence[BucketReducer | Plan]) -> str:
-    """Describe what the first of the pending collectives `runs` is waiting for, for reports of a hang."""
-    return next((run.describe() for run in runs), "nothing")
-
-
-class _PlanSequence:
-    """Run plans one after another. Running them concurrently would divide the link bandwidth among them.
-
-    Attributes:
-        complete: Number of completed plans.
-        advanced: Notified whenever `complete` increases.
-    """
-
-    def __init__(self, plans: Sequence[Plan], watch: Watch) -> None:
-        self.plans = plans
-        self._watch = watch
-        self.complete = len(plans)
-        self.advanced = Condition()
-
-    @property
-    def running(self) -> bool:
-        return self.complete < len(self.plans)
-
-    def start(self) -> None:
-        self.complete = 0
-        self._begin()
-
-    def _begin(self) -> None:
-        if self.running:
-            plan = self.plans[self.complete]
-            self._watch(plan, False)
-            plan.bound.start()
-
-    def test(self) -> bool:
-        while self.running and self.plans[self.complete].bound.test():
-            self._watch(self.plans[self.complete], True)
-            self.complete += 1
-            self._begin()
-            with self.advanced:
-                self.advanced.notify()
-        return not self.running
-
-    def wait(self) -> None:
-        with watchdog.waiting(self.describe):
-            wait_until(self.test)
-
-    def describe(self) -> str:
-        return _awaited(self.plans[self.complete :])
+def _for_allgather(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a bucket's plan options for its all-gather, which adds nothing and so is always reproducible."""
+    return {**options, "algorithm": "auto"} if is_reproducible(options.get("algorithm")) else options

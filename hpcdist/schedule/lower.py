@@ -115,6 +115,7 @@ class _Lowering:
         at_once: bool,
         steps: Sequence[int],
         piece: int,
+        alignment: int,
     ) -> None:
         self.schedule = schedule
         self.rank = rank
@@ -123,6 +124,7 @@ class _Lowering:
         self.staged = staged
         self.reach = reach
         self._piece = piece
+        self._alignment = alignment
         self._smallest_segment = min(segments)
         self.steps = self._own_steps(steps)
         self.incoming = [self._incoming(number, messages) for number, messages in self.steps]
@@ -188,13 +190,18 @@ class _Lowering:
         counts = {}
         for index, message in enumerate(messages):
             if number in self.reach.boxed and message.row.dst == self.rank:
-                counts[index] = message.count
+                counts[index] = self._padded(message)
             elif self._receives(message):
                 reads_before_stop = bisect_left(reads, (message.dst_start + message.count, 0))
                 overlaps_a_read = message.dst_start < furthest[reads_before_stop]
                 if self.staged[message.row.src] or message.row.reduce or overlaps_a_read:
-                    counts[index] = message.count
+                    counts[index] = self._padded(message)
         return counts
+
+    def _padded(self, message: _Message) -> int:
+        """Return the length of the smallest aligned range that holds the target of `message`."""
+        count = message.dst_start % self._alignment + message.count
+        return count + -count % self._alignment
 
     def _separate_unstaged(self) -> None:
         """Move the messages that need no staging from the inbox, which is in host memory, to the device inbox."""
@@ -230,6 +237,8 @@ class _Lowering:
                 self._barrier(number)
             self._send_all(number, messages, _lay_out(outgoing, outboxes))
             offsets = _lay_out(incoming, inboxes) | _lay_out(unstaged, device_inboxes)
+            for index in offsets:
+                offsets[index] += messages[index].dst_start % self._alignment
             for index, message in enumerate(messages):
                 if self._receives(message):
                     self._receive(number, message, offsets.get(index, message.dst_start))
@@ -513,6 +522,7 @@ def lower(
     at_once: bool = False,
     steps: Sequence[int] | None = None,
     piece: int = 0,
+    alignment: int = 1,
 ) -> Program:
     """Translate a schedule into one rank's program: its sends, receives and local operations, with dependencies.
 
@@ -533,6 +543,7 @@ def lower(
         steps: The steps to translate, in ascending order. Default: all.
         piece: The most elements of an operation on other ranks' memory, or 0 for no limit. With pieces, a message
             waits only for the data that it carries.
+        alignment: A message's offsets in the inbox and in the buffer are equal modulo this number of elements.
 
     Returns:
         The program of `rank`.
@@ -553,7 +564,9 @@ def lower(
     if steps is None:
         steps = range(len(schedule.steps))
     is_staged = staged if isinstance(staged, Sequence) else [staged] * schedule.size
-    lowering = _Lowering(schedule, rank, chunk_map, segments, is_staged, reachable, divides, at_once, steps, piece)
+    lowering = _Lowering(
+        schedule, rank, chunk_map, segments, is_staged, reachable, divides, at_once, steps, piece, alignment
+    )
     return Program(
         schedule,
         rank,

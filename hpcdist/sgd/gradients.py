@@ -13,7 +13,8 @@ from hpcdist.collectives.plan import Plan
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.gradients import codec_state
 from hpcdist.gradients.bucket_reducers import BucketReducer, BucketTask, uncompressed_reducer
-from hpcdist.gradients.reducer import Reducer, Watch
+from hpcdist.gradients.queue import Watch
+from hpcdist.gradients.reducer import Reducer
 from hpcdist.mpi.collective_errors import agree
 from hpcdist.optim.layers import Layer
 from hpcdist.optim.optimizer import Array

@@ -93,11 +93,11 @@ class Updater:
 
     def wait_for_master(self, name: str) -> None:
         """Block until a layer of `weights.master` has the result of the last update."""
-        self.gradients.reducer.wait_for_parameters(name)
+        self.gradients.reducer.wait_for_parameters(name, is_use=False)
 
     def wait_for(self, name: str) -> None:
         """Block until a layer of `weights.compute` has the result of the last update."""
-        self.wait_for_master(name)
+        self.gradients.reducer.wait_for_parameters(name)
         self.weights.refresh(name)
 
     def settle(self) -> None:

@@ -100,7 +100,7 @@ ALIASES = {
     "gradients.kept": "gradients.codec_state",
     "gradients.methods:hop": "gradients.methods:hop_codec",
     "gradients.methods:share_of": "gradients.methods:compression_ratio",
-    "gradients.reducer:FAILED": "gradients.reducer:FAILURE_CHECK_INTERVAL",
+    "gradients.reducer:FAILED": "util.backoff:NAP",
     "gradients.sums": "gradients.bucket_reducers",
     "models.characters:Characters": "models.mlp:Characters",
     "models.layers:Kept": "models.layers:SavedActivations",

@@ -67,6 +67,7 @@ class OneKernel:
         self.rank = transport.rank
         self.size = transport.size
         self.device = device
+        self._spins = not transport.oversubscribed
         self._timeout = TIMEOUTS * watchdog.timeout()
 
         def allocate() -> tuple[DeviceArray, NDArray[np.int32], object]:
@@ -133,7 +134,7 @@ class OneKernel:
     def wait(self) -> None:
         """Block until the work on the current stream is complete."""
         with watchdog.waiting(f"rank {self.rank} of {self.size} waits for its all-reduce kernel"):
-            wait_until(partial(self.is_done, self.device.current().record()))
+            wait_until(partial(self.is_done, self.device.current().record()), self._spins)
 
     def abort(self) -> None:
         """Make the kernels that wait for a peer, now or later, give up."""
@@ -173,9 +174,6 @@ class OneKernelProgram(Bound):
 
     def _attempt(self) -> bool:
         return self.group.is_done(self._event)
-
-    def _complete(self) -> None:
-        wait_until(self._attempt)
 
     def _fail(self, error: BaseException) -> None:
         self.group.abort()

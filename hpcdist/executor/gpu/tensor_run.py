@@ -9,7 +9,6 @@ from hpcdist.device import Accelerator, DeviceArray, Event
 from hpcdist.device.cuda_tensors import on_torch_stream
 from hpcdist.device.shared_streams import shared_streams
 from hpcdist.executor.lifecycle import Bound
-from hpcdist.util.backoff import wait_until
 
 
 class StandIns(NamedTuple):
@@ -68,7 +67,7 @@ class TensorRun(Bound):
 
     def _complete(self) -> None:
         self._inner.wait()
-        wait_until(self._attempt)
+        super()._complete()
 
     def _run_whole(self) -> None:
         with on_torch_stream(self._gpu):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,12 +24,14 @@ from hpcdist.executor.host.arguments import (
     TypedProgram,
 )
 from hpcdist.executor.host.banks import Banks
-from hpcdist.executor.host.reference import ReferenceEngine
 from hpcdist.kernels.extension import ENGINE, Loaded, load
 from hpcdist.schedule.unbound import CHECK_HEADER, Action
 from hpcdist.transport import TransferError
 from hpcdist.transport.members import Members
 from hpcdist.util.watchdog import Need
+
+if TYPE_CHECKING:
+    from hpcdist.executor.host.reference import ReferenceEngine
 
 CHECK_NAME = "the check that all ranks make the same call"  # shown in watchdog reports
 INTERRUPTED = "an earlier call on this communicator was interrupted or is still running, so the ranks are out of sync"
@@ -129,6 +131,8 @@ class Executor:
         return _engine.Engine(mpi, self._layout)
 
     def _reference_engine(self) -> ReferenceEngine:
+        from hpcdist.executor.host.reference import ReferenceEngine
+
         comm, tag, status = self.transport.reference_arguments(self._tag)
         return ReferenceEngine(comm, tag, status, self._layout)
 

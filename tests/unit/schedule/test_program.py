@@ -427,3 +427,15 @@ def test_chunks_are_nearly_equal_and_cover_the_buffer(count):
     sizes = {b - a for a, b in pairwise(starts)}
     assert (starts[0], starts[-1]) == (0, count)
     assert max(sizes) - min(sizes) <= 1
+
+
+@STAGED
+@pytest.mark.parametrize("name", ["ring", "halving_doubling", "binary_blocks", "direct"])
+def test_received_data_has_the_alignment_of_the_chunk_that_it_is_added_to(name, staged):
+    for rank in range(7):
+        program = lowered(algorithms.allreduce(name, 7), 101_770, 4096, rank, staged, alignment=4)
+        for operation in program.operations:
+            if operation.kind is OpKind.REDUCE:
+                offset = max(operand.start for operand in operation.operands) - program.inbox_start
+                assert 0 <= offset <= program.inbox - operation.count
+                assert offset % 4 == operation.start % 4
