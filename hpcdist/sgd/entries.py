@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from hpcdist.checkpoint.shards import Shard
-from hpcdist.device.transfers import like
+from hpcdist.device.transfers import restore_into
 
 Entries = dict[str, Any]  # arrays and `Shard` objects, by their names in a checkpoint
 
@@ -16,11 +16,11 @@ def load_entries(live: Entries, stored: Mapping[str, Any]) -> None:
     for name, target in live.items():
         source = stored[name]
         if isinstance(source, Shard):
-            target.values[...] = like(target.values, source.values)
+            restore_into(target.values, source.values)
         elif isinstance(target, Shard):
             target.fill(0, source)
         else:
-            target[...] = like(target, source)
+            restore_into(target, source)
 
 
 def problem_with_entries(live: Entries, stored: Mapping[str, Any]) -> str:

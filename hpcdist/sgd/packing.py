@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from hpcdist.device import accelerator_of
+from hpcdist.device.transfers import like, on_host
 from hpcdist.gradients.buckets import Bucket
 from hpcdist.kernels.bucket import gather
 from hpcdist.kernels.host_loops import loops_for
@@ -125,6 +126,8 @@ class Packer:
             target[...] = 0
             self.unused.append(number)
         else:
+            if self._gpu_buckets and gradient.data.device_id != target.data.device_id:
+                gradient = like(target, on_host(gradient))  # this GPU's stream does not wait for the other's
             np.multiply(gradient, share, out=target, casting="unsafe")
 
     def _note(self, problem: str) -> None:

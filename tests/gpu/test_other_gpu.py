@@ -76,3 +76,11 @@ def test_a_run_saves_and_restores_a_strided_one(comm, shared):
 def test_the_check_for_divergence_sees_its_latest_values():
     assert has_nan(late(np.nan))
     assert not is_finite(late(np.inf))
+
+
+def test_the_optimizer_takes_it_as_a_gradient(comm):
+    weights = [cupy.zeros(500, "f"), cupy.zeros(500, "f")]
+    with hpcdist.DistributedOptimizer(comm, weights, "sgd", 1.0) as optimizer:
+        optimizer.ready("1", late(5)[::2])
+        optimizer.step({"0": late(3)[:500]})
+        assert [array.tolist() for array in weights] == [pytest.approx([value] * 500) for value in (-3, -5)]

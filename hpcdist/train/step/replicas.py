@@ -110,7 +110,7 @@ class Replicas:
             if is_candidate or name in (self._written or ()):
                 if name in model.shapes:
                     need(name)
-                self._before[name] = spare_views[name] if name in spare_views else np.empty_like(values)
+                self._before[name] = spare_views[name] if name in spare_views else _space_for(values, spare)
                 self._before[name][...] = like(self._before[name], values)
 
     def state(self) -> list[str] | None:
@@ -259,3 +259,8 @@ class Replicas:
                 f"{names[0]} differs between the ranks after step {step}, because the model writes to it in a way "
                 "that depends on a rank's samples; keep such values in a buffer, or train on one rank"
             )
+
+
+def _space_for(values: np.ndarray, spare: np.ndarray | None) -> np.ndarray:
+    """Allocate an array like `values`, in host memory if the copies of the other parameters are there."""
+    return np.empty(values.shape, values.dtype) if isinstance(spare, np.ndarray) else np.empty_like(values)

@@ -12,7 +12,7 @@ from hpcdist.checkpoint import Checkpoint
 from hpcdist.checkpoint.host import in_host
 from hpcdist.checkpoint.restoring import restore as restore_arrays
 from hpcdist.checkpoint.shards import Shard
-from hpcdist.device.transfers import like
+from hpcdist.device.transfers import restore_into
 from hpcdist.sgd.gradients import BY_RANK, CompressedGradients, Gradients
 from hpcdist.train.settings.config import Config
 
@@ -54,5 +54,5 @@ def restore(gradients: Gradients, config: Config, checkpoint: Checkpoint) -> Non
         values = entries[BY_RANK].values
         start = 0
         for array in _arrays(gradients):
-            array[...] = like(array, values[start : start + array.size])
+            restore_into(array, values[start : start + array.size])
             start += array.size
