@@ -5,18 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from hpcdist.adapters.losses import Criterion
 from hpcdist.adapters.targets import TargetError
+from hpcdist.adapters.torch_inputs import Feeder
 from hpcdist.adapters.torch_model import TorchModel
 from hpcdist.adapters.torch_parameters import USE_DDP, MemoryTies
 from hpcdist.adapters.torch_trial import SAMPLES, Findings, Trial, parts_of, uncompiled
 from hpcdist.data.dataset import Dataset
+from hpcdist.models.model import Placement
 
 if TYPE_CHECKING:
     from hpcdist.adapters.torch_gpu import Uploader
@@ -28,18 +31,6 @@ _initial_values = WeakIdKeyDictionary()  # of the tensors that outlive a call of
 
 class TrialError(ValueError):
     """The module or its loss fails on the samples. The cause is the exception that they raised."""
-
-
-class Placement(NamedTuple):
-    """Where a module runs.
-
-    Attributes:
-        on_gpu: Whether that is this rank's GPU.
-        is_whole: Whether this rank runs all of it. Otherwise no part stays on the GPU before `TorchModel.hold`.
-    """
-
-    on_gpu: bool
-    is_whole: bool
 
 
 def load_model(
@@ -81,7 +72,8 @@ def load_model(
     ties = MemoryTies(uncompiled(first))
     _to_host(first)  # a GPU never holds two modules
     module, criterion = _to_host(function()), Criterion(loss, device)
-    for each in {*_tensors(first)} & {*_tensors(module)}:  # such as a global variable, which a trial must not spoil
+    shared = {*_tensors(first)} & {*_tensors(module)}  # such as a global variable, which a trial must not spoil
+    for each in shared:
         if each not in _initial_values:
             _initial_values[each] = each.detach().clone()
     real = {each.dtype for each in _tensors(_reset(first)) if each.is_floating_point()}
@@ -107,10 +99,32 @@ def load_model(
     if reason and cast != "":
         found = ", ".join(sorted(str(each).removeprefix("torch.") for each in real))
         findings.notes.append(f"warning: the module ({found}) is converted to float32, because {reason}")
+    obstacle = ""
+    if placement.overlaps_gather and any(tensor.requires_grad for tensor in shared):
+        obstacle = "the model's function returns the same parameters at each call, so a trial would spoil them"
+    elif placement.overlaps_gather:
+        _, micro_batch = batches
+        feeder = findings.feeder(uncompiled(first), criterion, uploader)
+        with _on_trial(first, device, is_whole=True):
+            obstacle = _obstacle_to_overlap(first, feeder, data, max(micro_batch, findings.least_batch))
     module = prepared(module)
     if placement.on_gpu and placement.is_whole:
         module.to(device)
-    return TorchModel(lambda: prepared(_to_host(function())), module, criterion, findings, device, uploader)
+    model = TorchModel(lambda: prepared(_to_host(function())), module, criterion, findings, device, uploader)
+    if placement.overlaps_gather:
+        model.overlap_gather(obstacle)
+    return model
+
+
+def _obstacle_to_overlap(module: nn.Module, feeder: Feeder, data: Dataset, samples: int) -> str:
+    """Try a module in training mode with weights that arrive late; see `find_obstacle`."""
+    from hpcdist.adapters.torch_overlap import COMPILED, find_obstacle
+
+    def forward() -> object:
+        call = feeder(*data.read("train", np.arange(min(samples, data.sizes["train"]))))
+        return module(*call.args, **call.kwargs)
+
+    return find_obstacle(module, forward) if uncompiled(module) is module else COMPILED
 
 
 def _in_float32(module: nn.Module) -> nn.Module:

@@ -8,7 +8,7 @@ the vectors are CuPy arrays, and the host does not wait for the GPU during the p
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import compress
 from operator import attrgetter, is_, ne
 from typing import TYPE_CHECKING, Any, cast
@@ -20,8 +20,8 @@ from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_only, tr
 
 from hpcdist.adapters.arrays import as_complex, as_real, to_array, to_tensor
 from hpcdist.adapters.losses import Criterion, Number, Result, output_of, predictions_in
-from hpcdist.adapters.torch_inputs import Call, Feeder
-from hpcdist.adapters.torch_parameters import ParameterCheck
+from hpcdist.adapters.torch_inputs import Call
+from hpcdist.adapters.torch_parameters import ParameterCheck, memory_format_of
 from hpcdist.adapters.torch_trial import Findings, parts_of, uncompiled
 from hpcdist.adapters.torch_watching import BufferPlaces, GradientHooks, graph_of, has_checkpoint, unfrozen
 from hpcdist.data.dataset import Samples
@@ -35,16 +35,10 @@ from hpcdist.models.model import Model, Tally, ignore_name, views
 
 if TYPE_CHECKING:
     from hpcdist.adapters.torch_gpu import Uploader
+    from hpcdist.adapters.torch_overlap import WeightGate
 
 NO_SAMPLES = np.empty(0, np.float32)  # passes through a pipeline in place of an empty batch, which many modules refuse
-
-
-def _memory_format(parameter: Tensor) -> torch.memory_format | None:
-    """Return the memory format of a parameter that is not in C order, which the flat vector always has."""
-    layout = {4: torch.channels_last, 5: torch.channels_last_3d}.get(parameter.ndim)
-    return (
-        layout if layout and not parameter.is_contiguous() and parameter.is_contiguous(memory_format=layout) else None
-    )
+UNGATED = nullcontext()
 
 
 def _shared_array(tensor: Tensor) -> np.ndarray:
@@ -70,7 +64,7 @@ class TorchLayer(Layer):
         super().__init__({name: tuple(as_real(each.detach()).shape) for name, each in self.trained.items()})
         parts = (*module.parameters(), *module.buffers(), *module.modules())
         self.untrained = [name for each in parts if (name := names.get(id(each))) and name not in self.trained]
-        self._formats = {name: layout for name, each in self.trained.items() if (layout := _memory_format(each))}
+        self._formats = {name: layout for name, each in self.trained.items() if (layout := memory_format_of(each))}
         self._has_script = any(isinstance(part, torch.jit.ScriptModule) for part in module.modules())
         self._arrays: list[Any] = [None] * len(self.trained)  # the weights of the last pass
         self._addresses: list[int] = []  # of those arrays
@@ -174,6 +168,7 @@ class TorchModel(Model):
     weighs_targets = runs_user_code = has_autocast = can_accumulate = reads_all_first = True
     rewritten: set[str]
     used: set[str]
+    _gate: WeightGate | None = None
 
     def __init__(
         self,
@@ -192,9 +187,7 @@ class TorchModel(Model):
         module = uncompiled(module)
         self.module, self._make, self._criterion, self._has_initial_values = module, make, criterion, True
         self.mixes_samples = findings.mixes_samples
-        self.feeder = Feeder(
-            module, uploader, criterion.name == "auto", findings.inputs, findings.targets, findings.passes_dict
-        )
+        self.feeder = findings.feeder(module, criterion, uploader)
         self.least_batch, self.depends_on_split = findings.least_batch, findings.depends_on_split
         self.notes = findings.notes
         self.pipeline_obstacle = findings.pipeline_obstacle if self._call is module else "it is compiled as a whole"
@@ -242,6 +235,13 @@ class TorchModel(Model):
         self._arrays = {name: _shared_array(each) for name, each in self._buffers.items()}
         self._places = BufferPlaces(self.module, self._buffers.values())
 
+    def overlap_gather(self, obstacle: str) -> None:
+        """Let training passes wait for each weight at its first use, unless `find_obstacle` has found an `obstacle`."""
+        from hpcdist.adapters.torch_overlap import WeightGate
+
+        self._gate = WeightGate(self._whole.trained, obstacle, self.parameter_check.warnings)
+        self.reads_all_first = bool(obstacle)
+
     def hold(self, layers: Iterable[Layer]) -> None:
         """Move the layers of this rank's pipeline stages to its GPU, if it has one."""
         if self.device.type == "cpu":
@@ -252,9 +252,12 @@ class TorchModel(Model):
         self._view_untrained({name: state[name] for name in (*self._frozen, *self._buffers)})
 
     def keep_views(self, *flats: np.ndarray) -> None:
-        """See `Model.keep_views`. Their tensors are kept too."""
+        """See `Model.keep_views`. Their tensors are kept too. The first vector has the parameters."""
         super().keep_views(*flats)
         self._kept_tensors = {id(view): to_tensor(view) for _, arrays in self._bound for view in arrays.values()}
+        if self._gate:
+            weights = self.views_of(flats[0]) if flats else {}
+            self._gate.watch_storages(self.tensor_of(weights[name]) for name in self._whole.trained if weights)
 
     def close(self) -> None:
         """Remove the hooks from the module."""
@@ -346,8 +349,14 @@ class TorchModel(Model):
             for module, mode in self._modes:
                 module.training = mode
 
-    def _run(self, weights: Arrays, call: Call, dtype: torch.dtype = torch.float32) -> tuple[Result, Any]:
-        with self._whole.bound(weights, dtype):
+    def _run(
+        self,
+        weights: Arrays,
+        call: Call,
+        dtype: torch.dtype = torch.float32,
+        gated: AbstractContextManager[None] = UNGATED,
+    ) -> tuple[Result, Any]:
+        with self._whole.bound(weights, dtype), gated:
             result, output = self._criterion.run(self._call, call)
         for name, (parameter, values) in self._frozen.items():
             if parameter.data_ptr() != values.data_ptr():
@@ -417,6 +426,8 @@ class TorchModel(Model):
 
         def hand_over(name: str) -> None:
             parameter = pending.pop(name)
+            if self._gate and parameter.grad is not None:
+                self._gate.check_gradient(name)
             if parameter.grad is not None and is_empty is not False:  # it may be 0 / 0
                 parameter.grad = parameter.grad.to_dense().masked_fill_(is_empty, 0)
             self.write_gradient(name, places[name], parameter.grad, accumulate)
@@ -426,8 +437,7 @@ class TorchModel(Model):
             ready(name)
 
         stream = torch.cuda.current_stream() if self.device.type == "cuda" else None
-        weights = self._awaited_views(parameters, need)
-        result = self._run(weights, self.feeder(x, y), self.tensor_of(gradient[:1]).dtype)[0] if len(x) else None
+        result = self._training_pass(parameters, self.feeder(x, y), gradient, need) if len(x) else None
         is_empty = _is_zero(result.weight, self.device) if result else False
         if result and (result.mean.requires_grad or result.weight):
             graph = graph_of(result.mean)
@@ -439,6 +449,13 @@ class TorchModel(Model):
         for name in reversed([*pending]):
             hand_over(name)
         return _tally(result) if result else Tally()
+
+    def _training_pass(self, parameters: np.ndarray, call: Call, gradient: np.ndarray, need: NameCallback) -> Result:
+        """Run a forward pass, and call `need` for each weight as late as is safe."""
+        dtype = self.tensor_of(gradient[:1]).dtype
+        if self._gate and self._gate.begin_pass() and need is not ignore_name:
+            return self._run(self.views_of(parameters), call, dtype, self._gate.awaiting(need))[0]
+        return self._run(self._awaited_views(parameters, need), call, dtype)[0]
 
     def write_gradient(self, name: str, place: np.ndarray, values: Tensor | None, accumulate: bool = False) -> None:
         """Write the gradient of a parameter to `place`, or zeros if it got none. With `accumulate`, add it."""

@@ -81,6 +81,13 @@ class ParameterCheck:
             yield f"{name} of the loss", tensor
 
 
+def memory_format_of(parameter: Tensor) -> torch.memory_format | None:
+    """Return the memory format of a parameter that is not in C order, which the flat vector always has."""
+    layout = {4: torch.channels_last, 5: torch.channels_last_3d}.get(parameter.ndim)
+    has_layout = layout and not parameter.is_contiguous() and parameter.is_contiguous(memory_format=layout)
+    return layout if has_layout else None
+
+
 def tensors_in(value: object, path: str = "", depth: int = DEPTH) -> Iterator[tuple[str, Tensor]]:
     """Yield the tensors of a module, registered ones first, or of a container or a function's globals, with names."""
     if isinstance(value, Tensor):

@@ -60,6 +60,10 @@ class Findings:
     pipeline_obstacle: str = ""
     notes: list[str] = field(default_factory=list)
 
+    def feeder(self, module: nn.Module, criterion: Criterion, uploader: Uploader | None) -> Feeder:
+        """Return the feeder that calls `module` in the way that the trial has found."""
+        return Feeder(module, uploader, criterion.name == "auto", self.inputs, self.targets, self.passes_dict)
+
 
 def uncompiled(module: nn.Module) -> nn.Module:
     """Return the module inside a result of `torch.compile`, which has the signature and the names, or else `module`."""

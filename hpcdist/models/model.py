@@ -57,6 +57,20 @@ class Tally(NamedTuple):
         return float(self.loss) / (self.weight or 1), float(self.correct) / self.labelled if self.labelled else math.nan
 
 
+class Placement(NamedTuple):
+    """The place of a user's model in a run.
+
+    Attributes:
+        on_gpu: Whether it runs on this rank's GPU.
+        is_whole: Whether this rank runs all of it. Otherwise no part stays on the GPU before `Model.hold`.
+        overlaps_gather: Whether its forward pass should begin while its weights are being all-gathered.
+    """
+
+    on_gpu: bool
+    is_whole: bool
+    overlaps_gather: bool = False
+
+
 def views(flat: np.ndarray, shapes: dict[str, Shape]) -> Arrays:
     """Split the vector `flat` into named views with the given shapes, in the order of `shapes`.
 

@@ -19,7 +19,7 @@ from hpcdist.device.kinds import Device
 from hpcdist.errors import SettingError
 from hpcdist.models import MODELS
 from hpcdist.models.layers import Shape
-from hpcdist.models.model import Model
+from hpcdist.models.model import Model, Placement
 from hpcdist.optim.precision import TYPES
 from hpcdist.train.settings.combinations import Feature
 from hpcdist.train.settings.config import AUTO, MOE, Config, flag
@@ -30,12 +30,18 @@ if TYPE_CHECKING:
 
 
 def model_of(
-    config: Config, data: Dataset, comm: MPI.Intracomm = MPI.COMM_SELF, shards: int = 1, device: str = ""
+    config: Config,
+    data: Dataset,
+    comm: MPI.Intracomm = MPI.COMM_SELF,
+    shards: int = 1,
+    device: str = "",
+    spans_nodes: bool = False,
 ) -> Model:
     """Build the configured model for `data`. For `moe`, the call is collective over `comm`, which shares the experts.
 
     A user's model is evaluated in pieces no larger than a micro-batch of the `shards` ranks that share a global batch.
     `device` is the kind of device on which this rank is to run the whole model, in place of what `config` says.
+    `spans_nodes` says whether the ranks are on several nodes. Then, and on GPUs, an all-gather runs in the background.
 
     Raises:
         ValueError: The model does not support the data, or the user's function fails or returns something else.
@@ -52,7 +58,13 @@ def model_of(
     wanted = inspect.signature(load_seeded(config.model)).parameters
     arguments = {name: getattr(data, name) for name in ("sample_shape", "classes") if name in wanted}
     micro_batch = math.ceil(config.batch / (config.micro_batches if config.reproducible else shards * config.parts))
-    model = _adapted(config, data, partial(call_seeded, config.model, config.seed, **arguments), micro_batch, device)
+    gathers_in_background = config.split and shards > 1 and (spans_nodes or config.device != CPU)
+    placement = Placement(
+        on_gpu=(device or config.device) != CPU,
+        is_whole=bool(device) or not config.meshed,
+        overlaps_gather=gathers_in_background and config.overlap_gather and not config.meshed,
+    )
+    model = _adapted(config, data, partial(call_seeded, config.model, config.seed, **arguments), micro_batch, placement)
     model.runs_user_code = True
     if not model.test_batch:  # the scores of a model that mixes samples must not depend on the number of ranks
         model.test_batch = config.batch if model.mixes_samples else max(micro_batch, model.least_batch)
@@ -113,14 +125,13 @@ def _check_has_arrays(config: Config, data: Dataset) -> None:
 
 
 def _torch_model(
-    config: Config, data: Dataset, make: Callable[[], Any], made: Any, micro_batch: int, device: str
+    config: Config, data: Dataset, make: Callable[[], Any], made: Any, micro_batch: int, placement: Placement
 ) -> Model:
-    from hpcdist.adapters.torch_loading import Placement, TrialError, load_model
+    from hpcdist.adapters.torch_loading import TrialError, load_model
 
     needs_float32 = (flag(name) for name in ("codec", "preset", "precision") if Feature(name).is_used_by(config))
     cast = "" if config.cast else next(needs_float32, None)
     widens_frozen = config.widen_frozen or config.meshed  # a pipeline passes float32 between its stages
-    placement = Placement(on_gpu=(device or config.device) != CPU, is_whole=bool(device) or not config.meshed)
     try:
         return load_model(make, made, config.loss, data, (config.batch, micro_batch), cast, widens_frozen, placement)
     except TrialError as error:
@@ -153,10 +164,10 @@ def _with_fitting_samples(data: CodeDataset, load: Callable[[Any], Model], make:
         raise ValueError(f"{problem}; and with the batches of default_collate: {error}") from None
 
 
-def _adapted(config: Config, data: Dataset, make: Callable[[], Any], micro_batch: int, device: str) -> Model:
+def _adapted(config: Config, data: Dataset, make: Callable[[], Any], micro_batch: int, placement: Placement) -> Model:
     made = make()
     if "torch" in sys.modules and isinstance(made, sys.modules["torch"].nn.Module):
-        load = partial(_torch_model, config, data, make, micro_batch=micro_batch, device=device)
+        load = partial(_torch_model, config, data, make, micro_batch=micro_batch, placement=placement)
         if names_code(config.data):
             return _with_fitting_samples(cast("CodeDataset", data), load, make, made)
         return load(made)

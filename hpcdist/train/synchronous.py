@@ -77,7 +77,9 @@ class Synchronous:
             strategy = ModelParallel(comm, config, data, mesh, on_all(comm, lambda: order_of(config)))
             model = strategy.model
         else:
-            model = on_all(comm, lambda: model_of(config, data, shards=max(1, comm.size - config.shadow)))
+            shards = max(1, comm.size - config.shadow)
+            spans_nodes = len(set(transport_of(comm).topology)) > 1
+            model = on_all(comm, lambda: model_of(config, data, shards=shards, spans_nodes=spans_nodes))
             on_all(comm, lambda: check_model_fits(model, data))
         self.state = trainer = Trainer(comm, config, model, data, execution, device, strategy, loader)
         self._memory = memory

@@ -40,6 +40,7 @@ test-nfs: $(STAMP) $(NFS_KERNEL:%=%/initrd) $(NFS_KERNEL:%=%/tools/.unpacked)
 RUNS ?= 500
 generated-runs: $(TORCH)/.installed
 	cd tests && $(abspath $(TORCH))/bin/hpcdist run -n 4 -- python -m generated_runs $$(($(SEED) * $(RUNS))) $(RUNS)
+	cd tests && $(abspath $(TORCH))/bin/hpcdist run -n 4 -- python -m generated_runs.delayed $$(($(SEED) * $(RUNS))) $$(($(RUNS) / 5))
 
 LOOPS ?= 100
 .PHONY: generated-loops

@@ -79,6 +79,7 @@ LAUNCH_SETTINGS = (
     "allow_changed_data",
     "device",
     "path",
+    "overlap_gather",
     "profile",
     "tensorboard",
     "back_end",
@@ -371,6 +372,11 @@ class Config:
         False,
         "Resume although the data set's digest differs from the checkpoint's, for example because a data function "
         "rounds differently on this processor.",
+    )
+    overlap_gather: bool = setting(
+        True,
+        "With --shard-optimizer, let the forward pass wait for each weight only when it first uses it. Otherwise it "
+        "waits for all weights before it begins. The results are the same.",
     )
 
     def __post_init__(self) -> None:

@@ -23,7 +23,7 @@ TOPICS = {
         "optimizer learning_rate policy warmup reference_batch largest_batch momentum beta2 epsilon trust "
         "weight_decay clip"
     ),
-    "Precision and memory": "precision loss_scale accumulate split",
+    "Precision and memory": "precision loss_scale accumulate split overlap_gather",
     "Pipeline and expert parallelism": "dp pp ep schedule rebalance_every",
     "Gradient all-reduce": "algorithm segment selection bucket_bytes codec",
     "Reproducibility": "reproducible micro_batches",

@@ -235,10 +235,12 @@ class Trainer:
         """Return the function that brings a layer of `weights.compute` up to date, or do that for all layers now."""
         if not self.updater.defers_layers:
             return ignore_name
-        overlaps = self.config.split and not self.model.reads_all_first
-        if self.device.kind == CPU or overlaps:
+        may_overlap = self.config.overlap_gather and not self.model.reads_all_first
+        if may_overlap and self.config.split:
             return self.updater.wait_for
         self.updater.settle()
+        if self.device.kind == CPU:  # each layer is converted just before its use, and is then in the cache
+            return self.updater.wait_for
         self.weights.refresh_all()
         return ignore_name
 
@@ -583,6 +585,7 @@ class Trainer:
 
     def metadata(self) -> dict[str, Any]:
         """See `RunState`."""
+        self.updater.settle()  # the model's extra state may depend on its weights
         metadata = state.run_metadata(self) | {"random": self.sampler.random_state(self.samples_seen)}
         if missed := self.updater.optimizer.missed:
             metadata[MISSED] = dict(missed)
@@ -603,6 +606,7 @@ class Trainer:
             metadata: The checkpoint's metadata.
             arrays: The result of `shards` or `state_dict`, filled from the checkpoint.
         """
+        self.updater.settle()
         self.completed_steps = step
         self.samples_seen = state.samples_before(metadata, self.epoch_samples)
         self.last = Row.from_metadata(metadata)

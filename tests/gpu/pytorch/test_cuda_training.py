@@ -13,6 +13,7 @@ import pytest
 from cuda_emulation import counters
 from default_path import automatic_path
 from step_counts import LIMITS, Window, open_after
+from support.delayed_gathers import compare_with_waiting
 from support.training import close, losses, train
 from torch_gpus import SIZE, WORLD, slow, torch, values
 
@@ -299,3 +300,9 @@ def test_a_short_last_batch_and_a_resume_leave_no_copy_in_the_pool(shared, monke
         train(shared, device="cuda", **settings | {"epochs": epochs, "resume": "auto"})
     assert len(cached) == 4
     assert max(cached) < 1 << 19, cached  # half of a layer
+
+
+@sample
+@pytest.mark.mpi(min_size=2)
+def test_forward_pass_overlaps_the_all_gather_and_reads_no_stale_weight(shared):
+    assert compare_with_waiting(shared, WORLD, device="cuda", **BASE | {"epochs": 1, "bucket_bytes": 64}) == []

@@ -1,0 +1,220 @@
+"""Let the forward pass of a PyTorch module begin while its weights are still being all-gathered.
+
+Module hooks would miss a weight that is read outside its own module, as in `x + self.positions.weight`. So a pending
+parameter has a subclass whose `__torch_function__` waits for it. TorchScript, compiled code, C++ extensions and other
+tensors on the same memory get past that. A trial looks for them before training, and `WeightGate` in every pass.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from itertools import chain, compress
+from operator import gt
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
+
+from hpcdist.adapters.torch_parameters import memory_format_of
+from hpcdist.models.layers import NameCallback
+from hpcdist.util.sizes import abridged
+from hpcdist.util.user_code import seed_generators
+
+COMPILED = "the model uses torch.compile"
+_WAITS: dict[int, tuple[Tensor, Callable[[], object]]] = {}  # by the id of each pending parameter
+
+
+class PendingParameter(nn.Parameter):
+    """A parameter whose values may not have arrived. Its first use waits for them, and restores its class."""
+
+    @classmethod
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        pending = [*_pending_in(chain(args, kwargs.values()))]
+        if not pending:  # it is in another kind of container
+            pending = [parameter for parameter, _ in [*_WAITS.values()]]
+        for parameter in pending:
+            if entry := _WAITS.get(id(parameter)):  # a deep copy has none
+                _, wait = entry
+                wait()
+            _release(parameter)
+        return function(*args, **kwargs)
+
+
+def _pending_in(values: Iterable[object]) -> Iterator[Tensor]:
+    for value in values:
+        if type(value) is PendingParameter:
+            yield value
+        elif isinstance(value, list | tuple):
+            yield from _pending_in(value)
+
+
+def _release(parameter: Tensor) -> None:
+    parameter.__class__ = nn.Parameter
+    _WAITS.pop(id(parameter), None)
+
+
+@contextmanager
+def _on_first_use(parameters: Mapping[str, Tensor], wait: NameCallback) -> Iterator[None]:
+    """Call `wait` with the name of each parameter before its first use in a `with` block."""
+    for name, parameter in parameters.items():
+        _WAITS[id(parameter)] = parameter, partial(wait, name)
+        parameter.__class__ = PendingParameter
+    try:
+        yield
+    finally:
+        for parameter, _ in [*_WAITS.values()]:
+            _release(parameter)
+
+
+def _has_compiled() -> bool:
+    """Return whether `torch.compile` has traced any function in this process."""
+    dynamo = sys.modules.get("torch._dynamo.convert_frame")
+    return bool(dynamo and dynamo.FRAME_COUNTER)
+
+
+# --- before training ---
+
+
+def find_obstacle(module: nn.Module, forward: Callable[[], object]) -> str:
+    """Return why a module must wait for all its weights, or "". This spoils the module.
+
+    `forward` runs it on fixed samples. The result must not change if each weight is NaN until its first use.
+    """
+    trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
+    if any(isinstance(part, torch.jit.ScriptModule) for part in module.modules()):
+        return "the model uses TorchScript"
+    for name, parameter in trained.items():
+        if type(parameter) is not nn.Parameter:
+            return f"{name} is a {type(parameter).__name__}"
+        if memory_format_of(parameter):
+            return f"{name} is copied to channels last"
+    if _has_compiled():
+        return COMPILED
+    initial = {name: tensor.detach().to("cpu", copy=True) for name, tensor in (trained | _buffers(module)).items()}
+    counters = {part: _numbers(part) for part in module.modules()}
+    try:
+        expected = _outcome(module, forward)
+        if _has_compiled():
+            return COMPILED
+        for part, numbers in counters.items():
+            vars(part).update(numbers)
+        for name, buffer in _buffers(module).items():
+            if name in initial and buffer.shape == initial[name].shape:  # otherwise it is a cache
+                buffer.data.copy_(initial[name])
+        memory = {name: parameter.data.fill_(math.nan) for name, parameter in trained.items()}
+        with _on_first_use(trained, lambda name: memory[name].copy_(initial[name])):
+            observed = _outcome(module, forward)
+    except Exception as error:
+        return f"a trial with NaN in the pending weights has failed: {type(error).__name__}: {error}"
+    if len(observed) != len(expected) or not all(map(_is_same, observed, expected)):
+        return "a trial with NaN in the pending weights has changed the model's result"
+    return ""
+
+
+def _buffers(module: nn.Module) -> dict[str, Tensor]:
+    """Return the buffers that can be written: neither sparse nor expanded ones."""
+    dense = ((name, buffer) for name, buffer in module.named_buffers() if buffer.layout is torch.strided)
+    return {name: buffer for name, buffer in dense if 0 not in buffer.stride()}
+
+
+def _numbers(module: nn.Module) -> dict[str, float]:
+    """Return the attributes that are numbers, such as a count of passes, including the defaults of the class."""
+    attributes = {**vars(type(module)), **vars(module)}
+    return {name: value for name, value in attributes.items() if isinstance(value, int | float)}
+
+
+def _outcome(module: nn.Module, forward: Callable[[], object]) -> list[Tensor]:
+    """Return copies of the outputs of a pass, and of the buffers after it."""
+    seed_generators(0)
+    leaves = tree_leaves(forward())
+    attributes = [vars(leaf) for leaf in leaves if hasattr(leaf, "__dict__")]  # as of a dataclass or a distribution
+    values = chain(leaves, tree_leaves(attributes), module.buffers())
+    return [value.detach().clone() for value in values if isinstance(value, Tensor) and value.layout is torch.strided]
+
+
+def _is_same(first: Tensor, second: Tensor) -> bool:
+    tolerance = 1e-3 if first.is_cuda else 0.0  # atomic additions vary in their order
+    is_alike = (first.shape, first.dtype) == (second.shape, second.dtype)
+    return is_alike and torch.allclose(first, second, tolerance, tolerance, equal_nan=True)
+
+
+# --- during training ---
+
+
+class WeightGate:
+    """Makes each training pass of a module wait for a weight at its first use, for as long as that is safe.
+
+    A weight is awaited before the pass until one of its uses has been intercepted, because a branch that has not run
+    yet may get past the interception.
+
+    Args:
+        parameters: The trained parameters.
+        obstacle: The result of `find_obstacle`.
+        warnings: Gets one message if the passes have to wait for all weights.
+    """
+
+    def __init__(self, parameters: Mapping[str, Tensor], obstacle: str, warnings: list[str]) -> None:
+        self._parameters = parameters
+        self._warnings = warnings
+        self._is_open = True
+        self._never_used = dict(parameters)
+        self._unused: dict[str, Tensor] = {}  # in the latest pass
+        self.watch_storages(())
+        if obstacle:
+            self._close(obstacle)
+
+    def _close(self, reason: str) -> None:
+        self._is_open = False
+        self._warnings.append(f"each forward pass waits for the whole all-gather of the weights, because {reason}")
+
+    def watch_storages(self, weights: Iterable[Tensor]) -> None:
+        """Note the tensors that the parameters will be bound to, while nothing else refers to their storages."""
+        self._storages = [weight.untyped_storage() for weight in weights]
+        self._handles = [storage._cdata for storage in self._storages]
+        self._most_users = [torch._C._storage_Use_Count(handle) + 1 for handle in self._handles]
+
+    def begin_pass(self) -> bool:
+        """Forget the last pass, and return whether the next may begin before all weights have arrived."""
+        self._unused = {}
+        if self._is_open:
+            users = map(torch._C._storage_Use_Count, self._handles)
+            if aliased := [*compress(self._parameters, map(gt, users, self._most_users))]:
+                self._close(f"the model keeps another tensor on the memory of {abridged(aliased)}")
+            elif _has_compiled():
+                self._close(COMPILED)
+        return self._is_open
+
+    @contextmanager
+    def awaiting(self, need: NameCallback) -> Iterator[None]:
+        """Call `need` for each weight before a `with` block uses it, and at the end of the block for the others."""
+
+        def use(name: str) -> None:
+            need(name)
+            self._unused.pop(name, None)
+            self._never_used.pop(name, None)
+
+        for name in self._never_used:
+            need(name)
+        self._unused = dict(self._parameters)
+        with _on_first_use(self._parameters, use):
+            yield
+        for name in self._unused:
+            need(name)
+
+    def check_gradient(self, name: str) -> None:
+        """Note that a weight has got a gradient. Raise RuntimeError if the pass may have read it too early."""
+        if name not in self._unused:
+            return
+        if name not in self._never_used:
+            raise RuntimeError(
+                f"{name} has got a gradient, but was read in a way that did not wait for its all-gather, as by "
+                "TorchScript or a C++ extension; resume with --no-overlap-gather"
+            )
+        if self._is_open:
+            self._close(f"the model reads {name} in a way that cannot be intercepted")
