@@ -11,7 +11,7 @@ from support.training import train
 
 from hpcdist.errors import AgreedError
 
-pytestmark = [pytest.mark.mpi, pytest.mark.skipif(MPI.COMM_WORLD.size == 1, reason="one rank gathers nothing")]
+pytestmark = pytest.mark.mpi(min_size=2)
 
 FILE = Path(__file__).with_name("late_weights.py")
 

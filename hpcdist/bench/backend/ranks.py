@@ -36,6 +36,7 @@ from hpcdist.bench.harness import rank_results
 from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.bench.harness.sampling import rounds, timed
 from hpcdist.mpi.threads import threads_per_rank
+from hpcdist.mpi.world import topology_of
 from hpcdist.train.inputs import open_data
 from hpcdist.train.models import model_of
 from hpcdist.train.resuming.reduction_order import execution
@@ -205,7 +206,8 @@ def _trainer(groups: Groups, sharded: bool = False) -> Iterator[tuple[str, dict[
             model=f"{file}:model", data=f"{file}:{function}", batch=batch, epochs=10**6, warmup=0, **optimizer
         )
         data, how = open_data(comm, config), execution(config, comm.size, threads_per_rank(comm), None)
-        with closing(Trainer(comm, config, model_of(config, data), data, how)) as trainer:
+        model = model_of(config, data, shards=comm.size, spans_nodes=len(set(topology_of(comm))) > 1)
+        with closing(Trainer(comm, config, model, data, how)) as trainer:
             samples = {
                 OURS: _trainer_sample(trainer),
                 THEIRS: _torch_sample(groups[THEIRS], sequences, wrap),
