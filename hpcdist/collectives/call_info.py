@@ -418,6 +418,12 @@ def gpu_for_messages(comm: MPI.Intracomm, path: str = AUTO) -> Accelerator | Non
     return accelerator_of(trial)
 
 
+def warn_of_staged_messages(comm: MPI.Intracomm, path: str, what: str) -> None:
+    """Log that `gpu_for_messages` has found no direct path for the device arrays `what`, unless none was wanted."""
+    if comm.rank == 0 and comm.size > 1 and paths.asked_for(path) != paths.STAGED:
+        warn_once(f"hpcdist: {what} are staged through host memory, for lack of a CUDA-aware MPI; run `hpcdist doctor`")
+
+
 @cache
 def warn_once(message: str) -> None:
     """Log a warning, unless this process has logged the same one."""

@@ -126,7 +126,7 @@ class Packer:
             target[...] = 0
             self.unused.append(number)
         else:
-            if self._gpu_buckets and gradient.data.device_id != target.data.device_id:
+            if self._gpu_buckets and gradient.device != target.device:
                 gradient = like(target, on_host(gradient))  # this GPU's stream does not wait for the other's
             np.multiply(gradient, share, out=target, casting="unsafe")
 

@@ -18,7 +18,7 @@ from hpcdist.util.backoff import wait_until
 
 @contextmanager
 def exchanging(
-    transport: Transport, sends: Mapping[int, NDArray], receives: Mapping[int, NDArray], tag: int
+    transport: Transport, sends: Mapping[int, NDArray], receives: Mapping[int, NDArray], tag: int, spins: bool = False
 ) -> Iterator[None]:
     """Start sends and receives on entering the block, and wait for them on leaving it.
 
@@ -29,6 +29,7 @@ def exchanging(
         sends: Contiguous arrays to send, by destination rank.
         receives: Contiguous arrays to receive into, by source rank.
         tag: Tag of all messages.
+        spins: Whether the wait polls without sleeping.
     """
     requests: list[Request] = []
     for bind, memories in ((transport.receive, receives), (transport.send, sends)):
@@ -44,7 +45,7 @@ def exchanging(
         return not pending
 
     with watchdog.waiting(f"rank {transport.rank} of {transport.size} waits for messages from {[*receives]}"):
-        wait_until(complete)
+        wait_until(complete, spins)
     for request in requests:
         request.free()
 

@@ -1,14 +1,17 @@
 """Staging that the program has not asked for is logged once, on every way in."""
 
 import gpus
+import numpy as np
 import pytest
 from default_path import automatic_path
 from gpus import cupy
 from mpi4py import MPI
+from support.training import train
 
 import hpcdist
 from hpcdist.collectives import call_info
 from hpcdist.device import paths
+from hpcdist.parallel.experts import Dispatcher
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util.placement import OVERRIDE
 
@@ -51,3 +54,17 @@ def test_unshareable_memory_is_logged_unless_the_rank_is_alone(comm, logged):
     assert not logged()
     run_plan(comm, gpus.pooled(8, "f"))
     assert len(logged()) == (comm.rank == 0)
+
+
+@pytest.mark.ranks(2)
+def test_staged_activations_are_logged_once(comm, shared, logged):
+    train(shared, comm, device="cuda", data="teacher", steps=2, pp=2)
+    assert len(logged()) == (comm.rank == 0 and not gpus.IS_AWARE)
+
+
+def test_staged_tokens_are_logged_once(comm, logged):
+    dispatcher = Dispatcher(comm, 7, 5)
+    batch = dispatcher.route(np.arange(6).reshape(6, 1), np.ones((6, 1)))
+    batch.combine(batch.dispatch(cupy.ones((6, 5), "f")))
+    dispatcher.close()
+    assert len(logged()) == (comm.rank == 0 and not gpus.IS_AWARE)

@@ -24,7 +24,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import DTypeLike, NDArray
 
-from hpcdist.collectives.call_info import gpu_for_messages
+from hpcdist.collectives.call_info import gpu_for_messages, warn_of_staged_messages
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.device import Accelerator, accelerator_of, problem_with
 from hpcdist.device.foreign import as_array, as_operand
@@ -106,7 +106,10 @@ class Dispatcher:
     @cached_property
     def gpu(self) -> Accelerator | None:
         """This rank's GPU, if MPI takes the device arrays of all ranks. The first access is collective."""
-        return gpu_for_messages(self.transport.comm, self.path)
+        gpu = gpu_for_messages(self.transport.comm, self.path)
+        if gpu is None:
+            warn_of_staged_messages(self.transport.comm, self.path, "the experts' tokens")
+        return gpu
 
     def device_route(self, choices: Choices) -> DeviceRoute:
         """Return the route of a micro-batch whose tokens stay in device memory. Collective."""

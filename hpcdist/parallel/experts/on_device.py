@@ -74,7 +74,7 @@ class DeviceRoute:
             {peer: sent[part] for peer, part in to.items()},
             {peer: received[part] for peer, part in of.items()},
         )
-        with exchanging(self._transport, sends, receives, self._tag):
+        with exchanging(self._transport, sends, receives, self._tag, spins=not self._transport.oversubscribed):
             if rank in sends:
                 receives[rank][...] = sends[rank]
         return received

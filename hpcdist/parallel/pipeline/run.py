@@ -14,7 +14,7 @@ import xxhash
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.collectives.call_info import gpu_for_messages
+from hpcdist.collectives.call_info import gpu_for_messages, warn_of_staged_messages
 from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.device import Accelerator, Stream, accelerator_of
 from hpcdist.device.paths import AUTO
@@ -27,6 +27,7 @@ from hpcdist.parallel.pipeline.simulation import ActionQueue, simulate
 from hpcdist.parallel.pipeline.stage import Stage
 from hpcdist.parallel.pipeline.tied import TiedGradients
 from hpcdist.transport.mailbox import Mailbox
+from hpcdist.transport.mpi import transport_of
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
 
@@ -90,7 +91,10 @@ class Pipeline:
         self.order, self.stages, self._extra_micro_batches = order, stages, extra_micro_batches
         self.watch: Callable[[Cell, float], object] = lambda cell, began: None
         self.comm = revoke_with_parent(comm.Dup(), comm)
-        self._mailbox = Mailbox(self.comm, gpu_for_messages(comm, path))
+        self._path = path
+        self._direct_gpu = gpu_for_messages(comm, path)
+        self._spins = self._direct_gpu is not None and not transport_of(comm).oversubscribed
+        self._mailbox = Mailbox(self.comm, self._direct_gpu)
         self._overlap_thread = ThreadPoolExecutor(1, "hpcdist pipeline")
         self._gpu: Accelerator | None = None  # that holds the activations, once a forward pass has shown it
         self._evaluating = False
@@ -187,7 +191,7 @@ class Pipeline:
         cells: list[tuple[Action, ...]] = []
         if not poll():
             with watchdog.waiting(partial(self._describe_wait, agenda.left[0].cell, available)):
-                wait_until(poll)
+                wait_until(poll, self._spins)
         return cells[0]
 
     def _describe_wait(self, cell: tuple[Action, ...], available: Callable[[Action], bool]) -> str:
@@ -211,6 +215,8 @@ class Pipeline:
                 number, feed(number) if first else self._take(Action(stage - 1, kind, number))
             )
             self._gpu = self._gpu or accelerator_of(y)
+            if self._gpu and not self._direct_gpu:
+                warn_of_staged_messages(self.comm, self._path, "the pipeline's activations")
             if last:
                 losses[number], y = loss(number, y)
             self._send(action, y, stage if last else stage + 1)
