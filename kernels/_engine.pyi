@@ -23,6 +23,7 @@ class Engine:
     scratch: Any  # a contiguous array; a program that needs more of it is refused
     patience_ns: int  # from the first wait of a blocking `resume` until it returns PENDING
     awake_ns: int  # of one wait, after which it sleeps between its polls; 0 for never
+    nap_ns: int  # the shortest such sleep, or 0 for the default
     mpi_error: int  # after MPI_FAILED
 
     def __new__(cls, mpi: tuple, layout: tuple, /) -> Engine:

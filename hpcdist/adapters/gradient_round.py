@@ -82,7 +82,7 @@ class Round:
         for flat, members in self._buffers.buckets[self._started :]:
             if not self.taken.issuperset(members):
                 break
-            self._jobs.append(self._engine.submit(partial(self._engine.collectives.allreduce, flat, self._op), []))
+            self._jobs.append(self._engine.submit(partial(self._engine.collectives.allreduce, flat, self._op), [flat]))
             self._started += 1
 
     def close(self, flags: Sequence[bool] = ()) -> None:

@@ -227,7 +227,14 @@ def _correct(logits: Any, y: Any) -> tuple[Number, Number]:
     axis = 1 if (len(logits), *logits.shape[2:]) == y.shape else -1 if logits.shape[:-1] == y.shape else None
     if axis is None or logits.shape[axis] < 2 or not logits.is_floating_point():
         return math.nan, 0
-    return _number((logits.argmax(axis) == y).sum()), _number((y.long() != IGNORED).sum())
+    return _number((_argmax(logits, axis) == y).sum()), _number((y.long() != IGNORED).sum())
+
+
+def _argmax(logits: Tensor, axis: int) -> Tensor:
+    is_plain = type(logits) is Tensor and logits.is_cpu and logits.dtype is torch.float32 and logits.is_contiguous()
+    if is_plain and axis in (-1, logits.ndim - 1):  # NumPy's loop is vectorized, and ten times as fast
+        return torch.from_numpy(logits.detach().numpy().argmax(-1))
+    return logits.argmax(axis)
 
 
 def _returned_loss(result: Any, call: Call) -> Tensor | None:

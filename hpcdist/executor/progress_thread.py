@@ -83,19 +83,21 @@ class ProgressThread:
             self._change.notify()
 
     def _loop(self) -> None:
-        while runs := self._wait_for_runs():
-            for run in runs:
-                run.advance()
-            interval = min((run.interval for run in runs if not run.over), default=INTERVAL)
-            del runs, run  # hold no references while sleeping
-            time.sleep(interval)
+        while interval := self._wait_for_runs():
+            time.sleep(interval)  # first, because starting a run has just polled it
+            self._advance_runs()
 
-    def _wait_for_runs(self) -> list[PendingRun]:
-        """Block until there are unfinished operations to poll and return them. Return an empty list at shutdown."""
+    def _advance_runs(self) -> None:
+        for run in self._runs.copy():
+            run.advance()
+
+    def _wait_for_runs(self) -> float:
+        """Block until there are unfinished operations, and return their shortest interval, or 0 at shutdown."""
         with self._change:
             self._runs = [run for run in self._runs if not run.over]
-            self._change.wait_for(lambda: self._runs or self._ended)
-            return [] if self._ended else list(self._runs)
+            while not (self._runs or self._ended):
+                self._change.wait()
+            return 0.0 if self._ended else min(run.interval for run in self._runs)
 
     def _end(self, process: int) -> None:
         if self._thread is None or process != os.getpid():  # a forked child does not inherit the thread

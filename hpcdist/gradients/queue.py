@@ -6,6 +6,7 @@ same order, so the oldest unfinished collective has started on all of them, and 
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
@@ -24,7 +25,8 @@ if TYPE_CHECKING:
     from hpcdist.collectives.plan import Plan
 
 Watch = Callable[["Plan", bool], object]  # called with a plan and True on completion, or False at its start
-POLLS_PER_STEP = 2  # few suffice, because the other buckets keep the link busy in between
+FIRST_WINDOW = 2  # transfers
+POLLS_PER_STEP = 1  # enough, because the other buckets keep the link busy in between
 
 
 class Transfer(NamedTuple):
@@ -52,6 +54,7 @@ class BucketQueue:
         self._lock = Lock()  # held by the thread that starts and polls transfers
         self._waiting: deque[tuple[Transfer, Event | None]] = deque()  # each with the end of the GPU's work on it
         self._active: dict[int, Transfer] = {}  # by slot, the oldest first
+        self._window = math.inf  # the most active transfers
         self._unfinished: set[Transfer] = set()
         self._pending: PendingRun | None = None
         self._error: BaseException | None = None
@@ -64,8 +67,12 @@ class BucketQueue:
         on_device = self._device is not None
         return any(resolve_progress_mode(AUTO, topology, on_device) == THREAD for topology in self._topologies)
 
-    def submit(self, transfers: Sequence[Transfer]) -> None:
-        """Append transfers whose input is complete, or on a GPU has been enqueued on the current stream."""
+    def submit(self, transfers: Sequence[Transfer], first_is_urgent: bool = False) -> None:
+        """Append transfers whose input is complete, or on a GPU has been enqueued on the current stream.
+
+        Concurrent transfers share the link. So if the `first_is_urgent`, their number grows only as they complete.
+        """
+        self._window = FIRST_WINDOW if first_is_urgent else math.inf
         if not self._unfinished:
             self._busy_since = perf_counter()
         input_ready = self._device.current().record() if self._device else None
@@ -138,7 +145,7 @@ class BucketQueue:
 
     def _start_waiting(self, in_background: bool, just_recorded: Event | None = None) -> None:
         """Start the oldest transfers, as far as their slots are free and their inputs are ready."""
-        while self._waiting:
+        while self._waiting and len(self._active) < self._window:
             transfer, input_ready = self._waiting[0]
             run = transfer.run
             if transfer.slot in self._active or (in_background and run.has_local_work):
@@ -168,6 +175,7 @@ class BucketQueue:
 
     def _finish(self, transfer: Transfer) -> None:
         del self._active[transfer.slot]
+        self._window += 1
         plan = transfer.run.plan
         if self._watch:
             self._watch(plan, True)

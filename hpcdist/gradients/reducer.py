@@ -254,7 +254,7 @@ class Reducer:
 
     def start_allgather(self) -> None:
         """Start all-gathering the updated parameter shards, in the order of their use."""
-        self._queue.submit([self._gathers[number] for number in self._order.gathers])
+        self._queue.submit([self._gathers[number] for number in self._order.gathers], first_is_urgent=True)
 
     def wait_for_parameters(self, name: str, is_use: bool = True) -> None:
         """Block until layer `name` has been all-gathered. `is_use` says whether a pass is about to read it."""

@@ -17,6 +17,7 @@ SHORTEST_INTERVAL = 1e-4  # seconds
 LONGEST_INTERVAL = 5e-3
 STEP_NBYTES = 1 << 20  # a larger step counts as several, because a socket does not buffer much more
 STEPS_PER_SAMPLE = 32  # single steps can seem to take no time, if the other rank has sent early
+SECONDS_PER_SAMPLE = 0.1  # fewer steps suffice if they last this long
 FIRST_PROBES = 2
 SAMPLES_PER_PROBE = 64
 
@@ -88,7 +89,7 @@ class Pace:
     def end_period(self, seconds: float) -> None:
         """Note that the collectives since the last call have taken `seconds` together."""
         self._seconds += seconds
-        if self._steps < STEPS_PER_SAMPLE:
+        if self._steps < STEPS_PER_SAMPLE and self._seconds < SECONDS_PER_SAMPLE:
             return
         per_step = self._seconds / self._steps
         self._steps = 0.0

@@ -196,6 +196,7 @@ typedef struct {
     bool shares_core;    /* whether to yield the core after every poll */
     int64_t patience_ns; /* from the first wait of `engine_advance` until it returns PENDING */
     int64_t awake_ns;    /* of one wait, after which it sleeps between its polls; 0 for never */
+    int64_t nap_ns;      /* the shortest such sleep, or 0 for the default */
     char *scratch;
     char *checks[2]; /* the outgoing and the incoming check message */
     int check_nbytes;

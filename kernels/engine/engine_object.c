@@ -207,6 +207,7 @@ static PyMemberDef engine_members[] = {
     {"mpi_error", T_INT, offsetof(EngineObject, runner.engine.mpi_error), READONLY, NULL},
     {"patience_ns", T_LONGLONG, offsetof(EngineObject, runner.engine.patience_ns), 0, NULL},
     {"awake_ns", T_LONGLONG, offsetof(EngineObject, runner.engine.awake_ns), 0, NULL},
+    {"nap_ns", T_LONGLONG, offsetof(EngineObject, runner.engine.nap_ns), 0, NULL},
     {NULL, 0, 0, 0, NULL},
 };
 

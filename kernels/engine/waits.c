@@ -170,10 +170,10 @@ typedef struct {
     bool is_long;  /* whether it has outlasted `spin_ns`, or sleeps */
 } Wait;
 
-static void nap(int64_t waited_ns) {
+static void nap(const Engine *engine, int64_t waited_ns) {
     int64_t length = waited_ns / NAP_SHARE;
     length = length < SHORTEST_NAP_NS ? SHORTEST_NAP_NS : length > LONGEST_NAP_NS ? LONGEST_NAP_NS : length;
-    nanosleep(&(struct timespec){0, length}, NULL);
+    nanosleep(&(struct timespec){0, length < engine->nap_ns ? engine->nap_ns : length}, NULL);
 }
 
 /* A busy thread on this core keeps it for a whole time slice after a yield, but is preempted at the end of a nap. */
@@ -206,7 +206,7 @@ static inline bool keeps_waiting(Engine *engine, Wait *wait, Patience patience) 
     bool sleeps = (engine->awake_ns && waited > engine->awake_ns) || (is_contended && waited > CONTENDED_SPIN_NS);
     wait->is_long = sleeps || waited > wait->spin_ns;
     if (sleeps) {
-        nap(waited);
+        nap(engine, waited);
     } else if ((wait->is_long && !is_contended) || engine->shares_core) {
         yield_core(engine, now);
     }

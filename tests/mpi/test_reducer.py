@@ -196,7 +196,7 @@ def test_all_gathers_run_several_at_a_time_and_each_wait_delivers_its_bucket(com
     for layer in MANY:
         observed.reducer.wait_for_parameters(layer.name)
         assert observed.parameters[layer.start : layer.stop].all()
-    assert in_flight[1:] == [HOST_SLOTS] * (comm.size - 1)
+    assert in_flight[1:] == [2] * (comm.size - 1)
     observed.reducer.close()
 
 

@@ -12,6 +12,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Hashable
 from queue import SimpleQueue
+from time import perf_counter
 from typing import Any, Generic, TypeVar
 
 import torch
@@ -19,9 +20,10 @@ import torch.distributed as dist
 
 from hpcdist.adapters.backend.collectives import TensorCollectives
 from hpcdist.adapters.backend.link import Link
-from hpcdist.adapters.backend.waiting import BACKGROUND, FOREGROUND, Wait, timed_out
+from hpcdist.adapters.backend.waiting import BACKGROUND, FOREGROUND, LONGEST_NAP, Wait, timed_out
 from hpcdist.adapters.backend.work import Work, completed, untraced
 from hpcdist.errors import AgreedError
+from hpcdist.util.backoff import Pace
 
 Action = Callable[[], object]
 T = TypeVar("T")
@@ -93,6 +95,8 @@ class Engine(Generic[L]):
         self._wait: Wait | None = None
         self._thread = 0  # that ran the last collective
         self._awake = FOREGROUND  # seconds before that thread sleeps in a wait
+        self._pace = Pace()
+        self._nap = 0.0  # the shortest sleep of the worker, in seconds
         self.running_timeout = timeout
         self.failure: BaseException | None = None
         self._is_closed = self._is_executing = False
@@ -150,8 +154,11 @@ class Engine(Generic[L]):
     def _run_queue(self, last: int) -> None:
         while self._queue and self._queue[0].number <= last:
             job, error = self._queue.popleft(), None
+            began = perf_counter()
             try:
                 self._execute(job.action, job.limit)
+                if self._awake == BACKGROUND:
+                    self._fit_nap(job, perf_counter() - began)
             except BaseException as caught:
                 error = caught
             job.action = tuple  # release the inputs
@@ -161,6 +168,14 @@ class Engine(Generic[L]):
             finally:
                 self._completing = outer
 
+    def _fit_nap(self, job: QueuedCollective, seconds: float) -> None:
+        """Let the worker's sleeps follow the time that its jobs take."""
+        nbytes = sum(tensor.nbytes for tensor in job.result() if tensor.layout is torch.strided)
+        self._pace.count(2 * (self.link.size - 1), nbytes)  # a ring has the most steps
+        self._pace.end_period(seconds)
+        self._nap = min(self._pace.interval / 2, LONGEST_NAP)  # these polls are cheap, because they run no Python
+        self.link.pace_waits(True, self._nap)
+
     def _execute(self, action: Callable[[], T], timeout: float) -> T:
         if self.failure or self._is_closed:
             self.check_usable()
@@ -169,7 +184,7 @@ class Engine(Generic[L]):
             self._thread = thread
             is_background = threading.current_thread() is self._worker
             self._awake = BACKGROUND if is_background else FOREGROUND
-            self.link.pace_waits(is_background)
+            self.link.pace_waits(is_background, self._nap)
         try:
             return action()
         except AgreedError as error:  # all ranks get this one, so they are still in step

@@ -98,7 +98,7 @@ class GlooLink:
             gloo.on_poll = self._poll
         _OWNERS[owner] = os.getpid()
 
-    def pace_waits(self, is_background: bool) -> None:
+    def pace_waits(self, is_background: bool, nap: float) -> None:
         """See `Link.pace_waits`."""
         if self._node:
             self._node.executor.sleep_after(BACKGROUND if is_background else FOREGROUND)

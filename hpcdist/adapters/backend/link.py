@@ -49,8 +49,11 @@ class Link(Protocol):
     def attach(self, owner: Owner) -> None:
         """Take the engine that paces the waits, and that must be closed before the process ends."""
 
-    def pace_waits(self, is_background: bool) -> None:
-        """Set how soon waits sleep: early in a thread that competes with the program's computation."""
+    def pace_waits(self, is_background: bool, nap: float) -> None:
+        """Set how soon waits sleep: early in a thread that competes with the program's computation.
+
+        If such a thread waits for the network, it sleeps for at least `nap` seconds.
+        """
 
     def obstacle_to_cupy(self, has_cupy: bool, is_unwanted: bool) -> str | None:
         """Return None if `run` can take CuPy arrays, "" if a rank does not want that, or the reason. Collective."""

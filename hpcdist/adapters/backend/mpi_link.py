@@ -71,10 +71,12 @@ class MpiLink:
         _LINKS[self._token] = self
         _close_at_exit()
 
-    def pace_waits(self, is_background: bool) -> None:
+    def pace_waits(self, is_background: bool, nap: float) -> None:
         """See `Link.pace_waits`."""
-        background = BACKGROUND if self._calls.is_one_node else BACKGROUND_BETWEEN_NODES
-        self._executor.sleep_after(background if is_background else FOREGROUND)
+        if is_background and not self._calls.is_one_node:
+            self._executor.sleep_after(BACKGROUND_BETWEEN_NODES, nap)
+        else:
+            self._executor.sleep_after(BACKGROUND if is_background else FOREGROUND)
 
     def obstacle_to_cupy(self, has_cupy: bool, is_unwanted: bool) -> str | None:
         """See `Link.obstacle_to_cupy`."""

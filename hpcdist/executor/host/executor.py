@@ -159,9 +159,10 @@ class Executor:
         self.rest = rest
         self.engine.patience_ns = patience_ns
 
-    def sleep_after(self, seconds: float) -> None:
-        """Let a wait sleep between its polls once it has lasted this long. By default, it only yields its core."""
+    def sleep_after(self, seconds: float, nap: float = 0.0) -> None:
+        """Let a wait that has lasted `seconds` sleep between its polls, for at least `nap`. By default, it yields."""
         self.engine.awake_ns = int(seconds * 1e9)
+        self.engine.nap_ns = int(nap * 1e9)
 
     def load(self, program: TypedProgram, keeps_scratch: bool = True) -> Any:
         """Return `program` in the engine's form. With `keeps_scratch`, enlarge the scratch buffer for it."""

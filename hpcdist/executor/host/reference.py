@@ -96,6 +96,7 @@ class ReferenceEngine:
         self.runs = 0
         self.patience_ns = 0
         self.awake_ns = 0
+        self.nap_ns = 0
         self.scratch: NDArray = np.empty(0, np.uint8)
         self.running = False
         self._is_bound = False
@@ -151,7 +152,7 @@ class ReferenceEngine:
                     if now >= deadline:
                         return PENDING
                     if 0 < self.awake_ns < now - last_progress:
-                        sleep(NAP)
+                        sleep(max(NAP, self.nap_ns / 1e9))
                     elif self._layout.shares_core:
                         os.sched_yield()
         except StopIteration as end:
