@@ -103,10 +103,10 @@ def load_model(
     if placement.overlaps_gather and any(tensor.requires_grad for tensor in shared):
         obstacle = "the model's function returns the same parameters at each call, so a trial would spoil them"
     elif placement.overlaps_gather:
-        _, micro_batch = batches
+        samples = max(min(findings.samples, *batches), findings.least_batch)  # no more memory than training needs
         feeder = findings.feeder(uncompiled(first), criterion, uploader)
         with _on_trial(first, device, is_whole=True):
-            obstacle = _obstacle_to_overlap(first, feeder, data, max(micro_batch, findings.least_batch))
+            obstacle = _obstacle_to_overlap(first, feeder, data, samples)
     module = prepared(module)
     if placement.on_gpu and placement.is_whole:
         module.to(device)

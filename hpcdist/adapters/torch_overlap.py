@@ -1,12 +1,13 @@
 """Let the forward pass of a PyTorch module begin while its weights are still being all-gathered.
 
 Module hooks would miss a weight that is read outside its own module, as in `x + self.positions.weight`. So a pending
-parameter has a subclass whose `__torch_function__` waits for it. TorchScript, compiled code, C++ extensions and other
-tensors on the same memory get past that. A trial looks for them before training, and `WeightGate` in every pass.
+parameter has a subclass whose `__torch_function__` waits for it. TorchScript modules, compiled code, C++ extensions and
+other tensors on its memory get past that. A trial looks for them before training, and `WeightGate` in every pass.
 """
 
 from __future__ import annotations
 
+import inspect
 import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -26,6 +27,18 @@ from hpcdist.util.sizes import abridged
 from hpcdist.util.user_code import seed_generators
 
 COMPILED = "the model uses torch.compile"
+# These do not call the `__torch_function__` of their arguments, so they are wrapped while parameters are pending.
+UNREPORTED = (
+    (torch._C.ScriptFunction, "__call__"),
+    (torch._C.ScriptMethod, "__call__"),
+    (nn.Parameter, "__new__"),
+    (torch, "tensor"),
+    (torch, "as_tensor"),
+    (torch, "asarray"),
+    (Tensor, "new_tensor"),
+    (Tensor, "as_subclass"),
+    (Tensor, "set_"),
+)
 _WAITS: dict[int, tuple[Tensor, Callable[[], object]]] = {}  # by the id of each pending parameter
 
 
@@ -38,12 +51,18 @@ class PendingParameter(nn.Parameter):
         pending = [*_pending_in(chain(args, kwargs.values()))]
         if not pending:  # it is in another kind of container
             pending = [parameter for parameter, _ in [*_WAITS.values()]]
-        for parameter in pending:
-            if entry := _WAITS.get(id(parameter)):  # a deep copy has none
+        _await(pending)
+        return function(*args, **kwargs)
+
+
+def _await(values: Iterable[object]) -> None:
+    """Wait for the pending parameters among `values`."""
+    for value in values:
+        if type(value) is PendingParameter:
+            if entry := _WAITS.get(id(value)):  # a deep copy has none
                 _, wait = entry
                 wait()
-            _release(parameter)
-        return function(*args, **kwargs)
+            _release(value)
 
 
 def _pending_in(values: Iterable[object]) -> Iterator[Tensor]:
@@ -52,11 +71,24 @@ def _pending_in(values: Iterable[object]) -> Iterator[Tensor]:
             yield value
         elif isinstance(value, list | tuple):
             yield from _pending_in(value)
+        elif isinstance(value, dict):
+            yield from _pending_in(value.values())
 
 
 def _release(parameter: Tensor) -> None:
     parameter.__class__ = nn.Parameter
     _WAITS.pop(id(parameter), None)
+
+
+def _awaiting(function: Callable[..., Any], is_nested: bool) -> Callable[..., Any]:
+    """Return a function that waits for its pending arguments, and then calls `function`."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        arguments = chain(args, kwargs.values())
+        _await(_pending_in(arguments) if is_nested else arguments)
+        return function(*args, **kwargs)
+
+    return call
 
 
 @contextmanager
@@ -65,9 +97,14 @@ def _on_first_use(parameters: Mapping[str, Tensor], wait: NameCallback) -> Itera
     for name, parameter in parameters.items():
         _WAITS[id(parameter)] = parameter, partial(wait, name)
         parameter.__class__ = PendingParameter
+    originals = [(owner, name, inspect.getattr_static(owner, name)) for owner, name in UNREPORTED]
+    for owner, name in UNREPORTED:
+        setattr(owner, name, _awaiting(getattr(owner, name), is_nested=name == "__call__"))
     try:
         yield
     finally:
+        for owner, name, original in originals:
+            setattr(owner, name, original)
         for parameter, _ in [*_WAITS.values()]:
             _release(parameter)
 
@@ -112,7 +149,9 @@ def find_obstacle(module: nn.Module, forward: Callable[[], object]) -> str:
             observed = _outcome(module, forward)
     except Exception as error:
         return f"a trial with NaN in the pending weights has failed: {type(error).__name__}: {error}"
-    if len(observed) != len(expected) or not all(map(_is_same, observed, expected)):
+    frozen = (parameter for name, parameter in module.named_parameters() if name not in trained)
+    has_copied_nan = any(parameter.isnan().any() for parameter in frozen)
+    if has_copied_nan or len(observed) != len(expected) or not all(map(_is_same, observed, expected)):
         return "a trial with NaN in the pending weights has changed the model's result"
     return ""
 
@@ -171,7 +210,8 @@ class WeightGate:
 
     def _close(self, reason: str) -> None:
         self._is_open = False
-        self._warnings.append(f"each forward pass waits for the whole all-gather of the weights, because {reason}")
+        note = f"each forward pass waits for the whole all-gather of the weights, because {reason}"
+        self._warnings.append(f"{note}; see docs/training.md#overlapping-communication")
 
     def watch_storages(self, weights: Iterable[Tensor]) -> None:
         """Note the tensors that the parameters will be bound to, while nothing else refers to their storages."""
@@ -214,7 +254,7 @@ class WeightGate:
         if name not in self._never_used:
             raise RuntimeError(
                 f"{name} has got a gradient, but was read in a way that did not wait for its all-gather, as by "
-                "TorchScript or a C++ extension; resume with --no-overlap-gather"
+                "a C++ extension; resume with --no-overlap-gather"
             )
         if self._is_open:
             self._close(f"the model reads {name} in a way that cannot be intercepted")

@@ -46,6 +46,7 @@ class Findings:
         passes_dict: See `Feeder`.
         differentiates: Whether the module or the loss takes derivatives, so that evaluation needs autograd.
         pipeline_obstacle: Why the module cannot be cut into pipeline stages, or "".
+        samples: The number of samples on which it has run.
         notes: Messages for the user.
     """
 
@@ -58,6 +59,7 @@ class Findings:
     passes_dict: bool = False
     differentiates: bool = False
     pipeline_obstacle: str = ""
+    samples: int = SAMPLES
     notes: list[str] = field(default_factory=list)
 
     def feeder(self, module: nn.Module, criterion: Criterion, uploader: Uploader | None) -> Feeder:
@@ -147,6 +149,7 @@ class Trial:
         found.notes.extend(filter(None, [warning, *self._mode_warnings()]))
         return replace(
             found,
+            samples=len(self._indices),
             least_batch=least,
             depends_on_split=is_split_dependent or bool(warning),
             mixes_samples=mixes_samples,

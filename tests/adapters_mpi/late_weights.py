@@ -85,6 +85,34 @@ class Writing(Base):
         return self.inner(x)
 
 
+def positive(scores: dict[str, torch.Tensor]):
+    return scores["inner"] + (scores["inner"] > 0)
+
+
+class Unreported(Base):
+    """From its fourth pass on, first reads each weight in a way that skips `__torch_function__`."""
+
+    def __init__(self):
+        super().__init__()
+        scripted_positive = torch.jit.script(positive)
+        self.reads = [
+            lambda weight: scripted_positive({"inner": weight}),
+            lambda weight: nn.Parameter(weight, requires_grad=False),
+            lambda weight: torch.tensor(data=weight),
+            lambda weight: torch.as_tensor(weight, dtype=torch.float64).float(),
+            lambda weight: torch.asarray(weight, copy=True, requires_grad=False),
+            lambda weight: torch.ones(1).new_tensor(weight),
+            lambda weight: weight.as_subclass(torch.Tensor),
+            lambda weight: torch.empty(0).set_(weight).detach(),
+        ]
+        self.shifts = nn.ParameterList(torch.randn(WIDTH) / 8 for _ in self.reads)
+
+    def body(self, x):
+        for read, shift in zip(self.reads, self.shifts, strict=True):
+            x = x + (read(shift) if self.passes > 3 else 0) + shift
+        return self.inner(x)
+
+
 def unseen(function, *tensors):
     """Call `function` as a C++ extension would: the tensors' classes have no say."""
     with torch._C.DisableTorchFunctionSubclass():
@@ -95,6 +123,17 @@ class UnseenInTraining(Base):
     def body(self, x):
         if self.training:  # the comparison hides the NaN, and the weight is awaited afterwards
             x = x * (from_dlpack(to_dlpack(self.inner.bias)) > 0)
+        return self.inner(x)
+
+
+class UnseenAverage(Base):
+    def __init__(self):
+        super().__init__()
+        self.average = nn.Parameter(torch.zeros(WIDTH), requires_grad=False)
+
+    def body(self, x):
+        with torch.no_grad():
+            unseen(self.average.lerp_, self.inner.bias, 0.1 * self.training)
         return self.inner(x)
 
 
@@ -130,6 +169,14 @@ def compiled():
     module = Base()
     module.body = torch.compile(module.body, backend="eager")
     return module
+
+
+class CompiledLater(Base):
+    def scaled(self, x):
+        return self.inner(x) * torch.tensor(2.0)
+
+    def body(self, x):
+        return torch.compile(self.scaled, backend="eager", fullgraph=True)(x) if self.passes > 3 else self.scaled(x)
 
 
 class ChannelsLast(Base):

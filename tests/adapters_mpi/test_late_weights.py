@@ -44,6 +44,7 @@ def test_forward_pass_begins_before_the_later_weights_have_arrived(shared_folder
     [
         ("Mixed", {"clip": 0.5}),
         ("Writing", {}),
+        pytest.param("Unreported", {}, marks=pytest.mark.filterwarnings("ignore")),
         ("Base", {"precision": "bfloat16", "accumulate": 2}),
         ("Base", {"reproducible": True}),
     ],
@@ -64,10 +65,12 @@ def test_overlap_changes_no_bit_of_a_language_model(shared_folder, nodes, model,
     ("model", "reason"),
     [
         ("UnseenInTraining", "a trial with NaN in the pending weights has changed the model's result"),
+        ("UnseenAverage", "a trial with NaN in the pending weights has changed the model's result"),
         ("UnseenInNewBranch", "the model reads inner.weight in a way that cannot be intercepted"),
         ("LateAlias", "the model keeps another tensor on the memory of inner.weight"),
         ("scripted", "the model uses TorchScript"),
         ("compiled", "the model uses torch.compile"),
+        ("CompiledLater", "the model uses torch.compile"),
         ("ChannelsLast", "inner.weight is copied to channels last"),
     ],
 )

@@ -61,4 +61,4 @@ def compare_with_waiting(folder, comm, **settings):
     lines = comm.bcast(printed.getvalue()).splitlines()
     assert repr(log) == repr(expected)
     assert stored_bits(folder / "delayed") == stored_bits(folder / "waiting")
-    return [line.partition(WAITS)[2] for line in lines if WAITS in line]
+    return [line.partition(WAITS)[2].partition("; see")[0] for line in lines if WAITS in line]
