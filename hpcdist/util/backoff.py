@@ -18,7 +18,6 @@ LONGEST_INTERVAL = 5e-3
 STEP_NBYTES = 1 << 20  # a larger step counts as several, because a socket does not buffer much more
 STEPS_PER_SAMPLE = 32  # single steps can seem to take no time, if the other rank has sent early
 SECONDS_PER_SAMPLE = 0.1  # fewer steps suffice if they last this long
-FIRST_PROBES = 2
 SAMPLES_PER_PROBE = 64
 
 
@@ -97,6 +96,6 @@ class Pace:
         self._samples += 1
         if self.interval == SHORTEST_INTERVAL:
             self._probed = per_step
-        is_probe_due = self._samples < FIRST_PROBES or self._samples % SAMPLES_PER_PROBE == 0
+        is_probe_due = self._samples % SAMPLES_PER_PROBE == 0
         wanted = 0.0 if is_probe_due else min(per_step, self._probed) / self._polls_per_step
         self.interval = min(max(wanted, SHORTEST_INTERVAL), LONGEST_INTERVAL)
