@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Iterator
 from reprlib import repr as shortened
 
-from hpcdist.simulate.hostlist import expand
+from hpcdist.util.hostlist import expand
 from hpcdist.util.text_files import TextFileError, printable, suggestion
 
 COMMAND = "scontrol show topology"

@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 
 from hpcdist.simulate.cost import Model
 from hpcdist.simulate.gpus import GEMM_EFFICIENCY, GPUS
-from hpcdist.simulate.hostlist import MAX_HOSTS
 from hpcdist.simulate.toml_tables import PositiveCount
+from hpcdist.util.hostlist import MAX_HOSTS
 
 MAX_RESOURCES = 1 << 24  # limit on the rank slots of a topology, on its NICs, and on the uplinks of one tier
 HOST_MEMORY = 300e9  # B/s that two sockets with 8 channels of DDR4-3200 each sustain: three quarters of their peak

@@ -15,9 +15,9 @@ from msgspec import Meta
 
 from hpcdist.simulate import slurm_topology
 from hpcdist.simulate.gpus import GPUS
-from hpcdist.simulate.hostlist import expand
 from hpcdist.simulate.toml_tables import Amount, PositiveCount, convert
 from hpcdist.simulate.topology import Oversubscription, Switches, Topology, gpu_defaults, of_racks, uniform_topology
+from hpcdist.util.hostlist import expand
 from hpcdist.util.text_files import TextFileError, parse_toml, printable, read_text, suffix_of
 
 MAX_TIERS = 16

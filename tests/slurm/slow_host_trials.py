@@ -19,7 +19,7 @@ from support.waiting import eventually
 from virtual_slurm import Slurm, assert_nothing_is_left, hpcdist
 
 from hpcdist.cluster import namespaces, plan, state
-from hpcdist.simulate.hostlist import compress
+from hpcdist.util.hostlist import compress
 
 SCRIPT = Path(__file__).parents[2] / "jobscripts" / "slow-hosts.sbatch"
 BENCHMARK = sys.executable, Path(__file__).with_name("pair_benchmark.py")

@@ -27,9 +27,9 @@ from hpcdist.analyze.logs.sweeps import summarized
 from hpcdist.launch.launcher import find, maker
 from hpcdist.launch.processes import family, send
 from hpcdist.launch.restarts.places import launcher_on
-from hpcdist.simulate import hostlist, slurm_topology, topology_file
+from hpcdist.simulate import slurm_topology, topology_file
 from hpcdist.sweep.record import grouped
-from hpcdist.util import atomic_files
+from hpcdist.util import atomic_files, hostlist
 from hpcdist.util.launcher_variables import slurm_job_id
 from hpcdist.util.parameters import Finite, reported, shell_words
 from hpcdist.util.signals import interrupt_on_termination

@@ -10,9 +10,9 @@ from typing import Any
 
 from hpcdist.analyze.hosts.diagnosis import HOST, LINK, SLOW, UPLINK, Diagnosis, Fault
 from hpcdist.analyze.hosts.results import FAILED, HUNG, WRONG, Baseline, Result
-from hpcdist.simulate.hostlist import compress
 from hpcdist.sweep.deviation import SLOWER
 from hpcdist.sweep.record import grouped
+from hpcdist.util.hostlist import compress
 from hpcdist.util.text_files import printable
 
 MOST = 6  # entries of one list on the screen; the JSON has all of them

@@ -8,8 +8,8 @@ from hpcdist.analyze.hosts.diagnosis import diagnose
 from hpcdist.analyze.hosts.report import Comparison
 from hpcdist.analyze.hosts.results import compared, kind, runs_of
 from hpcdist.analyze.logs.curve import Curve
-from hpcdist.simulate.hostlist import is_name, natural
 from hpcdist.sweep.record import grouped
+from hpcdist.util.hostlist import is_name, natural
 
 Table = tuple[str, Curve]  # (name of the log, table)
 

@@ -16,10 +16,11 @@ from rich.table import Table
 from hpcdist.cluster import state
 from hpcdist.cluster.topology import topology_of
 from hpcdist.planner.traffic import traffic
-from hpcdist.simulate import hostlist, placement, slurm_topology, topology_file
+from hpcdist.simulate import placement, slurm_topology, topology_file
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.topology import Topology, of_racks
 from hpcdist.simulate.workload import NONE, Ints, Workload
+from hpcdist.util import hostlist
 from hpcdist.util.parameters import reported
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import BYTES, format_bytes

@@ -10,7 +10,7 @@ from hpcdist.analyze.hosts.diagnosis import diagnose
 from hpcdist.analyze.hosts.results import FAILED, HUNG, WRONG, Run, compared
 from hpcdist.analyze.hosts.search import ROUNDS, next_round
 from hpcdist.analyze.logs.curve import Curve, Point
-from hpcdist.simulate.hostlist import compress, expand
+from hpcdist.util.hostlist import compress, expand
 
 KINDS = "none", "one slow", "two slow", "hung", "wrong", "uplink"
 

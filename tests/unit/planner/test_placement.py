@@ -9,9 +9,10 @@ from support.matrix import WHOLE
 
 from hpcdist.planner.commands.placement import place as command
 from hpcdist.planner.traffic import traffic
-from hpcdist.simulate import hostlist, placement, topology_file
+from hpcdist.simulate import placement, topology_file
 from hpcdist.simulate.placement import cost, place
 from hpcdist.simulate.topology import Tier, Topology
+from hpcdist.util import hostlist
 
 RACKS = 'racks = [["n1", "n2", "n3", "n4"], ["n5", "n6", "n7", "n8"]]\noversubscription = 5\n'
 CLUSTER = "".join(f"SwitchName=s{leaf} Nodes=n[{32 * leaf:05}-{32 * leaf + 31:05}]\n" for leaf in range(1500))
