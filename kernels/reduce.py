@@ -112,7 +112,7 @@ def split_divisor(divisor: float) -> tuple[float, float]:
 def average(total: NDArray, size: float) -> None:
     """Divide a floating-point sum by `size` in place. 16-bit floats are divided in float32 and rounded once."""
     wide = np.float32 if total.dtype.itemsize == 2 else total.dtype
-    np.divide(total, np.asarray(size, wide), out=total, casting="unsafe")
+    np.divide(total, np.asarray(size, wide), out=total, dtype=wide, casting="unsafe")
 
 
 def combine_in_order(

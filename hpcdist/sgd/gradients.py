@@ -281,7 +281,8 @@ class CompressedGradients(Gradients):
         unpadded = self._unpadded.layers
         for first, last in runs:
             target = self._codec_buffer[unpadded[first.number].start : unpadded[last.number].stop]
-            np.multiply(self.local[first.start : last.stop], np.float32(self._factor), out=target)
+            # Without the dtype, NumPy 1 and CuPy 13 would multiply in float16, where the products underflow.
+            np.multiply(self.local[first.start : last.stop], np.float32(self._factor), out=target, dtype=target.dtype)
 
     def reduced(self) -> tuple[Array, float]:
         """See `Gradients.reduced`. The codec has reduced shares of the mean."""
