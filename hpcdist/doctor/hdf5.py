@@ -43,8 +43,8 @@ def judge_version(answers: Sequence[dict[str, Any]]) -> Finding:
             f"{format_ranks(two)}: more than one MPI library is loaded with h5py: "
             f"{listing(answers[two[0]]['libraries'])}",
             "h5py was built against a different MPI than mpi4py loads, so parallel HDF5 I/O will crash or hang",
-            "build h5py with the MPI in use (HDF5_MPI=ON CC=mpicc pip install --no-binary=h5py h5py), and import "
-            "mpi4py.MPI before h5py",
+            "build h5py with the MPI in use (HDF5_MPI=ON CC=mpicc pip install --force-reinstall --no-deps "
+            "--no-cache-dir --no-binary=h5py h5py), and import mpi4py.MPI before h5py",
         )
     if len(versions) > 1:
         texts = [f"{text}, {'parallel' if parallel else 'serial'}" for text, parallel in versions]

@@ -16,7 +16,7 @@ without_mpi = pytest.mark.skipif(h5py.get_config().mpi, reason="this h5py has MP
 def test_h5py_without_mpi_is_reported_with_install_instructions():
     why = unavailable()
     assert f"h5py {h5py.__version__} was built without MPI" in why
-    assert "HDF5_MPI=ON CC=mpicc pip install --no-binary=h5py h5py" in why
+    assert "HDF5_MPI=ON CC=mpicc pip install --force-reinstall --no-deps --no-cache-dir --no-binary=h5py h5py" in why
     assert "shards" in why
 
 
