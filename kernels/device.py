@@ -22,6 +22,8 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
+from hpcdist._version import require
+
 FOLDER = Path(__file__).resolve().parent
 SOURCES = ("average", "bucket", "combine", "digits", "sparse", "unscale", "update")  # for one GPU
 ONE_AT_A_TIME = ("allreduce", "average", "combine", "update")  # so large that each kernel is compiled separately
@@ -141,13 +143,14 @@ def recorded(launcher: Callable[..., None], *arguments: Any) -> Launch | None:
 
 @cache
 def cupy_with_gpu() -> Any:
-    """Import and return `cupy`. Raise RuntimeError if the import fails or CuPy finds no GPU."""
+    """Import and return `cupy`. Raise RuntimeError if it is missing or too old, or finds no GPU."""
     try:
         cupy: Any = importlib.import_module("cupy")
     except ImportError as error:
         raise RuntimeError(
             f"CUDA kernels need CuPy, which cannot be imported ({error}); pip install 'cupy-cuda12x[ctk]'"
         ) from error
+    require("cupy")
     try:
         count = cupy.cuda.runtime.getDeviceCount()
     except cupy.cuda.runtime.CUDARuntimeError as error:

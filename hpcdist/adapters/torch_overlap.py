@@ -123,6 +123,8 @@ def find_obstacle(module: nn.Module, forward: Callable[[], object]) -> str:
 
     `forward` runs it on fixed samples. The result must not change if each weight is NaN until its first use.
     """
+    if not hasattr(torch._C, "_storage_Use_Count"):  # as in the CPU builds of 2.5
+        return f"PyTorch {torch.__version__} cannot count the tensors that share a weight's memory"
     trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
     if any(isinstance(part, torch.jit.ScriptModule) for part in module.modules()):
         return "the model uses TorchScript"
@@ -215,7 +217,7 @@ class WeightGate:
 
     def watch_storages(self, weights: Iterable[Tensor]) -> None:
         """Note the tensors that the parameters will be bound to, while nothing else refers to their storages."""
-        self._storages = [weight.untyped_storage() for weight in weights]
+        self._storages = [weight.untyped_storage() for weight in weights] if self._is_open else []
         self._handles = [storage._cdata for storage in self._storages]
         self._most_users = [torch._C._storage_Use_Count(handle) + 1 for handle in self._handles]
 

@@ -27,9 +27,12 @@ import numpy as np
 from h5py._objects import phil
 from numpy.typing import NDArray
 
+from hpcdist._version import require
 from hpcdist.checkpoint.layout import Piece
 from hpcdist.util.atomic_files import opened
 from hpcdist.util.storage import TRANSIENT
+
+require("h5py")
 
 ALIGNMENT = 1 << 20  # bytes: large arrays start on stripes of a parallel file system
 OPTIONS: dict[str, Any] = {

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
+from hpcdist._version import too_old
 from hpcdist.device import driver as cuda_driver
 from hpcdist.device.accelerator import DeviceArray, NoPeerAccessError, Share
 from hpcdist.device.cuda_streams import CudaStream
@@ -161,6 +162,8 @@ class CudaAccelerator:
 
     def high_priority_stream(self) -> CudaStream:
         """Create a non-blocking stream whose kernels are scheduled before those of ordinary streams."""
+        if too_old("cupy", "14.0"):  # it cannot set a priority
+            return self.stream()
         with self._device:
             return self._wrapped(self._cupy.cuda.Stream(non_blocking=True, priority=HIGH_PRIORITY))
 
@@ -177,7 +180,9 @@ class CudaAccelerator:
         """Return a stream on this GPU that another library owns, given its cudaStream_t."""
         if handle not in self._foreign_streams:
             owner = SimpleNamespace(__cuda_stream__=lambda: (0, handle))  # version 0 of the CUDA stream protocol
-            self._foreign_streams[handle] = self._wrapped(self._cupy.cuda.Stream.from_external(owner))
+            cuda = self._cupy.cuda
+            raw = cuda.ExternalStream(handle) if too_old("cupy", "14.0") else cuda.Stream.from_external(owner)
+            self._foreign_streams[handle] = self._wrapped(raw)
         return self._foreign_streams[handle]
 
     def _wrapped(self, raw: Any) -> CudaStream:

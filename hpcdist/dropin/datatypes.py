@@ -7,6 +7,10 @@ from typing import NamedTuple
 
 from mpi4py import MPI
 
+from hpcdist._version import require
+
+require("mpi4py")
+
 NATIVE_ORDER = "@<" if sys.byteorder == "little" else "@>"  # prefixes of a buffer's format
 ARITHMETIC, ORDERING = ("sum", "prod"), ("max", "min")
 BITWISE, LOGICAL = ("band", "bor", "bxor"), ("land", "lor", "lxor")

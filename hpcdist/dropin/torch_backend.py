@@ -72,7 +72,8 @@ class _Groups:
         if requested == "mpi":  # as in PyTorch, MPI assigns the ranks
             arguments.update(rank=-1, world_size=-1, store=None, init_method=None)
         is_default_on_cpu = requested in ("undefined", "cpu:gloo,cuda:nccl", "cuda:nccl,cpu:gloo")
-        if requested in REPLACED or (is_default_on_cpu and not torch.accelerator.is_available()):
+        accelerator = getattr(torch, "accelerator", torch.cuda)  # PyTorch 2.5 lacks it
+        if requested in REPLACED or (is_default_on_cpu and not accelerator.is_available()):
             arguments.update(backend=NAME, pg_options=None)
         self._of_default = self._in_place_of(requested)
         if arguments.get("backend") == NAME and arguments.get("pg_options") is None:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from mpi4py import MPI
 
+from hpcdist._version import check_torch
 from hpcdist.checkpoint.layout import LOOP
 from hpcdist.checkpoint.restoring import or_argument_error
 from hpcdist.errors import STOPPED, ArgumentError
@@ -71,6 +72,8 @@ class Driver:
         given: Mapping[str, Any],
     ) -> None:
         guard(comm)
+        if "torch" in sys.modules:
+            check_torch()
         self._comm = comm
         self._rank = comm.rank
         self._warned: set[str] = set()

@@ -10,6 +10,10 @@ from functools import cache
 
 from mpi4py import MPI
 
+from hpcdist._version import require
+
+require("mpi4py")  # here, because every use of MPI but the drop-in imports this module
+
 TEXT = 1 << 14  # buffer size in bytes for names, descriptions and string values
 
 

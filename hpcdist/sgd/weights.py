@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcdist._version import require
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.optim.layers import Layer
 from hpcdist.optim.optimizer import Array
@@ -41,6 +42,8 @@ class Weights:
         self._autocast = autocast
         dtype = master.dtype if master.itemsize == 8 else TYPES[precision]
         self.dtype = np.dtype(dtype)
+        if self.dtype == TYPES["bfloat16"] and type(master).__module__.startswith("cupy"):
+            require("cupy", "14.0", "training in bfloat16 on a GPU")
         self.loss_scale = LossScale(loss_scale) if self.dtype.itemsize < 4 else None
         self._up_to_date: set[str] = set()  # layers of `compute`
         self.move_to(master, layers)

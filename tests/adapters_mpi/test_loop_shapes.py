@@ -73,7 +73,7 @@ class Loop:
         used = indices[indices % 5 == 0] if layer == LAYERS - 1 else indices
         if not len(used) or (layer == 0 and number < self.frozen_until):
             return None
-        return np.asarray((weight - self.targets[layer][used]).sum(0) / len(indices))
+        return np.asarray((weight - self.targets[layer][used]).sum(0) / len(indices), weight.dtype)
 
     def with_torch(self):
         tensors = [torch.tensor(array) for array in self.initial]

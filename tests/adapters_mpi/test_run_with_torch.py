@@ -12,9 +12,9 @@ from generated_loops.cases import SCHEDULERS
 from generated_loops.loop import scheduler_of
 from mpi4py import MPI
 from support.run_cases import assert_exact, finished, stopped
+from support.torch_versions import fully_shard
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
 from torch.utils import data
 
 import hpcdist
@@ -136,7 +136,7 @@ def test_a_resume_reads_no_earlier_sample_and_its_export_loads(shared_folder):
     file = shared_folder / f"model-{COMM.rank}.pt"
     assert CliRunner().invoke(checkpoint, ["export", str(shared_folder), str(file)]).exit_code == 0
     loaded = network()
-    loaded.load_state_dict(torch.load(file))
+    loaded.load_state_dict(torch.load(file, weights_only=True))
     assert [each.tolist() for each in loaded.parameters()] == result.weights
 
 

@@ -3,10 +3,10 @@
 import pytest
 import torch
 from mpi4py import MPI
+from support.torch_versions import fully_shard
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Shard, distribute_tensor
 
 from hpcdist.checkpoint import PerRank, Store

@@ -9,9 +9,9 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from mpi4py import MPI
+from support.torch_versions import fully_shard
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import lr_scheduler, swa_utils
 from torch.utils import data

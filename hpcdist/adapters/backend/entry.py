@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from hpcdist._version import require
 from hpcdist.adapters.backend import NAME
 
 
@@ -26,6 +27,7 @@ def register() -> None:
 
 
 def _create_group(request: Any, options: Any) -> Any:
+    require("torch", "2.9", "hpcdist's torch.distributed backend")
     from hpcdist.adapters.backend.group import create
 
     return create(request, options)

@@ -14,6 +14,7 @@ from urllib.parse import parse_qsl, urlparse
 import torch.distributed as dist
 from mpi4py import MPI
 
+from hpcdist._version import too_old
 from hpcdist.adapters.backend.meeting import meet
 from hpcdist.adapters.backend.mpi_link import abort_on_failed_exit
 from hpcdist.adapters.backend.waiting import FOREGROUND, Wait, seconds_of
@@ -70,6 +71,7 @@ def store_over_mpi(url: str, timeout: timedelta | None) -> tuple[Any, int, int]:
         timeout=timeout or dist.default_pg_timeout,
         wait_for_workers=False,
         master_listen_fd=server and server.detach(),
+        use_libuv=not too_old("torch", "2.9"),  # in PyTorch 2.5, that server cannot take a socket
     )
     world.Barrier()  # rank 0 must not close the store before the others have connected
     return store, world.rank, world.size

@@ -201,6 +201,10 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned flags, i
     return cudaSuccess;
 }
 
+cudaError_t cudaStreamCreateWithFlags(cudaStream_t* stream, unsigned flags) {
+    return cudaStreamCreateWithPriority(stream, flags, 0);
+}
+
 cudaError_t cudaStreamDestroy(cudaStream_t stream) {
     Lock lock;
     auto* handle = reinterpret_cast<QueuePointer*>(stream);

@@ -79,6 +79,7 @@ def test_extra_state_is_in_the_state_dict_or_next_to_it():
     assert "extra_state.decode" in export("m.safetensors", facts)
     carried = json.loads(Path("m.safetensors.json").read_text())["extra_state"]
     assert [*carried] == ["_extra_state"]
-    for state in torch.load("m.pt"), load_tensors("m.safetensors") | {"_extra_state": decode(carried["_extra_state"])}:
+    pickled = torch.load("m.pt", weights_only=True)
+    for state in pickled, load_tensors("m.safetensors") | {"_extra_state": decode(carried["_extra_state"])}:
         assert sorted(state) == ["_extra_state", "a._extra_state", "weight"]
         assert (repr(state["a._extra_state"]), state["_extra_state"]) == (repr(tensor), plain)
