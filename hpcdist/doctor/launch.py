@@ -12,6 +12,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist._version import __version__
+from hpcdist.doctor import packages
 from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing
 from hpcdist.doctor.job import Job
 from hpcdist.doctor.start import SRUN
@@ -35,7 +36,7 @@ def check(job: Job) -> list[Finding]:
     loaded = next(iter(paths[0]), "")
     if hidden := job.ask_rank_0("look for the site's MPI", lambda: hidden_site_library(loaded, os.environ)):
         findings.append(Finding(WARN, "site's MPI", *hidden))
-    return findings
+    return findings + job.ask_rank_0("look for the site's packages", packages.findings)
 
 
 def software() -> dict[str, str]:

@@ -24,10 +24,10 @@ def check_timeout() -> int:
 
 
 def hidden_site_library(loaded: str, environment: Mapping[str, str]) -> tuple[str, str, str] | None:
-    """Return (finding, risk, remedy) if mpi4py's MPI library, at `loaded`, is a wheel's and the site has its own."""
+    """Return (finding, risk, remedy) if the MPI library, at `loaded`, is the environment's and hides the site's."""
     prefix = Path(sys.prefix).resolve()
     wheel = next((name for name in MPI_WHEELS if any(metadata.distributions(name=name))), None)
-    if not (wheel and loaded and Path(loaded).resolve().is_relative_to(prefix)):
+    if not ((wheel or (prefix / "conda-meta").is_dir()) and loaded and Path(loaded).resolve().is_relative_to(prefix)):
         return None
 
     def listed(variable: str) -> list[Path]:
@@ -41,8 +41,8 @@ def hidden_site_library(loaded: str, environment: Mapping[str, str]) -> tuple[st
     site = next((path for path in libraries if not path.resolve().is_relative_to(prefix)), None)
     if site is None:
         return None
-    return (
-        f"mpi4py loads the MPI of the {wheel} wheel, which hides {site}",
-        "the wheel may not use the fast network or the GPUs",
-        f"run `pip uninstall {wheel}`, or set MPI4PY_LIBMPI={site}",
-    )
+    owner = f"the {wheel} wheel" if wheel else "the conda environment"
+    finding = f"mpi4py loads the MPI of {owner}, which hides {site}"
+    rebuild = "remove conda's MPI and mpi4py, and build mpi4py with the site's mpicc (see docs/sites.md)"
+    remedy = f"run `pip uninstall {wheel}`, or set MPI4PY_LIBMPI={site}" if wheel else rebuild
+    return finding, "that build may not use the fast network or the GPUs", remedy
