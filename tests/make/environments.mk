@@ -109,6 +109,11 @@ TOOLS_icx    := dpcpp_impl_linux-64=2025.3.2
 $(BUILDS)/%/.installed:
 	$(call conda,$(TOOLS_$*))
 
+# A centre's older packages, for tests/site_stack. This click is too old, so the recipe has to override it.
+SITE_STACK := python=3.11 pip click=8.1.7 numpy=1.26.4 mpich=4.3.2 mpi4py=4.0.3 hdf5=1.14.3 'h5py=3.11.0=mpi_mpich*'
+TOOLS_site         := $(SITE_STACK) 'pytorch=2.5.1=cpu_generic*'
+TOOLS_site-backend := $(SITE_STACK) 'pytorch=2.9.1=cpu_generic*'
+
 # For the container profile of tests/slurm.
 TOOLS_apptainer := apptainer
 
@@ -160,7 +165,7 @@ parallel-hdf5: $(MPIO)/.installed
 
 # What .ci/run needs after `make test` and `make checks`.
 other-environments: $(CUPY)/.torch $(AWARE)/.installed $(TORCH)/.installed $(MPICH)/.installed $(MPIO)/.installed \
-    $(BUILDS)/newest/.installed clang slurm file-systems
+    $(BUILDS)/newest/.installed $(BUILDS)/site/.installed clang slurm file-systems
 
 clang:
 	$(call debian,clang objdump,clang binutils)

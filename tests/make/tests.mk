@@ -176,6 +176,16 @@ SOAK_TOOLS := newest oldest $(if $(filter x86_64,$(shell uname -m)),icx)
 builds-soak: $(STAMP) $(FASHION) $(SOAK_TOOLS:%=$(BUILDS)/%/.installed)
 	$(BIN)/python -m pytest -q --durations=10 $(or $(TESTS),-m soak tests/builds)
 
+.PHONY: test-site-stack site-stack-soak
+test-site-stack site-stack-soak: export HPCDIST_BUILD_TOOLS := $(abspath $(BUILDS))
+test-site-stack: $(STAMP) $(BUILDS)/site/.installed
+	$(BIN)/python -m pytest -q --durations=5 -m "not soak" tests/site_stack
+
+site-stack-soak: export HPCDIST_CUDA_PINS := $(filter nvidia-%,$(CUPY_PINS))
+site-stack-soak: $(STAMP) $(BUILDS)/site/.installed $(BUILDS)/site-backend/.installed $(BUILDS)/oldest/.installed
+	$(call debian,g++ nm,g++ binutils)
+	$(BIN)/python -m pytest -q --durations=5 $(or $(TESTS),-m soak tests/site_stack)
+
 # Only this environment can import every test module.
 .PHONY: check-targets
 check-targets: $(CUPY)/.torch
