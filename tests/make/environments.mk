@@ -170,8 +170,17 @@ other-environments: $(CUPY)/.torch $(AWARE)/.installed $(TORCH)/.installed $(MPI
 clang:
 	$(call debian,clang objdump,clang binutils)
 
-slurm:
+# Root on Debian 12 tests with Debian 13's Slurm 24.11. `make test-slurm WITH_SLURM=` takes the system's own.
+ifeq ($(shell id -u) $(shell cut -d. -f1 /etc/debian_version 2>/dev/null),0 12)
+WITH_SLURM ?= tests/slurm/current_slurm.sh $(BUILDS)/slurm
+endif
+
+slurm: $(if $(WITH_SLURM),$(BUILDS)/slurm/.installed)
 	$(call debian,tc slurmctld slurmd munged,iproute2 $(SLURM))
+
+$(BUILDS)/slurm/.installed: tests/slurm/current_slurm.sh
+	$< $(@D)
+	touch $@
 
 # Debian neither enables nor starts the services of these packages.
 file-systems:

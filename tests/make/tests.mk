@@ -52,6 +52,7 @@ test-soak: $(STAMP) $(MPICH)/.installed $(TORCH)/.installed $(BUILDS)/apptainer/
 	$(MAKE) --no-print-directory test-mpi MARKS= SIZES='1 2 4 5 6 7 8 9' MPI_SECONDS=3600
 	$(MAKE) --no-print-directory test-cluster TESTS='-m soak tests/cluster --ignore tests/cluster/test_64_ranks.py'
 	$(MAKE) --no-print-directory test-slurm TESTS='-m soak tests/slurm'
+	$(MAKE) --no-print-directory test-slurm TESTS=tests/slurm WITH_SLURM=
 
 # These run in one process, because the tests share their object files.
 test-native: $(STAMP)
@@ -135,7 +136,7 @@ storage-soak: $(STAMP) file-systems
 
 test-slurm: export HPCDIST_MPICH_VENV := $(abspath $(MPICH))
 test-slurm: $(STAMP) $(CUPY)/.emulated $(MPICH)/.installed slurm
-	HPCDIST_CUPY_VENV=$(abspath $(CUPY)) $(call in_parallel,-m "not soak" tests/slurm)
+	HPCDIST_CUPY_VENV=$(abspath $(CUPY)) $(WITH_SLURM) $(call in_parallel,-m "not soak" tests/slurm)
 
 test-mpio: $(MPIO)/.installed $(STAMP)
 	HPCDIST_SERIAL_PYTHON=$(abspath $(BIN)/python) $(MPIO)/bin/python -m pytest -q $(or $(TESTS),tests/mpio)

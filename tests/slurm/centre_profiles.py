@@ -39,7 +39,7 @@ def mpich(folder):
 @contextmanager
 def reversed_gpus(folder):
     """Bind ranks to cores, with GPU 1 and mlx5_1 next to the first core, and GPU 0 and mlx5_0 next to the second."""
-    with centre(folder, settings=["TaskPlugin=task/affinity"]) as site:
+    with centre(folder) as site:
         step = "srun", "--nodes=1", f"--ntasks={GPUS}", "--cpu-bind=cores", "--label"
         lines = site.as_user(*step, "grep", "Cpus_allowed_list", "/proc/self/status").splitlines()
         cores = [line.split()[-1] for line in sorted(lines)]

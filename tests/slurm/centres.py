@@ -12,28 +12,24 @@ import subprocess
 import sys
 from collections import defaultdict
 from contextlib import contextmanager, suppress
+from itertools import count
 from pathlib import Path
 
 import h5py
 import numpy as np
 import pytest
 from support.pages import ROOT
-from virtual_slurm import NAME, Slurm, assert_nothing_is_left
+from virtual_slurm import NAME, Slurm, assert_nothing_is_left, login_variables, up
 
-from hpcdist.cluster import hosts, launch, namespaces, slurm, state
+from hpcdist.cluster import hosts, namespaces, state
 
 USER = pwd.getpwnam("nobody")
 AS_USER = ["setpriv", f"--reuid={USER.pw_uid}", f"--regid={USER.pw_gid}", "--clear-groups"]
 ACCOUNT = ["--account=project", "--partition=normal"]
 ENDINGS = ("COMPLETED", "FAILED", "TIMEOUT", "NODE_FAIL")
 SYSTEM_PATH = "/usr/bin:/bin"
+NUMBERS = count()
 GPUS = 2  # per host, with one core each
-START = """
-import sys
-from hpcdist.cluster import command, slurm
-slurm.CONFIGURATION = sys.stdin.read()
-command.up()
-"""
 
 
 def provided(variable):
@@ -54,7 +50,7 @@ class Centre(Slurm):
     def __init__(self, name, folder, home):
         super().__init__(name, folder)
         self.venv = provided("HPCDIST_CUPY_VENV")
-        of_cluster = launch.command_environment(state.load(name))
+        of_cluster = login_variables(name)
         self.variables = {name: value for name, value in of_cluster.items() if "_MCA_" in name} | {
             "SLURM_CONF": of_cluster["SLURM_CONF"],
             "PATH": f"{self.venv}/bin:{SYSTEM_PATH}",
@@ -116,7 +112,7 @@ def _is_closed(folder):
 
 
 @contextmanager
-def centre(folder, nodes=2, settings=(), software=()):
+def centre(folder, nodes=2, settings=(), software=(), files=None):
     """Start a centre, and yield it with the job scripts and a small data set in the user's working directory.
 
     Args:
@@ -124,6 +120,7 @@ def centre(folder, nodes=2, settings=(), software=()):
         nodes: The number of hosts.
         settings: Lines of slurm.conf, which replace those with the same keys.
         software: The folders that the user needs in addition to `installation()`.
+        files: The texts of further files next to slurm.conf.
     """
     home = folder.with_name("home")
     caches = [provided("HPCDIST_CUPY_VENV") / "cuda-emulation" / name for name in ("cupy", "kernels")]
@@ -135,11 +132,8 @@ def centre(folder, nodes=2, settings=(), software=()):
     _write_data(folder / "fashion.h5")
     subprocess.run(["chown", "-R", f"{USER.pw_uid}:{USER.pw_gid}", folder, home], check=True)
 
-    name = f"{NAME}c"
-    keys = tuple(setting.partition("=")[0] + "=" for setting in settings)
-    kept = [line for line in slurm.CONFIGURATION.split("\n") if not line.startswith(keys)]
-    options = f"--name={name}", f"--hosts={nodes}", "--rate=1gbit", "--slurm", f"--cores={GPUS}", f"--gpus={GPUS}"
-    subprocess.run([sys.executable, "-c", START, *options], input="\n".join([*settings, *kept]), text=True, check=True)
+    name = f"{NAME}c{next(NUMBERS)}"
+    up(f"--hosts={nodes}", "--rate=1gbit", f"--gpus={GPUS}", name=name, cores=GPUS, settings=settings, files=files)
     try:
         site = Centre(name, folder, home)
         site.export([*installation(), *software, state.folder(name), folder, home])

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from host_trials import MODEL, SETTINGS, Job, final_state, undisturbed
 from soak.reports import heading, table
-from virtual_slurm import Slurm, assert_nothing_is_left, hpcdist
+from virtual_slurm import Slurm, assert_nothing_is_left, hpcdist, up
 
 from hpcdist.checkpoint import committed
 
@@ -126,7 +126,7 @@ def trial(slurm, seed, wanted):
 def trial_on_own_cluster(root, wanted, seed):
     name = f"faults-{seed}"
     (folder := root / str(seed)).mkdir()
-    hpcdist("up", "--hosts", "4", "--rate", "1gbit", "--slurm", name=name)
+    up("--hosts", "4", "--rate", "1gbit", name=name)
     try:
         row = trial(Slurm(name, folder), seed, wanted)
     except AssertionError as error:

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from virtual_slurm import MISSING, NAME, Slurm, assert_nothing_is_left, hpcdist
+from virtual_slurm import MISSING, NAME, Slurm, assert_nothing_is_left, hpcdist, up
 
 
 def pytest_collection_modifyitems(items):
@@ -15,7 +15,7 @@ def pytest_collection_modifyitems(items):
 @pytest.fixture(scope="session")
 def four():
     """Start four hosts, each declared to Slurm with four cores and two GPUs, and yield the cluster's name."""
-    hpcdist("up", "--hosts", "4", "--rate", "1gbit", "--slurm", "--gpus", "2")
+    up("--hosts", "4", "--rate", "1gbit", "--gpus", "2")
     yield NAME
     hpcdist("down")
     assert_nothing_is_left(NAME)

@@ -18,7 +18,7 @@ from pathlib import Path
 import psutil
 from soak.reports import heading, table
 from support.waiting import eventually
-from virtual_slurm import HPCDIST, Slurm, assert_nothing_is_left, hpcdist
+from virtual_slurm import HPCDIST, Slurm, assert_nothing_is_left, hpcdist, up
 
 from hpcdist.checkpoint import committed, inspect, read
 from hpcdist.cluster import slurm as installed
@@ -49,7 +49,7 @@ SAVING = "--checkpoint-every", 25, "--checkpoint-rate", "2KiB", "--checkpoint-wr
 
 @contextmanager
 def six_hosts(name):
-    hpcdist("up", "--hosts", "6", "--rate", "1gbit", "--slurm", name=name)
+    up("--hosts", "6", "--rate", "1gbit", name=name)
     try:
         yield name
     finally:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from soak.reports import heading, table
 from support.waiting import eventually
-from virtual_slurm import Slurm, assert_nothing_is_left, hpcdist
+from virtual_slurm import Slurm, assert_nothing_is_left, hpcdist, up
 
 from hpcdist.cluster import namespaces, plan, state
 from hpcdist.util.hostlist import compress
@@ -34,7 +34,7 @@ RATE, SWEEP_RATE = 20 * MBIT, 400 * MBIT  # the default command sends much more
 def two_racks(name, rate):
     """Start the hosts. The healthy uplinks carry all six hosts of a rack at their full rate."""
     links = "--rate", f"{rate}bit", "--racks", "2", "--rack-rate", f"{6 * rate}bit", "--lossless"
-    hpcdist("up", "--hosts", "12", *links, "--slurm", name=name)
+    up("--hosts", "12", *links, name=name)
     try:
         yield name
     finally:

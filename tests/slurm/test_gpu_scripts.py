@@ -10,7 +10,7 @@ import psutil
 import pytest
 from cuda_emulation import aware_library
 from support.waiting import eventually
-from virtual_slurm import NAME, Slurm, hpcdist
+from virtual_slurm import NAME, Slurm, hpcdist, up
 
 from hpcdist import checkpoint
 from hpcdist.train.output.log import read
@@ -52,7 +52,7 @@ def cluster(request, gpus, tmp_path):
     if gpus == 2:
         yield request.getfixturevalue("slurm")
         return
-    hpcdist("up", "--hosts", "2", "--rate", "1gbit", "--slurm", "--gpus", str(gpus), name=f"{NAME}g")
+    up("--hosts", "2", "--rate", "1gbit", "--gpus", str(gpus), name=f"{NAME}g")
     yield Slurm(f"{NAME}g", tmp_path)
     hpcdist("down", name=f"{NAME}g")
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 from host_trials import MODEL, Job, final_state
-from virtual_slurm import NAME, Slurm, assert_nothing_is_left, hpcdist
+from virtual_slurm import NAME, Slurm, assert_nothing_is_left, hpcdist, up
 
 pytestmark = [pytest.mark.soak, pytest.mark.limit(600)]
 SETTINGS = "--model", "wide.py:Wide", "--batch", 48, "--epochs", 3, "--checkpoint-every", 10
@@ -24,7 +24,7 @@ def slurm(tmp_path):
     """Yield two racks: n1 to n3, and n4 to n6."""
     name = f"{NAME}-racks"
     racks = "--racks", "2", "--rack-rate", "1gbit", "--slurm-topology"
-    hpcdist("up", "--hosts", "6", "--rate", "1gbit", "--slurm", *racks, name=name)
+    up("--hosts", "6", "--rate", "1gbit", *racks, name=name)
     yield Slurm(name, tmp_path)
     hpcdist("down", name=name)
     assert_nothing_is_left(name)

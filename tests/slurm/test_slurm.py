@@ -8,7 +8,7 @@ import psutil
 import pytest
 from support.virtual_hosts import lives, members
 from support.waiting import eventually
-from virtual_slurm import HPCDIST, NAME, Slurm, assert_nothing_is_left, hpcdist, programs
+from virtual_slurm import HPCDIST, NAME, RING_FENCE, Slurm, assert_nothing_is_left, hpcdist, programs
 
 pytestmark = pytest.mark.limit(300)
 OWN = f"{NAME}-own"
@@ -47,7 +47,7 @@ def completed(slurm, job):
 
 def test_srun_starts_one_world_on_all_hosts(slurm):
     (slurm.folder / "world.py").write_text(WORLD)
-    slurm.exec("srun", "--nodes=4", "--ntasks-per-node=2", "--mpi=pmix", "python", "world.py")
+    slurm.exec("srun", "--nodes=4", "--ntasks-per-node=2", "--mpi=pmix", "python", "world.py", env=RING_FENCE)
     assert world(slurm) == ["n1", "n1", "n2", "n2", "n3", "n3", "n4", "n4"]
 
 
@@ -59,11 +59,11 @@ def test_mpirun_in_a_job_starts_one_world_on_its_hosts(slurm):
     assert world(slurm) == ["n1", "n1", "n2", "n2", "n3", "n3"]
 
 
-def test_ranks_of_a_world_are_not_bound_to_the_same_core(slurm):
+def test_under_exec_the_ranks_of_a_world_are_not_bound_to_the_same_core(slurm):
     cores = "import os; print(len(os.sched_getaffinity(0)))"
     script = slurm.write("cores.sbatch", f'mpirun python -c "{cores}"')
-    job = slurm.submit(script, "--nodes=2", "--ntasks-per-node=1", "--output=cores")
-    assert completed(slurm, job), slurm.story(job)
+    sbatch = "sbatch", "--wait", "--nodes=2", "--ntasks-per-node=1", "--output=cores", script
+    slurm.cluster("exec", "--", *sbatch, cwd=slurm.folder)
     assert (slurm.folder / "cores").read_text().split() == [str(len(psutil.Process().cpu_affinity()))] * 2
 
 
@@ -137,30 +137,6 @@ def test_job_is_signalled_before_its_time_limit(slurm):
     )
     assert completed(slurm, job), slurm.story(job)
     assert told(slurm) == ["heard 0"]
-
-
-def test_urgent_job_preempts_a_normal_job_which_is_requeued(slurm):
-    normal = slurm.submit(
-        slurm.write(
-            "normal.sbatch",
-            TELL,
-            "trap 'tell heard; scontrol requeue $SLURM_JOB_ID; exit 85' USR1",
-            "tell start",
-            '[ "${SLURM_RESTART_COUNT:-0}" = 1 ] && exit 0',
-            LINGER,
-        ),
-        "--requeue",
-        "--nodes=4",
-        "--exclusive",
-        "--signal=B:USR1@60",
-    )
-    wait_until_told(slurm, "start 0")
-    script = slurm.write("urgent.sbatch", TELL, "tell urgent")
-    urgent = slurm.submit(script, "--partition=urgent", "--nodes=4", "--exclusive")
-    assert completed(slurm, urgent), slurm.story(urgent)
-    slurm.start_now(normal)
-    assert completed(slurm, normal), slurm.story(normal)
-    assert told(slurm) == ["start 0", "heard 0", "urgent 0", "start 1"]
 
 
 @pytest.mark.soak

@@ -1,5 +1,6 @@
 """Utilities for driving Slurm on virtual hosts from tests."""
 
+import json
 import os
 import re
 import subprocess
@@ -17,6 +18,20 @@ from hpcdist.cluster.namespaces import NamespaceError
 
 HPCDIST = [str(Path(sys.executable).with_name("hpcdist"))]
 NAME = f"slurm-{os.getpid()}"  # the PID avoids clashes with other clusters
+# Open MPI 5 can crash with Slurm's default fence. hpcdist job sets this variable, but a bare srun does not.
+RING_FENCE = {"SLURM_PMIX_FENCE": "ring"}
+UP = """
+import json, sys
+from hpcdist.cluster import command, slurm
+slurm.CONFIGURATION, files = json.load(sys.stdin)
+write = slurm._write
+def write_more(cluster, equipment):
+    write(cluster, equipment)
+    for name, text in files.items():
+        slurm.configuration(cluster).with_name(name).write_text(text)
+slurm._write = write_more
+command.up()
+"""
 
 
 def _missing():
@@ -40,6 +55,37 @@ def hpcdist(verb, *rest, name=NAME, check=True, timeout=90, **options):
     return done
 
 
+def up(*options, name=NAME, cores=4, settings=(), files=None):
+    """Start a cluster without the conveniences of `hpcdist cluster up --slurm`, which would hide faults.
+
+    Args:
+        options: Further options of that command.
+        name: The cluster's name.
+        cores: The cores of each host. Ranks are bound if this machine has as many.
+        settings: Lines of slurm.conf, which replace those with the same keys.
+        files: The texts of further files next to slurm.conf, by their names.
+    """
+    if cores <= len(os.sched_getaffinity(0)):
+        settings = [*settings, "TaskPlugin=task/affinity"]
+    keys = ("SlurmctldParameters=", *(setting.partition("=")[0] + "=" for setting in settings))
+    kept = [line for line in installed.CONFIGURATION.split("\n") if not line.startswith(keys)]
+    texts = json.dumps(["\n".join([*kept, *settings, ""]), {"mpi.conf": "", **(files or {})}])
+    argv = [sys.executable, "-c", UP, f"--name={name}", "--slurm", f"--cores={cores}", *options]
+    subprocess.run(argv, input=texts, text=True, timeout=120, check=True)
+
+
+def login_variables(name):
+    """Return the environment of a shell on the head node, in which Open MPI binds as it does by default."""
+    variables = launch.command_environment(state.load(name))
+    del variables["PRTE_MCA_hwloc_default_binding_policy"]
+    return variables
+
+
+def version():
+    """Return the major version of Slurm."""
+    return int(re.search(r"\d+", subprocess.check_output(["slurmd", "-V"], text=True))[0])
+
+
 class Slurm:
     """A handle to the Slurm cluster `name`, with `folder` as the working directory."""
 
@@ -57,7 +103,7 @@ class Slurm:
         """
         cluster = state.load(self.name)
         argv = [*launch.on_head(cluster, str(self.folder)), *map(str, command)]
-        variables = {**launch.command_environment(cluster), **(env or {})}
+        variables = {**login_variables(self.name), **(env or {})}
         done = subprocess.run(argv, env=variables, capture_output=True, text=True, timeout=90, check=False)
         assert not check or done.returncode == 0, done.stdout + done.stderr
         return done
