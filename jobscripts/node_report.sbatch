@@ -16,9 +16,10 @@
 #SBATCH --output=%x-%j.out
 
 set -euo pipefail
-# Python environment: HPCDIST_VENV=/path/to/venv, or the one that was active when sbatch was called.
-[ -z "${HPCDIST_VENV:-}" ] || source "$HPCDIST_VENV/bin/activate"
-command -v hpcdist >/dev/null || { echo "hpcdist is not in PATH: activate its environment, or set HPCDIST_VENV" >&2; exit 1; }
+# Python environment: the venv or conda prefix in HPCDIST_VENV, or the one that was active when sbatch was called.
+[[ -z ${HPCDIST_VENV:-} ]] || PATH=$(cd "$HPCDIST_VENV/bin" && pwd):$PATH
+[[ -z ${HPCDIST_VENV:-} || ! -e $HPCDIST_VENV/bin/activate || -e $HPCDIST_VENV/bin/conda ]] || source "$HPCDIST_VENV/bin/activate"
+command -v hpcdist >/dev/null || { echo "hpcdist is not in PATH: activate its environment or set HPCDIST_VENV, and give sbatch --export=ALL" >&2; exit 1; }
 
 launcher=$(SLURM_TASKS_PER_NODE='' SLURM_NTASKS=$((SLURM_CPUS_ON_NODE > 1 ? 2 : 1)) hpcdist job --print-launcher --bind-cores)
 read -ra launch <<<"$launcher"

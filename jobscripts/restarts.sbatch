@@ -7,7 +7,7 @@
 # SPARES hosts wait to replace a lost one. After that the job shrinks, down to MIN_HOSTS and in multiples of REPLICA
 # ranks. Results are written to restarts-JOBID/, where attempts.json lists the failures. The job is requeued at its time
 # limit, on preemption, if too few hosts remain, or if the host of this script fails. Your own PROGRAM must resume by
-# itself.
+# itself. This script starts one rank per node, on CPUs; for GPUs, use job.sbatch --restarts.
 
 #SBATCH --account=YOUR_ACCOUNT
 #SBATCH --job-name=restarts
@@ -23,9 +23,10 @@
 
 trap '' USR1 # it would kill the script
 set -euo pipefail
-# Python environment: HPCDIST_VENV=/path/to/venv, or the one that was active when sbatch was called.
-[ -z "${HPCDIST_VENV:-}" ] || source "$HPCDIST_VENV/bin/activate"
-command -v hpcdist >/dev/null || { echo "hpcdist is not in PATH: activate its environment, or set HPCDIST_VENV" >&2; exit 1; }
+# Python environment: the venv or conda prefix in HPCDIST_VENV, or the one that was active when sbatch was called.
+[[ -z ${HPCDIST_VENV:-} ]] || PATH=$(cd "$HPCDIST_VENV/bin" && pwd):$PATH
+[[ -z ${HPCDIST_VENV:-} || ! -e $HPCDIST_VENV/bin/activate || -e $HPCDIST_VENV/bin/conda ]] || source "$HPCDIST_VENV/bin/activate"
+command -v hpcdist >/dev/null || { echo "hpcdist is not in PATH: activate its environment or set HPCDIST_VENV, and give sbatch --export=ALL" >&2; exit 1; }
 
 read -ra program <<<"${PROGRAM:-hpcdist train}"
 hold=$(env --block-signal=USR1 echo --block-signal=USR1 2>/dev/null || true) # keeps a USR1 until Python has started

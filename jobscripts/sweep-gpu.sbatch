@@ -28,8 +28,9 @@
 
 trap '' USR1 # it would kill the script
 set -euo pipefail
-# Python environment: HPCDIST_VENV=/path/to/venv, or the one that was active when sbatch was called.
-[ -z "${HPCDIST_VENV:-}" ] || source "$HPCDIST_VENV/bin/activate"
+# Python environment: the venv or conda prefix in HPCDIST_VENV, or the one that was active when sbatch was called.
+[[ -z ${HPCDIST_VENV:-} ]] || PATH=$(cd "$HPCDIST_VENV/bin" && pwd):$PATH
+[[ -z ${HPCDIST_VENV:-} || ! -e $HPCDIST_VENV/bin/activate || -e $HPCDIST_VENV/bin/conda ]] || source "$HPCDIST_VENV/bin/activate"
 
 out=${OUT:-sweep-gpu-${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}}
 index=${SLURM_ARRAY_TASK_ID:-}
@@ -43,6 +44,6 @@ job=(--name "$out" ${index:+--nodes "$index"} --devices by-rank --bind-cores --d
 
 # hpcdist is only in a container.
 trap 'export asked=yes' USR1
-read -ra launch <<<"${LAUNCH:?hpcdist is not in PATH: activate its environment, set HPCDIST_VENV, or end LAUNCH with the command of a container}"
+read -ra launch <<<"${LAUNCH:?hpcdist is not in PATH: activate its environment or set HPCDIST_VENV, and give sbatch --export=ALL; or end LAUNCH with the command of a container}"
 plan=$(env -0 | SLURM_EXPORT_ENV=ALL "${launch[@]}" hpcdist job --role plan "${job[@]}" | sed -n 's/^[ 0-9:]*hpcdist-host: //p')
 eval "${plan:?}"

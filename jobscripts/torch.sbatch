@@ -16,8 +16,9 @@
 #SBATCH --output=%x-%j.out
 
 set -euo pipefail
-# Python environment: HPCDIST_VENV=/path/to/venv, or the one that was active when sbatch was called.
-[ -z "${HPCDIST_VENV:-}" ] || source "$HPCDIST_VENV/bin/activate"
+# Python environment: the venv or conda prefix in HPCDIST_VENV, or the one that was active when sbatch was called.
+[[ -z ${HPCDIST_VENV:-} ]] || PATH=$(cd "$HPCDIST_VENV/bin" && pwd):$PATH
+[[ -z ${HPCDIST_VENV:-} || ! -e $HPCDIST_VENV/bin/activate || -e $HPCDIST_VENV/bin/conda ]] || source "$HPCDIST_VENV/bin/activate"
 [ "$#" -gt 0 ] || { echo "no script given; usage: sbatch torch.sbatch my_training.py" >&2; exit 2; }
 
 # The ranks meet through MPI. These two are only for scripts that read them.
@@ -27,6 +28,6 @@ job=(--only-launch --devices unchanged -- python -m hpcdist.dropin "$@")
 ! command -v hpcdist >/dev/null || exec hpcdist job "${job[@]}"
 
 # hpcdist is only in a container.
-read -ra launch <<<"${LAUNCH:?hpcdist is not in PATH: activate its environment, set HPCDIST_VENV, or end LAUNCH with the command of a container}"
+read -ra launch <<<"${LAUNCH:?hpcdist is not in PATH: activate its environment or set HPCDIST_VENV, and give sbatch --export=ALL; or end LAUNCH with the command of a container}"
 plan=$(env -0 | SLURM_EXPORT_ENV=ALL "${launch[@]}" hpcdist job --role plan "${job[@]}" | sed -n 's/^[ 0-9:]*hpcdist-host: //p')
 eval "${plan:?}"

@@ -14,7 +14,7 @@ from hpcdist.util.lazy_group import LazyGroup
 # topic -> subcommand -> (location of its click command, summary that `--help` can print without importing MPI)
 TOPICS = {
     "Run the all-reduce, and train": {
-        "run": ("hpcdist.launch.launcher:run", "Launch MPI ranks on this machine."),
+        "run": ("hpcdist.launch.command:run", "Launch MPI ranks on this machine."),
         "show": ("hpcdist.cli.schedules:show", "Print or draw the schedule of an algorithm."),
         "sweep": ("hpcdist.sweep.command:sweep", "Benchmark, check and tune algorithms over message sizes."),
         "train": ("hpcdist.train.command:train", "Run distributed training with checkpoints."),

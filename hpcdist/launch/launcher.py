@@ -1,33 +1,24 @@
-"""`hpcdist run -n N -- COMMAND`: start ranks on this machine with the mpirun of the installed MPI library.
+"""Find the mpirun of the installed MPI library, and give it the options for ranks on this machine.
 
-A bare `mpirun` refuses to run as root or with more ranks than cores, and its waiting ranks spin on cores that other
-ranks need. This command adds the options that avoid this. It then execs MPICH's launcher, which passes signals on to
-the ranks, or runs Open MPI's as a child (see `foreground`).
-
-On a cluster, `hpcdist job` follows the allocation (see `job`), and so does `--restarts` (see `restarts`).
+A bare `mpirun` refuses to run as root or with more ranks than cores, and its waiting ranks spin on shared cores.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import shlex
 import shutil
-import site
-import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import Any
 
 import click
 
-from hpcdist.launch import foreground, shm_cleanup, standard_input, supervisor, torch_variables
-from hpcdist.launch.restarts.options import Settings, restart_options, settings_from
+from hpcdist.launch import shm_cleanup, supervisor
 from hpcdist.util.display import TERMINAL
-from hpcdist.util.launcher_variables import is_interactive_step, rank_variable, variables_of_step
+from hpcdist.util.job_record import output_of
 
 # Patterns in the output of `mpirun --version` or MPI_Get_library_version, and the implementation they identify.
 # Intel MPI and MVAPICH derive from MPICH, so any Hydra launcher can start their ranks.
@@ -137,8 +128,10 @@ def find(mpirun: str | None) -> Launcher:
     Raises:
         click.ClickException: There is no launcher, or it belongs to another MPI implementation than the library.
     """
-    library = maker(_output([sys.executable, "-c", ASK_LIBRARY]))
-    launchers = [Launcher(path, made) for path in _candidates(mpirun) if (made := maker(_output([path, "--version"])))]
+    library = maker(output_of([sys.executable, "-c", ASK_LIBRARY]))
+    launchers = [
+        Launcher(path, made) for path in _candidates(mpirun) if (made := maker(output_of([path, "--version"])))
+    ]
     fitting = [launcher for launcher in launchers if not library or KIND[launcher.maker] == KIND[library]]
     if fitting:
         return fitting[0]
@@ -153,15 +146,6 @@ def _candidates(mpirun: str | None) -> Iterator[str]:
     names = [mpirun] if mpirun else ["mpirun", "mpiexec"]
     paths = (shutil.which(name, path=folder) for folder in folders for name in names)
     return (path for path in dict.fromkeys(paths) if path)
-
-
-def _output(command: list[str]) -> str:
-    """Return a command's output, or an empty string if it cannot be run."""
-    try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
-    except (OSError, subprocess.TimeoutExpired):
-        return ""
-    return done.stdout + done.stderr
 
 
 def _nothing_found(mpirun: str | None) -> str:
@@ -189,112 +173,3 @@ def environment(base: Mapping[str, str], variables: Mapping[str, str], terminal:
     """
     path = f"{Path(sys.executable).parent}{os.pathsep}{base.get('PATH', os.defpath)}"
     return {"OMP_NUM_THREADS": "1", TERMINAL: str(int(terminal)), **variables, **base, "PATH": path}
-
-
-# Arguments after COMMAND belong to it, with or without a `--` before it.
-@click.command(context_settings={"allow_interspersed_args": False})
-@click.option("-n", "ranks", type=click.IntRange(min=1), required=True, help="Number of ranks to start.")
-@click.option(
-    "--mpirun",
-    metavar="PATH",
-    help="The mpirun or mpiexec to use. Default: the first one found that matches mpi4py's MPI library.",
-)
-@click.option("--dry-run", is_flag=True, help="Print the mpirun command line without running it.")
-@click.option("--survive", is_flag=True, help="Keep the job running when ranks die (fault tolerance).")
-@click.option(
-    "--stdin/--no-stdin",
-    default=None,
-    help="Pass the standard input to rank 0. By default, only a file or pipe redirected to this command is passed on.",
-)
-@restart_options
-@click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
-def run(
-    ranks: int,
-    mpirun: str | None,
-    dry_run: bool,
-    survive: bool,
-    stdin: bool | None,
-    command: tuple[str, ...],
-    **more: Any,
-) -> None:
-    """Run COMMAND on several ranks of this machine, with the right mpirun and its options.
-
-    This also works as root, with more ranks than cores, and from a virtual environment that is not activated:
-
-        hpcdist run -n 4 -- python train.py
-
-    Each rank gets the variables that PyTorch scripts expect from torchrun: RANK, WORLD_SIZE, LOCAL_RANK,
-    LOCAL_WORLD_SIZE, MASTER_ADDR and MASTER_PORT. Environment variables that you have set are not overridden.
-
-    After Ctrl-C or SIGTERM, ranks that handle the signal get as much time as they need, for example to write a
-    checkpoint. A second Ctrl-C ends the job at once.
-
-    With --restarts, the program is started again after a failure, and finds the attempt's number in HPCDIST_ATTEMPT.
-    Within a Slurm job, the ranks then run on the job's hosts; those that are not needed are spares.
-    """
-    _leave_interactive_step()
-    _warn_if_dropin_is_ignored()
-    if settings := settings_from(ranks, os.environ, **more):
-        if survive or dry_run or stdin:
-            raise click.UsageError("--restarts cannot be combined with --survive, --dry-run or --stdin")
-        sys.exit(_run_with_restarts(settings, mpirun, command))
-    launcher = find(mpirun)
-    cores = len(os.sched_getaffinity(0))
-    root = os.geteuid() == 0
-    command = tuple(torch_variables.with_rank(command))
-    if not dry_run and (
-        standard_input.is_redirected_here() if stdin is None else stdin and standard_input.can_reopen()
-    ):
-        command, stdin = tuple(standard_input.reading_on_rank_0(command)), False
-    argv, variables = launch(launcher, ranks, command, cores, root=root, stdin=bool(stdin), survive=survive)
-    variables |= torch_variables.for_one_machine(ranks, os.environ)
-    if dry_run:
-        click.echo(shlex.join([*(f"{key}={value}" for key, value in variables.items()), *argv]))
-        return
-    if not stdin:  # mpirun would consume all input, including that of an enclosing shell loop
-        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    sys.stdout.flush()
-    of_ranks = environment(os.environ, variables | own_memory(launcher), sys.stderr.isatty())
-    if launcher.maker == "Open MPI":
-        sys.exit(foreground.run(argv, of_ranks, reads_terminal=os.isatty(0)))
-    os.execve(argv[0], argv, of_ranks)
-
-
-def _warn_if_dropin_is_ignored() -> None:
-    """Python acts on HPCDIST_DROPIN through a start-up file, which it runs only in a site-packages directory."""
-    folders = *site.getsitepackages(), site.getusersitepackages()
-    is_installed = any(Path(folder, "hpcdist_dropin.pth").exists() for folder in folders)
-    if not is_installed and os.environ.get("HPCDIST_DROPIN", "0") not in ("", "0"):
-        click.echo(
-            "Warning: HPCDIST_DROPIN has no effect, because hpcdist is not installed in a site-packages directory, "
-            "as after pip install --target; start the program with python -m hpcdist.dropin",
-            err=True,
-        )
-
-
-def _run_with_restarts(settings: Settings, mpirun: str | None, command: Sequence[str]) -> int:
-    from hpcdist.launch.restarts.attempts import supervise
-    from hpcdist.launch.restarts.places import Allocation, Place, ThisMachine
-
-    variables: dict[str, str] = {}
-    place: Place
-    if settings.is_under_slurm:
-        place = Allocation(settings, _output([sys.executable, "-c", ASK_LIBRARY]), mpirun)
-    else:
-        launcher, cores = find(mpirun), len(os.sched_getaffinity(0))
-        argv, variables = launch(launcher, settings.ranks, [], cores, root=os.geteuid() == 0)
-        place, variables = ThisMachine(argv), variables | own_memory(launcher)
-    return supervise(settings, place, command, environment(os.environ, variables, sys.stderr.isatty()))
-
-
-def _leave_interactive_step() -> None:
-    """Detach from a shell that srun has started, so that mpirun can start ranks. Refuse inside a real rank."""
-    if is_interactive_step(os.environ):
-        for name in variables_of_step(os.environ):
-            del os.environ[name]
-        os.environ["SLURM_OVERLAP"] = "1"  # the shell's step holds the job's resources
-    if rank := rank_variable(os.environ):
-        raise click.ClickException(
-            f"this is already a rank of a running MPI job ({rank}={os.environ[rank]}); "
-            "start `hpcdist run` outside that job, or run the command here without `hpcdist run`"
-        )

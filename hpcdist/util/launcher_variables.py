@@ -54,7 +54,12 @@ OF_TRANSPORTS = (
     "OMPI_MCA_accelerator",
     "OMPI_MCA_smsc",
 )
-OF_A_STEP = re.compile(r"PMIX?_(?!MCA_)\w+|PALS_\w+|SLURM_(STEP_?\w+|CPU_BIND\w*|PMIX_MAPPING_SERV)")
+OF_A_STEP = re.compile(
+    r"PMIX_(?!MCA_)\w+|SLURM_(STEP_?(?!GRES|_GRES)\w+|CPU_BIND_\w+|PMIX_MAPPING_SERV|PTY_\w+)|HPCDIST_(AGENT|ATTEMPT)"
+    r"|(PMI|PALS)_(FD|\w*ID|\w*RANK|(LOCAL_|UNIVERSE_)?SIZE|(CONTROL_)?PORT|SHARED_SECRET|SPAWNED|APINFO|SPOOL_DIR)"
+)
+# Users set these too, but srun gives them such values.
+VALUES_OF_A_STEP = {"SLURM_CPU_BIND": r"(quiet|verbose)(,mask_cpu:.*)?", "SLURM_DISTRIBUTION": "cyclic|arbitrary"}
 
 
 # --- this process ---
@@ -109,6 +114,15 @@ def local_rank(environment: Environment) -> int:
     return int(environment[variable])
 
 
+def local_size(environment: Environment) -> int:
+    """Return the number of ranks on this process's node, or 0 if the launcher does not say."""
+    for name in ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "PALS_LOCAL_SIZE"):
+        if name in environment:
+            return int(environment[name])
+    counts = _counts(environment.get("SLURM_STEP_TASKS_PER_NODE", ""))
+    return next(iter(counts[int(environment.get("SLURM_NODEID", 0)) :]), 0)
+
+
 def from_launcher(environment: Environment) -> dict[str, str]:
     """Return torchrun's variables for this rank, translated from those of the launcher that started it, if any."""
     for source in TORCH_SOURCES:
@@ -136,7 +150,10 @@ def is_shell_without_pmi(environment: Environment) -> bool:
 
 def variables_of_step(environment: Environment) -> list[str]:
     """Return the names of the variables that tie a process to its Slurm step. New ranks must not inherit them."""
-    return [name for name in environment if OF_A_STEP.fullmatch(name)]
+    if not (started(environment) or rank_variable(environment)):
+        return []
+    by_value = [name for name, value in VALUES_OF_A_STEP.items() if re.fullmatch(value, environment.get(name, ""))]
+    return [*filter(OF_A_STEP.fullmatch, environment), *by_value]
 
 
 def singleton_environment(environment: Environment) -> dict[str, str]:
@@ -181,11 +198,15 @@ class BatchJob(NamedTuple):
         this_node: The batch system's name for the node of the script, or "" on a login node.
         start: 1 for the job's first start, and one more for each requeue.
         cpus: The CPUs of each node, if they are known.
-        gpus: The request of `--gpus`, such as "6" or "a100:6", or "".
+        gpus: The request of `--gpus`, such as "6" or "a100:6", or "". `gpus_per_task` has the same form.
         gpus_per_node: The GPUs of each node, or of the first if `gpus` is set.
         has_gpu_request: Whether the variables show how many GPUs the user has asked for. With `--gres` they do not.
         mpi_plugin: The plugin that the environment makes srun's default, or "".
         cpu_bind: Likewise, the binding.
+        slots: The tasks that Slurm would put on each node.
+        has_hint: Whether it has `--hint` or `--threads-per-core`, with which sbatch sets the number of tasks itself.
+        gres: The request for each node, such as "gpu:4", if scontrol shows one for nothing but GPUs.
+        gpus_of_nodes: The GPUs that it holds on each node, if scontrol shows them.
     """
 
     id: str
@@ -202,15 +223,20 @@ class BatchJob(NamedTuple):
     cpus_per_gpu: int = 0
     gpus: str = ""
     gpus_per_node: int = 0
-    gpus_per_task: int = 0
+    gpus_per_task: str = ""
     has_gpu_request: bool = False
     mpi_plugin: str = ""
     cpu_bind: str = ""
+    slots: tuple[int, ...] = ()
+    has_hint: bool = False
+    may_requeue: bool = False
+    gres: str = ""
+    gpus_of_nodes: tuple[int, ...] = ()
 
     @property
     def has_gpus(self) -> bool:
         """Whether GPUs are allocated."""
-        return bool(gpu_count(self.gpus) or self.gpus_per_node or self.gpus_per_task)
+        return bool(gpu_count(self.gpus) or self.gpus_per_node or gpu_count(self.gpus_per_task))
 
 
 def batch_job(environment: Environment) -> BatchJob | None:
@@ -245,7 +271,7 @@ def is_later_task(environment: Environment) -> bool:
 
 def inherited_variables(environment: Environment) -> list[str]:
     """Return the variables of the rank, step or job from which this job was submitted, which do not describe it."""
-    names = {*variables_of_step(environment), *RANK_VARIABLES, *LOCAL_RANK, *TORCH_SOURCES[0]}
+    names = {*variables_of_step(environment), *RANK_VARIABLES, *LOCAL_RANK, *TORCH_SOURCES[0], *TORCH_SOURCES[1]}
     # Slurm always sets the tasks per node, but their total only on request.
     tasks = sum(_counts(environment.get("SLURM_TASKS_PER_NODE", "")))
     if tasks and environment.get("SLURM_NTASKS", str(tasks)) != str(tasks):
@@ -260,6 +286,7 @@ def _slurm_job(environment: Environment) -> BatchJob:
     def count(name: str) -> int:
         return next(iter(_counts(text(name))), 0)
 
+    gpus_per_task = text("GPUS_PER_TASK") or gpus_in(text("TRES_PER_TASK"))
     return BatchJob(
         id=job_of(environment),
         is_slurm=True,
@@ -276,8 +303,11 @@ def _slurm_job(environment: Environment) -> BatchJob:
         gpus=text("GPUS"),
         # SLURM_GPUS_ON_NODE exists since Slurm 21.08.
         gpus_per_node=gpu_count(text("GPUS_PER_NODE")) or count("GPUS_ON_NODE") or len(_counts(text("JOB_GPUS"))),
-        gpus_per_task=gpu_count(text("GPUS_PER_TASK")),
-        has_gpu_request=any(map(text, ("GPUS", "GPUS_PER_NODE", "GPUS_PER_TASK", "NTASKS_PER_GPU"))),
+        gpus_per_task=gpus_per_task,
+        has_gpu_request=bool(gpus_per_task) or any(map(text, ("GPUS", "GPUS_PER_NODE", "NTASKS_PER_GPU"))),
+        slots=_counts(text("TASKS_PER_NODE")),
+        has_hint=bool(text("HINT") or text("THREADS_PER_CORE")),
+        may_requeue=True,
         mpi_plugin=text("MPI_TYPE"),
         cpu_bind=text("CPU_BIND"),
     )
@@ -293,6 +323,11 @@ def gpus_of_step(environment: Environment) -> int | None:
 def parse_environment(output: str) -> dict[str, str]:
     """Return the variables in the output of `env -0`."""
     return dict(entry.partition("=")[::2] for entry in output.split("\0") if entry)
+
+
+def gpus_in(resources: str) -> str:
+    """Return the request for GPUs in one of Slurm's lists: "cpu=2,gres/gpu:a100=1" gives "a100:1"."""
+    return ",".join(re.findall(r"\bgpu[:=]([^(,]+)", resources)).replace("=", ":")
 
 
 def gpu_count(request: str) -> int:

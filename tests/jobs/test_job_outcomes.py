@@ -24,7 +24,7 @@ class Site:
 
     def __init__(self, folder, has_hpcdist):
         self.folder = folder
-        self.tool("scontrol", 'echo "$@" >> requeued')
+        self.tool("scontrol", '[ "$1" = requeue ] && echo "$@" >> requeued')
         self.tool("enter", f'echo a banner; PATH={BIN}:$PATH exec "$@"')
         path = f"{folder}:{BIN}:/usr/bin:/bin" if has_hpcdist else f"{folder}:/usr/bin:/bin"
         self.variables = os.environ | {"PATH": path, "SLURM_JOB_ID": "7", "LAUNCH": "enter"}
@@ -119,3 +119,19 @@ def test_a_job_that_a_rank_has_submitted_makes_its_own_decisions(tmp_path):
 def test_a_launcher_in_place_of_the_program_is_refused(site):
     assert site.run("srun", "true") == 2
     assert "starts the ranks itself" in site.log
+
+
+@pytest.mark.parametrize("script", sorted(path.name for path in SCRIPTS.glob("*.sbatch")))
+def test_a_script_finds_hpcdist_in_a_conda_prefix_or_names_export(tmp_path, script):
+    site = Site(tmp_path, has_hpcdist=False)
+    site.variables |= {"LAUNCH": "", "SLURM_JOB_NODELIST": "n1", "SLURM_CPUS_ON_NODE": "2"}
+    assert site.run("true", script=script) != 0
+    assert "--export=ALL" in site.log
+    (tmp_path / "bin").mkdir()
+    site.tool("bin/hpcdist", "exit 9")
+    assert site.run("true", script=script, HPCDIST_VENV=".") == 9, site.log
+    for name in ("conda", "activate"):  # conda's own prefix has both, and this activate would read the job's arguments
+        site.tool(f"bin/{name}", "exit 4")
+    assert site.run("true", script=script, HPCDIST_VENV=".") == 9, site.log
+    assert site.run("true", script=script, HPCDIST_VENV="absent", PATH=f"{tmp_path}/bin:/usr/bin") == 1
+    assert "absent/bin: No such file" in site.log

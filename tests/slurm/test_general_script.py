@@ -1,34 +1,9 @@
-"""job.sbatch with the usual ways of asking for a shape, and hpcdist in a shell that srun has started."""
-
-from collections import Counter
+"""The choice of the launcher, and hpcdist in a shell that srun has started."""
 
 import pytest
 from test_jobscripts import SCRIPTS, complete
 
 pytestmark = pytest.mark.limit(400)
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize(
-    ("shape", "expected"),
-    [
-        ("--nodes=2 --gres=gpu:2", [(2, 2), (2, 2)]),
-        ("--nodes=2 --ntasks=4 --gres=gpu:2", [(2, 2), (2, 2)]),
-        ("--gpus=3", [(1, 1), (2, 2)]),
-        ("--nodes=1 --gpus-per-node=2 --cpus-per-gpu=2", [(2, 2)]),
-        ("--nodes=1 --ntasks=2 --gpus-per-task=1", [(2, 1)]),
-        ("--nodes=1 --exclusive --gres=gpu:1", [(1, 1)]),
-        ("--nodes=2 --exclusive", [(1, 0), (1, 0)]),
-        ("--nodes=1 --ntasks=4", [(4, 0)]),
-    ],
-)
-def test_each_host_gets_its_ranks_and_gpus(slurm, shape, expected):
-    program = ["bash", "-c", "echo $(hostname) ${CUDA_VISIBLE_DEVICES//,/ } > rank-$RANK"]
-    complete(slurm, slurm.submit(SCRIPTS / "job.sbatch", *shape.split(), arguments=program))
-    ranks = [path.read_text().split() for path in slurm.folder.glob("rank-*")]
-    counts = Counter((host, len(gpus)) for host, *gpus in ranks)
-    assert sorted((count, gpus) for (_, gpus), count in counts.items()) == expected
-    assert all(gpus == sorted(gpus) for _, *gpus in ranks)
 
 
 def test_a_default_plugin_that_does_not_suit_the_library_is_passed_over(slurm):

@@ -9,9 +9,10 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import click
@@ -24,12 +25,15 @@ from hpcdist.analyze.hosts.results import FAILED, HUNG, Baseline, Result, Run, c
 from hpcdist.analyze.hosts.search import MIN_HOSTS, ROUNDS, Pair, next_round
 from hpcdist.analyze.logs.curve import Curve, Point
 from hpcdist.analyze.logs.sweeps import summarized
+from hpcdist.launch.job.command_line import command_line
+from hpcdist.launch.job.shape import with_counts
 from hpcdist.launch.launcher import find, maker
 from hpcdist.launch.processes import family, send
-from hpcdist.launch.restarts.places import launcher_on
+from hpcdist.launch.slurm import STEP_VARIABLES
 from hpcdist.simulate import slurm_topology, topology_file
 from hpcdist.sweep.record import grouped
 from hpcdist.util import atomic_files, hostlist
+from hpcdist.util.job_record import own_job
 from hpcdist.util.launcher_variables import slurm_job_id
 from hpcdist.util.parameters import Finite, reported, shell_words
 from hpcdist.util.signals import interrupt_on_termination
@@ -82,7 +86,7 @@ def slow_hosts(
 
         hpcdist slow-hosts --ranks-per-host 8 -- all_reduce_perf -b 1G -e 1G
     """
-    if not (job := hostlist.job_hosts()) or not slurm_job_id(os.environ):
+    if not (job := hostlist.job_hosts()) or not (allocation := own_job()):
         raise ValueError("slow-hosts runs inside a Slurm job; use sbatch or salloc, or give logs to `hpcdist analyze`")
     if len(job[1]) < MIN_HOSTS:
         raise ValueError(f"a comparison needs at least {MIN_HOSTS} hosts, got {len(job[1])}; raise --nodes")
@@ -93,7 +97,10 @@ def slow_hosts(
         folder = out or Path(f"slow-hosts-{slurm_job_id(os.environ)}")
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "report.json").unlink(missing_ok=True)
-        steps = Steps(start, is_open_mpi, ranks_per_host, command or SWEEP.split(), timeout, folder)
+        shape = with_counts(allocation, [ranks_per_host] * allocation.nodes)
+        steps = Steps(
+            partial(command_line, start, allocation, shape, is_open_mpi), command or SWEEP.split(), timeout, folder
+        )
         with interrupt_on_termination():
             results, baselines = _search(steps, hosts, racks, rounds)
         notes = [] if racks else ["no racks are known, so groups of hosts are inferred from the results"]
@@ -175,9 +182,7 @@ def _alike(runs: Sequence[Run]) -> list[Run]:
 class Steps:
     """Runs `command` on pairs of hosts as steps of the current Slurm job, and keeps their output in `folder`."""
 
-    launcher: Sequence[str]
-    is_open_mpi: bool
-    ranks_per_host: int
+    launcher: Callable[[Pair], list[str]]
     command: Sequence[str]
     timeout: float
     folder: Path
@@ -206,9 +211,9 @@ class Steps:
         ]
 
     def _start(self, pair: Pair, file: Path) -> subprocess.Popen[bytes]:
-        launcher, variables = launcher_on(self.launcher, pair, self.ranks_per_host, self.is_open_mpi)
+        argv = [*self.launcher(pair), *self.command]
+        variables = {**os.environ, **STEP_VARIABLES, "MASTER_ADDR": pair[0]}
         with file.open("wb") as output:
-            argv, variables = [*launcher, *self.command], {**os.environ, **variables}
             return subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=variables)
 
 

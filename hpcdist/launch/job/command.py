@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import signal
+import socket
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -17,18 +18,12 @@ from hpcdist.launch.job import devices, rank
 from hpcdist.launch.job.request import Request
 from hpcdist.launch.job.state import State
 from hpcdist.launch.job.steps import OWN_VARIABLES, log
-from hpcdist.util.launcher_variables import (
-    Environment,
-    batch_job,
-    gpus_of_step,
-    inherited_variables,
-    is_later_task,
-    started,
-    world_rank,
-)
+from hpcdist.launch.restarts.reports import ATTEMPT
+from hpcdist.util.job_record import own_job
+from hpcdist.util.launcher_variables import BatchJob, Environment, batch_job, gpus_of_step, is_later_task, world_rank
 
 # The steps of a job run this command again, because only its name is known inside a container.
-ROLES = ("survey", "check", "rank", "plan", "judge")
+ROLES = ("probe", "check", "rank", "attempt", "plan", "judge")
 # The settings that a container may not have inherited from the host.
 SETTINGS = ("LAUNCH", "OUT", "IDLE_STARTS")
 
@@ -46,8 +41,8 @@ SETTINGS = ("LAUNCH", "OUT", "IDLE_STARTS")
 )
 @click.option("--nodes", type=click.IntRange(min=1), help="Use only this many of the job's nodes.")
 @click.option("--bind-cores", is_flag=True, help="Let srun bind the ranks to cores. Default: for the nearest GPUs.")
-@click.option("--doctor", is_flag=True, help="Run hpcdist doctor first, and fail if it finds a problem.")
-@click.option("--restarts", is_flag=True, help="Run COMMAND under hpcdist run --restarts, as restarts.sbatch does.")
+@click.option("--doctor", is_flag=True, help="Run hpcdist doctor first, and fail on a problem. Not with --restarts.")
+@click.option("--restarts", is_flag=True, help="After a failure, start COMMAND again in this job, on a spare host.")
 @click.option("--as-given", is_flag=True, help="Add no options, even if COMMAND is hpcdist train.")
 @click.option("--only-launch", is_flag=True, help="Become the launcher: assign no devices, and judge nothing.")
 @click.option("--once", is_flag=True, help="Run COMMAND in one process, with the variables that its own steps need.")
@@ -55,8 +50,10 @@ SETTINGS = ("LAUNCH", "OUT", "IDLE_STARTS")
 @click.option("--dry-run", is_flag=True, help="Print the decisions and the commands without running anything.")
 @click.option("--role", type=click.Choice(ROLES), hidden=True)
 @click.option("--state", type=click.Path(path_type=Path), hidden=True)
+@click.option("--cores", default=0, hidden=True)
+@click.option("--with-gpus", type=bool, hidden=True)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
-def job(role: str | None, state: Path | None, once: bool, print_launcher: bool, dry_run: bool, **options: Any) -> None:
+def job(role: str | None, once: bool, print_launcher: bool, dry_run: bool, **options: Any) -> None:
     """Run COMMAND on the ranks of this Slurm or PBS job, with the launcher that works here.
 
         hpcdist job --requeue -- hpcdist train --data mine.h5
@@ -68,38 +65,42 @@ def job(role: str | None, state: Path | None, once: bool, print_launcher: bool, 
     hpcdist train gets an output folder, --resume auto and, in a job with GPUs, --device cuda.
     """
     command = options["command"]
-    if role == "survey" and state:
-        devices.survey(State(state))
-        return
+    of_rank = {name: options.pop(name) for name in ("state", "cores", "with_gpus")}
+    if role and role not in ("plan", "judge"):
+        sys.exit(_run_rank(role, command, options["devices"], **of_rank))
     program = command[0] if command else ""
     needs_program = once or not print_launcher
     if (needs_program and not program) or (program.startswith("-") and not options["only_launch"]):
         raise click.UsageError("no program given; name one, as in `hpcdist train --data mine.h5` or `python mine.py`")
     try:
-        if state:
-            sys.exit(rank.run(command, options["devices"], State(state), is_check=role == "check"))
-        elif role:
+        if role:
             _answer_host(role, options)
+        elif is_later_task(os.environ):
+            raise click.ClickException("hpcdist job starts the ranks itself; run it once, without srun")
         else:
-            _drop_inherited_variables()
-            _run(_request(os.environ, slurm.environment_of_step, options), once, print_launcher, dry_run)
+            for name in os.environ.pop(OWN_VARIABLES, "").split():
+                os.environ.pop(name, None)
+            _run(_request(own_job(), slurm.environment_of_step, options), once, print_launcher, dry_run)
     except OSError as error:
         raise click.ClickException(str(error)) from None
 
 
-def _drop_inherited_variables() -> None:
-    """Forget the interactive step that this command runs in, and the job from which this one was submitted."""
-    if is_later_task(os.environ):
-        raise click.ClickException("hpcdist job starts the ranks itself; run it once, without srun")
-    if started(os.environ):
-        os.environ["SLURM_OVERLAP"] = "1"  # a shell's step holds the job's resources
-    for name in (*inherited_variables(os.environ), *os.environ.pop(OWN_VARIABLES, "").split()):
-        os.environ.pop(name, None)
+def _run_rank(role: str, command: Sequence[str], mapping: str, state: Path | None, cores: int, with_gpus: bool) -> int:
+    notes = State(state) if state else None
+    if role == "probe":
+        if notes and world_rank(os.environ) == 0:
+            devices.probe_cuda_aware(notes)
+        return 0
+    step = role + os.environ.get(ATTEMPT, "")
+    try:
+        variables = devices.variables_for(mapping, notes if with_gpus else None, step, cores)
+    except RuntimeError as error:
+        raise click.ClickException(f"{socket.gethostname()}: {error}") from None
+    return rank.run(command, variables, None if role == "attempt" else notes, is_check=role == "check")
 
 
-def _request(environment: Environment, of_step: Callable[[], Environment], options: dict[str, Any]) -> Request:
-    """Return the request, given the variables of the job script and a function that returns those of a step."""
-    allocation = batch_job(environment)
+def _request(allocation: BatchJob | None, of_step: Callable[[], Environment], options: dict[str, Any]) -> Request:
+    """Return the request, given the job and a function that returns the variables of one of its steps."""
     if allocation is None:
         raise click.ClickException(
             "this is no Slurm or PBS job; submit the script with sbatch or qsub, or use `hpcdist run` on this machine"
@@ -122,12 +123,14 @@ def _run(request: Request, once: bool, print_launcher: bool, dry_run: bool) -> N
         return
     if once:
         os.environ.update(step_variables(request, request.job.cpus_per_task or 1))
+        if not request.job.cpus_per_gpu:  # srun refuses to get both, and until 23.02 inherits no --cpus-per-task
+            os.environ["SRUN_CPUS_PER_TASK"] = str(request.job.cpus_per_task or 1)
         _become(request.command)
-    if not (print_launcher or dry_run or request.only_launch):
+    if not (print_launcher or dry_run) and (request.restarts or not request.only_launch):
         sys.exit(supervise(request))
     plan = make_plan(request, tries_launchers=not dry_run)
     if print_launcher:
-        click.echo(" ".join(plan.launcher))
+        click.echo(" ".join(plan.launch.launcher))
     elif dry_run:
         click.echo(shlex.join(["export", *(f"{name}={value}" for name, value in plan.variables.items())]))
         for argv in (*(check.argv for check in plan.checks), plan.argv):
@@ -150,11 +153,13 @@ def _answer_host(role: str, options: dict[str, Any]) -> None:
     """Print shell lines for a job script on a host without hpcdist. All ranks get here, and the first answers."""
     if world_rank(os.environ):
         return
+    if options["restarts"]:
+        raise click.UsageError("--restarts needs hpcdist on the hosts, and not only in a container")
     from hpcdist.launch.job import host_script
 
     host = host_script.host_environment()
     os.environ.update({name: host[name] for name in SETTINGS if name in host})
-    request = _request(host, lambda: os.environ, options)
+    request = _request(batch_job(host), lambda: os.environ, options)
     if role == "judge":
         lines = host_script.verdict_lines(request, host)
     else:

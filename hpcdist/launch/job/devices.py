@@ -1,68 +1,101 @@
-"""Give a rank its GPU and its NICs before MPI starts.
-
-The ranks of a node must agree on their GPUs without MPI. So a survey step, with the job's launcher and binding, first
-notes each rank's cores in a file per host. Every rank then derives the same assignment from that file.
-"""
+"""Give a rank its GPU and its NICs before MPI starts, and log what it has got."""
 
 from __future__ import annotations
 
 import os
 import socket
-from typing import TYPE_CHECKING
+import time
+from itertools import takewhile
 
+from hpcdist.launch.checks import check_timeout
 from hpcdist.launch.job import state as notes
 from hpcdist.launch.job.state import State
 from hpcdist.launch.job.steps import log
-from hpcdist.util import locality
-from hpcdist.util.launcher_variables import local_rank, world_rank
-
-if TYPE_CHECKING:
-    from hpcdist.util.locality import PciDevice
+from hpcdist.util import hostlist, locality
+from hpcdist.util.launcher_variables import from_launcher, local_rank, local_size, world_rank
+from hpcdist.util.locality import PciDevice
 
 NEAREST = "nearest"  # the GPU and the NICs next to the rank's cores
 BY_RANK = "by-rank"  # the GPU, and the entry of NICS, with the rank's local number
 FIRST = "first"  # as BY_RANK, and that GPU is moved to the front of CUDA_VISIBLE_DEVICES
 UNCHANGED = "unchanged"
 MAPPINGS = (NEAREST, BY_RANK, FIRST, UNCHANGED)
+LOGGED_RANKS = 32
+CLOSED = "closed"
 
 
-def survey(state: State) -> None:
-    """Note this rank's cores. Rank 0 also probes whether MPI is CUDA-aware."""
-    cores = ",".join(map(str, os.sched_getaffinity(0)))
-    state.write(_cores_note(), f"{local_rank(os.environ)} {cores}", append=True)
-    if world_rank(os.environ) == 0 and (verdict := probe_cuda_aware()):
-        state.write(notes.CUDA_AWARE, verdict)
-
-
-def _cores_note() -> str:
-    return f"cores-{socket.gethostname()}"
-
-
-def probe_cuda_aware() -> str:
-    """Run the doctor's probe, log its result, and return the value for HPCDIST_CUDA_AWARE, or "" if it is unknown."""
-    if given := os.environ.get("HPCDIST_CUDA_AWARE"):
-        log(f"CUDA-aware MPI: not probed, because of HPCDIST_CUDA_AWARE={given}")
-        return given
+def probe_cuda_aware(state: State) -> None:
+    """Run the doctor's probe, log its result, and note it for the ranks."""
     from hpcdist.device import cuda_aware
 
     awareness = cuda_aware.probe()
     log(f"CUDA-aware MPI: {awareness.source} (override: HPCDIST_CUDA_AWARE=0 or 1)")
-    return "" if awareness.aware is None else str(int(awareness.aware))
+    if awareness.aware is not None:
+        state.write(notes.CUDA_AWARE, int(awareness.aware))
 
 
-def variables_for(mapping: str, state: State) -> dict[str, str]:
-    """Return the variables that select this rank's devices. Raise RuntimeError if it must have a GPU and has none."""
+def variables_for(mapping: str, gpu_notes: State | None, step: str, planned_cores: int) -> dict[str, str]:
+    """Return the variables that select this rank's devices. Raise RuntimeError if it must have a GPU and has none.
+
+    Args:
+        mapping: One of `MAPPINGS`.
+        gpu_notes: The job's notes, if it has GPUs.
+        step: A name for the current step.
+        planned_cores: The cores that the job's log has promised, or 0 to log nothing.
+    """
     rank = local_rank(os.environ)
+    cores = os.sched_getaffinity(0)
     variables = {}
-    if verdict := state.read(notes.CUDA_AWARE):
+    gpu = None
+    if gpu_notes and (verdict := gpu_notes.read(notes.CUDA_AWARE)):
         variables["HPCDIST_CUDA_AWARE"] = verdict
+    if mapping == NEAREST and gpu_notes and "HPCDIST_GPU" not in os.environ:
+        affinities = _cores_of_local_ranks(gpu_notes, f"cores-{step}-{socket.gethostname()}")
+        if gpus := _visible_gpus():
+            index = locality.assign_gpus(affinities, gpus)[rank]
+            gpu = gpus[index]
+            rank = index if len(gpus) > 1 else rank
+            variables["HPCDIST_GPU"] = str(index)
     if mapping == NEAREST:
-        variables |= _nearest(rank, state)
-    if mapping in (BY_RANK, FIRST):
+        variables |= {name: value for name, value in from_launcher(os.environ).items() if name not in os.environ}
+        variables |= _nearest_nics(cores, gpu)
+    if mapping != UNCHANGED:
         variables |= _listed_nic(rank)
     if mapping == FIRST:
         variables |= {"CUDA_VISIBLE_DEVICES": ",".join(_rotated_gpus(rank)), "HPCDIST_GPU": "0"}
+    if planned_cores:
+        _log_devices(os.environ | variables, cores, gpu, planned_cores)
     return variables
+
+
+def _cores_of_local_ranks(state: State, name: str) -> list[set[int]]:
+    """Exchange the cores of this host's ranks through a note, so that all derive the same assignment without MPI."""
+    size = local_size(os.environ)
+    state.try_write(name, " ".join(map(str, [local_rank(os.environ), *os.sched_getaffinity(0)])), append=True)
+    began = time.monotonic()
+    while len(lines := (state.read(name) or CLOSED).splitlines()) < size and CLOSED not in lines:
+        time.sleep(0.05 + (time.monotonic() - began) / 10)
+        if time.monotonic() > began + check_timeout() and not state.try_write(name, CLOSED, append=True):
+            break
+    rows = ([*map(int, line.split())] for line in takewhile(CLOSED.__ne__, lines[:size]))  # later ranks get the rest
+    cores = {rank: set(listed) for rank, *listed in rows}
+    return [cores.get(rank, set()) for rank in range(size or local_rank(os.environ) + 1)]
+
+
+def _log_devices(variables: dict[str, str], cores: set[int], gpu: PciDevice | None, planned_cores: int) -> None:
+    rank = f"rank {world_rank(variables)} on {socket.gethostname()}"
+    parts = [f"cores {hostlist.compress(f'_{core}' for core in cores).strip('_[]')}"]
+    if visible := variables.get("CUDA_VISIBLE_DEVICES"):
+        parts.append(f"visible GPUs {visible}")
+    if "HPCDIST_GPU" in variables:
+        where = f" at {gpu.name}{', far from its cores' if gpu.is_far_from(cores) else ''}" if gpu else ""
+        parts.append(f"GPU {variables['HPCDIST_GPU']}{where} (override: HPCDIST_GPU)")
+    if "UCX_NET_DEVICES" in variables:
+        parts.append(f"NIC {variables['UCX_NET_DEVICES']} (override: NICS, or UCX_NET_DEVICES=all)")
+    if world_rank(variables) < LOGGED_RANKS:
+        log(f"{rank}: {'; '.join(parts)}")
+    if len(cores) < planned_cores and local_rank(variables) == 0:
+        log(f"warning: {rank} has {len(cores)} of its {planned_cores} cores, and the rest are idle; check its binding")
 
 
 def _listed_nic(number: int) -> dict[str, str]:
@@ -84,38 +117,6 @@ def _rotated_gpus(rank: int) -> list[str]:
     if 1 < len(gpus) <= rank:  # with one visible GPU, the launcher has assigned it
         raise RuntimeError(f"no GPU for local rank {rank}: only {len(gpus)} are visible; lower --ntasks-per-node")
     return gpus[rank:] + gpus[:rank]
-
-
-def _nearest(rank: int, state: State) -> dict[str, str]:
-    """Choose the nearest devices, except where the user has chosen. The ranks of the first node log their choice."""
-    cores = os.sched_getaffinity(0)
-    surveyed = state.read(_cores_note())
-    gpus = _visible_gpus() if surveyed and "HPCDIST_GPU" not in os.environ else []
-    variables = {}
-    choices = []
-    gpu = None
-    number = rank
-    if surveyed and gpus:
-        index = _assigned_gpu(rank, surveyed, gpus)
-        gpu = gpus[index]
-        number = index if len(gpus) > 1 else rank
-        variables["HPCDIST_GPU"] = str(index)
-        distance = ", far from its cores" if gpu.is_far_from(cores) else ""
-        choices.append(f"GPU {index} of {len(gpus)} at {gpu.name}{distance} (override: HPCDIST_GPU)")
-    variables |= _listed_nic(number) or _nearest_nics(cores, gpu)
-    if "UCX_NET_DEVICES" in variables:
-        choices.append(f"NIC {variables['UCX_NET_DEVICES']} (override: NICS, or UCX_NET_DEVICES=all)")
-    if choices and world_rank(os.environ) == rank:
-        log(f"rank {rank}: {'; '.join(choices)}")
-    return variables
-
-
-def _assigned_gpu(rank: int, surveyed: str, gpus: list[PciDevice]) -> int:
-    lines = (line.split() for line in surveyed.splitlines())
-    cores = {int(number): set(map(int, listed.split(","))) for number, listed in lines}
-    count = max(len(gpus), max(cores) + 1)  # a slow survey may have missed ranks; they get the remaining GPUs
-    assigned = locality.assign_gpus([cores.get(number, set()) for number in range(count)], gpus)
-    return assigned[rank % count]
 
 
 def _nearest_nics(cores: set[int], gpu: PciDevice | None) -> dict[str, str]:

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator, Sequence
 
 from hpcdist.errors import TOO_FEW_HOSTS
+from hpcdist.launch import slurm
 from hpcdist.launch.checks import check_timeout
 from hpcdist.launch.job import outcome
 from hpcdist.launch.job import state as notes
@@ -19,7 +20,7 @@ from hpcdist.launch.job.outcome import Ending
 from hpcdist.launch.job.plan import make_plan
 from hpcdist.launch.job.request import Request
 from hpcdist.launch.job.steps import GRACE, log
-from hpcdist.launch.job.supervise import REPEAT, START_UP, refused_requeue, slow_check
+from hpcdist.launch.job.supervise import REPEAT, START_UP, requeue_line, slow_check
 from hpcdist.util.launcher_variables import parse_environment
 
 MARK = "hpcdist-host: "  # precedes each line, because launchers and images print their own
@@ -37,7 +38,8 @@ while kill -0 $step 2>/dev/null; do
 done
 wait $step || code=$?
 [ -z "${{cancelled:-}}" ] || exit $((code ? code : 143))
-verdict=$(code=$code asked=${{asked:-}} env -0 | {judge} | sed -n 's/^[ 0-9:]*{mark}//p') || true
+preemption=$({ask_preemption})
+verdict=$(code=$code preemption=$preemption asked=${{asked:-}} env -0 | {judge} | sed -n 's/^[ 0-9:]*{mark}//p') || true
 eval "$verdict"
 echo "the launcher has failed after the program, as it does when a node is lost" >&2"""
 
@@ -71,25 +73,23 @@ def launch_lines(request: Request, arguments: Sequence[str]) -> Iterator[str]:
         started=shlex.quote(str(request.state.folder / notes.STARTED)),
         start_up=START_UP,
         repeat=REPEAT,
-        judge=shlex.join([*plan.launcher, "hpcdist", "job", "--role", "judge", *arguments]),
+        judge=shlex.join([*plan.launch.launcher, "hpcdist", "job", "--role", "judge", *arguments]),
+        ask_preemption=slurm.ASK_PREEMPTION,
         mark=MARK,
     )
     if request.requeue and request.job.is_slurm:
-        yield _requeue(request)
+        yield requeue_line(request)
     yield f"exit {TOO_FEW_HOSTS}"
 
 
 def verdict_lines(request: Request, host: dict[str, str]) -> Iterator[str]:
     """Yield the lines that end the job. All nodes answer, or this step would not run."""
-    verdict = outcome.judge(request, Ending(int(host["code"]), bool(host["asked"])), has_lost_node=lambda: False)
+    ending = Ending(int(host["code"]), bool(host["asked"]), preemption=host.get("preemption", ""))
+    verdict = outcome.judge(request, ending, has_lost_node=lambda: False)
     log(verdict.message)
     if verdict.requeues:
-        yield _requeue(request)
+        yield requeue_line(request)
     yield f"exit {verdict.code}"
-
-
-def _requeue(request: Request) -> str:
-    return f"scontrol requeue {shlex.quote(request.job.id)} || {_echo(refused_requeue(request))}"
 
 
 def _echo(text: str) -> str:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import click
 
 from hpcdist.errors import STOPPED, TOO_FEW_HOSTS
+from hpcdist.launch import slurm
 from hpcdist.launch.job import state as notes
 from hpcdist.launch.job.request import Request, count_in
 from hpcdist.util.storage import patiently
@@ -29,6 +30,7 @@ class Ending(NamedTuple):
     code: int
     was_asked: bool = False
     was_cancelled: bool = False
+    preemption: str = ""  # the output of `slurm.ASK_PREEMPTION`
 
 
 class Verdict(NamedTuple):
@@ -54,8 +56,13 @@ def begin(request: Request) -> None:
 
 def judge(request: Request, ending: Ending, has_lost_node: Callable[[], bool]) -> Verdict:
     """Return the verdict on this start, and remove the notes that are no longer needed."""
-    may_requeue = request.requeue and request.job.is_slurm and not ending.was_cancelled
+    may_requeue = request.requeue and request.job.may_requeue and not ending.was_cancelled
     verdict = _of_restarts(ending) if request.restarts else _of_step(request, ending)
+    if may_requeue and verdict.code not in (0, CUT_SHORT) and ending.preemption:
+        request.state.remove()
+        by_slurm = slurm.requeues_by_itself(ending.preemption)
+        action = f"{'Slurm is ' if by_slurm else ''}requeueing job {request.job.id}, which is preempted"
+        return Verdict(verdict.code, f"{verdict.message}; {action}", requeues=not by_slurm)
     if may_requeue and verdict.code and not (verdict.requeues or request.restarts) and has_lost_node():
         verdict = Verdict(TOO_FEW_HOSTS, "a node does not answer", requeues=True)
     if verdict.requeues and may_requeue:

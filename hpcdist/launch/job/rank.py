@@ -1,4 +1,4 @@
-"""The parent process of each rank of a job. It selects the rank's devices, and notes how the rank ends.
+"""The parent process of each rank. It selects the rank's devices, and reports how the rank ends.
 
 Launchers do not report that: they return 0 after losing a node, or the code of a rank that they killed themselves.
 """
@@ -9,58 +9,57 @@ import os
 import signal
 import socket
 import subprocess
+import time
 from collections.abc import Sequence
 from functools import partial
 
 from hpcdist.errors import STOPPED
-from hpcdist.launch.job import devices
 from hpcdist.launch.job import state as notes
 from hpcdist.launch.job.state import State
 from hpcdist.launch.job.steps import as_own, ignore_stop_signal, log, shell_code
+from hpcdist.launch.restarts import reports
 from hpcdist.launch.supervisor import end_with_parent
 from hpcdist.util.launcher_variables import from_launcher, world_rank
 
-THROUGH_SHELL = "bash", "-c", 'exec "$@"', "hpcdist job"  # which also runs a script without a #! line
+THROUGH_SHELL = "bash", "-c", 'exec "$@"', "hpcdist"  # which also runs a script without a #! line
+HOLD = 3.0  # seconds for which restarts keep a failure from the launcher, whose reaction would hide the cause
 
 
-def run(command: Sequence[str], mapping: str, state: State, is_check: bool) -> int:
-    """Run the rank, and return the exit code for the launcher. A check notes only its failure."""
-    ignore_stop_signal()
+def run(command: Sequence[str], variables: dict[str, str], state: State | None, is_check: bool) -> int:
+    """Run the rank, and return the exit code for the launcher. Report to `state`, or without one to the agent."""
     end_with_parent(os.getppid(), signal.SIGKILL)  # an orphaned rank would go on writing files
-    try:
-        variables = devices.variables_for(mapping, state)
-    except RuntimeError as error:
-        log(f"{socket.gethostname()}: {error}")
-        return 1
-    if mapping == devices.NEAREST:
-        variables |= {name: value for name, value in from_launcher(os.environ).items() if name not in os.environ}
+    os.environ.update(as_own(variables if state else variables | from_launcher(os.environ)))
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR2):  # launchers signal the whole process group
         signal.signal(number, lambda *_: None)
     prepare = partial(end_with_parent, os.getpid(), signal.SIGKILL)
-    environment = os.environ | as_own(variables)
-    # MPICH inherits a file descriptor.
-    rank = subprocess.Popen([*THROUGH_SHELL, *command], env=environment, close_fds=False, preexec_fn=prepare)
+    rank = subprocess.Popen([*THROUGH_SHELL, *command], close_fds=False, preexec_fn=prepare)  # MPICH inherits a socket
+    return _note_ending(rank, state, is_check) if state else _send_ending(rank)
+
+
+def _send_ending(rank: subprocess.Popen[bytes]) -> int:
+    reports.send(reports.STARTED, rank.pid)
+    if (code := rank.wait()) < 0:
+        time.sleep(reports.KILL_DELAY)
+    reports.send(reports.EXITED, code)
+    if code in (0, STOPPED):  # the other ranks may still be saving
+        return 0
+    time.sleep(HOLD)
+    return shell_code(code)
+
+
+def _note_ending(rank: subprocess.Popen[bytes], state: State, is_check: bool) -> int:
     signal.signal(signal.SIGUSR1, lambda number, frame: rank.send_signal(number))  # containers may signal only this one
-    reports = not is_check and world_rank(os.environ) == 0
-    if reports:
-        _note(state, notes.STARTED)
+    is_first = not is_check and world_rank(os.environ) == 0
+    if is_first:
+        state.try_write(notes.STARTED)
     code = rank.wait()
     ignore_stop_signal()
     if code < 0:
         log(f"rank {world_rank(os.environ)} on {socket.gethostname()}: {signal.strsignal(-code)}")
-    if reports:
-        _note(state, notes.EXITED, shell_code(code))
+    if is_first:
+        state.try_write(notes.EXITED, shell_code(code))
     if 0 < code != STOPPED and state.read(notes.FAILED) is None:
-        _note(state, notes.FAILED, code)
-    if code == STOPPED and (state.read(notes.STOPPED) is not None or _note(state, notes.STOPPED)):
+        state.try_write(notes.FAILED, code)
+    if code == STOPPED and (state.read(notes.STOPPED) is not None or state.try_write(notes.STOPPED)):
         return 0  # or the launcher would kill the ranks that are still saving
     return shell_code(code)
-
-
-def _note(state: State, name: str, value: object = "") -> bool:
-    try:
-        state.write(name, value)
-    except OSError as error:
-        log(f"cannot write {state.folder / name}: {error.strerror}")
-        return False
-    return True

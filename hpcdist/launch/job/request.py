@@ -87,9 +87,9 @@ def _last_value(words: Sequence[str], flag: str) -> str | None:
     return value
 
 
-def count_in(variable: str, default: int) -> int:
+def count_in(variable: str, default: int, least: int = 0) -> int:
     """Return the number in one of the job scripts' environment variables."""
     text = os.environ.get(variable) or str(default)
-    if not text.isdecimal():
-        raise click.UsageError(f"{variable} must be a whole number, got {text!r}")
+    if not text.isdecimal() or int(text) < least:
+        raise click.UsageError(f"{variable} must be a whole number of at least {least}, got {text!r}")
     return int(text)

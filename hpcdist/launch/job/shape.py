@@ -2,73 +2,103 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+import os
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import click
 
 from hpcdist.util.launcher_variables import BatchJob, gpu_count
+from hpcdist.util.placement import physical_cores
 
 
 class Shape(NamedTuple):
     """The ranks of a job.
 
     Attributes:
-        ranks: Their number.
-        nodes: The number of nodes that they use.
-        why: The reason for the number of ranks.
-        cores: The cores of each rank.
-        per_node: The ranks on each node, or 0 if the launcher follows the allocation by itself.
-        hosts: The host of each rank, if the launcher needs that list. `per_node` is then 0.
+        counts: Their number on each node.
+        why: The reason for these numbers.
+        cores: The cores of each rank, as Slurm counts CPUs.
+        threads: The default of OMP_NUM_THREADS.
+        is_placed: Whether `counts` is binding. Otherwise the launcher spreads the ranks over the allocation.
         is_overcommitted: Whether a node has fewer cores than ranks.
     """
 
-    ranks: int
-    nodes: int
+    counts: tuple[int, ...]
     why: str
-    cores: int = 1
-    per_node: int = 0
-    hosts: tuple[str, ...] = ()
-    is_overcommitted: bool = False
+    cores: int
+    threads: int
+    is_placed: bool
+    is_overcommitted: bool
+
+    @property
+    def per_node(self) -> int:
+        """The ranks on each node, or 0 if the nodes differ or the launcher decides."""
+        return self.counts[0] if self.is_placed and len(set(self.counts)) == 1 else 0
 
 
-def shape_of(job: BatchJob, gpus: Mapping[str, int]) -> Shape:
-    """Return the ranks of `job`: the tasks that it asks for, or else one for each GPU, or else one for each node.
+def gpus_of(job: BatchJob) -> tuple[int, ...]:
+    """Return the GPUs that a step gets on each node. An exclusive job holds more."""
+    if job.gpus_of_nodes and (job.gpus or job.gpus_per_task):
+        return job.gpus_of_nodes
+    return (gpu_count(job.gpus) // job.nodes or job.gpus_per_node,) * job.nodes
 
-    Args:
-        job: The allocation.
-        gpus: The number of GPUs on each host, if the hosts may differ in their GPUs or cores.
-    """
-    counts = [*gpus.values()] or [gpu_count(job.gpus) // job.nodes or job.gpus_per_node] * job.nodes
-    requested = job.tasks or job.tasks_per_node * job.nodes or job.tasks_per_gpu * sum(counts)
-    if job.gpus_per_task:
-        requested = requested or sum(counts) // job.gpus_per_task
+
+def shape_of(job: BatchJob) -> Shape:
+    """Return the ranks of `job`: the tasks that it asks for, or else one for each GPU, or else one for each node."""
+    gpus = gpus_of(job)
+    tasks = job.tasks or job.tasks_per_node * job.nodes
+    if tasks == job.tasks_per_node * job.nodes > 0:
+        return with_counts(job, [job.tasks_per_node] * job.nodes)
     # Slurm spreads --ntasks over the nodes without regard to their GPUs.
-    places_tasks = job.tasks_per_node or job.tasks_per_gpu or job.gpus_per_task
-    if any(counts) and not places_tasks and requested in (0, sum(counts)):
-        return _one_per_gpu(job, counts, [*gpus])
-    if requested:
-        cores = job.cpus_per_task or max(1, job.cpus_per_gpu * sum(counts) // requested)
-        return Shape(requested, job.nodes, "as requested", cores)
-    return Shape(job.nodes, job.nodes, "one per node", job.cpus_per_task or min(job.cpus, default=1), per_node=1)
+    by_gpus = [count * (job.tasks_per_gpu or 1) // (gpu_count(job.gpus_per_task) or 1) for count in gpus]
+    if any(by_gpus) and tasks in (0, sum(by_gpus)):
+        return with_counts(job, by_gpus, "" if job.tasks_per_gpu or job.gpus_per_task else "one per GPU")
+    if not tasks:
+        return with_counts(job, [1] * job.nodes, "one per node")
+    spread = [len(range(node, tasks, job.nodes)) for node in range(min(tasks, job.nodes))]
+    return with_counts(job, job.slots if sum(job.slots) == tasks else spread)._replace(is_placed=False)
 
 
-def _one_per_gpu(job: BatchJob, counts: list[int], hosts: list[str]) -> Shape:
-    available = min((cpus // count for cpus, count in zip(job.cpus, counts, strict=False) if count), default=1)
-    cores = min(available, job.cpus_per_task or job.cpus_per_gpu or available)
-    shape = Shape(sum(counts), job.nodes, "one per GPU", max(1, cores), is_overcommitted=not available)
-    # With too few cores, srun follows the nodes' cores despite --ntasks-per-node.
-    is_even = len(set(counts)) == 1 and (available or len(set(job.cpus)) == 1)
-    if is_even or not hosts:
-        return shape._replace(per_node=counts[0])
-    return shape._replace(hosts=tuple(host for host, count in zip(hosts, counts, strict=True) for _ in range(count)))
+def with_counts(job: BatchJob, counts: Sequence[int], why: str = "") -> Shape:
+    """Divide the nodes' cores among `counts` ranks. Without `why`, the user chose these, and gets no more threads."""
+    asked = job.cpus_per_task or job.cpus_per_gpu * sum(gpus_of(job)[: len(counts)]) // sum(counts)
+    shares = (cpus // count for cpus, count in zip(job.cpus, counts, strict=False) if count)
+    available = min(shares, default=asked or 1)
+    cores = max(1, min(available, asked or available))
+    return Shape(tuple(counts), why or "as requested", cores, cores if asked or why else 1, True, not available)
 
 
 def on_first_nodes(shape: Shape, nodes: int) -> Shape:
     """Return the part of `shape` on its first `nodes` nodes."""
-    if nodes > shape.nodes:
-        raise click.ClickException(f"{nodes} nodes are needed, but the job has {shape.nodes}: raise --nodes of sbatch")
-    if shape.hosts or shape.ranks % shape.nodes:
+    if nodes > (has := len(shape.counts)):
+        raise click.ClickException(f"{nodes} nodes are needed, but the job has {has}: raise --nodes of sbatch")
+    if len(set(shape.counts)) > 1:
         raise click.ClickException("--nodes needs the same number of ranks on each node; give sbatch --ntasks-per-node")
-    per_node = shape.ranks // shape.nodes
-    return shape._replace(ranks=nodes * per_node, nodes=nodes, per_node=per_node)
+    return shape._replace(counts=shape.counts[:nodes], is_placed=True)
+
+
+def threads_per_core() -> int:
+    """Return the hardware threads of this machine's cores, each of which Slurm may count as a CPU."""
+    cpus = os.sched_getaffinity(0)
+    return len(cpus) // len(physical_cores(cpus))
+
+
+def warnings_about(shape: Shape, job: BatchJob) -> Iterator[str]:
+    """Yield what the ranks leave idle on their nodes, or have to share."""
+    gpus = (job.gpus_of_nodes or gpus_of(job))[: len(shape.counts)]
+    if (idle := sum(gpus) - sum(map(min, gpus_of(job), shape.counts))) > 0:
+        remedy = f"--ntasks-per-node={max(gpus)}" if any(gpus_of(job)) else f"--gres=gpu:{max(gpus)}"
+        if job.has_hint and job.tasks == job.nodes and not job.tasks_per_node:
+            remedy += ", because with --hint or --threads-per-core it asks for one task per node by itself"
+        yield f"{idle} of {sum(gpus)} GPUs are idle, unless a rank uses several; give sbatch {remedy}"
+    given = os.environ.get("OMP_NUM_THREADS", "")
+    busy = min(shape.cores, max(shape.threads, int(given) if given.isdecimal() else 0))
+    cpus = sum(job.cpus[: len(shape.counts)])
+    if shape.is_overcommitted:
+        yield "a node has fewer cores than ranks, so they share cores; ask for more, as with --cpus-per-gpu"
+    elif (idle := cpus - sum(shape.counts) * math.ceil(busy / threads_per_core()) * threads_per_core()) > 0:
+        yield f"{idle} of {cpus} cores are idle; to use them, raise --cpus-per-task or --ntasks-per-node"
+    elif shape.cores < job.cpus_per_task:
+        yield "Slurm has allocated --cpus-per-task for fewer tasks, so the ranks divide them; use --cpus-per-gpu"

@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 from typing import NamedTuple
 
+from hpcdist.launch.job.steps import log
 from hpcdist.util.storage import make_folder, patiently, retried
 
 STARTED = "started"  # rank 0 runs
@@ -33,6 +34,15 @@ class State(NamedTuple):
         make_folder(self.folder)  # on every node, in case they do not share the folder
         with (self.folder / name).open("a" if append else "w", encoding="utf-8") as file:
             file.write(f"{value}\n")
+
+    def try_write(self, name: str, value: object = "", append: bool = False) -> bool:
+        """Store a note, or log why that has failed. Return whether it is stored."""
+        try:
+            self.write(name, value, append)
+        except OSError as error:
+            log(f"cannot write {self.folder / name}: {error.strerror}")
+            return False
+        return True
 
     def read(self, name: str) -> str | None:
         """Return a note, or None if there is none or the storage fails."""

@@ -46,14 +46,7 @@ def run_check(argv: Sequence[str], output: IO[str] | None = None) -> int | None:
         ignore_stop_signal()
         resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))  # a check may crash
 
-    seconds = check_timeout()
-    with subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output, preexec_fn=prepare) as check:
-        try:
-            return shell_code(check.wait(seconds))
-        except subprocess.TimeoutExpired:
-            check.terminate()
-        try:
-            check.wait(GRACE)
-        except subprocess.TimeoutExpired:
-            check.kill()
-    return None
+    limited = ["timeout", "--foreground", "-k", str(GRACE), str(check_timeout()), *argv]
+    deadline = time.monotonic() + check_timeout()
+    code = subprocess.call(limited, stdin=subprocess.DEVNULL, stdout=output, stderr=output, preexec_fn=prepare)
+    return None if code and time.monotonic() >= deadline else shell_code(code)

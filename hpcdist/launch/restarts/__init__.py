@@ -8,9 +8,8 @@ Modules:
     attempts: The main loop: choose hosts, start an attempt, watch it, end it, and find its cause.
     policy: Which hosts an attempt gets, and when to give up.
     record: The file of attempts, and the goodput.
-    places: The command lines for this machine and for a Slurm allocation.
+    places: The hosts of this machine or of a Slurm allocation.
     hosts: The connections to the agents.
     agent: The process on each host.
-    rank: The parent process of each rank.
     reports: What ranks and their parents send to the agent.
 """

@@ -13,11 +13,9 @@ import select
 import signal
 import socket
 import struct
-import subprocess
 import sys
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from functools import partial
 from time import monotonic, sleep
 from typing import NamedTuple
 
@@ -25,6 +23,7 @@ import psutil
 
 from hpcdist.launch.processes import family, handles, send
 from hpcdist.launch.restarts.reports import AGENT, ATTEMPT, EXITED, KILL_DELAY, RECURRING, STARTED, SUSPECT
+from hpcdist.util import hostlist, job_record
 
 INTERVAL = 0.5  # seconds between two requests
 DISMISSAL = b"exit"
@@ -216,24 +215,22 @@ def serve(name: str, timeout: float) -> bool:
     return False
 
 
-def requeue_if_orphaned(job: str, timeout: float) -> None:
+def requeue_if_orphaned(job: str, pause: float) -> None:
     """Requeue a job once Slurm has taken the host of its batch script out of it. Give up if Slurm cannot be reached.
 
     Slurm 22.05 lets such a job idle until its time limit, if it was submitted with --no-kill.
     """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # with which Slurm ends this process when the job ends
-    slurm = partial(subprocess.check_output, text=True, timeout=timeout, stderr=subprocess.DEVNULL)
     failures = 0
     while failures < 2:
-        try:
-            batch_host, hosts = slurm(["squeue", "--noheader", f"--jobs={job}", "--format=%B %N"]).split()
-            if batch_host not in slurm(["scontrol", "show", "hostnames", hosts]).split():
-                slurm(["scontrol", "requeue", job])
-                return
-            failures = 0
-            sleep(timeout)
-        except (OSError, ValueError, subprocess.SubprocessError):
-            failures += 1
+        record = job_record.record_of(os.environ["SLURM_JOB_ID"])
+        state, batch_host, hosts = (job_record.field(record, name) for name in ("JobState", "BatchHost", "NodeList"))
+        if state == "RUNNING" and batch_host not in hostlist.expand(hosts):
+            job_record.output_of(["scontrol", "requeue", job])
+            return
+        failures = 0 if state == "RUNNING" else failures + 1
+        sleep(pause)
+        pause *= 1.5
 
 
 if __name__ == "__main__":

@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import secrets
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import closing
-from types import FrameType
 from typing import NamedTuple
 
 import click
 
 from hpcdist import errors
 from hpcdist.compat.formats import NewerFormatError
+from hpcdist.launch.launcher import environment
 from hpcdist.launch.restarts import record
 from hpcdist.launch.restarts.agent import Status
 from hpcdist.launch.restarts.hosts import RETRY, Hosts
@@ -27,7 +28,6 @@ from hpcdist.launch.restarts.policy import choose_hosts, reason_to_give_up
 from hpcdist.launch.restarts.record import Attempt, Record
 from hpcdist.launch.restarts.reports import AGENT, ATTEMPT
 from hpcdist.launch.torch_variables import free_port
-from hpcdist.util.signals import handled
 
 logger = logging.getLogger(__name__)
 
@@ -58,32 +58,44 @@ class Exit(NamedTuple):
     lifetime: float
 
 
+class Signals:
+    """Takes note of the requests to stop. Slurm kills the ranks as soon as a job's script ends, so none ends it."""
+
+    def __init__(self) -> None:
+        self.was_asked = False  # a time limit or a preemption is near
+        self.was_cancelled = False  # the user or the batch system is ending the job
+        self.for_ranks = 0  # the signal that an attempt's ranks get. A second Ctrl-C kills them
+        for number in (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, self._note)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])  # the script holds it back while Python starts
+
+    def _note(self, number: int, frame: object) -> None:
+        self.was_asked |= number == signal.SIGUSR1
+        self.was_cancelled |= number != signal.SIGUSR1
+        is_second = number == signal.SIGINT and self.for_ranks
+        self.for_ranks = signal.SIGKILL if is_second else signal.SIGTERM if number == signal.SIGINT else number
+
+
 class Supervisor:
-    """Runs the attempts of one job.
+    """Runs the attempts of one job."""
 
-    Attributes:
-        request: The signal that the ranks get because the user or Slurm wants the job to stop, or 0.
-    """
-
-    def __init__(
-        self, settings: Settings, place: Place, command: Sequence[str], environment: Mapping[str, str]
-    ) -> None:
-        self.settings, self._place, self.request = settings, place, 0
-        self._command = [sys.executable, "-m", "hpcdist.launch.restarts.rank", *command]
+    def __init__(self, settings: Settings, place: Place, command: Sequence[str], signals: Signals) -> None:
+        self.settings, self._place, self._command, self.signals = settings, place, command, signals
         self._unknown: set[int] = set()  # see `reason_to_give_up`
-        self._environment = {**WATCHDOG, **environment, AGENT: f"hpcdist-{secrets.token_hex(8)}"}
+        self._environment = environment(os.environ, WATCHDOG, sys.stderr.isatty())
+        self._environment[AGENT] = f"hpcdist-{secrets.token_hex(8)}"
         try:
-            self.record = Record(settings.record, settings.job)
+            self.record = Record(settings.record, settings.job, settings.follows_request)
         except OSError as error:
             raise click.ClickException(f"--record: cannot write {settings.record}: {error.strerror}") from None
         except NewerFormatError as error:
             raise click.ClickException(f"--record: {error}, or name another file") from None
         self.hosts = Hosts(place, self._environment[AGENT], settings.host_timeout)
 
-    def receive(self, number: int, frame: FrameType | None) -> None:
-        """Take note of a request to stop. A second Ctrl-C kills the ranks."""
-        is_second = number == signal.SIGINT and self.request
-        self.request = signal.SIGKILL if is_second else signal.SIGTERM if number == signal.SIGINT else number
+    @property
+    def request(self) -> int:
+        """The signal that the ranks get because the user or Slurm wants the job to stop, or 0."""
+        return self.signals.for_ranks
 
     @property
     def code_of_request(self) -> int:
@@ -126,8 +138,9 @@ class Supervisor:
                 return attempt.exit_code
 
     def _launch(self, attempt: Attempt) -> None:
-        argv, variables = self._place.launcher(attempt.hosts)
-        variables |= {
+        argv = self._place.launcher(attempt.hosts)
+        variables = {
+            "MASTER_ADDR": self._place.master_address(attempt.hosts[0]),
             ATTEMPT: str(attempt.number),
             "MASTER_PORT": self._environment.get("MASTER_PORT") or str(free_port()),
         }
@@ -233,7 +246,7 @@ class _Running:
             self._is_growing = self._has_lasted("more hosts", has_more, self._timeout)
         statuses = self._statuses().values()
         if len(statuses) == len(self._attempt.hosts) and all(status.is_terminated for status in statuses):
-            supervisor.request = supervisor.request or signal.SIGTERM  # a preemption, which may spare the batch script
+            supervisor.signals.for_ranks = supervisor.request or signal.SIGTERM  # a preemption may spare the script
         wanted = supervisor.request or (signal.SIGUSR1 if self._is_growing else 0)
         is_deaf = sum(status.unsignalled for status in statuses) == self._attempt.ranks
         if self._has_lasted("deaf", is_deaf and supervisor.request == signal.SIGUSR1, HANDLER * self._timeout):
@@ -241,7 +254,7 @@ class _Running:
             self._lacks_handler = True
         if wanted == signal.SIGUSR1 and self._lacks_handler:
             wanted = signal.SIGTERM
-        may_be_from_slurm = wanted == signal.SIGTERM and supervisor.settings.is_under_slurm
+        may_be_from_slurm = wanted == signal.SIGTERM and supervisor.settings.job
         if may_be_from_slurm and not self._has_lasted("terminated", True, SETTLE):  # the agents will know by then
             return
         if wanted != self._hosts.request.signal:
@@ -309,10 +322,11 @@ class _Running:
         return hosts if 2 * len(hosts) <= len(self._attempt.hosts) else []
 
 
-def supervise(settings: Settings, place: Place, command: Sequence[str], environment: Mapping[str, str]) -> int:
+def restart(settings: Settings, place: Place, command: Sequence[str], signals: Signals) -> int:
     """Run `command` until it succeeds, stops on request, or has failed too often. Return the exit code."""
-    supervisor = Supervisor(settings, place, command, environment)
-    with handled([signal.SIGINT, signal.SIGTERM, signal.SIGUSR1], supervisor.receive), closing(supervisor.hosts):
+    supervisor = Supervisor(settings, place, command, signals)
+    with closing(supervisor.hosts):
         code = supervisor.run()
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # scripts repeat it, and Python drops its handlers before it exits
     logger.warning("hpcdist run: %s", supervisor.record.describe())
     return code

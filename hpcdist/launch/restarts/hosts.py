@@ -20,7 +20,8 @@ from hpcdist.launch.restarts.agent import DISMISSAL, INTERVAL, Request, Status
 from hpcdist.launch.restarts.places import Place
 from hpcdist.util.open_files import allow_open_files
 
-RETRY = 3.0  # seconds between the end of a host's agent and the start of another
+RETRY = 3.0  # seconds between the end of a host's agent and the start of another; each further end doubles them
+MAX_STARTING = 32  # agents that have not answered yet; centres forbid hundreds of calls of srun at once
 START_TIMEOUTS = 3  # host timeouts that a new agent gets for its first answer
 DRIFT = 1e-4  # seconds by which two clocks may part between two answers
 SRUN_EXIT = b": Exited with exit code "  # srun says this after the agent's own error, which tells more
@@ -114,8 +115,11 @@ class Hosts:
 
     def poll(self) -> None:
         """Start and end agents, and read answers for a moment."""
+        starting = sum(host.agent is not None and not host.is_up for host in self.all.values())
         for name, host in self.all.items():
-            if host.agent is None and host.silence >= RETRY:
+            pause = RETRY * 2 ** (host.losses + host.failed_starts - 1)
+            if host.agent is None and host.silence >= pause and starting < MAX_STARTING:
+                starting += 1
                 self._start(name, host)
             elif host.agent and host.silence > self._timeout * (1 if host.is_up else START_TIMEOUTS):
                 host.message = f"no answer for {host.silence:.0f} s"

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
-from hpcdist.util.launcher_variables import batch_job, slurm_job_id
+from hpcdist.util.launcher_variables import BatchJob, slurm_job_id
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 HOST_TIMEOUT = 10.0  # seconds
 COUNT = click.IntRange(min=1)
+SECONDS = click.FloatRange(min=2, max=86400)
 OPTIONS = (
     click.option(
         "--restarts", type=click.IntRange(min=0), help="Start the program again after up to this many failures."
@@ -34,7 +36,7 @@ OPTIONS = (
     click.option("--launcher", metavar="COMMAND", help="srun or mpirun with options, for a Slurm job. Default: srun."),
     click.option(
         "--host-timeout",
-        type=click.FloatRange(min=2, max=86400),
+        type=SECONDS,
         metavar="SECONDS",
         help=f"Seconds after which a silent host or a suspended rank has failed. Default: {HOST_TIMEOUT:g}.",
     ),
@@ -60,11 +62,7 @@ class Settings:
     launcher: str = ""
     host_timeout: float = HOST_TIMEOUT
     job: str = ""
-
-    @property
-    def is_under_slurm(self) -> bool:
-        """Whether the ranks run on the hosts of a Slurm job."""
-        return bool(self.job)
+    follows_request: bool = True  # see `record.ranks_to_keep`
 
     @property
     def hosts(self) -> int:
@@ -85,30 +83,27 @@ def restart_options(command: F) -> F:
     return command
 
 
-def settings_from(ranks: int, environment: Mapping[str, str], **flags: Any) -> Settings | None:
-    """Return the settings, or None without `--restarts`.
-
-    Raises:
-        click.UsageError: If the flags do not fit each other.
-    """
+def settings_from(ranks: int, job: BatchJob | None, **flags: Any) -> Settings:
+    """Return the settings, within `job` or on this machine. Raise click.UsageError if the flags do not fit."""
     given = {name: value for name, value in flags.items() if value is not None}
-    if "restarts" not in given:
-        if given:
-            raise click.UsageError(f"--{min(given).replace('_', '-')} requires --restarts")
-        return None
-    job = slurm_job_id(environment)
     if not job and (names := given.keys() & {"ranks_per_host", "launcher"}):
         raise click.UsageError(
             f"--{min(names).replace('_', '-')} needs a Slurm job; here all ranks run on this machine"
         )
-    per_host = ranks
-    if job and (allocation := batch_job(environment)):
-        per_host = min(ranks, allocation.tasks_per_node or math.ceil(ranks / allocation.nodes))
-    record = Path(f"attempts-{job}.json" if job else "attempts.json")
-    settings = Settings(ranks, job=job, **{"ranks_per_host": per_host, "min_ranks": ranks, "record": record, **given})
+    per_host = min(ranks, job.tasks_per_node or math.ceil(ranks / job.nodes)) if job else ranks
+    number = slurm_job_id(os.environ) if job else ""
+    record = Path(f"attempts-{number}.json" if job else "attempts.json")
+    settings = Settings(
+        ranks, job=number, **{"ranks_per_host": per_host, "min_ranks": ranks, "record": record, **given}
+    )
     for name, count in (("--ranks-per-host", settings.ranks_per_host), ("--replica-ranks", settings.replica_ranks)):
         if ranks % count:
             raise click.UsageError(f"-n must be a multiple of {name} ({count}), got {ranks}")
     if settings.min_ranks > ranks:
         raise click.UsageError(f"--min-ranks must be at most -n ({ranks}), got {settings.min_ranks}")
+    if job and settings.hosts > job.nodes:
+        raise click.UsageError(
+            f"-n {ranks} needs {settings.hosts} hosts with {settings.ranks_per_host} ranks each, but this Slurm "
+            f"job has {job.nodes}; see --ranks-per-host"
+        )
     return settings

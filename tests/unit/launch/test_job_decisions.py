@@ -9,6 +9,7 @@ import pytest
 
 from hpcdist.launch import checks, slurm
 from hpcdist.launch.job import launchers
+from hpcdist.launch.job.command_line import command_line
 from hpcdist.launch.job.launchers import Library
 from hpcdist.launch.job.request import Request
 from hpcdist.launch.job.shape import on_first_nodes, shape_of
@@ -24,7 +25,7 @@ def job_with(text):
 
 
 @pytest.mark.parametrize(
-    ("variables", "ranks", "cores"),
+    ("variables", "ranks", "threads"),
     [
         ("", 2, 16),
         ("NTASKS=5", 5, 1),
@@ -39,30 +40,47 @@ def job_with(text):
         ("GPUS_ON_NODE=4 NTASKS_PER_NODE=1", 2, 1),
     ],
 )
-def test_the_ranks_follow_the_request(variables, ranks, cores):
-    shape = shape_of(job_with(variables), {})
-    assert (shape.ranks, shape.cores) == (ranks, cores)
+def test_the_ranks_follow_the_request(variables, ranks, threads):
+    shape = shape_of(job_with(variables))
+    assert (sum(shape.counts), shape.threads) == (ranks, threads)
+
+
+STEP = "--nodes=2 --ntasks-per-node=2 --ntasks=4"
 
 
 @pytest.mark.parametrize(
-    ("given", "library", "expected"),
+    ("given", "is_open_mpi", "expected"),
     [
-        ("srun -K apptainer exec x", "", "srun --nodes=2 --ntasks=4 --ntasks-per-node=2 -K apptainer exec x"),
-        ("env A=1 mpirun", "Open MPI", "env A=1 mpirun -n 4 --map-by ppr:2:node:OVERSUBSCRIBE"),
-        ("/opt/mpiexec.hydra", "MPICH", "/opt/mpiexec.hydra -n 4 -ppn 2"),
-        ("mpiexec -n 6 --ppn 3", "MPICH", "mpiexec -n 6 --ppn 3"),
-        ("ibrun", "MPICH", "ibrun"),
+        ("srun -K apptainer exec x", False, f"srun {STEP} --cpus-per-task=8 --gres=gpu:2 -K apptainer exec x"),
+        ("srun --cpus-per-gpu=4 --gpus-per-task=1", False, f"srun {STEP} --cpus-per-gpu=4 --gpus-per-task=1"),
+        ("env A=1 mpirun", True, "env A=1 mpirun -n 4 --bind-to none --map-by ppr:2:node --oversubscribe"),
+        ("mpirun --bind-to numa", True, "mpirun -n 4 --map-by ppr:2:node --oversubscribe --bind-to numa"),
+        ("mpirun --map-by socket", True, "mpirun -n 4 --map-by socket"),
+        ("/opt/mpiexec.hydra", False, "/opt/mpiexec.hydra -n 4 -ppn 2"),
+        ("mpiexec -n 6 --ppn 3", False, "mpiexec -n 6 --ppn 3"),
+        ("ibrun", False, "ibrun"),
     ],
 )
-def test_a_launcher_gets_the_shape_unless_it_has_one(given, library, expected):
-    job = job_with("GPUS_ON_NODE=2")
-    assert launchers.with_shape(given.split(), shape_of(job, {}), job, Library(library)) == expected.split()
+def test_a_launcher_gets_the_parts_of_the_shape_that_it_lacks(given, is_open_mpi, expected):
+    job = job_with("GPUS_ON_NODE=2")._replace(gres="gpu:2")
+    assert command_line(given.split(), job, shape_of(job), is_open_mpi) == expected.split()
 
 
 def test_a_part_of_the_nodes_keeps_the_ranks_per_node():
     job = job_with("NTASKS_PER_NODE=3")
-    shape = on_first_nodes(shape_of(job, {}), 1)
-    assert launchers.with_shape(["mpirun"], shape, job, Library()) == ["mpirun", "-n", "3"]
+    assert command_line(["mpirun"], job, on_first_nodes(shape_of(job), 1), False) == ["mpirun", "-n", "3", "-ppn", "3"]
+
+
+@pytest.mark.parametrize(("nodes", "hosts"), [(1, []), (2, ["b"])])
+def test_a_part_of_the_nodes_gets_its_share_of_the_gpus(nodes, hosts):
+    job = job_with("GPUS=h100:8")
+    command = command_line(["srun"], job, on_first_nodes(shape_of(job), nodes), False, hosts)
+    assert {"--nodes=1", "--ntasks=4", "--cpus-per-task=4", "--gpus=h100:4", "--gpus-per-node=h100:4"} <= {*command}
+
+
+def test_requested_tasks_keep_the_cores_of_a_whole_node_and_one_thread():
+    shape = shape_of(job_with("NTASKS_PER_NODE=2"))
+    assert (shape.cores, shape.threads) == (8, 1)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +93,7 @@ def test_a_part_of_the_nodes_keeps_the_ranks_per_node():
     ],
 )
 def test_the_sites_default_comes_first_and_only_its_plugins_are_tried(monkeypatch, library, listed, default, expected):
-    monkeypatch.setattr(slurm, "_answer", lambda *_: f"none {listed}\nMpiDefault = {default or 'none'}")
+    monkeypatch.setattr(slurm, "output_of", lambda *_: f"none {listed}\nMpiDefault = {default or 'none'}")
     found = launchers.candidates(job_with(""), Library(library), binds_cores=False)
     assert ["".join(next(found)[2:]) for _ in expected] == expected
 
@@ -94,7 +112,7 @@ def test_a_slow_trial_counts_for_more_than_a_failed_one(monkeypatch, outcomes, c
     monkeypatch.setattr(launchers, "candidates", lambda *_: options)
     monkeypatch.setattr(launchers, "_problem_of", trial)
     job = job_with("")
-    assert launchers.choose(job, shape_of(job, {}), Library(), False, tries=True)[0] == options[chosen]
+    assert launchers.Launch(job, shape_of(job), [], Library()).on() == options[chosen]
 
 
 BORDER = "-" * 74 + "\n"
@@ -200,4 +218,4 @@ def test_the_scripts_are_thin_and_compare_no_file_times():
 def test_the_ranks_of_a_pbs_job(tmp_path, lines, gpus, ranks):
     (nodes := tmp_path / "nodes").write_text(lines.replace(" ", "\n"))
     job = launcher_variables.batch_job({"PBS_JOBID": "7.x", "PBS_NODEFILE": str(nodes), "CUDA_VISIBLE_DEVICES": gpus})
-    assert shape_of(job, {}).ranks == ranks
+    assert sum(shape_of(job).counts) == ranks

@@ -4,10 +4,10 @@ import os
 import shutil
 import signal
 import socket
-import subprocess
 import sys
 from types import SimpleNamespace
 
+import psutil
 import pytest
 from click.testing import CliRunner
 
@@ -20,10 +20,16 @@ from hpcdist.launch.job.launchers import Library, loaded_library
 from hpcdist.launch.job.request import Request
 from hpcdist.launch.job.shape import shape_of
 from hpcdist.launch.job.state import State
-from hpcdist.util.launcher_variables import batch_job
+from hpcdist.launch.restarts.record import Attempt, Record
+from hpcdist.util.launcher_variables import batch_job, gpus_of_step
 
-TOOLS = {name: shutil.which(name) for name in ("bash", "sleep", "timeout")}
-ALLOCATION = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "2", "SLURM_JOB_CPUS_PER_NODE": "4(x2)"}
+TOOLS = {name: shutil.which(name) for name in ("bash", "env", "sleep", "timeout")}
+ALLOCATION = {
+    "SLURM_JOB_ID": "7",
+    "SLURM_JOB_NODELIST": "n[1-2]",
+    "SLURM_JOB_NUM_NODES": "2",
+    "SLURM_JOB_CPUS_PER_NODE": "4(x2)",
+}
 SIGNALS = signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ
 
 
@@ -76,8 +82,10 @@ def test_a_job_needs_a_program(arguments):
         ("--nodes 1 true", "SLURM_NTASKS=3", 1, "--nodes needs the same number of ranks on each node"),
         ("true", "LAUNCH=absent", 2, "LAUNCH must begin with a launcher such as srun, but absent is not in PATH"),
         ("--restarts true", "SPARES=2", 2, "SPARES must be less than the job's 2 nodes, got 2"),
-        ("--restarts true", "RESTARTS=-1", 2, "RESTARTS must be a whole number, got '-1'"),
-        ("true", "LAUNCH=bash IDLE_STARTS=many", 2, "IDLE_STARTS must be a whole number, got 'many'"),
+        ("--restarts true", "RESTARTS=-1", 2, "RESTARTS must be a whole number of at least 0, got '-1'"),
+        ("--restarts true", "HOST_TIMEOUT=1", 2, "Invalid value for 'HOST_TIMEOUT': 1.0 is not in the range"),
+        ("--restarts true", "REPLICA=0", 2, "REPLICA must be a whole number of at least 1"),
+        ("true", "LAUNCH=bash IDLE_STARTS=many", 2, "IDLE_STARTS must be a whole number of at least 0, got 'many'"),
         ("true", "HPCDIST_CHECK_TIMEOUT=0", 2, "HPCDIST_CHECK_TIMEOUT must be a positive whole number of seconds"),
         ("true", "HPCDIST_CHECK_TIMEOUT=1.5", 2, "HPCDIST_CHECK_TIMEOUT must be a positive whole number of seconds"),
     ],
@@ -97,12 +105,12 @@ def test_an_output_folder_that_cannot_be_made_is_named(tmp_path):
 
 
 @pytest.mark.parametrize("script", [None, "exit 1"])
-def test_the_gpus_count_as_spread_evenly_if_scontrol_fails(install, script):
+def test_the_gpus_count_as_spread_evenly_if_scontrol_fails(install, caplog, script):
     if script:
         install("scontrol", script)
     result = invoke(["--dry-run", "true"], "SLURM_GPUS=4")
     assert result.exit_code == 0
-    assert "warning: assuming that the GPUs are spread evenly, because scontrol failed" in result.output
+    assert "scontrol does not answer" in caplog.text
     assert "ranks: 4 on 2 nodes, one per GPU" in result.output
 
 
@@ -117,7 +125,7 @@ def test_the_log_warns_of_a_wheel_that_hides_the_sites_mpi(tmp_path, monkeypatch
 
 def test_queries_have_no_answer_without_slurms_programs():
     assert slurm.default_plugin() == ""
-    assert slurm.environment_of_step() == {}
+    assert gpus_of_step(slurm.environment_of_step()) is None
     assert slurm.plugins_for("Open MPI") == ["pmix", "pspmix", "pmi2"]
 
 
@@ -131,7 +139,7 @@ def test_the_library_is_unknown_if_mpi4py_loads_none():
 @pytest.mark.parametrize(
     ("script", "problem"),
     [
-        (None, "failed: No such file or directory"),
+        (None, "failed with code 127: timeout: failed to run command 'start': No such file or directory"),
         ("echo 'srun: error: Invalid MPI type' >&2; exit 3", "failed with code 3: srun: error: Invalid MPI type"),
         ("exec sleep 600", "took over 1 s (HPCDIST_CHECK_TIMEOUT)"),
     ],
@@ -143,28 +151,20 @@ def test_a_failed_trial_is_logged_and_the_launcher_is_still_used(install, monkey
         os.environ["HPCDIST_CHECK_TIMEOUT"] = "1"
     monkeypatch.setattr(launchers, "candidates", lambda *_: [["start"]])
     allocation = batch_job(os.environ)
-    assert launchers.choose(allocation, shape_of(allocation, {}), Library(), False, tries=True)[0] == ["start"]
+    assert launchers.Launch(allocation, shape_of(allocation), [], Library()).on() == ["start"]
     assert f"the trial of `start` {problem}\n" in capsys.readouterr().err
 
 
 def test_a_slow_check_that_ignores_sigterm_is_killed(monkeypatch):
-    monkeypatch.setattr(steps, "check_timeout", lambda: 0)
-    monkeypatch.setattr(steps, "GRACE", 0)
-    started = []
-
-    def start(*arguments, **options):
-        started.append(subprocess.Popen(*arguments, **options))
-        return started[0]
-
-    monkeypatch.setattr(steps, "subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": start}))
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the check inherits this
-    assert steps.run_check(["sleep", "600"]) is None
-    assert started[0].returncode == -signal.SIGKILL
+    monkeypatch.setattr(steps, "check_timeout", lambda: 0.5)
+    monkeypatch.setattr(steps, "GRACE", 0.1)
+    assert steps.run_check(["bash", "-c", "trap '' TERM; exec sleep 6000"]) is None
+    assert not [process for process in psutil.process_iter(["cmdline"]) if process.info["cmdline"] == ["sleep", "6000"]]
 
 
 def run_plan(monkeypatch, request, script, checks=()):
     """Supervise a job whose launcher is a shell script, and return the exit code."""
-    planned = plan.Plan({}, [], [*checks], ["bash", "-c", script])
+    planned = plan.Plan({}, SimpleNamespace(on=list), [*checks], ["bash", "-c", script])
     monkeypatch.setattr(supervise, "make_plan", lambda *_, **__: planned)
     return supervise.supervise(request)
 
@@ -178,12 +178,12 @@ def test_the_job_runs_although_an_optional_check_fails(monkeypatch, capsys):
 
 @pytest.mark.parametrize(("command", "setting"), [(("true",), ""), (("hpcdist", "train"), " with OUT=job-7")])
 @pytest.mark.parametrize("has_scontrol", [True, False])
-def test_a_refused_requeue_says_how_to_continue(install, monkeypatch, capsys, command, setting, has_scontrol):
+def test_a_refused_requeue_says_how_to_continue(install, monkeypatch, capfd, command, setting, has_scontrol):
     if has_scontrol:
         install("scontrol", "exit 1")
     request = Request(batch_job(os.environ), command, requeue=True)
     assert run_plan(monkeypatch, request, f": > {request.state.folder / notes.STOPPED}") == STOPPED
-    assert capsys.readouterr().err.endswith(f"refused the requeue; to continue, submit the job again{setting}\n")
+    assert capfd.readouterr().err.endswith(f"refused the requeue; to continue, submit the job again{setting}\n")
     assert not request.state.of_all_starts.folder.exists()
 
 
@@ -226,17 +226,18 @@ def as_rank(monkeypatch):
     ("visible", "message"),
     [("", "no GPU is visible"), ("0,1", "no GPU for local rank 2: only 2 are visible; lower --ntasks-per-node")],
 )
-def test_a_rank_without_a_gpu_does_not_start_its_program(tmp_path, monkeypatch, capsys, visible, message):
+def test_a_rank_without_a_gpu_does_not_start_its_program(tmp_path, monkeypatch, visible, message):
     monkeypatch.setattr(devices, "_visible_gpus", list)
     os.environ["CUDA_VISIBLE_DEVICES"] = visible
-    assert rank.run(["bash", "-c", ": > ran"], devices.FIRST, State(tmp_path), is_check=False) == 1
-    assert f"{socket.gethostname()}: {message}\n" in capsys.readouterr().err
+    result = invoke(["--role=rank", "--devices=first", "--state=.", "bash", "-c", ": > ran"])
+    assert result.exit_code == 1
+    assert f"{socket.gethostname()}: {message}\n" in result.output
     assert not (tmp_path / "ran").exists()
 
 
 @pytest.mark.usefixtures("as_rank")
 def test_the_signal_that_ends_a_rank_is_logged(tmp_path, capsys):
-    assert rank.run(["bash", "-c", "kill -KILL $$"], devices.UNCHANGED, State(tmp_path), is_check=False) == 137
+    assert rank.run(["bash", "-c", "kill -KILL $$"], {}, State(tmp_path), is_check=False) == 137
     assert f"rank 2 on {socket.gethostname()}: Killed\n" in capsys.readouterr().err
 
 
@@ -244,5 +245,52 @@ def test_the_signal_that_ends_a_rank_is_logged(tmp_path, capsys):
 def test_a_stop_that_cannot_be_noted_reaches_the_launcher(tmp_path, capsys):
     (tmp_path / "file").touch()
     state = State(tmp_path / "file" / "notes")
-    assert rank.run(["bash", "-c", f"exit {STOPPED}"], devices.UNCHANGED, state, is_check=False) == STOPPED
+    assert rank.run(["bash", "-c", f"exit {STOPPED}"], {}, state, is_check=False) == STOPPED
     assert f"cannot write {state.folder / notes.STOPPED}: Not a directory" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("as_rank")
+@pytest.mark.parametrize("others", ["0 5\n1 6\n", "0 5\nclosed\n1 6\n", "0 5\n"], ids=["all", "late", "missing"])
+def test_the_ranks_of_a_host_agree_on_their_cores_also_if_one_is_slow(tmp_path, monkeypatch, others):
+    monkeypatch.setattr(devices, "check_timeout", lambda: 0)
+    os.environ["OMPI_COMM_WORLD_LOCAL_SIZE"] = "3"
+    (tmp_path / "cores").write_text(others)
+    seen = devices._cores_of_local_ranks(State(tmp_path), "cores")
+    os.environ["OMPI_COMM_WORLD_LOCAL_RANK"] = "1"
+    assert devices._cores_of_local_ranks(State(tmp_path), "cores") == seen
+    assert seen[:2] == [{5}, {6} if others == "0 5\n1 6\n" else set()]
+
+
+def test_a_rank_with_fewer_cores_than_the_log_has_promised_warns(monkeypatch, capsys):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {8, 9, 10, 12})
+    devices.variables_for(devices.UNCHANGED, None, "rank", planned_cores=6)
+    log = capsys.readouterr().err
+    assert ": cores 8-10,12\n" in log
+    assert "has 4 of its 6 cores" in log
+
+
+def test_restarts_use_all_gpus_unless_an_earlier_release_began_the_run(tmp_path):
+    def planned():
+        return plan.make_plan(Request(batch_job(os.environ), ("true",), restarts=True), False).restarts
+
+    def run(settings):
+        record = Record(settings.record, "7", settings.follows_request)
+        record.attempts.append(Attempt(0, ["n1"], settings.ranks, 0.0))
+        record.save()
+        return settings.ranks
+
+    for gpus in (2, 4):
+        os.environ["SLURM_GPUS_PER_NODE"] = str(gpus)
+        assert run(planned()) == gpus
+    (tmp_path / "attempts.json").write_text('{"format": 1, "job": "3", "attempts": [{"hosts": ["n1"], "ranks": 1}]}')
+    assert [run(planned()), run(planned())] == [1, 1]
+    os.environ["SLURM_NTASKS_PER_NODE"] = "4"
+    assert run(planned()) == 4
+
+
+def test_a_released_script_that_leaves_gpus_idle_warns():
+    flags = "--dry-run --restarts --devices unchanged -- hpcdist train"
+    output = invoke(flags.split(), "SLURM_GPUS_PER_NODE=4 SLURM_NTASKS_PER_NODE=1").output
+    assert "warning: 3 of 4 GPUs are idle" in output
+    assert "trains on CPUs by default" in output
+    assert "cuda" not in output.splitlines()[-1]

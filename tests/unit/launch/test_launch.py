@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from hpcdist.launch import launcher
+from hpcdist.launch.command import run
 from hpcdist.launch.launcher import Launcher
 from hpcdist.launch.torch_variables import with_rank
 from hpcdist.util import launcher_variables
@@ -38,7 +39,7 @@ def machine(monkeypatch):
         def output(command):
             return library if command[0] == sys.executable else programs[command[0]]
 
-        monkeypatch.setattr(launcher, "_output", output)
+        monkeypatch.setattr(launcher, "output_of", output)
         monkeypatch.setattr(launcher, "_candidates", lambda mpirun: iter([mpirun] if mpirun else programs))
 
     return pretend
@@ -101,7 +102,7 @@ def test_any_hydra_launcher_matches_mpich(machine):
 )
 def test_missing_or_mismatched_launcher_is_explained(machine, programs, option, message):
     machine(programs, "Open MPI v5.0.11")
-    result = CliRunner().invoke(launcher.run, [*option, "-n", "2", "--", "x"])
+    result = CliRunner().invoke(run, [*option, "-n", "2", "--", "x"])
     assert result.exit_code == 1
     assert message in result.output
 
@@ -127,7 +128,7 @@ def test_launcher_of_a_named_library_comes_first(tmp_path, monkeypatch):
 def test_dry_run_prints_the_command_line(machine, monkeypatch):
     machine({"/a/mpirun": "HYDRA build"}, "MPICH")
     monkeypatch.setattr(os, "execve", None)
-    result = CliRunner().invoke(launcher.run, ["-n", "1", "--dry-run", "--", "python", "-c", "print(1)"])
+    result = CliRunner().invoke(run, ["-n", "1", "--dry-run", "--", "python", "-c", "print(1)"])
     words = shlex.split(result.output)
     assert "WORLD_SIZE=1" in words
     assert words[words.index("/a/mpirun") :] == ["/a/mpirun", "-n", "1", *with_rank(["python", "-c", "print(1)"])]
@@ -137,7 +138,7 @@ def test_launcher_is_executed_with_the_options_of_the_command(machine, monkeypat
     machine({"/a/mpirun": "HYDRA build"}, "MPICH")
     calls = []
     monkeypatch.setattr(os, "execve", lambda *call: calls.append(call))
-    CliRunner().invoke(launcher.run, ["-n", "1", "--", "hpcdist", "sweep", "-n", "5", "--json", "f"])
+    CliRunner().invoke(run, ["-n", "1", "--", "hpcdist", "sweep", "-n", "5", "--json", "f"])
     ((path, argv, environment),) = calls
     assert (path, argv) == (
         "/a/mpirun",
@@ -150,7 +151,7 @@ def test_launcher_is_executed_with_the_options_of_the_command(machine, monkeypat
 def test_options_after_the_command_belong_to_the_command(dashes, machine):
     machine({"/a/mpirun": "HYDRA build"}, "MPICH")
     command = [*dashes, "hpcdist", "show", "ring", "-n", "4", "--dry-run"]
-    result = CliRunner().invoke(launcher.run, ["-n", "1", "--dry-run", *command])
+    result = CliRunner().invoke(run, ["-n", "1", "--dry-run", *command])
     assert result.output.endswith(" hpcdist show ring -n 4 --dry-run\n")
 
 
@@ -169,14 +170,20 @@ def test_user_environment_variables_are_not_overridden():
 @pytest.mark.parametrize("name", launcher_variables.RANK_VARIABLES)
 def test_run_inside_an_mpi_rank_is_rejected(name, monkeypatch):
     monkeypatch.setenv(name, "3")
-    result = CliRunner().invoke(launcher.run, ["-n", "1", "--", "x"])
+    result = CliRunner().invoke(run, ["-n", "1", "--", "x"])
     assert result.exit_code == 1
     assert f"already a rank of a running MPI job ({name}=3)" in result.output
 
 
 @pytest.mark.parametrize(
     "arguments",
-    [["--", "x"], ["-n", "0", "--", "x"], ["-n", "2"], ["-n", "2", "--dry-runn", "--", "x"]],
+    [
+        ["--", "x"],
+        ["-n", "0", "--", "x"],
+        ["-n", "2"],
+        ["-n", "2", "--grow", "x"],
+        ["-n", "2", "--dry-runn", "--", "x"],
+    ],
 )
 def test_usage_errors_exit_with_2(arguments):
-    assert CliRunner().invoke(launcher.run, arguments).exit_code == 2
+    assert CliRunner().invoke(run, arguments).exit_code == 2

@@ -6,6 +6,7 @@ import signal
 import subprocess
 from contextlib import closing
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import click
 import psutil
@@ -13,11 +14,13 @@ import pytest
 from click.testing import CliRunner
 
 from hpcdist.errors import HUNG, STOPPED, TOO_FEW_HOSTS
-from hpcdist.launch import launcher
-from hpcdist.launch.restarts import agent, attempts, rank, record, reports
+from hpcdist.launch.command import run
+from hpcdist.launch.job import launchers, rank
+from hpcdist.launch.restarts import agent, attempts, record, reports
 from hpcdist.launch.restarts.agent import Request, Status
 from hpcdist.launch.restarts.hosts import Hosts, MonitoredHost
 from hpcdist.launch.restarts.options import Settings
+from hpcdist.launch.restarts.places import Place
 from hpcdist.launch.restarts.record import Attempt, Record
 from hpcdist.util.launcher_variables import RANK_VARIABLES
 
@@ -38,40 +41,39 @@ def install(tmp_path, monkeypatch):
     return add
 
 
-@pytest.fixture
-def keep_handlers():
-    handlers = {number: signal.getsignal(number) for number in (signal.SIGUSR1, signal.SIGTERM)}
-    yield
+@pytest.fixture(autouse=True)
+def keep_handlers_and_variables():
+    handlers = {
+        number: signal.getsignal(number) for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT)
+    }
+    with patch.dict(os.environ):
+        yield
     for number, handler in handlers.items():
         signal.signal(number, handler)
 
 
 @pytest.mark.parametrize(
-    ("flags", "scontrol", "code", "message"),
+    ("flags", "code", "message"),
     [
-        ("--survive", "", 2, "--restarts cannot be combined with --survive, --dry-run or --stdin"),
-        ("--dry-run", "", 2, "--restarts cannot be combined with --survive, --dry-run or --stdin"),
-        ("--stdin", "", 2, "--restarts cannot be combined with --survive, --dry-run or --stdin"),
-        ("", "", 1, "cannot list the hosts of this Slurm job: [Errno 2] No such file or directory: 'scontrol'"),
-        ("", "exit 1", 1, "cannot list the hosts of this Slurm job: Command"),
-        ("--ranks-per-host 1", "echo n1", 2, "-n 2 needs 2 hosts with 1 ranks each, but this Slurm job has 1"),
-        ("--launcher srun'", "echo n1", 2, '--launcher must be a command as in a shell, got "srun\'": no closing'),
-        ("--record newer/a.json", "echo n1", 1, "--record: cannot write newer/a.json: Not a directory"),
-        ("--record newer", "echo n1", 1, "--record: newer has format 2, from a newer hpcdist"),
+        ("--survive", 2, "--restarts cannot be combined with --survive, --dry-run or --stdin"),
+        ("--dry-run", 2, "--restarts cannot be combined with --survive, --dry-run or --stdin"),
+        ("--stdin", 2, "--restarts cannot be combined with --survive, --dry-run or --stdin"),
+        ("--ranks-per-host 1", 2, "-n 2 needs 2 hosts with 1 ranks each, but this Slurm job has 1"),
+        ("--launcher srun'", 2, '--launcher must be a command as in a shell, got "srun\'": no closing'),
+        ("--record newer/a.json", 1, "--record: cannot write newer/a.json: Not a directory"),
+        ("--record newer", 1, "--record: newer has format 2, from a newer hpcdist"),
     ],
 )
-def test_a_run_that_cannot_start_is_refused(install, tmp_path, monkeypatch, flags, scontrol, code, message):
+def test_a_run_that_cannot_start_is_refused(install, tmp_path, monkeypatch, flags, code, message):
     for name in [*RANK_VARIABLES, *(name for name in os.environ if name.startswith("SLURM"))]:
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setenv("SLURM_JOB_NUM_NODES", "1")
     monkeypatch.setenv("SLURM_JOB_NODELIST", "n1")
-    monkeypatch.setattr(launcher, "_output", lambda command: "Open MPI")
-    if scontrol:
-        install("scontrol", scontrol)
+    monkeypatch.setattr(launchers, "loaded_library", launchers.Library)
     (newer := tmp_path / "newer").write_text('{"format": 2}')
     arguments = ["-n", "2", "--restarts", "1", *flags.split(), "--", "true"]
-    result = CliRunner().invoke(launcher.run, arguments, catch_exceptions=False)
+    result = CliRunner().invoke(run, arguments, catch_exceptions=False)
     assert result.exit_code == code
     assert f"Error: {message}" in result.output
     assert newer.read_text() == '{"format": 2}'
@@ -105,9 +107,9 @@ def supervisor_of(tmp_path, monkeypatch):
 
     def make(answer, argv=("sh", "-c", "exec sleep 600")):
         monkeypatch.setattr(attempts, "Hosts", lambda *_: SimulatedHosts(answer))
-        place = SimpleNamespace(hosts=NAMES, launcher=lambda hosts: ([*argv], {}))
+        place = Place(NAMES, lambda hosts: [*argv])
         settings = Settings(3, 0, ranks_per_host=1, min_ranks=3, record=tmp_path / "attempts.json", host_timeout=2)
-        return attempts.Supervisor(settings, place, ["program"], {**os.environ, "MASTER_PORT": "1"})
+        return attempts.Supervisor(settings, place, ["program"], attempts.Signals())
 
     return make
 
@@ -130,7 +132,7 @@ def test_the_hosts_that_do_not_answer_are_named(supervisor_of, caplog):
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGUSR1, STOPPED), (signal.SIGINT, 128 + signal.SIGTERM)])
 def test_a_signal_ends_the_wait_for_hosts(supervisor_of, number, code):
-    supervisor = supervisor_of(lambda index, request: None if index else supervisor.receive(number, None))
+    supervisor = supervisor_of(lambda index, request: None if index else signal.raise_signal(number))
     assert supervisor.run() == code
     assert recorded(supervisor) == []
 
@@ -169,7 +171,7 @@ def test_a_failed_attempt_is_recorded_with_its_cause(supervisor_of, first, other
 def test_a_stop_does_not_wait_for_ranks_that_have_not_started(supervisor_of):
     def answer(index, request):
         if not request.is_over:
-            supervisor.receive(signal.SIGUSR1, None)
+            signal.raise_signal(signal.SIGUSR1)
         return {}
 
     supervisor = supervisor_of(answer)
@@ -181,7 +183,7 @@ def test_a_stop_does_not_wait_for_ranks_that_have_not_started(supervisor_of):
 def test_a_program_without_a_handler_gets_sigterm_and_counts_as_stopped(supervisor_of, caplog, exit_code):
     def answer(index, request):
         if not request.is_over:
-            supervisor.receive(signal.SIGUSR1, None)
+            signal.raise_signal(signal.SIGUSR1)
         if request.signal == signal.SIGTERM:
             return ended(index, int(exit_code))
         return {"started": [index], "unsignalled": int(request.signal == signal.SIGUSR1)}
@@ -214,15 +216,14 @@ def test_a_record_that_cannot_be_saved_only_warns_and_is_saved_later(tmp_path, c
     assert json.loads(path.read_text())["summary"]["attempts"] == 1
 
 
-@pytest.mark.usefixtures("keep_handlers")
-def test_a_program_that_cannot_start_is_reported_to_the_agent(monkeypatch, capsys):
+def test_a_program_that_cannot_start_is_reported_to_the_agent(monkeypatch, capfd):
     sent = []
-    monkeypatch.setattr(rank, "send", lambda *report: sent.append(report))
-    monkeypatch.setattr(rank, "from_launcher", lambda environment: {})
+    monkeypatch.setattr(reports, "send", lambda *report: sent.append(report))
+    monkeypatch.setattr(rank, "end_with_parent", lambda *_: None)
     monkeypatch.setattr(rank, "HOLD", 0)
-    assert rank.run(["/absent/program"]) == 127
-    assert capsys.readouterr().err == "hpcdist run: cannot start /absent/program: No such file or directory\n"
-    assert sent == [(reports.EXITED, 127)]
+    assert rank.run(["/absent/program"], {}, None, is_check=False) == 127
+    assert "/absent/program: No such file or directory" in capfd.readouterr().err
+    assert sent[-1] == (reports.EXITED, 127)
 
 
 def test_a_process_that_has_exited_has_no_descendants():
@@ -231,7 +232,6 @@ def test_a_process_that_has_exited_has_no_descendants():
     assert agent._descendants(process) == [process]
 
 
-@pytest.mark.usefixtures("keep_handlers")
 @pytest.mark.parametrize(
     ("answers", "requeues"),
     [
@@ -243,11 +243,12 @@ def test_a_process_that_has_exited_has_no_descendants():
 def test_a_job_that_has_lost_its_batch_host_is_requeued_if_slurm_answers(
     install, tmp_path, monkeypatch, answers, requeues
 ):
-    for number, answer in enumerate(answers):
-        (tmp_path / f"answer{number}").write_text(f"{answer}\n")
-    (tmp_path / "count").write_text("0\n")
-    install("squeue", 'read n < count; echo $((n + 1)) > count; read line < answer$n; echo "$line"')
-    install("scontrol", 'if [ "$1" = show ]; then echo "$3"; else echo "$@" > asked; fi')
-    monkeypatch.setattr(agent, "sleep", lambda seconds: None)
-    agent.requeue_if_orphaned("7", 60)
+    records = (answer and "JobState=RUNNING BatchHost={} NodeList={}".format(*answer.split()) for answer in answers)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(agent.job_record, "record_of", lambda job: next(records))
+    install("scontrol", 'echo "$@" > asked')
+    pauses = []
+    monkeypatch.setattr(agent, "sleep", pauses.append)
+    agent.requeue_if_orphaned("7", 8)
+    assert pauses == [8, 12, 18][: len(answers) - 1]
     assert [path.read_text() for path in tmp_path.glob("asked")] == (["requeue 7\n"] if requeues else [])

@@ -7,12 +7,13 @@ from hpcdist.launch.restarts import places
 from hpcdist.launch.restarts.options import settings_from
 from hpcdist.launch.restarts.policy import choose_hosts, reason_to_give_up
 from hpcdist.launch.restarts.record import ERROR, GROWTH, HANG, HOST_LOST, KILLED, REQUEUED, Attempt, Record
+from hpcdist.util.launcher_variables import batch_job
 
 JOB = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "6", "SLURM_NTASKS_PER_NODE": "2"}
 
 
 def settings(ranks=8, restarts=3, **flags):
-    return settings_from(ranks, JOB, restarts=restarts, **flags)
+    return settings_from(ranks, batch_job(JOB), restarts=restarts, **flags)
 
 
 def attempt(hosts="abcd", cause=HOST_LOST, failed="", **more):
@@ -79,31 +80,21 @@ def test_a_recurring_error_gets_another_attempt_on_other_hosts_or_if_the_progres
         ("10.1.0.1", "n2", "n2"),
     ],
 )
-def test_master_address_follows_rank_0(given, first, address):
-    assert places.master_address(given, "n1", first) == address
+def test_master_address_follows_rank_0(monkeypatch, given, first, address):
+    monkeypatch.setenv("MASTER_ADDR", given)
+    assert places.Place(["n1", "n2"], list, "7").master_address(first) == address
 
 
-def test_steps_get_their_hosts_share_of_the_gpus_and_agents_none(monkeypatch):
-    details = (
-        "   Nodes=a,b CPU_IDs=0 Mem=0 GRES=gpu:h100:4(IDX:0-3)\n   Nodes=c CPU_IDs=0 Mem=0 GRES=gpu:1(IDX:2),nic:2\n"
-    )
-    monkeypatch.setattr(
-        places.slurm, "show", lambda what, *of: details if what == "job" else (*of, "a,b,c")[0].replace(",", " ")
-    )
-    monkeypatch.setenv("SLURM_JOB_ID", "7")
-    monkeypatch.setattr(places.slurm, "_answer", lambda *_: "none cray_shasta pmi2")
+def test_agents_get_no_gpus_and_plain_streams(monkeypatch):
     monkeypatch.setenv("SLURM_GPUS", "h100:9")
     monkeypatch.setenv("SLURM_LABELIO", "1")
-    allocation = places.Allocation(settings(4), "MPI VERSION : CRAY MPICH version 8.1", None)
-    argv, variables = allocation.launcher(["a", "b"])
-    assert (argv[1], variables["SLURM_GPUS"]) == ("--mpi=cray_shasta", "h100:8")
-    assert {"--unset=SLURM_GPUS", "--unset=SLURM_LABELIO", "--gres=none"} <= {*allocation.agent_on("a", ["agent"])}
+    command = places.Place(["a", "b"], list, "7").agent_on("a", ["agent"])
+    assert {"--unset=SLURM_GPUS", "--unset=SLURM_LABELIO", "--gres=none"} <= {*command}
 
 
 @pytest.mark.parametrize(
     ("environment", "flags", "message"),
     [
-        (JOB, {"restarts": None, "grow": True}, "--grow requires --restarts"),
         (JOB, {"ranks_per_host": 3}, r"multiple of --ranks-per-host \(3\), got 8"),
         (JOB, {"replica_ranks": 3}, r"multiple of --replica-ranks \(3\), got 8"),
         (JOB, {"min_ranks": 9}, r"--min-ranks must be at most -n \(8\), got 9"),
@@ -112,7 +103,7 @@ def test_steps_get_their_hosts_share_of_the_gpus_and_agents_none(monkeypatch):
 )
 def test_flags_that_do_not_fit(environment, flags, message):
     with pytest.raises(click.UsageError, match=message):
-        settings_from(8, environment, **{"restarts": 1, **flags})
+        settings_from(8, batch_job(environment), **{"restarts": 1, **flags})
 
 
 def test_goodput_counts_only_the_steps_that_were_kept_and_a_requeued_job_continues_the_record(tmp_path):

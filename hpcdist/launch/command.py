@@ -1,0 +1,134 @@
+"""The `hpcdist run` command. It execs MPICH's launcher, or runs Open MPI's as a child (see `foreground`)."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import site
+import socket
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from hpcdist.launch import foreground, standard_input, torch_variables
+from hpcdist.launch.launcher import environment, find, launch, own_memory
+from hpcdist.launch.restarts.options import restart_options, settings_from
+from hpcdist.util.job_record import own_job
+from hpcdist.util.launcher_variables import is_interactive_step, rank_variable, variables_of_step
+
+
+# Arguments after COMMAND belong to it, with or without a `--` before it.
+@click.command(context_settings={"allow_interspersed_args": False})
+@click.option("-n", "ranks", type=click.IntRange(min=1), required=True, help="Number of ranks to start.")
+@click.option(
+    "--mpirun",
+    metavar="PATH",
+    help="The mpirun or mpiexec to use. Default: the first one found that matches mpi4py's MPI library.",
+)
+@click.option("--dry-run", is_flag=True, help="Print the mpirun command line without running it.")
+@click.option("--survive", is_flag=True, help="Keep the job running when ranks die (fault tolerance).")
+@click.option(
+    "--stdin/--no-stdin",
+    default=None,
+    help="Pass the standard input to rank 0. By default, only a file or pipe redirected to this command is passed on.",
+)
+@restart_options
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
+def run(
+    ranks: int,
+    mpirun: str | None,
+    dry_run: bool,
+    survive: bool,
+    stdin: bool | None,
+    command: tuple[str, ...],
+    **more: Any,
+) -> None:
+    """Run COMMAND on several ranks of this machine, with the right mpirun and its options.
+
+    This also works as root, with more ranks than cores, and from a virtual environment that is not activated:
+
+        hpcdist run -n 4 -- python train.py
+
+    Each rank gets the variables that PyTorch scripts expect from torchrun: RANK, WORLD_SIZE, LOCAL_RANK,
+    LOCAL_WORLD_SIZE, MASTER_ADDR and MASTER_PORT. Environment variables that you have set are not overridden.
+
+    After Ctrl-C or SIGTERM, ranks that handle the signal get as much time as they need, for example to write a
+    checkpoint. A second Ctrl-C ends the job at once.
+
+    With --restarts, the program is started again after a failure, and finds the attempt's number in HPCDIST_ATTEMPT.
+    Within a Slurm job, the ranks then run on the job's hosts; those that are not needed are spares.
+    """
+    _leave_interactive_step()
+    _warn_if_dropin_is_ignored()
+    if more["restarts"] is not None:
+        if survive or dry_run or stdin:
+            raise click.UsageError("--restarts cannot be combined with --survive, --dry-run or --stdin")
+        sys.exit(_run_with_restarts(ranks, mpirun, command, more))
+    if given := [name for name, value in more.items() if value is not None]:
+        raise click.UsageError(f"--{min(given).replace('_', '-')} requires --restarts")
+    launcher = find(mpirun)
+    cores = len(os.sched_getaffinity(0))
+    root = os.geteuid() == 0
+    command = tuple(torch_variables.with_rank(command))
+    if not dry_run and (
+        standard_input.is_redirected_here() if stdin is None else stdin and standard_input.can_reopen()
+    ):
+        command, stdin = tuple(standard_input.reading_on_rank_0(command)), False
+    argv, variables = launch(launcher, ranks, command, cores, root=root, stdin=bool(stdin), survive=survive)
+    variables |= torch_variables.for_one_machine(ranks, os.environ)
+    if dry_run:
+        click.echo(shlex.join([*(f"{key}={value}" for key, value in variables.items()), *argv]))
+        return
+    if not stdin:  # mpirun would consume all input, including that of an enclosing shell loop
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    sys.stdout.flush()
+    of_ranks = environment(os.environ, variables | own_memory(launcher), sys.stderr.isatty())
+    if launcher.maker == "Open MPI":
+        sys.exit(foreground.run(argv, of_ranks, reads_terminal=os.isatty(0)))
+    os.execve(argv[0], argv, of_ranks)
+
+
+def _warn_if_dropin_is_ignored() -> None:
+    """Python acts on HPCDIST_DROPIN through a start-up file, which it runs only in a site-packages directory."""
+    folders = *site.getsitepackages(), site.getusersitepackages()
+    is_installed = any(Path(folder, "hpcdist_dropin.pth").exists() for folder in folders)
+    if not is_installed and os.environ.get("HPCDIST_DROPIN", "0") not in ("", "0"):
+        click.echo(
+            "Warning: HPCDIST_DROPIN has no effect, because hpcdist is not installed in a site-packages directory, "
+            "as after pip install --target; start the program with python -m hpcdist.dropin",
+            err=True,
+        )
+
+
+def _run_with_restarts(ranks: int, mpirun: str | None, command: Sequence[str], flags: dict[str, Any]) -> int:
+    from hpcdist.launch.job import plan
+    from hpcdist.launch.restarts import attempts, places
+
+    signals = attempts.Signals()
+    job = own_job() if os.environ.get("SLURM_JOB_ID") else None
+    settings = settings_from(ranks, job, **flags)
+    if job:
+        place, cores = plan.for_own_script(job, settings, mpirun)
+    else:
+        launcher = find(mpirun)
+        argv, variables = launch(launcher, ranks, [], len(os.sched_getaffinity(0)), root=os.geteuid() == 0)
+        os.environ.update(variables | own_memory(launcher) | os.environ)
+        place, cores = places.Place([socket.gethostname()], lambda hosts: argv), 0
+    parent = plan.parent("attempt", cores, ["--devices=unchanged"])
+    return attempts.restart(settings, place, [*parent, *command], signals)
+
+
+def _leave_interactive_step() -> None:
+    """Detach from a shell that srun has started, so that mpirun can start ranks. Refuse inside a real rank."""
+    if is_interactive_step(os.environ):
+        for name in variables_of_step(os.environ):
+            del os.environ[name]
+        os.environ["SLURM_OVERLAP"] = "1"  # the shell's step holds the job's resources
+    if rank := rank_variable(os.environ):
+        raise click.ClickException(
+            f"this is already a rank of a running MPI job ({rank}={os.environ[rank]}); "
+            "start `hpcdist run` outside that job, or run the command here without `hpcdist run`"
+        )
