@@ -3,8 +3,9 @@
 import sys
 
 from hpcdist._version import check_torch
-from hpcdist.util.import_hooks import after_import
 
 # `import torch` itself loads this package to register the backend, also in programs that use no adapter.
 if not getattr(getattr(sys.modules.get("torch"), "__spec__", None), "_initializing", False):
+    from hpcdist.util.import_hooks import after_import
+
     after_import("torch", check_torch)
