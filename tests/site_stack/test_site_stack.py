@@ -41,6 +41,7 @@ class Site:
             self.run("python3 -m pip wheel --no-deps ./source")
             (package,) = folder.glob("*.whl")
             self.environment["PYTHONPATH"] = str(self.stack / PACKAGES)
+            self.environment["LD_LIBRARY_PATH"] = str(self.stack / "lib")
         _, recipe = next(blocks(ROOT / "docs/sites.md", "sh"))
         assert "'.[digits]'" in recipe
         recipe = recipe.replace("'.[digits]'", f"'{package}[{extras}]'")
@@ -143,7 +144,7 @@ def test_run_and_parallel_hdf5_in_depth(site):
     # In PyTorch 2.5, FSDP2 needs a GPU, and the state dict of SWALR holds a function.
     unsupported = "fsdp or (other_numbers_of_ranks and lambda) or SWALR"
     site.run_tests("adapters_mpi/test_{run_with_torch,state_dicts,distributed}.py", f"not ({unsupported})")
-    site.run_tests("mpio/test_mpio.py", with_mpi=False)
+    site.run_tests("mpio/test_mpio.py", "not ompio and not second_mpi_library", with_mpi=False)  # those need Open MPI
 
 
 @pytest.mark.soak
