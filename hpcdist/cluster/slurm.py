@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import shutil
 import stat
@@ -222,7 +223,7 @@ def _await_nodes(cluster: Cluster, hosts: Collection[str]) -> None:
     give_up = time.monotonic() + STARTUP_TIMEOUT
     while late := [host for host, state in states(cluster).items() if host in hosts and not usable(state)]:
         logs = [*(f"slurmd-{host}" for host in late), "slurmctld"]
-        ended = [log for log in logs if "fatal:" in _log(cluster, log)]
+        ended = [log for log in logs if re.search("fatal:|initialization failed", _log(cluster, log))]
         if ended or time.monotonic() > give_up:
             tail = _tail(cluster, (ended or logs)[0])
             raise NamespaceError(f"the Slurm nodes {', '.join(late)} did not become available\n{tail}")

@@ -48,6 +48,8 @@ def preempt(site, job, start):
         pytest.param(centre, ["--restarts"], "saves", marks=soak),
         pytest.param(with_user_signal, [], "saves", marks=soak),
         pytest.param(with_user_signal, ["--restarts"], "saves", marks=soak),
+        pytest.param(with_user_signal, [], "deaf", marks=soak),
+        pytest.param(with_user_signal, ["--restarts"], "deaf", marks=soak),
         pytest.param(container, [], "saves", marks=soak),
     ],
 )

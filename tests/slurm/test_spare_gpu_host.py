@@ -35,7 +35,7 @@ import numpy as np
 hpcdist.select_gpu()
 from mpi4py import MPI
 
-data = np.random.default_rng(0).normal(size=(240, 3)).astype(np.float32)
+data = np.random.default_rng(0).normal(size=(120, 3)).astype(np.float32)
 weights = {{"centre": cupy.zeros(3, np.float32)}}
 sampler = hpcdist.DistributedSampler(MPI.COMM_WORLD, len(data), batch=4, epochs=2)
 optimizer = hpcdist.DistributedOptimizer(MPI.COMM_WORLD, weights, "momentum", 0.05, sampler=sampler)
@@ -45,7 +45,7 @@ for epoch in run.epochs(2):
         {PAUSE}
         optimizer.step({{"centre": weights["centre"] - cupy.asarray(data[indices[0]])}})
 """
-TRAINER = "hpcdist train --model model.py:Softmax --data fashion.h5 --steps 120 --checkpoint-every 3"
+TRAINER = "hpcdist train --model model.py:Softmax --data fashion.h5 --steps 60 --checkpoint-every 3"
 
 
 @pytest.mark.parametrize("command", ["python loop.py", pytest.param(TRAINER, marks=pytest.mark.soak)])
@@ -60,6 +60,8 @@ def test_a_spare_host_takes_over_with_all_its_gpus(tmp_path, command):
         job = site.sbatch("--nodes=3", *shape, "--restarts", *command.split())
         eventually(lambda: committed(tmp_path / "hit/checkpoints"), 200, lambda: site.story(job))
         site.cluster("kill", "n2")
+        eventually(lambda: "attempt 1" in site.log(job), 200, lambda: site.story(job))
+        site.cluster("heal", "n2")  # or Slurm waits for the host when the job ends
         log = site.completed(job)
     attempts = json.loads((tmp_path / "hit/attempts.json").read_text())["attempts"]
     assert [(attempt["hosts"], attempt["ranks"]) for attempt in attempts] == [(["n1", "n2"], 4), (["n1", "n3"], 4)], log

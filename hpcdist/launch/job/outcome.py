@@ -14,8 +14,9 @@ import click
 
 from hpcdist.errors import STOPPED, TOO_FEW_HOSTS
 from hpcdist.launch import slurm
+from hpcdist.launch.checks import count_in
 from hpcdist.launch.job import state as notes
-from hpcdist.launch.job.request import Request, count_in
+from hpcdist.launch.job.request import Request
 from hpcdist.util.storage import patiently
 
 IDLE_STARTS = 3
@@ -58,7 +59,7 @@ def judge(request: Request, ending: Ending, has_lost_node: Callable[[], bool]) -
     """Return the verdict on this start, and remove the notes that are no longer needed."""
     may_requeue = request.requeue and request.job.may_requeue and not ending.was_cancelled
     verdict = _of_restarts(ending) if request.restarts else _of_step(request, ending)
-    if may_requeue and verdict.code not in (0, CUT_SHORT) and ending.preemption:
+    if may_requeue and verdict.code not in (0, CUT_SHORT) and "PreemptTime" in ending.preemption:
         request.state.remove()
         by_slurm = slurm.requeues_by_itself(ending.preemption)
         action = f"{'Slurm is ' if by_slurm else ''}requeueing job {request.job.id}, which is preempted"
@@ -89,7 +90,7 @@ def _of_step(request: Request, ending: Ending) -> Verdict:
     launch = _last_launch(request)
     is_new = state.read(notes.EARLIER_LAUNCH) not in (None, str(launch.get("id")))
     recorded = launch.get("outcome") if is_new else None
-    if recorded == "stopped" or _has_stopped(request):
+    if recorded == "stopped" or request.state.read(notes.STOPPED) is not None:
         return Verdict(STOPPED, "stopped with a checkpoint", requeues=True)
     if recorded == "complete" or (ending.code == 0 and state.read(notes.EXITED) == "0"):
         has_results = request.is_trainer or request.name
@@ -102,10 +103,6 @@ def _of_step(request: Request, ending: Ending) -> Verdict:
     if code == 0:
         return Verdict(1, "failed: the launcher returned 0, but rank 0 has not completed; see the messages above")
     return Verdict(code, f"failed with code {code}; see the messages above")
-
-
-def _has_stopped(request: Request) -> bool:
-    return request.state.read(notes.STOPPED) is not None
 
 
 def _last_launch(request: Request) -> dict[str, Any]:
@@ -134,7 +131,7 @@ def _progress(request: Request, ending: Ending) -> int:
     if request.is_trainer:
         return _last_launch(request).get("last_step") or 0
     if ending.was_asked:
-        is_useful = request.restarts or _has_stopped(request)
+        is_useful = request.restarts or request.state.read(notes.STOPPED) is not None
     else:
         is_useful = time.time() - float(request.state.read(notes.BEGAN) or "inf") >= USEFUL_SECONDS
     return request.job.start if is_useful else 0

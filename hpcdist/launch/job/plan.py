@@ -13,11 +13,11 @@ from typing import NamedTuple
 import click
 
 from hpcdist.launch import slurm
-from hpcdist.launch.checks import hidden_site_library
+from hpcdist.launch.checks import count_in, hidden_site_library
 from hpcdist.launch.job import launchers
 from hpcdist.launch.job.command_line import SETS_RANKS, has
 from hpcdist.launch.job.devices import NEAREST
-from hpcdist.launch.job.request import Request, count_in
+from hpcdist.launch.job.request import Request
 from hpcdist.launch.job.shape import Shape, on_first_nodes, shape_of, warnings_about, with_counts
 from hpcdist.launch.job.steps import as_own, log
 from hpcdist.launch.restarts import options, record

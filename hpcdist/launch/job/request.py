@@ -9,8 +9,6 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-import click
-
 from hpcdist.launch.job.devices import FIRST, NEAREST
 from hpcdist.launch.job.state import State
 from hpcdist.util.launcher_variables import BatchJob
@@ -85,11 +83,3 @@ def _last_value(words: Sequence[str], flag: str) -> str | None:
         elif word.startswith(f"{flag}="):
             value = word.partition("=")[2]
     return value
-
-
-def count_in(variable: str, default: int, least: int = 0) -> int:
-    """Return the number in one of the job scripts' environment variables."""
-    text = os.environ.get(variable) or str(default)
-    if not text.isdecimal() or int(text) < least:
-        raise click.UsageError(f"{variable} must be a whole number of at least {least}, got {text!r}")
-    return int(text)

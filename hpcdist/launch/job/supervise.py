@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import signal
 import subprocess
+import threading
 import time
 from contextlib import suppress
 from functools import partial
@@ -18,10 +19,12 @@ from hpcdist.launch.job.plan import Plan, make_plan, place_of
 from hpcdist.launch.job.request import Request
 from hpcdist.launch.job.steps import ignore_stop_signal, log, run_check, shell_code
 from hpcdist.launch.restarts.attempts import Signals, restart
-from hpcdist.util.job_record import output_of
+from hpcdist.util.job_record import field, output_of
 from hpcdist.util.launcher_variables import BatchJob
 
+ASK_PREEMPTION = "env", "SLURM_TIME_FORMAT=%s", "sh", "-c", slurm.ASK_PREEMPTION
 POLL = 0.2  # seconds
+MARGIN = 5  # seconds that a job needs to end
 REPEAT = 5  # seconds between stop signals; ranks ignore them until they have installed their handlers
 START_UP = 30  # seconds after which the ranks count as started, even if this host does not see rank 0's note
 
@@ -31,17 +34,27 @@ def supervise(request: Request) -> int:
     signals = Signals()
     plan = make_plan(request, tries_launchers=True)
     outcome.begin(request)
+    if may_requeue := request.requeue and request.job.may_requeue:
+        threading.Thread(target=_end_within_grace_time, args=(request.job, signals), daemon=True).start()
     code = _run_checks(plan)
     if code == 0:
         code = 128 + signal.SIGTERM if signals.was_cancelled else _run_program(request, plan, signals)
-    asks = request.requeue and request.job.is_slurm and not signals.was_cancelled
-    preemption = output_of(["sh", "-c", slurm.ASK_PREEMPTION]) if asks else ""
+    preemption = output_of(ASK_PREEMPTION) if may_requeue and not signals.was_cancelled else ""
     ending = Ending(code, signals.was_asked, signals.was_cancelled, preemption)
     verdict = outcome.judge(request, ending, partial(_has_lost_node, request.job))
     log(verdict.message)
     if verdict.requeues and subprocess.call(requeue_line(request), shell=True):
         request.state.of_all_starts.remove()
     return verdict.code
+
+
+def _end_within_grace_time(job: BatchJob, signals: Signals) -> None:
+    """Send Slurm's SIGTERM a little early. A job that outlasts its grace time is run again when it has completed."""
+    while not signals.was_asked:
+        time.sleep(1)
+    if slurm.requeues_by_itself(preemption := output_of(ASK_PREEMPTION)):
+        time.sleep(max(MARGIN, int(field(preemption, "EndTime")) - MARGIN - time.time()))
+        output_of(["scancel", "--signal=TERM", job.id])
 
 
 def requeue_line(request: Request) -> str:

@@ -86,8 +86,8 @@ def test_a_job_needs_a_program(arguments):
         ("--restarts true", "HOST_TIMEOUT=1", 2, "Invalid value for 'HOST_TIMEOUT': 1.0 is not in the range"),
         ("--restarts true", "REPLICA=0", 2, "REPLICA must be a whole number of at least 1"),
         ("true", "LAUNCH=bash IDLE_STARTS=many", 2, "IDLE_STARTS must be a whole number of at least 0, got 'many'"),
-        ("true", "HPCDIST_CHECK_TIMEOUT=0", 2, "HPCDIST_CHECK_TIMEOUT must be a positive whole number of seconds"),
-        ("true", "HPCDIST_CHECK_TIMEOUT=1.5", 2, "HPCDIST_CHECK_TIMEOUT must be a positive whole number of seconds"),
+        ("true", "HPCDIST_CHECK_TIMEOUT=0", 2, "HPCDIST_CHECK_TIMEOUT must be a whole number of at least 1"),
+        ("true", "HPCDIST_CHECK_TIMEOUT=1.5", 2, "HPCDIST_CHECK_TIMEOUT must be a whole number of at least 1"),
     ],
 )
 def test_a_job_that_cannot_run_is_refused_before_it_writes(tmp_path, arguments, variables, code, message):
