@@ -45,7 +45,7 @@ enter() {
 }
 
 if [ "$#" = 0 ]; then
-    rm -rf "$folder/root"
+    rm -rf "${folder:?}/root"
     mkdir -p "$folder/run"
     cd "$folder"
     download

@@ -37,11 +37,7 @@ def probe_cuda_aware(state: State) -> None:
 def variables_for(mapping: str, gpu_notes: State | None, step: str, planned_cores: int) -> dict[str, str]:
     """Return the variables that select this rank's devices. Raise RuntimeError if it must have a GPU and has none.
 
-    Args:
-        mapping: One of `MAPPINGS`.
-        gpu_notes: The job's notes, if it has GPUs.
-        step: A name for the current step.
-        planned_cores: The cores that the job's log has promised, or 0 to log nothing.
+    `gpu_notes` are the job's notes if it has GPUs, in which `step` names this step. 0 `planned_cores` logs nothing.
     """
     rank = local_rank(os.environ)
     cores = os.sched_getaffinity(0)

@@ -14,23 +14,14 @@ from hpcdist.util.placement import physical_cores
 
 
 class Shape(NamedTuple):
-    """The ranks of a job.
+    """The ranks of a job."""
 
-    Attributes:
-        counts: Their number on each node.
-        why: The reason for these numbers.
-        cores: The cores of each rank, as Slurm counts CPUs.
-        threads: The default of OMP_NUM_THREADS.
-        is_placed: Whether `counts` is binding. Otherwise the launcher spreads the ranks over the allocation.
-        is_overcommitted: Whether a node has fewer cores than ranks.
-    """
-
-    counts: tuple[int, ...]
-    why: str
-    cores: int
-    threads: int
-    is_placed: bool
-    is_overcommitted: bool
+    counts: tuple[int, ...]  # on each node
+    why: str  # the reason for the counts
+    cores: int  # of each rank, as Slurm counts CPUs
+    threads: int  # the default of OMP_NUM_THREADS
+    is_placed: bool  # whether the counts are binding; otherwise the launcher spreads the ranks over the allocation
+    is_overcommitted: bool  # whether a node has fewer cores than ranks
 
     @property
     def per_node(self) -> int:

@@ -138,26 +138,15 @@ class Supervisor:
                 return attempt.exit_code
 
     def _launch(self, attempt: Attempt) -> None:
-        argv = self._place.launcher(attempt.hosts)
-        variables = {
+        argv = ["env", *self._place.launcher(attempt.hosts), *self._command]  # env reports a launcher that is missing
+        variables = self._environment | {
             "MASTER_ADDR": self._place.master_address(attempt.hosts[0]),
             ATTEMPT: str(attempt.number),
             "MASTER_PORT": self._environment.get("MASTER_PORT") or str(free_port()),
         }
         self.hosts.ask(attempt=attempt.number, is_over=False, signal=0)
         self.record.save()
-        try:
-            launcher = subprocess.Popen(
-                [*argv, *self._command],
-                env=self._environment | variables,
-                stdin=subprocess.DEVNULL,
-                start_new_session=True,
-            )
-        except OSError as error:
-            attempt.cause = record.ERROR
-            attempt.detail = f"cannot start the launcher {argv[0]}: {error.strerror}"
-            self.record.save(retries=True)
-            raise click.ClickException(attempt.detail) from None
+        launcher = subprocess.Popen(argv, env=variables, stdin=subprocess.DEVNULL, start_new_session=True)
         running = _Running(self, attempt, launcher)
         try:
             running.follow()

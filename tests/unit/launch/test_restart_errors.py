@@ -8,7 +8,6 @@ from contextlib import closing
 from types import SimpleNamespace
 from unittest.mock import patch
 
-import click
 import psutil
 import pytest
 from click.testing import CliRunner
@@ -137,12 +136,11 @@ def test_a_signal_ends_the_wait_for_hosts(supervisor_of, number, code):
     assert recorded(supervisor) == []
 
 
-def test_a_launcher_that_cannot_start_is_recorded_as_an_error(supervisor_of):
-    supervisor = supervisor_of(lambda index, request: {}, ["/absent/srun"])
-    message = "cannot start the launcher /absent/srun: No such file or directory"
-    with pytest.raises(click.ClickException, match=message):
-        supervisor.run()
-    assert recorded(supervisor) == [(record.ERROR, message)]
+def test_a_launcher_that_cannot_start_is_recorded_as_an_error(supervisor_of, capfd):
+    supervisor = supervisor_of(lambda index, request: {"started": [index]}, ["/absent/srun"])
+    assert supervisor.run() == 127
+    assert "/absent/srun" in capfd.readouterr().err
+    assert recorded(supervisor) == [(record.ERROR, "the launcher exited with 127 before the ranks had finished")]
 
 
 @pytest.mark.parametrize(("own_code", "code"), [(0, 1), (3, 3)])
