@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from centres import GPUS, SYSTEM_PATH, centre, installation, provided
+from virtual_slurm import MPICH_OVER_OFI
 
 DEBIAN_OPEN_MPI = Path(f"/usr/lib/{sysconfig.get_config_var('MULTIARCH')}/libmpi.so.40")
 SRUN = "srun -K --mpi=pmix"
@@ -33,6 +34,7 @@ def mpich(folder):
     prefix = provided("HPCDIST_MPICH_VENV")
     with centre(folder, settings=["MpiDefault=pmi2"], software=[prefix]) as site:
         site.variables["MPI4PY_LIBMPI"] = str(prefix / "lib/libmpi.so.12")
+        site.variables |= MPICH_OVER_OFI
         yield site
 
 

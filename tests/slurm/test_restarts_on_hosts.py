@@ -5,7 +5,7 @@ import re
 
 import pytest
 from host_trials import SETTINGS, Job, final_state, six_hosts, trial, undisturbed
-from virtual_slurm import NAME, Slurm
+from virtual_slurm import MPICH_OVER_OFI, NAME, Slurm
 
 pytestmark = pytest.mark.limit(600)
 
@@ -43,7 +43,7 @@ def test_training_ends_with_the_bits_of_an_undisturbed_run(slurm, wanted, seed, 
 @pytest.mark.parametrize(("library", "launcher"), [("Open MPI", "mpirun"), ("MPICH", ""), ("MPICH", "mpirun")])
 def test_other_launchers_and_libraries(slurm, wanted, library, launcher):
     variables = {"HPCDIST_VENV": environment("HPCDIST_MPICH_VENV")} if library == "MPICH" else {}
-    job = Job(slurm, *SETTINGS, nodes=3, LAUNCH=launcher, UCX_TLS="tcp,self", FI_PROVIDER="tcp", **variables)
+    job = Job(slurm, *SETTINGS, nodes=3, LAUNCH=launcher, **MPICH_OVER_OFI, **variables)
     job.wait_for_steps(0, 11)
     job.strike("kill", "n2")
     job.wait_for_steps(1)

@@ -20,6 +20,8 @@ HPCDIST = [str(Path(sys.executable).with_name("hpcdist"))]
 NAME = f"slurm-{os.getpid()}"  # the PID avoids clashes with other clusters
 # Open MPI 5 can crash with Slurm's default fence. hpcdist job sets this variable, but a bare srun does not.
 RING_FENCE = {"SLURM_PMIX_FENCE": "ring"}
+# Over UCX, MPICH 5.0 can hang under any srun --mpi=pmi2; see docs/troubleshooting.md.
+MPICH_OVER_OFI = {"MPIR_CVAR_CH4_NETMOD": "ofi", "FI_PROVIDER": "tcp"}
 UP = """
 import json, sys
 from hpcdist.cluster import command, slurm
