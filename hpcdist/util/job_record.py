@@ -59,7 +59,7 @@ def record_of(job: str) -> str:
 
 def own_job() -> BatchJob | None:
     """Return this job or None, and remove the variables of other jobs and of an interactive step from `os.environ`."""
-    if started(os.environ):
+    if is_in_step := started(os.environ):
         os.environ["SLURM_OVERLAP"] = "1"  # a shell's step holds the job's resources
     for name in inherited_variables(os.environ):
         del os.environ[name]
@@ -73,11 +73,26 @@ def own_job() -> BatchJob | None:
         logger.warning("note: ignoring %s, which this job has not asked for", ignored)
     job = batch_job(os.environ)
     assert job
-    if job.slots and job.tasks and (tasks := field(record, "NumTasks")).isdecimal():
-        job = job._replace(tasks=max(job.tasks, int(tasks)))  # a shell's step has replaced SLURM_NTASKS
+    if is_in_step:
+        job = _beyond_step(job, record)
     gres = re.fullmatch(r"gres[:/](gpu[^,]*)", field(record, "TresPerNode"))
     may_requeue = "0" not in (field(record, "Requeue"), field(record, "BatchFlag"))
     return job._replace(gpus_of_nodes=_gpus_of_nodes(record), gres=gres[1] if gres else "", may_requeue=may_requeue)
+
+
+def _beyond_step(job: BatchJob, record: str) -> BatchJob:
+    """Return the job with its own counts, where an interactive step has put smaller ones into the variables."""
+
+    def count(name: str) -> int:
+        digits = re.match(r"\d+", field(record, name))
+        return int(digits[0]) if digits else 0
+
+    return job._replace(
+        tasks=count("NumTasks") if job.tasks and job.slots else job.tasks,
+        tasks_per_node=count("NtasksPerN:B:S:C"),
+        cpus_per_task=count("CPUs/Task") if job.cpus_per_task else 0,
+        gpus_per_node=job.gpus_per_node or gpu_count(gpus_in(field(record, "TresPerNode"))),
+    )
 
 
 def _gpus_of_nodes(record: str) -> tuple[int, ...]:
@@ -96,8 +111,10 @@ def foreign_request(environment: Environment, record: str, as_json: str) -> list
         as_json: That of `scontrol --json show job`. Only this tells a default from a request, and it needs Slurm 23.02.
     """
     names = [name for names, sign in OF_A_REQUEST.items() if not re.search(sign, record) for name in names.split()]
-    per_node = ",".join(re.findall(r"TresPerNode=(\S+)", record))
-    if gpu_count(environment.get("SLURM_GPUS_PER_NODE", "")) != gpu_count(gpus_in(per_node)):
+    per_node = gpus_in(field(record, "TresPerNode"))  # it has both --gpus-per-node and --gres
+    given = gpu_count(environment.get("SLURM_GPUS_PER_NODE", ""))
+    held = min(_gpus_of_nodes(record), default=given)
+    if given not in map(gpu_count, [per_node, *per_node.split(",")]) or given > held:
         names.append("GPUS_PER_NODE")
     if "per_task" in environment.get("SLURM_TRES_BIND", "") and "TresBind=" not in record:
         names.append("TRES_BIND")

@@ -90,7 +90,10 @@ def test_a_sweep_on_more_nodes_than_the_job_has_is_refused(slurm):
 
 @pytest.mark.parametrize(
     "env",
-    [{"CC": "no-such-compiler"}, pytest.param({"LAUNCH": "mpirun", "RANKS": "2 3"}, marks=pytest.mark.soak)],
+    [
+        {"CC": "no-such-compiler"},
+        pytest.param({"LAUNCH": "mpirun --bind-to none", "RANKS": "2 3"}, marks=pytest.mark.soak),
+    ],
     ids=["srun", "mpirun"],
 )
 @pytest.mark.soak

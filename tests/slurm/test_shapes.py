@@ -9,7 +9,12 @@ from centres import centre
 
 pytestmark = pytest.mark.limit(600)
 
-PARTITIONS = ["PartitionName=normal Nodes=ALL Default=YES", "PartitionName=gpu Nodes=ALL DefCpuPerGPU=2"]
+SETTINGS = [
+    "SelectTypeParameters=CR_Core_Memory",
+    "DefMemPerCPU=500",
+    "PartitionName=normal Nodes=ALL Default=YES",
+    "PartitionName=gpu Nodes=ALL DefCpuPerGPU=2",
+]
 REPORT = """
 import json, os, socket, sys, hpcdist
 gpu = None
@@ -35,7 +40,7 @@ SHAPES = [
     ("--nodes=3 --gres=gpu:2 --cpus-per-gpu=1", [2, 2, 2], 1, 2, ""),
     ("--nodes=2 --gres=gpu:2 --cpus-per-task=2", [2, 2], 1, 2, "the ranks divide them"),
     ("--nodes=2 --gres=gpu:2 --ntasks=4", [2, 2], 1, 2, ""),
-    ("--nodes=2 --gres=gpu:1 --exclusive", [1, 1], 2, 1, "GPUs are idle"),
+    ("--nodes=2 --gres=gpu:1 --exclusive", [1, 1], 2, 1, "give sbatch --gres=gpu:2"),
     ("--nodes=2 --gres=gpu:1 --partition=gpu", [1, 1], 2, 1, ""),
     ("--nodes=2 --gres=gpu:2 --ntasks-per-node=1 --cpus-per-task=2", [1, 1], 2, 1, "GPUs are idle"),
     ("--nodes=2 --gres=gpu:2 --cpus-per-gpu=1 --hint=nomultithread", [1, 1], 2, 1, "with --hint"),
@@ -46,6 +51,7 @@ SHAPES = [
     ("--ntasks=4 --gpus-per-task=1 --cpus-per-task=1 --gpu-bind=none", [2, 2], 1, 2, ""),
     ("--nodes=3 --gpus=6 --cpus-per-gpu=1", [2, 2, 2], 1, 2, ""),
     ("--gpus=3 --cpus-per-gpu=1", [1, 2], 1, 2, ""),
+    ("--gpus=3 --exclusive", [2, 2], 1, 2, ""),
     ("--nodes=2 --gpus=4 --ntasks-per-gpu=1", [2, 2], 1, 2, ""),
 ]
 IN_CI = {
@@ -64,7 +70,7 @@ def cases():
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with centre(tmp_path_factory.mktemp("shapes"), nodes=3, settings=PARTITIONS) as started:
+    with centre(tmp_path_factory.mktemp("shapes"), nodes=3, settings=SETTINGS) as started:
         (started.folder / "report.py").write_text(REPORT)
         started.variables["HPCDIST_CUDA_AWARE"] = "0"
         yield started

@@ -75,12 +75,13 @@ def _host_of_each_rank(job: BatchJob, shape: Shape) -> str:
 
 def _gpu_options(job: BatchJob, shape: Shape, is_partial: bool) -> list[str]:
     """Return the job's request for GPUs as srun's options, with a total reduced to the share of the step's hosts."""
-    options = {"gpus": job.gpus, "gpus-per-task": job.gpus_per_task}
+    kind = job.gpus.rstrip("0123456789")  # up to the count of the last type
+    total = max(gpu_count(job.gpus), sum(map(min, gpus_of(job), shape.counts)))  # an exclusive job may hold more
+    options = {"gpus": job.gpus and f"{kind}{total - gpu_count(kind)}", "gpus-per-task": job.gpus_per_task}
     if job.gres:
         per_node = os.environ.get("SLURM_GPUS_PER_NODE")  # srun reads it, and a second request would replace it
         options |= {"gpus-per-node": per_node} if per_node else {"gres": job.gres}
     if job.gpus and is_partial:
-        kind = job.gpus.rstrip("0123456789")
         each = gpu_count(job.gpus_per_task) * shape.per_node or min(gpus_of(job))
         options |= {"gpus": f"{kind}{each * len(shape.counts)}", "gpus-per-node": f"{kind}{each}", "gres": ""}
     if job.tasks_per_gpu and not {"SLURM_GPU_BIND", "SLURM_TRES_BIND"} & os.environ.keys():
@@ -100,6 +101,8 @@ def _srun_options(launcher: Sequence[str], job: BatchJob, shape: Shape, hosts: S
         options += [f"--ntasks-per-node={shape.per_node}"] if shape.per_node else []
     options.append(f"--ntasks={sum(shape.counts)}")
     options += [] if has(launcher, SETS_CORES) else [f"--cpus-per-task={shape.cores}"]
+    if "SLURM_MEM_PER_CPU" in os.environ and not has(launcher, re.compile("--mem(?!-bind).*")):
+        options.append("--mem=0")  # all of the job's, also if the ranks leave cores idle
     return [*options, "--overcommit"] if shape.is_overcommitted else options
 
 

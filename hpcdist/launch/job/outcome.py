@@ -69,9 +69,8 @@ def judge(request: Request, ending: Ending, has_lost_node: Callable[[], bool]) -
     if verdict.requeues and may_requeue:
         verdict = _unless_idle(request, ending, verdict)
     elif verdict.code and request.is_trainer:
-        advice = (
-            f"to continue from a checkpoint, if there is one, submit again with OUT={shlex.quote(str(request.out))}"
-        )
+        out = shlex.quote(str(request.out))
+        advice = f"to continue from a checkpoint, if there is one, submit again with OUT={out}"
         verdict = Verdict(verdict.code, f"{verdict.message}; {advice}")
     else:
         verdict = verdict._replace(requeues=False)

@@ -160,7 +160,7 @@ def _with_restarts(request: Request, shape: Shape) -> tuple[Shape, options.Setti
     kept = 0 if job.tasks_per_node else record.ranks_to_keep(file)
     per_host = job.tasks_per_node or kept or max(1, min(shape.counts))
     if set(shape.counts) != {per_host}:
-        why = f"as before in {file}" if kept else "the same on each"
+        why = f"as before in {file}" if kept else f"and not {sum(shape.counts)}, to match the smallest node"
         shape = with_counts(job, [per_host] * job.nodes, why)._replace(threads=shape.threads)
     return on_first_nodes(shape, hosts), options.settings_from(
         hosts * per_host,

@@ -80,9 +80,9 @@ def warnings_about(shape: Shape, job: BatchJob) -> Iterator[str]:
     """Yield what the ranks leave idle on their nodes, or have to share."""
     gpus = (job.gpus_of_nodes or gpus_of(job))[: len(shape.counts)]
     if (idle := sum(gpus) - sum(map(min, gpus_of(job), shape.counts))) > 0:
-        remedy = f"--ntasks-per-node={max(gpus)}" if any(gpus_of(job)) else f"--gres=gpu:{max(gpus)}"
+        remedy = f"--ntasks-per-node={max(gpus)}" if max(gpus_of(job)) == max(gpus) else f"--gres=gpu:{max(gpus)}"
         if job.has_hint and job.tasks == job.nodes and not job.tasks_per_node:
-            remedy += ", because with --hint or --threads-per-core it asks for one task per node by itself"
+            remedy += ", because with --hint, SLURM_HINT or --threads-per-core it asks for one task per node by itself"
         yield f"{idle} of {sum(gpus)} GPUs are idle, unless a rank uses several; give sbatch {remedy}"
     given = os.environ.get("OMP_NUM_THREADS", "")
     busy = min(shape.cores, max(shape.threads, int(given) if given.isdecimal() else 0))
@@ -90,6 +90,7 @@ def warnings_about(shape: Shape, job: BatchJob) -> Iterator[str]:
     if shape.is_overcommitted:
         yield "a node has fewer cores than ranks, so they share cores; ask for more, as with --cpus-per-gpu"
     elif (idle := cpus - sum(shape.counts) * math.ceil(busy / threads_per_core()) * threads_per_core()) > 0:
-        yield f"{idle} of {cpus} cores are idle; to use them, raise --cpus-per-task or --ntasks-per-node"
+        uneven = f"the nodes have {min(job.cpus)} to {max(job.cpus)}, so give --nodes and --ntasks-per-node"
+        yield f"{idle} of {cpus} cores are idle; {uneven if len(set(job.cpus)) > 1 else 'raise --cpus-per-task'}"
     elif shape.cores < job.cpus_per_task:
         yield "Slurm has allocated --cpus-per-task for fewer tasks, so the ranks divide them; use --cpus-per-gpu"

@@ -12,7 +12,7 @@ from hpcdist.launch.job import launchers
 from hpcdist.launch.job.command_line import command_line
 from hpcdist.launch.job.launchers import Library
 from hpcdist.launch.job.request import Request
-from hpcdist.launch.job.shape import on_first_nodes, shape_of
+from hpcdist.launch.job.shape import on_first_nodes, shape_of, warnings_about
 from hpcdist.util import launcher_variables, locality
 from hpcdist.util.locality import PciDevice
 
@@ -76,6 +76,14 @@ def test_a_part_of_the_nodes_gets_its_share_of_the_gpus(nodes, hosts):
     job = job_with("GPUS=h100:8")
     command = command_line(["srun"], job, on_first_nodes(shape_of(job), nodes), False, hosts)
     assert {"--nodes=1", "--ntasks=4", "--cpus-per-task=4", "--gpus=h100:4", "--gpus-per-node=h100:4"} <= {*command}
+
+
+def test_uneven_cores_are_named_and_cost_no_memory(monkeypatch):
+    monkeypatch.setenv("SLURM_MEM_PER_CPU", "1900")
+    job = job_with("NTASKS=8 CPUS_PER_TASK=8 GPUS_ON_NODE=4 JOB_CPUS_PER_NODE=56,8")
+    [warning] = warnings_about(shape_of(job), job)
+    assert warning.endswith("the nodes have 8 to 56, so give --nodes and --ntasks-per-node")
+    assert "--mem=0" in command_line(["srun"], job, shape_of(job), False)
 
 
 def test_requested_tasks_keep_the_cores_of_a_whole_node_and_one_thread():

@@ -78,3 +78,15 @@ def test_a_requeue_is_left_to_slurm_only_if_that_is_certain(version, kind, of_pa
     settings = f"MaxBatchRequeue = 5\nPreemptMode = REQUEUE\nPreemptType = preempt/{kind}\nSLURM_VERSION = {version}"
     answer = f"JobId=7 BatchFlag={count}\n{settings}\nPartitionName=p PreemptMode={of_partition}\nQOSMode={of_qos}\n"
     assert slurm.requeues_by_itself(answer) == expected
+
+
+def test_a_shells_small_step_does_not_shrink_the_job(monkeypatch):
+    record = RECORD.replace("NumTasks=3 CPUs/Task=1", "NumTasks=12 CPUs/Task=8").replace("N:B:S:C=0", "N:B:S:C=4")
+    step = " ".join(f"SLURM_{name}=1" for name in ("STEP_NUM_TASKS", "NTASKS", "TASKS_PER_NODE", "CPUS_PER_TASK"))
+    job = own_job(monkeypatch, f"SLURM_JOB_ID=7 {step}", record, as_json="")
+    assert (job.tasks, job.tasks_per_node, job.cpus_per_task, job.gpus_per_node) == (12, 4, 8, 4)
+
+
+def test_the_gpus_of_a_scripts_header_count_beside_gres(monkeypatch):
+    own_job(monkeypatch, f"{OWN} SLURM_GPUS_PER_NODE=4", RECORD.replace("gres/gpu:4", "gres/gpu:4,gres/gpu:2"))
+    assert "SLURM_GPUS_PER_NODE" in os.environ
