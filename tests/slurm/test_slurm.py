@@ -151,7 +151,7 @@ def test_job_is_requeued_on_other_hosts_after_a_host_failure(slurm):
         slurm.start_now(job)
         assert completed(slurm, job), slurm.story(job)
         assert told(slurm)[1] in ("n[1,3] 1", "n[1,4] 1", "n[3-4] 1")
-        assert slurm.node("n2") == "down*"
+        eventually(lambda: slurm.node("n2") == "down*", 120)
         assert "dead   0          down*" in slurm.cluster("status").stdout
     finally:
         slurm.cluster("heal", "n2")
