@@ -26,6 +26,7 @@ BANDWIDTH_BOUND, LATENCY_BOUND = 0.3, 0.1  # share of the transfer in the expect
 SLOW_LATENCY = 5.0  # healthy machines of one kind differ by up to this factor in latency
 SLOW_NETWORK = 10.0  # the same for NCCL on an unknown network: a hop on EFA takes about ten times InfiniBand's time
 SAME_RATE = 1.15  # a table has the rate of another algorithm or design if their times are within this factor
+UNMEASURED = ("gb300", "h20")  # presets on whose networks a healthy machine may be much faster than the model
 MOST_WARNINGS = 2
 NOTABLE_LATENCY = 1.5
 CLIFF = 4.0  # a size is an outlier if a larger one is this many times faster
@@ -183,6 +184,8 @@ def _bandwidth(found: Analysis, machine: Machine, given: Given, tolerance: Toler
             )
         elif curve.nccl and point.seconds > expected.seconds + expected.transfer:
             found.doubt(too_small)  # a high latency and half of the bandwidth explain this time equally well
+        elif machine.preset in UNMEASURED and machine.uses_network:
+            found.doubt(f"the network of {machine.preset} has only nominal rates; compare with a healthy machine's log")
         elif expected.limit == nccl.PEER_CHANNELS:
             found.remarks.append("NCCL gives one peer too few channels to fill a NIC; test the NICs with all_gather")
         elif point.seconds * tolerance.transfer < expected.seconds:

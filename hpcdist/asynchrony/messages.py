@@ -86,6 +86,10 @@ class Line(NamedTuple):
     text: str
 
 
+class Notice(Line):
+    """A line for the user, and not for the decision log."""
+
+
 class Snapshot(NamedTuple):
     """A copy of one parameter partition's state, sent to the first server rank for evaluation and checkpointing.
 

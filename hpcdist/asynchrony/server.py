@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from hpcdist.asynchrony.decisions import Decider, Decision, UpdateId
 from hpcdist.asynchrony.log import line_of, line_of_rank, line_of_steps
 from hpcdist.asynchrony.merge import Arrival
-from hpcdist.asynchrony.messages import Complete, Join, Leave, Line, Snapshot, Stop, Update
+from hpcdist.asynchrony.messages import Complete, Join, Leave, Line, Notice, Snapshot, Stop, Update
 from hpcdist.asynchrony.shard import Shard
 
 Send = Callable[[int, Any], None]
@@ -128,16 +128,19 @@ class Server:
         self._others -= news
         self._spares = [rank for rank in self._spares if rank not in news]
         for rank in sorted(news):
-            self._replace([worker for worker, its in self._ranks.items() if its == rank])
+            self._replace(rank, [worker for worker, its in self._ranks.items() if its == rank])
         if not (self._others or self.complete):
             self.error = "all workers were lost; restart with --resume auto"
 
-    def _replace(self, workers: Sequence[int]) -> None:
+    def _replace(self, lost: int, workers: Sequence[int]) -> None:
         """Remove failed workers and, if a spare rank is available, start the same number of new workers on it."""
         for worker in workers:
             del self._ranks[worker]
             for _, decider in self.shards.values():
                 decider.lose(worker)
+        if workers and not self.complete:
+            effect = f"rank {self._spares[0]} replaces it" if self._spares else "training continues without it"
+            self._recorder.take(Notice(f"warning: rank {lost} is lost; {effect}"))
         if workers and self._spares and not self.complete:
             rank = self._spares.pop(0)
             for _ in workers:

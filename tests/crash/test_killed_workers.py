@@ -36,3 +36,9 @@ def test_run_can_resume_after_all_workers_are_killed(tmp_path):
     code, said, _ = trained(tmp_path, 3, {}, *options, "--resume", "auto")
     assert "complete after" in said
     assert "resumed from" in said
+
+
+@pytest.mark.long
+def test_a_lost_worker_is_named_once(tmp_path):
+    code, said, _ = trained(tmp_path, 3, {2: 30}, "--preset", "ssp", "--epochs", "8")
+    assert (code, said.count("warning: rank 2 is lost; training continues without it")) == (0, 1), said

@@ -10,7 +10,7 @@ from mpi4py import MPI
 
 from hpcdist.asynchrony.fragment import StepStats
 from hpcdist.asynchrony.local_steps import LocalSteps
-from hpcdist.asynchrony.messages import Line
+from hpcdist.asynchrony.messages import Notice
 from hpcdist.asynchrony.server import Send
 from hpcdist.data.dataset import DataError, Dataset
 from hpcdist.data.prefetch import Request
@@ -19,10 +19,6 @@ from hpcdist.train.settings.config import Config
 from hpcdist.train.step.bad_samples import Suspects, find_suspects
 from hpcdist.train.step.health import GradientProbe, LossTrend
 from hpcdist.util.user_code import describe_failure
-
-
-class ModelWarning(Line):
-    """A line for the user, and not for the decision log."""
 
 
 class GuardedSteps(LocalSteps):
@@ -42,7 +38,7 @@ class GuardedSteps(LocalSteps):
         self._position = worker, step
         stats = super().learn(worker, step, seen, moves)
         for warning in self._model.warnings[self._sent_warnings :]:
-            self._send(0, ModelWarning(warning))
+            self._send(0, Notice(warning))
             self._sent_warnings += 1
         return stats
 
@@ -57,7 +53,7 @@ class GuardedSteps(LocalSteps):
         if not has_finite_loss or self._probe.finds_non_finite(self.gradient):
             suspects = self._suspects()
             if suspects.are_bad and not counts:
-                self._send(0, ModelWarning(f"warning: a step is skipped, because {suspects.text}"))
+                self._send(0, Notice(f"warning: a step is skipped, because {suspects.text}"))
             if counts and (suspects.are_bad or self._trend.is_stable):  # otherwise the server reports divergence
                 raise DataError(f"the {'gradient' if has_finite_loss else 'loss'} is not finite: {suspects.text}")
         self._trend.add(loss)

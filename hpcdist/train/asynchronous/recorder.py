@@ -15,10 +15,9 @@ from typing import Any
 
 import numpy as np
 
-from hpcdist.asynchrony.messages import Line, Snapshot, Update
+from hpcdist.asynchrony.messages import Line, Notice, Snapshot, Update
 from hpcdist.errors import AgreedError, DivergedError
 from hpcdist.mpi.collective_errors import Failure
-from hpcdist.train.asynchronous.guarded_steps import ModelWarning
 from hpcdist.train.asynchronous.merged import MergedModel
 from hpcdist.train.output import progress
 from hpcdist.train.output.log import Row
@@ -87,7 +86,7 @@ class RunRecorder:
 
     def take(self, message: Line | Snapshot) -> None:
         """Append a line to the decision log, or take a snapshot, after which a checkpoint or evaluation may be due."""
-        if isinstance(message, ModelWarning):
+        if isinstance(message, Notice):
             if message.text not in self._warnings:
                 self._warnings.add(message.text)
                 self._reporter.note(message.text)

@@ -56,6 +56,8 @@ def setting_warnings(config: Config, total: int, samples: int, messages: bool = 
         yield f"--momentum {config.momentum:g} has no effect on --optimizer sgd; use --optimizer momentum"
     if config.largest_batch and config.policy not in (*GROWTHS, NOISE_SCALE_POLICY):
         yield f"--largest-batch has no effect, because --lr-schedule {config.policy} does not grow the batch"
+    if config.policy in GROWTHS or (config.policy == NOISE_SCALE_POLICY and ranks > 1):
+        yield from _growth_warnings(config, samples, ranks)
     if config.servers != Config.servers and not config.preset:
         yield f"--servers {config.servers} has no effect without --preset"
     if config.schedule != Config.schedule and config.pp == 1:
@@ -71,6 +73,22 @@ def setting_warnings(config: Config, total: int, samples: int, messages: bool = 
         yield f"--batch {config.batch} exceeds the training set of {samples} samples: each step uses all {samples}"
     if config.selection and config.algorithm != AUTO:
         yield f"--selection {config.selection} has no effect, because --algorithm {config.algorithm} is set"
+
+
+def _growth_warnings(config: Config, samples: int, ranks: int) -> Iterator[str]:
+    """Warn that the passes grow with the batch, because their number is fixed."""
+    policy = config.policy_for(samples)
+    largest = min(samples, policy.at(policy.warmup, policy.samples, noise=math.inf).batch)
+    if config.reproducible:
+        option, count, shares = "--micro-batches", config.micro_batches, 1
+    else:
+        option, count, shares = "--accumulate", config.parts, max(1, ranks // config.pp - config.shadow)
+    first, last = (math.ceil(batch / (shares * count)) for batch in (config.batch, largest))
+    if last > first:
+        yield (
+            f"warning: --lr-schedule {config.policy} will need more memory: a pass grows from {first} to at most "
+            f"{last} samples; {option} {math.ceil(largest / (shares * first))} bounds it by {first}"
+        )
 
 
 def learning_rate_jump_warnings(

@@ -222,3 +222,9 @@ def test_a_collapse_at_the_largest_size_is_not_blamed_on_small_sizes(run):
     _, (found,) = run(with_rows(healthy, slow, lambda _, size: size == 1 << 33))
     assert found["verdict"] == "undecided"
     assert "only 8 GiB is that slow" in found["findings"][0]
+
+
+@pytest.mark.parametrize(("rate", "verdict"), [(340, "undecided"), (100, "not normal")])
+def test_nominal_rates_do_not_show_that_a_network_is_normal(run, rate, verdict):
+    _, (found,) = run(nccl_log(128, rate, 60, gpu="NVIDIA GB300", per_host=4), "--topology gb300")
+    assert found["verdict"] == verdict

@@ -90,3 +90,27 @@ def test_batch_size_follows_the_noise_scale_up_to_the_maximum() -> None:
     found = {noise: policy.at(9, 90, noise)[:2] for noise in (np.nan, 9.0, 59.7, 60.0, 285.0, 960.0, np.inf)}
     assert [batch for _, batch in found.values()] == [10, 10, 10, 20, 80, 80, 80]
     assert [rate for rate, _ in found.values()] == pytest.approx([0.5, 0.5, 0.5, 0.5, 0.5, 0.25, 0.008])
+
+
+# The factors of the rate at 0, 25, 50, 80 and 95 % of the run, worked out from each schedule's definition.
+FACTORS = {
+    "constant": [1, 1, 1, 1, 1],
+    "steps": [1, 1, 0.1, 0.01, 0.01],
+    "cosine": [1, 0.853553, 0.5, 0.0954915, 0.00615583],
+    "polynomial": [1, 0.5625, 0.25, 0.04, 0.0025],
+    "triangular": [0.1, 0.1, 0.1, 0.46, 0.46],
+    "one-cycle": [0.1, 0.6, 0.9, 0.3, 0.01],
+    "grow-batch": [1, 1, 1, 0.16, 0.16],
+    "seesaw": [1, 1, 0.707107, 0.353553, 0.0246233],
+    "noise-scale": [1, 1, 1, 1, 0.5],
+}
+BATCHES = {"grow-batch": [1, 1, 10, 16, 16], "seesaw": [1, 1, 2, 8, 16], "noise-scale": [1, 1, 2, 16, 16]}
+
+
+@pytest.mark.parametrize("name", POLICIES)
+def test_each_schedule_has_the_values_of_its_definition(name):
+    policy = Policy(name, 2.0, batch=1, samples=110, warmup=10, most=16)
+    points = zip([0, 25, 50, 80, 95], [1, 5, 6, 48, 192], strict=True)
+    found = [policy.at(10 + percent, 10 + percent, noise) for percent, noise in points]
+    assert [step.rate / 2 for step in found] == pytest.approx(FACTORS[name], rel=1e-5)
+    assert [step.batch for step in found] == BATCHES.get(name, [1] * 5)

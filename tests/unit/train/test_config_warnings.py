@@ -44,7 +44,8 @@ def test_segment_size_without_messages_produces_a_warning():
 def test_noise_scale_schedule_on_one_rank_produces_a_warning():
     (note,) = setting_warnings(replace(USUAL, policy="noise-scale"), 100, 320, ranks=1)
     assert "--lr-schedule noise-scale has no effect on one rank" in note
-    assert not [*setting_warnings(replace(USUAL, policy="noise-scale"), 100, 320)]
+    (note,) = setting_warnings(replace(USUAL, policy="noise-scale"), 100, 320)
+    assert "more memory" in note
 
 
 def test_ordinary_settings_produce_no_warning():
@@ -61,3 +62,18 @@ def test_learning_rate_jump_on_resume_produces_a_warning():
     assert "--epochs (2 -> 20)" in note
     assert not [*learning_rate_jump_warnings(replace(USUAL, epochs=2), stored, 18, 18 * 32, 320)]
     assert not [*learning_rate_jump_warnings(replace(USUAL, epochs=20), stored, 20, 20 * 32, 320)]  # run had finished
+
+
+@pytest.mark.parametrize(
+    ("settings", "said"),
+    [
+        ({"policy": "grow-batch"}, "from 16 to at most 256 samples; --accumulate 16 bounds it by 16"),
+        ({"policy": "seesaw", "largest_batch": 100, "accumulate": 2}, "from 8 to at most 16 samples; --accumulate 4 "),
+        ({"policy": "noise-scale"}, "from 16 to at most 256 samples"),
+        ({"policy": "seesaw", "reproducible": True}, "from 4 to at most 64 samples; --micro-batches 128 "),
+    ],
+)
+def test_a_growing_batch_warns_of_its_largest_pass(settings, said):
+    (note,) = setting_warnings(replace(USUAL, **settings), 100, 3200)
+    assert "more memory" in note
+    assert said in note
