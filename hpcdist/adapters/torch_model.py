@@ -7,7 +7,7 @@ the vectors are CuPy arrays, and the host does not wait for the GPU during the p
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import compress
 from operator import attrgetter, is_, ne
@@ -50,7 +50,7 @@ def _shared_array(tensor: Tensor) -> np.ndarray:
 
 
 class TorchLayer(Layer):
-    """One part of a module, as a layer of a pipeline stage.
+    """Consecutive parts of a module, as a layer of a pipeline stage with one autograd graph.
 
     Args:
         module: The part.
@@ -64,17 +64,20 @@ class TorchLayer(Layer):
         super().__init__({name: tuple(as_real(each.detach()).shape) for name, each in self.trained.items()})
         parts = (*module.parameters(), *module.buffers(), *module.modules())
         self.untrained = [name for each in parts if (name := names.get(id(each))) and name not in self.trained]
+        self.frozen_size = sum(weight.numel() for weight in module.parameters() if not weight.requires_grad)
         self._formats = {name: layout for name, each in self.trained.items() if (layout := memory_format_of(each))}
         self._has_script = any(isinstance(part, torch.jit.ScriptModule) for part in module.modules())
         self._arrays: list[Any] = [None] * len(self.trained)  # the weights of the last pass
         self._addresses: list[int] = []  # of those arrays
 
-    def accept(self, x: np.ndarray, dtype: np.dtype) -> np.ndarray:
-        """Return the only input of the module."""
+    def accept(self, x: np.ndarray, dtype: np.dtype) -> Any:
+        """Return the only input of the module as an array, or within a `Call` if it is to get no gradient."""
         if not len(x):
             return NO_SAMPLES
         call = self._model.feeder(x)
-        return to_array(*call.args, *call.kwargs.values())
+        (value,) = *call.args, *call.kwargs.values()
+        # A reentrant checkpoint computes its weights' gradients only if its input needs one.
+        return to_array(value) if isinstance(value, Tensor) and self.trained else call._replace(args=(value,))
 
     @contextmanager
     def bound(self, weights: Arrays, dtype: torch.dtype = torch.float32) -> Iterator[None]:
@@ -118,38 +121,40 @@ class TorchLayer(Layer):
         parameters = self.trained.values()
         return [*zip(map(Tensor.data_ptr, parameters), map(attrgetter("_version"), parameters), strict=True)]
 
-    def forward(self, weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, SavedActivations]:
+    def forward(self, weights: Arrays, x: Any) -> tuple[Any, SavedActivations]:
         """Run the module, and return its output and its autograd graph."""
-        if x.shape == NO_SAMPLES.shape:
+        from hpcdist.adapters.torch_stage import StagePass, is_tensor_tuple  # only a pipeline needs that module
+
+        def run(inputs: Any) -> Any:
+            result = self.module(x.args[0] if isinstance(x, Call) else inputs)
+            return result if is_tensor_tuple(result) else output_of(result)
+
+        if _is_empty(x):
             return x, None
-        given = to_tensor(x)
-        given.requires_grad_(given.is_floating_point() or given.is_complex())
         with self.bound(weights):
-            y = output_of(self.module(given.clone()))  # the module may work in place
-        return to_array(y), (given, y)
+            passed = StagePass(run, () if isinstance(x, Call) else x)
+        return passed.output(), passed
 
     def by_input(
-        self, weights: Arrays, kept: SavedActivations, delta: np.ndarray, wanted: bool = True
-    ) -> tuple[np.ndarray, Intermediates]:
+        self, weights: Arrays, kept: SavedActivations, delta: Any, wanted: bool = True
+    ) -> tuple[Any, Intermediates]:
         """Return the input gradient, and the weight gradients, which autograd computes in the same call."""
-        from hpcdist.adapters.torch_stage import gradients_of  # only a pipeline needs that module
-
-        if kept is None or delta.shape == NO_SAMPLES.shape:
+        if kept is None or _is_empty(delta):
             return NO_SAMPLES, {}
-        given, y = kept
-        self._model.parameter_check.inspect(graph_of(y))
-        inputs = {"": given} if wanted and given.requires_grad else {}
-        leaves = self.trained | inputs if y.requires_grad else {}
+        self._model.parameter_check.inspect(graph_of(*kept.outputs))
         with unfrozen(self.trained.values()):  # a later micro-batch may have frozen them
-            found = dict(zip(leaves, gradients_of(y, to_tensor(delta).to(y.dtype), [*leaves.values()]), strict=True))
-        by_given = found.pop("", None)
-        return NO_SAMPLES if by_given is None else to_array(by_given), found
+            by_input, by_weights = kept.backward(delta, [*self.trained.values()], wanted)
+        return by_input, dict(zip(self.trained, by_weights, strict=True))
 
     def by_weights(self, kept: SavedActivations, owed: Intermediates, gradients: Arrays, ready: NameCallback) -> None:
-        """Write the weight gradients that `by_input` computed."""
-        for name in self.trained:
-            self._model.write_gradient(name, gradients[name], owed.get(name))
+        """Write or add the weight gradients that `by_input` computed."""
+        for name in reversed(self.trained):
+            self._model.write_gradient(name, gradients[name], owed.pop(name, None), self.accumulates)
             ready(name)
+
+
+def _is_empty(values: Any) -> bool:
+    return not isinstance(values, tuple) and values.shape == NO_SAMPLES.shape
 
 
 class TorchModel(Model):
@@ -204,6 +209,7 @@ class TorchModel(Model):
             if parameter.requires_grad and id(parameter) not in stored:  # a state_dict() of the user's own
                 keys[key] = parameter
         names = {id(each): key for key, each in reversed((keys | self._stateful).items())}  # the first of tied ones
+        self._names = names
         self._whole = TorchLayer(module, names, self)
         self._hooks = GradientHooks(self._whole.trained)
         self.parameter_check = ParameterCheck(module, self._whole.trained.values(), criterion.function)
@@ -250,6 +256,12 @@ class TorchModel(Model):
             cast(TorchLayer, layer).module.to(self.device)
         state = self.module.state_dict(keep_vars=True)
         self._view_untrained({name: state[name] for name in (*self._frozen, *self._buffers)})
+
+    def fused(self, layers: Sequence[Layer]) -> Sequence[Layer]:
+        """Return one layer that runs the modules of all `layers`."""
+        stage = TorchLayer(nn.Sequential(*(cast(TorchLayer, layer).module for layer in layers)), self._names, self)
+        stage.accumulates = True
+        return [stage]
 
     def keep_views(self, *flats: np.ndarray) -> None:
         """See `Model.keep_views`. Their tensors are kept too. The first vector has the parameters."""

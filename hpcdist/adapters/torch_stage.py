@@ -3,20 +3,70 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Mapping, Sequence
+import inspect
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 from xxhash import xxh3_64_hexdigest
 
-from hpcdist.adapters.arrays import to_numpy, to_tensor
+from hpcdist.adapters.arrays import to_array, to_numpy, to_tensor
 from hpcdist.adapters.torch_watching import graph_of, has_checkpoint
 
+Tensors = Tensor | tuple[Tensor, ...]
+
 OUTPUT_FIELDS = ("logits", "last_hidden_state")  # of Hugging Face's output objects, in order of preference
+NO_GRADIENT = np.empty(0, np.float32)  # is sent back for an input such as a mask
+
+
+def is_tensor_tuple(value: object) -> bool:
+    """Return whether `value` is a plain tuple of tensors, which a stage can pass to the next."""
+    return type(value) is tuple and bool(value) and all(isinstance(item, Tensor) for item in value)
+
+
+def _items(values: Any) -> tuple[Any, ...]:
+    return values if isinstance(values, tuple) else (values,)
+
+
+def _like(values: Any, items: Iterable[Any]) -> Any:
+    return tuple(items) if isinstance(values, tuple) else next(iter(items))
+
+
+class StagePass:
+    """The forward pass of one micro-batch through a stage, as one autograd graph.
+
+    Args:
+        module: Takes and returns a tensor or a tuple of tensors.
+        x: Its input, as an array or a tuple of arrays.
+    """
+
+    def __init__(self, module: Callable[[Any], Any], x: Any) -> None:
+        self._x = x
+        self._inputs = [*map(to_tensor, _items(x))]
+        for tensor in self._inputs:
+            tensor.requires_grad_(tensor.is_floating_point() or tensor.is_complex())
+        self._y = module(_like(x, map(Tensor.clone, self._inputs)))  # the module may start with an in-place operation
+        self.outputs: tuple[Tensor, ...] = _items(self._y)
+
+    def output(self, convert: Callable[[Tensor], NDArray] = to_array) -> Any:
+        """Return a copy of the module's result, as an array or a tuple of arrays."""
+        return _like(self._y, map(convert, self.outputs))
+
+    def backward(self, delta: Any, weights: Sequence[Tensor], by_input: bool = True) -> tuple[Any, Sequence[Any]]:
+        """Return the gradient of the input as arrays, and that of each weight or None, given the output's `delta`."""
+        pairs = zip(self.outputs, _items(delta), strict=True)
+        used = [(y, slope) for y, slope in pairs if y.requires_grad and slope.shape != NO_GRADIENT.shape]
+        inputs = [tensor for tensor in self._inputs if by_input and tensor.requires_grad]
+        leaves = [*weights, *inputs] if used else []
+        slopes = tuple(to_tensor(slope).to(y.dtype) for y, slope in used)
+        gradients = dict(zip(leaves, gradients_of(tuple(y for y, _ in used), slopes, leaves), strict=True))
+        arrays = (NO_GRADIENT if slope is None else to_array(slope) for slope in map(gradients.get, self._inputs))
+        return _like(self._x, arrays), [*map(gradients.get, weights)]
 
 
 class TorchStage:
@@ -27,11 +77,13 @@ class TorchStage:
     gradients.
 
     Args:
-        module: A module on the CPU that takes one tensor.
+        module: A module on the CPU that takes one tensor or a tuple of tensors. It gets the items of a tuple as
+            separate arguments if its `forward` takes as many.
         tied: The parameters that other stages use too, under names that those stages also use. The pipeline sums their
             gradients. If None, the pipeline refuses stages that seem to share a parameter.
-        output: Picks the tensor for the next stage from the module's result. The default takes `logits` or
-            `last_hidden_state` from a Hugging Face output object, and otherwise the only tensor in the result.
+        output: Picks the tensor, or the tuple of tensors, for the next stage from the module's result. The default
+            takes a tuple of several tensors whole, `logits` or `last_hidden_state` from a Hugging Face output object,
+            and otherwise the only tensor in the result.
     """
 
     def __init__(
@@ -39,18 +91,18 @@ class TorchStage:
         module: torch.nn.Module,
         *,
         tied: Mapping[str, torch.nn.Parameter] | None = None,
-        output: Callable[[Any], Tensor] | None = None,
+        output: Callable[[Any], Any] | None = None,
     ) -> None:
         from hpcdist.parallel.pipeline.stage import TiedWeight
 
-        self.module, self._output, self._has_declared_ties = module, output or main_output, tied is not None
+        self.module, self._output, self._has_declared_ties = module, output or _passed_on, tied is not None
         self.tied = {
             name: TiedWeight(
                 tuple(each.shape), each.data_ptr(), partial(_take_gradient, each), partial(_add_array, each)
             )
             for name, each in (tied or {}).items()
         }
-        self._passed: dict[int, tuple[Tensor, Tensor]] = {}
+        self._passed: dict[int, tuple[Any, StagePass]] = {}
         self._gradients: dict[int, list[tuple[Tensor, Tensor | None]]] = {}
 
     def undeclared_ties(self) -> dict[str, str]:
@@ -68,25 +120,26 @@ class TorchStage:
         found = ((name, each) for name, each in self.module.named_parameters() if id(each) in shared)
         return {xxh3_64_hexdigest(to_numpy(each).tobytes()): name for name, each in found if each.requires_grad}
 
-    def forward(self, number: int, x: NDArray) -> NDArray:
+    def forward(self, number: int, x: Any) -> Any:
         """Run the module on micro-batch `number`, keep the autograd graph and return the output."""
-        given = to_tensor(x)
-        given.requires_grad_(given.is_floating_point() or given.is_complex())
-        y = self._output(self.module(given.clone()))  # the module may start with an in-place operation
-        self._passed[number] = given, y
-        return to_numpy(y)
+        passed = StagePass(self._call, x)
+        self._passed[number] = x, passed
+        return passed.output(to_numpy)
 
-    def by_input(self, number: int, delta: NDArray) -> NDArray:
+    def _call(self, x: Any) -> Any:
+        is_unpacked = isinstance(x, tuple) and _takes(self.module.forward, x)
+        return self._output(self.module(*x) if is_unpacked else self.module(x))
+
+    def by_input(self, number: int, delta: Any) -> Any:
         """Backpropagate the output gradient `delta` of micro-batch `number` and return the input gradient.
 
         The weight gradients are computed too. They are stored until `by_weights` adds them to each `.grad`.
         """
-        given, y = self._passed.pop(number)
-        wanted = [each for each in (given, *self.module.parameters()) if each.requires_grad and y.requires_grad]
-        found = list(zip(wanted, gradients_of(y, to_tensor(delta).to(y.dtype), wanted), strict=True))
-        by_given = found.pop(0)[1] if found and wanted[0] is given else None
-        self._gradients[number] = found
-        return to_numpy(torch.zeros_like(given) if by_given is None else by_given)
+        x, passed = self._passed.pop(number)
+        weights = [parameter for parameter in self.module.parameters() if parameter.requires_grad]
+        by_input, by_weights = passed.backward(delta, weights)
+        self._gradients[number] = [*zip(weights, by_weights, strict=True)]
+        return np.zeros_like(x) if by_input is NO_GRADIENT else by_input  # the stage before may be of another kind
 
     def by_weights(self, number: int) -> None:
         """Add the weight gradients from the backward pass of micro-batch `number` to each parameter's `.grad`."""
@@ -97,6 +150,18 @@ class TorchStage:
     def forget(self, number: int) -> None:
         """Drop the autograd graph of micro-batch `number`, which will have no backward pass."""
         del self._passed[number]
+
+
+def _takes(forward: Callable[..., Any], arguments: tuple[Tensor, ...]) -> bool:
+    try:
+        inspect.signature(forward).bind(*arguments)
+    except (TypeError, ValueError):
+        return False
+    return True
+
+
+def _passed_on(result: Any) -> Any:
+    return result if is_tensor_tuple(result) and len(result) > 1 else main_output(result)
 
 
 def main_output(result: Any) -> Tensor:
@@ -113,7 +178,7 @@ def main_output(result: Any) -> Tensor:
     return tensors[0]
 
 
-def gradients_of(y: Tensor, slope: Tensor, wanted: Sequence[Tensor]) -> Sequence[Tensor | None]:
+def gradients_of(y: Tensors, slope: Tensors, wanted: Sequence[Tensor]) -> Sequence[Tensor | None]:
     """Return the gradients of the leaves `wanted`, and leave their `.grad` as it is."""
     if not wanted:
         return ()
@@ -123,23 +188,25 @@ def gradients_of(y: Tensor, slope: Tensor, wanted: Sequence[Tensor]) -> Sequence
     try:
         for each in wanted:
             each.grad = None
-        y.backward(slope)
+        torch.autograd.backward(y, slope)
         return [each.grad for each in wanted]
     finally:
         for each, gradient in zip(wanted, earlier, strict=True):
             each.grad = gradient
 
 
-def has_reentrant_checkpoint(y: Tensor) -> bool:
+def has_reentrant_checkpoint(y: Tensors) -> bool:
     """Return whether the autograd graph of `y` has a checkpoint that runs a nested backward pass."""
-    return has_checkpoint(graph_of(y))
+    return has_checkpoint(graph_of(*_items(y)))
 
 
 def _add_gradient(parameter: Tensor, gradient: Tensor) -> None:
     if parameter.grad is None:  # autograd may return a view, or one tensor for several parameters
         parameter.grad = gradient.clone() if gradient.is_sparse else torch.empty_like(parameter).copy_(gradient)
+    elif parameter.grad.is_sparse:
+        parameter.grad = gradient + parameter.grad
     else:
-        parameter.grad = gradient + parameter.grad if parameter.grad.is_sparse else parameter.grad + gradient
+        parameter.grad += gradient
 
 
 def _take_gradient(parameter: Tensor) -> NDArray:

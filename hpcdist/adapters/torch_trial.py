@@ -326,21 +326,21 @@ class Trial:
     def _pipeline_obstacle(self) -> str:
         parts = parts_of(self._module)
         if len(parts) == 1:
-            return "the module is not a plain nn.Sequential of several modules"
+            return "the module is not a plain nn.Sequential of several modules; jobscripts/torch_llama.py makes one"
         if self._differentiates:
             return "it takes derivatives in its forward pass"
         call = self._feeder(*self._data.read(self._split, self._indices))
-        values: Any = [*call.args, *call.kwargs.values()]
-        if len(values) != 1 or not isinstance(values := values[0], Tensor):
-            return "the module's input is not one tensor"
+        (values,) = *call.args, *call.kwargs.values()
         for part in parts:
             try:
                 with torch.no_grad():
                     values = part(values)
             except Exception as error:
                 return f"its {type(part).__name__} fails on its own: {error}"
-            if not isinstance(values, Tensor):
+            items = values if type(values) is tuple and values and part is not parts[-1] else [values]
+            if not all(isinstance(item, Tensor) for item in items):
                 is_last = part is parts[-1] and self._criterion.name in ("auto", *BUILT_IN)
                 if not (is_last and sum(isinstance(each, Tensor) for each in tree_leaves(values)) == 1):
-                    return f"its {type(part).__name__} returns a {type(values).__name__} and not one tensor"
+                    wanted = "one tensor" if part is parts[-1] else "one tensor, or a plain tuple of only tensors"
+                    return f"its {type(part).__name__} returns a {type(values).__name__} and not {wanted}"
         return ""

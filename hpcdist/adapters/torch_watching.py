@@ -14,10 +14,10 @@ from torch.utils.hooks import RemovableHandle
 from hpcdist.models.layers import NameCallback
 
 
-def graph_of(y: Tensor) -> set[Any]:
-    """Return the nodes of the autograd graph of `y`."""
+def graph_of(*outputs: Tensor) -> set[Any]:
+    """Return the nodes of the autograd graph of `outputs`."""
     graph = set()
-    pending = [y.grad_fn]
+    pending = [y.grad_fn for y in outputs]
     while pending:
         if (node := pending.pop()) is not None and node not in graph:
             graph.add(node)

@@ -31,7 +31,8 @@ OUTLINE_FORMAT = 2  # an outline without a number has format 1, which has only t
 FIRST_KEYS = frozenset({"dict", "list", "tuple", "value", "array", "whole", "torch"})
 TYPE_KEYS = frozenset({"format", "type", "fields", "maxlen", "on", "order"})  # a value's form, and not its content
 PLAIN_VALUES = (bool, int, float, str, type(None))
-OPTIONAL_ENTRIES = ("assigned learning rate", "missed steps")  # known by name too, since `np.copy` drops `ZeroIfAbsent`
+# These are known by name too, since `np.copy` drops `ZeroIfAbsent`.
+OPTIONAL_ENTRIES = ("assigned learning rate", "missed steps", "decay with momentum")
 
 Pending = Callable[[], Any]  # returns a restored value, once the arrays have been read
 

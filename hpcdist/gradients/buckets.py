@@ -78,7 +78,7 @@ class BucketOrder:
         self._comm = comm
         self._allreduce = allreduce
         self._keys = [bucket.layers[0].number for bucket in buckets]  # the same on all ranks that hold a bucket
-        self._key_count = 1 + max(comm.allgather(max(self._keys)))
+        self._key_count = 1 + max(comm.allgather(max(self._keys, default=0)))
         self.reductions = [*range(len(buckets))]
         self.gathers = self.reductions[::-1]
         self.is_as_declared = True

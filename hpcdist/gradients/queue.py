@@ -47,7 +47,7 @@ class BucketQueue:
 
     def __init__(self, plans: Sequence[Plan], watch: Watch | None, waits_in_engine: bool) -> None:
         self._topologies = {tuple(plan.topology) for plan in plans}
-        self._device = plans[0].accelerator
+        self._device = plans[0].accelerator if plans else None
         self._spins = bool(self._device) and plans[0].bound.spins
         self._watch = watch
         self._waits_in_engine = waits_in_engine

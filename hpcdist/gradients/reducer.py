@@ -107,7 +107,7 @@ class Reducer:
             method is uncompressed_reducer
             and all(bucket_comm is comm for bucket_comm in self.comms)
             and device is None
-            and len(set(plans[0].topology)) == 1
+            and any(len(set(plan.topology)) == 1 for plan in plans[:1])
         )
         self._queue = BucketQueue(plans, watch, self._waits_in_order)
         # Nothing overlaps with the last bucket, and a blocking run of a plan takes less Python.

@@ -29,6 +29,8 @@ class Layer(ABC):
 
     shapes: dict[str, Shape]
     untrained: Collection[str] = ()  # names of the model's buffers and frozen parameters that the layer uses
+    frozen_size = 0  # the number of elements of those parameters
+    accumulates = False  # whether `by_weights` adds to the gradients, and `by_input` takes a gradient of any dtype
 
     def __init__(self, shapes: dict[str, Shape] | None = None) -> None:
         self.shapes = shapes or {}

@@ -298,6 +298,10 @@ class Model(Chain):
     def hold(self, layers: Iterable[Layer]) -> None:
         """Note that this rank runs only `layers`, before it first does."""
 
+    def fused(self, layers: Sequence[Layer]) -> Sequence[Layer]:
+        """Return the layers that run in place of the consecutive `layers` of a pipeline stage."""
+        return layers
+
     def batch_on(self, device: Device, x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return a batch in the form in which the passes on `device` take it."""
         return device.put(x), device.put(y)

@@ -109,6 +109,7 @@ class Optimizer(ABC):
         self._is_exact = exact
         self.parameters = parameters
         self.weight_decay = weight_decay
+        self.decay_factor = 1.0  # multiplies the decay in the update, but not in a trust ratio
         self._sum_over_shards = total
         gpu = on or kernels_for(parameters)
         lanes = update.LANES if gpu else 1
@@ -184,7 +185,7 @@ class Optimizer(ABC):
             self._missed += self._is_left_out
         by_group = []
         for is_plain, missed in self._selection.kinds:
-            decay = 0.0 if is_plain else self.weight_decay
+            decay = 0.0 if is_plain else self.weight_decay * self.decay_factor
             by_group.append(self._coefficients(rate, decay, momentum, count - missed))
         return tuple(by_group)
 

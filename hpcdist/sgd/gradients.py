@@ -98,7 +98,7 @@ class Gradients:
     @property
     def in_shared_memory(self) -> bool:
         """Whether `local` is in shared memory."""
-        return bool(self.node) or self.plans[0].in_shared_memory
+        return bool(self.node) or any(plan.in_shared_memory for plan in self.plans[:1])
 
     @property
     def own_ranges(self) -> list[Range]:
@@ -242,7 +242,9 @@ class CompressedGradients(Gradients):
             self._codec_buffer = np.zeros_like(self._mean, shape=count)
             self._padder = packing.Bucket([self._mean[layer.start : layer.stop] for layer in partition.layers])
         super().__init__(partition, local, plans, None, watch)
-        self.applies_momentum = self.reducer.bucket_reducers[0].applies_momentum
+        self.applies_momentum = any(bucket.applies_momentum for bucket in self.reducer.bucket_reducers)
+        if not partition.holds_all:  # a rank with only frozen layers has no buckets
+            self.applies_momentum = any(partition.comm.allgather(self.applies_momentum))
         if self._mean is not local:  # a step in half precision may overflow
             self.reducer.enable_rollback()
 
@@ -292,7 +294,7 @@ class CompressedGradients(Gradients):
 
     def norms_before_compression(self) -> Array:
         """See `Gradients.norms_before_compression`."""
-        if self.reducer.bucket_reducers[0].norms is None:
+        if not self.applies_momentum:
             return None
         norms = np.zeros_like(self._codec_buffer, shape=len(self._layers))
         for bucket, reducer in zip(self.partition.buckets, self.reducer.bucket_reducers, strict=True):

@@ -49,7 +49,10 @@ class Updater:
         optimizer: Holds the state of the ranges that this rank updates.
         is_sharded: Whether those are only some of the model's parameters.
         defers_layers: Whether a layer of `weights.compute` is up to date only after `wait_for`.
+        corrects_decay: Whether weight decay keeps its momentum under a codec that takes it over, unlike in 0.6.0.
     """
+
+    corrects_decay = True
 
     def __init__(
         self,
@@ -88,6 +91,7 @@ class Updater:
             codec_momentum = self.optimizer.momentum if momentum is None else momentum
             if self.gradients.applies_momentum:
                 self._momentum = 0.0
+                self.optimizer.decay_factor = _velocity_after(step + 1, codec_momentum) if self.corrects_decay else 1.0
         self.gradients.begin(step, codec_momentum, measures_norms)
         self.weights.invalidate()
 
@@ -163,6 +167,11 @@ class Updater:
     def load_state_dict(self, stored: Mapping[str, Any]) -> None:
         """Continue from the entries of `state_dict`."""
         load_entries(self.state_dict(), stored)
+
+
+def _velocity_after(steps: int, momentum: float) -> float:
+    """Return the velocity that a constant gradient of 1 builds up. Weights, and so their decay, change that slowly."""
+    return steps if momentum == 1 else (1 - momentum**steps) / (1 - momentum)
 
 
 def _sum_over_shards(gradients: Gradients, exact: bool) -> Callable[[np.ndarray], np.ndarray]:

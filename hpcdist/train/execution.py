@@ -78,7 +78,8 @@ class Execution:
         names = ", ".join(dict.fromkeys(algorithm for algorithm, _ in plans))
         decided = replace(self, algorithm=names, plans=plans, topology=tuple(over_all_ranks.topology), device=device)
         levels = over_all_ranks.collective.decision.hierarchy
-        is_mesh = any(plan.schedule.size != self.ranks for plan in buckets)  # then other ranks may have other plans
+        # In a mesh, other ranks may have other plans.
+        is_mesh = any(plan is over_all_ranks or plan.schedule.size != self.ranks for plan in buckets)
         if is_mesh or any(has_trait(algorithm, Trait.USES_RACKS) for algorithm, _ in plans):
             decided = replace(decided, racks=self.racks if self.topology and is_mesh else levels.racks)
         if decided.uses_shared_memory:

@@ -19,13 +19,16 @@ from support.released import (
     check_export,
     check_finished,
     check_finishes_on_its_own_nodes,
+    check_recorded,
     check_rerun,
     check_resume,
     copy_files,
     flags,
     hpcdist,
     lines,
+    newest_arrays,
     old_names_allowed,
+    on_ranks,
     printed_score,
     resume,
     run_script,
@@ -178,3 +181,14 @@ def test_a_new_export_keeps_complex_weights(sixth_release):
     new = dict(safetensors.deserialize(Path("new.safetensors").read_bytes()))
     assert new == old
     assert "C64" in {tensor["dtype"] for tensor in new.values()}
+
+
+@pytest.mark.parametrize("run", ["methods/dgc", "methods/pipeline", pytest.param("methods/preset", marks=soak)])
+def test_a_run_keeps_the_arithmetic_that_it_began_with(sixth_release, run):
+    check_resume(run, 2)
+
+
+def test_a_loop_with_dgc_keeps_its_weight_decay_over_two_resumes(sixth_release):
+    for steps in (10, 15):
+        on_ranks(2, f"python methods.py {steps}")
+    check_recorded("methods/loop", 1e-6, **newest_arrays("methods/loop"))

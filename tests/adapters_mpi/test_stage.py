@@ -117,7 +117,35 @@ def test_a_tie_that_is_not_declared_is_refused():
 
 
 def test_an_ambiguous_output_must_be_selected():
-    module, x = Through(lambda layer, x: (layer(x), x)), np.ones((2, 6), np.float32)
+    module, x = Through(lambda layer, x: (layer(x), x, None)), np.ones((2, 6), np.float32)
     with pytest.raises(TypeError, match="returned a tuple with 2; select"):
         TorchStage(module).forward(0, x)
     assert np.array_equal(TorchStage(module, output=lambda result: result[1]).forward(0, x), x)
+
+
+class Masked(nn.Linear):
+    def forward(self, x, mask):
+        return super().forward(x) * mask, mask
+
+
+@pytest.mark.parametrize("schedule", ["1f1b", "dualpipev"])
+def test_stages_pass_tuples_whole_or_as_arguments(schedule):
+    def build():
+        torch.manual_seed(0)
+        whole = Through(lambda layer, pair: (layer(pair[0]), pair[1]))
+        return [whole, *(Masked(6, 6) for _ in range(order.depth - 1))]
+
+    order = make(schedule, SIZE, len(CODES))
+    inputs = [(np.eye(6, dtype=np.float32)[codes], codes[:, None] > 1) for codes in CODES]
+    modules, expected = build(), build()
+    mine = [stage for stage, rank in order.rank_of.items() if rank == RANK]
+    pipeline = Pipeline(COMM, order, {stage: TorchStage(modules[stage]) for stage in mine})
+    pipeline(inputs.__getitem__, lambda number, y: (0.0, y))
+    pipeline.close()
+    for arrays in inputs:
+        values = expected[0](tuple(map(torch.from_numpy, arrays)))
+        for module in expected[1:]:
+            values = module(*values)
+        (values[0].square().sum() / 2).backward()
+    for stage in mine:
+        torch.testing.assert_close(*([each.grad for each in its[stage].parameters()] for its in (modules, expected)))

@@ -241,3 +241,18 @@ def test_mistakes_in_the_loop_raise_on_all_ranks(shared):
     assert len([*batches]) == 1
     with pytest.raises(RuntimeError, match="pass epochs=N"):
         list(sampler)
+
+
+@pytest.mark.parametrize("name", ["momentum", "nesterov", "lars"])
+@pytest.mark.parametrize(("momentum", "steps"), [(0.9, 60), (0.99, 30)])
+def test_weights_decay_as_fast_with_dgc_as_without(name, momentum, steps):
+    def decay(codec):
+        weights = {"w": np.ones((4, 4), np.float32)}
+        with DistributedOptimizer(COMM, weights, name, 0.1, weight_decay=1e-3, momentum=momentum, codec=codec) as sgd:
+            for step in range(steps):
+                sgd.step({"w": np.zeros((4, 4), np.float32)})
+                if step == 3:
+                    sgd.load_state_dict(sgd.state_dict())
+        return 1 - weights["w"].mean()
+
+    assert decay("dgc") == pytest.approx(decay(""), rel=0.1)

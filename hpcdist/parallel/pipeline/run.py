@@ -9,7 +9,9 @@ from contextvars import copy_context
 from dataclasses import replace
 from functools import cached_property, partial
 from time import perf_counter
+from typing import Any
 
+import numpy as np
 import xxhash
 from mpi4py import MPI
 from numpy.typing import NDArray
@@ -33,6 +35,7 @@ from hpcdist.util.backoff import wait_until
 
 Feed = Callable[[int], NDArray]  # micro-batch index -> input
 Loss = Callable[[int, NDArray], tuple[float, NDArray]]  # (micro-batch index, output) -> (loss, its gradient)
+END_OF_TUPLE = np.empty(0)
 
 
 class Pipeline:
@@ -40,8 +43,8 @@ class Pipeline:
 
     Construction and all methods are collective over `comm`.
 
-    Stages may return CuPy arrays. These arrive on the next rank's current GPU. They are sent through host memory,
-    unless MPI is known to be CUDA-aware.
+    Stages may return tuples of arrays, and CuPy arrays. These arrive on the next rank's current GPU. They are sent
+    through host memory, unless MPI is known to be CUDA-aware.
 
     Shapes are sent with the arrays, so micro-batches may differ in length or be empty. Weight gradients are accumulated
     in schedule order, even with dynamic reordering. For all built-in schedules this is micro-batch order, so the
@@ -214,7 +217,7 @@ class Pipeline:
             y = self.stages[stage].forward(
                 number, feed(number) if first else self._take(Action(stage - 1, kind, number))
             )
-            self._gpu = self._gpu or accelerator_of(y)
+            self._gpu = self._gpu or accelerator_of(y[0] if isinstance(y, tuple) else y)
             if self._gpu and not self._direct_gpu:
                 warn_of_staged_messages(self.comm, self._path, "the pipeline's activations")
             if last:
@@ -235,12 +238,22 @@ class Pipeline:
         if (action.stage + 1) % self.order.depth == 0:
             self._take(action)
 
-    def _send(self, action: Action, array: NDArray, stage: int) -> None:
+    def _send(self, action: Action, values: Any, stage: int) -> None:
+        """Send an array under the action's ID. The items of a tuple go ahead under another ID, in their order."""
+        rank, number = self.order.rank_of[stage], self._number[action]
+        if isinstance(values, tuple):
+            for item in values:
+                self._mailbox.send(item, rank, number + len(self._number))
+            values = END_OF_TUPLE
         # In training, a stage waits for its gradients. In evaluation, only a synchronous send holds it back.
-        self._mailbox.send(array, self.order.rank_of[stage], self._number[action], synchronous=self._evaluating)
+        self._mailbox.send(values, rank, number, synchronous=self._evaluating)
 
-    def _take(self, action: Action) -> NDArray:
-        return self._mailbox.take(self._number[action])
+    def _take(self, action: Action) -> Any:
+        last = self._mailbox.take(self._number[action])
+        items = []
+        while self._mailbox.has(number := self._number[action] + len(self._number)):
+            items.append(self._mailbox.take(number))
+        return tuple(items) or last
 
     def close(self) -> None:
         """Free the communicator and the worker thread. Collective; a second call does nothing."""

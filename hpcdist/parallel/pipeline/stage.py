@@ -39,6 +39,8 @@ class Stage(Protocol):
 
     A stage stores the activations that its backward pass needs, keyed by micro-batch index. A stage with tied weights
     also has the attribute `tied`, which maps their names to `TiedWeight` objects.
+
+    An input, an output or a gradient may also be a tuple of arrays.
     """
 
     def forward(self, number: int, x: NDArray) -> NDArray:
@@ -61,7 +63,7 @@ class Layers:
     """A pipeline stage made of consecutive layers of a NumPy model.
 
     Args:
-        layers: The layers. At least one must have parameters.
+        layers: The layers.
         weights: The layers' parameters, keyed by name.
         first: Whether this is the first stage, whose input is the samples and needs no gradient.
         added: Callback invoked with a parameter's name each time a micro-batch is accumulated into its gradient.
@@ -85,13 +87,17 @@ class Layers:
     ) -> None:
         self.layers, self.weights, self._first, self._added = Chain(*layers), weights, first, added
         shapes = {name: weights[name].shape for name in self.layers.shapes}
-        self._dtype = np.result_type(*(each.dtype for each in weights.values()))
+        arrays = [*weights.values()] or [np.empty(0, np.float32)]  # a stage may have only frozen parameters
+        self._dtype = np.result_type(*(array.dtype for array in arrays))
         size = sum(map(math.prod, shapes.values()))
-        self.gradient = np.zeros_like(next(iter(weights.values())), np.result_type(self._dtype, np.float32), shape=size)
+        self.gradient = np.zeros_like(arrays[0], np.result_type(self._dtype, np.float32), shape=size)
         self.gradients = views(self.gradient, shapes)
         if is_on_gpu(self.gradient):  # the layers' own kernels may need aligned gradients
             size = layers_of(shapes, ALIGNMENT)[-1].stop
-        self._one = views(np.empty_like(self.gradient, self._dtype, shape=size), shapes)
+        self._accumulates = all(layer.accumulates for layer in layers)
+        self._one = self.gradients  # receives the gradients of one micro-batch
+        if not self._accumulates:
+            self._one = views(np.empty_like(self.gradient, self._dtype, shape=size), shapes)
         self.tied = {
             name: TiedWeight(each.shape, address_of(weights[name]), partial(_take, each), each.__iadd__)
             for name, each in self.gradients.items()
@@ -108,7 +114,8 @@ class Layers:
 
     def by_input(self, number: int, delta: NDArray) -> NDArray:
         """Return the input gradient of micro-batch `number`, given the gradient `delta` of the stage's output."""
-        delta = delta.astype(self._dtype, copy=False)
+        if not (self._accumulates or isinstance(delta, tuple)):
+            delta = delta.astype(self._dtype, copy=False)
         delta, self._owed[number] = self.layers.by_input(self.weights, self._kept[number], delta, not self._first)
         return delta
 
@@ -117,7 +124,8 @@ class Layers:
         self.layers.by_weights(self._kept.pop(number), self._owed.pop(number), self._one, self._add)
 
     def _add(self, name: str) -> None:
-        self.gradients[name] += self._one[name]
+        if not self._accumulates:
+            self.gradients[name] += self._one[name]
         self._added(name)
 
     def forget(self, number: int) -> None:
@@ -131,13 +139,15 @@ def _take(gradient: NDArray) -> NDArray:
     return taken
 
 
-def cut(layers: Sequence[Layer], stages: int) -> list[slice]:
+def cut(layers: Sequence[Layer], stages: int, legacy: bool = False) -> list[slice]:
     """Partition `layers` into `stages` contiguous slices, minimizing the parameter count of the largest stage.
+
+    Frozen parameters count too, unless `legacy` asks for the stages of 0.6.0.
 
     Raises:
         ValueError: If fewer than `stages` layers have parameters.
     """
-    sizes = [sum(math.prod(shape) for shape in layer.shapes.values()) for layer in layers]
+    sizes = [sum(map(math.prod, layer.shapes.values())) + (0 if legacy else layer.frozen_size) for layer in layers]
     starts = [place for place, size in enumerate(sizes) if size]
     if len(starts) < stages:
         raise ValueError(f"{len(starts)} layers with parameters are too few for {stages} stages; use fewer stages")
@@ -154,14 +164,14 @@ def cut(layers: Sequence[Layer], stages: int) -> list[slice]:
     return [slice(*pair) for pair in pairwise(cuts)]
 
 
-def parts_of(model: Model, order: Order, rank: int) -> dict[int, slice]:
+def parts_of(model: Model, order: Order, rank: int, legacy: bool = False) -> dict[int, slice]:
     """Return the slice of `model.layers` for each stage that the schedule assigns to `rank`."""
-    parts = cut(model.layers, order.depth)
+    parts = cut(model.layers, order.depth, legacy)
     return {stage: parts[stage % order.depth] for stage, owner in sorted(order.rank_of.items()) if owner == rank}
 
 
 def stages_of(
-    model: Model, parameters: NDArray, order: Order, rank: int, added: NameCallback = ignore_name
+    model: Model, parameters: NDArray, order: Order, rank: int, added: NameCallback = ignore_name, legacy: bool = False
 ) -> dict[int, Layers]:
     """Build the stages that a schedule assigns to a rank.
 
@@ -172,6 +182,7 @@ def stages_of(
             gradients of its own micro-batches.
         rank: The pipeline rank.
         added: Callback invoked with a parameter's name each time a micro-batch is accumulated into its gradient.
+        legacy: Whether to cut and run the layers as 0.6.0 did, on which a stored run's dropout masks depend.
 
     Returns:
         The rank's stages, keyed by stage index, as `Pipeline` expects them.
@@ -180,8 +191,8 @@ def stages_of(
         ValueError: If the model has fewer layers with parameters than the schedule has stages.
     """
     found, weights = {}, views(parameters, model.stored_shapes)
-    for stage, part in parts_of(model, order, rank).items():
-        layers = model.layers[part]
+    for stage, part in parts_of(model, order, rank, legacy).items():
+        layers = model.layers[part] if legacy else model.fused(model.layers[part])
         mine = {name: weights[name] for layer in layers for name in layer.shapes}
         found[stage] = Layers(layers, mine, stage % order.depth == 0, added, model.tied)
     return found

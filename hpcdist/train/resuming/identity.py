@@ -22,7 +22,7 @@ IMMUTABLE_SETTINGS = (
     *("preprocess", "label", "task", "validation"),
 )
 # Settings that concern only checkpoints or faults, or that follow the number of ranks or the release.
-INCIDENTAL_SETTINGS = ("keep", "partner_every", "dp", "skip_unreadable", "widen_frozen")
+INCIDENTAL_SETTINGS = ("keep", "partner_every", "dp", "skip_unreadable", "widen_frozen", "legacy_arithmetic")
 
 
 @dataclass(frozen=True)

@@ -38,6 +38,7 @@ from hpcdist.train.settings.config import (
     PREVIOUS,
     Config,
     ConfigError,
+    excluded,
     launch_config,
     without_replaced,
 )
@@ -85,16 +86,17 @@ def file_digests(settings: Mapping[str, Any]) -> dict[str, str]:
 def missing_settings(fallbacks: dict[str, Any], settings: dict[str, Any]) -> dict[str, Any]:
     """Return the `fallbacks` that `settings` leave open, with the values of the run that `--resume auto` continues.
 
-    That run's value counts only if it is not the default. It never names code to run.
+    That run's value counts only if it is not the default. It never names code to run. A fallback that another
+    setting excludes is left out.
     """
     missing = {name: value for name, value in without_replaced(fallbacks, settings).items() if name not in settings}
     launch = launch_config(missing | settings)
     stored = _read_settings(launch) if missing and launch.resume == AUTO else None
-    if stored is None:
-        return missing
     names = {*missing, *(FREQUENCIES if missing.keys() & FREQUENCIES else ())} - {*CODE_SETTINGS, *LAUNCH_SETTINGS}
-    own = {name: value for name, value in stored.items() if name in names and value != getattr(Config, name)}
-    return without_replaced(missing, own) | own
+    own = {name: value for name, value in (stored or {}).items() if name in names and value != getattr(Config, name)}
+    missing = without_replaced(missing, own)
+    yielding = excluded(without_replaced(stored or {}, settings) | missing | own, settings)
+    return {name: value for name, value in missing.items() if name not in yielding} | own
 
 
 def open_requested_checkpoint(path: Path) -> Checkpoint:

@@ -67,7 +67,12 @@ SIZE = ("_bytes", "checkpoint_rate")  # name suffixes of the settings that accep
 # Settings whose flag has another name than their key in config files and checkpoints. The old flags still work.
 RENAMED_FLAGS = {"split": "--shard-optimizer", "policy": "--lr-schedule"}
 # For a run that was stored before a setting existed, the value that describes how that run behaved.
-BEFORE_INTRODUCTION = {"preprocess": NONE, "cast": True, "widen_frozen": True}
+BEFORE_INTRODUCTION = {"preprocess": NONE, "cast": True, "widen_frozen": True, "legacy_arithmetic": True}
+# Stored settings that yield to a flag that excludes them. The others decide what a run learns, so the user must choose.
+YIELDING = (
+    *("schedule", "rebalance_every", "algorithm", "selection", "shadow", "split", "micro_batches", "minimize"),
+    *("checkpoint_layout", "checkpoint_compression", "checkpoint_rate"),
+)
 OPTIONAL_METHODS = ("codec", "preset")  # "none" may be written for their value ""
 BACKGROUND, WAIT = "background", "wait"
 # Settings of one launch. They are not stored in checkpoints and may change on resume.
@@ -378,11 +383,15 @@ class Config:
         "With --shard-optimizer, let the forward pass wait for each weight only when it first uses it. Otherwise it "
         "waits for all weights before it begins. The results are the same.",
     )
+    legacy_arithmetic: bool = setting(
+        False,
+        "Compute --pp and --codec dgc as version 0.6.0 did; see docs/upgrading.md. Runs that it began keep this.",
+    )
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "path", paths.current_name(self.path))
         problems = [f"{flag(name)} must be {rule}, got {getattr(self, name)!r}" for name, rule in _invalid_values(self)]
-        problems += _conflicts(self)
+        problems += [message for _, message in _conflicts(self)]
         if problems:
             raise ConfigError("; ".join(problems))
 
@@ -477,6 +486,8 @@ class Config:
             )
         known = {item.name for item in fields(cls)}
         kept = {name: value for name, value in without_replaced(stored, settings).items() if name in known}
+        for name in excluded(kept, settings).intersection(YIELDING):
+            del kept[name]
         return cls(**{**BEFORE_INTRODUCTION, **kept, **settings})
 
     def to_toml(self) -> str:
@@ -495,6 +506,16 @@ def without_replaced(earlier: dict[str, Any], settings: dict[str, Any]) -> dict[
     if "epochs" in settings:
         replaced.append("steps")
     return {name: value for name, value in earlier.items() if name not in replaced}
+
+
+def excluded(implicit: dict[str, Any], given: dict[str, Any]) -> set[str]:
+    """Return the names of those `implicit` settings that cannot stay if the `given` ones apply too."""
+    unchecked = object.__new__(Config)  # the class has the defaults
+    vars(unchecked).update(implicit | given)
+    names = {name for conflicting, _ in _conflicts(unchecked) for name in conflicting}
+    if given.get("pp") == 1 < implicit.get("pp", 1):
+        names.add("schedule")  # it may need more micro-batches than are left
+    return (names & implicit.keys()) - given.keys()
 
 
 def launch_config(settings: dict[str, Any]) -> Config:
@@ -538,14 +559,15 @@ def _invalid_values(config: Config) -> list[tuple[str, str]]:
     return [(name, invalid[name]) for name in values if name in invalid]
 
 
-def _conflicts(config: Config) -> Iterator[str]:
-    """Yield an error message for each unsupported combination of settings; see docs/feature-combinations.md."""
+def _conflicts(config: Config) -> Iterator[tuple[set[str], str]]:
+    """Yield the settings of each unsupported combination, with a message; see docs/feature-combinations.md."""
     for feature, others, advice in EXCLUSIONS:
         if not feature.is_used_by(config):
             continue
-        conflicting = " or ".join(_as_flag(config, other.setting) for other in others if other.is_used_by(config))
-        if conflicting:
-            yield f"{_as_flag(config, feature.setting)} cannot be combined with {conflicting}: {advice}"
+        if used := [other.setting for other in others if other.is_used_by(config)]:
+            conflicting = " or ".join(_as_flag(config, name) for name in used)
+            message = f"{_as_flag(config, feature.setting)} cannot be combined with {conflicting}: {advice}"
+            yield {feature.setting, *used}, message
     requirements = [
         ("ep", config.model == MOE, f"--model {MOE}", "model"),
         ("rebalance_every", config.ep > 1, "--ep 2 or more", "ep"),
@@ -562,11 +584,12 @@ def _conflicts(config: Config) -> Iterator[str]:
     ]
     for name, satisfied, required, other in requirements:
         if Feature(name).is_used_by(config) and not satisfied:
-            yield f"{_as_flag(config, name)} requires {required}, got {_as_flag(config, other)}"
+            yield {name}, f"{_as_flag(config, name)} requires {required}, got {_as_flag(config, other)}"
     if Feature("micro_batches").is_used_by(config) and not config.reproducible:
-        yield f"{_as_flag(config, 'micro_batches')} requires --reproducible; otherwise use --accumulate"
+        message = f"{_as_flag(config, 'micro_batches')} requires --reproducible; otherwise use --accumulate"
+        yield {"micro_batches"}, message
     if config.rules and not config.preset:
-        yield f"{_as_flag(config, 'rules')} requires --preset"
+        yield {"rules"}, f"{_as_flag(config, 'rules')} requires --preset"
 
 
 def _as_flag(config: Config, name: str) -> str:

@@ -137,7 +137,9 @@ class ModelParallel(DataParallel):
                 " and ".join(f"{KIND_LABELS[kind]}, stage {stage}" for stage, kind, _ in cell), COMPUTES, began
             )
 
-        stages = stages_of(self.model, parameters, self._order, self.mesh.stage, self._added)
+        stages = stages_of(
+            self.model, parameters, self._order, self.mesh.stage, self._added, self.config.legacy_arithmetic
+        )
         if "pipeline" in vars(self):  # the parameters have moved
             self.pipeline.stages = stages
         else:
@@ -192,6 +194,7 @@ class ModelParallel(DataParallel):
 
         def loss_gradient(number: int, output: NDArray) -> Any:
             x, y = batches[number]
+            output = output[0] if isinstance(output, tuple) else output  # the last stage has only one
             *found, delta = self.model.loss_of_output(output, x, y)
             tally = Tally.of([*map(float, found)], len(x))
             results[number] = tally, self.model.metric_arguments(output, x, y) if keep and len(x) else None
@@ -248,4 +251,4 @@ def _own_parts(config: Config, model: Model, order: Order, rank: int) -> dict[in
     if model.pipeline_obstacle:
         raise ConfigError(f"--pp cannot cut {config.model} into stages: {model.pipeline_obstacle}")
     with blaming(f"--pp {config.pp}"):
-        return parts_of(model, order, rank)
+        return parts_of(model, order, rank, config.legacy_arithmetic)

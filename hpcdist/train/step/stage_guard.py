@@ -28,7 +28,7 @@ class StageGuard:
 
     def run(self, action: Callable[..., Any], number: int, *received: NDArray) -> Any:
         """Return the result of `action` for micro-batch `number`, or `FAILED`."""
-        if not (self.is_broken or (received and received[0].shape == FAILED.shape)):
+        if not (self.is_broken or (received and getattr(received[0], "shape", None) == FAILED.shape)):
             try:
                 return action(number, *received)
             except NOT_FROM_USER:

@@ -149,7 +149,7 @@ class Trainer:
         self._partition(execution, local)
         has_shadow = config.shadow and comm.size > 1
         self.control = Control(comm, scalars, tracked, has_shadow, **self._control_options())
-        self.execution = execution.decided(self.gradients.plans, self.control.plan, self.device.kind)
+        self.execution = execution.decided(self.gradients.plans or [self.plan], self.control.plan, self.device.kind)
         self._connect()
         self.failures.connect(self.updater, self.replicas)
         self.rebalancer = _rebalancer(comm, model, config.ep) if config.rebalance_every else None
@@ -367,6 +367,7 @@ class Trainer:
         hyperparameters = {"weight_decay": config.weight_decay, **config.momentum_of_optimizer()}
         make_optimizer = partial(OPTIMIZERS[config.optimizer].make, threads=execution.threads, **hyperparameters)
         self.updater = Updater(self.weights, self.gradients, make_optimizer, config.clip, exact=config.reproducible)
+        self.updater.corrects_decay = not config.legacy_arithmetic
 
     def _control_options(self) -> dict[str, Any]:
         """Return the plan options that add the losses in the order of the gradients, which checkpoints record."""
@@ -429,8 +430,8 @@ class Trainer:
 
     @property
     def plan(self) -> Plan:
-        """The all-reduce plan of the first gradient bucket."""
-        return self.gradients.plans[0]
+        """The all-reduce plan of the first gradient bucket, or of the losses on a rank with only frozen layers."""
+        return next(iter(self.gradients.plans), None) or self.control.plan
 
     @property
     def total_samples(self) -> int:

@@ -14,7 +14,8 @@ from cuda_emulation import counters
 from default_path import automatic_path
 from step_counts import LIMITS, Window, open_after
 from support.delayed_gathers import compare_with_waiting
-from support.training import close, losses, train
+from support.pipelined import CODE
+from support.training import close, losses, own_code, train
 from torch_gpus import SIZE, WORLD, slow, torch, values
 
 from hpcdist.adapters.losses import Criterion
@@ -306,3 +307,21 @@ def test_a_short_last_batch_and_a_resume_leave_no_copy_in_the_pool(shared, monke
 @pytest.mark.mpi(min_size=2)
 def test_forward_pass_overlaps_the_all_gather_and_reads_no_stale_weight(shared):
     assert compare_with_waiting(shared, WORLD, device="cuda", **BASE | {"epochs": 1, "bucket_bytes": 64}) == []
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(
+    ("model", "settings"),
+    [
+        ("masked", {"schedule": "dualpipev"}),
+        pytest.param("fine_tuned", {"clip": 0.1}, marks=sample),
+        ("fine_tuned", {"codec": "dgc:0.5", "optimizer": "lars"}),
+        ("frozen_end", {"split": True, "optimizer": "lamb", "precision": "bfloat16"}),
+    ],
+    ids=str,
+)
+def test_stages_pass_tuples_and_may_be_frozen(shared, model, settings):
+    settings = BASE | own_code(shared, CODE)(model=model) | {"collate": "pad", "batch": 48, "pp": 2, **settings}
+    there = train(shared / "there", device="cuda", **settings)
+    assert close(there, train(shared / "here", **settings), DISCRETE if "precision" in settings else ROUNDING)
+    assert_resumes(shared, there, settings)

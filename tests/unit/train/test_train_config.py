@@ -14,6 +14,7 @@ from hpcdist.device.host import Host
 from hpcdist.device.kinds import KINDS, by_name
 from hpcdist.train.command import choose_device
 from hpcdist.train.output.log import Log, Row, read
+from hpcdist.train.resuming.survey import missing_settings
 from hpcdist.train.settings.config import Config, ConfigError
 from hpcdist.train.settings.config_file import load, parse
 from hpcdist.train.settings.options import options
@@ -195,3 +196,32 @@ def test_a_full_disk_is_told_once_and_by_name(monkeypatch: pytest.MonkeyPatch) -
     with pytest.raises(OSError, match="No space left on device: '/dev/full'"):
         log.sync()
     log.close()
+
+
+@pytest.mark.parametrize(
+    ("stored", "given", "name"),
+    [
+        ({"model": "moe", "ep": 2, "rebalance_every": 5}, {"ep": 1}, "rebalance_every"),
+        ({"model": "moe", "ep": 2, "pp": 2, "schedule": "dualpipev"}, {"pp": 1}, "schedule"),
+        ({"shadow": True}, {"pp": 2}, "shadow"),
+        ({"checkpoint_rate": 100}, {"checkpoint_layout": "collective"}, "checkpoint_rate"),
+    ],
+)
+def test_a_stored_setting_yields_to_a_flag_that_excludes_it(stored, given, name):
+    stored = Config(**stored).lasting()
+    assert Config.after(stored, given).lasting() == stored | given | {name: getattr(Config, name)}
+    assert Config.after(stored, {}).lasting() == stored
+
+
+def test_a_stored_setting_that_decides_the_results_does_not_yield():
+    with pytest.raises(ConfigError, match="--reproducible cannot be combined with --pp 2"):
+        Config.after(Config(reproducible=True).lasting(), {"pp": 2})
+
+
+def test_a_fallback_yields_to_a_given_or_stored_setting_that_excludes_it(tmp_path):
+    fallbacks = {"checkpoint_every": 500, "partner_every": 10}
+    assert missing_settings(fallbacks, {}) == fallbacks
+    assert missing_settings(fallbacks, {"preset": "diloco"}) == {"checkpoint_every": 500}
+    (tmp_path / "config.toml").write_text(Config(preset="diloco").to_toml())
+    (tmp_path / "log.csv").touch()
+    assert missing_settings(fallbacks, {"out": str(tmp_path), "resume": "auto"}) == {"checkpoint_every": 500}

@@ -1,0 +1,54 @@
+"""`hpcdist train --pp` with modules that pass tuples or have frozen stages: it follows one process, and resumes."""
+
+import pytest
+from mpi4py import MPI
+from support.pages import ROOT
+from support.pipelined import CODE
+from support.train_folders import cache, shared
+from support.training import alone, close, own_code, train
+
+__all__ = ["cache", "shared"]  # fixtures
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+SIZE = MPI.COMM_WORLD.size
+SHORT = {"epochs": 2, "batch": 48, "warmup": 0, "learning_rate": 0.02, "collate": "pad"}
+
+
+@pytest.fixture
+def own(shared):
+    settings = own_code(shared, CODE)
+    return lambda model: settings(model=model) | SHORT
+
+
+@pytest.mark.parametrize("schedule", ["1f1b", "dualpipev"])
+@pytest.mark.parametrize("model", ["masked", "fine_tuned", "frozen_end", "complex_boundary"])
+def test_the_losses_are_those_of_one_process(shared, own, model, schedule):
+    assert close(train(shared / "cut", **own(model), pp=SIZE, schedule=schedule), alone(shared, **own(model)), 1e-4)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"split": True, "optimizer": "lamb", "clip": 0.1, "profile": True},
+        {"codec": "dgc:0.1", "optimizer": "lars", "clip": 0.1},
+        {"codec": "powersgd", "precision": "bfloat16"},
+        {"precision": "float16", "checkpoint_layout": "single"},
+    ],
+    ids=str,
+)
+def test_a_rank_with_only_frozen_layers_takes_part_in_every_feature(shared, own, settings):
+    log = train(shared / "whole", **own("fine_tuned"), pp=SIZE, checkpoint_every=2, **settings)
+    resume = str(shared / "whole/checkpoints/step-00000002")
+    assert train(shared / "resumed", **own("fine_tuned"), resume=resume) == log[2:]
+    assert len(log) == 6
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("schedule", ["1f1b", "dualpipev"])
+def test_the_recipe_follows_the_uncut_llama_on_padded_text(shared, schedule):
+    pytest.importorskip("transformers")
+    recipe = ROOT / "jobscripts/torch_llama.py"
+    settings = SHORT | {"data": f"{recipe}:data", "loss": "next_token", "steps": 12}
+    cut = train(shared / "cut", model=f"{recipe}:model", pp=SIZE, schedule=schedule, **settings)
+    assert close(cut, alone(shared, model=f"{recipe}:llama", **settings), 1e-5)
