@@ -6,7 +6,7 @@ import gc
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
@@ -18,7 +18,7 @@ from xxhash import xxh3_64_hexdigest
 from hpcdist.adapters.arrays import to_array, to_numpy, to_tensor
 from hpcdist.adapters.torch_watching import graph_of, has_checkpoint
 
-Tensors = Tensor | tuple[Tensor, ...]
+Tensors: TypeAlias = Tensor | tuple[Tensor, ...]
 
 OUTPUT_FIELDS = ("logits", "last_hidden_state")  # of Hugging Face's output objects, in order of preference
 NO_GRADIENT = np.empty(0, np.float32)  # is sent back for an input such as a mask

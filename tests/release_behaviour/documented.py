@@ -22,7 +22,7 @@ BATCH_ARGUMENTS = {
     "tune": SWEEP,
 }
 # These are no programs, but models for `hpcdist train` that need PyTorch, and mostly large data sets or downloads.
-MODELS = ("torch_lora", "torch_resnet20", "torch_resnet50", "torch_unet")
+MODELS = ("torch_llama", "torch_lora", "torch_resnet20", "torch_resnet50", "torch_unet")
 
 
 def manual(tree):

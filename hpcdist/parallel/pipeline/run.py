@@ -214,7 +214,7 @@ class Pipeline:
         stage, kind, number = action
         if kind == FORWARD:
             first, last = stage % self.order.depth == 0, (stage + 1) % self.order.depth == 0
-            y = self.stages[stage].forward(
+            y: Any = self.stages[stage].forward(
                 number, feed(number) if first else self._take(Action(stage - 1, kind, number))
             )
             self._gpu = self._gpu or accelerator_of(y[0] if isinstance(y, tuple) else y)

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import accumulate, pairwise
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -112,7 +112,7 @@ class Layers:
         y, self._kept[number] = self.layers.forward(self.weights, x)
         return y
 
-    def by_input(self, number: int, delta: NDArray) -> NDArray:
+    def by_input(self, number: int, delta: Any) -> NDArray:
         """Return the input gradient of micro-batch `number`, given the gradient `delta` of the stage's output."""
         if not (self._accumulates or isinstance(delta, tuple)):
             delta = delta.astype(self._dtype, copy=False)

@@ -192,7 +192,7 @@ class ModelParallel(DataParallel):
     ) -> list[tuple[Tally, Any]]:
         results = {}
 
-        def loss_gradient(number: int, output: NDArray) -> Any:
+        def loss_gradient(number: int, output: Any) -> Any:
             x, y = batches[number]
             output = output[0] if isinstance(output, tuple) else output  # the last stage has only one
             *found, delta = self.model.loss_of_output(output, x, y)
