@@ -16,6 +16,8 @@ from hpcdist.schedule.layout import Layout
 
 Range = tuple[int, int]
 
+WHOLE_SHAPE = "_hpcdist_whole_shape"  # an attribute of a PyTorch parameter that is empty on all ranks but one
+
 
 @dataclass(frozen=True)
 class Sharded:

@@ -19,8 +19,10 @@ class Part:
         given: The program's object.
         is_plain: Whether `state` returns the program's own containers, which a restore must fill in place.
         must_be_finite: Whether NaN or an infinity in its arrays means that the run has diverged.
+        has_experts: Whether it is a module with sharded experts, whose other parameters must be the same on all ranks.
     """
 
+    has_experts = False
     is_plain = False
     must_be_finite = True
 

@@ -129,6 +129,7 @@ class RunStore(Store):
         differs = np.array([contents.whole.get(name) != checksum for name, checksum in first.items()], np.uint8)
         comm.Allreduce(MPI.IN_PLACE, differs, MPI.BOR)
         differing = [name for name, flag in zip(first, differs, strict=True) if flag]
+        self._warn_of_drift(differing)
         arrays = {name: contents.arrays[name] for name, flag in zip(first, differs, strict=True) if not flag}
         arrays = {name: _contiguous_on_gpu(array) for name, array in arrays.items()}
         arrays |= {name: array for name, array in contents.arrays.items() if name not in contents.whole}
@@ -149,6 +150,14 @@ class RunStore(Store):
                 self._warn(
                     f"the part {part} still has its initial values. If the loop assigns new arrays to a variable, they "
                     "are not saved; assign them to the entries of the dict that Run was given"
+                )
+
+    def _warn_of_drift(self, differing: Collection[str]) -> None:
+        for name, part in self._parts.items():
+            if part.has_experts and not all(part.can_copy(path[len(name) + 1 :]) for path in _below(name, differing)):
+                self._warn(
+                    f"the ranks' weights in {name} have drifted apart; with sharded experts, wrap the model in DDP, "
+                    "clip with hpcdist.adapters.torch_experts.clip_grad_norm_, and use no GradScaler"
                 )
 
     def _own_arrays(self, arrays: Mapping[str, Any]) -> dict[str, Shard]:

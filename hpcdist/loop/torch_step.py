@@ -15,8 +15,10 @@ from torch.utils.hooks import unserializable_hook
 from hpcdist.checkpoint import nested
 from hpcdist.checkpoint.finite import memory_of
 from hpcdist.checkpoint.layout import ArrayEntry
+from hpcdist.checkpoint.shards import WHOLE_SHAPE
+from hpcdist.checkpoint.state_dicts import inner
 from hpcdist.loop.parts import Part
-from hpcdist.loop.torch_parts import Module, is_sharded, parameters_of
+from hpcdist.loop.torch_parts import Module, is_sharded, parameters_of, stored_like
 
 APPLIED = "_hpcdist_applied"  # an attribute of a gradient: its version when an optimizer last used it
 BUCKETS = "rebuilt_per_bucket_param_indices"  # in DDP's logging data
@@ -123,8 +125,9 @@ class StepState(Part):
             if gradient._base is not None:
                 views.append(name)
             if not gradient.is_sparse:
-                is_pending = not is_applied and (is_sharded(gradient) or gradient.any())
-                gradients[name] = gradient if is_pending else ZEROS
+                is_partial = is_sharded(gradient) or hasattr(parameter, WHOLE_SHAPE)  # all ranks must decide alike
+                is_pending = not is_applied and (is_partial or gradient.any())
+                gradients[name] = stored_like(parameter, gradient) if is_pending else ZEROS
             elif not is_applied and gradient._nnz():
                 self._warn(f"the sparse gradient of {name} has not been applied yet, and a resume loses it")
         return {
@@ -139,7 +142,7 @@ class StepState(Part):
     def destination(self, entries: Mapping[str, ArrayEntry]) -> Any:
         """See `Part`."""
         pending = {name: parameter for name, parameter in self._parameters().items() if f"gradients/{name}" in entries}
-        return {"gradients": {name: torch.empty_like(parameter) for name, parameter in pending.items()}}
+        return {"gradients": {name: stored_like(weight, torch.empty_like(weight)) for name, weight in pending.items()}}
 
     def load(self, state: Any) -> None:
         """See `Part`. Collective over DDP's groups."""
@@ -151,7 +154,7 @@ class StepState(Part):
             self._restore_buckets(ddp, buckets, views)
             ddp.require_forward_param_sync = broadcasts
         for name, parameter in parameters.items():
-            gradient = state["gradients"].get(name)
+            gradient = inner(state["gradients"].get(name))
             if isinstance(gradient, str):
                 gradient = torch.zeros_like(parameter)
             view = self._bucket_views.get(parameter) if parameter in views else None
@@ -216,7 +219,7 @@ class StepState(Part):
             return
         optimized = {parameter for optimizer in self.optimizers.values() for parameter in parameters_of(optimizer)}
         wrappers = (each for each in given if not isinstance(each, torch.optim.lr_scheduler.LRScheduler))
-        known = {id(inner) for each in wrappers for inner in (each, *getattr(each, "__dict__", {}).values())}
+        known = {id(member) for each in wrappers for member in (each, *getattr(each, "__dict__", {}).values())}
         for optimizer in self._stepped:
             has_state = any(optimizer.state.values()) or "initial_lr" in optimizer.param_groups[0]
             if has_state and id(optimizer) not in known:

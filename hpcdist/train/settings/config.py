@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 AUTO, NONE = "auto", "none"
 CHECKPOINTS = "checkpoints"  # default checkpoint directory, inside the output directory
 MOE = "moe"  # the mixture-of-experts model, the only one that supports expert parallelism
+OWN_EXPERTS = " (in a loop of your own, use hpcdist.adapters.torch_experts.ShardedExperts)"
 NAMES = (*MODELS, MOE)
 # `parallel.pipeline.schedules.NAMES`, which runs without a pipeline do not import.
 SCHEDULES = (
@@ -569,7 +570,7 @@ def _conflicts(config: Config) -> Iterator[tuple[set[str], str]]:
             message = f"{_as_flag(config, feature.setting)} cannot be combined with {conflicting}: {advice}"
             yield {feature.setting, *used}, message
     requirements = [
-        ("ep", config.model == MOE, f"--model {MOE}", "model"),
+        ("ep", config.model == MOE, f"--model {MOE}{OWN_EXPERTS if names_code(config.model) else ''}", "model"),
         ("rebalance_every", config.ep > 1, "--ep 2 or more", "ep"),
         ("loss", names_code(config.model), "a PyTorch model (--model FILE.py:FUNCTION)", "model"),
         ("collate", names_code(config.data), "--data FILE.py:FUNCTION", "data"),

@@ -1,0 +1,140 @@
+"""A PyTorch layer whose experts are sharded across the ranks, for use beside DistributedDataParallel."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+from mpi4py import MPI
+from torch import Tensor, nn
+from torch.autograd.function import once_differentiable
+
+from hpcdist.adapters.arrays import to_tensor
+from hpcdist.checkpoint.shards import WHOLE_SHAPE
+from hpcdist.device.foreign import as_array
+from hpcdist.errors import ArgumentError
+from hpcdist.mpi.collective_errors import agree_on
+from hpcdist.mpi.world import guard
+from hpcdist.parallel.experts.dispatch import Batch, Dispatcher
+
+__all__ = ["ShardedExperts", "clip_grad_norm_", "exclude_from_ddp"]
+
+
+class ShardedExperts(nn.Module):
+    """The experts of one mixture-of-experts layer. The constructor, the call and its backward pass are collective.
+
+    The parameters of other ranks' experts become empty, so that a model and its optimizer have the same entries on any
+    number of ranks. Gradients are those of the mean of the ranks' losses, as with DDP, and zero for an idle expert.
+
+    Args:
+        experts: All experts, on every rank. Each maps [tokens, width] to the same shape, and has no buffers in its
+            state dict.
+        comm: All training ranks. Default: MPI.COMM_WORLD.
+
+    Attributes:
+        mine: The numbers of this rank's experts.
+
+    Raises:
+        ArgumentError: If the experts have buffers or share a parameter, or the ranks differ in their number.
+    """
+
+    def __init__(self, experts: Iterable[nn.Module], comm: MPI.Intracomm | None = None) -> None:
+        super().__init__()
+        self._comm = comm = comm or MPI.COMM_WORLD
+        guard(comm)
+        self._experts = [*experts]
+        count = len(self._experts)
+        agree_on(comm, {"the number of experts": count}, ArgumentError)
+        self.mine = range(count * comm.rank // comm.size, count * (comm.rank + 1) // comm.size)
+        self._dispatchers: dict[tuple[int, torch.dtype], Dispatcher] = {}
+        for number, expert in enumerate(self._experts):
+            self.add_module(str(number), expert)  # the keys of an nn.ModuleList
+            if not all(isinstance(entry, nn.Parameter) for entry in expert.state_dict(keep_vars=True).values()):
+                raise ArgumentError(f"expert {number} has buffers or extra state; only parameters can be sharded")
+            for name, parameter in expert.named_parameters():
+                if hasattr(parameter, WHOLE_SHAPE):
+                    raise ArgumentError(f"expert {number} shares {name} with another; apply shared layers outside")
+                setattr(parameter, WHOLE_SHAPE, tuple(parameter.shape))
+                parameter.data = parameter.data.contiguous() if number in self.mine else parameter.new_empty(0)
+
+    def forward(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
+        """Return the weighted sum of each token's experts.
+
+        Args:
+            x: This rank's tokens, [..., width]. There may be none.
+            chosen: The experts of each token, [..., top_k].
+            weights: Their weights, [..., top_k]. They are applied in float32.
+        """
+        tokens = x.flatten(0, -2)
+        weights = weights.flatten(0, -2).float()
+        if (key := (x.shape[-1], x.dtype)) not in self._dispatchers:
+            self._dispatchers[key] = Dispatcher(self._comm, len(self._experts), x.shape[-1], _array(tokens).dtype)
+        batch = self._dispatchers[key].route(_array(chosen.flatten(0, -2)), _array(weights))
+        inputs = _Dispatch.apply(batch, self._comm.size, tokens)
+        parts = zip(self.mine, inputs.split([part.stop - part.start for _, part in batch.by_expert()]), strict=True)
+        outputs = [self._experts[number](rows.clone()).to(x.dtype) for number, rows in parts if len(rows)]
+        # The empty slice and the parameters keep every rank in the backward pass, even one without any token.
+        combined = _Combine.apply(
+            batch, self._comm.size, torch.cat([inputs[:0], *outputs]), weights, *self.parameters()
+        )
+        return combined.view(x.shape)
+
+
+def _array(tensor: Tensor) -> Any:
+    return as_array(tensor.detach().contiguous())
+
+
+class _Dispatch(torch.autograd.Function):
+    @staticmethod
+    def forward(context: Any, batch: Batch, ranks: int, tokens: Tensor) -> Tensor:
+        context.batch, context.ranks = batch, ranks
+        return to_tensor(batch.dispatch(_array(tokens)))
+
+    @staticmethod
+    @once_differentiable
+    def backward(context: Any, slopes: Tensor) -> tuple[Tensor | None, ...]:
+        # DDP averages the gradients of the layers before, so this undoes the division in `_Combine`.
+        return None, None, to_tensor(context.batch.combine(_array(slopes), weighted=False)) * context.ranks
+
+
+class _Combine(torch.autograd.Function):
+    @staticmethod
+    def forward(context: Any, batch: Batch, ranks: int, outputs: Tensor, weights: Tensor, *trained: Tensor) -> Tensor:
+        context.batch, context.ranks, context.trained = batch, ranks, trained
+        context.save_for_backward(outputs)
+        return to_tensor(batch.combine(_array(outputs)))
+
+    @staticmethod
+    @once_differentiable
+    def backward(context: Any, slope: Tensor) -> tuple[Tensor | None, ...]:
+        batch, (outputs,) = context.batch, context.saved_tensors
+        slopes = to_tensor(batch.dispatch(_array(slope)))
+        by_weights = to_tensor(batch.weight_gradient(_array((slopes.float() * outputs).sum(1).float())))
+        factors = to_tensor(batch.weights / context.ranks).to(slopes.device)
+        zeros = (parameter.new_zeros(()).expand_as(parameter) for parameter in context.trained)
+        return None, None, slopes * factors[:, None], by_weights, *zeros
+
+
+def exclude_from_ddp(model: nn.Module) -> nn.Module:
+    """Make DistributedDataParallel leave the sharded experts of `model` alone, and return `model` for wrapping."""
+    names = [
+        name for name, parameter in model.named_parameters(remove_duplicate=False) if hasattr(parameter, WHOLE_SHAPE)
+    ]
+    earlier = getattr(model, "_ddp_params_and_buffers_to_ignore", ())
+    nn.parallel.DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, [*earlier, *names])
+    return model
+
+
+def clip_grad_norm_(parameters: Iterable[Tensor], max_norm: float, comm: MPI.Intracomm | None = None) -> float:
+    """Clip gradients by the norm of the whole model, and return it. Collective."""
+    comm = comm or MPI.COMM_WORLD
+    gradients = {parameter: parameter.grad for parameter in parameters if parameter.grad is not None}
+    counted = (
+        gradient for parameter, gradient in gradients.items() if comm.rank == 0 or hasattr(parameter, WHOLE_SHAPE)
+    )
+    norm: float = comm.allreduce(float(sum(gradient.float().square().sum() for gradient in counted))) ** 0.5
+    if norm > max_norm:
+        for gradient in gradients.values():
+            gradient.mul_(max_norm / norm)
+    return norm

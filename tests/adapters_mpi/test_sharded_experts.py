@@ -1,0 +1,101 @@
+"""`ShardedExperts` beside DDP follows one process, and resumes through `Run` on other numbers of ranks."""
+
+from contextlib import nullcontext
+
+import pytest
+import torch
+import torch.distributed as dist
+from click.testing import CliRunner
+from support.mixture import loss_of, mixture
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
+from torch_models import COMM, RANK, SIZE
+
+import hpcdist
+from hpcdist.adapters.torch_experts import ShardedExperts, clip_grad_norm_, exclude_from_ddp
+from hpcdist.cli.main import main
+
+pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("world")]
+
+
+def assert_own_are_close(own, whole, tolerance=2e-5):
+    for part, expected in zip(own, whole, strict=True):
+        if part.numel():
+            torch.testing.assert_close(part, expected, rtol=tolerance, atol=tolerance)
+
+
+@pytest.mark.parametrize("way", ["plain", "a rank without tokens", "checkpoint", "autocast", "bfloat16"])
+def test_the_gradients_are_those_of_one_process(way):
+    lines = 1 if "without" in way else 12
+    is_half = way in ("autocast", "bfloat16")
+    dtype = torch.bfloat16 if way == "bfloat16" else torch.float32
+    model, whole = (mixture(comm, (3,) if is_half else (5, 3)).to(dtype) for comm in (COMM, None))
+    if way == "checkpoint":
+        model[1].forward = lambda x, forward=model[1].forward: checkpoint(forward, x, use_reentrant=False)
+    ddp = DistributedDataParallel(exclude_from_ddp(model))
+    with torch.autocast("cpu") if way == "autocast" else nullcontext():
+        losses = loss_of(ddp, 0, RANK, SIZE, lines), loss_of(whole, 0, lines=lines)
+    for loss in losses:
+        loss.backward()
+    gradients = ([parameter.grad for parameter in each.parameters()] for each in (model, whole))
+    assert_own_are_close(*gradients, 1e-2 if is_half else 2e-6)
+    held = sum(parameter.numel() for parameter in model[1].experts.parameters())
+    assert COMM.allreduce(held) == sum(parameter.numel() for parameter in whole[1].experts.parameters())
+
+
+def train(comm, group, folder, epochs, clip=clip_grad_norm_):
+    """Accumulate two batches for each step, so that an epoch of three ends with pending gradients."""
+    model = mixture(comm)
+    ddp = DistributedDataParallel(exclude_from_ddp(model), process_group=group)
+    optimizer = torch.optim.AdamW(ddp.parameters(), 0.01, eps=1e-4)
+    run = hpcdist.Run(folder, comm=comm, model=ddp, optimizer=optimizer)
+    for epoch in run.epochs(epochs):
+        for _, step in run.enumerate(range(3 * epoch, 3 * epoch + 3)):
+            loss_of(ddp, step, comm.rank, comm.size).backward()
+            if step % 2:
+                clip(ddp.parameters(), 0.5, comm)
+                optimizer.step()
+                optimizer.zero_grad()
+    return model
+
+
+def test_a_run_resumes_bit_for_bit(shared_folder):
+    train(COMM, None, shared_folder / "cut", 1)
+    assert_own_are_close(*(train(COMM, None, shared_folder / name, 2).parameters() for name in ("cut", "whole")), 0)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_run_resumes_on_half_of_the_ranks_and_back_and_exports_the_plain_model(shared_folder):
+    whole = mixture(None)
+    optimizer = torch.optim.AdamW(whole.parameters(), 0.01, eps=1e-4)
+    for step in range(0, 12, 2):
+        optimizer.zero_grad()
+        (loss_of(whole, step) + loss_of(whole, step + 1)).backward()
+        assert nn.utils.clip_grad_norm_(whole.parameters(), 0.5) > 0.5
+        optimizer.step()
+    half, group = COMM.Split(RANK < SIZE // 2), dist.new_group([*range(SIZE // 2)])
+    train(COMM, None, shared_folder, 1)
+    if RANK < SIZE // 2:
+        train(half, group, shared_folder, 3)
+    COMM.Barrier()
+    assert_own_are_close(train(COMM, None, shared_folder, 4).parameters(), whole.parameters())
+    file = shared_folder / f"model-{RANK}.pt"
+    result = CliRunner().invoke(main, ["checkpoint", "export", str(shared_folder), str(file)])
+    assert result.exit_code == 0, result.output
+    torch.testing.assert_close(torch.load(file), whole.state_dict(), rtol=2e-5, atol=2e-5)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_only_pytorchs_clipping_gets_a_warning(shared_folder, caplog):
+    train(COMM, None, shared_folder / "right", 1)
+    assert "warning" not in caplog.text
+    train(COMM, None, shared_folder / "wrong", 1, lambda weights, most, _: nn.utils.clip_grad_norm_(weights, most))
+    assert ("have drifted apart" in caplog.text) == (RANK == 0)
+
+
+def test_experts_that_cannot_be_sharded_are_refused():
+    with pytest.raises(hpcdist.ArgumentError, match="expert 0 has buffers"):
+        ShardedExperts([nn.BatchNorm1d(2)])
+    with pytest.raises(hpcdist.ArgumentError, match="expert 1 shares weight"):
+        ShardedExperts([nn.Linear(2, 2)] * 2)
