@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from numpy.typing import NDArray
 
 AppliedVersion = tuple[int, int, int]  # (worker step, partition, version that the worker applied before that step)
+Buffers = dict[str, NDArray[Any]]  # of a model, by name
 
 
 class Update(NamedTuple):
@@ -25,6 +26,7 @@ class Update(NamedTuple):
         correct: Number of those samples that were classified correctly.
         took: Versions that the worker has applied since its last message to this server.
         change: The gradient or parameter delta, as float32 values or encoded by a codec.
+        buffers: For the first partition, the model's buffers that have changed since the last reply.
     """
 
     worker: int
@@ -38,6 +40,7 @@ class Update(NamedTuple):
     correct: float = 0.0
     took: tuple[AppliedVersion, ...] = ()
     change: NDArray[Any] | None = None
+    buffers: Buffers | None = None
 
 
 class Answer(NamedTuple):
@@ -50,6 +53,7 @@ class Answer(NamedTuple):
         seen: Total number of samples in those merges.
         since: Version to which the deltas in `contents` apply, or -1 if `contents` holds the full values.
         contents: One encoded delta per version after `since`, or a single array of the full values.
+        buffers: For the first partition, the model's buffers that have left their initial values.
     """
 
     worker: int
@@ -58,6 +62,7 @@ class Answer(NamedTuple):
     seen: int
     since: int
     contents: tuple[NDArray[Any], ...]
+    buffers: Buffers | None = None
 
 
 class Complete(NamedTuple):
@@ -99,6 +104,7 @@ class Snapshot(NamedTuple):
         version: Version of the partition.
         last: Whether this is the partition's final state.
         arrays: The values (key "parameters"), the optimizer state and, with a codec, the workers' copy (key "known").
+        buffers: For the first partition, the model's buffers that have left their initial values.
     """
 
     part: int
@@ -106,3 +112,4 @@ class Snapshot(NamedTuple):
     version: int
     last: bool
     arrays: dict[str, NDArray[Any]]
+    buffers: Buffers | None = None

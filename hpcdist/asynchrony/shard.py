@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.asynchrony.buffers import MergedBuffers
 from hpcdist.asynchrony.messages import Answer, Snapshot, Update
 from hpcdist.asynchrony.wire import Floats, Wire
 from hpcdist.compat.deprecation import Renamed
@@ -34,6 +35,7 @@ class Shard:
     Attributes:
         version: Number of merges so far.
         seen: Total number of samples in those merges.
+        buffers: The model's buffers that travel with this partition.
     """
 
     def __init__(
@@ -46,6 +48,7 @@ class Shard:
     ) -> None:
         self.number, self.ends, self.optimizer, self._adjust = number, ends, optimizer, adjust
         self.version = self.seen = 0
+        self.buffers = MergedBuffers({}, {})
         self.values: Floats = optimizer.parameters[ends]
         self._change = np.zeros_like(optimizer.parameters)
         self._wire = Wire(codec, self.values.size, number)
@@ -57,12 +60,14 @@ class Shard:
         """Take one optimizer step on the weighted sum of updates, summed in worker order for reproducibility."""
         total = self._change[self.ends]
         total[...] = 0
-        for _, (update, weight) in sorted(updates.items()):
+        ordered = [updates[worker] for worker in sorted(updates)]
+        for update, weight in ordered:
             assert update.change is not None
             total += self._wire.unpack(update.change) * np.float32(weight)
         if self._adjust:
             self._adjust(self.optimizer.parameters, self._change)
         self.optimizer.step(self._change, rate, momentum)
+        self.buffers.merge([(update.buffers, weight) for update, weight in ordered if update.buffers])
         self.version += 1
         self.seen += sum(update.samples for update, _ in updates.values())
         if self._messages is not None:
@@ -89,14 +94,14 @@ class Shard:
             contents = tuple(self._messages)[len(self._messages) - (self.version - version) :]
         elif version != self.version:
             version, contents = -1, (self._known.copy(),)
-        return Answer(worker, self.number, self.version, self.seen, version, contents)
+        return Answer(worker, self.number, self.version, self.seen, version, contents, self.buffers.values)
 
     # --- checkpointing ---
 
     def snapshot(self, last: bool) -> Snapshot:
         """Return a copy of the partition's state. `last` marks it as the final state."""
         arrays = {name: values.copy() for name, values in self.state().items()}
-        return Snapshot(self.number, self.seen, self.version, last, arrays)
+        return Snapshot(self.number, self.seen, self.version, last, arrays, self.buffers.values)
 
     def state(self) -> dict[str, NDArray[Any]]:
         """Return the partition's state arrays by name. They are not copies, so a checkpoint can load into them."""

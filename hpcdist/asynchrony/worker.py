@@ -10,7 +10,7 @@ from typing import Protocol
 
 from hpcdist.asynchrony.fragment import Fragment, StepStats
 from hpcdist.asynchrony.log import DecisionLog
-from hpcdist.asynchrony.messages import Answer, AppliedVersion, Complete, Update
+from hpcdist.asynchrony.messages import Answer, AppliedVersion, Buffers, Complete, Update
 from hpcdist.asynchrony.presets import GRADIENTS, Rules
 from hpcdist.asynchrony.server import Send
 from hpcdist.asynchrony.wire import Floats, Wire
@@ -38,12 +38,29 @@ class Learner(Protocol):
         """
 
 
+class Staging:
+    """Moves a learner's state to and from messages. The defaults suit one in host memory that has no buffers."""
+
+    def to_host(self) -> None:
+        """Bring the vector that the worker sends, the learner's `parameters` or `gradient`, up to date."""
+
+    def to_device(self) -> None:
+        """Compute with the learner's `parameters`, which replies have changed."""
+
+    def changed_buffers(self) -> Buffers:
+        """Return `Update.buffers`."""
+        return {}
+
+    def take_buffers(self, buffers: Buffers) -> None:
+        """Continue from `Answer.buffers`."""
+
+
 class Worker:
     """Non-blocking state machine of one training worker. Construction requests every partition from its server.
 
     Args:
         number: Number of the worker.
-        learner: Computes gradients and holds the local parameters.
+        learner: Computes gradients and holds the local parameters. It may also be a `Staging`.
         rules: Synchronization rules.
         parts: For each partition, its range in the parameter vector and the rank of its server.
         send: Callback `send(rank, message)`.
@@ -69,6 +86,7 @@ class Worker:
     ) -> None:
         self.number, self.learner, self.rules = number, learner, rules
         self._send, self._batch, self._record = send, batch, record
+        self._staging = learner if isinstance(learner, Staging) else Staging()
         self.step = self._seen = 0
         self.newcomer = False
         own, gradient = learner.parameters, learner.gradient
@@ -100,17 +118,27 @@ class Worker:
         """
         if self.done or (due := self._due()) is None:
             return False
-        for each in due:
-            self._take_up(each)
+        if due:
+            self._staging.to_host()
+            for each in due:
+                self._take_up(each)
+            self._staging.to_device()
         learnt = self.learner.learn(self.number, self.step, self._seen, self.rules.sends != GRADIENTS)
         self.step += 1
         self._seen += self._batch
         for each in self._parts:
             each.learn(learnt)
             if self._sends(each) and not (each.awaited or each.complete):
-                took, self._took[each.server] = tuple(self._took[each.server]), []
-                self._send(each.server, each.update(self.number, self.step, self.rules, took))
+                self._send_update(each)
         return True
+
+    def _send_update(self, part: Fragment) -> None:
+        took, self._took[part.server] = tuple(self._took[part.server]), []
+        self._staging.to_host()
+        update = part.update(self.number, self.step, self.rules, took)
+        if part.number == 0:
+            update = update._replace(buffers=self._staging.changed_buffers())
+        self._send(part.server, update)
 
     def _due(self) -> list[Fragment] | None:
         """Return the parameter partitions whose server replies must be applied before the next training step.
@@ -141,6 +169,8 @@ class Worker:
 
     def _take_up(self, part: Fragment) -> None:
         answer = part.take_up(self.step, self.rules)
+        if part.number == 0:
+            self._staging.take_buffers(answer.buffers or {})
         # Use the server's sample count. The local estimate assumes equally fast workers, so with slow or failed ones
         # the learning rate would decay too early.
         self._seen = answer.seen + (self.step - part.at) * self._batch

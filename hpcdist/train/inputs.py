@@ -218,7 +218,7 @@ def _batch_sizes(config: Config, ranks: int, stored: Mapping[str, Any] | None) -
     if stored:  # an evaluation may have fewer ranks than the training had
         counts.append(max(1, stored.get("execution", {}).get("ranks", 1) // config.pp - config.shadow) * config.parts)
     if config.preset:
-        counts += [count for count in range(most, 1, -1) if config.batch % count == 0]
+        counts += [count * config.parts for count in range(most, 0, -1) if config.batch % count == 0]
     return [*dict.fromkeys(math.ceil(config.batch / count) for count in (*counts, 1))]
 
 

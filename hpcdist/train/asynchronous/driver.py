@@ -21,8 +21,11 @@ from hpcdist.checkpoint.extra_state import encode_supported
 from hpcdist.checkpoint.partner import PartnerCopies
 from hpcdist.checkpoint.restoring import restore_arrays
 from hpcdist.data.dataset import Dataset
-from hpcdist.device.host import Host
+from hpcdist.data.prefetch import Prefetcher
+from hpcdist.device.host import CPU
+from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError, AgreedSettingError, DivergedError
+from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import Failure, agree, format_ranks, on_all, on_root
 from hpcdist.mpi.failures import survives
 from hpcdist.mpi.threads import threads_per_rank
@@ -73,14 +76,21 @@ class Asynchronous:
         if config.spares and not survives():
             raise AgreedSettingError("--spares requires a fault-tolerant job; launch it with hpcdist run --survive")
         threads = start.decisions.heads[0]["threads"] if start.decisions else config.threads or threads_per_rank(comm)
+        self._device = device = on_all(comm, lambda: by_name(config.device))
+        self._notes = [*machine.check_gpu_sharing(comm, device)]
+        trains = comm.rank >= config.servers  # the loader's processes must not inherit the model
+        self._loader = on_all(comm, lambda: Prefetcher(data, config.data_workers) if trains else None)
         model = on_all(comm, lambda: model_of(config, data, shards=self._roles.workers))
         on_all(comm, lambda: check_model_fits(model, data))
         on_all(comm, lambda: self._roles.check(config, model, data))
         model.use_threads(threads)
         self._initial = model.initialize(config.seed)
-        self.state = MergedModel(config, model, data, Execution(comm.size, config.preset, (), (), threads))
+        execution = Execution(comm.size, config.preset, (), (), threads, device=device.kind)
+        self.state = MergedModel(config, model, data, execution, device)
         on_root(comm, self.state.evaluator.check)
-        check_own_model(comm, self.state, self._initial, {"": self._initial, **untrained_arrays(model)}, comm, Host())
+        entries = {"": self._initial, **untrained_arrays(model)}
+        check_own_model(comm, self.state, model.parameters_on(device, self._initial), entries, comm, device)
+        data.end_start_up()
         self._reporter: Reporter | None = None
         self._recorder: RunRecorder | None = None
 
@@ -121,9 +131,11 @@ class Asynchronous:
         state, roles = self.state, self._roles
         ranks = f"{plural(len(roles.busy), 'rank')} of {plural(state.execution.threads, 'thread')}"
         layout = f"{plural(roles.workers, 'worker')} on {ranks}"
+        if self._device.kind != CPU:
+            layout += f" on {self._device.name}"
         if roles.spares:
             layout += f", {roles.spares} spare"
-        notes = [*setting_warnings(state.config, state.total_steps, state.epoch_samples)]
+        notes = [*self._notes, *setting_warnings(state.config, state.total_steps, state.epoch_samples)]
         notes += FreezingChange(state.model, start.checkpoint).notes()
         if extra := state.model.extra_state():
             notes.append(
@@ -155,7 +167,7 @@ class Asynchronous:
 
         def make_role() -> Server | WorkerPool:
             if comm.rank >= roles.servers:
-                return factory.workers(comm.rank)
+                return factory.workers(comm.rank, self._device, self._loader)
             if comm.rank == 0:
                 state.decisions.append(json.dumps(self._head(roles)) + "\n")
                 self._reporter = open_reporter()
@@ -173,6 +185,7 @@ class Asynchronous:
             "rules": str(state.config.waits),
             "settings": state.config.lasting(),
             "threads": state.execution.threads,
+            "device": state.config.device,
             "data": state.data.digest,
             "reading_rules": state.data.rules.number,
             "ranks": self._record.ranks if self._record else roles.ranks,
@@ -234,4 +247,6 @@ class Asynchronous:
             return Failure.of(failure, str(failure)).as_error()
 
     def close(self) -> None:
-        """See `Method`. There is nothing to free, and ranks may have failed."""
+        """See `Method`. It is not collective, because ranks may have failed."""
+        if self._loader:
+            self._loader.close()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import filterfalse
+from functools import partial
+from itertools import filterfalse, starmap
 from typing import Any
 
 import numpy as np
@@ -16,11 +17,14 @@ from hpcdist.asynchrony.messages import Snapshot
 from hpcdist.asynchrony.shard import KNOWN, PARAMETERS
 from hpcdist.checkpoint.finite import is_finite
 from hpcdist.data.dataset import DataError, Dataset, Samples, UnreadableData
+from hpcdist.device.host import CPU
+from hpcdist.device.kinds import Device
 from hpcdist.errors import DivergedError
 from hpcdist.models import Model
 from hpcdist.models.model import views
 from hpcdist.mpi.collective_errors import Failure
-from hpcdist.train.asynchronous.roles import stored_name, whole
+from hpcdist.train.asynchronous.passes import copy_buffers, load_buffers
+from hpcdist.train.asynchronous.roles import stored_buffers, stored_name, whole
 from hpcdist.train.execution import Execution
 from hpcdist.train.output.log import Row, Scores
 from hpcdist.train.resuming.fit import FreezingChange
@@ -52,13 +56,15 @@ class MergedModel:
     comm = MPI.COMM_SELF
     evaluation_writes = False  # an evaluation works on a copy of the servers' parameters
 
-    def __init__(self, config: Config, model: Model, data: Dataset, execution: Execution) -> None:
+    def __init__(self, config: Config, model: Model, data: Dataset, execution: Execution, device: Device) -> None:
         self.config = config
         self.model = model
         self.data = data
         self.execution = execution
         self._calibration_error = ""
-        self.evaluator = Evaluator(self.comm, config, model, data)
+        self.evaluator = Evaluator(self.comm, config, model, data, device=device)
+        self._device = device
+        self._on_device: Any = None
         self.epoch_samples = data.sizes["train"]
         self.total_steps = math.ceil(config.total_samples(self.epoch_samples) / config.batch)
         self.completed_steps = 0
@@ -98,7 +104,7 @@ class MergedModel:
 
     def update(self, parts: Sequence[Snapshot]) -> None:
         """Take the state from a snapshot of each partition."""
-        arrays: dict[str, NDArray[Any]] = {}
+        arrays = {BUFFERS + name: values for name, values in (parts[0].buffers or {}).items()}
         for name in parts[0].arrays:
             values = np.concatenate([part.arrays[name] for part in parts])
             if values.size == self.model.size:
@@ -118,6 +124,16 @@ class MergedModel:
     def _parameters(self) -> NDArray[Any]:
         return whole(self.arrays, PARAMETERS, [*self.model.shapes])
 
+    def _placed(self, parameters: NDArray[Any]) -> NDArray[Any]:
+        """Return flat parameters for the model's passes. A GPU has one vector, because the model keeps its views."""
+        placed = self.model.parameters_on(self._device, parameters)
+        if self._device.kind == CPU:
+            return placed
+        if self._on_device is None:
+            self._on_device = placed
+        self._on_device[...] = placed
+        return self._on_device
+
     @property
     def digest(self) -> str:
         """The xxHash64 digest of the parameters, for comparing runs bit for bit."""
@@ -129,15 +145,20 @@ class MergedModel:
         return self.last is not None
 
     def _calibrate(self) -> None:
-        """Compute the model's buffers for the servers' parameters. The workers' own buffers are not sent."""
+        """Give the model the servers' buffers. A NumPy model, or a run of 0.6.0, then computes its own."""
+        if not (self._is_calibrated or self.config.legacy_arithmetic):
+            load_buffers(self.model, stored_buffers(self.model, self.arrays))
+            self._is_calibrated = bool(self.model.state_dict_names)
         if self.model.buffers and not self._is_calibrated:
+            parameters = self._placed(self._parameters())
+            place = partial(self.model.batch_on, self._device)
             batch = self.config.batch
             chosen = np.random.default_rng(0).permutation(self.epoch_samples)[: CALIBRATION_BATCHES * batch]
             parts = np.array_split(chosen, max(1, len(chosen) // batch))
             try:
-                self.model.calibrate(self._parameters(), self._readable(parts))
-                if has_non_finite(self.model.buffers):  # a worker reports the sample
-                    self.model.calibrate(self._parameters(), filterfalse(has_non_finite, self._readable(parts)))
+                self.model.calibrate(parameters, starmap(place, self._readable(parts)))
+                if has_non_finite(copy_buffers(self.model)):  # a worker reports the sample
+                    self.model.calibrate(parameters, starmap(place, filterfalse(has_non_finite, self._readable(parts))))
             except Exception as error:  # the state is saved all the same, and a resumed run calibrates again
                 where = describe_failure(error, self.config.model, self.config.loss)
                 text = f"{self.config.model} fails while its buffers are computed: {where}"
@@ -159,7 +180,7 @@ class MergedModel:
         self._calibrate()
         if self._calibration_error:
             raise UserCodeError(self._calibration_error)
-        scores = self.evaluator.all_splits(whole_model_pass(self.model, self._parameters()), should_stop)
+        scores = self.evaluator.all_splits(whole_model_pass(self.model, self._placed(self._parameters())), should_stop)
         if "test" in scores and not math.isfinite(loss := scores["test"].loss):
             suspects = self.evaluator.suspects("test")
             kind = UserCodeError if suspects.are_bad else DivergedError

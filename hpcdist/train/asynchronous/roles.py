@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
 from typing import Any
@@ -12,9 +12,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.asynchrony.buffers import MergedBuffers
 from hpcdist.asynchrony.decisions import MergePolicy
-from hpcdist.asynchrony.local_steps import Delays, LocalSteps, StepOptions
+from hpcdist.asynchrony.local_steps import Delays
 from hpcdist.asynchrony.log import DecisionLog, Replay
+from hpcdist.asynchrony.messages import Buffers
 from hpcdist.asynchrony.presets import GRADIENTS
 from hpcdist.asynchrony.samples import FederatedSamples, GlobalBatchSamples, Samples, dirichlet_partition
 from hpcdist.asynchrony.server import Recorder, Send, Server
@@ -22,15 +24,18 @@ from hpcdist.asynchrony.shard import KNOWN, PARAMETERS, Shard
 from hpcdist.asynchrony.worker import Worker
 from hpcdist.asynchrony.worker_pool import WorkerPool
 from hpcdist.data.dataset import Dataset
-from hpcdist.data.prefetch import SampleCache
+from hpcdist.data.prefetch import Prefetcher
 from hpcdist.data.sampler import Sampler, part
+from hpcdist.device.host import Host
+from hpcdist.device.kinds import Device
 from hpcdist.errors import SettingError
 from hpcdist.models import Model
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.optimizer import Optimizer
-from hpcdist.optim.precision import TYPES
-from hpcdist.train.asynchronous.guarded_steps import GuardedSteps
+from hpcdist.train.asynchronous.passes import Passes, copy_buffers
+from hpcdist.train.asynchronous.steps import GuardedSteps, WorkerSteps
+from hpcdist.train.saving.state import BUFFERS
 from hpcdist.train.settings.config import Config, ConfigError
 from hpcdist.train.step.health import catches_errors
 
@@ -177,6 +182,8 @@ class RoleFactory:
             shard = Shard(number, ends, optimizer, self.config.codec, adjust)
             if arrays:
                 self._restore(shard, arrays, merges)
+            if number == 0 and not self.config.legacy_arithmetic:
+                shard.buffers = MergedBuffers(copy_buffers(self.model), stored_buffers(self.model, arrays))
             decided = self.record.decisions.get(number, []) if self.record else None
             workers = [*self.roles.ranks]
             shards.append(
@@ -225,21 +232,15 @@ class RoleFactory:
         )
         shard.restore_version(version, seen)
 
-    def workers(self, rank: int) -> WorkerPool:
-        """Create the pool of workers that `rank` hosts."""
+    def workers(self, rank: int, device: Device | None = None, loader: Prefetcher | None = None) -> WorkerPool:
+        """Create the pool of workers that `rank` hosts. By default they use the CPU, and read their own samples."""
         owners = [(ends, number % self.roles.servers) for number, ends in enumerate(self.parts)]
-        samples, data, config = self._samples(), SampleCache(self.data), self.config
-        is_guarded = catches_errors(config, self.model)
-        steps = partial(GuardedSteps, config, self.data, self.send) if is_guarded else LocalSteps
+        config = self.config
+        passes = Passes(config, self.model, device or Host(), loader or Prefetcher(self.data), self._samples())
+        steps = partial(GuardedSteps, self.data, self.send) if catches_errors(config, self.model) else WorkerSteps
 
         def make(number: int) -> Worker:
-            own = self.initial.copy()
-            decay = {"weight_decay": config.weight_decay, **config.momentum_of_optimizer()}
-            optimizer = self._optimizer(config.optimizer, own, **decay)
-            policy = config.policy_for(self.data.sizes["train"])
-            policy = replace(policy, rate=policy.rate * config.waits.inner)
-            how = StepOptions(config.seed, config.clip, TYPES[config.precision], config.loss_scale)
-            learner = steps(self.model, data, samples, optimizer, policy, self.delays, how)
+            learner = steps(number, passes, self.initial, config.policy_for(self.data.sizes["train"]), self.delays)
             return Worker(number, learner, config.waits, owners, self.send, config.batch, config.codec, self.record)
 
         def join(number: int) -> Worker:
@@ -286,3 +287,8 @@ def whole(arrays: Mapping[str, NDArray[Any]], name: str, layers: list[str]) -> N
 def stored_name(name: str) -> str:
     """Return the name under which a checkpoint stores a parameter server's state array `name`."""
     return name if name == PARAMETERS else f"server/{name}"
+
+
+def stored_buffers(model: Model, arrays: Mapping[str, NDArray[Any]]) -> Buffers:
+    """Return those of the model's buffers that are among the checkpoint `arrays`."""
+    return {name: arrays[BUFFERS + name] for name in model.buffers if BUFFERS + name in arrays}

@@ -24,13 +24,20 @@ def open_record(places: Config, settings: dict[str, Any]) -> tuple[Config, Decis
         raise ConfigError(f"--out {places.out} contains the run being replayed: choose another directory")
     stored = record.heads[0]["settings"]
     rules = reading_rules.of_run(record.heads[0].get(reading_rules.KEY), stored)
+    first = _recorded(record.heads[0])
+    settings = {"device": first["device"], **settings}
     config = Config.after(stored, settings | {reading_rules.KEY: settings.get(reading_rules.KEY) or rules.number})
-    if changed := differing(stored, config.lasting()):
+    if changed := differing(first, config.lasting() | {"device": config.device}):
         raise ConfigError(f"--replay uses the settings of the recorded run: remove {', '.join(changed)}")
-    changed = sorted({name for head in record.heads for name in differing(stored, head["settings"])})
+    changed = sorted({name for head in record.heads for name in differing(first, _recorded(head))})
     if changed := changed + ["number of workers"] * (len({len(head["ranks"]) for head in record.heads}) > 1):
         raise ValueError(f"cannot replay {places.replay}: the run was resumed with a different {', '.join(changed)}")
     return config, record
+
+
+def _recorded(head: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings of a launch with its device, which decides the rounding."""
+    return {**head["settings"], "device": head.get("device", Config.device)}
 
 
 def differing(settings: dict[str, Any], others: dict[str, Any]) -> list[str]:

@@ -94,9 +94,9 @@ _NOISE_SCALE = _only("policy", NOISE_SCALE_POLICY)
 _GROWING_BATCH = _only("policy", *GROWTHS, NOISE_SCALE_POLICY)
 _COLLECTIVE = (_only("checkpoint_layout", "collective"),)
 _SYNCHRONOUS_ONLY = (
-    *_all("pp", "ep", "dp", "split", "shadow", "accumulate", "device", "path", "algorithm", "segment", "selection"),
+    *_all("pp", "ep", "dp", "split", "shadow", "path", "algorithm", "segment", "selection"),
     *_all("bucket_bytes", "profile", "checkpoint_budget", "checkpoint_mtbf", "partner_every", "drop_last"),
-    *_all("data_workers", "skip_unreadable"),
+    Feature("skip_unreadable"),
     _GROWING_BATCH,
     Feature("codec", "without error feedback, dgc, powersgd, signsgd", _lacks_feedback),
     Feature("optimizer", "lars, lamb, if the preset sends gradients", _scales_gradients_by_layer),

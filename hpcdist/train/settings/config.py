@@ -386,7 +386,7 @@ class Config:
     )
     legacy_arithmetic: bool = setting(
         False,
-        "Compute --pp and --codec dgc as version 0.6.0 did; see docs/upgrading.md. Runs that it began keep this.",
+        "Compute --pp, --preset and --codec dgc as 0.6.0 did; see docs/upgrading.md. Runs that it began keep this.",
     )
 
     def __post_init__(self) -> None:
@@ -463,7 +463,7 @@ class Config:
     def for_new_run(cls, settings: dict[str, Any]) -> Config:
         """Return the configuration of a new run: the user's `settings`, and the defaults for its device."""
         config = cls(**settings)
-        if config.device == CPU or "bucket_bytes" in settings:
+        if config.device == CPU or config.preset or "bucket_bytes" in settings:
             return config
         return replace(config, bucket_bytes=GPU_DEFAULT)
 
