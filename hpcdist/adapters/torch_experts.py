@@ -133,7 +133,8 @@ def clip_grad_norm_(parameters: Iterable[Tensor], max_norm: float, comm: MPI.Int
     counted = (
         gradient for parameter, gradient in gradients.items() if comm.rank == 0 or hasattr(parameter, WHOLE_SHAPE)
     )
-    norm: float = comm.allreduce(float(sum(gradient.float().square().sum() for gradient in counted))) ** 0.5
+    squares = float(sum(gradient.float().square().sum() for gradient in counted))
+    norm: float = sum(comm.allgather(squares)) ** 0.5
     if norm > max_norm:
         for gradient in gradients.values():
             gradient.mul_(max_norm / norm)

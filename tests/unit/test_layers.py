@@ -10,6 +10,7 @@ def test_only_allowlisted_modules_use_dynamic_imports():
     lazy = {
         "collectives/nccl.py",
         "__init__.py",
+        "_version.py",
         "compat/importer.py",
         "util/lazy_group.py",
         "util/lazy.py",

@@ -23,7 +23,7 @@ from hpcdist.util.job_record import own_job
 from hpcdist.util.launcher_variables import BatchJob, Environment, batch_job, gpus_of_step, is_later_task, world_rank
 
 # The steps of a job run this command again, because only its name is known inside a container.
-ROLES = ("probe", "check", "rank", "attempt", "plan", "judge")
+ROLES = ("survey", "check", "rank", "attempt", "plan", "judge")
 # The settings that a container may not have inherited from the host.
 SETTINGS = ("LAUNCH", "OUT", "IDLE_STARTS")
 
@@ -87,7 +87,7 @@ def job(role: str | None, once: bool, print_launcher: bool, dry_run: bool, **opt
 
 def _run_rank(role: str, command: Sequence[str], mapping: str, state: Path | None, cores: int, with_gpus: bool) -> int:
     notes = State(state) if state else None
-    if role == "probe":
+    if role == "survey":
         if notes and world_rank(os.environ) == 0:
             devices.probe_cuda_aware(notes)
         return 0

@@ -88,7 +88,7 @@ def make_plan(request: Request, tries_launchers: bool) -> Plan:
     if request.uses_gpus and (aware := os.environ.get("HPCDIST_CUDA_AWARE")):
         log(f"CUDA-aware MPI: not probed, because of HPCDIST_CUDA_AWARE={aware}")
     elif request.uses_gpus and (restarts or not request.doctor):  # the doctor has the probe too
-        checks.append(Check("the probe for CUDA-aware MPI", [*launcher, *step("probe")], is_required=False))
+        checks.append(Check("the probe for CUDA-aware MPI", [*launcher, *step("survey")], is_required=False))
     if request.doctor and not restarts:
         doctor = "hpcdist", "doctor", "--checkpoint-dir", str(request.out), "--timeout", DOCTOR_TIMEOUT
         checks.append(Check("hpcdist doctor", [*launcher, *step("check"), *doctor], is_required=True))

@@ -49,7 +49,10 @@ def test_combination_is_accepted(settings):
             {"checkpoint_compression": "gzip", "checkpoint_layout": "collective"},
             "--checkpoint-compression gzip cannot be combined with --checkpoint-layout collective:",
         ),
-        ({"ep": 2, "model": "mine.py:model"}, "torch_experts.ShardedExperts"),
+        (
+            {"ep": 2, "model": "mine.py:model"},
+            "--ep 2 requires --model moe (in a loop of your own, use hpcdist.adapters.torch_experts.ShardedExperts)",
+        ),
         ({"ep": 2}, "--ep 2 requires --model moe, got --model mlp"),
         ({"loss_scale": 8.0}, "--loss-scale 8.0 requires --precision float16 or bfloat16, got --precision float32"),
         ({"rules": "steps=5"}, "--rules steps=5 requires --preset"),
