@@ -9,7 +9,15 @@ import subprocess
 from collections.abc import Sequence
 
 from hpcdist.util import hostlist
-from hpcdist.util.launcher_variables import BatchJob, Environment, batch_job, gpu_count, gpus_in, inherited_variables, started
+from hpcdist.util.launcher_variables import (
+    BatchJob,
+    Environment,
+    batch_job,
+    gpu_count,
+    gpus_in,
+    inherited_variables,
+    started,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -127,5 +135,3 @@ def foreign_request(environment: Environment, record: str, as_json: str) -> list
     if lacks_cpus and environment.get("SLURM_CPUS_PER_TASK") == "1":  # Slurm has replaced the inherited value
         names.append("CPUS_PER_TASK")
     return sorted({f"SLURM_{name}" for name in names} & environment.keys())
-
-
