@@ -14,7 +14,7 @@ import numpy as np
 from hpcdist.asynchrony.decisions import MergePolicy
 from hpcdist.asynchrony.fragment import StepStats
 from hpcdist.asynchrony.log import DecisionLog, Replay
-from hpcdist.asynchrony.messages import Line, Snapshot
+from hpcdist.asynchrony.messages import Line, Notice, Snapshot
 from hpcdist.asynchrony.presets import GRADIENTS, rules_of
 from hpcdist.asynchrony.server import Server
 from hpcdist.asynchrony.shard import PARAMETERS, Shard
@@ -55,6 +55,8 @@ class Kept:
     ends: set = field(default_factory=set)
 
     def take(self, message):
+        if isinstance(message, Notice):
+            return
         if isinstance(message, Line):
             self.lines.append(message.text)
         else:
