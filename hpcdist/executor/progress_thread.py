@@ -112,10 +112,10 @@ PROGRESS = ProgressThread()
 
 
 @contextmanager
-def background_progress(when: Callable[[], bool] = lambda: True) -> Iterator[None]:
+def background_progress(when: Callable[[], bool] = lambda: True, interval: float = INTERVAL) -> Iterator[None]:
     """Drive MPI progress from the progress thread for the duration of the block.
 
-    The thread calls MPI only while `when()` is true. Has no effect without MPI_THREAD_MULTIPLE.
+    The thread calls MPI every `interval` seconds while `when()` is true. Has no effect without MPI_THREAD_MULTIPLE.
     """
     from hpcdist.transport.mpi import progress_mpi
 
@@ -129,7 +129,7 @@ def background_progress(when: Callable[[], bool] = lambda: True) -> Iterator[Non
         return False
 
     PROGRESS.begin()
-    pending = PendingRun(poll)
+    pending = PendingRun(poll, interval)
     PROGRESS.take(pending)
     try:
         yield

@@ -58,6 +58,11 @@ bench-own-loop: $(STAMP) $(FASHION)
 bench-run: $(TORCH)/.installed
 	PYTHONPATH=tests $(TORCH)/bin/hpcdist run -n 2 -- python -m soak.run_overhead results/own-loop/run.md
 
+.PHONY: bench-llama-pipeline
+bench-llama-pipeline: $(TORCH)/.transformers
+	for sides in "hpcdist torch" hpcdist torch; do \
+	    PYTHONPATH=jobscripts $(TORCH)/bin/hpcdist run -n 2 -- python tests/soak/pipeline_speed.py $$sides || exit; done
+
 BENCH_STEP = $(HPCDIST) bench backend --torch $(TORCH)/bin/python --rounds 4 --out results/trainer
 bench-training: $(STAMP) $(TORCH)/.transformers traffic-control
 	$(BENCH_STEP) --hosts 0 --only trainer

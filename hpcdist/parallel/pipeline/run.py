@@ -31,11 +31,12 @@ from hpcdist.parallel.pipeline.tied import TiedGradients
 from hpcdist.transport.mailbox import Mailbox
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util import watchdog
-from hpcdist.util.backoff import wait_until
+from hpcdist.util.backoff import LONGEST_INTERVAL, SHORTEST_INTERVAL, wait_until
 
 Feed = Callable[[int], NDArray]  # micro-batch index -> input
 Loss = Callable[[int, NDArray], tuple[float, NDArray]]  # (micro-batch index, output) -> (loss, its gradient)
 END_OF_TUPLE = np.empty(0)
+POLLS_PER_PASS = 64  # on CPUs, each poll of the progress thread interrupts the computation
 
 
 class Pipeline:
@@ -101,6 +102,7 @@ class Pipeline:
         self._overlap_thread = ThreadPoolExecutor(1, "hpcdist pipeline")
         self._gpu: Accelerator | None = None  # that holds the activations, once a forward pass has shown it
         self._evaluating = False
+        self._poll_interval = SHORTEST_INTERVAL
         self._unusable = ""  # the reason why the pipeline cannot run, if any
         row = [action for cell in order.rows[comm.rank] for action in cell]
         self._needs = {action: [*order.needs(action)] for action in row}
@@ -152,7 +154,7 @@ class Pipeline:
         while agenda.left:
             cell = self._next(agenda, done)
             began = perf_counter()
-            with background_progress():
+            with background_progress(interval=self._poll_interval):
                 # Copy the context, because NumPy's floating-point error settings are context variables.
                 stream = self._gpu.current() if self._gpu else None
                 overlapped = [
@@ -164,6 +166,9 @@ class Pipeline:
                 self._execute(cell[-1], feed, loss, losses)
                 for other in overlapped:
                     other.result()
+            if not self._gpu and cell[0].kind == FORWARD:
+                interval = (perf_counter() - began) / POLLS_PER_PASS
+                self._poll_interval = min(max(interval, SHORTEST_INTERVAL), LONGEST_INTERVAL)
             self.watch(cell, began)
             if self._evaluating:
                 self._forget(cell[0])
