@@ -6,7 +6,7 @@ from support.local_sgd import SETTINGS, assert_resumes_and_replays, final_state,
 from support.training import train
 from torch_models import SIZE
 
-pytestmark = [pytest.mark.mpi, pytest.mark.skipif(SIZE < 2, reason="needs a server and a worker")]
+pytestmark = pytest.mark.mpi(min_size=2)
 
 
 @pytest.mark.parametrize(("preset", "passes", "loaders"), [("diloco", 1, 0), ("local-sgd", 2, 2)])

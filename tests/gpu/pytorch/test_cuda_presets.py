@@ -9,7 +9,7 @@ from hpcdist.errors import AgreedError
 
 __all__ = ["usual_allocator"]  # fixtures
 
-pytestmark = [pytest.mark.mpi, pytest.mark.skipif(SIZE < 2, reason="needs a server and a worker")]
+pytestmark = pytest.mark.mpi(min_size=2)
 
 
 @pytest.mark.gpu_sample
