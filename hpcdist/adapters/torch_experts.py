@@ -1,4 +1,4 @@
-"""A PyTorch layer whose experts are sharded across the ranks, for use beside DistributedDataParallel."""
+"""A PyTorch layer whose experts are sharded across the ranks, for use with DistributedDataParallel."""
 
 from __future__ import annotations
 

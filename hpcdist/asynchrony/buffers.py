@@ -1,4 +1,4 @@
-"""A server's copy of the model's buffers, such as BatchNorm statistics. They travel with the first partition."""
+"""A server's copy of the model's buffers, such as BatchNorm statistics. They are sent with the first partition."""
 
 from __future__ import annotations
 

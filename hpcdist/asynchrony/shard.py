@@ -35,7 +35,7 @@ class Shard:
     Attributes:
         version: Number of merges so far.
         seen: Total number of samples in those merges.
-        buffers: The model's buffers that travel with this partition.
+        buffers: The model's buffers that are sent with this partition.
     """
 
     def __init__(

@@ -132,7 +132,6 @@ class GuardedSteps(WorkerSteps):
 
     def learn(self, worker: int, step: int, seen: int, moves: bool) -> StepStats:
         """See `LocalSteps.learn`."""
-        self._position = worker, step
         stats = super().learn(worker, step, seen, moves)
         for warning in self._model.warnings[self._sent_warnings :]:
             self._send(0, Notice(warning))
@@ -147,10 +146,12 @@ class GuardedSteps(WorkerSteps):
             raise
         except Exception as error:
             where = describe_failure(error, config.model, config.loss)
-            raise DataError(f"{config.model} fails in training: {where}; {self._suspects().text}") from None
+            raise DataError(
+                f"{config.model} fails in training: {where}; {self._suspects(indices, step).text}"
+            ) from None
         has_finite_loss = math.isfinite(loss) and (counts or loss != 0)  # a skipped step reports any other as 0
         if not has_finite_loss or self._probe.finds_non_finite(self._gradient):
-            suspects = self._suspects()
+            suspects = self._suspects(indices, step)
             if suspects.are_bad and not counts:
                 self._send(0, Notice(f"warning: a step is skipped, because {suspects.text}"))
             if counts and (suspects.are_bad or self._trend.is_stable):  # otherwise the server reports divergence
@@ -158,6 +159,5 @@ class GuardedSteps(WorkerSteps):
         self._trend.add(loss)
         return loss, accuracy, counts
 
-    def _suspects(self) -> Suspects:
-        worker, step = self._position
-        return find_suspects(MPI.COMM_SELF, self._dataset, [Request("train", self._samples.of(worker, step), step)])
+    def _suspects(self, indices: np.ndarray, step: int) -> Suspects:
+        return find_suspects(MPI.COMM_SELF, self._dataset, [Request("train", indices, step)])
