@@ -56,11 +56,13 @@ class BucketReducer:
         plan: The plan that carries most of the data.
         applies_momentum: Whether the result already includes momentum and clipping. The optimizer then skips both.
         norms: Per-layer gradient norms, if they cannot be computed from the result; otherwise None.
+        corrects_norms: Whether `norms` must allow for correlated ranks, which costs another small all-reduce.
         plain: Number of initial steps without compression. Early gradients are the largest, and error feedback would
             apply their residuals too late to be useful.
     """
 
     applies_momentum = False
+    corrects_norms = False
     plain = 0
     norms: Floats | None = None
 
@@ -190,6 +192,41 @@ class CodecReducer(BucketReducer):
         return {"lost": self.plan.coded.kept} if self.plan.coded else {}
 
 
+class CorrelationSample:
+    """Some elements of each layer's gradient, whose sum over the ranks shows how correlated the ranks are.
+
+    The norm of a sum is the root of the summed squared norms only if its terms are uncorrelated. For equal gradients,
+    it is larger by the root of the number of ranks. The constructor is collective.
+    """
+
+    ELEMENTS = 128  # per layer
+
+    def __init__(self, reducer: BucketReducer) -> None:
+        layers = reducer.task.layers
+        generator = np.random.default_rng(0)
+        indices = np.zeros((len(layers), self.ELEMENTS), np.int64)
+        for row, layer in zip(indices, layers, strict=True):
+            if size := layer.stop - layer.start:
+                chosen = generator.choice(size, min(size, self.ELEMENTS), replace=False)
+                row[:] = layer.start - layers[0].start + np.resize(chosen, self.ELEMENTS)
+        self._values = reducer.values
+        self._indices = np.asarray(indices, like=reducer.values)
+        message = np.zeros_like(reducer.values, shape=indices.size + len(layers))
+        self._elements = message[: indices.size].reshape(indices.shape)
+        self._squares = message[indices.size :]
+        self.plan = reducer.extra_plan(message)
+
+    def take(self) -> None:
+        """Sample this rank's gradient, before `plan` runs."""
+        self._elements[...] = self._values[self._indices]
+        self._squares[...] = np.square(self._elements).sum(axis=1)
+
+    def ratios(self) -> Floats:
+        """Return each layer's squared norm of the sum over its sum of squared norms, after `plan` has run."""
+        ratios = np.square(self._elements).sum(axis=1) / np.maximum(self._squares, np.finfo(np.float32).tiny)
+        return np.maximum(ratios, 1)  # less is sampling noise, because all ranks estimate the same gradient
+
+
 class DeepCompression(CodecReducer):
     """Deep Gradient Compression: send the largest entries of each rank's velocity and accumulate the rest.
 
@@ -214,6 +251,7 @@ class DeepCompression(CodecReducer):
         self._layers = task.views()
         self.norms = norms = np.zeros_like(task.values, shape=len(self._layers))
         self._norms, self._stats_plan = norms, self.extra_plan(norms)
+        self._sample: CorrelationSample | None = None
 
     def prepare(self, step: int, momentum: float) -> None:
         """Set the momentum, and the fraction of values to send in training step `step`.
@@ -222,6 +260,8 @@ class DeepCompression(CodecReducer):
         again.
         """
         self.momentum = momentum
+        if self.corrects_norms and not self._sample and self.task.comm.size > 1:
+            self._sample = CorrelationSample(self)
         part, stage = self.part, len(self.WARMUP) * step // max(1, self._warmup)
         if step < self._warmup:
             part = max(part, self.WARMUP[stage])
@@ -242,7 +282,11 @@ class DeepCompression(CodecReducer):
         for number, layer in enumerate(self._layers):
             self._norms[number] = np.vdot(layer, layer)
         yield self._stats_plan
-        np.sqrt(self._norms, out=self._norms)  # treats the ranks' gradients as independent noise
+        if self.corrects_norms and self._sample:
+            self._sample.take()
+            yield self._sample.plan
+            self._norms *= self._sample.ratios()
+        np.sqrt(self._norms, out=self._norms)
         self.velocity *= self.momentum
         self.velocity += self.values
         self.values[...] = self.velocity
@@ -253,7 +297,7 @@ class DeepCompression(CodecReducer):
     @property
     def plans(self) -> list[Plan]:
         """The all-reduce plans for the sparse velocities (momentum buffers) and for the per-layer gradient norms."""
-        return [self.plan, self._stats_plan]
+        return [self.plan, self._stats_plan, *([self._sample.plan] if self._sample else [])]
 
     @property
     def per_rank_state(self) -> dict[str, Floats]:

@@ -46,11 +46,13 @@ class Gradients:
 
     Attributes:
         applies_momentum: Whether the reduced gradient already includes momentum and clipping.
+        corrects_norms: Whether `norms_before_compression` must allow for correlated ranks.
         local_squares: The squared norm of this rank's gradient, if `begin` has asked for it.
         node: The buffers of all ranks, if `share_on_node` has put them in place of the plans.
     """
 
     applies_momentum = False
+    corrects_norms = False
     node: NodeShards | None = None
 
     def __init__(
@@ -256,6 +258,7 @@ class CompressedGradients(Gradients):
         super().begin(step, momentum, measures_norm)
         self._deferred = []
         for bucket in self.reducer.bucket_reducers:
+            bucket.corrects_norms = self.corrects_norms
             bucket.prepare(step, momentum)
         codec_state.reseed(self.reducer, step)
 

@@ -49,7 +49,7 @@ STEPS = "steps"  # the checkpoint entry with the number of steps, including skip
 RATE_FACTOR = "learning rate factor"  # the checkpoint entry with the effect of assignments to `learning_rate`
 ASSIGNED_RATE = "assigned learning rate"  # the same for an assignment while the scheduled rate is 0
 MISSED = "missed steps"  # the checkpoint entry with the number of steps in which each parameter had no gradient
-CORRECTS_DECAY = "decay with momentum"  # the checkpoint entry of dgc, which states of 0.6.0 and earlier lack
+CORRECTS_DGC = "decay with momentum"  # the checkpoint entry of dgc, which states of 0.6.0 and earlier lack
 SCALARS = struct.Struct("5d")  # what `_agree` sums
 
 Tree = Any  # an array, or a dict, list or tuple of trees
@@ -344,7 +344,7 @@ class DistributedOptimizer:
             missed[:] = [counts.get(name, 0) for name in sorted(self._weights.layers)]
         optional = {} if self._sampler is None else self._sampler.state_dict()
         if self._gradients.applies_momentum:
-            optional[CORRECTS_DECAY] = np.array([self._updater.corrects_decay], np.int64).view(ZeroIfAbsent)
+            optional[CORRECTS_DGC] = np.array([self._updater.corrects_dgc], np.int64).view(ZeroIfAbsent)
         return {**optional, MISSED: missed, STEPS: np.array([self.steps], np.int64)}
 
     def _refresh_counters(self) -> None:
@@ -443,7 +443,7 @@ class DistributedOptimizer:
         self._assigned_rate[...] = state.get(ASSIGNED_RATE, 0)
         missed = state[MISSED].tolist() if MISSED in state else []
         self._updater.optimizer.missed = dict(zip(sorted(self._weights.layers), missed, strict=False))
-        self._updater.corrects_decay = CORRECTS_DECAY in state and bool(state[CORRECTS_DECAY][0])
+        self._updater.corrects_dgc = CORRECTS_DGC in state and bool(state[CORRECTS_DGC][0])
         self.steps = int(state[STEPS][0])
         self._weights.load_state_dict(self._gradients.partition, state)
         self._updater.load_state_dict(state)

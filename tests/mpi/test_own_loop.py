@@ -256,3 +256,16 @@ def test_weights_decay_as_fast_with_dgc_as_without(name, momentum, steps):
         return 1 - weights["w"].mean()
 
     assert decay("dgc") == pytest.approx(decay(""), rel=0.1)
+
+
+@pytest.mark.parametrize("noise", [0.0, 1.0, 30.0])
+def test_lars_steps_as_far_with_dgc_as_without_however_correlated_the_ranks_are(noise):
+    common, own = (np.random.default_rng(seed).normal(size=(90, 70)) for seed in (99, COMM.rank))
+
+    def distance(codec):
+        weights = {"w": np.ones((90, 70), np.float32), "empty": np.ones((0, 3), np.float32)}
+        with DistributedOptimizer(COMM, weights, "lars", 0.1, codec=codec) as lars:
+            lars.step({"w": (common + noise * own).astype(np.float32), "empty": weights["empty"]})
+        return np.linalg.norm(weights["w"] - 1)
+
+    assert distance("dgc:1") == pytest.approx(distance(""), rel=0.1 if noise else 1e-3)

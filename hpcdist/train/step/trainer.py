@@ -367,7 +367,7 @@ class Trainer:
         hyperparameters = {"weight_decay": config.weight_decay, **config.momentum_of_optimizer()}
         make_optimizer = partial(OPTIMIZERS[config.optimizer].make, threads=execution.threads, **hyperparameters)
         self.updater = Updater(self.weights, self.gradients, make_optimizer, config.clip, exact=config.reproducible)
-        self.updater.corrects_decay = not config.legacy_arithmetic
+        self.updater.corrects_dgc = not config.legacy_arithmetic
 
     def _control_options(self) -> dict[str, Any]:
         """Return the plan options that add the losses in the order of the gradients, which checkpoints record."""
