@@ -49,9 +49,8 @@ bench-algorithms: $(STAMP) $(BENCH)/openmpi/.installed traffic-control
 	$(HPCDIST) bench algorithms $(PEERS) --ranks 0 --hosts 6,8 --rates 200mbit --sizes 1KiB,64KiB,1MiB,4MiB \
 	    --algorithms ring,halving_doubling,binary_blocks --rounds 4 --seconds 150 --out results/algorithms
 
-bench-own-loop: $(STAMP) $(FASHION)
-	mkdir -p build results/own-loop && rm -f build/fashion.h5
-	$(HPCDIST) data import $(FASHION) -o build/fashion.h5
+bench-own-loop: $(STAMP) build/fashion.h5
+	mkdir -p results/own-loop
 	OMP_NUM_THREADS=1 PYTHONPATH=tests $(HPCDIST) run -n 2 -- python -m soak.own_loop_speed build/fashion.h5 results/own-loop/step.md
 
 .PHONY: bench-run
@@ -87,9 +86,47 @@ bench-dropin: $(OUTSIDE)/.installed
 bench-backend: $(STAMP) $(TORCH)/.transformers
 	$(HPCDIST) bench backend --torch $(TORCH)/bin/python --hosts 0 --rounds 5
 
-bench-accuracy: $(STAMP) $(FASHION)
-	$(HPCDIST) bench training --data $(FASHION) --only recipe --out results/training/recipe
-	$(HPCDIST) bench training --data $(FASHION) --epochs 2 --seeds 2 --only codecs --out results/training/codecs
+# The tables of docs/methods.md. RATE is the learning rate that bench-codecs finds for its baseline.
+METHODS := bench-large-batches bench-precision bench-codecs bench-presets bench-slow-link bench-dispatch bench-bubbles \
+    bench-imbalance bench-recovery
+RATE := 0.1
+.PHONY: bench-methods $(METHODS)
+bench-methods:
+	$(MAKE) --no-print-directory --keep-going --jobs=1 $(METHODS)
+
+bench-accuracy: bench-large-batches bench-precision bench-codecs bench-presets
+
+build/fashion.h5: | $(STAMP) $(FASHION)
+	mkdir -p $(@D)
+	$(HPCDIST) data import $(FASHION) -o $@
+
+ON_FASHION := --data build/fashion.h5 --seeds 3
+bench-large-batches: $(STAMP) build/fashion.h5
+	$(HPCDIST) bench training $(ON_FASHION) --epochs 10 --only 'large batches' --out results/methods/large-batches
+
+bench-precision bench-codecs: bench-%: $(STAMP) build/fashion.h5
+	$(HPCDIST) bench training $(ON_FASHION) --epochs 5 --only $* --out results/methods/$*
+
+ASYNCHRONY = $(HPCDIST) bench asynchrony $(ON_FASHION) --cases alone --batch 128 --learning-rate $(RATE) --seconds 5
+bench-presets: $(STAMP) build/fashion.h5
+	$(ASYNCHRONY) --epochs 5 --here --hosts 3 --out results/methods/presets
+
+bench-slow-link: $(STAMP) build/fashion.h5 traffic-control
+	$(ASYNCHRONY) --epochs 2 --hosts 3 --rate 200mbit --target 0.85 --ways all-reduce,all-reduce-powersgd,diloco \
+	    --out results/methods/slow-link
+
+bench-dispatch: $(STAMP)
+	$(HPCDIST) bench controller --only overhead --hosts 1,2 --seconds 0.4 --out results/methods/controller
+
+bench-bubbles: $(STAMP)
+	$(HPCDIST) bench pipelines --micro-batches 8 --traffic 0 --out results/methods/pipelines
+
+bench-imbalance: $(STAMP)
+	$(HPCDIST) bench experts --ranks 4 --tokens 256 --seconds 2 --steps 200 --out results/methods/experts
+
+bench-recovery: $(STAMP)
+	$(HPCDIST) bench faults --recoveries 3 --kills 0 --nbytes 0 --slow-nbytes 0 --no-watched --seeds 0 \
+	    --out results/methods/recovery
 
 bench-overlap: $(STAMP) traffic-control
 	$(HPCDIST) bench overlap --ranks 2 --hosts 2,4 --rate 200mbit --sizes 1MiB,4MiB --rounds 15 --seconds 30

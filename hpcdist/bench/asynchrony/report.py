@@ -17,6 +17,7 @@ from hpcdist.bench.harness import options, page, saved
 from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.bench.harness.launch import Hosts, place_of
 from hpcdist.cluster import plan
+from hpcdist.gradients.methods import METHODS
 from hpcdist.util.parameters import Chosen
 from hpcdist.util.sampling import digits, margin
 
@@ -34,24 +35,27 @@ PLAIN = "synchronous"
 WAYS: dict[str, dict[str, Any]] = {name: {"preset": name} for name in PRESETS}
 SELDOM = {"preset": "diloco", "rules": "steps=100,inner=0.12,rate=0.7,momentum=0.9"}  # outer step as in the paper
 WAYS |= {"diloco-100": SELDOM, "diloco-100-2bit": {**SELDOM, "codec": "levels:4"}}
+ALL_REDUCE = "all-reduce"  # ordinary data-parallel training, without a server
+WAYS |= {ALL_REDUCE: {}} | {f"{ALL_REDUCE}-{codec}": {"codec": codec} for codec in METHODS}
 
 EXPLANATION = f"""\
 An MLP is trained on the data set in the heading, or on `teacher` if it names none.
 Each host runs one worker, and the first host also runs the parameter
 server. Worker steps are padded to a fixed duration, so that the CPU speed of the machine does not affect the results. A
 failed host is replaced after one failure period (`--period`). All figures are means over seeds.
+`{ALL_REDUCE}` is ordinary data-parallel training, with the codec that its name gives. Its steps are not padded.
 
 - **Accuracy vs. {PLAIN}**: test accuracy minus that of the undisturbed {PLAIN} run with the same seed, batch size and
   epochs, in percentage points. That baseline does not depend on the number of workers. The 95 % lower confidence bound
   (Student's t) is in parentheses.
 - **Merges**: the number of times that the server merged updates (the minimum over seeds).
 - **Mean staleness**: the number of model versions by which a merged update was out of date.
-- **Time to target**: time to reach the target accuracy given above the table, which is one percentage point below the
-  lowest final accuracy of the table's undisturbed runs.
+- **Time to target**: time to reach the target accuracy given above the table, which is `--target`, or one
+  percentage point below the lowest final accuracy of the table's undisturbed runs. Each epoch has four evaluations.
 - **Slowdown**: time to target divided by the preset's undisturbed time, multiplied by the fraction of compute capacity
   that remained. At 1, stragglers and failures cost only the work that those hosts did not do.
 - **Goodput**: merged samples as a fraction of the samples that the live hosts could have computed at their own speeds.
-- **Relative traffic**: bytes per merged sample through the server host's network interface, relative to {PLAIN}.
+- **Relative traffic**: bytes per merged sample through the first host's network interface, relative to {PLAIN}.
 """
 
 
@@ -143,7 +147,7 @@ def _time(runs: Sequence[AsynchronyResult], accuracy: float) -> float:
     return mean(times) if times and all(times) else 0.0
 
 
-def _table(rows: Sequence[AsynchronyResult], plain: Sequence[AsynchronyResult]) -> Iterator[str]:
+def _table(rows: Sequence[AsynchronyResult], plain: Sequence[AsynchronyResult], target: float | None) -> Iterator[str]:
     """Yield the Markdown table for one setup (hosts, epochs, batch size), with a row per preset and fault scenario.
 
     `plain` holds the synchronous baseline runs. Times are shown only for runs on virtual hosts.
@@ -151,7 +155,7 @@ def _table(rows: Sequence[AsynchronyResult], plain: Sequence[AsynchronyResult]) 
     groups: dict[tuple[str, str], list[AsynchronyResult]] = {}
     for row in rows:
         groups.setdefault((row.way, row.case), []).append(row)
-    wanted = min(row.accuracy for row in [row for row in rows if row.case == ALONE] or rows) - 0.01
+    wanted = target or min(row.accuracy for row in [row for row in rows if row.case == ALONE] or rows) - 0.01
     on_hosts, lines = bool(rows[0].nbytes), []
     for (preset, case), runs in groups.items():
         stale = mean(np.average(range(len(row.behind)), weights=row.behind) for row in runs)
@@ -165,15 +169,18 @@ def _table(rows: Sequence[AsynchronyResult], plain: Sequence[AsynchronyResult]) 
             line.append(f"{time / usual * mean(row.capacity for row in runs):.2f}" if time and usual else "-")
             line += [f"{100 * mean(row.goodput for row in runs):.0f} %", _bytes(runs, plain)]
         lines.append(line)
-    yield from [f"Target accuracy: {100 * wanted:.1f} %.", ""] if on_hosts else []
-    yield from page.rows(HEAD + ON_HOSTS * on_hosts, lines)
+    if on_hosts:
+        yield from [f"Target accuracy: {100 * wanted:.1f} %.", ""]
+    yield from page.rows(HEAD + ON_HOSTS if on_hosts else HEAD, lines)
 
 
 def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
     """Render the report as Markdown."""
-    body, plain = [EXPLANATION], [row for row in report.rows if (row.way, row.case) == (PLAIN, ALONE)]
-    for place in dict.fromkeys(row.place for row in report.rows):
-        body += [f"## {place}", "", *_table([row for row in report.rows if row.place == place], plain)]
+    body = [EXPLANATION]
+    plain = [row for row in report.rows if row.way in (PLAIN, ALL_REDUCE) and row.case == ALONE]
+    targets = {row.place: part.config.get("target") for part in report.parts.values() for row in part.rows}
+    for place, target in targets.items():
+        body += [f"## {place}", "", *_table([row for row in report.rows if row.place == place], plain, target)]
     body += page.picture("Staleness of merged updates", figures.get("staleness"))
     return page.page("Asynchronous training with stragglers and host failures", report, body, "")
 
@@ -220,6 +227,8 @@ def _measure(
     seeds: int,
     name: str,
     data: str,
+    learning_rate: float,
+    target: float | None,
 ) -> None:
     from hpcdist.bench.asynchrony.runs import Trial, run, training_samples  # imported late because it loads MPI
 
@@ -227,15 +236,25 @@ def _measure(
         raise click.BadParameter(
             f"must be at least 3, got {hosts}; fewer hosts require --here --cases alone", param_hint="--hosts"
         )
-    network, step = None if here else plan.network(hosts, rate), seconds * batch / (epochs * training_samples(data))
-    where = f"{hosts} hosts, {place_of(network)}" if network else f"{hosts + 1} ranks of one machine"
-    where += f", {Path(data).name}" * (data != "teacher")
-    where += f", {epochs} epochs in batches of {batch}" + f", steps of {digits(1e3 * step)} ms" * (not here)
+    if cases != ("alone",) and any(way.startswith(ALL_REDUCE) for way in ways):
+        raise click.BadParameter(f"{ALL_REDUCE} needs --cases alone", param_hint="--ways")
+    network = None if here else plan.network(hosts, rate)
+    samples = training_samples(data)
+    step = seconds * batch / (epochs * samples)
+    setup = [f"{hosts} hosts, {place_of(network)}" if network else f"{hosts + 1} ranks of one machine"]
+    if data != "teacher":
+        setup.append(Path(data).name)
+    setup.append(f"{epochs} epochs in batches of {batch}")
+    common = {"data": data, "batch": batch, "epochs": epochs, "learning_rate": learning_rate}
+    if network:
+        setup.append(f"steps of {digits(1e3 * step)} ms")
+        common["eval_every"] = max(1, samples // (4 * batch))
+    where = ", ".join(setup)
 
     def trials(part: Part, preset: str, place: Hosts | None) -> None:
         for seed, case in product(range(seeds), cases):
             click.echo(f"{preset}, {LABELS[CASES[case]]}, seed {seed} ...", err=True)
-            settings = {"data": data, "batch": batch, "epochs": epochs, "seed": seed, **WAYS[preset]}
+            settings = {**common, "seed": seed, **WAYS[preset]}
             deaths = period if case in ("killed", "both") else 0.0
             trial = Trial(settings, hosts, step, case in ("slow", "both"), deaths, seconds)
             found = run(place, trial, partial(AsynchronyResult, where, preset, CASES[case], seed, hosts, batch, epochs))
@@ -262,7 +281,7 @@ command = options.subcommand(
         "--ways",
         type=Chosen("names", "way", WAYS),
         default=",".join(PRESETS),
-        help="Comma-separated training presets to measure.",
+        help=f"Comma-separated training presets to measure, or {ALL_REDUCE} and {ALL_REDUCE}-CODEC as baselines.",
     ),
     click.option(
         "--cases",
@@ -293,6 +312,8 @@ command = options.subcommand(
     options.integer("--batch", 64, "Global batch size, summed over all workers."),
     options.integer("--epochs", 6, "Number of epochs per run."),
     options.integer("--seeds", 1, "Number of runs, with different seeds, per preset and scenario."),
+    options.real("--learning-rate", 0.0, "Peak learning rate. 0 uses the optimizer's default.", least=0),
+    options.real("--target", None, "Test accuracy, such as 0.85, whose time is reported.", least=0, most=1),
     options.NAME,
     options.DATA,
 )

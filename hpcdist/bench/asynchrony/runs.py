@@ -54,6 +54,11 @@ class Trial:
     seconds: float
 
     @property
+    def has_server(self) -> bool:
+        """Whether the run is asynchronous. Otherwise the workers all-reduce their gradients."""
+        return "preset" in self.settings
+
+    @property
     def spares(self) -> int:
         """Number of spare ranks to start as replacements for killed workers."""
         return math.ceil(SPARE * self.seconds / self.period) if self.period else 0
@@ -68,7 +73,8 @@ class Trial:
     @property
     def places(self) -> list[int]:
         """Host index of each rank, in rank order: the parameter server, then the workers, then the spare ranks."""
-        return [0, *range(self.hosts), *map(self.victim, range(self.spares))]
+        servers = [0] if self.has_server else []
+        return [*servers, *range(self.hosts), *map(self.victim, range(self.spares))]
 
     def working(self, host: int, deaths: int) -> int:
         """Return the rank that trains on `host` after `deaths` failures: its first worker or the latest replacement."""
@@ -144,14 +150,17 @@ def _kill(job: int, rank: int) -> None:
 
 
 def _read(out: Path, trial: Trial, deaths: list[float], row: Callable[..., Row]) -> Row:
-    rows, record = read_rows(out / LOG), read(out / DECISIONS)
+    rows = read_rows(out / LOG)
     samples, seconds = sum(each.batch for each in rows), rows[-1].elapsed or 0.0
     own = trial.settings["batch"] / trial.hosts  # samples per worker step
     curve = [(each.elapsed or 0.0, each.test_accuracy) for each in rows if each.test_accuracy is not None]
-    merges = sum(bool(decision.merged) for decision in record.decisions[0])
     steps = trial.capacity(seconds, deaths)
-    found = staleness_histogram(record.decisions[0])
-    stale = [found[versions] for versions in range(max(found) + 1)]
+    merges, stale = len(rows), [len(rows)]
+    if trial.has_server:
+        decisions = read(out / DECISIONS).decisions[0]
+        merges = sum(bool(decision.merged) for decision in decisions)
+        found = staleness_histogram(decisions)
+        stale = [found[versions] for versions in range(max(found) + 1)]
     return row(
         curve=curve,
         samples=samples,

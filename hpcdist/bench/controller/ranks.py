@@ -33,8 +33,7 @@ PARALLEL, SEQUENTIAL = "parallel dispatch", "sequential dispatch"
 WEIGHTS, SLOTS = ((1, 1, 1, 1), (1, 2, 4, 8)), 150
 ASKING = 1.0  # seconds for which the hosts are kept busy while all clients queue their calls
 SMALL, CLIENTS = 0.0033, (1, 4, 8, 16)  # seconds per function in the multi-client test; client counts
-FUNCTIONS = (3e-4, 1e-3, 2e-3, 3e-3, 5e-3, 1e-2, 3e-2)  # function durations in seconds
-ENOUGH = 95  # percent of the SPMD throughput that counts as parity
+FUNCTIONS = (1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2)  # function durations in seconds
 
 
 @controller.sharded(like=lambda x, _: x)
@@ -234,12 +233,8 @@ def multi_client_utilization(comm: MPI.Intracomm, count: int, seconds: float, ro
     return controller.run(program, comm=comm, policy="share")
 
 
-def parity(comm: MPI.Intracomm, seconds: float) -> Iterator[ControllerResult]:
-    """Find how long a function must run to hide the controller's dispatch overhead.
-
-    Yields the controller's throughput as a percentage of plain SPMD code for increasing function durations, and stops
-    once it reaches 95 %.
-    """
+def parity(comm: MPI.Intracomm, seconds: float, rounds: int = 1) -> Iterator[ControllerResult]:
+    """Yield the controller's throughput as a percentage of plain SPMD code's, by the duration of a function."""
 
     def program(length: float, client: Client) -> float:
         hosts = comm.size - 1
@@ -255,19 +250,26 @@ def parity(comm: MPI.Intracomm, seconds: float) -> Iterator[ControllerResult]:
         call = client.program(lambda x: add_all.on(devices)(sleep.on(devices)(x, length), hosts))
         return rate(run, 1, seconds)
 
+    def controlled(length: float) -> float:
+        return comm.bcast(controller.run(partial(program, length), comm=comm))
+
+    def plain(length: float) -> float:
+        return ranks_alone(comm, seconds, length)[tables.SUMS]
+
     for length in FUNCTIONS:
-        found = comm.bcast(controller.run(partial(program, length), comm=comm))
-        share = 100 * found / ranks_alone(comm, seconds, length)[tables.SUMS]
-        yield ControllerResult(
-            tables.PARITY, "a call for each function and sum", f"{1e3 * length:g} ms", Spread.of([share])
-        )
-        if share >= ENOUGH:
-            return
+        variants = {tables.OURS: partial(controlled, length), tables.RANKS: partial(plain, length)}
+        rates = in_rounds(variants, range(rounds))
+        percent = Spread.of(100 * np.divide(rates[tables.OURS], rates[tables.RANKS]))
+        yield ControllerResult(tables.PARITY, "a call for each function and sum", f"{1e3 * length:g} ms", percent)
 
 
-def work(found: ResultCollector[Part], seconds: float, rounds: int) -> None:
-    """Measure the controller's dispatch rate, parallel dispatch, fairness, utilization and overhead. Collective."""
+def work(found: ResultCollector[Part], seconds: float, rounds: int, only_overhead: bool = False) -> None:
+    """Measure the controller's overhead, dispatch rate, parallel dispatch, fairness and utilization. Collective."""
     comm, rows = found.comm, found.part.rows
+    rows += parity(comm, seconds, rounds)
+    found.write()
+    if only_overhead:
+        return
     variants: dict[str, Callable[[], dict[str, float] | None]] = {
         tables.OURS: partial(ours, comm, seconds),
         tables.FUTURES: partial(futures, comm, seconds),
@@ -294,7 +296,6 @@ def work(found: ResultCollector[Part], seconds: float, rounds: int) -> None:
     for number in CLIENTS:
         if busy := multi_client_utilization(comm, number, seconds, rounds):
             rows.append(ControllerResult(tables.BUSY, "by clients", str(number), Spread.of(busy)))
-    rows += parity(comm, seconds)
     found.write()
 
 

@@ -14,7 +14,8 @@ from hpcdist.bench.harness.processes import Process, ProcessError, temporary_fol
 from hpcdist.util.sampling import Spread
 
 KIND = ReportKind("controller", "controller", Part, text)
-PARTS, PEERS = ("calls", "service", "pipelines", "islands", "kills", "scale"), ("Ray", "Dask", "Monarch")
+PARTS = ("calls", "overhead", "service", "pipelines", "islands", "kills", "scale")
+PEERS = ("Ray", "Dask", "Monarch")
 FAST, SLOW = 10**9, 10**8  # bit/s of a host's link and of the link between islands
 
 
@@ -29,11 +30,14 @@ def _measure(
     name: str,
 ) -> None:
     asked, steps = {"seconds": seconds, "rounds": rounds}, f"{__package__}.steps"
-    for count in hosts if "calls" in only else ():
-        jobs.run_jobs(draft, f"{__package__}.ranks", asked, [count + 1])
-        if draft.part is not None:
-            draft.part.rows.append(service.call_rate(count, seconds, rounds))
-        _peers(draft, environments, count, seconds, rounds)
+    if "calls" in only:
+        for count in hosts:
+            jobs.run_jobs(draft, f"{__package__}.ranks", asked, [count + 1])
+            if draft.part is not None:
+                draft.part.rows.append(service.call_rate(count, seconds, rounds))
+            _peers(draft, environments, count, seconds, rounds)
+    elif "overhead" in only:
+        jobs.run_jobs(draft, f"{__package__}.ranks", {**asked, "only_overhead": True}, [count + 1 for count in hosts])
     if "service" in only:
         part = draft.start_here("service")
         for rows in (service.transformer(seconds, 8 * rounds), service.shares(), *map(service.traffic, (2, 16))):
@@ -84,7 +88,7 @@ command = options.subcommand(
     KIND.name,
     "Measure the single-controller runtime: dispatch rates, the service, pipelines, failing islands and scaling.",
     _measure,
-    options.only(PARTS, "Comma-separated benchmarks to run."),
+    options.only(PARTS, "Comma-separated benchmarks to run. calls includes overhead, the comparison with plain MPI."),
     options.numbers(
         "--hosts",
         "2,4,8",

@@ -30,6 +30,7 @@ from hpcdist.simulate.topology import named
 from hpcdist.util.sampling import Spread
 
 HOSTS, GPUS, RUNS = (2, 8, 64, 512, 2048), 8, 32
+ENOUGH = 95  # percent of the SPMD throughput that counts as parity
 
 
 class FakeHostLinks(Links):
@@ -89,6 +90,7 @@ def _figures(hosts: int, rounds: int) -> dict[str, float]:
     dispatch = Spread.of([timed(runs) / RUNS for _ in range(rounds)]).median
     one_of_each = algorithms.allreduce("recursive_doubling", hosts), GPUS * np.arange(hosts)
     summing = collective.together([one_of_each], 8, Network(named("h100", GPUS * hosts))).seconds
+    shortest = max(0.0, ENOUGH / 100 * dispatch - summing)
     return {
         "nodes of an addition with a sum": len(client.dispatcher.programs[0].program.graph.nodes),
         "bytes of a run to each host, at most": links.longest,
@@ -96,5 +98,5 @@ def _figures(hosts: int, rounds: int) -> dict[str, float]:
         "ms of the sum": 1e3 * summing,
         "computations in a second, a call for each": 1 / max(dispatch, summing),
         f"computations in a second, {LONG} in a call": LONG / max(dispatch, LONG * summing),
-        "ms of the shortest function at 95 % of the rate without a client": 1e3 * max(0.0, 0.95 * dispatch - summing),
+        "ms of the shortest function at 95 % of the rate without a client": 1e3 * shortest,
     }

@@ -62,6 +62,8 @@ predictions from a formula or from the pipeline simulator.
 - **Throughput**: a computation increments a number on every host and depends on the previous result. The mpi4py.futures
   client must wait for each result. The Ray, Dask and Monarch clients call actors that hold the number, and wait after
   every 16 or 128 calls. Each of those three runs separately, after the MPI job.
+- **Relative to SPMD**: each function is followed by an all-reduce over the hosts, with one call for both. The baseline
+  is an mpi4py loop on the same hosts. Parentheses hold the 10th to 90th percentile of the paired rounds.
 - **Service**: the controller, each island and each client are separate processes. The Transformer really computes. Its
   SPMD steps run in the same two host processes, without the controller, in alternating rounds. The client
   fetches the losses of all steps at the end of a round. The competing clients' functions have different lengths.
@@ -97,6 +99,8 @@ class ControllerResult(saved.Row):
     wanted: float = 0.0
 
     def __str__(self) -> str:
+        if self.table == PARITY:
+            return f"{self.value.median:.0f} ({self.value.low:.0f} to {self.value.high:.0f})"
         return digits(self.value.median) + (f" ({digits(self.wanted)})" if self.wanted else "")
 
 

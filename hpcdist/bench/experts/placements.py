@@ -8,7 +8,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from hpcdist.bench.experts.report import ANEW, REPAIRED, STALE, PlacementResult
+from hpcdist.bench.experts.report import ANEW, NEVER, REPAIRED, STALE, PlacementResult
 from hpcdist.parallel.experts import balance, repair
 
 LAYERS, EXPERTS, SLOTS, GPUS = 58, 256, 288, 32  # as in DeepSeek-V3 on 4 nodes of 8 GPUs
@@ -50,7 +50,7 @@ def placements() -> Iterator[PlacementResult]:
             load = load * rng.lognormal(0, drift, load.shape)
             anew = balance(load, SLOTS, 1, 1, GPUS, apart=True)[0]
             found = {STALE: before, REPAIRED: repair(before, load, GPUS), ANEW: anew}
-            means = {strategy: float(busiest(each, load, GPUS).mean()) for strategy, each in found.items()}
-            yield PlacementResult(
-                name, drift, means, {strategy: float((each != before).mean()) for strategy, each in found.items()}
-            )
+            changed = {strategy: float((each != before).mean()) for strategy, each in found.items()}
+            placed = {NEVER: np.tile(np.arange(EXPERTS), (LAYERS, 1)), **found}
+            means = {strategy: float(busiest(each, load, GPUS).mean()) for strategy, each in placed.items()}
+            yield PlacementResult(name, drift, means, changed)

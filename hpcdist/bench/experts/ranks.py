@@ -24,6 +24,7 @@ from hpcdist.bench.experts.report import (
     DispatchResult,
     ExpertsSection,
 )
+from hpcdist.bench.experts.training import imbalances
 from hpcdist.bench.experts.workloads import WORKLOADS, chosen, owners
 from hpcdist.bench.harness import rank_results
 from hpcdist.bench.harness.processes import temporary_folder
@@ -225,8 +226,9 @@ def work(
     top_k: int,
     rounds: int,
     seconds: float,
+    steps: int = 0,
 ) -> None:
-    """Time token dispatch for every routing pattern, then evaluate expert load balancing on rank 0. Collective."""
+    """Time token dispatch for every routing pattern, then evaluate expert load balancing. Collective."""
     comm = found.comm
     with gloo(comm) as by_gloo:
         methods: dict[str, DispatchMethod] = {
@@ -243,6 +245,8 @@ def work(
             micros = micro_batches(comm, workload, tokens, width, experts, top_k)
             found.part.rows.append(measure(found, workload, methods, micros, experts, rounds, seconds / len(WORKLOADS)))
             found.write()
+    if steps:
+        found.part.imbalances = [imbalances(comm, experts, steps, rebalances) for rebalances in (False, True)]
     if comm.rank == 0:
         found.part.placed.extend(placements())
     found.write()

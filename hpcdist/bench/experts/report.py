@@ -21,6 +21,7 @@ OURS, MESSAGES, PLAIN, PIECES = "hpcdist", "hpcdist, in messages", "MPI_Alltoall
 PRIVATE, GLOO_PIECES = "hpcdist, ordinary arrays", "Gloo, in pieces"
 WAYS = (OURS, PRIVATE, MESSAGES, PLAIN, PIECES, GLOO, GLOO_PIECES)
 STALE, REPAIRED, ANEW = "as they lie", "repaired", "placed anew"
+NEVER = "never balanced"
 # Display labels of those names.
 LABELS = {
     PRIVATE: "hpcdist, private arrays",
@@ -45,10 +46,16 @@ Figures are medians over rounds, with the 10th to 90th percentile in parentheses
   dispatch. hpcdist adds 8 bytes per selected expert to each copy.
 - **Time relative to hpcdist** lists the other methods in column order.
 """
+TRAINED = """\
+The built-in `moe` model trains on `text`. The table shows the tokens of the busiest rank divided by the mean, in the
+worst block, for each interval of 25 steps. Rebalancing places the experts anew after each interval.
+"""
+IMBALANCE = ("interval", "without rebalancing", "with rebalancing")
 PLACED = """\
 Expert replicas were placed for one load, and then the load drifted. The table shows the load of the busiest GPU divided
 by the mean load, averaged over layers, when the placement is left unchanged, repaired with a few changes, or recomputed
-from scratch. The percentage of expert slots that change is in parentheses.
+from scratch. The percentage of expert slots that change is in parentheses. **Never balanced** has the experts in order,
+without replicas.
 """
 
 
@@ -105,6 +112,7 @@ class ExpertsSection(saved.ReportPart):
 
     rows: list[DispatchResult] = field(default_factory=list)
     placed: list[PlacementResult] = field(default_factory=list)
+    imbalances: list[list[float]] = field(default_factory=list)  # by interval, without and with rebalancing
 
 
 def text(report: saved.Report[ExpertsSection], figures: Mapping[str, str]) -> str:
@@ -114,6 +122,8 @@ def text(report: saved.Report[ExpertsSection], figures: Mapping[str, str]) -> st
         methods = [method for method in WAYS if part.rows and method in part.rows[0].seconds]
         columns = ["workload", *map(_label, methods), "copies sent per token", "time relative to hpcdist"]
         body += [f"## {name}", "", *page.rows(columns, _lines(part.rows, methods))]
+        if part.imbalances:
+            body += [f"## {name}: load in training", "", TRAINED, *page.rows(IMBALANCE, _imbalances(part.imbalances))]
     placed = next((part.placed for part in reversed(report.parts.values()) if part.placed), [])
     if placed:
         head = ("load", "drift", *map(_label, placed[0].busiest))
@@ -133,9 +143,15 @@ def _lines(rows: Sequence[DispatchResult], methods: Sequence[str]) -> Iterator[l
         yield [row.workload, *took, sent, ", ".join(f"{row.ratio[method].median:.2f}" for method in others)]
 
 
+def _imbalances(imbalances: Sequence[Sequence[float]]) -> Iterator[list[str]]:
+    for number, pair in enumerate(zip(*imbalances, strict=True), 1):
+        yield [str(number), *(f"{imbalance:.2f}" for imbalance in pair)]
+
+
 def _placed(rows: Sequence[PlacementResult]) -> Iterator[list[str]]:
     for row in rows:
-        found = [f"{busiest:.3f} ({100 * row.changed[method]:.1f} %)" for method, busiest in row.busiest.items()]
+        changed = {method: f" ({100 * share:.1f} %)" for method, share in row.changed.items()}
+        found = [f"{busiest:.3f}{changed.get(method, '')}" for method, busiest in row.busiest.items()]
         yield [row.load, f"{100 * row.drift:.0f} %", *found]
 
 
@@ -181,5 +197,6 @@ command = options.subcommand(
     options.rate("1gbit"),
     options.rounds(15, "Maximum number of timing rounds per token-routing pattern."),
     options.seconds(60, "Approximate seconds of measurement for each value of --ranks and --hosts."),
+    options.integer("--steps", 0, "Train the built-in MoE model this long, with and without rebalancing.", least=0),
     options.NAME,
 )

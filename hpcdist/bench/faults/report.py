@@ -11,16 +11,18 @@ from typing import Any
 import click
 
 from hpcdist import algorithms
-from hpcdist.bench.faults import training
+from hpcdist.bench.faults import recovery, training
 from hpcdist.bench.harness import jobs, options, page, saved
 from hpcdist.bench.harness.draft import Draft, ReportKind
 from hpcdist.bench.harness.launch import Hosts
+from hpcdist.bench.harness.processes import ProcessError
 from hpcdist.cluster import plan
 from hpcdist.faults.injection.command import run_with_faults
 from hpcdist.faults.injection.injector import KILL
-from hpcdist.util.sampling import Spread, digits
+from hpcdist.util.sampling import Spread, digits, order
 
 KILLS, TRAINING = "ranks killed", "training"
+TIME_LOST = "time lost to a killed rank"
 WITHOUT, WITH = "without", "with it"
 RING, SPARING, EVEN = "ring", "sparing", "a ring of hosts that are all alike"
 SHADOW, SLOW, SEEN = "shadow", "slow", "seen"  # benchmarks that the rank program can run
@@ -30,6 +32,10 @@ SMALL, SMALL_SUMS = 1 << 16, {"sums": 50, "turns": 400}  # smallest size at whic
 RANKS, NBYTES = 8, 100_000  # ranks and buffer bytes of the all-reduces in which ranks are killed
 NAMES = [name for name in algorithms.ALLREDUCE if name != "hierarchical"]
 
+HEADS = {
+    KILLS: ("ranks killed", "trials", "time until the survivors have the result [ms]"),
+    TIME_LOST: ("recovery", "trials", "time lost [ms]"),
+}
 # Display labels of the case names that are stored in the JSON report.
 LABELS = {
     EVEN: "baseline: ring without a slow host",
@@ -45,6 +51,8 @@ the 10th to 90th percentile in parentheses. Ratios are medians paired by round, 
 
 - **Recovery**: ranks are killed at a random step of an all-reduce, some of them while the others are recovering from
   the first failure. The surviving ranks continue until only two remain.
+- **Time lost**: three ranks of one machine train a small network, and one is killed halfway between two checkpoints,
+  which are 50 steps apart. The time lost is the delay of the next new steps. The replicated job only all-reduces.
 - **Shadow rank**: an extra rank receives the reduced gradients and writes checkpoints without blocking training. A step
   consists of simulated computation (a sleep) and a gradient all-reduce.
 - **Training**: a rank or a whole host is killed at regular intervals. After a rank failure, the surviving ranks
@@ -115,14 +123,28 @@ def _kill(draft: Draft[Part], kills: int, seed: int) -> None:
         draft.write()
 
 
+def _recover(draft: Draft[Part], trials: int) -> None:
+    """Record the time that each way of recovering loses to a killed rank, `trials` times."""
+    part, begun = draft.start_here(TIME_LOST), time.monotonic()
+    for trial in range(trials):
+        for way in order([*recovery.WAYS], trial):
+            click.echo(f"{way}, trial {trial} ...", err=True)
+            try:
+                part.rows.append(FaultResult(way, recovery.seconds_lost(way)))
+            except ProcessError as error:
+                draft.miss(part, f"{way}: {error}")
+            part.seconds = time.monotonic() - begun
+            draft.write()
+
+
 def _section(name: str, part: Part) -> Iterator[str]:
     yield from [f"## {name.capitalize()}", ""]
     cases = {
         case: [row.value for row in part.rows if row.case == case] for case in dict.fromkeys(r.case for r in part.rows)
     }
-    if name == KILLS:
+    if name in HEADS:
         lines = ([case, str(len(values)), page.milliseconds(Spread.of(values))] for case, values in cases.items())
-        yield from page.rows(("ranks killed", "trials", "time until the survivors have the result [ms]"), lines)
+        yield from page.rows(HEADS[name], lines)
     elif name.startswith(TRAINING):
         lines = (
             [_label(case), ", ".join(f"{100 * value:.2f} %" for value in values)] for case, values in cases.items()
@@ -169,7 +191,10 @@ def _measure(
     seeds: int,
     period: float,
     name: str,
+    recoveries: int,
 ) -> None:
+    if recoveries:
+        _recover(draft, recoveries)
     if kills:
         _kill(draft, kills, seed)
     ranks = partial(jobs.run_jobs, draft, "hpcdist.bench.faults.ranks")
@@ -235,5 +260,6 @@ command = options.subcommand(
         least=0,
     ),
     options.real("--period", 60, "Seconds between two injected rank or host failures during training.", least=1),
+    options.integer("--recoveries", 0, "Number of times to kill a rank under each way of recovering.", least=0),
     options.NAME,
 )

@@ -56,6 +56,7 @@ ALIASES = {
     "bench.experts.report:Found": "bench.experts.report:DispatchResult",
     "bench.experts.report:Part": "bench.experts.report:ExpertsSection",
     "bench.experts.report:Placed": "bench.experts.report:PlacementResult",
+    "bench.controller.ranks:ENOUGH": "bench.controller.scale:ENOUGH",
     "bench.faults.report:Found": "bench.faults.report:FaultResult",
     "bench.figure": "bench.allreduce.figure",
     "bench.findings": "bench.harness.rank_results",

@@ -50,7 +50,9 @@ def test_figures_are_drawn(tmp_path):
 
 
 def trial(**how):
-    return Trial({}, **{"hosts": 5, "step": 0.1, "slow": False, "period": 10.0, "seconds": 53.0, **how})
+    return Trial(
+        {"preset": "server"}, **{"hosts": 5, "step": 0.1, "slow": False, "period": 10.0, "seconds": 53.0, **how}
+    )
 
 
 def test_spare_runs_on_the_host_of_the_rank_it_replaces():
@@ -76,3 +78,11 @@ def test_staleness_is_counted_from_the_version_an_update_started_at():
         Decision({(1, 1): 0.5, (0, 3): 0.5}, ((0, 3), (1, 1))),
     ]
     assert staleness_histogram(log) == Counter({0: 3, 2: 1})
+
+
+def test_all_reduce_is_a_baseline_without_a_server_and_the_target_can_be_fixed():
+    assert Trial({"codec": "dgc"}, 3, 0.1, False, 0.0, 5.0).places == [0, 1, 2]
+    rows = [row("all-reduce"), row("diloco", curve=[(4.0, 0.8)], nbytes=100)]
+    text = KIND.text(Report({"": Part(rows=rows, config={"target": 0.7})}), {})
+    assert "Target accuracy: 70.0 %." in text
+    assert "| diloco | undisturbed | 1 | 80.00 % | -10.00 | 12 | 0.25 | 3.5 s | 1.00 | 90 % | 1/10 |" in text

@@ -14,7 +14,7 @@ def runs(case, accuracies, seconds=1.0):
 
 def test_accuracy_differences_are_paired_by_seed():
     rows = runs(PLAIN, [0.5, 0.7, 0.9]) + runs("lamb", [0.52, 0.72, 0.92], seconds=3.0)
-    assert [*report.lines(rows, ["lamb", "adam"])] == [["lamb", "100", "72.00 %", "+2.00", "+2.00", "3.00"]]
+    assert [*report.lines(rows, ["lamb", "adam"])] == [["lamb", "100", "-", "72.00 %", "+2.00", "+2.00", "3.00"]]
 
 
 def test_confidence_bound_has_95_percent_coverage():
@@ -27,5 +27,16 @@ def test_tables_show_known_cases_and_omit_unknown_ones():
     rows = runs(PLAIN, [0.5]) + runs("LARS, of another report", [0.5])
     text = report.text(Report({"2 ranks": report.Part(rows=rows)}), {})
     assert "## 2 ranks: optimizers" in text
-    assert "| sgd | 100 | 50.00 % | +0.00 | - | 1.00 |" in text
+    assert "| sgd | 100 | - | 50.00 % | +0.00 | - | 1.00 |" in text
     assert "another report" not in text
+
+
+def test_large_batches_are_drawn_beside_their_baseline(tmp_path):
+    rows = runs("momentum", [0.9, 0.8]) + runs("LARS, batch 8192", [0.7, 0.8])
+    stored = Report({"2 ranks": report.Part(rows=rows)})
+    (figure,) = report.draw(tmp_path, stored)
+    text = report.text(stored, {figure.stem: figure.name})
+    assert "| momentum | 100 | - | 85.00 % |" in text
+    assert "| LARS, batch 8192 | 100 | - | 75.00 % | -10.00 |" in text
+    assert "](large-batches.png)" in text
+    assert report.draw(tmp_path, Report({"2 ranks": report.Part(rows=rows[:2])})) == []
