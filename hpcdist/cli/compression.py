@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from hpcdist.cluster.plan import format_rate, parse_rate
 from hpcdist.errors import AgreedError
 from hpcdist.gradients.methods import METHODS
 from hpcdist.launch.launcher import AS_HOSTS
+from hpcdist.tools.cluster.plan import format_rate, parse_rate
 from hpcdist.util.cgroups import available_memory, require_memory
 from hpcdist.util.launcher_variables import started
 from hpcdist.util.parameters import Parsed, reported

@@ -27,15 +27,18 @@ TOPICS = {
         "data": ("hpcdist.data.command:data", "Create, validate and import training data sets."),
     },
     "Check a cluster": {
-        "doctor": ("hpcdist.doctor.command:doctor", "Diagnose problems in a job's set-up."),
-        "gpu-report": ("hpcdist.doctor.gpu_report:gpu_report", "Check a GPU node, and write one report."),
-        "analyze": ("hpcdist.analyze.command:analyze", "Judge whether a log of nccl-tests, OSU or IMB is normal."),
+        "doctor": ("hpcdist.tools.doctor.command:doctor", "Diagnose problems in a job's set-up."),
+        "gpu-report": ("hpcdist.tools.doctor.gpu_report:gpu_report", "Check a GPU node, and write one report."),
+        "analyze": (
+            "hpcdist.tools.analyze.command:analyze",
+            "Judge whether a log of nccl-tests, OSU or IMB is normal.",
+        ),
         "slow-hosts": (
-            "hpcdist.analyze.hosts.command:slow_hosts",
+            "hpcdist.tools.analyze.hosts.command:slow_hosts",
             "Find the slow hosts, links and racks of a Slurm job.",
         ),
         "compare": (
-            "hpcdist.analyze.compare:compare",
+            "hpcdist.tools.analyze.compare:compare",
             "Compare two sweeps or benchmark logs to find performance regressions.",
         ),
     },
@@ -50,10 +53,13 @@ TOPICS = {
     },
     "Plan a large job": {
         "simulate": (
-            "hpcdist.planner.commands.simulate:simulate",
+            "hpcdist.tools.planner.commands.simulate:simulate",
             "Simulate a collective or a training step on a cluster.",
         ),
-        "place": ("hpcdist.planner.commands.placement:place", "Compute a topology-aware mapping of ranks to hosts."),
+        "place": (
+            "hpcdist.tools.planner.commands.placement:place",
+            "Compute a topology-aware mapping of ranks to hosts.",
+        ),
         "pipeline": ("hpcdist.parallel.pipeline.command:pipeline", "Show pipeline schedules and predict their times."),
         "compression": ("hpcdist.cli.compression:compression", "Estimate whether gradient compression saves time."),
     },
@@ -67,7 +73,7 @@ TOPICS = {
             "Inject rank failures into an all-reduce and report the outcome.",
         ),
         "cluster": ("hpcdist.cli.cluster:cluster", "Manage virtual hosts with rate-limited links on this machine."),
-        "bench": ("hpcdist.bench.command:bench", "Benchmark hpcdist against other libraries and write reports."),
+        "bench": ("hpcdist.tools.bench.command:bench", "Benchmark hpcdist against other libraries and write reports."),
         "precompile": ("hpcdist.cli.precompile:precompile", "Check the C extensions, and compile the simulator."),
     },
 }

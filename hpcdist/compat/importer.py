@@ -1,4 +1,4 @@
-"""Import hook that resolves the old module paths and module-level names listed in `aliases.ALIASES`."""
+"""Import hook that resolves the old module paths and module-level names listed in `aliases`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from types import CodeType, ModuleType
 from typing import Any
 
-from hpcdist.compat.aliases import ALIASES
+from hpcdist.compat.aliases import ALIASES, MOVED_PACKAGES
 from hpcdist.compat.deprecation import warn_deprecated
 
 PACKAGE = "hpcdist"
@@ -21,6 +21,15 @@ def install() -> None:
     """Install the import hook that keeps deprecated module paths and names working. `import hpcdist` calls this."""
     if not any(isinstance(finder, AliasFinder) for finder in sys.meta_path):
         sys.meta_path.insert(0, AliasFinder(ALIASES))
+
+
+def nested(name: str) -> str:
+    """Return the path that the module `name` has if it is in one of the `MOVED_PACKAGES`, and otherwise `name`."""
+    root, _, path = name.partition(".")
+    package, dot, rest = path.partition(".")
+    if root != PACKAGE or package not in MOVED_PACKAGES:
+        return name
+    return f"{PACKAGE}.{MOVED_PACKAGES[package]}{dot}{rest}"
 
 
 class AliasFinder:
@@ -37,7 +46,7 @@ class AliasFinder:
         for short_old, short_new in aliases.items():
             new = f"{PACKAGE}.{short_new}"
             module, _, name = f"{PACKAGE}.{short_old}".partition(":")
-            attributes = self._attributes.setdefault(module if name else module.rpartition(".")[0], {})
+            attributes = self._attributes.setdefault(nested(module if name else module.rpartition(".")[0]), {})
             if name == MAIN:
                 self._programs[f"{module}.{MAIN}"] = new
             elif name:
@@ -45,7 +54,7 @@ class AliasFinder:
             else:
                 self._moved[module] = attributes[module.rpartition(".")[2]] = new
             while module := module.rpartition(".")[0]:  # its parent packages may be gone as well
-                self._attributes.setdefault(module, {})
+                self._attributes.setdefault(nested(module), {})
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Return a module spec if the module `name` has moved or has renamed attributes, and otherwise None."""
@@ -56,6 +65,11 @@ class AliasFinder:
         if name in self._moved:
             loader = _MovedLoader(self._moved[name])
             return ModuleSpec(name, loader, origin=name)
+        if (new := nested(name)) != name:
+            if (spec := find_spec(new)) is None:
+                return None
+            loader = _MovedLoader(new)
+            return ModuleSpec(name, loader, origin=name, is_package=spec.submodule_search_locations is not None)
         if name not in self._attributes:
             return None
         spec = PathFinder.find_spec(name, path)

@@ -78,7 +78,7 @@ def verdict(library: str, environment: Mapping[str, str]) -> bool | None:
 
 def probe() -> Awareness:
     """Run the doctor's probe in a child process, which also caches a conclusive result."""
-    command = [sys.executable, "-m", "hpcdist.doctor.aware"]
+    command = [sys.executable, "-m", "hpcdist.tools.doctor.aware"]
     without_init = os.environ | {"MPI4PY_RC_INITIALIZE": "0"}
     done = subprocess.run(command, env=without_init, capture_output=True, text=True, errors="replace", check=False)
     answer = (done.stdout.strip() or done.stderr.strip()).rpartition("\n")[2]

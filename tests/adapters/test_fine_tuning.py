@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from hpcdist.bench.crash.job import log
 from hpcdist.faults.injection.injector import ranks_of
+from hpcdist.tools.bench.crash.job import log
 
 pytestmark = [pytest.mark.soak, pytest.mark.limit(1200)]
 

@@ -11,12 +11,12 @@ from mpi4py import MPI
 from support.virtual_hosts import missing
 from support.waiting import eventually
 
-from hpcdist.bench.allreduce.record import AllreducePart
-from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW
-from hpcdist.bench.harness.peers import OPEN_MPI
-from hpcdist.bench.harness.saved import read
-from hpcdist.cluster import state
 from hpcdist.launch.launcher import maker
+from hpcdist.tools.bench.allreduce.record import AllreducePart
+from hpcdist.tools.bench.allreduce.task import AUTO, LIBRARY, RAW
+from hpcdist.tools.bench.harness.peers import OPEN_MPI
+from hpcdist.tools.bench.harness.saved import read
+from hpcdist.tools.cluster import state
 
 NAME = f"algorithms-{os.getpid()}"
 HPCDIST = [sys.executable, "-m", "hpcdist"]
@@ -127,7 +127,7 @@ def _ranks(folder):
         return []
     running = [p.info["cmdline"] or [] for p in psutil.process_iter(["cmdline"])]
     ours = [words for words in running if words and words[0].startswith(str(folder))]  # exclude other benchmarks
-    return [words for words in ours if words[1:3] == ["-m", "hpcdist.bench.allreduce.cases"]]
+    return [words for words in ours if words[1:3] == ["-m", "hpcdist.tools.bench.allreduce.cases"]]
 
 
 @pytest.mark.parametrize(

@@ -8,15 +8,15 @@ import pytest
 from mpi4py import MPI
 from support.virtual_hosts import missing
 
-from hpcdist.bench.allreduce.record import AllreducePart
-from hpcdist.bench.allreduce.task import AUTO, LIBRARY, RAW
-from hpcdist.bench.compression import report as compression
-from hpcdist.bench.harness.peers import OPEN_MPI
-from hpcdist.bench.harness.saved import read
-from hpcdist.bench.mesh import report as mesh
-from hpcdist.bench.simulator import report as simulator
-from hpcdist.cluster import state
 from hpcdist.launch.launcher import maker
+from hpcdist.tools.bench.allreduce.record import AllreducePart
+from hpcdist.tools.bench.allreduce.task import AUTO, LIBRARY, RAW
+from hpcdist.tools.bench.compression import report as compression
+from hpcdist.tools.bench.harness.peers import OPEN_MPI
+from hpcdist.tools.bench.harness.saved import read
+from hpcdist.tools.bench.mesh import report as mesh
+from hpcdist.tools.bench.simulator import report as simulator
+from hpcdist.tools.cluster import state
 
 NAME = f"bench-{os.getpid()}"
 MISSING = missing("--net")

@@ -12,8 +12,8 @@ import pytest
 from support.virtual_hosts import lives, members, missing
 from support.waiting import eventually
 
-from hpcdist.cluster import namespaces, shared_folder, state
 from hpcdist.data import teacher
+from hpcdist.tools.cluster import namespaces, shared_folder, state
 
 HPCDIST = [str(Path(sys.executable).with_name("hpcdist"))]
 NAME = f"test-{os.getpid()}"  # the cluster that most tests share; the PID avoids clashes with other clusters

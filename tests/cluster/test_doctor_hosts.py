@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 from support.virtual_hosts import HPCDIST, Cluster, missing
 
-from hpcdist.cluster import namespaces, state
+from hpcdist.tools.cluster import namespaces, state
 
 cluster = Cluster("doctor")
 MISSING = missing("--net", "--mount") if os.geteuid() == 0 else "mounts inside of hosts need root"

@@ -16,11 +16,11 @@ import psutil
 import pytest
 from support.matrix import WHOLE
 
-from hpcdist.bench.crash import chain, job
-from hpcdist.bench.crash.job import log
-from hpcdist.bench.crash.record import CrashSection
 from hpcdist.checkpoint import committed, inspect
 from hpcdist.kernels.extension import SWITCH
+from hpcdist.tools.bench.crash import chain, job
+from hpcdist.tools.bench.crash.job import log
+from hpcdist.tools.bench.crash.record import CrashSection
 
 pytestmark = [pytest.mark.long, pytest.mark.digits]
 

@@ -9,12 +9,12 @@ import time
 import pytest
 from click.testing import CliRunner
 
-from hpcdist.bench.crash.job import log
-from hpcdist.bench.faults.report import losses
 from hpcdist.cli.main import main
 from hpcdist.faults.injection.command import run_with_faults
 from hpcdist.faults.injection.injector import ranks_of
 from hpcdist.launch.launcher import find
+from hpcdist.tools.bench.crash.job import log
+from hpcdist.tools.bench.faults.report import losses
 
 pytestmark = pytest.mark.limit(300)
 

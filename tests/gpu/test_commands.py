@@ -13,7 +13,7 @@ import pytest
 from support.pages import ROOT
 
 from hpcdist.device import cuda_aware
-from hpcdist.doctor import aware
+from hpcdist.tools.doctor import aware
 
 pytestmark = [cuda_emulation.only, pytest.mark.limit(900)]
 

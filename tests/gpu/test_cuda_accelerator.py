@@ -15,10 +15,10 @@ from support.buffers import bits, bits_of_numbers, special
 from hpcdist.device import Share, accelerator_of, driver, problem_with
 from hpcdist.device.cuda import accelerator, identity
 from hpcdist.device.ipc_handles import IpcAllocation
-from hpcdist.doctor.aware import singleton_environment
 from hpcdist.kernels import combine
 from hpcdist.kernels.average import averaged
 from hpcdist.kernels.reduce import DTYPES, OPS
+from hpcdist.tools.doctor.aware import singleton_environment
 
 
 def numbers(dtype, count=1000, seed=0):

@@ -5,13 +5,13 @@ import pytest
 from mpi4py import MPI
 
 from hpcdist.algorithms import SHARED
-from hpcdist.bench.gpu.bench import work
-from hpcdist.bench.gpu.report import LEAST, Part, Record
-from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.device.paths import AUTO, PEER, SELECTABLE_PATHS
 from hpcdist.sweep import paths
 from hpcdist.sweep.measure import Bench, Point
 from hpcdist.sweep.record import LIBRARY
+from hpcdist.tools.bench.gpu.bench import work
+from hpcdist.tools.bench.gpu.report import LEAST, Part, Record
+from hpcdist.tools.bench.harness.rank_results import ResultCollector
 
 pytestmark = pytest.mark.mpi
 

@@ -13,10 +13,6 @@ from support.sweep_ranks import after, folder
 
 import hpcdist
 from hpcdist.algorithms import ALLREDUCE, SHARED
-from hpcdist.bench.gpu import bench as bench_module
-from hpcdist.bench.gpu.bench import ALL, ONE, DeviceBench, work
-from hpcdist.bench.gpu.report import LEAST, Limit, Part, Record
-from hpcdist.bench.harness.rank_results import ResultCollector
 from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.reduce import DTYPES, OPS
@@ -24,6 +20,10 @@ from hpcdist.sweep import inputs, measure, memory, paths
 from hpcdist.sweep.measure import Bench, Point, SamplingBudget
 from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
+from hpcdist.tools.bench.gpu import bench as bench_module
+from hpcdist.tools.bench.gpu.bench import ALL, ONE, DeviceBench, work
+from hpcdist.tools.bench.gpu.report import LEAST, Limit, Part, Record
+from hpcdist.tools.bench.harness.rank_results import ResultCollector
 from hpcdist.tuning.table import Selection
 from hpcdist.util import typed_json
 

@@ -12,13 +12,13 @@ import pytest
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.bench.allreduce.node import MPI_CASES
-from hpcdist.bench.allreduce.record import AllreducePart
-from hpcdist.bench.allreduce.task import ADDRESSED, AUTO, CALL, COPY, KINDS, LIBRARY, NAMES, REGISTERED, Task
-from hpcdist.bench.harness.launch import CLI
-from hpcdist.bench.harness.peers import FOLDERS, NEW, OLD
-from hpcdist.bench.harness.saved import read
 from hpcdist.launch.launcher import maker
+from hpcdist.tools.bench.allreduce.node import MPI_CASES
+from hpcdist.tools.bench.allreduce.record import AllreducePart
+from hpcdist.tools.bench.allreduce.task import ADDRESSED, AUTO, CALL, COPY, KINDS, LIBRARY, NAMES, REGISTERED, Task
+from hpcdist.tools.bench.harness.launch import CLI
+from hpcdist.tools.bench.harness.peers import FOLDERS, NEW, OLD
+from hpcdist.tools.bench.harness.saved import read
 
 pytestmark = pytest.mark.soak
 
@@ -77,7 +77,7 @@ def test_cost_model_is_fitted_with_racks_treated_as_nodes(tmp_path):
     out, racks = tmp_path / "found.json", (1, 1, 2)
     cases = (LIBRARY, "ring", "hierarchical", AUTO)
     Task((8, 1 << 16), cases, str(out), 0.0, 1, 1, 1, 0, 0, priced=True, racks=racks).write(tmp_path / "task.json")
-    ranks = [sys.executable, "-m", "hpcdist.bench.allreduce.cases", str(tmp_path / "task.json")]
+    ranks = [sys.executable, "-m", "hpcdist.tools.bench.allreduce.cases", str(tmp_path / "task.json")]
     done = subprocess.run(
         [sys.executable, *CLI, "run", "-n", "3", "--", *ranks], capture_output=True, text=True, check=False
     )
@@ -110,7 +110,7 @@ def test_commits_benchmark_measures_and_validates_both_commits(tmp_path, monkeyp
 def test_size_that_does_not_fit_in_memory_is_skipped(tmp_path):
     task = Task((8, 1 << 40, 64), (REGISTERED, LIBRARY), str(tmp_path / "found.json"), 0.0, 1, 1, 1, 0, 0)
     task.write(tmp_path / "task.json")
-    ranks = [sys.executable, "-m", "hpcdist.bench.allreduce.cases", str(tmp_path / "task.json")]
+    ranks = [sys.executable, "-m", "hpcdist.tools.bench.allreduce.cases", str(tmp_path / "task.json")]
     start = [sys.executable, *CLI, "run", "-n", "2", "--", *ranks]
     done = subprocess.run(start, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from hpcdist.bench.checkpoints.report import BACKGROUND, PLAIN, RAW, SHARDS, SINGLE, Load, Part, Save
-from hpcdist.bench.harness.saved import read
-from hpcdist.bench.overhead.report import KINDS
-from hpcdist.bench.overhead.report import OverheadSection as Costs
+from hpcdist.tools.bench.checkpoints.report import BACKGROUND, PLAIN, RAW, SHARDS, SINGLE, Load, Part, Save
+from hpcdist.tools.bench.harness.saved import read
+from hpcdist.tools.bench.overhead.report import KINDS
+from hpcdist.tools.bench.overhead.report import OverheadSection as Costs
 
 pytestmark = pytest.mark.soak
 

@@ -17,9 +17,9 @@ import pytest
 from support.waiting import eventually
 
 from hpcdist import ArgumentError, HostError, controller
-from hpcdist.bench.controller.local_service import HPCDIST, running
-from hpcdist.bench.harness.processes import terminate
 from hpcdist.controller.attach import FUNCTIONS, STATUS, reach
+from hpcdist.tools.bench.controller.local_service import HPCDIST, running
+from hpcdist.tools.bench.harness.processes import terminate
 from hpcdist.util.signals import handled
 
 pytestmark = pytest.mark.limit(300)

@@ -19,8 +19,8 @@ import pytest
 from support.waiting import eventually
 
 from hpcdist import ArgumentError, HostError, LaunchError, controller
-from hpcdist.bench.controller import service as benchmarks
-from hpcdist.bench.controller.local_service import HPCDIST, running
+from hpcdist.tools.bench.controller import service as benchmarks
+from hpcdist.tools.bench.controller.local_service import HPCDIST, running
 
 EXAMPLE = Path(__file__).parents[2] / "jobscripts" / "transformer.py"
 MIB = 1 << 20

@@ -149,7 +149,7 @@ def test_second_mpi_library_in_a_process_is_detected(tmp_path):
     program = """
 import ctypes, shutil, sys
 from mpi4py import MPI
-from hpcdist.doctor import launch
+from hpcdist.tools.doctor import launch
 from hpcdist.mpi import library
 (path,) = library.libraries()
 ctypes.CDLL(shutil.copy(path, sys.argv[1]))
@@ -273,10 +273,10 @@ def test_a_directory_without_permission_fails(tmp_path):
 CHECKS = """
 import sys, time
 from mpi4py import MPI
-from hpcdist.doctor.job import Check, run_checks
-from hpcdist.doctor.finding import Finding
-from hpcdist.doctor.job import Job
-from hpcdist.doctor.job import CheckWatchdog
+from hpcdist.tools.doctor.job import Check, run_checks
+from hpcdist.tools.doctor.finding import Finding
+from hpcdist.tools.doctor.job import Job
+from hpcdist.tools.doctor.job import CheckWatchdog
 
 comm = MPI.COMM_WORLD
 
@@ -383,6 +383,6 @@ def test_stopped_rank_does_not_hang_the_doctor(tmp_path):
 
 @pytest.mark.soak
 def test_child_process_of_a_rank_runs_as_a_separate_mpi_job(tmp_path):
-    program = "from mpi4py import MPI\nfrom hpcdist.doctor import aware\nprint(aware.run(aware.HOST).aware)"
+    program = "from mpi4py import MPI\nfrom hpcdist.tools.doctor import aware\nprint(aware.run(aware.HOST).aware)"
     done = run([*COMMAND, "run", "-n", "2", "--", sys.executable, "-c", program], tmp_path)
     assert done.stdout.split() == ["True", "True"], done.stdout + done.stderr

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from hpcdist.bench.controller import tables
-from hpcdist.bench.harness.saved import read
+from hpcdist.tools.bench.controller import tables
+from hpcdist.tools.bench.harness.saved import read
 
 PROGRAM = """
 import sys, time

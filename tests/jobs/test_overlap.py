@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from hpcdist.bench.harness.saved import read
-from hpcdist.bench.overlap.ranks import Work, hidden
-from hpcdist.bench.overlap.report import LIBRARY, OURS, WORK, Part
+from hpcdist.tools.bench.harness.saved import read
+from hpcdist.tools.bench.overlap.ranks import Work, hidden
+from hpcdist.tools.bench.overlap.report import LIBRARY, OURS, WORK, Part
 
 pytestmark = pytest.mark.soak
 

@@ -5,12 +5,12 @@ import sys
 
 import pytest
 
-from hpcdist.bench.experts import report as experts
-from hpcdist.bench.experts.workloads import WORKLOADS
-from hpcdist.bench.gradients import report as gradients
-from hpcdist.bench.harness.saved import read
-from hpcdist.bench.pipelines import report as pipelines
-from hpcdist.bench.training import report as training
+from hpcdist.tools.bench.experts import report as experts
+from hpcdist.tools.bench.experts.workloads import WORKLOADS
+from hpcdist.tools.bench.gradients import report as gradients
+from hpcdist.tools.bench.harness.saved import read
+from hpcdist.tools.bench.pipelines import report as pipelines
+from hpcdist.tools.bench.training import report as training
 
 pytestmark = pytest.mark.soak
 

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from hpcdist.bench.experts.workloads import WORKLOADS, chosen, owners
 from hpcdist.errors import AgreedError
 from hpcdist.parallel.experts import Dispatcher, Router
+from hpcdist.tools.bench.experts.workloads import WORKLOADS, chosen, owners
 from hpcdist.transport import node_memory
 from hpcdist.transport.exchange import exchange_sparsely
 

@@ -8,7 +8,6 @@ from support.sweep_cases import options
 from support.sweep_ranks import WORLD, after, folder
 
 from hpcdist.algorithms import ALLREDUCE
-from hpcdist.analyze import logs
 from hpcdist.collectives.calls import plan
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.reduce import DTYPES, OPS
@@ -19,6 +18,7 @@ from hpcdist.sweep.measure import Bench, Point
 from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
 from hpcdist.sweep.timing import SamplingBudget
+from hpcdist.tools.analyze import logs
 from hpcdist.tuning.table import Selection
 
 __all__ = ["folder"]  # fixtures

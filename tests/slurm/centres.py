@@ -21,7 +21,7 @@ import pytest
 from support.pages import ROOT
 from virtual_slurm import NAME, Slurm, assert_nothing_is_left, login_variables, up
 
-from hpcdist.cluster import hosts, namespaces, state
+from hpcdist.tools.cluster import hosts, namespaces, state
 
 USER = pwd.getpwnam("nobody")
 AS_USER = ["setpriv", f"--reuid={USER.pw_uid}", f"--regid={USER.pw_gid}", "--clear-groups"]

@@ -21,8 +21,8 @@ from support.waiting import eventually
 from virtual_slurm import HPCDIST, Slurm, assert_nothing_is_left, hpcdist, up
 
 from hpcdist.checkpoint import committed, inspect, read
-from hpcdist.cluster import slurm as installed
-from hpcdist.cluster import state
+from hpcdist.tools.cluster import slurm as installed
+from hpcdist.tools.cluster import state
 
 SCRIPT = Path(__file__).parents[2] / "jobscripts" / "restarts.sbatch"
 HOSTS = [f"n{number}" for number in range(1, 7)]

@@ -18,7 +18,7 @@ from soak.reports import heading, table
 from support.waiting import eventually
 from virtual_slurm import Slurm, assert_nothing_is_left, hpcdist, up
 
-from hpcdist.cluster import namespaces, plan, state
+from hpcdist.tools.cluster import namespaces, plan, state
 from hpcdist.util.hostlist import compress
 
 SCRIPT = Path(__file__).parents[2] / "jobscripts" / "slow-hosts.sbatch"

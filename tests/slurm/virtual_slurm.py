@@ -12,9 +12,9 @@ import psutil
 from support.virtual_hosts import members
 from support.waiting import eventually
 
-from hpcdist.cluster import launch, state
-from hpcdist.cluster import slurm as installed
-from hpcdist.cluster.namespaces import NamespaceError
+from hpcdist.tools.cluster import launch, state
+from hpcdist.tools.cluster import slurm as installed
+from hpcdist.tools.cluster.namespaces import NamespaceError
 
 HPCDIST = [str(Path(sys.executable).with_name("hpcdist"))]
 NAME = f"slurm-{os.getpid()}"  # the PID avoids clashes with other clusters
@@ -24,7 +24,7 @@ RING_FENCE = {"SLURM_PMIX_FENCE": "ring"}
 MPICH_OVER_OFI = {"MPIR_CVAR_CH4_NETMOD": "ofi", "FI_PROVIDER": "tcp"}
 UP = """
 import json, sys
-from hpcdist.cluster import command, slurm
+from hpcdist.tools.cluster import command, slurm
 slurm.CONFIGURATION, files = json.load(sys.stdin)
 write = slurm._write
 def write_more(cluster, equipment):

@@ -2,8 +2,8 @@
 
 import os
 
-from hpcdist.bench.harness.checkout import code_version
-from hpcdist.bench.harness.page import rows
+from hpcdist.tools.bench.harness.checkout import code_version
+from hpcdist.tools.bench.harness.page import rows
 from hpcdist.util.sampling import now
 
 

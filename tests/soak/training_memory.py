@@ -11,8 +11,8 @@ import click
 import psutil
 
 import hpcdist
-from hpcdist.bench.harness.page import ratio
-from hpcdist.bench.harness.processes import HPCDIST, Process, output_tail
+from hpcdist.tools.bench.harness.page import ratio
+from hpcdist.tools.bench.harness.processes import HPCDIST, Process, output_tail
 from hpcdist.util.sampling import Spread, order
 from soak import reports
 
@@ -29,7 +29,7 @@ import mpi4py
 mpi4py.rc.initialize = False
 import torch
 import torch.distributed as dist
-from hpcdist.bench.standalone import distilgpt2
+from hpcdist.tools.bench.standalone import distilgpt2
 
 dist.init_process_group("gloo")
 samples = distilgpt2.short_steps()[0][dist.get_rank() :: {RANKS}]

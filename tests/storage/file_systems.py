@@ -17,7 +17,7 @@ from support import virtual_hosts
 from support.virtual_hosts import HPCDIST, Cluster
 from support.waiting import eventually
 
-from hpcdist.cluster import launch, namespaces, state
+from hpcdist.tools.cluster import launch, namespaces, state
 
 PROGRAMS = ("mfsmaster", "mfschunkserver", "mfsmount", "glusterd", "glusterfs")
 LONG_CACHE = 30  # seconds, as for a folder on NFS

@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-SIDE_TOOLS = ("analyze", "bench", "cluster", "controller", "doctor", "faults", "planner", "sweep", "checkpoint.tool")
+SIDE_TOOLS = ("tools", "controller", "faults", "sweep", "checkpoint.tool")
 UNUSED_FEATURES = (
     *("asynchrony", "train.asynchronous", "parallel", "graph", "codecs", "checkpoint.partner", "train.dry_run"),
     *("executor.gpu", "executor.bind", "collectives.nccl", "device.cuda", "data.importing", "data.table_files"),

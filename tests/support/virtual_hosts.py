@@ -8,8 +8,8 @@ from pathlib import Path
 
 import psutil
 
-from hpcdist.cluster import namespaces, state
-from hpcdist.cluster.namespaces import NamespaceError
+from hpcdist.tools.cluster import namespaces, state
+from hpcdist.tools.cluster.namespaces import NamespaceError
 
 HPCDIST = str(Path(sys.executable).with_name("hpcdist"))
 

@@ -14,7 +14,7 @@ def test_only_allowlisted_modules_use_dynamic_imports():
         "compat/importer.py",
         "util/lazy_group.py",
         "util/lazy.py",
-        "bench/all_reports.py",
+        "tools/bench/all_reports.py",
     }
     torch = {"checkpoint/tool/export.py", "checkpoint/state_dicts.py", "checkpoint/nested.py", "loop/destinations.py"}
     users_modules = {"controller/shipping.py"}

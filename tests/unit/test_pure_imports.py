@@ -13,44 +13,44 @@ from hpcdist.cli.main import main
 
 NEED_MPI = (
     "adapters",  # it needs torch
-    "bench.backend.ranks",
-    "bench.standalone.commit_job",  # it imports `harness` from its own directory
-    "bench.standalone.distilgpt2",
-    "bench.standalone.gloo",  # it needs torch
-    "bench.asynchrony.ranks",
-    "bench.asynchrony.runs",
-    "bench.allreduce.cases",
-    "bench.allreduce.other_collectives",
-    "bench.compression.ranks",
-    "bench.controller.kills",
-    "bench.controller.ranks",
-    "bench.controller.scale",
-    "bench.controller.steps",
-    "bench.checkpoints.dcp",  # it needs torch
-    "bench.checkpoints.ranks",
-    "bench.checkpoints.state",
-    "bench.checkpoints.ways",
-    "bench.ddp.ranks",
-    "bench.experts.ranks",
-    "bench.experts.training",
-    "bench.faults.ranks",
-    "bench.faults.replicated",
-    "bench.harness.rank_results",
-    "bench.gpu.bench",
-    "bench.gpu.services",
-    "bench.allreduce.links",
-    "bench.mesh.ranks",
-    "bench.overhead.ranks",
-    "bench.gradients.ranks",
-    "bench.networks.ranks",
-    "bench.replicas.ranks",
-    "bench.overlap.ranks",
-    "bench.pipelines.ranks",
-    "bench.reproducible.ranks",
-    "bench.harness.sampling",
-    "bench.simulator.ranks",
-    "bench.simulator.simgrid_flows",  # it needs SimGrid
-    "bench.training.ranks",
+    "tools.bench.backend.ranks",
+    "tools.bench.standalone.commit_job",  # it imports `harness` from its own directory
+    "tools.bench.standalone.distilgpt2",
+    "tools.bench.standalone.gloo",  # it needs torch
+    "tools.bench.asynchrony.ranks",
+    "tools.bench.asynchrony.runs",
+    "tools.bench.allreduce.cases",
+    "tools.bench.allreduce.other_collectives",
+    "tools.bench.compression.ranks",
+    "tools.bench.controller.kills",
+    "tools.bench.controller.ranks",
+    "tools.bench.controller.scale",
+    "tools.bench.controller.steps",
+    "tools.bench.checkpoints.dcp",  # it needs torch
+    "tools.bench.checkpoints.ranks",
+    "tools.bench.checkpoints.state",
+    "tools.bench.checkpoints.ways",
+    "tools.bench.ddp.ranks",
+    "tools.bench.experts.ranks",
+    "tools.bench.experts.training",
+    "tools.bench.faults.ranks",
+    "tools.bench.faults.replicated",
+    "tools.bench.harness.rank_results",
+    "tools.bench.gpu.bench",
+    "tools.bench.gpu.services",
+    "tools.bench.allreduce.links",
+    "tools.bench.mesh.ranks",
+    "tools.bench.overhead.ranks",
+    "tools.bench.gradients.ranks",
+    "tools.bench.networks.ranks",
+    "tools.bench.replicas.ranks",
+    "tools.bench.overlap.ranks",
+    "tools.bench.pipelines.ranks",
+    "tools.bench.reproducible.ranks",
+    "tools.bench.harness.sampling",
+    "tools.bench.simulator.ranks",
+    "tools.bench.simulator.simgrid_flows",  # it needs SimGrid
+    "tools.bench.training.ranks",
     "collectives.device_calls",
     "checkpoint",
     "collectives",
@@ -69,7 +69,7 @@ NEED_MPI = (
     "controller.host_program",
     "controller.runs",
     "controller.start",
-    "doctor",
+    "tools.doctor",
     "dropin",
     "executor.gpu.one_kernel",
     "executor.gpu.peer_memory",
@@ -179,7 +179,7 @@ for verb in (["show", "ring", "-n", "4"], ["predict", "-n", "4"], ["verify", "-n
 def test_bench_help_works_without_mpi4py():
     program = """
 from click.testing import CliRunner
-from hpcdist.bench.command import SUBCOMMANDS
+from hpcdist.tools.bench.command import SUBCOMMANDS
 from hpcdist.cli.main import main
 for verb in SUBCOMMANDS:
     done = CliRunner().invoke(main, ["bench", verb, "--help"])

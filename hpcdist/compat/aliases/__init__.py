@@ -14,3 +14,11 @@ listed here: their aliases are defined in the code, next to the new names.
 from hpcdist.compat.aliases import collectives, tools, training
 
 ALIASES = collectives.ALIASES | tools.ALIASES | training.ALIASES
+# Packages that have moved with all their modules. An entry of `ALIASES` takes precedence.
+MOVED_PACKAGES: dict[str, str] = {
+    "analyze": "tools.analyze",
+    "bench": "tools.bench",
+    "cluster": "tools.cluster",
+    "doctor": "tools.doctor",
+    "planner": "tools.planner",
+}

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcdist.doctor import aware
+from hpcdist.tools.doctor import aware
 
 pytest.importorskip("cupy")
 torch = pytest.importorskip("torch")

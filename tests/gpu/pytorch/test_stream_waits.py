@@ -9,7 +9,7 @@ from pathlib import Path
 import cuda_emulation
 import pytest
 
-from hpcdist.doctor import aware
+from hpcdist.tools.doctor import aware
 
 pytest.importorskip("torch")
 pytestmark = [cuda_emulation.only, pytest.mark.limit(300)]

@@ -152,7 +152,7 @@ def test_gpu_report_ranks_select_their_gpu_before_mpi_init():
     program = """
 import sys
 from hpcdist.device.kinds import KINDS
-from hpcdist.bench.gpu.ranks import main
+from hpcdist.tools.bench.gpu.ranks import main
 def choose():
     print("mpi4py.MPI" in sys.modules, flush=True)
     raise SystemExit

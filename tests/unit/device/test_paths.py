@@ -8,10 +8,10 @@ import pytest
 from hpcdist.device import cuda_aware, paths
 from hpcdist.device.cuda_aware import UNKNOWN, Awareness
 from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED, PathSupport, decide
-from hpcdist.doctor import aware, gpu
-from hpcdist.doctor.aware import Verdict
-from hpcdist.doctor.finding import FAIL, OK, SKIP, WARN
 from hpcdist.errors import ArgumentError
+from hpcdist.tools.doctor import aware, gpu
+from hpcdist.tools.doctor.aware import Verdict
+from hpcdist.tools.doctor.finding import FAIL, OK, SKIP, WARN
 
 POOL = "rank 1: it lies in a stream-ordered pool"
 BLIND = "rank 1: cannot open the memory of rank 0"

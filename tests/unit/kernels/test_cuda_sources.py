@@ -13,7 +13,6 @@ from cuda_on_host import COMPILER, Host
 from support.buffers import bits, special
 from support.kernel_twins import CASES, KERNELS, floats, host
 
-from hpcdist.bench import kernels
 from hpcdist.compat import quantise
 from hpcdist.kernels import allreduce, average, bucket, combine, digits, sparse, unscale
 from hpcdist.kernels import old_lars as lars
@@ -23,6 +22,7 @@ from hpcdist.kernels.reduce import DTYPES, binary
 from hpcdist.kernels.segments import TILE, Segments, tiles_of
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.sgd import Momentum
+from hpcdist.tools.bench import kernels
 
 pytestmark = pytest.mark.long
 

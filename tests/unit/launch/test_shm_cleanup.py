@@ -6,10 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from hpcdist.doctor import memory
-from hpcdist.doctor.finding import OK, WARN
-from hpcdist.doctor.memory import MAX_STALE_FILES, HostMemory
 from hpcdist.launch import shm_cleanup
+from hpcdist.tools.doctor import memory
+from hpcdist.tools.doctor.finding import OK, WARN
+from hpcdist.tools.doctor.memory import MAX_STALE_FILES, HostMemory
 
 USER = os.geteuid()
 KILLED, ALONE = f"sm_segment.node7.example.{USER}.6a660001.2", f"sm_segment.vm.{USER}.a1200000.0"

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 from support.graph_cases import play_graph, programs_of
 
-from hpcdist.bench.experts.placements import busiest
 from hpcdist.graph.transition import transition
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.kernels.rows import Sums, spread_rows, sum_rows, summed
 from hpcdist.parallel.experts import Router, balance, layout_of, migration, rebias, repair, split, to_slots
+from hpcdist.tools.bench.experts.placements import busiest
 
 # --- routing ---
 

@@ -8,13 +8,13 @@ import pytest
 from click.testing import CliRunner
 
 from hpcdist import algorithms
-from hpcdist.bench.simulator import accuracy
-from hpcdist.planner.commands.simulate import simulate
 from hpcdist.simulate import collective, step_costs, topology_file
 from hpcdist.simulate.mpi_library import MpiLibrary
 from hpcdist.simulate.nccl import COLLECTIVES, Forced, Nccl
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.topology import PRESETS, named, uniform_topology
+from hpcdist.tools.bench.simulator import accuracy
+from hpcdist.tools.planner.commands.simulate import simulate
 
 GIB = 1 << 30
 

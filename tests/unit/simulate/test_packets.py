@@ -7,8 +7,6 @@ import numpy as np
 import pytest
 
 from hpcdist import algorithms
-from hpcdist.cluster import plan
-from hpcdist.cluster.topology import topology_of
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower
@@ -19,6 +17,8 @@ from hpcdist.simulate.packets import HEADERS, PACKET
 from hpcdist.simulate.topology import Switches, fitted, uniform_topology
 from hpcdist.simulate.virtual_time import simulate, simulate_plan
 from hpcdist.simulate.workload import Workload
+from hpcdist.tools.cluster import plan
+from hpcdist.tools.cluster.topology import topology_of
 
 ACK = HEADERS / PACKET  # seconds on a link
 

@@ -12,10 +12,7 @@ from click.testing import CliRunner
 from hpcdist import algorithms
 from hpcdist.algorithms.in_network import in_network
 from hpcdist.cli.main import main
-from hpcdist.cluster import plan
 from hpcdist.errors import ScheduleError
-from hpcdist.planner.language_model import MODELS, LanguageModel
-from hpcdist.planner.training_step import ParallelDegrees, TrainingStep
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Step
 from hpcdist.schedule.lower import lower
@@ -26,6 +23,9 @@ from hpcdist.simulate.network import ECMP, Network
 from hpcdist.simulate.topology import Switches, Topology, fitted, from_cost_model, named, uniform_topology
 from hpcdist.simulate.virtual_time import simulate
 from hpcdist.simulate.workload import Workload
+from hpcdist.tools.cluster import plan
+from hpcdist.tools.planner.language_model import MODELS, LanguageModel
+from hpcdist.tools.planner.training_step import ParallelDegrees, TrainingStep
 
 COSTS = Model(alpha=1e-5, beta=1e-9, gamma=3e-10)
 PLAIN = {"nic": 1e9, "latency": 0.0}
@@ -276,7 +276,7 @@ def test_invalid_options_are_refused_with_the_cause(arguments, why):
 @pytest.mark.parametrize(("kind", "phases"), [("allreduce", 2), ("reduce_scatter", 1), ("allgather", 1)])
 def test_a_ring_of_virtual_hosts_is_limited_by_the_slowest_link(monkeypatch, kind, phases):
     cluster = SimpleNamespace(network=plan.network(6, 10**9, slow={"n3": 10**8, "n6": 10**6}, lossless=True))
-    monkeypatch.setattr("hpcdist.cluster.state.load", {"mine": cluster}.get)
+    monkeypatch.setattr("hpcdist.tools.cluster.state.load", {"mine": cluster}.get)
     for where, rate in (("--topology virtual", 25e6), ("--cluster mine", 12.5e6)):
         asked = f"--collective {kind} --algorithm ring -n 5 --nbytes 5MiB --calls 8 {where} --json -"
         found = json.loads(invoke(asked).output)

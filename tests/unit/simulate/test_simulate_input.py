@@ -6,10 +6,10 @@ import pytest
 from click.testing import CliRunner
 
 from hpcdist import algorithms
-from hpcdist.planner.commands.simulate import simulate
 from hpcdist.simulate.collective import WARMUP_STEPS, simulated_size
 from hpcdist.simulate.message_counts import fewest_messages
 from hpcdist.simulate.workload import Workload
+from hpcdist.tools.planner.commands.simulate import simulate
 
 ALLREDUCE, LLAMA = "--collective allreduce", "--model llama-70b --topology h100"
 WITH_PARAMETERS = [

@@ -6,8 +6,8 @@ import re
 import msgspec
 import pytest
 
-from hpcdist.planner.language_model import LanguageModel, model
 from hpcdist.simulate.topology_file import load, read
+from hpcdist.tools.planner.language_model import LanguageModel, model
 from hpcdist.util.hostlist import expand
 
 MODEL = {"layers": 2, "hidden": 8, "attention": 1e3, "scores": 16, "mlp": 2e3, "vocabulary": 10, "sequence": 4}

@@ -7,9 +7,9 @@ from click.testing import CliRunner
 from sweep_records import pair
 from test_sweep_merge import swept
 
-from hpcdist.analyze.compare import text, verdict
 from hpcdist.cli.main import main
 from hpcdist.sweep.record import Record
+from hpcdist.tools.analyze.compare import text, verdict
 
 
 def compare(*arguments):

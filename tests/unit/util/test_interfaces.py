@@ -5,7 +5,7 @@ import socket
 import psutil
 import pytest
 
-from hpcdist.doctor.storage import judge_routes
+from hpcdist.tools.doctor.storage import judge_routes
 from hpcdist.util import interfaces
 from hpcdist.util.mounts import mount_of
 

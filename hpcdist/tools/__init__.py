@@ -1,0 +1,1 @@
+"""Side tools, which only the command line imports: diagnostics, benchmarks, planning and virtual hosts."""

@@ -1,0 +1,118 @@
+"""Read the results of `hpcdist sweep` as curves: its JSON file, or its printed output in either format."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from hpcdist.device.paths import HOST
+from hpcdist.sweep.collectives import COLLECTIVES
+from hpcdist.sweep.record import from_json, grouped, of_library
+from hpcdist.sweep.report import NCCL_TYPES, PROGRAM, WIDE
+from hpcdist.tools.analyze.logs.curve import NO_ROWS, NUMBER, SWEEP, Curve, Line, Point
+from hpcdist.util.sizes import parse_bytes
+
+START = f"Collective test starting: {PROGRAM}"
+FASTEST = "fastest hpcdist algorithm"
+_JOB = re.compile(r"(\d{1,9}) ranks on ([^(]*)")
+_SHARED_CORES = {"cores": "there are more ranks than cores"}
+_COLUMNS = [name for name, _, _ in WIDE]
+_BY_TITLE = {what.words: name for name, what in COLLECTIVES.items()}
+_DTYPES = {printed: name for name, printed in NCCL_TYPES.items()}
+
+
+def read_results(document: Any, path: Path) -> Iterator[Curve]:
+    """Yield one curve per algorithm and dtype in the parsed JSON of `hpcdist sweep` or `hpcdist merge`."""
+    head, records = from_json(document, path)
+    machine = head["machine"] if isinstance(head.get("machine"), dict) else {}
+    jobs = grouped(records, lambda r: (r.collective, r.ranks, r.nodes, r.memory, r.algorithm, r.dtype))
+    for (collective, ranks, nodes, memory, algorithm, dtype), found in jobs.items():
+        points = [Point(record.nbytes, record.time_us_p50 * 1e-6) for record in found]
+        curve = Curve(SWEEP, 1, collective, _variant(algorithm, dtype), points, ranks=ranks, hosts=nodes)
+        curve.ranks_per_host, curve.device = -(-ranks // nodes), "" if memory == HOST else "GPU"
+        curve.wrong = sum(bool(record.wrong) for record in found)
+        if machine.get("oversubscribed"):
+            curve.settings = _SHARED_CORES
+        if isinstance(names := machine.get("hosts"), list) and len(names) == nodes:
+            curve.host_names = tuple(map(str, names))
+        yield curve
+
+
+def read_text(lines: Sequence[Line]) -> Iterator[Curve]:
+    """Yield one curve per collective, algorithm and dtype in the printed output of one sweep."""
+    head = " ".join(text.lstrip("# ") for _, text in lines[:40] if text.startswith("#"))
+    job = Curve(SWEEP, lines[0][0], device="GPU" if " memory: " in head else "", start=lines[0][0])
+    if "Collective test concluded" in lines[-1][1]:
+        job.end = lines[-1][0]
+    else:
+        job.unfinished = "the sweep did not print its last line"
+    if "ranks share" in head:
+        job.settings = _SHARED_CORES
+    if found := _JOB.search(head):
+        job.host_names = tuple(name.strip() for name in found[2].split(","))
+        job.ranks, job.hosts = int(found[1]), len(job.host_names)
+        job.ranks_per_host = -(-job.ranks // job.hosts)
+    curves: dict[tuple[str, str, int], Curve] = {}
+    algorithm, hosts = "", job.hosts
+    for number, text in lines:
+        if ": busbw" in text:
+            job.collective = _BY_TITLE.get(text.lstrip("# ").partition(": busbw")[0], job.collective)
+        if text.startswith("# Algorithm: "):
+            algorithm = text.removeprefix("# Algorithm: ").split(",")[0].strip()
+            hosts = 1 if "inside a node" in text else 2 if "between two nodes" in text else job.hosts
+        for variant, point, wrong in _measurements(text, algorithm):
+            new = replace(job, line=number, variant=variant, hosts=hosts, points=[], notes=[])
+            curve = curves.setdefault((job.collective, variant, hosts), new)
+            curve.points.append(point)
+            curve.wrong += wrong not in ("0", "N/A")
+    return iter(curves.values() if curves or job.end else [replace(job, unfinished=NO_ROWS)])
+
+
+def _measurements(text: str, algorithm: str) -> Iterator[tuple[str, Point, str]]:
+    """Yield (variant, point, #wrong) for the measurements on a line."""
+    cells, wide = text.split(), re.split(r"\s{2,}", text.strip())
+    if text.startswith("#"):
+        return
+    if len(cells) == 13 and cells[0].isdecimal():
+        for time, wrong in (cells[5:9:3], cells[9::3]):
+            if NUMBER.fullmatch(time):
+                variant = _variant(algorithm, _DTYPES.get(cells[2], cells[2]))
+                yield variant, Point(int(cells[0]), float(time) * 1e-6), wrong
+    elif len(wide) == len(_COLUMNS) and NUMBER.fullmatch((row := dict(zip(_COLUMNS, wide, strict=True)))["p50 (us)"]):
+        number, _, unit = row["size"].partition(" ")  # printed with four digits
+        size = round(float(number) * parse_bytes(f"1 {unit}"))
+        yield _variant(row["algorithm"], row["dtype"]), Point(size, float(row["p50 (us)"]) * 1e-6), row["#wrong"]
+
+
+def _variant(algorithm: str, dtype: str) -> str:
+    return f"{algorithm}, {dtype}"
+
+
+def summarized(curves: Iterable[Curve]) -> list[Curve]:
+    """Return `curves` with hpcdist's algorithms of each sweep merged into one curve: the fastest at each size."""
+
+    def key(curve: Curve) -> object:
+        if curve.tool != SWEEP or not curve.points or of_library(curve.variant.partition(",")[0]):
+            return id(curve)
+        return (
+            curve.collective,
+            curve.ranks,
+            curve.hosts,
+            curve.device,
+            curve.host_names,
+            curve.failures,
+            curve.unfinished,
+        )
+
+    found = []
+    for group in grouped(curves, key).values():
+        if isinstance(key(group[0]), int):
+            found.append(group[0])
+            continue
+        sizes = grouped((point for curve in group for point in curve.points), lambda point: point.size)
+        points = sorted(min(each) for each in sizes.values())
+        found.append(replace(group[0], variant=FASTEST, points=points, wrong=sum(curve.wrong for curve in group)))
+    return found

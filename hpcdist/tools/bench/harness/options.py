@@ -1,0 +1,161 @@
+"""Command-line options and the command builder that all benchmark subcommands share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Any
+
+import click
+
+from hpcdist.tools.bench.harness.draft import ReportKind, open_draft, run_and_report
+from hpcdist.tools.cluster import plan
+from hpcdist.tools.cluster.command import RATE
+from hpcdist.util.parameters import Chosen, Listed, options
+from hpcdist.util.sizes import BYTES, parse_bytes
+
+
+def integer(flag: str, default: int, description: str, least: int = 1, most: int | None = None) -> Callable:
+    """Return an option that takes an integer from `least` to `most`."""
+    return click.option(flag, type=click.IntRange(least, most), default=default, help=description)
+
+
+def real(flag: str, default: float | None, description: str, least: float, most: float | None = None) -> Callable:
+    """Return an option that takes a real number from `least` to `most`."""
+    return click.option(flag, type=click.FloatRange(least, most), default=default, help=description)
+
+
+def size(flag: str, default: str | None, description: str) -> Callable:
+    """Return an option that takes a number of bytes, with or without a unit."""
+    return click.option(flag, type=BYTES, default=default, help=description)
+
+
+def path(flag: str, default: str | None, description: str, **checks: Any) -> Callable:
+    """Return an option that takes a path. `checks` are arguments of `click.Path`."""
+    return click.option(flag, type=click.Path(path_type=Path, **checks), default=default, help=description)
+
+
+def only(parts: Collection[str], description: str) -> Callable:
+    """Return the `--only` option, which selects some of a benchmark's `parts`. The default is all of them."""
+    return click.option("--only", type=Chosen("parts", "part", parts), default=",".join(parts), help=description)
+
+
+def files(kind: ReportKind) -> Callable:
+    """Return the `--out` and `--json` options, which set the output paths of a report."""
+    out = f"Output directory for {kind.name}.json, {kind.name}.md and figures."
+    json = f"Write the JSON results to this file instead of {kind.name}.json in the --out directory."
+    return options(
+        path("--out", f"results/{kind.folder}", out, file_okay=False), path("--json", None, json, dir_okay=False)
+    )
+
+
+def subcommand(
+    kind: ReportKind, name: str, description: str, measure: Callable[..., None], *given: Callable
+) -> click.Command:
+    """Build an `hpcdist bench` subcommand that runs a benchmark and writes a report of type `kind`.
+
+    The subcommand calls `measure` with the report being written and with the option values as keyword arguments.
+    `description` is the help text, and `given` are the subcommand's own click options.
+    """
+
+    def run(out: Path, json: Path | None, **asked: Any) -> None:
+        draft = open_draft(kind, out, json)
+        run_and_report(draft, lambda: measure(draft.asked(asked), **asked))
+
+    description += (
+        "\n\nResults are merged into an existing report: repeating a measurement replaces only its earlier results. "
+        "Ctrl-C keeps the results so far. The exit status is 1 if a result is incorrect or a job failed."
+    )
+    return click.command(name, help=description)(options(*given, files(kind))(run))
+
+
+def float32s(text: str) -> int:
+    """Parse a size into bytes; raise ValueError unless it is a positive multiple of 4, the size of a float32."""
+    nbytes = parse_bytes(text)
+    if nbytes < 4 or nbytes % 4:
+        raise ValueError(f"size must be a positive multiple of 4 bytes (one float32), got {text!r}")
+    return nbytes
+
+
+def sizes(
+    default: str,
+    read: Callable[[str], int] = float32s,
+    description: str = "Comma-separated buffer sizes, in bytes or with a unit, e.g. 8,4KiB,1MiB.",
+) -> Callable:
+    """Return the `--sizes` option, a comma-separated list whose items are parsed by `read`."""
+    return click.option("--sizes", type=Listed("sizes", read), default=default, help=description)
+
+
+def numbers(
+    name: str, default: str, description: str, least: int = 2, none: bool = False, most: int = plan.MAX_HOSTS
+) -> Callable:
+    """Return a click option that takes a comma-separated list of rank or host counts.
+
+    Each count must be from `least` to `most`. If `none` is true, 0 is also accepted, which lets the user request no
+    job. `description` is the help text.
+    """
+
+    def read(text: str) -> int:
+        if none and text == "0":
+            return 0
+        if not text.isdecimal() or not least <= int(text) <= most:
+            raise ValueError(f"rank or host count must be an integer from {least} to {most}, got {text!r}")
+        return int(text)
+
+    return click.option(name, type=Listed("numbers", read), default=default, help=description)
+
+
+def rounds(
+    default: int,
+    description: str = "Maximum number of times that the measurements are repeated at each size.",
+    least: int = 1,
+) -> Callable:
+    """Return the `--rounds` option, which sets how often a benchmark repeats its measurements.
+
+    `description` is the help text, and `least` the smallest accepted value.
+    """
+    return integer("--rounds", default, description, least, 1000)
+
+
+def seconds(default: float, description: str = "Approximate time budget for the measurements, in seconds.") -> Callable:
+    """Return the `--seconds` option, the benchmark's time budget."""
+    return real("--seconds", default, description, 0, 10 * 86400)
+
+
+def rate(default: str) -> Callable:
+    """Return the `--rate` option, the link rate of all virtual hosts."""
+    return click.option(
+        "--rate",
+        type=RATE,
+        default=default,
+        help="Link rate of each virtual host in bits per second, e.g. 200mbit or 1gbit.",
+    )
+
+
+def scratch(
+    description: str = "Directory on the file system to benchmark. Temporary files are removed afterwards.",
+) -> Callable:
+    """Return the `--scratch` option, the directory for temporary files."""
+    return path("--scratch", ".", description, file_okay=False, exists=True)
+
+
+DATA = click.option("--data", default="teacher", help="Data set name or file, as for hpcdist train.")
+TORCH = path("--torch", ".venv-torch/bin/python", "Path of a Python interpreter that has PyTorch installed.")
+RACKS = options(
+    integer("--racks", 1, "Number of racks to distribute the virtual hosts over."),
+    click.option(
+        "--rack-rate", type=RATE, help="Uplink rate of each rack, e.g. 100mbit. Required if --racks is above 1."
+    ),
+)
+NAME = click.option("--name", default="bench", help="Name of the temporary virtual cluster that the benchmark creates.")
+
+
+def rates(default: str) -> Callable:
+    """Return the `--rates` option, a list of link rates that are measured one after another."""
+    read = Listed("rates", plan.parse_rate)
+    return click.option(
+        "--rates",
+        type=read,
+        default=default,
+        help="Comma-separated link rates of the virtual hosts, e.g. 200mbit,1gbit. The benchmark runs at each rate.",
+    )

@@ -1,0 +1,254 @@
+"""Check whether the MPI library is CUDA-aware.
+
+Passing a device buffer to an MPI that is not CUDA-aware crashes the process, so the probe runs in two child processes,
+which exchange device memory as plans do. Where they cannot be launched, one process sends to itself.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+
+from mpi4py import MPI
+
+from hpcdist.device import cuda_aware, driver
+from hpcdist.launch.checks import CHECK_TIMEOUT, check_timeout
+from hpcdist.mpi import cvars
+from hpcdist.mpi.library import libraries, query
+from hpcdist.tools.doctor.finding import FAIL, OK, SKIP, WARN, Finding
+from hpcdist.tools.doctor.job import Job
+from hpcdist.util.launcher_variables import singleton_environment
+
+NAME = "CUDA-aware MPI"
+
+
+def check(job: Job) -> list[Finding]:
+    """Test whether MPI can send GPU memory, and compare the outcome with the CUDA support that the library reports.
+
+    The test runs on the first rank that has a GPU. Collective over `job.comm`.
+    """
+    reported = job.ask_rank_0("query MPI for CUDA support", lambda: claims(next(iter(libraries()), ""), os.environ))
+    first = job.ask("detect GPUs", driver.gpus_present).index(True)
+    verdict = job.ask("send device memory in a child process", lambda: cached_probe() if job.rank == first else None)[
+        first
+    ]
+    return [judge(reported, verdict, _is_switched_off())]
+
+
+def _is_switched_off() -> bool:
+    """Return whether Open MPI has CUDA support but does not use it, which is conda-forge's default."""
+    return bool(cvars.value_of("opal_built_with_cuda_support")) and cvars.value_of("opal_cuda_support") == 0
+
+
+def claims(path: str, environment: Mapping[str, str]) -> dict[str, bool]:
+    """Return whether the MPI library at `path` reports CUDA support, according to each available source.
+
+    The keys name the sources: an MPI query function, an environment variable or an MPI info key.
+    """
+    reported: dict[str, bool] = {}
+    built = query(path, "MPIX_Query_cuda_support")
+    if built is not None:
+        reported["MPIX_Query_cuda_support"] = bool(built)
+    if "MPICH_GPU_SUPPORT_ENABLED" in environment:
+        reported["MPICH_GPU_SUPPORT_ENABLED"] = environment["MPICH_GPU_SUPPORT_ENABLED"] == "1"
+    kinds = MPI.COMM_WORLD.Get_info().get("mpi_memory_alloc_kinds") or ""
+    if "cuda" in kinds:  # absence is inconclusive: Open MPI lists memory kinds only if they were requested
+        reported["mpi_memory_alloc_kinds"] = True
+    return reported
+
+
+def cached_probe() -> Verdict | None:
+    """Test whether MPI can send GPU memory, or return the cached result for this MPI, driver and transport settings.
+
+    A conclusive new result is cached. Returns None if CuPy is not installed.
+    """
+    if importlib.util.find_spec("cupy") is None:
+        return None
+    path = next(iter(libraries()), "")
+    known = cuda_aware.verdict(path, os.environ)
+    if known is not None:
+        return Verdict(known, "cached")
+    verdict = run(DEVICE)
+    if verdict.aware is not None:
+        with suppress(OSError):  # if the cache is not writable, the next run probes again
+            cuda_aware.remember(path, os.environ, verdict.aware)
+    return verdict
+
+
+def judge(reported: Mapping[str, bool], verdict: Verdict | None, is_switched_off: bool = False) -> Finding:
+    """Report whether MPI is CUDA-aware.
+
+    `verdict` is the result of a test send of GPU memory. It takes precedence over `reported`, the support that the
+    library itself reports.
+    """
+    claimed = (
+        ", ".join(f"{source} reports {'yes' if supported else 'no'}" for source, supported in reported.items())
+        or "the library does not report whether it supports CUDA"
+    )
+    if verdict is None:
+        return Finding(SKIP, NAME, f"not tested, because CuPy is needed to allocate device memory; {claimed}")
+    if verdict.aware is None:
+        return Finding(
+            WARN,
+            NAME,
+            f"unknown: the probe process {verdict.how}; {claimed}",
+            "passing a device buffer to an MPI that is not CUDA-aware crashes the process",
+            "keep buffers in host memory until the probe succeeds",
+        )
+    found = f"{'yes' if verdict.aware else 'no'}, according to a test send of device memory ({verdict.how}); {claimed}"
+    if verdict.aware:
+        return Finding(OK, NAME, found)
+    promised = any(reported.values())
+    return Finding(
+        FAIL if promised else WARN,
+        NAME,
+        found,
+        "passing a device buffer crashes this MPI" + (", although it reports CUDA support" if promised else ""),
+        "this Open MPI was built with CUDA, but its support is switched off: set OMPI_MCA_opal_cuda_support=true"
+        if is_switched_off
+        else "copy to host memory before sending, or use a CUDA-aware MPI (Open MPI: --with-cuda, or UCX built "
+        "with CUDA; MPICH: --with-cuda; Cray: MPICH_GPU_SUPPORT_ENABLED=1 and its GTL library)",
+    )
+
+
+BEFORE_SENDING = "before sending"
+
+# Buffer helpers for the probe program: `make` fills n bytes with 7, and `right` verifies the received bytes.
+DEVICE = """
+import cupy, os
+from hpcdist.util.launcher_variables import world_rank
+cupy.cuda.Device(world_rank(os.environ) % cupy.cuda.runtime.getDeviceCount()).use()
+def make(n): return cupy.full(n, 7, cupy.uint8)
+def empty(n): return cupy.zeros(n, cupy.uint8)
+def ready(): cupy.cuda.get_current_stream().synchronize()
+def right(x): return bool((x == 7).all())
+"""
+HOST = """
+import numpy
+def make(n): return numpy.full(n, 7, numpy.uint8)
+def empty(n): return numpy.zeros(n, numpy.uint8)
+def ready(): pass
+def right(x): return bool((x == 7).all())
+"""
+
+# The message sizes cover the eager, rendezvous and pipelined protocols.
+PROGRAM = """
+import signal
+signal.alarm({seconds})  # ends a process that has outlived the doctor
+{memory}
+pairs = [(make(n), empty(n)) for n in (8, 1 << 16, 1 << 24)]
+ready()
+if not all(right(out) for out, _ in pairs):
+    raise SystemExit("the buffers hold wrong values")
+from mpi4py import MPI
+comm = MPI.COMM_WORLD
+if comm.size != {ranks}:
+    raise SystemExit("the probe process joined another MPI job")
+comm.Barrier()
+print("ready", flush=True)
+try:
+    for out, into in pairs:
+        peer = comm.size - 1 - comm.rank
+        requests = [comm.Recv_init(into, peer), comm.Send_init(out, peer)]
+        for _ in range(2):
+            MPI.Prequest.Startall(requests)
+            MPI.Prequest.Waitall(requests)
+    print("moved" if all(right(into) for _, into in pairs) else "wrong", flush=True)
+except Exception as error:
+    print("refused" if isinstance(error, MPI.Exception) else "unrelated", flush=True)
+    import sys
+    sys.exit(f"{{type(error).__name__}}: {{error}}")
+"""
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """The result of a test send of GPU memory, which shows whether MPI is CUDA-aware.
+
+    Attributes:
+        aware: Whether MPI transferred the buffer correctly, or None if the probe was inconclusive.
+        how: Short description of the evidence, for the report.
+    """
+
+    aware: bool | None
+    how: str
+
+
+def run(memory: str) -> Verdict:
+    """Test in child processes whether MPI can send a buffer, so that a crash does not affect the caller.
+
+    `memory` is the source code that allocates the buffers: `DEVICE` for GPU memory or `HOST` for host memory.
+    """
+    verdict = _run_on(2, memory)
+    if verdict.aware is not None or BEFORE_SENDING not in verdict.how:
+        return verdict
+    alone = _run_on(1, memory)
+    return Verdict(
+        alone.aware, alone.how + ", in one process, because two could not be started" * (alone.aware is True)
+    )
+
+
+def _run_on(ranks: int, memory: str) -> Verdict:
+    launcher = [sys.executable, "-m", "hpcdist", "run", "-n", str(ranks), "--"] if ranks > 1 else []
+    program = PROGRAM.format(memory=memory, ranks=ranks, seconds=check_timeout() + 5)
+    try:
+        done = subprocess.run(
+            [*launcher, sys.executable, "-c", program],
+            env=singleton_environment(os.environ),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=check_timeout(),
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        return Verdict(None, f"timed out after {check_timeout()} s ({CHECK_TIMEOUT})")
+    return interpret(done.returncode, done.stdout, done.stderr)
+
+
+def interpret(code: int, output: str, errors: str) -> Verdict:
+    """Decide whether MPI is CUDA-aware from the exit code and output of the child process that tested it.
+
+    A failure before the child prints "ready" is inconclusive, because it had not tried to send yet. So is a
+    Python exception that does not come from MPI.
+    """
+    last = next((line for line in errors.splitlines()[::-1] if re.match(r"\w*Error\b", line)), None)
+    last = last or (errors.strip().splitlines() or ["no message"])[-1]
+    if "unrelated" in output:
+        return Verdict(None, f"failed outside MPI: {last}")
+    if "wrong" in output:
+        return Verdict(False, "the received data was corrupted")
+    if code == 0 and "moved" in output:
+        return Verdict(True, "messages of 8 B to 16 MiB arrived intact")
+    if "ready" in output and code:
+        return Verdict(False, f"the probe process {_describe_exit(code)}")
+    return Verdict(None, f"{_describe_exit(code)} {BEFORE_SENDING}: {last}")
+
+
+def _describe_exit(code: int) -> str:
+    if code < 0:
+        return f"was killed by {signal.Signals(-code).name}"
+    return f"exited with status {code}"
+
+
+def _answer_job() -> str:
+    """Probe for `hpcdist job`, which runs this module without initializing MPI, and return the line for its log."""
+    os.environ.pop("MPI4PY_RC_INITIALIZE", None)  # the probe's processes do initialize it
+    verdict = cached_probe()
+    if verdict is None:
+        return "not tested, because CuPy is not installed"
+    if verdict.aware is None:
+        return f"unknown, because the probe process {verdict.how}"
+    return f"yes, {verdict.how}" if verdict.aware else f"no, {verdict.how}; `hpcdist doctor` has advice"
+
+
+if __name__ == "__main__":
+    sys.stdout.write(_answer_job())
