@@ -63,10 +63,10 @@ if TYPE_CHECKING:
     from hpcdist.faults.replication.replicated import Replicated
     from hpcdist.faults.resilient import Resilient
     from hpcdist.graph.graph import Form, Graph
-    from hpcdist.loop.run import Run
     from hpcdist.schedule.ir import Rows, Schedule, Step
     from hpcdist.schedule.layout import Layout
     from hpcdist.schedule.verify import verify
+    from hpcdist.sgd.loop.run import Run
     from hpcdist.sgd.optimizer import DistributedOptimizer
     from hpcdist.sgd.sampler import DistributedSampler
     from hpcdist.simulate import cost
@@ -80,7 +80,7 @@ _WITHOUT_MPI = {
         *("GraphError", "HostError", "LaunchError", "ScheduleError"),
     ),
     "graph.graph": ("Form", "Graph"),
-    "loop.run": ("Run",),
+    "sgd.loop.run": ("Run",),
     "schedule.ir": ("Rows", "Schedule", "Step"),
     "schedule.layout": ("Layout",),
     "schedule.verify": ("verify",),

@@ -18,11 +18,11 @@ from torch.futures import Future
 from hpcdist.adapters.backend.group import ProcessGroup
 from hpcdist.adapters.group_ranks import GroupRanks
 from hpcdist.errors import ArgumentError
-from hpcdist.gradients import codec_state, methods
-from hpcdist.gradients.buckets import DEFAULT, buckets_of
-from hpcdist.gradients.reducer import Reducer
 from hpcdist.mpi.collective_errors import agree_on, on_all
 from hpcdist.optim.layers import layers_of
+from hpcdist.sgd.reduction import codec_state, methods
+from hpcdist.sgd.reduction.buckets import DEFAULT, buckets_of
+from hpcdist.sgd.reduction.reducer import Reducer
 
 FORMAT = 1  # of `CompressionState.state_dict`
 

@@ -11,8 +11,8 @@ from torch import Tensor
 from hpcdist.adapters.backend.engine import Engine
 from hpcdist.adapters.backend.work import Work
 from hpcdist.adapters.gradient_guard import get_gradient, set_gradient
-from hpcdist.gradients.buckets import buckets_of
 from hpcdist.optim.layers import layers_of
+from hpcdist.sgd.reduction.buckets import buckets_of
 
 
 class GradientBuffers:

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from hpcdist import algorithms
 from hpcdist.codecs import codec_of
-from hpcdist.executor.bind import BoundProgram
+from hpcdist.collectives.executor.bind import BoundProgram
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower
 from hpcdist.transport.coded import CodedTransport

@@ -19,9 +19,9 @@ from hpcdist.adapters.gradient_averager import NO_RANK, GradientAverager, Status
 from hpcdist.adapters.replication import broadcast_optimizer, broadcast_tensors, check_alike
 from hpcdist.collectives.programs import identity_of
 from hpcdist.errors import AgreedError
-from hpcdist.gradients.buckets import DEFAULT
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.mpi.world import guard
+from hpcdist.sgd.reduction.buckets import DEFAULT
 
 Parameters = dict[str, torch.nn.Parameter]
 

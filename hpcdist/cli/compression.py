@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import click
 
 from hpcdist.errors import AgreedError
-from hpcdist.gradients.methods import METHODS
 from hpcdist.launch.launcher import AS_HOSTS
+from hpcdist.sgd.reduction.methods import METHODS
 from hpcdist.tools.cluster.plan import format_rate, parse_rate
 from hpcdist.util.cgroups import available_memory, require_memory
 from hpcdist.util.launcher_variables import started
@@ -73,8 +73,8 @@ def _measure(comm: MPI.Intracomm, nbytes: int, link: int) -> int:
     from rich.console import Console
     from rich.table import Table
 
-    from hpcdist.gradients.trial import costs_of
     from hpcdist.mpi.collective_errors import on_root
+    from hpcdist.sgd.reduction.trial import costs_of
 
     if len({*comm.allgather(MPI.Get_processor_name())}) > 1:
         raise AgreedError(

@@ -19,8 +19,11 @@ from hpcdist.algorithms import custom, limits
 from hpcdist.algorithms.limits import MAX_INTERLEAVED_RANKS
 from hpcdist.algorithms.mistakes import verify_guarded
 from hpcdist.algorithms.reproducible import REPRODUCIBLE, VARIANTS
+from hpcdist.collectives.executor.host.interleavings import MESSAGES, check_host_programs, check_program
+from hpcdist.collectives.tuning.auto import ENVIRONMENT, choose_by_cost_model, load_selection
+from hpcdist.collectives.tuning.choice import Source
+from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import ScheduleError
-from hpcdist.executor.host.interleavings import MESSAGES, check_host_programs, check_program
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.summation_order import has_canonical_order
 from hpcdist.schedule.verify import StepError, check_form, verify
@@ -28,9 +31,6 @@ from hpcdist.simulate import cost
 from hpcdist.simulate.interleavings import check_all_modes
 from hpcdist.sweep.model_file import load_cost_model
 from hpcdist.sweep.record import bandwidths
-from hpcdist.tuning.auto import ENVIRONMENT, choose_by_cost_model, load_selection
-from hpcdist.tuning.choice import Source
-from hpcdist.tuning.table import Selection
 from hpcdist.util.parameters import reported
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import BYTES, format_bytes

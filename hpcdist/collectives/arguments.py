@@ -13,12 +13,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.algorithms import settled
+from hpcdist.collectives.executor.host.arguments import RunArguments
 from hpcdist.collectives.signature import REDUCING, Signature, problem_of_memories, problem_of_root
 from hpcdist.device import Accelerator, accelerator_of
 from hpcdist.device.buffers import address_of, problem_with, problem_with_dtype, problem_with_type
 from hpcdist.device.foreign import as_array, as_operand
 from hpcdist.device.paths import AUTO, asked_for
-from hpcdist.executor.host.arguments import RunArguments
 from hpcdist.kernels.reduce import HOST_DTYPES
 from hpcdist.schedule.layout import part
 from hpcdist.transport.members import Members

@@ -30,24 +30,24 @@ from hpcdist.collectives.call_info import (
     why_not_bounced,
     without_order,
 )
+from hpcdist.collectives.executor.host.arguments import DONE, MISMATCH, REFUSED, Entry, RunArguments
+from hpcdist.collectives.executor.host.banks import BANK_NBYTES, Banks, buffer_nbytes
+from hpcdist.collectives.executor.host.executor import Executor
 from hpcdist.collectives.programs import conversions_for, identity_of
 from hpcdist.collectives.signature import Signature, compare
 from hpcdist.collectives.size_classes import MAX_RIDING, CallKind, SizeClass, SizeClasses
+from hpcdist.collectives.tuning.auto import load_selection
 from hpcdist.device.buffers import address_of, is_read_only
 from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.host_arrays import as_numpy
 from hpcdist.device.paths import AUTO
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.executor.host.arguments import DONE, MISMATCH, REFUSED, Entry, RunArguments
-from hpcdist.executor.host.banks import BANK_NBYTES, Banks, buffer_nbytes
-from hpcdist.executor.host.executor import Executor
 from hpcdist.mpi.collective_errors import Failure, format_rank_messages, raise_together
 from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.schedule.hierarchy import hierarchy_of
 from hpcdist.transport.cross_memory import Probe, can_read, own_probe
 from hpcdist.transport.members import Members
 from hpcdist.transport.shared_memory import Memory, SharedMemoryError, memory_of, pool_of
-from hpcdist.tuning.auto import load_selection
 from hpcdist.util.shutdown import restore_imports
 from hpcdist.util.watchdog import WATCHDOG
 

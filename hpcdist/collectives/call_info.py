@@ -16,26 +16,26 @@ from numpy.typing import NDArray
 
 from hpcdist import algorithms
 from hpcdist.algorithms.table import family_of
+from hpcdist.collectives.executor.host.executor import load_engine
 from hpcdist.collectives.signature import Signature, compare, signature_of
+from hpcdist.collectives.tuning.auto import load_selection
+from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.device import Accelerator, accelerator_of, current_gpu, paths
 from hpcdist.device.paths import AUTO, PEER
 from hpcdist.errors import ArgumentError
-from hpcdist.executor.host.executor import load_engine
 from hpcdist.mpi.collective_errors import Failure, format_rank_messages, on_all, raise_together
 from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.transport.members import Members
 from hpcdist.transport.shared_memory import Place, place_of, why_not_shared
-from hpcdist.tuning.auto import load_selection
-from hpcdist.tuning.choice import LIBRARY, NCCL
 from hpcdist.util.placement import numbered
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
+    from hpcdist.collectives.tuning.table import Selection
     from hpcdist.device import cuda_aware
     from hpcdist.device.local import GpuAssignment
     from hpcdist.transport.mpi import MpiTransport
-    from hpcdist.tuning.table import Selection
 
 Table: TypeAlias = "Selection | str | os.PathLike[str] | None"
 Places = tuple[Place | None, Place | None]  # locations in `empty` arrays of the output and of a separate input

@@ -18,18 +18,18 @@ from hpcdist.algorithms.table import HIERARCHICAL, ON_RAILS, Trait, family_of, h
 from hpcdist.collectives.call_info import CallInfo, is_shared, warn_once
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.situation import Situation
+from hpcdist.collectives.tuning import levels, racks, reproducible
+from hpcdist.collectives.tuning.auto import choose_by_cost_model, choose_messages
+from hpcdist.collectives.tuning.choice import LIBRARY, NCCL, Choice, Source
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.kernels.float_mode import in_default_mode
 from hpcdist.schedule.segments import SEGMENT, segment_between_hosts
 from hpcdist.simulate.cost import DEFAULT, Model
-from hpcdist.tuning import levels, racks, reproducible
-from hpcdist.tuning.auto import choose_by_cost_model, choose_messages
-from hpcdist.tuning.choice import LIBRARY, NCCL, Choice, Source
 
 if TYPE_CHECKING:
+    from hpcdist.collectives.tuning.table import Selection
     from hpcdist.transport.members import Members
-    from hpcdist.tuning.table import Selection
 
 # Default segment size in bytes for each path; between hosts the eager limit can lower it (see `mpi.quirks`).
 # Staged data is pipelined over three links, so small segments shorten the fill and drain phases; they are still large

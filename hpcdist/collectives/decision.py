@@ -7,11 +7,11 @@ from dataclasses import dataclass
 
 from hpcdist.algorithms import multilevel
 from hpcdist.collectives.signature import Signature
+from hpcdist.collectives.tuning import levels
+from hpcdist.collectives.tuning.choice import Source
 from hpcdist.device.paths import HOST, PEER
 from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.simulate.cost import Model
-from hpcdist.tuning import levels
-from hpcdist.tuning.choice import Source
 
 
 @dataclass(frozen=True)

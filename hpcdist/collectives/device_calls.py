@@ -23,6 +23,7 @@ from hpcdist.collectives.arguments import Arguments, DeviceCall, PlannedCall
 from hpcdist.collectives.call_info import CallInfo, gather
 from hpcdist.collectives.decide import decide_together
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.executor.gpu.one_kernel import OneKernel
 from hpcdist.collectives.peer_access import neighbors
 from hpcdist.collectives.plan import Plan
 from hpcdist.collectives.plan_cache import INTERRUPTED, PlanCache
@@ -30,13 +31,12 @@ from hpcdist.collectives.programs import identity_of
 from hpcdist.collectives.signature import Signature, problem_of_options, problem_of_sharing
 from hpcdist.device import Accelerator, DeviceArray, paths
 from hpcdist.device.accelerator import ScratchMemory, idle, trim
-from hpcdist.executor.gpu.one_kernel import OneKernel
 from hpcdist.kernels.device import Launch
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.transport.mpi import MpiTransport
 
 if TYPE_CHECKING:
-    from hpcdist.tuning.table import Selection
+    from hpcdist.collectives.tuning.table import Selection
 
 ALIGNMENT = 256  # bytes
 GROWTH = 1.5  # the least factor by which memory grows, so that rising sizes rarely need new plans

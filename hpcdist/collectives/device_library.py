@@ -17,18 +17,18 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.executor.lifecycle import Bound
+from hpcdist.collectives.executor.stream_order import InputReady
 from hpcdist.collectives.library import opaque_datatype
 from hpcdist.collectives.plan_executor import PlanExecutor
 from hpcdist.collectives.start_order import StartOrder
+from hpcdist.collectives.tuning.choice import LIBRARY
 from hpcdist.device import Accelerator, DeviceArray, accelerator_of
 from hpcdist.device.accelerator import ScratchMemory
 from hpcdist.device.paths import HOST
 from hpcdist.device.shared_streams import shared_streams
-from hpcdist.executor.lifecycle import Bound
-from hpcdist.executor.stream_order import InputReady
 from hpcdist.mpi.collective_errors import format_rank_messages
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.tuning.choice import LIBRARY
 
 Step = Callable[[], object]
 

@@ -14,15 +14,15 @@ from hpcdist.algorithms import ONE_KERNEL
 from hpcdist.codecs import codec_of
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.executor.averaged import AccumulatorFormat, Averaged, accumulator_format
+from hpcdist.collectives.executor.bind import BoundProgram, scratch_array
+from hpcdist.collectives.executor.gpu.one_kernel import OneKernel, OneKernelProgram
+from hpcdist.collectives.executor.gpu.peer_memory import PeerMemoryProgram
+from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.collectives.peer_access import neighbors
 from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
 from hpcdist.device import Accelerator, accelerator_of
 from hpcdist.device.paths import HOST, STAGED
-from hpcdist.executor.averaged import AccumulatorFormat, Averaged, accumulator_format
-from hpcdist.executor.bind import BoundProgram, scratch_array
-from hpcdist.executor.gpu.one_kernel import OneKernel, OneKernelProgram
-from hpcdist.executor.gpu.peer_memory import PeerMemoryProgram
-from hpcdist.executor.lifecycle import Bound
 from hpcdist.kernels.reduce import HOST_DTYPES
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower

@@ -12,14 +12,14 @@ from hpcdist import algorithms
 from hpcdist.collectives.arguments import ValidCall
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.executor.host.arguments import TypedProgram
+from hpcdist.collectives.executor.host.banks import Banks, bank_nbytes_for, buffer_nbytes
+from hpcdist.collectives.executor.host.bound import HostRun
+from hpcdist.collectives.executor.host.executor import Executor
 from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
 from hpcdist.collectives.programs import Format, conversions_for, lowered, sizes_for, wants_single_copy
 from hpcdist.device.buffers import address_of, is_read_only
 from hpcdist.device.paths import HOST
-from hpcdist.executor.host.arguments import TypedProgram
-from hpcdist.executor.host.banks import Banks, bank_nbytes_for, buffer_nbytes
-from hpcdist.executor.host.bound import HostRun
-from hpcdist.executor.host.executor import Executor
 from hpcdist.schedule.reach import Reach, reach
 from hpcdist.schedule.stages import lower_zero_copy
 from hpcdist.schedule.unbound import CACHE_LINE, Action, UnboundProgram

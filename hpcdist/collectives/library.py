@@ -16,13 +16,13 @@ from numpy.typing import NDArray
 
 from hpcdist.collectives.arguments import ValidCall
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
 from hpcdist.collectives.signature import REDUCING
+from hpcdist.collectives.tuning.choice import LIBRARY
 from hpcdist.device.buffers import is_read_only
 from hpcdist.device.paths import HOST
-from hpcdist.executor.lifecycle import Bound
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.tuning.choice import LIBRARY
 
 MAX_COMMUNICATORS = 64  # for the plans of one communicator; MPICH has about 2,000 for the whole process
 

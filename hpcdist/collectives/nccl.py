@@ -17,17 +17,17 @@ from typing import Any
 from mpi4py import MPI
 
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.collectives.library_limits import NCCL_TYPES
 from hpcdist.collectives.plan_executor import PlanExecutor
 from hpcdist.collectives.start_order import StartOrder
+from hpcdist.collectives.tuning.choice import NCCL
 from hpcdist.device import DeviceArray, Event, accelerator_of
 from hpcdist.device.local import GpuAssignment, first_shared_gpu
 from hpcdist.device.shared_streams import high_priority_stream
-from hpcdist.executor.lifecycle import Bound
 from hpcdist.mpi.collective_errors import Failure, agree, format_rank_messages, on_all
 from hpcdist.mpi.world import abort_job
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.tuning.choice import NCCL
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
 

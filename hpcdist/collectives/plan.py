@@ -13,24 +13,24 @@ from numpy.typing import NDArray
 from hpcdist.algorithms import ONE_KERNEL
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.executor.lifecycle import Bound
+from hpcdist.collectives.executor.progress_thread import AUTO, BackgroundRun
 from hpcdist.collectives.host_plans import HostPlans
 from hpcdist.collectives.library import LibraryPlans
 from hpcdist.collectives.plan_executor import PlanExecutor, Scratch, SetUp
 from hpcdist.collectives.programs import chosen_schedule
+from hpcdist.collectives.tuning.choice import LIBRARIES
 from hpcdist.compat.deprecation import Renamed, warn_deprecated
 from hpcdist.device import accelerator_of
 from hpcdist.device.accelerator import trim
 from hpcdist.device.buffers import address_of
 from hpcdist.errors import AgreedError
-from hpcdist.executor.lifecycle import Bound
-from hpcdist.executor.progress_thread import AUTO, BackgroundRun
 from hpcdist.kernels.extension import ENGINE, load
 from hpcdist.mpi.collective_errors import Failure, on_all, raise_together
 from hpcdist.schedule.ir import Schedule
 from hpcdist.transport import Request
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import memory_of
-from hpcdist.tuning.choice import LIBRARIES
 from hpcdist.util.watchdog import Need
 
 if TYPE_CHECKING:
@@ -198,7 +198,7 @@ class Plan:
         """The transport that compresses the messages and holds the error-feedback state, or None without a codec."""
         if not self.collective.signature.codec:
             return None
-        from hpcdist.executor.bind import BoundProgram
+        from hpcdist.collectives.executor.bind import BoundProgram
         from hpcdist.transport.coded import CodedTransport
 
         if not isinstance(self._unwrapped, BoundProgram):
@@ -241,7 +241,7 @@ def share_one_stream(plans: Sequence[Plan]) -> None:
     """Put the "one_kernel" plans among `plans` on one stream. All ranks must then start them in the same order."""
     if all(plan.algorithm != ONE_KERNEL for plan in plans):
         return
-    from hpcdist.executor.gpu.one_kernel import OneKernelProgram
+    from hpcdist.collectives.executor.gpu.one_kernel import OneKernelProgram
 
     kernels = [plan._unwrapped for plan in plans if isinstance(plan._unwrapped, OneKernelProgram)]
     for kernel in kernels[1:]:

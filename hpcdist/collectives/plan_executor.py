@@ -10,8 +10,8 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from hpcdist.collectives.arguments import Arguments, ValidCall, validated_for_plan
+from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.device.paths import AUTO
-from hpcdist.executor.lifecycle import Bound
 from hpcdist.schedule.ir import Schedule
 
 if TYPE_CHECKING:

@@ -30,6 +30,7 @@ from hpcdist.collectives.signature import (
     problem_of_buffers,
     problem_of_options,
 )
+from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.device.accelerator import Accelerator, DeviceArray, idle
 from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.foreign import as_array
@@ -39,10 +40,9 @@ from hpcdist.mpi.collective_errors import Failure, raise_together
 from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import SharedMemoryError
-from hpcdist.tuning.choice import LIBRARY, NCCL
 
 if TYPE_CHECKING:
-    from hpcdist.executor.gpu.tensor_run import StandIns
+    from hpcdist.collectives.executor.gpu.tensor_run import StandIns
 
 
 class PlanOptions(NamedTuple):
@@ -100,7 +100,7 @@ def _make_plan(transport: MpiTransport, arguments: Arguments, options: PlanOptio
     buffer, out = _arrays_to_bind(arguments, stand_ins)
     wrap = None
     if gpu is not None:
-        from hpcdist.executor.gpu.tensor_run import TensorRun
+        from hpcdist.collectives.executor.gpu.tensor_run import TensorRun
 
         wrap = partial(TensorRun, gpu=gpu, stand_ins=stand_ins)
     set_up = partial(Collective, transport, starts=call.starts, scratch=options.scratch)
@@ -121,7 +121,7 @@ def _stand_ins(device: Accelerator, buffer: DeviceArray, out: DeviceArray | None
     arrays = [buffer] if out is None else [buffer, out]
     if not any(map(device.unshareable, arrays)):
         return None
-    from hpcdist.executor.gpu.tensor_run import StandIns
+    from hpcdist.collectives.executor.gpu.tensor_run import StandIns
 
     try:
         shareable = [idle(device, array.size, array.dtype).reshape(array.shape) for array in arrays]

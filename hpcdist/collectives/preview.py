@@ -9,12 +9,12 @@ from hpcdist.collectives.call_info import CallInfo
 from hpcdist.collectives.decide import decide_in
 from hpcdist.collectives.signature import Signature
 from hpcdist.collectives.situation import Sharing, Situation
+from hpcdist.collectives.tuning.choice import Choice, Source
 from hpcdist.device.paths import AUTO, HOST, PEER, STAGED, PathSupport
 from hpcdist.kernels.reduce import HOST_DTYPES
-from hpcdist.tuning.choice import Choice, Source
 
 if TYPE_CHECKING:
-    from hpcdist.tuning.table import Selection
+    from hpcdist.collectives.tuning.table import Selection
 
 
 def resolve(

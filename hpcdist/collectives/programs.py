@@ -17,10 +17,10 @@ from hpcdist.algorithms.table import ON_RAILS, parse
 from hpcdist.collectives.arguments import ValidCall
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.executor.averaged import AccumulatorFormat, Conversions, accumulator_format, host_conversions
+from hpcdist.collectives.executor.host.arguments import Elements
+from hpcdist.collectives.executor.host.banks import Banks
 from hpcdist.collectives.signature import REDUCING, schedule_of
-from hpcdist.executor.averaged import AccumulatorFormat, Conversions, accumulator_format, host_conversions
-from hpcdist.executor.host.arguments import Elements
-from hpcdist.executor.host.banks import Banks
 from hpcdist.kernels.reduce import LOGICAL
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.stages import Sizes, lower_unbound

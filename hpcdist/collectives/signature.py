@@ -12,16 +12,16 @@ import numpy as np
 
 from hpcdist import algorithms
 from hpcdist.algorithms.table import Trait, family_of, has_trait
+from hpcdist.collectives.executor.averaged import accumulator_format
+from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.device import accelerator_of, problem_with
 from hpcdist.device.buffers import address_of
 from hpcdist.device.paths import AUTO, HOST
 from hpcdist.errors import ArgumentError
-from hpcdist.executor.averaged import accumulator_format
 from hpcdist.kernels.reduce import HOST_DTYPES, HOST_OPS, ops_for
 from hpcdist.mpi.collective_errors import format_rank_messages, raise_together
 from hpcdist.schedule.ir import Schedule
 from hpcdist.transport.members import Members
-from hpcdist.tuning.choice import LIBRARY, NCCL
 
 MOST_INT32 = 1 << 15  # maximum number of ranks for which the low 16-bit halves of an int32 average sum without overflow
 # The collectives that have plans.

@@ -16,18 +16,18 @@ from hpcdist.collectives.call_info import (
     without_order,
 )
 from hpcdist.collectives.library_limits import why_unsupported, why_unsupported_by_nccl
+from hpcdist.collectives.tuning import racks
+from hpcdist.collectives.tuning.auto import require_runnable
+from hpcdist.collectives.tuning.choice import LIBRARIES, LIBRARY, NCCL, Choice, Source
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER
 from hpcdist.errors import ArgumentError
 from hpcdist.simulate.cost import Model
-from hpcdist.tuning import racks
-from hpcdist.tuning.auto import require_runnable
-from hpcdist.tuning.choice import LIBRARIES, LIBRARY, NCCL, Choice, Source
 from hpcdist.util.placement import numbered
 from hpcdist.util.sizes import format_bytes
 
 if TYPE_CHECKING:
-    from hpcdist.tuning.table import Selection
+    from hpcdist.collectives.tuning.table import Selection
 
 SMALL = 4096  # bytes; up to here, bounce buffers beat shared arrays
 LEAST_WITHOUT_FLAGS = 1 << 13  # bytes; below this, messages beat shared arrays unless barriers are compiled

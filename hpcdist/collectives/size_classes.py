@@ -13,25 +13,25 @@ from hpcdist.algorithms.reproducible import EXCHANGE
 from hpcdist.collectives.call_info import CallInfo, without_order
 from hpcdist.collectives.decide import decide
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.executor.averaged import AccumulatorFormat
+from hpcdist.collectives.executor.host.arguments import Elements, TypedProgram
+from hpcdist.collectives.executor.host.executor import MOST_KEPT_NBYTES, Executor
 from hpcdist.collectives.programs import Format, chosen_schedule, identity_of, lowered, sizes_for
 from hpcdist.collectives.signature import REDUCING, Signature, problem_of_options
 from hpcdist.collectives.situation import busy_nics
+from hpcdist.collectives.tuning import levels
+from hpcdist.collectives.tuning.auto import load_selection
+from hpcdist.collectives.tuning.choice import LIBRARY, Source
 from hpcdist.device.paths import AUTO
 from hpcdist.errors import ArgumentError
-from hpcdist.executor.averaged import AccumulatorFormat
-from hpcdist.executor.host.arguments import Elements, TypedProgram
-from hpcdist.executor.host.executor import MOST_KEPT_NBYTES, Executor
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.stages import CheckPattern, riding_with_check, with_check
 from hpcdist.schedule.summation_order import has_canonical_order
 from hpcdist.schedule.unbound import UnboundProgram
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
-from hpcdist.tuning import levels
-from hpcdist.tuning.auto import load_selection
-from hpcdist.tuning.choice import LIBRARY, Source
 
 if TYPE_CHECKING:
-    from hpcdist.tuning.table import Selection
+    from hpcdist.collectives.tuning.table import Selection
 
 SMALLEST_CLASS = 256  # bytes; the upper limits of the size classes are the powers of two from here up
 RIDING = 1 << 13  # bytes up to which "auto" sends the data with the check, if the ranks share no memory

@@ -13,15 +13,15 @@ from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.situation import Situation
+from hpcdist.collectives.tuning import levels, racks
+from hpcdist.collectives.tuning.auto import MANY_RANKS
+from hpcdist.collectives.tuning.choice import LIBRARIES, Source, format_nodes
+from hpcdist.collectives.tuning.table import ALLREDUCE, Selection, is_built_in
 from hpcdist.device.paths import HOST
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import Failure, format_rank_messages, raise_together
 from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.simulate import cost
-from hpcdist.tuning import levels, racks
-from hpcdist.tuning.auto import MANY_RANKS
-from hpcdist.tuning.choice import LIBRARIES, Source, format_nodes
-from hpcdist.tuning.table import ALLREDUCE, Selection, is_built_in
 from hpcdist.util.text_files import printable
 
 if TYPE_CHECKING:

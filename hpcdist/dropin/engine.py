@@ -11,15 +11,15 @@ from typing import Any
 from mpi4py import MPI
 
 from hpcdist.collectives.blocking import BlockingCalls
+from hpcdist.collectives.executor.host.executor import UNLIMITED_NS
+from hpcdist.collectives.tuning.choice import LIBRARY
 from hpcdist.dropin import requests
 from hpcdist.dropin.hooks import EngineHooks
 from hpcdist.dropin.methods import SIZED, Method
 from hpcdist.dropin.report import TABLE_RULES
 from hpcdist.dropin.sizes import BETWEEN_NODES, NONE, ON_ONE_NODE, SIZE_CLASSES, WIDTHS, Sizes
 from hpcdist.dropin.specifications import INVALID
-from hpcdist.executor.host.executor import UNLIMITED_NS
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.tuning.choice import LIBRARY
 from hpcdist.util import watchdog
 
 MAX_ENGINES = 64  # per process; each takes up to three of the library's communicators, of which MPICH has 2048

@@ -26,6 +26,7 @@ from hpcdist.collectives.decide import decide
 from hpcdist.collectives.plan import Collective, Plan
 from hpcdist.collectives.signature import problem_of, signature_of
 from hpcdist.collectives.table_checks import agree_on_custom_algorithms, log_unused
+from hpcdist.collectives.tuning.auto import load_selection
 from hpcdist.errors import ArgumentError
 from hpcdist.faults.membership import join
 from hpcdist.faults.quorum import Quorum, Rules
@@ -34,7 +35,6 @@ from hpcdist.launch import supervisor
 from hpcdist.mpi.collective_errors import on_root
 from hpcdist.mpi.failures import survives
 from hpcdist.transport.mpi import MpiTransport, transport_of
-from hpcdist.tuning.auto import load_selection
 from hpcdist.util import watchdog
 from hpcdist.util.placement import numbered
 

@@ -16,7 +16,6 @@ from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.device import accelerator_of
 from hpcdist.device.buffers import address_of
 from hpcdist.errors import ArgumentError
-from hpcdist.gradients import methods
 from hpcdist.mpi.collective_errors import agree, agree_on
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import is_on_gpu
@@ -24,6 +23,7 @@ from hpcdist.optim.optimizer import Array
 from hpcdist.optim.policy import POLICIES
 from hpcdist.optim.precision import TYPES
 from hpcdist.sgd import tree
+from hpcdist.sgd.reduction import methods
 from hpcdist.sgd.sampler import DistributedSampler
 from hpcdist.util.ranges import Natural, finite, one_of, violations
 

@@ -15,16 +15,16 @@ from hpcdist.collectives import calls
 from hpcdist.collectives.call_info import gather, is_shared
 from hpcdist.collectives.decide import decide_together
 from hpcdist.collectives.signature import signature_of
+from hpcdist.collectives.tuning.auto import ENVIRONMENT
+from hpcdist.collectives.tuning.choice import Source
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import Device
 from hpcdist.device.paths import AUTO
 from hpcdist.errors import AgreedError
-from hpcdist.gradients.buckets import Bucket
 from hpcdist.mpi.failures import survives
+from hpcdist.sgd.reduction.buckets import Bucket
 from hpcdist.transport.mpi import transport_of
 from hpcdist.transport.shared_memory import pool_of
-from hpcdist.tuning.auto import ENVIRONMENT
-from hpcdist.tuning.choice import Source
 
 
 def uses_shared_memory(comm: MPI.Intracomm, device: Device, algorithm: str) -> bool:

@@ -10,18 +10,18 @@ import numpy as np
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives import calls
 from hpcdist.collectives.plan import Plan
+from hpcdist.collectives.tuning.choice import LIBRARIES
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.gradients import codec_state
-from hpcdist.gradients.bucket_reducers import BucketReducer, BucketTask, uncompressed_reducer
-from hpcdist.gradients.queue import Watch
-from hpcdist.gradients.reducer import Reducer
 from hpcdist.mpi.collective_errors import agree
 from hpcdist.optim.layers import Layer
 from hpcdist.optim.optimizer import Array
 from hpcdist.sgd.entries import Entries
 from hpcdist.sgd.partition import Partition, Range
+from hpcdist.sgd.reduction import codec_state
+from hpcdist.sgd.reduction.bucket_reducers import BucketReducer, BucketTask, uncompressed_reducer
+from hpcdist.sgd.reduction.queue import Watch
+from hpcdist.sgd.reduction.reducer import Reducer
 from hpcdist.sgd.weights import Weights
-from hpcdist.tuning.choice import LIBRARIES
 
 if TYPE_CHECKING:
     from hpcdist.sgd.node_shards import NodeShards

@@ -22,7 +22,6 @@ from hpcdist.collectives.call_info import is_shared
 from hpcdist.device import accelerator_of
 from hpcdist.device.host import Host
 from hpcdist.errors import ArgumentError, DivergedError
-from hpcdist.gradients import buckets, methods
 from hpcdist.models.model import flattened, views
 from hpcdist.mpi.collective_errors import agree, agree_on, waiting_for_all
 from hpcdist.mpi.threads import threads_per_rank
@@ -38,6 +37,7 @@ from hpcdist.sgd.gradients import CompressedGradients, Gradients
 from hpcdist.sgd.packing import Packer
 from hpcdist.sgd.parameters import BoundParameters, wait_for_jax
 from hpcdist.sgd.partition import Group, Partition, bucket_bytes_for
+from hpcdist.sgd.reduction import buckets, methods
 from hpcdist.sgd.sampler import DistributedSampler, Position, problem_with_order
 from hpcdist.sgd.schedule import LearningSchedule
 from hpcdist.sgd.update import Updater

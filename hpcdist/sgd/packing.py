@@ -11,7 +11,6 @@ import numpy as np
 
 from hpcdist.device import accelerator_of
 from hpcdist.device.transfers import like, on_host
-from hpcdist.gradients.buckets import Bucket
 from hpcdist.kernels.bucket import gather
 from hpcdist.kernels.host_loops import loops_for
 from hpcdist.kernels.segments import Segments
@@ -21,6 +20,7 @@ from hpcdist.optim.tiles import LAYER, UNCACHED, tile_table, with_format
 from hpcdist.sgd import tree
 from hpcdist.sgd.arguments import as_array, problem_with_gradient
 from hpcdist.sgd.gradients import Gradients
+from hpcdist.sgd.reduction.buckets import Bucket
 
 
 class Packer:

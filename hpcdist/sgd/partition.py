@@ -9,8 +9,8 @@ from typing import NamedTuple
 from mpi4py import MPI
 
 from hpcdist.collectives.library import LIBRARY, MAX_COMMUNICATORS
-from hpcdist.gradients.buckets import Bucket
 from hpcdist.optim.layers import Layer, layers_of, owned
+from hpcdist.sgd.reduction.buckets import Bucket
 
 Range = tuple[int, int]
 LIBRARY_BUCKETS = MAX_COMMUNICATORS // 2 - 2  # a sharded bucket has two plans, and a step has some others

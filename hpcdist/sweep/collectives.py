@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from hpcdist import algorithms
 from hpcdist.algorithms.table import Trait, names
-from hpcdist.tuning.choice import NCCL
+from hpcdist.collectives.tuning.choice import NCCL
 
 ALLREDUCE, PINGPONG = "allreduce", "pingpong"
 IN_PLACE, OUT_OF_PLACE = "in_place", "out_of_place"

@@ -31,6 +31,7 @@ from hpcdist.collectives.library_limits import supports, why_unsupported_by_nccl
 from hpcdist.collectives.nccl import group_of
 from hpcdist.collectives.plan import Plan
 from hpcdist.collectives.signature import Signature
+from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import AUTO, AWARE, HOST
 from hpcdist.errors import AgreedError
@@ -48,7 +49,6 @@ from hpcdist.sweep.record import CALL, FIXED, grouped, of_library
 from hpcdist.sweep.timing import LONG_CALL, SamplingBudget, collector_paused, sample
 from hpcdist.sweep.validation import Expected, Mismatch, bits, expected_result, gather_mismatches, load
 from hpcdist.transport.mpi import transport_of
-from hpcdist.tuning.choice import LIBRARY, NCCL
 from hpcdist.util.sampling import order
 
 MPI_OPS = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN, "prod": MPI.PROD}

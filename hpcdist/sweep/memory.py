@@ -10,10 +10,10 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.algorithms import layered
+from hpcdist.collectives.executor.averaged import accumulator_format
 from hpcdist.device import Accelerator
 from hpcdist.device.accelerator import trim
 from hpcdist.device.paths import HOST, STAGED
-from hpcdist.executor.averaged import accumulator_format
 from hpcdist.mpi.collective_errors import agree
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule

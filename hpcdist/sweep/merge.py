@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 
 import click
 
+from hpcdist.collectives.tuning.table import Rule, Selection
 from hpcdist.simulate import cost
 from hpcdist.sweep import report, tune
 from hpcdist.sweep.headers import check_header
 from hpcdist.sweep.record import INVALID_FILE, VERSION, Record, point, read_json, write_csv
-from hpcdist.tuning.table import Rule, Selection
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.parameters import reported
 from hpcdist.util.text_files import printable

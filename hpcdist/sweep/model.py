@@ -10,10 +10,10 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.collectives.call_info import engine_here
+from hpcdist.collectives.executor.host.arguments import Elements, RunArguments, TypedProgram
+from hpcdist.collectives.executor.host.bound import HostRun
+from hpcdist.collectives.executor.host.executor import Executor
 from hpcdist.device.buffers import address_of
-from hpcdist.executor.host.arguments import Elements, RunArguments, TypedProgram
-from hpcdist.executor.host.bound import HostRun
-from hpcdist.executor.host.executor import Executor
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step
 from hpcdist.schedule.stages import Sizes, lower_unbound
 from hpcdist.simulate.cost import Model

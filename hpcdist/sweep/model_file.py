@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from hpcdist.collectives.tuning.table import FORMAT as TABLE_FORMAT
+from hpcdist.collectives.tuning.table import parse_model
 from hpcdist.compat.formats import refuse_newer
 from hpcdist.simulate import cost
 from hpcdist.sweep.record import VERSION as SWEEP_FORMAT
-from hpcdist.tuning.table import FORMAT as TABLE_FORMAT
-from hpcdist.tuning.table import parse_model
 from hpcdist.util import typed_json
 from hpcdist.util.text_files import parse_json, read_text
 

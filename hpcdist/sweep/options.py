@@ -15,6 +15,7 @@ from hpcdist.algorithms import ONE_KERNEL, SHARED, SPARING, layered, names_code
 from hpcdist.algorithms.custom import absolute
 from hpcdist.algorithms.table import family_of
 from hpcdist.collectives.signature import Signature, schedule_of
+from hpcdist.collectives.tuning.racks import COLLECTIVES as RACK_COLLECTIVES
 from hpcdist.device.host import CPU
 from hpcdist.device.paths import AUTO
 from hpcdist.kernels.reduce import DTYPES
@@ -25,7 +26,6 @@ from hpcdist.sweep.measure import skip_reason
 from hpcdist.sweep.record import figure_paths, of_library
 from hpcdist.sweep.timing import SamplingBudget
 from hpcdist.sweep.tune import PATHS_KEY
-from hpcdist.tuning.racks import COLLECTIVES as RACK_COLLECTIVES
 
 FOR_RACKS = ("by_rack:ring", "racks:ring", "racks:ring+8")  # also measured if the ranks are in several racks
 

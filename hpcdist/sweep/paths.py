@@ -16,6 +16,7 @@ from mpi4py import MPI
 from hpcdist.algorithms import ONE_KERNEL, SHARED, layered
 from hpcdist.algorithms.table import family_of
 from hpcdist.collectives import calls
+from hpcdist.collectives.tuning.choice import NCCL
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.errors import AgreedError, ArgumentError
@@ -23,7 +24,6 @@ from hpcdist.mpi.collective_errors import agree
 from hpcdist.sweep.collectives import OF_NCCL
 from hpcdist.sweep.record import of_library
 from hpcdist.transport.mpi import transport_of
-from hpcdist.tuning.choice import NCCL
 
 
 @dataclass(frozen=True)

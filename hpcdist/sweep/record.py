@@ -14,11 +14,11 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.collectives.tuning.table import PATHS
 from hpcdist.compat.formats import refuse_newer
 from hpcdist.device.paths import HOST, current_name
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, OF_NCCL
-from hpcdist.tuning.table import PATHS
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import parse_json, read_text, suggestion

@@ -7,11 +7,11 @@ import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from hpcdist.collectives.tuning.table import Rule
 from hpcdist.device.paths import HOST
 from hpcdist.sweep import deviation, tune
 from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, NCCL_CALL, OUT_OF_PLACE, PINGPONG
 from hpcdist.sweep.record import Record, Report, grouped, labels, of_library, segment_name
-from hpcdist.tuning.table import Rule
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import format_bytes
 

@@ -18,12 +18,13 @@ from mpi4py import MPI
 
 from hpcdist.algorithms import SPARING
 from hpcdist.collectives.call_info import agreed_on_engine, engine_here, is_shared
+from hpcdist.collectives.executor.gpu_streams import DeviceRunner
+from hpcdist.collectives.executor.python import PythonRunner
 from hpcdist.collectives.preview import resolve
+from hpcdist.collectives.tuning.table import Choice, Selection
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import HOST
 from hpcdist.errors import AgreedError
-from hpcdist.executor.gpu_streams import DeviceRunner
-from hpcdist.executor.python import PythonRunner
 from hpcdist.kernels.extension import COST, remedy
 from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import agree, format_ranks
@@ -39,7 +40,6 @@ from hpcdist.sweep.options import Options
 from hpcdist.sweep.slow_links import slow_ranks
 from hpcdist.sweep.timing import check_seconds
 from hpcdist.transport.mpi import transport_of
-from hpcdist.tuning.table import Choice, Selection
 from hpcdist.util.display import Progress
 from hpcdist.util.sampling import now
 from hpcdist.util.sizes import format_bytes

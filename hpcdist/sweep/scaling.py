@@ -13,12 +13,12 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure, SubFigure
 from matplotlib.patches import Patch, Rectangle
 
+from hpcdist.collectives.tuning.choice import NCCL
 from hpcdist.device.paths import HOST
 from hpcdist.sweep import tune
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, NCCL_CALL
 from hpcdist.sweep.figure import MAIN, logarithmic, plotted
 from hpcdist.sweep.record import CALL, FIXED, Record, figure_paths, grouped
-from hpcdist.tuning.choice import NCCL
 from hpcdist.util import charts
 from hpcdist.util.sizes import format_bytes, plural
 

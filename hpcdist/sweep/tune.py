@@ -15,13 +15,13 @@ from typing import Any
 
 from hpcdist.algorithms import SHARED
 from hpcdist.collectives.size_classes import CHECK_PATTERN, MAX_RIDING, RIDING
+from hpcdist.collectives.tuning.auto import choose_by_cost_model, choose_messages
+from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
+from hpcdist.collectives.tuning.table import Bracket, Rule
 from hpcdist.device.paths import HOST, PEER
 from hpcdist.simulate.cost import DEFAULT
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG
 from hpcdist.sweep.record import Record, grouped, of_library
-from hpcdist.tuning.auto import choose_by_cost_model, choose_messages
-from hpcdist.tuning.choice import LIBRARY, NCCL
-from hpcdist.tuning.table import Bracket, Rule
 from hpcdist.util import typed_json
 
 MARGIN = 1.05  # switch algorithms only for a speed-up above this factor; smaller differences are noise

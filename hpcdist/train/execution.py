@@ -11,13 +11,13 @@ from mpi4py import MPI
 from hpcdist.algorithms.table import Trait, has_trait
 from hpcdist.collectives.call_info import Table, is_shared
 from hpcdist.collectives.plan import Plan
+from hpcdist.collectives.tuning.auto import load_selection
 from hpcdist.device.host import CPU
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.sgd.partition import Partition
 from hpcdist.train.settings.config import AUTO, Config
 from hpcdist.transport.mpi import transport_of
-from hpcdist.tuning.auto import load_selection
 from hpcdist.util.placement import racks_of
 
 
@@ -130,7 +130,7 @@ def _as_released(config: Config, partition: Partition) -> Table:
     table = load_selection(config.selection or None) if is_read else None
     if table is None:
         return None
-    from hpcdist.tuning.released_table import ReleasedSelection  # loads msgspec
+    from hpcdist.collectives.tuning.released_table import ReleasedSelection  # loads msgspec
 
     return ReleasedSelection(**vars(table))
 

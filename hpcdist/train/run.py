@@ -45,8 +45,8 @@ from hpcdist.util.stop_request import StopRequest
 from hpcdist.util.user_code import names_code
 
 if TYPE_CHECKING:
-    from hpcdist.asynchrony.local_steps import Delays
     from hpcdist.checkpoint.partner import PartnerCopies
+    from hpcdist.train.asynchrony.local_steps import Delays
 
 
 class Method(Protocol):
@@ -108,8 +108,8 @@ def train(
     config = on_root(comm, lambda: begin(command).config)
     launch = Launch(command, console or Console(quiet=True), explain, stop or StopRequest())
     if config.preset:  # the servers replace a failed worker themselves, so only the start is repeated after a failure
-        from hpcdist.asynchrony.local_steps import Delays
         from hpcdist.train.asynchronous.driver import Asynchronous
+        from hpcdist.train.asynchrony.local_steps import Delays
 
         retry = recovery.retrying(comm)
         asynchronous = partial(Asynchronous, retry=retry, delays=delays or Delays(), stop=launch.stop)

@@ -14,6 +14,7 @@ from mpi4py import MPI
 from hpcdist.checkpoint import Checkpoint
 from hpcdist.checkpoint.layout import shapes_of
 from hpcdist.checkpoint.restoring import restore as restore_arrays
+from hpcdist.collectives.tuning.choice import NCCL, Source
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.prefetch import Prefetcher
 from hpcdist.device.host import CPU
@@ -36,7 +37,6 @@ from hpcdist.train.setup import DamagedCopies, check_model_fits, check_own_model
 from hpcdist.train.step.batches import UserCodeError
 from hpcdist.train.step.trainer import Trainer
 from hpcdist.transport.mpi import transport_of
-from hpcdist.tuning.choice import NCCL, Source
 from hpcdist.util.sizes import plural
 
 if TYPE_CHECKING:

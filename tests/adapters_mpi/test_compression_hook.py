@@ -11,7 +11,7 @@ from torch_models import LAST, RANK, assert_same_on_all_ranks, batch, flat, loss
 
 from hpcdist.adapters.compression import CompressionState, compression_hook
 from hpcdist.errors import AgreedError
-from hpcdist.gradients.methods import METHODS
+from hpcdist.sgd.reduction.methods import METHODS
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("world")]
 

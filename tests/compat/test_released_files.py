@@ -16,6 +16,7 @@ from support.released import FIRST, SECOND, found, hpcdist, log, summary, train
 
 from hpcdist import checkpoint
 from hpcdist.checkpoint.layout import canonical, digest
+from hpcdist.collectives.tuning.table import Selection
 from hpcdist.compat.formats import NewerFormatError
 from hpcdist.data import dataset
 from hpcdist.errors import AgreedError
@@ -26,7 +27,6 @@ from hpcdist.train.resuming.recovery import RecoveryState
 from hpcdist.train.run import Launch
 from hpcdist.train.settings import config, config_file
 from hpcdist.train.synchronous import Synchronous
-from hpcdist.tuning.table import Selection
 from hpcdist.util.stop_request import StopRequest
 
 COMM = MPI.COMM_SELF
@@ -267,7 +267,7 @@ def test_a_newer_data_set_is_refused(stored):
 
 
 def test_a_newer_decision_log_is_refused(stored):
-    from hpcdist.asynchrony import log as decisions
+    from hpcdist.train.asynchrony import log as decisions
 
     path = stored(SECOND) / "runs/diloco/decisions.jsonl"
     assert decisions.read(path).digest

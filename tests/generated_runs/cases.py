@@ -12,11 +12,11 @@ from generated_runs.scientific_tasks import (
     ScientificTask,
 )
 from generated_runs.tasks import TOKEN_KINDS, TRAITS, VECTOR_KINDS
-from hpcdist.asynchrony.presets import PRESETS
-from hpcdist.gradients.methods import METHODS
 from hpcdist.optim.choice import ADAPTIVE, OPTIMIZERS
 from hpcdist.optim.policy import POLICIES
 from hpcdist.parallel.pipeline.schedules import NAMES as SCHEDULES
+from hpcdist.sgd.reduction.methods import METHODS
+from hpcdist.train.asynchrony.presets import PRESETS
 from hpcdist.train.settings.config import Config, ConfigError
 
 MOST_RANKS = 4

@@ -7,9 +7,9 @@ import gpus
 import pytest
 from gpus import cupy
 
-from hpcdist.gradients.buckets import buckets_of
-from hpcdist.gradients.reducer import DEVICE_SLOTS, Reducer
 from hpcdist.optim.layers import layers_of
+from hpcdist.sgd.reduction.buckets import buckets_of
+from hpcdist.sgd.reduction.reducer import DEVICE_SLOTS, Reducer
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util import backoff
 

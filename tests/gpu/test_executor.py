@@ -15,10 +15,10 @@ from support.buffers import bits, check, distinct, special
 
 import hpcdist
 from hpcdist import algorithms
+from hpcdist.collectives.executor import gpu_streams
+from hpcdist.collectives.executor.bind import BoundProgram, allocate_scratch
 from hpcdist.device.cuda import CudaAccelerator, CudaStream
 from hpcdist.device.paths import PEER, STAGED
-from hpcdist.executor import gpu_streams
-from hpcdist.executor.bind import BoundProgram, allocate_scratch
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower

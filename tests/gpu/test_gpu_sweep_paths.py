@@ -13,6 +13,7 @@ from support.sweep_ranks import after, folder
 
 import hpcdist
 from hpcdist.algorithms import ALLREDUCE, SHARED
+from hpcdist.collectives.tuning.table import Selection
 from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.reduce import DTYPES, OPS
@@ -24,7 +25,6 @@ from hpcdist.tools.bench.gpu import bench as bench_module
 from hpcdist.tools.bench.gpu.bench import ALL, ONE, DeviceBench, work
 from hpcdist.tools.bench.gpu.report import LEAST, Limit, Part, Record
 from hpcdist.tools.bench.harness.rank_results import ResultCollector
-from hpcdist.tuning.table import Selection
 from hpcdist.util import typed_json
 
 __all__ = ["automatic_path", "folder"]  # fixtures

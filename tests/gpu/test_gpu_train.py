@@ -9,8 +9,8 @@ from support.training import close, losses, train
 
 from hpcdist.checkpoint import committed, inspect
 from hpcdist.device import cuda_aware
-from hpcdist.gradients.methods import METHODS
 from hpcdist.optim.layers import ALIGNMENT
+from hpcdist.sgd.reduction.methods import METHODS
 
 __all__ = ["cache"]  # fixtures
 

@@ -16,10 +16,10 @@ from test_blocking_calls import assert_same, numbers
 
 import hpcdist
 from hpcdist.collectives import nccl
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.sweep import command
 from hpcdist.tools.analyze.logs.sweeps import read_results, summarized
-from hpcdist.tuning.table import Bracket, Rule, Selection
 
 __all__ = ["automatic_path"]  # fixtures
 

@@ -14,12 +14,12 @@ from support.collective_cases import assert_same_error
 from test_blocking_calls import assert_same, numbers
 
 import hpcdist
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.device import paths
 from hpcdist.kernels import allreduce, device
 from hpcdist.kernels.combine import combined
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.transport import mpi as transports
-from hpcdist.tuning.table import Bracket, Rule, Selection
 
 __all__ = ["automatic_path"]  # fixtures
 
@@ -133,7 +133,7 @@ def test_only_a_table_makes_auto_take_it_and_calls_are_still_compared(comm):
 def test_a_kernel_whose_peer_never_comes_fails_its_stream(comm, monkeypatch, how):
     x = cupy.ones(10, np.float32)
     with monkeypatch.context() as patched:
-        patched.setattr("hpcdist.executor.gpu.one_kernel.TIMEOUTS", 1e-4 if how == "gave up after" else 1e4)
+        patched.setattr("hpcdist.collectives.executor.gpu.one_kernel.TIMEOUTS", 1e-4 if how == "gave up after" else 1e4)
         plan = hpcdist.plan(comm, x, algorithm=ONE)
     if RANK == 0:
         with gpus.new_stream():

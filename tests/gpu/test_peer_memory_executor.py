@@ -14,8 +14,8 @@ from mpi4py import MPI
 from support.buffers import bits, check, distinct
 
 from hpcdist import algorithms
+from hpcdist.collectives.executor.gpu.peer_memory import PeerMemoryProgram
 from hpcdist.device.cuda import CudaStream
-from hpcdist.executor.gpu.peer_memory import PeerMemoryProgram
 from hpcdist.kernels.reduce import DTYPES, average, binary
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower

@@ -13,10 +13,10 @@ from support.buffers import bits, distinct
 from support.thread_transport import ThreadWorld
 
 from hpcdist import algorithms
+from hpcdist.collectives.executor.bind import BoundProgram
+from hpcdist.collectives.executor.gpu_streams import prepare
 from hpcdist.device import shared_streams
 from hpcdist.device.cuda import CudaStream
-from hpcdist.executor.bind import BoundProgram
-from hpcdist.executor.gpu_streams import prepare
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower

@@ -173,8 +173,8 @@ plan()
 @pytest.mark.long
 def test_watchdog_reports_a_stalled_gradient_reduction(tmp_path):
     program = """
-from hpcdist.gradients.buckets import buckets_of
-from hpcdist.gradients.reducer import Reducer
+from hpcdist.sgd.reduction.buckets import buckets_of
+from hpcdist.sgd.reduction.reducer import Reducer
 from hpcdist.optim.layers import layers_of
 
 layers = layers_of({"weight": (100,)})

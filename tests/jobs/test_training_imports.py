@@ -4,11 +4,11 @@ import pytest
 from support.training_imports import check_imports
 
 from hpcdist.algorithms import rails, table
-from hpcdist.asynchrony import presets
 from hpcdist.codecs import CODECS
 from hpcdist.data import collating, teacher
-from hpcdist.gradients.methods import DEEP, LOW_RANK, MAJORITY, METHODS
 from hpcdist.parallel.pipeline import schedules
+from hpcdist.sgd.reduction.methods import DEEP, LOW_RANK, MAJORITY, METHODS
+from hpcdist.train.asynchrony import presets
 from hpcdist.train.settings.combinations import PRESETS
 from hpcdist.train.settings.config import SCHEDULES, STACK
 

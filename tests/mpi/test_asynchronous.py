@@ -15,10 +15,10 @@ from rich.console import Console
 from support.train_folders import cache
 from support.training import draw_nothing
 
-from hpcdist.asynchrony.presets import PRESETS
 from hpcdist.checkpoint import committed
 from hpcdist.errors import AgreedError
 from hpcdist.train import run as life_cycle
+from hpcdist.train.asynchrony.presets import PRESETS
 from hpcdist.train.method import Outcome
 from hpcdist.transport.messenger import MpiMessenger
 

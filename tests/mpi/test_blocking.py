@@ -23,14 +23,14 @@ import hpcdist
 from hpcdist.collectives import blocking
 from hpcdist.collectives.blocking import calls_of
 from hpcdist.collectives.programs import SINGLE_COPY
+from hpcdist.collectives.tuning.auto import ENVIRONMENT
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.kernels.extension import SWITCH
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.schedule.unbound import Action
 from hpcdist.transport import node_memory
 from hpcdist.transport.mpi import transport_of
-from hpcdist.tuning.auto import ENVIRONMENT
-from hpcdist.tuning.table import Bracket, Rule, Selection
 
 pytestmark = pytest.mark.mpi
 

@@ -13,15 +13,15 @@ from support.matrix import SELECTED, WHOLE
 
 import hpcdist
 from hpcdist import algorithms
+from hpcdist.collectives.executor.host.banks import BANK_NBYTES, bank_nbytes_for, buffer_nbytes
 from hpcdist.collectives.situation import SMALL
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.errors import ArgumentError
-from hpcdist.executor.host.banks import BANK_NBYTES, bank_nbytes_for, buffer_nbytes
 from hpcdist.kernels.extension import SWITCH
 from hpcdist.kernels.reduce import DTYPES, OPS, binary
 from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.transport import node_memory, shared_memory
 from hpcdist.transport.mpi import transport_of
-from hpcdist.tuning.table import Bracket, Rule, Selection
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.compiled]
 

@@ -11,8 +11,8 @@ from hpcdist.algorithms.table import Trait, has_trait
 from hpcdist.cli.compression import compression
 from hpcdist.codecs import CODECS
 from hpcdist.errors import ArgumentError
-from hpcdist.gradients import trial
-from hpcdist.gradients.methods import METHODS
+from hpcdist.sgd.reduction import trial
+from hpcdist.sgd.reduction.methods import METHODS
 
 pytestmark = pytest.mark.mpi
 HOPS = [name for name in ALLREDUCE if not has_trait(name, Trait.REDUNDANT) and name != "shared"]

@@ -15,12 +15,12 @@ from support.train_folders import cache
 from support.training import alone, close, train
 
 from hpcdist.checkpoint import inspect, read
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.data import text
 from hpcdist.errors import AgreedError
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.train.execution import Execution
 from hpcdist.train.saving import state
-from hpcdist.tuning.table import Bracket, Rule, Selection
 
 __all__ = ["cache"]  # fixtures
 

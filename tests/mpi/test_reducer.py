@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 import hpcdist
-from hpcdist.gradients import buckets as bucketing
-from hpcdist.gradients.buckets import buckets_of
-from hpcdist.gradients.reducer import HOST_SLOTS, Reducer
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
+from hpcdist.sgd.reduction import buckets as bucketing
+from hpcdist.sgd.reduction.buckets import buckets_of
+from hpcdist.sgd.reduction.reducer import HOST_SLOTS, Reducer
 
 pytestmark = pytest.mark.mpi
 

@@ -17,12 +17,12 @@ from hpcdist.collectives.blocking import calls_of
 from hpcdist.collectives.call_info import CallInfo
 from hpcdist.collectives.decide import decide
 from hpcdist.collectives.signature import Signature
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.device.paths import PathSupport
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.faults.quorum_group import QuorumGroup
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.transport.mpi import transport_of
-from hpcdist.tuning.table import Bracket, Rule, Selection
 
 pytestmark = pytest.mark.mpi
 

@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 
-from hpcdist.gradients import codec_state
-from hpcdist.gradients.buckets import buckets_of
-from hpcdist.gradients.methods import METHODS, method_of
-from hpcdist.gradients.reducer import Reducer
 from hpcdist.optim.layers import layers_of
+from hpcdist.sgd.reduction import codec_state
+from hpcdist.sgd.reduction.buckets import buckets_of
+from hpcdist.sgd.reduction.methods import METHODS, method_of
+from hpcdist.sgd.reduction.reducer import Reducer
 
 pytestmark = pytest.mark.mpi
 LAYERS = layers_of({"table": (40, 30), "bias": (30,), "matrix": (60, 50), "one": (1,), "none": (0, 3), "last": (7, 20)})

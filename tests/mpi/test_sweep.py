@@ -9,6 +9,7 @@ from support.sweep_ranks import WORLD, after, folder
 
 from hpcdist.algorithms import ALLREDUCE
 from hpcdist.collectives.calls import plan
+from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.simulate import cost
@@ -19,7 +20,6 @@ from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
 from hpcdist.sweep.timing import SamplingBudget
 from hpcdist.tools.analyze import logs
-from hpcdist.tuning.table import Selection
 
 __all__ = ["folder"]  # fixtures
 

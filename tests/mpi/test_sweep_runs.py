@@ -13,6 +13,7 @@ from mpi4py import MPI
 from support.sweep_cases import options
 from support.sweep_ranks import WORLD, folder
 
+from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.cvars import Control
 from hpcdist.sweep import inputs, limits, record
@@ -20,7 +21,6 @@ from hpcdist.sweep.command import sweep
 from hpcdist.sweep.interrupt import Interrupt
 from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
-from hpcdist.tuning.table import Selection
 from hpcdist.util.sampling import digits
 
 __all__ = ["folder"]  # fixtures

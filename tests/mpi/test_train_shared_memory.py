@@ -15,14 +15,14 @@ from train_support import COMM, data, execution, make_trainer, whole
 
 import hpcdist
 from hpcdist.algorithms import ALLREDUCE, SHARED
+from hpcdist.collectives.tuning.auto import ENVIRONMENT
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.data.dataset import Dataset
 from hpcdist.errors import AgreedError
 from hpcdist.train import run as life_cycle
 from hpcdist.train.step.control import SCALARS
 from hpcdist.transport import node_memory, shared_memory
 from hpcdist.transport.mpi import transport_of
-from hpcdist.tuning.auto import ENVIRONMENT
-from hpcdist.tuning.table import Bracket, Rule, Selection
 
 __all__ = ["cache", "data", "whole"]  # fixtures
 

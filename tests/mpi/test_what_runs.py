@@ -11,8 +11,8 @@ import hpcdist
 from hpcdist import algorithms
 from hpcdist.collectives import plan as plans
 from hpcdist.collectives.blocking import calls_of
+from hpcdist.collectives.executor.host.interleavings import expected_results
 from hpcdist.collectives.size_classes import CallKind
-from hpcdist.executor.host.interleavings import expected_results
 from hpcdist.kernels.extension import SWITCH
 from hpcdist.schedule.ir import Rows, Step
 

@@ -10,8 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcdist import algorithms
-from hpcdist.device.buffers import address_of
-from hpcdist.executor.host.arguments import (
+from hpcdist.collectives.executor.host.arguments import (
     DIFFERENT,
     DONE,
     MISMATCH,
@@ -22,8 +21,16 @@ from hpcdist.executor.host.arguments import (
     RunArguments,
     TypedProgram,
 )
-from hpcdist.executor.host.interleavings import BOUNCED, MESSAGES, SINGLE_COPY, ZERO_COPY, nodes_of, programs_for
-from hpcdist.executor.host.reference import ReferenceEngine
+from hpcdist.collectives.executor.host.interleavings import (
+    BOUNCED,
+    MESSAGES,
+    SINGLE_COPY,
+    ZERO_COPY,
+    nodes_of,
+    programs_for,
+)
+from hpcdist.collectives.executor.host.reference import ReferenceEngine
+from hpcdist.device.buffers import address_of
 from hpcdist.kernels.reduce import HOST_DTYPES, LOGICAL, ops_for
 from hpcdist.schedule.layout import near_equal
 from hpcdist.schedule.stages import CheckPattern, Sizes, riding_with_check

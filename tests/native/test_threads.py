@@ -19,8 +19,8 @@ from native_builds import (
 )
 from recorded_calls import ALGORITHMS, REDUCTIONS, RIDING, Drawer, encoded
 
-from hpcdist.executor.host.arguments import DIFFERENT, DONE
-from hpcdist.executor.host.interleavings import BOUNCED, MODES
+from hpcdist.collectives.executor.host.arguments import DIFFERENT, DONE
+from hpcdist.collectives.executor.host.interleavings import BOUNCED, MODES
 from hpcdist.schedule.unbound import BANKS, Action, Region
 
 # The node of each rank, and the number of calls. Barriers have two levels from 9 ranks, and three from 65.

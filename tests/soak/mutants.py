@@ -46,7 +46,11 @@ PARTS = {
         (CALLS, UNIT, PLANS, DROPIN),
     ),
     "lowering": ("hpcdist/schedule", "stages.py unbound.py", (CALLS, UNIT, PLANS)),
-    "executor": ("hpcdist/executor/host", "arguments.py bound.py executor.py reference.py", (CALLS, PLANS, UNIT)),
+    "executor": (
+        "hpcdist/collectives/executor/host",
+        "arguments.py bound.py executor.py reference.py",
+        (CALLS, PLANS, UNIT),
+    ),
     "blocking calls": ("hpcdist/collectives", "blocking.py programs.py size_classes.py", (CALLS, PLANS, DROPIN)),
 }
 

@@ -21,9 +21,9 @@ from pathlib import Path
 
 import psutil
 
-from hpcdist.asynchrony.presets import PRESETS
 from hpcdist.faults.injection.command import launch_command
 from hpcdist.faults.injection.injector import ranks_of
+from hpcdist.train.asynchrony.presets import PRESETS
 from soak.reports import heading, table
 
 TRAIN = [sys.executable, "-m", "hpcdist", "train"]

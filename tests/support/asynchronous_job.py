@@ -11,18 +11,18 @@ from functools import partial
 
 import numpy as np
 
-from hpcdist.asynchrony.decisions import MergePolicy
-from hpcdist.asynchrony.fragment import StepStats
-from hpcdist.asynchrony.log import DecisionLog, Replay
-from hpcdist.asynchrony.messages import Line, Notice, Snapshot
-from hpcdist.asynchrony.presets import GRADIENTS, rules_of
-from hpcdist.asynchrony.server import Server
-from hpcdist.asynchrony.shard import PARAMETERS, Shard
-from hpcdist.asynchrony.worker import Worker
-from hpcdist.asynchrony.worker_pool import WorkerPool
 from hpcdist.data.sampler import part
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
+from hpcdist.train.asynchrony.decisions import MergePolicy
+from hpcdist.train.asynchrony.fragment import StepStats
+from hpcdist.train.asynchrony.log import DecisionLog, Replay
+from hpcdist.train.asynchrony.messages import Line, Notice, Snapshot
+from hpcdist.train.asynchrony.presets import GRADIENTS, rules_of
+from hpcdist.train.asynchrony.server import Server
+from hpcdist.train.asynchrony.shard import PARAMETERS, Shard
+from hpcdist.train.asynchrony.worker import Worker
+from hpcdist.train.asynchrony.worker_pool import WorkerPool
 
 SIZE, BATCH = 203, 12
 LOOK = 5.0  # polling interval of an idle rank, in seconds

@@ -9,8 +9,8 @@ import pytest
 from rich.console import Console
 
 from hpcdist import checkpoint
-from hpcdist.gradients.queue import BucketQueue
-from hpcdist.gradients.reducer import Reducer
+from hpcdist.sgd.reduction.queue import BucketQueue
+from hpcdist.sgd.reduction.reducer import Reducer
 from support.training import train
 
 WAITS = "each forward pass waits for the whole all-gather of the weights, because "

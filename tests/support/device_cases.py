@@ -11,12 +11,12 @@ import pytest
 import hpcdist
 from hpcdist import algorithms
 from hpcdist.collectives.decide import SEGMENTS
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.device import cuda_aware, paths, shared_streams
 from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.mpi.library import libraries
-from hpcdist.tuning.table import Bracket, Rule, Selection
 from support.buffers import bits, bits_of_numbers, check, distinct
 from support.collective_cases import COMM, LAST, RANK, SIZE, assert_same_bits, assert_same_error
 from support.matrix import WHOLE

@@ -23,7 +23,7 @@ ONCE = "tests/gpu/"  # cover each value only once here: the same cases run more 
 # These count as `long`, so that `make test` stays short: the side tools, and a few slow files.
 LONG = (
     *(f"tests/unit/{name}/" for name in ("tools/analyze", "tools/bench", "tools/planner", "simulate")),
-    *(f"tests/unit/{name}/" for name in ("asynchrony", "controller", "faults", "graph", "parallel")),
+    *(f"tests/unit/{name}/" for name in ("train/asynchrony", "controller", "faults", "graph", "parallel")),
     *(f"tests/unit/test_{name}" for name in ("full_nodes", "large_jobs")),
     *(f"tests/crash/test_{name}" for name in ("killed_replicas", "membership")),
     *(f"tests/jobs/test_{name}" for name in ("controller", "dropin", "islands")),
@@ -34,7 +34,7 @@ LONG = (
 # CI runs a third of what the other marks leave of each of these files.
 SIDE_TOOLS = (
     *(f"tests/unit/tools/{name}/" for name in ("analyze", "bench", "doctor", "planner")),
-    *(f"tests/unit/{name}/" for name in ("asynchrony", "controller", "graph", "simulate")),
+    *(f"tests/unit/{name}/" for name in ("train/asynchrony", "controller", "graph", "simulate")),
     *(f"tests/jobs/test_{name}" for name in ("attached", "bench", "controller", "doctor", "export", "islands")),
     "tests/crash/test_killed_replicas",
     *(f"tests/mpi/test_{name}" for name in ("asynchronous", "controller", "graphs")),

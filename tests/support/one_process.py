@@ -4,9 +4,9 @@ import random
 
 import numpy as np
 
+from hpcdist.collectives.executor.host.arguments import DONE, PENDING, Layout, Neighbor, RunArguments
+from hpcdist.collectives.executor.host.reference import ReferenceEngine
 from hpcdist.device.buffers import address_of
-from hpcdist.executor.host.arguments import DONE, PENDING, Layout, Neighbor, RunArguments
-from hpcdist.executor.host.reference import ReferenceEngine
 from hpcdist.schedule.unbound import BANKS
 from hpcdist.transport import Library
 

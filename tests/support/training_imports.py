@@ -6,8 +6,15 @@ from pathlib import Path
 
 SIDE_TOOLS = ("tools", "controller", "faults", "sweep", "checkpoint.tool")
 UNUSED_FEATURES = (
-    *("asynchrony", "train.asynchronous", "parallel", "graph", "codecs", "checkpoint.partner", "train.dry_run"),
-    *("executor.gpu", "executor.bind", "collectives.nccl", "device.cuda", "data.importing", "data.table_files"),
+    *("train.asynchrony", "train.asynchronous", "parallel", "graph", "codecs", "checkpoint.partner", "train.dry_run"),
+    *(
+        "collectives.executor.gpu",
+        "collectives.executor.bind",
+        "collectives.nccl",
+        "device.cuda",
+        "data.importing",
+        "data.table_files",
+    ),
     *("data.workers", "data.from_code", "data.encoding", "models.convnet", "models.transformer", "algorithms.rails"),
     *("checkpoint.collective", "train.output.tensorboard", "optim.noise"),
 )

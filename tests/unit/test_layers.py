@@ -16,6 +16,11 @@ def test_only_allowlisted_modules_use_dynamic_imports():
         "util/lazy.py",
         "tools/bench/all_reports.py",
     }
-    torch = {"checkpoint/tool/export.py", "checkpoint/state_dicts.py", "checkpoint/nested.py", "loop/destinations.py"}
+    torch = {
+        "checkpoint/tool/export.py",
+        "checkpoint/state_dicts.py",
+        "checkpoint/nested.py",
+        "sgd/loop/destinations.py",
+    }
     users_modules = {"controller/shipping.py"}
     assert {path.relative_to(ROOT / "hpcdist").as_posix() for path in files} == lazy | torch | users_modules

@@ -71,22 +71,22 @@ NEED_MPI = (
     "controller.start",
     "tools.doctor",
     "dropin",
-    "executor.gpu.one_kernel",
-    "executor.gpu.peer_memory",
-    "executor.progress_thread",
-    "executor.host",
+    "collectives.executor.gpu.one_kernel",
+    "collectives.executor.gpu.peer_memory",
+    "collectives.executor.progress_thread",
+    "collectives.executor.host",
     "explicit",
     "faults.injection.job",
     "faults.replication.replicated",
     "faults.quorum_group",
     "faults.resilient",
-    "gradients.codec_state",
-    "gradients.low_rank",
-    "gradients.reducer",
-    "gradients.bucket_reducers",
-    "gradients.trial",
-    *("loop.batches", "loop.driver", "loop.saver", "loop.storage"),
-    *("loop.torch_loader", "loop.torch_parts", "loop.torch_step"),  # they need torch
+    "sgd.reduction.codec_state",
+    "sgd.reduction.low_rank",
+    "sgd.reduction.reducer",
+    "sgd.reduction.bucket_reducers",
+    "sgd.reduction.trial",
+    *("sgd.loop.batches", "sgd.loop.driver", "sgd.loop.saver", "sgd.loop.storage"),
+    *("sgd.loop.torch_loader", "sgd.loop.torch_parts", "sgd.loop.torch_step"),  # they need torch
     "mpi.collective_errors",
     "mpi.cvars",
     "mpi.failures",
@@ -209,6 +209,8 @@ def test_importing_hpcdist_does_not_import_mpi():
 
 def test_importing_hpcdist_does_not_import_numba():
     assert (
-        python_output("import sys, hpcdist.cli.main, hpcdist.executor.bind; print('numba' in sys.modules)").strip()
+        python_output(
+            "import sys, hpcdist.cli.main, hpcdist.collectives.executor.bind; print('numba' in sys.modules)"
+        ).strip()
         == "False"
     )

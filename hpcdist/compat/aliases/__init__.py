@@ -21,4 +21,8 @@ MOVED_PACKAGES: dict[str, str] = {
     "cluster": "tools.cluster",
     "doctor": "tools.doctor",
     "planner": "tools.planner",
+    "executor": "collectives.executor",
+    "tuning": "collectives.tuning",
+    "gradients": "sgd.reduction",
+    "asynchrony": "train.asynchrony",
 }

@@ -8,9 +8,9 @@ from functools import partial
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.executor.averaged import Averaged, accumulator_format
-from hpcdist.executor.bind import BoundProgram
-from hpcdist.executor.lifecycle import IDLE, Bound
+from hpcdist.collectives.executor.averaged import Averaged, accumulator_format
+from hpcdist.collectives.executor.bind import BoundProgram
+from hpcdist.collectives.executor.lifecycle import IDLE, Bound
 from hpcdist.faults.replication.replica import Bytes, Replica
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule

@@ -17,10 +17,10 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives.call_info import gpu_for_messages, warn_of_staged_messages
+from hpcdist.collectives.executor.progress_thread import background_progress
 from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.device import Accelerator, Stream, accelerator_of
 from hpcdist.device.paths import AUTO
-from hpcdist.executor.progress_thread import background_progress
 from hpcdist.mpi.collective_errors import agree_on, on_all
 from hpcdist.mpi.failures import raise_if_lost, revoke_with_parent
 from hpcdist.mpi.world import guard

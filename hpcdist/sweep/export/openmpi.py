@@ -19,8 +19,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from hpcdist.collectives.tuning.table import Bracket
 from hpcdist.sweep.export.table import AUTO, Format, Table, shell_path, spans
-from hpcdist.tuning.table import Bracket
 
 ALLREDUCE = 2
 ALGORITHMS = {

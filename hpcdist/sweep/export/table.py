@@ -10,9 +10,9 @@ from statistics import geometric_mean
 
 from msgspec.structs import replace
 
+from hpcdist.collectives.tuning.table import Bracket
 from hpcdist.sweep import tune
 from hpcdist.sweep.record import FIXED, LIBRARY, Record
-from hpcdist.tuning.table import Bracket
 from hpcdist.util.sizes import format_bytes
 
 Table = dict[int, tuple[Bracket, ...]]  # rank count -> brackets; algorithm names lack the FIXED prefix

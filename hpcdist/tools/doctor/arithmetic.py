@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.collectives.executor.host.arguments import Elements, Layout, RunArguments, TypedProgram
 from hpcdist.device.buffers import address_of
-from hpcdist.executor.host.arguments import Elements, Layout, RunArguments, TypedProgram
 from hpcdist.kernels.exact_sum import accumulate, rounded
 from hpcdist.kernels.extension import ENGINE, LOOPS, REINSTALL, load
 from hpcdist.kernels.float_mode import in_default_mode

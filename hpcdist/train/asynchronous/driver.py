@@ -10,12 +10,6 @@ from functools import partial
 
 from mpi4py import MPI
 
-from hpcdist.asynchrony.event_loop import run_event_loop
-from hpcdist.asynchrony.local_steps import Delays
-from hpcdist.asynchrony.log import DecisionLog
-from hpcdist.asynchrony.messages import Stop
-from hpcdist.asynchrony.server import Server
-from hpcdist.asynchrony.worker_pool import WorkerPool
 from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, read
 from hpcdist.checkpoint.extra_state import encode_supported
 from hpcdist.checkpoint.partner import PartnerCopies
@@ -32,6 +26,12 @@ from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.train.asynchronous.merged import MERGES, MergedModel
 from hpcdist.train.asynchronous.recorder import RemoteRecorder, RunRecorder
 from hpcdist.train.asynchronous.roles import RoleAssignment, RoleFactory
+from hpcdist.train.asynchrony.event_loop import run_event_loop
+from hpcdist.train.asynchrony.local_steps import Delays
+from hpcdist.train.asynchrony.log import DecisionLog
+from hpcdist.train.asynchrony.messages import Stop
+from hpcdist.train.asynchrony.server import Server
+from hpcdist.train.asynchrony.worker_pool import WorkerPool
 from hpcdist.train.execution import Execution
 from hpcdist.train.method import Outcome
 from hpcdist.train.models import model_of

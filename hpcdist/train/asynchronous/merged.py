@@ -13,8 +13,6 @@ import xxhash
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.asynchrony.messages import Snapshot
-from hpcdist.asynchrony.shard import KNOWN, PARAMETERS
 from hpcdist.checkpoint.finite import is_finite
 from hpcdist.data.dataset import DataError, Dataset, Samples, UnreadableData
 from hpcdist.device.host import CPU
@@ -25,6 +23,8 @@ from hpcdist.models.model import views
 from hpcdist.mpi.collective_errors import Failure
 from hpcdist.train.asynchronous.passes import copy_buffers, load_buffers
 from hpcdist.train.asynchronous.roles import stored_buffers, stored_name, whole
+from hpcdist.train.asynchrony.messages import Snapshot
+from hpcdist.train.asynchrony.shard import KNOWN, PARAMETERS
 from hpcdist.train.execution import Execution
 from hpcdist.train.output.log import Row, Scores
 from hpcdist.train.resuming.fit import FreezingChange

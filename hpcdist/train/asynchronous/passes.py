@@ -9,14 +9,14 @@ from itertools import count
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.asynchrony.messages import Buffers
-from hpcdist.asynchrony.samples import Samples
 from hpcdist.checkpoint.host import in_host
 from hpcdist.data.prefetch import Prefetcher, Request
 from hpcdist.device import accelerator_of
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import Device
 from hpcdist.models.model import Model, Tally, ignore_name
+from hpcdist.train.asynchrony.messages import Buffers
+from hpcdist.train.asynchrony.samples import Samples
 from hpcdist.train.settings.config import Config
 from hpcdist.train.step.strategy import DataParallel, StepBuffers
 

@@ -15,10 +15,10 @@ from typing import Any
 
 import numpy as np
 
-from hpcdist.asynchrony.messages import Line, Notice, Snapshot, Update
 from hpcdist.errors import AgreedError, DivergedError
 from hpcdist.mpi.collective_errors import Failure
 from hpcdist.train.asynchronous.merged import MergedModel
+from hpcdist.train.asynchrony.messages import Line, Notice, Snapshot, Update
 from hpcdist.train.output import progress
 from hpcdist.train.output.log import Row
 from hpcdist.train.output.results import DECISIONS

@@ -12,17 +12,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.asynchrony.buffers import MergedBuffers
-from hpcdist.asynchrony.decisions import MergePolicy
-from hpcdist.asynchrony.local_steps import Delays
-from hpcdist.asynchrony.log import DecisionLog, Replay
-from hpcdist.asynchrony.messages import Buffers
-from hpcdist.asynchrony.presets import GRADIENTS
-from hpcdist.asynchrony.samples import FederatedSamples, GlobalBatchSamples, Samples, dirichlet_partition
-from hpcdist.asynchrony.server import Recorder, Send, Server
-from hpcdist.asynchrony.shard import KNOWN, PARAMETERS, Shard
-from hpcdist.asynchrony.worker import Worker
-from hpcdist.asynchrony.worker_pool import WorkerPool
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.prefetch import Prefetcher
 from hpcdist.data.sampler import Sampler, part
@@ -35,6 +24,17 @@ from hpcdist.optim.layers import layers_of
 from hpcdist.optim.optimizer import Optimizer
 from hpcdist.train.asynchronous.passes import Passes, copy_buffers
 from hpcdist.train.asynchronous.steps import GuardedSteps, WorkerSteps
+from hpcdist.train.asynchrony.buffers import MergedBuffers
+from hpcdist.train.asynchrony.decisions import MergePolicy
+from hpcdist.train.asynchrony.local_steps import Delays
+from hpcdist.train.asynchrony.log import DecisionLog, Replay
+from hpcdist.train.asynchrony.messages import Buffers
+from hpcdist.train.asynchrony.presets import GRADIENTS
+from hpcdist.train.asynchrony.samples import FederatedSamples, GlobalBatchSamples, Samples, dirichlet_partition
+from hpcdist.train.asynchrony.server import Recorder, Send, Server
+from hpcdist.train.asynchrony.shard import KNOWN, PARAMETERS, Shard
+from hpcdist.train.asynchrony.worker import Worker
+from hpcdist.train.asynchrony.worker_pool import WorkerPool
 from hpcdist.train.saving.state import BUFFERS
 from hpcdist.train.settings.config import Config, ConfigError
 from hpcdist.train.step.health import catches_errors

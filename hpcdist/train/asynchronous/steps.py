@@ -9,13 +9,6 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.asynchrony.buffers import changed
-from hpcdist.asynchrony.fragment import StepStats
-from hpcdist.asynchrony.local_steps import Delays, LocalSteps
-from hpcdist.asynchrony.messages import Buffers, Notice
-from hpcdist.asynchrony.presets import GRADIENTS
-from hpcdist.asynchrony.server import Send
-from hpcdist.asynchrony.worker import Staging
 from hpcdist.data.dataset import DataError, Dataset
 from hpcdist.data.prefetch import Request
 from hpcdist.device.host import CPU
@@ -25,6 +18,13 @@ from hpcdist.optim.optimizer import clip, norm_of
 from hpcdist.optim.policy import Policy
 from hpcdist.sgd.weights import Weights
 from hpcdist.train.asynchronous.passes import Passes
+from hpcdist.train.asynchrony.buffers import changed
+from hpcdist.train.asynchrony.fragment import StepStats
+from hpcdist.train.asynchrony.local_steps import Delays, LocalSteps
+from hpcdist.train.asynchrony.messages import Buffers, Notice
+from hpcdist.train.asynchrony.presets import GRADIENTS
+from hpcdist.train.asynchrony.server import Send
+from hpcdist.train.asynchrony.worker import Staging
 from hpcdist.train.step.bad_samples import Suspects, find_suspects
 from hpcdist.train.step.health import GradientProbe, LossTrend
 from hpcdist.util.user_code import describe_failure

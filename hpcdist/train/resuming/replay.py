@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from hpcdist.asynchrony.log import DecisionLog, read
 from hpcdist.data import reading_rules
+from hpcdist.train.asynchrony.log import DecisionLog, read
 from hpcdist.train.output.results import DECISIONS
 from hpcdist.train.settings.config import Config, ConfigError, flag
 from hpcdist.util.storage import resolved

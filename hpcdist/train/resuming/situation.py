@@ -12,7 +12,7 @@ from hpcdist.train.resuming.identity import Identity, Saved, is_final
 from hpcdist.train.settings.config import Config
 
 if TYPE_CHECKING:
-    from hpcdist.asynchrony.log import DecisionLog
+    from hpcdist.train.asynchrony.log import DecisionLog
 
 
 class ResumeError(ValueError):

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 from hpcdist.algorithms import SCATTER_REDUCE
 from hpcdist.algorithms.table import Trait, family_of, names
-from hpcdist.gradients import methods
+from hpcdist.collectives.tuning.choice import NCCL
 from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY
-from hpcdist.tuning.choice import NCCL
+from hpcdist.sgd.reduction import methods
 
 PHASED = names(Trait.SHARDS)  # these have separate reduce-scatter and all-gather phases
 # The keys of `asynchrony.presets.PRESETS`, which synchronous runs do not import.
@@ -67,7 +67,7 @@ def _except(setting: str, *values: str) -> Feature:
 
 
 def _lacks_feedback(config: Any) -> bool:
-    from hpcdist.asynchrony.wire import has_error_feedback
+    from hpcdist.train.asynchrony.wire import has_error_feedback
 
     try:
         methods.check(config.codec)
@@ -77,7 +77,7 @@ def _lacks_feedback(config: Any) -> bool:
 
 
 def _scales_gradients_by_layer(config: Any) -> bool:
-    from hpcdist.asynchrony.presets import GRADIENTS
+    from hpcdist.train.asynchrony.presets import GRADIENTS
 
     try:
         return config.optimizer in ("lars", "lamb") and config.waits.sends == GRADIENTS

@@ -15,25 +15,25 @@ from msgspec import Meta
 
 from hpcdist.algorithms import ALLREDUCE, check, names_code
 from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS
+from hpcdist.collectives.tuning.choice import LIBRARIES, LIBRARY, NCCL
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION
 from hpcdist.data.reading_rules import CURRENT
 from hpcdist.device import paths
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import KINDS
-from hpcdist.gradients import methods
-from hpcdist.gradients.buckets import DEFAULT, GPU_DEFAULT
 from hpcdist.models import MODELS
 from hpcdist.optim.adaptive import BETAS
 from hpcdist.optim.choice import ADAM_FAMILY, ADAPTIVE, OPTIMIZERS, TRUST
 from hpcdist.optim.policy import POLICIES, Policy
 from hpcdist.optim.precision import TYPES
+from hpcdist.sgd.reduction import methods
+from hpcdist.sgd.reduction.buckets import DEFAULT, GPU_DEFAULT
 from hpcdist.train.settings.combinations import EXCLUSIONS, PRESETS, Feature
-from hpcdist.tuning.choice import LIBRARIES, LIBRARY, NCCL
 from hpcdist.util.ranges import Natural, Positive, Proportion, finite, one_of, violations
 from hpcdist.util.sizes import parse_bytes
 
 if TYPE_CHECKING:
-    from hpcdist.asynchrony.presets import Rules
+    from hpcdist.train.asynchrony.presets import Rules
 
 AUTO, NONE = "auto", "none"
 CHECKPOINTS = "checkpoints"  # default checkpoint directory, inside the output directory
@@ -409,7 +409,7 @@ class Config:
     @property
     def waits(self) -> Rules:
         """The synchronization rules of asynchronous training: those of `--preset`, modified by `--rules`."""
-        from hpcdist.asynchrony.presets import rules_of
+        from hpcdist.train.asynchrony.presets import rules_of
 
         return rules_of(self.preset, self.rules)
 

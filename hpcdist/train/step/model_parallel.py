@@ -18,7 +18,6 @@ from hpcdist.data.dataset import Dataset
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import Device
 from hpcdist.errors import SettingError
-from hpcdist.gradients.buckets import buckets_of
 from hpcdist.models.layers import NameCallback
 from hpcdist.models.model import Model, Tally, ignore_name
 from hpcdist.mpi.collective_errors import on_all
@@ -30,6 +29,7 @@ from hpcdist.parallel.pipeline.run import Pipeline
 from hpcdist.parallel.pipeline.schedules import make
 from hpcdist.parallel.pipeline.stage import parts_of, stages_of
 from hpcdist.sgd.partition import Group
+from hpcdist.sgd.reduction.buckets import buckets_of
 from hpcdist.simulate.timeline import COMPUTES
 from hpcdist.train.execution import Execution
 from hpcdist.train.models import model_of

@@ -12,13 +12,13 @@ from numpy.typing import DTypeLike
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.data.prefetch import Prefetcher
 from hpcdist.device.kinds import Device
-from hpcdist.gradients.buckets import buckets_of
-from hpcdist.gradients.methods import compression_ratio
 from hpcdist.models.layers import Arrays, NameCallback
 from hpcdist.models.model import Model, Tally, ignore_name, views
 from hpcdist.optim.layers import Layer, layers_of
 from hpcdist.sgd.buffers import allocate_buffers, table_selects_messages, uses_shared_memory
 from hpcdist.sgd.partition import Group, Partition, bucket_bytes_for
+from hpcdist.sgd.reduction.buckets import buckets_of
+from hpcdist.sgd.reduction.methods import compression_ratio
 from hpcdist.train.execution import Execution
 from hpcdist.train.settings.config import Config
 from hpcdist.train.step.accuracy import Pass, whole_model_pass

@@ -30,7 +30,6 @@ from hpcdist.device.clock import Clock, clock_of
 from hpcdist.device.host import CPU, Host
 from hpcdist.device.kinds import Device
 from hpcdist.errors import ArgumentError
-from hpcdist.gradients.methods import method_of
 from hpcdist.models.layers import NameCallback
 from hpcdist.models.model import Model, Tally, ignore_name
 from hpcdist.mpi.collective_errors import on_all
@@ -38,6 +37,7 @@ from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.policy import GROWTHS
 from hpcdist.sgd.entries import Entries
 from hpcdist.sgd.gradients import CompressedGradients, Gradients
+from hpcdist.sgd.reduction.methods import method_of
 from hpcdist.sgd.schedule import LearningSchedule
 from hpcdist.sgd.update import Updater
 from hpcdist.sgd.weights import Weights

@@ -24,7 +24,7 @@ from hpcdist.adapters.torch_model import TorchModel
 from hpcdist.checkpoint import committed, inspect
 from hpcdist.collectives import nccl
 from hpcdist.errors import AgreedError
-from hpcdist.gradients.bucket_reducers import BucketReducer
+from hpcdist.sgd.reduction.bucket_reducers import BucketReducer
 from hpcdist.train import evaluate
 from hpcdist.train.step.trainer import Trainer
 

@@ -14,10 +14,10 @@ from hpcdist import algorithms
 from hpcdist.algorithms import custom
 from hpcdist.cli.main import main
 from hpcdist.collectives.preview import resolve
+from hpcdist.collectives.tuning.auto import load_selection
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.errors import ArgumentError, ScheduleError
 from hpcdist.simulate.interleavings import check_all_modes
-from hpcdist.tuning.auto import load_selection
-from hpcdist.tuning.table import Bracket, Rule, Selection
 
 HEAD = """import sys
 from hpcdist import Rows, Schedule, Step

@@ -10,9 +10,9 @@ from hpcdist.algorithms.racks import uplink_load
 from hpcdist.algorithms.table import FAMILIES, Trait
 from hpcdist.collectives.call_info import CallInfo
 from hpcdist.collectives.decide import decide
+from hpcdist.collectives.executor.host.interleavings import BOUNCED, MESSAGES, ZERO_COPY, check_program
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.signature import Signature
-from hpcdist.executor.host.interleavings import BOUNCED, MESSAGES, ZERO_COPY, check_program
 from hpcdist.schedule.verify import check_rank_views, verify
 from hpcdist.simulate import cost
 from hpcdist.util.placement import numbered

@@ -7,9 +7,9 @@ from click.testing import CliRunner
 from default_selection import no_environment
 
 from hpcdist.cli.main import main
+from hpcdist.collectives.tuning.auto import ENVIRONMENT
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.simulate import cost
-from hpcdist.tuning.auto import ENVIRONMENT
-from hpcdist.tuning.table import Bracket, Rule, Selection
 
 __all__ = ["no_environment"]  # fixtures
 

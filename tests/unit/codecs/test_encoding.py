@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from hpcdist.codecs import CODECS, codec_of, words
-from hpcdist.gradients.break_even import Cost
-from hpcdist.gradients.methods import check
+from hpcdist.sgd.reduction.break_even import Cost
+from hpcdist.sgd.reduction.methods import check
 
 
 def passed(codec, values):

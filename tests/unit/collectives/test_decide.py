@@ -7,6 +7,7 @@ from hpcdist.collectives.call_info import NO_FLAGS, NO_NEIGHBORS, OTHER_NODES, C
 from hpcdist.collectives.decide import decide
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.signature import Signature
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.device import paths
 from hpcdist.errors import ArgumentError
 from hpcdist.schedule.chunk_map import ChunkMap
@@ -15,7 +16,6 @@ from hpcdist.schedule.program import OpKind
 from hpcdist.schedule.reach import reach
 from hpcdist.simulate.cost import Model
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
-from hpcdist.tuning.table import Bracket, Rule, Selection
 
 ONE, TWO = (0, 0, 0, 0), (0, 0, 1, 1)
 PLACES = "the ranks' result buffers come from different hpcdist.empty calls"

@@ -10,8 +10,8 @@ from hpcdist.collectives.decide import decide
 from hpcdist.collectives.library_limits import why_unsupported
 from hpcdist.collectives.signature import MOST_INT32, Signature, plan_problems, problem_of_options
 from hpcdist.collectives.table_checks import log_unfit
-from hpcdist.tuning.auto import MANY_RANKS
-from hpcdist.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.tuning.auto import MANY_RANKS
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 
 
 def members(size, rank=0):

@@ -12,11 +12,11 @@ from hpcdist.collectives.decide import decide
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.signature import Signature
 from hpcdist.collectives.table_checks import log_unused
+from hpcdist.collectives.tuning.released_table import ReleasedSelection
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.device.paths import PathSupport
 from hpcdist.simulate.cost import Model
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
-from hpcdist.tuning.released_table import ReleasedSelection
-from hpcdist.tuning.table import Bracket, Rule, Selection
 
 SHARDING = ["ring", "halving_doubling", "binary_blocks", "circulant", "direct", "shared"]
 ALGORITHMS = {

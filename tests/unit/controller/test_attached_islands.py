@@ -13,10 +13,10 @@ import pytest
 from mpi4py import MPI
 
 from hpcdist import HostError, controller
+from hpcdist.collectives.executor import lifecycle
 from hpcdist.controller import start
 from hpcdist.controller.attach import DRAIN, reach
 from hpcdist.errors import ArgumentError
-from hpcdist.executor import lifecycle
 from hpcdist.util.backoff import wait_until
 
 DOOMED = set()  # threads that die on their next function call

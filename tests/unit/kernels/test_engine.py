@@ -10,9 +10,9 @@ import pytest
 from support.one_process import OneNode, aligned
 
 from hpcdist import algorithms
-from hpcdist.executor.host import arguments as host_arguments
-from hpcdist.executor.host.arguments import DIFFERENT, DONE, REFUSED, Elements, RunArguments, TypedProgram
-from hpcdist.executor.host.interleavings import nodes_of
+from hpcdist.collectives.executor.host import arguments as host_arguments
+from hpcdist.collectives.executor.host.arguments import DIFFERENT, DONE, REFUSED, Elements, RunArguments, TypedProgram
+from hpcdist.collectives.executor.host.interleavings import nodes_of
 from hpcdist.kernels.reduce import HALF_FLOATS, HOST_DTYPES, LOGICAL, ops_for
 from hpcdist.schedule import unbound
 from hpcdist.schedule.ir import Schedule

@@ -9,8 +9,8 @@ from support.graph_cases import mix, programs_of, random_graph
 from support.thread_transport import ThreadWorld
 
 from hpcdist import algorithms
+from hpcdist.collectives.executor.bound_graph import BoundGraph
 from hpcdist.errors import ScheduleError
-from hpcdist.executor.bound_graph import BoundGraph
 from hpcdist.graph.graph import Form, Graph
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.layout import Layout

@@ -10,10 +10,10 @@ from click.testing import CliRunner
 from sweep_records import pair, record
 
 from hpcdist.cli.main import main
+from hpcdist.collectives.tuning.table import Bracket
 from hpcdist.sweep.export import mpich_json, openmpi, ucc
 from hpcdist.sweep.export.table import summary, table
 from hpcdist.sweep.record import Report, write_json
-from hpcdist.tuning.table import Bracket
 
 OWN = {"algorithm=MPIR_Allreduce_intra_own": {}}
 BASE = {

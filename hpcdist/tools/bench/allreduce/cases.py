@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from hpcdist.collectives import calls
 from hpcdist.collectives.plan import Plan
+from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.mpi.collective_errors import on_all
@@ -61,7 +62,6 @@ from hpcdist.tools.bench.standalone.harness import (
     fill,
     sums_in_place,
 )
-from hpcdist.tuning.table import Selection
 
 # Timed values are the verification values times 2**SMALL, which keeps them normal; sums stay below 2**LARGEST.
 SMALL = {"float32": harness.SMALL, "float16": -14, "bfloat16": -100}

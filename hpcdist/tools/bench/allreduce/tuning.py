@@ -10,13 +10,13 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
+from hpcdist.collectives.tuning.table import Selection
 from hpcdist.sweep.record import Record, read_json
 from hpcdist.sweep.tune import MARGIN, Case, times_of
 from hpcdist.tools.bench.allreduce.record import TuningAccuracy
 from hpcdist.tools.bench.harness.launch import Place
 from hpcdist.tools.bench.harness.peers import Peer
 from hpcdist.tools.bench.harness.processes import call
-from hpcdist.tuning.table import Selection
 
 LONGEST = 3600.0  # timeout of a sweep in seconds
 NEAR = MARGIN  # a choice within this factor of the fastest counts as equally good

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from mpi4py import MPI
 
-from hpcdist.asynchrony.local_steps import Delays
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.world import world
 from hpcdist.tools.bench.harness.timed_kernels import Device
 from hpcdist.train import run
+from hpcdist.train.asynchrony.local_steps import Delays
 
 
 class FixedStepDelays(Delays):

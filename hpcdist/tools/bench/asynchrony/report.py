@@ -12,12 +12,12 @@ from typing import Any
 import click
 import numpy as np
 
-from hpcdist.asynchrony.presets import PRESETS
-from hpcdist.gradients.methods import METHODS
+from hpcdist.sgd.reduction.methods import METHODS
 from hpcdist.tools.bench.harness import options, page, saved
 from hpcdist.tools.bench.harness.draft import Draft, ReportKind
 from hpcdist.tools.bench.harness.launch import Hosts, place_of
 from hpcdist.tools.cluster import plan
+from hpcdist.train.asynchrony.presets import PRESETS
 from hpcdist.util.parameters import Chosen
 from hpcdist.util.sampling import digits, margin
 

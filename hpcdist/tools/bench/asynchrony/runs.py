@@ -15,10 +15,10 @@ from typing import Any, TypeVar
 import psutil
 from mpi4py import MPI
 
-from hpcdist.asynchrony.log import read, staleness_histogram
 from hpcdist.faults.injection.injector import ranks_of
 from hpcdist.tools.bench.harness.launch import Hosts
 from hpcdist.tools.bench.harness.processes import HPCDIST, Process, temporary_folder
+from hpcdist.train.asynchrony.log import read, staleness_histogram
 from hpcdist.train.inputs import open_data
 from hpcdist.train.output.log import read as read_rows
 from hpcdist.train.output.results import DECISIONS, LOG, SUMMARY

@@ -10,9 +10,9 @@ import psutil
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.gradients.methods import METHODS
-from hpcdist.gradients.trial import Trial, cores_of
 from hpcdist.mpi.collective_errors import on_all
+from hpcdist.sgd.reduction.methods import METHODS
+from hpcdist.sgd.reduction.trial import Trial, cores_of
 from hpcdist.tools.bench.compression.report import DENSE, FAST, KERNELS, CompressionResult, Part
 from hpcdist.tools.bench.harness import rank_results, sampling
 from hpcdist.tools.bench.harness.processes import Process

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
-from hpcdist.gradients.break_even import Cost
+from hpcdist.sgd.reduction.break_even import Cost
 from hpcdist.tools.bench.harness import jobs, options, page, saved
 from hpcdist.tools.bench.harness.draft import Draft, ReportKind
 from hpcdist.tools.cluster.plan import format_rate

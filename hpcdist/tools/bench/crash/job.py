@@ -22,10 +22,10 @@ import psutil
 from hpcdist.checkpoint.layout import digest
 from hpcdist.checkpoint.reader import Checkpoint, committed, inspect, read
 from hpcdist.faults.injection.injector import ranks_of
-from hpcdist.gradients.methods import METHODS
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.policy import POLICIES
 from hpcdist.optim.precision import TYPES
+from hpcdist.sgd.reduction.methods import METHODS
 from hpcdist.tools.bench.harness.processes import HPCDIST, Process
 from hpcdist.train.output.log import TIMES
 

@@ -11,8 +11,8 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 import hpcdist
-from hpcdist.executor.host.arguments import PENDING
-from hpcdist.executor.host.bound import HostRun
+from hpcdist.collectives.executor.host.arguments import PENDING
+from hpcdist.collectives.executor.host.bound import HostRun
 from hpcdist.tools.bench.faults.report import EVEN, RING, SEEN, SHADOW, SLOW, SPARING, WITH, WITHOUT, FaultResult, Part
 from hpcdist.tools.bench.harness import rank_results
 from hpcdist.tools.bench.harness.rank_results import ResultCollector

@@ -10,9 +10,9 @@ import numpy as np
 from mpi4py import MPI
 from threadpoolctl import threadpool_limits
 
-from hpcdist.gradients.buckets import buckets_of
-from hpcdist.gradients.reducer import Reducer
 from hpcdist.optim.layers import layers_of
+from hpcdist.sgd.reduction.buckets import buckets_of
+from hpcdist.sgd.reduction.reducer import Reducer
 from hpcdist.tools.bench.gradients.report import (
     APART,
     BACKWARD,

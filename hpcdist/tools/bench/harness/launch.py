@@ -10,12 +10,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Protocol
 
+from hpcdist.collectives.tuning.auto import ENVIRONMENT
 from hpcdist.tools.bench.harness.peers import GLOO, INTEL, MPICH, Peer
 from hpcdist.tools.bench.harness.processes import Process, call, temporary_folder
 from hpcdist.tools.cluster import hosts
 from hpcdist.tools.cluster.plan import Network, format_rate
 from hpcdist.tools.cluster.state import folder
-from hpcdist.tuning.auto import ENVIRONMENT
 
 CLI = ("-c", "from hpcdist.cli.main import main; main()")
 HERE = "here"  # the place name of ranks on this machine

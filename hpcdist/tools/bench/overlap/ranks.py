@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from hpcdist.collectives import calls
+from hpcdist.collectives.executor.progress_thread import CALLS, THREAD
 from hpcdist.collectives.plan import Plan
-from hpcdist.executor.progress_thread import CALLS, THREAD
 from hpcdist.tools.bench.harness import rank_results
 from hpcdist.tools.bench.harness.rank_results import ResultCollector
 from hpcdist.tools.bench.harness.sampling import rounds, timed, together

@@ -12,9 +12,9 @@ from typing import Any
 import click
 import numpy as np
 
-from hpcdist.gradients.methods import METHODS
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.policy import POLICIES
+from hpcdist.sgd.reduction.methods import METHODS
 from hpcdist.tools.bench.harness import jobs, options, page, saved
 from hpcdist.tools.bench.harness.draft import ReportKind
 from hpcdist.util.sampling import margin

@@ -4,11 +4,11 @@ from collections import Counter
 
 import pytest
 
-from hpcdist.asynchrony.decisions import Decision
-from hpcdist.asynchrony.log import staleness_histogram
 from hpcdist.tools.bench.asynchrony.report import ALONE, KILLED, KIND, SLOW, AsynchronyResult, Part
 from hpcdist.tools.bench.asynchrony.runs import Trial
 from hpcdist.tools.bench.harness.saved import Report, read
+from hpcdist.train.asynchrony.decisions import Decision
+from hpcdist.train.asynchrony.log import staleness_histogram
 
 
 def row(way="synchronous", case=ALONE, curve=((10.0, 0.5), (20.0, 0.9)), **more):

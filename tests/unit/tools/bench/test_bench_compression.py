@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from hpcdist.gradients.break_even import Cost
+from hpcdist.sgd.reduction.break_even import Cost
 from hpcdist.tools.bench.compression.report import DENSE, CompressionResult, Part, text
 from hpcdist.tools.bench.harness.saved import Report
 from hpcdist.util.sampling import Spread

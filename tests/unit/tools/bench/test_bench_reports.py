@@ -6,6 +6,7 @@ import pytest
 from allreduce_rows import CLUSTER, lines_with, of, report, row, timed
 from sweep_records import record as swept
 
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.tools.bench.allreduce import (
     figure,
     table,
@@ -22,7 +23,6 @@ from hpcdist.tools.bench.allreduce.task import (
 from hpcdist.tools.bench.harness.draft import Draft
 from hpcdist.tools.bench.harness.peers import GLOO, MPICH, MPIS, OPEN_MPI
 from hpcdist.tools.bench.harness.saved import read
-from hpcdist.tuning.table import Bracket, Rule, Selection
 
 # --- files ---
 

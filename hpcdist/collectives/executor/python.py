@@ -1,0 +1,133 @@
+"""Pure-Python executor of a rank's sends, receives and reductions, in order. It is the simplest executor to read.
+
+`RecordingRunner` also timestamps each call, for timelines.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextvars import copy_context
+from functools import partial
+from itertools import pairwise
+from operator import length_hint
+from time import perf_counter_ns
+
+import numpy as np
+
+from hpcdist.collectives.executor.calls import Call, Runner
+from hpcdist.collectives.executor.lifecycle import Bound
+from hpcdist.kernels import reduce as kernels
+from hpcdist.kernels.float_mode import in_default_mode
+from hpcdist.schedule.order import ExecutorAction
+from hpcdist.schedule.program import Operation
+
+
+class PythonRunner:
+    """Executes a rank's sends, receives and reductions by looping over a list of prepared Python functions."""
+
+    name = "python"
+
+    def __init__(self, calls: Sequence[Call]) -> None:
+        self._calls = calls
+        self._functions = [_function(call) for call in calls]
+        self._rest = iter(self._functions)
+        self._taken = 0  # 1 if the current call has already been taken from the iterator
+        context = copy_context()  # in this context sums overflow silently, as they do in MPI
+        context.run(np.seterr, all="ignore")
+        self._quietly = context.run
+
+    @property
+    def position(self) -> int:
+        """Index of the next entry to complete in the list of sends, receives and reductions."""
+        return max(0, len(self._functions) - length_hint(self._rest) - self._taken)
+
+    @in_default_mode
+    def run(self) -> None:
+        """Execute the rank's remaining sends, receives and reductions, blocking until all have completed."""
+        self._taken = 1
+        self._quietly(self._run_rest)
+
+    @in_default_mode
+    def attempt(self) -> bool:
+        """Execute the rank's remaining operations until one would block. Return whether all have completed."""
+        self._taken = 0
+        return self._quietly(self._try_rest)
+
+    def _run_rest(self) -> None:
+        for function in self._rest:
+            function()
+        self._rest = iter(self._functions)
+
+    def _try_rest(self) -> bool:
+        for index in range(len(self._calls) - length_hint(self._rest), len(self._calls)):
+            call = self._calls[index]
+            if call.act is not ExecutorAction.WAIT:
+                self._functions[index]()
+            elif call.request and not call.request.test():
+                return False
+            next(self._rest)
+        self._rest = iter(self._functions)
+        return True
+
+
+class BoundCalls(Bound):
+    """Base class of the executors that pass a list of calls to a runner."""
+
+    _calls: list[Call]
+    _runner: Runner
+
+    def _begin(self) -> None:
+        """Do nothing: a runner rewinds itself."""
+
+    def _attempt(self) -> bool:
+        return self._runner.attempt()
+
+    def _complete(self) -> None:
+        self._runner.run()
+
+    def _forget(self) -> None:
+        self._calls, self._runner = [], PythonRunner(())
+
+    def _position(self) -> int:
+        return self._runner.position
+
+
+def _function(call: Call) -> Callable[[], object]:
+    """Return a blocking function that executes `call`."""
+    if call.function:
+        return call.function
+    if call.request:
+        return call.request.start if call.act is ExecutorAction.START else call.request.wait
+    if not call.is_plain:
+        return partial(kernels.combine_in_order, call.op, call.sources, call.targets, call.divisor)
+    if call.op:
+        return kernels.combination(call.op, *call.sources, *call.targets)
+    return partial(kernels.copy, call.targets[0], call.sources[0])
+
+
+class RecordingRunner(PythonRunner):
+    """Executes a rank's operations once in Python and records a timestamp after each, to build a timeline."""
+
+    def __init__(self, calls: Sequence[Call]) -> None:
+        super().__init__(calls)
+        self._times: list[int] = []
+
+    def _run_rest(self) -> None:
+        note, clock = self._times.append, perf_counter_ns
+        note(clock())
+        for function in self._rest:
+            function()
+            note(clock())
+
+    def spans(self) -> Iterator[tuple[Operation, float, float]]:
+        """Yield (operation, start, end) for each executed operation, in seconds since the execution began.
+
+        The span of a message lasts from its start until this rank observes its completion.
+        """
+        started: dict[int, float] = {}
+        for call, (before, after) in zip(self._calls, pairwise(self._times), strict=True):
+            start, end = ((time - self._times[0]) / 1e9 for time in (before, after))
+            if call.act is ExecutorAction.START:
+                started[id(call.operation)] = start
+            elif call.operation:
+                yield call.operation, started.get(id(call.operation), start), end

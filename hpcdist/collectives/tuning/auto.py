@@ -1,0 +1,185 @@
+"""Load a selection table, and rank the algorithms that send messages by their predicted time."""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import shlex
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import lru_cache
+from itertools import filterfalse
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from hpcdist.algorithms import (
+    ALLREDUCE,
+    MULTI_RING,
+    MULTI_TREE,
+    PIPELINED,
+    allreduce,
+    for_collective,
+    is_allowed,
+    layered,
+)
+from hpcdist.algorithms.custom import ALLOW_CODE, is_defined, verified
+from hpcdist.algorithms.multi_channel import MAX_CHANNELS
+from hpcdist.collectives.tuning.choice import Choice
+from hpcdist.errors import ArgumentError
+from hpcdist.schedule.ir import Schedule
+from hpcdist.simulate import cost
+from hpcdist.util.sizes import format_bytes
+from hpcdist.util.storage import exists
+from hpcdist.util.text_files import printable
+
+if TYPE_CHECKING:
+    from hpcdist.collectives.tuning.table import Selection
+
+Places = tuple[int, ...] | None  # the node of each rank, or None for one rank per node
+
+ENVIRONMENT = "HPCDIST_SELECTION"
+SHORT_BLOCK = 1 << 15  # bytes per peer, up to which an all-to-all sends to all peers at once; more would congest
+
+# Only a selection table may choose these. The cost model favours them for many large buffers, but circulant measured
+# slower than ring at a few MiB over TCP, and the trees are untested at the hundreds of ranks that they target.
+TABLE_ONLY = frozenset({"circulant", "double_binary_trees"})
+
+MANY_RANKS = 512
+# Not considered above `MANY_RANKS`: their number of messages grows with the square of the number of ranks.
+QUADRATIC = frozenset({"direct", "ring"})
+
+# Between nodes, ring is chosen if the default cost model puts it within this factor of the best. That model knows no
+# contention. Ring's one-way traffic to one peer reached the link rate over TCP, where others took up to 1.8
+# times as long.
+RING_MARGIN = 1.02
+
+
+def load_selection(table: Selection | str | os.PathLike[str] | None) -> Selection | None:
+    """Return `table` as a `Selection`, loading it if it is a path.
+
+    If `table` is None, load the file named by HPCDIST_SELECTION, or return None if that variable is not set.
+
+    Raises:
+        OSError: If the file cannot be read.
+        ValueError: If the file is not a valid selection table.
+        TypeError: If `table` is not a `Selection`, a path or None.
+    """
+    if table is None and not os.environ.get(ENVIRONMENT):
+        return None
+    from hpcdist.collectives.tuning.table import Selection  # loads msgspec
+
+    if not isinstance(table, Selection | str | os.PathLike | None):
+        raise TypeError(f"selection must be a Selection, a file path or None, got {table!r:.60}")
+    if isinstance(table, Selection):  # the user may have allowed a name since the table was loaded
+        if not table.blocked:
+            return table
+        return replace(table, blocked=frozenset(filterfalse(is_allowed, table.blocked)))
+    if table:
+        return Selection.load(table)
+    path = os.environ.get(ENVIRONMENT)
+    if not path:
+        return None
+    if not exists(Path(path)):
+        raise FileNotFoundError(errno.ENOENT, f"the selection table that {ENVIRONMENT} names does not exist", path)
+    return Selection.load(path)
+
+
+def require_runnable(table: Selection, name: str, topology: Sequence[int]) -> None:
+    """Raise `ArgumentError` if `name` is a custom algorithm that is not allowed, or that fails its verification."""
+    if name in table.blocked:
+        raise ArgumentError(printable(_blocked_message(table.path, name)))
+    if is_defined(name):
+        try:
+            verified(name, len(topology), topology)
+        except ValueError as error:
+            raise ArgumentError(f"{table.path} selects an algorithm that cannot run: {error}") from error
+
+
+def _blocked_message(table: str, name: str) -> str:
+    return (
+        f"{table} selects the algorithm {name}, but a table cannot run Python code on its own; if you trust that "
+        f"file, set {ALLOW_CODE}={shlex.quote(name)} or call hpcdist.algorithms.allow({name!r})"
+    )
+
+
+def choose_by_cost_model(
+    size: int, topology: Sequence[int] | None, nbytes: int, model: cost.Model, nics: int = 1
+) -> Choice:
+    """Choose the all-reduce algorithm with the lowest predicted time, except as `RING_MARGIN` says.
+
+    Args:
+        size: Number of ranks.
+        topology: Node number of each rank, or None for one rank per node.
+        nbytes: Buffer size in bytes.
+        model: The cost model, either fitted by a sweep or `cost.DEFAULT`.
+        nics: The number of NICs of a node. With several, the multi-NIC algorithms are considered too.
+
+    Returns:
+        The choice. Its `why` lists the three lowest predicted times.
+    """
+    places = None if topology is None else tuple(topology)
+    is_layered = layered(places or ())
+    names = set(ALLREDUCE) - TABLE_ONLY
+    if not is_layered:
+        names.discard("hierarchical")
+    if size > MANY_RANKS:
+        names -= QUADRATIC
+        is_power_of_two = size & (size - 1) == 0
+        if is_power_of_two:
+            names.discard("binary_blocks")  # one block is halving-doubling
+    elif nics > 1 and is_layered:
+        channels = min(nics, MAX_CHANNELS)
+        names |= {PIPELINED, f"{MULTI_RING}:{channels}", f"{MULTI_TREE}:{channels}"}
+    return _fastest("allreduce", names, size, places, nbytes, model, nics)
+
+
+def choose_messages(
+    collective: str, topology: Sequence[int], nbytes: int, model: cost.Model = cost.DEFAULT, nics: int = 1
+) -> Choice:
+    """Choose the algorithm with which a collective other than all-reduce sends messages; see `choose_by_cost_model`."""
+    size = len(topology)
+    if collective in ("gather", "scatter", "alltoall"):
+        name = "pairwise" if collective == "alltoall" and nbytes > SHORT_BLOCK * size else "direct"
+        return Choice(name, None, f"the default for {collective} of {format_bytes(nbytes)} over {size} ranks")
+    if collective in ("bcast", "reduce"):
+        names = {"tree"}
+        if size > 2:
+            names.add("circulant")
+        if 2 < size <= MANY_RANKS:
+            names.add("ring")
+    else:
+        names = {"circulant"}
+        # Only a ring leaves each node once, which is worth its longer set-up.
+        max_ring_size = 4 * MANY_RANKS if layered(topology) else MANY_RANKS
+        if size <= max_ring_size:
+            names.add("ring")
+    return _fastest(collective, names, size, tuple(topology), nbytes, model, nics)
+
+
+def _fastest(
+    collective: str, names: set[str], size: int, places: Places, nbytes: int, model: cost.Model, nics: int
+) -> Choice:
+    predictions = []
+    for name in sorted(names):
+        with suppress(ValueError):  # skip algorithms that need too many transfers at this rank count
+            schedule = _schedule(collective, name, size, places)
+            predictions.append((cost.predict(schedule, nbytes, model, places, nics=nics), name))
+    predictions.sort()
+    best_seconds, best_name = predictions[0]
+    ranking = ", ".join(f"{name} {seconds * 1e6:.4g} us" for seconds, name in predictions[:3])
+    why = f"lowest predicted time for {format_bytes(nbytes)} over {size} ranks: {ranking}"
+    ring_seconds = next((seconds for seconds, name in predictions if name == "ring"), math.inf)
+    is_between_nodes = size > 2 and (places is None or len(set(places)) > 1)
+    is_close = best_name != "ring" and ring_seconds <= RING_MARGIN * best_seconds
+    if model == cost.DEFAULT and is_between_nodes and is_close:
+        return Choice("ring", None, f"{why}; ring is within {RING_MARGIN - 1:.0%} and causes the least contention")
+    return Choice(best_name, None, why)
+
+
+@lru_cache(maxsize=256)
+def _schedule(collective: str, name: str, size: int, topology: Places) -> Schedule:
+    if collective == "allreduce":
+        return allreduce(name, size, topology)
+    return for_collective(collective, name, size)

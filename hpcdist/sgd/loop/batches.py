@@ -1,0 +1,169 @@
+"""The batches of one epoch, from any position in it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, fields, is_dataclass
+from itertools import count, islice
+from typing import Any, NamedTuple
+
+import numpy as np
+import xxhash
+
+from hpcdist.checkpoint import nested
+from hpcdist.checkpoint.host import in_host
+from hpcdist.sgd.loop.seeds import Seeds
+from hpcdist.sgd.sampler import DistributedSampler, SamplerEpoch
+
+
+@dataclass(frozen=True)
+class Epoch:
+    """The loop's context for a source of batches.
+
+    Attributes:
+        number: The epoch's number, or None if the loop has no epochs.
+        count: The number of epochs.
+        seeds: The run's seeds.
+        warn: Reports a reason why a resume may not be exact.
+    """
+
+    number: int | None
+    count: int
+    seeds: Seeds
+    warn: Callable[[str], None]
+
+
+class Drawn(NamedTuple):
+    """A batch, its samples on all ranks together if they are known, and the indices that a sampler gave for it."""
+
+    batch: Any
+    samples: int = 0
+    indices: Any = None
+
+
+class Source:
+    """Any iterable. It continues in mid-epoch by reading the earlier batches again.
+
+    Attributes:
+        index: The number of the first batch that `batches` yields.
+        samples: The samples of all ranks before that batch, if the source counts them.
+        is_global: Whether its batches are numbered alike on any number of ranks.
+    """
+
+    is_global = False
+
+    def __init__(self, loader: Any, epoch: Epoch) -> None:
+        self._loader = loader
+        self._epoch = epoch
+        self.index = 0
+        self.samples = 0
+
+    def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
+        """Return what `seek` needs, in order to continue with the `upcoming` batch."""
+        return {}
+
+    def seek(self, index: int, samples: int, mark: dict[str, Any], is_resized: bool) -> bool:
+        """Move to a stored position, and return whether the batches from there on are those that remained."""
+        self.index = index
+        self.samples = samples
+        return self.is_global or not is_resized
+
+    def rewind(self) -> None:
+        """Move to the start of the epoch."""
+        self.index = 0
+        self.samples = 0
+
+    def remaining(self) -> int | None:
+        """Return the number of batches that `batches` yields, if that is known."""
+        with suppress(TypeError, NotImplementedError, OverflowError):
+            return max(0, len(self._loader) - self.index)
+        return None
+
+    def batches(self) -> Iterator[Drawn]:
+        """Yield the remaining batches."""
+        if self.index:
+            self._epoch.warn(
+                f"reading the first {self.index} batches of the epoch again, because a stream cannot skip them. If it "
+                "only wraps a DataLoader, as tqdm does, wrap run.enumerate(loader) instead"
+            )
+        return map(Drawn, islice(self._seeded(self._loader), self.index, None))
+
+    def _seeded(self, items: Any) -> Iterator[Any]:
+        """Yield `items`. The random numbers that each draws depend only on its position."""
+        numbers = count()
+        self._epoch.seeds.apply("draw", self._epoch.number, next(numbers))
+        for item in items:
+            yield item
+            self._epoch.seeds.apply("draw", self._epoch.number, next(numbers))
+
+
+class Listed(Source):
+    """A list, a range or another sequence of batches. In a run without epochs, a range counts the steps."""
+
+    def __init__(self, batches: Sequence[Any], epoch: Epoch) -> None:
+        super().__init__(batches, epoch)
+        self.is_global = epoch.number is None and isinstance(batches, range) and batches.step == 1
+
+    def batches(self) -> Iterator[Drawn]:
+        """See `Source`."""
+        for index in range(self.index, len(self._loader)):
+            self._epoch.seeds.apply("draw", self._epoch.number, index)
+            yield Drawn(self._loader[index])
+
+
+class Sampled(Source):
+    """hpcdist's sampler, whose global batches do not depend on the number of ranks."""
+
+    is_global = True
+
+    def __init__(self, sampler: DistributedSampler, epoch: Epoch) -> None:
+        super().__init__(sampler, epoch)
+        self._span = SamplerEpoch(sampler, epoch.number, epoch.count)
+
+    def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
+        """See `Source`."""
+        return {"order": self._span.order}
+
+    def seek(self, index: int, samples: int, mark: dict[str, Any], is_resized: bool) -> bool:
+        """See `Source`."""
+        super().seek(index, samples, mark, is_resized)
+        return mark == self.mark(None)
+
+    def remaining(self) -> int:
+        """See `Source`."""
+        return self._span.steps_after(self.samples)
+
+    def batches(self) -> Iterator[Drawn]:
+        """See `Source`."""
+        return (Drawn(indices, sum(self._loader.sizes)) for indices in self._span.batches_after(self.samples))
+
+
+def source_of(loader: Any, epoch: Epoch) -> Source:
+    """Return the source for anything but a PyTorch `DataLoader`."""
+    if isinstance(loader, DistributedSampler):
+        return Sampled(loader, epoch)
+    if isinstance(loader, Sequence) or hasattr(loader, "dtype"):
+        return Listed(loader, epoch)
+    if not (hasattr(loader, "__iter__") or hasattr(loader, "__getitem__")):
+        raise TypeError(f"run.enumerate() needs a loader or another iterable, got {type(loader).__name__}")
+    return Source(loader, epoch)
+
+
+def fingerprint(batch: Any) -> str:
+    """Return a checksum of the arrays, numbers and strings in a batch."""
+    state = xxhash.xxh3_64()
+
+    def add(path: str, leaf: Any) -> None:
+        if is_dataclass(leaf):
+            nested.walk([getattr(leaf, field.name, None) for field in fields(leaf)], add)
+        elif isinstance(leaf, int | float | str | bytes):
+            state.update(ascii(leaf).encode())
+        elif hasattr(leaf, "dtype"):
+            with suppress(TypeError):  # a sparse tensor, for example
+                array = nested.values_of(leaf) if nested.is_tensor(leaf) else np.asarray(in_host(leaf))
+                state.update(b"" if array.dtype.hasobject else array.tobytes())
+
+    with suppress(nested.Unsupported):  # a dict with keys of the program's own class
+        nested.walk(batch, add)
+    return state.hexdigest()

@@ -1,0 +1,276 @@
+"""The checkpoints of a `Run`: the state of rank 0 under its own names, and whatever differs on each other rank.
+
+The program need not say which values differ between ranks, as BatchNorm's statistics and running sums do. Checksums
+show that. docs/checkpoint-format.md describes the files.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import ml_dtypes
+import numpy as np
+import xxhash
+from mpi4py import MPI
+
+from hpcdist.checkpoint import nested
+from hpcdist.checkpoint.finite import diverged, has_nan, is_finite
+from hpcdist.checkpoint.host import in_host
+from hpcdist.checkpoint.layout import LOOP, ArrayEntry
+from hpcdist.checkpoint.reader import Checkpoint
+from hpcdist.checkpoint.restoring import or_argument_error, refuse_other_rank_count, restore_arrays
+from hpcdist.checkpoint.sharded_saving import checksum_of
+from hpcdist.checkpoint.shards import Shard
+from hpcdist.checkpoint.state_dicts import OUTLINE, Flattened, inner, outlines_for, top_nodes
+from hpcdist.checkpoint.store import Store, check_dtypes
+from hpcdist.compat.formats import refuse_newer
+from hpcdist.device import accelerator_of
+from hpcdist.device.transfers import on_gpu_of
+from hpcdist.errors import ArgumentError
+from hpcdist.mpi.collective_errors import on_all
+from hpcdist.sgd.loop.destinations import KEY, ExactDestinations
+from hpcdist.sgd.loop.parts import Part
+
+FORMAT = 1
+SMALL = 64 << 10  # bytes up to which a rank's own arrays share one dataset, which keeps a large job's manifest short
+PACKED = "__packed__"  # that dataset
+STEP_STATE = "__step__"  # the part that matters only if training continues
+
+
+def _own_name(rank: int, name: str) -> str:
+    return f"__rank-{rank:05d}__/{name}"
+
+
+def _below(part: str, names: Collection[str]) -> list[str]:
+    return [name for name in names if name == part or name.startswith(f"{part}/")]
+
+
+class _Contents(Flattened):
+    """This rank's state as arrays, with a checksum of each array and of each part."""
+
+    def __init__(self, state: Mapping[str, Any], rank: int) -> None:
+        super().__init__(state, rank)
+        self.state = state
+        arrays = {name: inner(array) for name, array in self.arrays.items()}
+        check_dtypes(arrays)
+        checksums = {name: (array.shape, array.dtype.str, checksum_of(array)) for name, array in arrays.items()}
+        self.whole = {name: checksums[name] for name, array in arrays.items() if array is self.arrays[name]}
+        self.digests = {
+            part: xxhash.xxh3_64_hexdigest(json.dumps([node, *map(checksums.get, _below(part, arrays))]).encode())
+            for part, node in top_nodes(arrays[OUTLINE]).items()
+        }
+
+    def _leaf(self, path: str, value: Any, is_own: bool = False) -> nested.Node:
+        """Store JAX's keys, and dtypes that HDF5 lacks such as bfloat16, as unsigned integers."""
+        dtype = None if isinstance(value, np.generic) else getattr(value, "dtype", None)
+        if str(dtype).startswith("key<"):
+            keys = sys.modules["jax"].random
+            return super()._leaf(path, keys.key_data(value), is_own) | {"type": KEY + str(keys.key_impl(value))}
+        if not isinstance(dtype, np.dtype) or not hasattr(ml_dtypes, dtype.name) or value is not inner(value):
+            return super()._leaf(path, value, is_own)
+        node = super()._leaf(path, value.view(f"u{dtype.itemsize}"), is_own)
+        self.originals[path] = value
+        return node | {"type": dtype.name}
+
+
+class RunStore(Store):
+    """A store for the parts of a run. The constructor and all methods are collective.
+
+    Args:
+        comm: The ranks of the run.
+        directory: See `Store`.
+        keep: See `Store`.
+        parts: The parts by name.
+        warn: Reports a reason why a resume may not be exact.
+    """
+
+    def __init__(
+        self, comm: MPI.Intracomm, directory: Path, keep: int, parts: Mapping[str, Part], warn: Callable[[str], None]
+    ) -> None:
+        self._parts = dict(sorted(parts.items(), key=lambda item: item[1].is_plain))
+        self._warn = warn
+        contents = self._contents(comm)  # refuses now what the first save would
+        arrays = self._guarded(contents)
+        self._has_nan = {name: has_nan(array) for name, array in arrays.items() if not is_finite(array)}  # masks
+        self._initial = {
+            part: contents.digests[part] for part in parts if parts[part].is_plain and _below(part, arrays)
+        }
+        super().__init__(comm, directory, keep, compare=False)
+
+    def _contents(self, comm: MPI.Intracomm) -> _Contents:
+        state = {name: part.state() for name, part in self._parts.items()}
+        return or_argument_error(comm, lambda: _Contents(state, comm.rank))
+
+    def _guarded(self, contents: _Contents) -> dict[str, Any]:
+        parts = (name for name, part in self._parts.items() if part.must_be_finite)
+        return {name: contents.originals[name] for part in parts for name in _below(part, contents.originals)}
+
+    # --- saving ---
+
+    def begin_training(self, step: int) -> None:
+        """Take ownership now, so that an unusable directory shows early, and no earlier job prunes the checkpoint."""
+        self._ownership.claim(step + 1)
+        self._visibility()
+
+    def save_parts(self, step: int, shared: dict[str, Any], own: dict[str, Any], wait: bool) -> None:
+        """Save all parts, with the metadata that is `shared` by the ranks, and each rank's `own`.
+
+        Raises:
+            DivergedError: On all ranks, if an array that was finite at the start no longer is.
+        """
+        comm = self.comm
+        contents = self._contents(comm)
+        on_all(comm, lambda: self._check(contents))
+        first = comm.bcast(contents.whole)
+        differs = np.array([contents.whole.get(name) != checksum for name, checksum in first.items()], np.uint8)
+        comm.Allreduce(MPI.IN_PLACE, differs, MPI.BOR)
+        differing = [name for name, flag in zip(first, differs, strict=True) if flag]
+        self._warn_of_drift(differing)
+        arrays = {name: contents.arrays[name] for name, flag in zip(first, differs, strict=True) if not flag}
+        arrays = {name: _contiguous_on_gpu(array) for name, array in arrays.items()}
+        arrays |= {name: array for name, array in contents.arrays.items() if name not in contents.whole}
+        if comm.rank == 0:
+            arrays |= {name: Shard.whole(contents.arrays[name]) for name in differing}
+        elif names := [name for name, checksum in contents.whole.items() if checksum != first.get(name)]:
+            arrays |= self._own_arrays({name: contents.arrays[name] for name in names})
+        ranks = comm.gather({**own, "parts": contents.digests})
+        self.save(step, arrays, {LOOP: {"format": FORMAT, **shared, "differing": differing, "ranks": ranks}}, wait=wait)
+
+    def _check(self, contents: _Contents) -> None:
+        for name, array in self._guarded(contents).items():
+            had_nan = self._has_nan.get(name)
+            if not is_finite(array) and (had_nan is None or (has_nan(array) and not had_nan)):
+                raise diverged(name)
+        for part, digest in self._initial.items():
+            if contents.digests[part] == digest:
+                self._warn(
+                    f"the part {part} still has its initial values. If the loop assigns new arrays to a variable, they "
+                    "are not saved; assign them to the entries of the dict that Run was given"
+                )
+
+    def _warn_of_drift(self, differing: Collection[str]) -> None:
+        for name, part in self._parts.items():
+            if part.has_experts and not all(part.can_copy(path[len(name) + 1 :]) for path in _below(name, differing)):
+                self._warn(
+                    f"the ranks' weights in {name} have drifted apart; with sharded experts, wrap the model in DDP, "
+                    "clip with hpcdist.adapters.torch_experts.clip_grad_norm_, and use no GradScaler"
+                )
+
+    def _own_arrays(self, arrays: Mapping[str, Any]) -> dict[str, Shard]:
+        small = {name: np.asarray(in_host(array)) for name, array in arrays.items() if array.nbytes <= SMALL}
+        stored = {name: array for name, array in arrays.items() if name not in small}
+        stored[PACKED] = np.frombuffer(json.dumps(nested.encode(small)).encode(), np.uint8)
+        return {_own_name(self.comm.rank, name): Shard.whole(array) for name, array in stored.items()}
+
+    # --- restoring ---
+
+    def restore_parts(self) -> Checkpoint | None:
+        """Load the newest intact checkpoint into the program's objects, and return it."""
+        return self.restore_newest({name: part for name, part in self._parts.items() if name != STEP_STATE})
+
+    def undo_changes(self, checkpoint: Checkpoint) -> None:
+        """Restore those parts again that differ from `checkpoint`."""
+        if STEP_STATE in self._parts and STEP_STATE in self.record_of(checkpoint)["parts"]:
+            self.restore(checkpoint, {STEP_STATE: self._parts[STEP_STATE]})  # first, because it runs DDP's hooks
+        contents = self._contents(self.comm)
+        stored = self.record_of(checkpoint)["parts"]
+        own = {name for name in self._parts if name != STEP_STATE and contents.digests[name] != stored[name]}
+        if changed := set().union(*self.comm.allgather(own)):
+            kept = [state for name, state in contents.state.items() if name not in changed]
+            self.restore(checkpoint, {name: part for name, part in self._parts.items() if name in changed}, kept)
+
+    def is_resized(self, checkpoint: Checkpoint) -> bool:
+        """Return whether another number of ranks saved `checkpoint`. This does not communicate."""
+        return len(checkpoint.metadata[LOOP]["ranks"]) != self.comm.size
+
+    def record_of(self, checkpoint: Checkpoint) -> dict[str, Any]:
+        """Return this rank's own metadata, or that of rank 0 after a resize. This does not communicate."""
+        return checkpoint.metadata[LOOP]["ranks"][0 if self.is_resized(checkpoint) else self.comm.rank]
+
+    def restore(self, checkpoint: Checkpoint, into: Mapping[Any, Any], kept: Sequence[Any] = ()) -> None:
+        """Load a checkpoint into the parts `into`. The states `kept` do not change, even if they share an array."""
+        comm = self.comm
+        or_argument_error(comm, lambda: self._check_fit(checkpoint))
+        view = _RankView(comm, checkpoint, 0 if self.is_resized(checkpoint) else comm.rank)
+        outlines = outlines_for(view.entries, comm.rank)
+        restore_arrays(comm, checkpoint, view.stored_form(outlines))
+        state = {name: part.destination(view.entries_of(name)) for name, part in into.items()}
+        plain = [name for name, part in into.items() if part.is_plain]
+        destinations = or_argument_error(
+            comm, lambda: ExactDestinations(state, outlines, view.entries, comm.rank, plain, kept)
+        )
+        refuse_other_rank_count(comm, view.entries, destinations.per_rank)
+        super().restore(checkpoint, view.stored_form(destinations.arrays))
+        destinations.finish()
+        for name, part in into.items():
+            try:
+                part.load(state[name])
+            except (ValueError, RuntimeError, KeyError) as error:
+                raise ArgumentError(f"the part {name} does not fit {checkpoint.path}: {error}") from error
+
+    def _check_fit(self, checkpoint: Checkpoint) -> None:
+        record = checkpoint.metadata.get(LOOP)
+        if record is None:
+            raise ValueError(f"{checkpoint.path} was not saved by hpcdist.Run; give the Run a folder of its own")
+        refuse_newer(record["format"], FORMAT, str(checkpoint.path))
+        stored = self.record_of(checkpoint)["parts"].keys() - {STEP_STATE}
+        if missing := sorted(self._parts.keys() - stored - {STEP_STATE}):
+            raise ValueError(
+                f"{checkpoint.path} has no part {missing[0]}, only {', '.join(sorted(stored))}; pass the parts under "
+                "the same names, or start a new run in another folder"
+            )
+        if not self.is_resized(checkpoint):
+            return
+        ranks = len(record["ranks"])
+        if len({own["parts"]["values"] for own in record["ranks"]}) > 1:
+            self._warn(f"run.values differed between the {ranks} ranks that saved; all continue with those of rank 0")
+        for name, part in self._parts.items():
+            for path in _below(name, record["differing"]):
+                can_copy = part.can_copy(path.removeprefix(f"{name}/"))
+                if can_copy is None:
+                    self._warn(f"the part {name} differed between the ranks, and all now continue with that of rank 0")
+                elif not can_copy:
+                    raise ValueError(f"{path} differs between the ranks of {checkpoint.path}; resume on {ranks} ranks")
+
+
+def _contiguous_on_gpu(array: Any) -> Any:
+    with on_gpu_of(array):
+        return array.copy() if accelerator_of(array) and not array.flags.c_contiguous else array
+
+
+class _RankView:
+    """A checkpoint as one rank saved it: its own arrays replace those of rank 0. Creating it is collective."""
+
+    def __init__(self, comm: MPI.Intracomm, checkpoint: Checkpoint, rank: int) -> None:
+        stored = checkpoint.manifest.arrays
+        prefix = _own_name(rank, "")
+        self._sources = {name: name for name in checkpoint.metadata[LOOP]["differing"]}
+        self._sources |= {name.removeprefix(prefix): name for name in stored if name.startswith(prefix)}
+        self.entries = stored | {name: stored[source] for name, source in self._sources.items()}
+        self._small: dict[str, np.ndarray] = {}
+        packed = {PACKED: np.empty(self.entries[PACKED].shape, np.uint8)} if PACKED in self.entries else {}
+        restore_arrays(comm, checkpoint, self.stored_form(packed))
+        if packed:
+            self._small = nested.decode(json.loads(packed[PACKED].tobytes()))
+        self.entries |= {name: ArrayEntry(array.shape, array.dtype.str, ()) for name, array in self._small.items()}
+
+    def entries_of(self, part: str) -> dict[str, ArrayEntry]:
+        """Return the arrays of one part, by their paths within it."""
+        return {name.removeprefix(f"{part}/"): self.entries[name] for name in _below(part, self.entries)}
+
+    def stored_form(self, destinations: Mapping[str, Any]) -> dict[str, Any]:
+        """Fill the destinations of this rank's small arrays, and return the others under their stored names."""
+        remaining = {}
+        for name, array in destinations.items():
+            shard = Shard.whole(array) if array is inner(array) else array
+            if name in self._small:
+                shard.fill(0, self._small[name])
+            elif name in self._sources:
+                remaining[self._sources[name]] = shard
+            else:
+                remaining[name] = array
+        return remaining

@@ -1,0 +1,245 @@
+"""Continue a PyTorch `DataLoader` in mid-epoch without reading the earlier samples.
+
+A copy of the loader gets a sampler that starts at the stored position. Each batch's indices seed the process that reads
+them, so the data set needs no wrapper, and the number of workers does not matter.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import chain, islice
+from numbers import Integral
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import numpy as np
+from torch.utils import data
+
+from hpcdist.errors import ArgumentError
+from hpcdist.sgd.loop.batches import Drawn, Epoch, Sampled, Source, fingerprint
+from hpcdist.sgd.loop.seeds import is_generator, seeded
+from hpcdist.sgd.sampler import DistributedSampler
+from hpcdist.util.child_processes import OnArrival
+
+
+class Loaders:
+    """Makes the sources for a run's DataLoaders, and keeps their persistent workers from epoch to epoch."""
+
+    def __init__(self) -> None:
+        self._original: Any = None
+        self._copy: Any = None
+        self._requests = _Requests()
+        self._shuffle: tuple[int, int] | None = None  # the seed and the epoch of the latest DistributedSampler
+
+    def source_of(self, loader: data.DataLoader, epoch: Epoch) -> Source:
+        """Return the source of an epoch's batches."""
+        batcher = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+        for name, owner in {"loader": loader, "batcher": batcher, "sampler": getattr(batcher, "sampler", None)}.items():
+            if is_generator(generator := getattr(owner, "generator", None)):
+                epoch.seeds.add(name, generator)
+        is_unordered = loader.num_workers and not getattr(loader, "in_order", True)
+        if is_unordered:
+            raise ArgumentError("a DataLoader with in_order=False has no position to resume from; leave that out")
+        if isinstance(loader.dataset, data.IterableDataset) or type(loader).__iter__ is not data.DataLoader.__iter__:
+            if loader.persistent_workers:
+                epoch.warn("persistent workers of a stream make a resume inexact if they draw random numbers")
+            return Source(loader, epoch)
+        return _Loaded(self._copied(loader), epoch, self._order_of(batcher, epoch), self._requests)
+
+    def _order_of(self, batcher: Any, epoch: Epoch) -> Source:
+        if isinstance(batcher, DistributedSampler):
+            return _Filled(batcher, epoch)
+        is_plain = type(batcher) is data.BatchSampler
+        if not is_plain or getattr(type(batcher.sampler), "__iter__", None) is not data.DistributedSampler.__iter__:
+            return _AnyOrder(batcher, epoch)
+        shuffle = batcher.sampler.seed, batcher.sampler.epoch
+        if batcher.sampler.shuffle and shuffle == self._shuffle:
+            epoch.warn("the sampler repeats the order of the last epoch; call sampler.set_epoch(epoch) in each epoch")
+        self._shuffle = shuffle
+        return _DistributedOrder(batcher, epoch)
+
+    def _copied(self, loader: data.DataLoader) -> data.DataLoader:
+        workers = self._copy._iterator if loader is self._original else None
+        self._original = loader
+        self._copy = copy.copy(loader)
+        replaced = "sampler" if loader.batch_sampler is None else "batch_sampler"
+        vars(self._copy).update({replaced: self._requests, "_iterator": workers})  # `setattr` refuses a new sampler
+        return self._copy
+
+
+@contextmanager
+def watching_other_loaders(open_step: Callable[[], int], warn: Callable[[str], None]) -> Iterator[None]:
+    """Warn if the steps of a loop take turns at a DataLoader's iterator, whose position a run cannot restore."""
+    kind = data.dataloader._BaseDataLoaderIter
+    original = kind.__next__
+    latest: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+
+    def draw(iterator: Any) -> Any:
+        if step := open_step():
+            continues = iterator._num_yielded and latest.get(iterator, step) != step
+            if continues and not hasattr(iterator, "state_dict"):
+                warn(
+                    "the loop calls next() on a DataLoader, which starts over after a resume; iterate over it with "
+                    "run.enumerate(loader), or over several with run.enumerate(zip(first, second))"
+                )
+            elif continues and iterator._num_workers:
+                warn("random numbers in the workers of a loader outside run.enumerate() differ after a resume")
+            latest[iterator] = step
+        return original(iterator)
+
+    kind.__next__ = draw
+    try:
+        yield
+    finally:
+        kind.__next__ = original
+
+
+class _Requests:
+    """The sampler of the copied loader. Persistent workers keep it, so each epoch replaces its content."""
+
+    def __init__(self) -> None:
+        self.upcoming: Iterator[Any] = iter(())
+
+    def __iter__(self) -> Iterator[Any]:
+        return self.upcoming
+
+
+class _Loaded(Source):
+    """A DataLoader that reads the batches whose indices come from `order`."""
+
+    def __init__(self, loader: data.DataLoader, epoch: Epoch, order: Source, requests: _Requests) -> None:
+        super().__init__(loader, epoch)
+        self.is_global = order.is_global
+        self._order = order
+        self._requests = requests
+
+    def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
+        return self._order.mark(upcoming)
+
+    def seek(self, index: int, samples: int, mark: dict[str, Any], is_resized: bool) -> bool:
+        continues = self._order.seek(index, samples, mark, is_resized)
+        super().seek(self._order.index, self._order.samples, mark, is_resized)
+        return continues
+
+    def rewind(self) -> None:
+        super().rewind()
+        self._order.rewind()
+
+    def remaining(self) -> int | None:
+        return self._order.remaining()
+
+    def batches(self) -> Iterator[Drawn]:
+        requested: deque[Drawn] = deque()
+        epoch = self._epoch
+        self._requests.upcoming = _requests_for(self._order, epoch, bool(self._loader.num_workers), requested)
+        epoch.seeds.apply("workers", epoch.number)
+        for batch in self._loader:
+            request = requested.popleft()
+            yield Drawn(batch, request.samples, request.batch)
+
+
+def _requests_for(order: Source, epoch: Epoch, has_workers: bool, requested: deque[Drawn]) -> Iterator[Any]:
+    for number, drawn in enumerate(order.batches(), order.index):
+        requested.append(drawn)
+        indices = drawn.batch
+        first = indices[0] if isinstance(indices, list | np.ndarray) and len(indices) else indices
+        # With the first index, ranks that were seeded alike augment different samples differently.
+        seed = epoch.seeds.for_batch(epoch.number, number, int(first) if isinstance(first, Integral) else None)
+        yield OnArrival(seeded, seed, indices) if has_workers else seeded(seed, indices)
+
+
+class _AnyOrder(Source):
+    """Any sampler, which may be endless. It continues by drawing the earlier indices again."""
+
+    def __init__(self, batcher: Any, epoch: Epoch) -> None:
+        super().__init__(batcher, epoch)
+        self._upcoming = self._seeded(batcher)
+
+    def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
+        return {"indices": self._fingerprint(upcoming.indices)} if upcoming else {}
+
+    def _fingerprint(self, indices: Any) -> str:
+        return fingerprint([indices, getattr(getattr(self._loader, "sampler", None), "weights", None)])
+
+    def seek(self, index: int, samples: int, mark: dict[str, Any], is_resized: bool) -> bool:
+        if not super().seek(index, samples, mark, is_resized):
+            return False
+        first = [*islice(self._upcoming, index, index + 1)]
+        self._upcoming = chain(first, self._upcoming)
+        return not mark or [*map(self._fingerprint, first)] == [mark.get("indices")]
+
+    def rewind(self) -> None:
+        super().rewind()
+        self._upcoming = self._seeded(self._loader)
+
+    def batches(self) -> Iterator[Drawn]:
+        return map(Drawn, self._upcoming)
+
+
+class _DistributedOrder(Source):
+    """PyTorch's DistributedSampler. The samples that remain can be divided among any number of ranks."""
+
+    def __init__(self, batcher: data.BatchSampler, epoch: Epoch) -> None:
+        super().__init__(batcher, epoch)
+        self._sampler = batcher.sampler
+        self._global_batch = batcher.batch_size * self._sampler.num_replicas
+        self._shuffle()
+
+    def _shuffle(self) -> None:
+        whole = copy.copy(self._sampler)
+        size = len(whole.dataset)
+        vars(whole).update(rank=0, num_replicas=1, num_samples=size, total_size=size)
+        self._order = np.fromiter(whole, np.int64, size)
+        self._mark = {"order": fingerprint(self._order), "epoch": int(whole.epoch), "batch": self._global_batch}
+
+    def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
+        return self._mark
+
+    def seek(self, index: int, samples: int, mark: dict[str, Any], is_resized: bool) -> bool:
+        super().seek(index, samples, mark, is_resized)
+        if mark.get("epoch", self._sampler.epoch) != self._sampler.epoch:  # the loop sets it at the end of an epoch
+            self._sampler.set_epoch(mark["epoch"])
+            self._shuffle()
+        if mark.get("batch", self._global_batch) != self._global_batch:
+            self.index = len(self._loader) - self.remaining()
+            self._epoch.warn(
+                f"the global batch has changed from {mark['batch']} to {self._global_batch} samples, and with it the "
+                "steps per epoch, which a schedule such as OneCycleLR may count; to avoid that, scale the batch size"
+            )
+        return mark.get("order") == self._mark["order"]
+
+    def _own(self) -> np.ndarray:
+        """Return this rank's remaining indices, cut or padded as the sampler does it."""
+        ranks = self._sampler.num_replicas
+        if self.samples % ranks == 0:  # a subclass may have its own length
+            rest = np.resize(self._order, self._sampler.total_size)[self.samples :]
+        elif self._sampler.drop_last:
+            rest = self._order[self.samples :]
+            rest = rest[: len(rest) - len(rest) % ranks]
+        else:
+            rest = self._order[self.samples :]
+            rest = np.concatenate([rest, np.resize(self._order, -len(rest) % ranks)])
+        return rest[self._sampler.rank :: ranks]
+
+    def remaining(self) -> int:
+        return len(data.BatchSampler(self._own(), self._loader.batch_size, self._loader.drop_last))
+
+    def batches(self) -> Iterator[Drawn]:
+        for indices in data.BatchSampler(self._own().tolist(), self._loader.batch_size, self._loader.drop_last):
+            yield Drawn(indices, len(indices) * self._sampler.num_replicas)
+
+
+class _Filled(Sampled):
+    """hpcdist's sampler as the batch sampler of a DataLoader, which cannot collate an empty batch."""
+
+    def batches(self) -> Iterator[Drawn]:
+        for drawn in super().batches():
+            if 0 in self._loader.sizes:
+                raise ArgumentError(
+                    f"a batch has only {drawn.samples} samples for {len(self._loader.sizes)} ranks, and a DataLoader "
+                    "cannot read an empty one; give the sampler drop_last=True or a larger batch"
+                )
+            yield Drawn(drawn.batch.tolist(), drawn.samples)

@@ -1,0 +1,290 @@
+"""The state of a PyTorch step outside the state dicts, and the checks that no part is missing."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.hooks import unserializable_hook
+
+from hpcdist.checkpoint import nested
+from hpcdist.checkpoint.finite import memory_of
+from hpcdist.checkpoint.layout import ArrayEntry
+from hpcdist.checkpoint.shards import WHOLE_SHAPE
+from hpcdist.checkpoint.state_dicts import inner
+from hpcdist.sgd.loop.parts import Part
+from hpcdist.sgd.loop.torch_parts import Module, is_sharded, parameters_of, stored_like
+
+APPLIED = "_hpcdist_applied"  # an attribute of a gradient: its version when an optimizer last used it
+BUCKETS = "rebuilt_per_bucket_param_indices"  # in DDP's logging data
+ZEROS = "zeros"  # stands for a gradient whose values no longer matter; unlike None, it lets the parameter decay
+
+
+class StepState(Part):
+    """The gradients that no optimizer has applied yet, the modules' training modes, and DDP's buckets.
+
+    Args:
+        parts: The run's other parts.
+        warn: Reports a reason why a resume may not be exact.
+
+    Attributes:
+        updates: The number of steps that the optimizers have taken in this process.
+        optimizers: The parts that have parameter groups.
+        model: The name of the part that an export writes by default.
+    """
+
+    must_be_finite = False  # a loss scaler recovers from an overflow
+
+    def __init__(self, parts: Mapping[str, Part], warn: Callable[[str], None]) -> None:
+        super().__init__(None)
+        self._parts = dict(parts)
+        self._warn = warn
+        self._modules = {name: part for name, part in parts.items() if isinstance(part, Module)}
+        self.optimizers = {name: part.given for name, part in parts.items() if hasattr(part.given, "param_groups")}
+        layers = (layer for part in self._modules.values() for layer in part.given.modules())
+        self._wrappers = [*dict.fromkeys(layer for layer in layers if isinstance(layer, DistributedDataParallel))]
+        self._buckets: dict[int, list[list[int]]] = {}  # of each wrapper that has laid them out for good
+        self._bucket_views: dict[torch.Tensor, Any] = {}
+        self._stepped: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._probes: list[Any] = []  # hooks that show whether the first batch had a backward pass
+        self._has_run_backward = False
+        self._settings = {  # as the script gives them, before any restore or step
+            f"{key} of {name}": [group.get(f"initial_{key}", group.get(key)) for group in optimizer.param_groups]
+            for name, optimizer in self.optimizers.items()
+            for key in ("lr", "weight_decay")
+            if all(isinstance(group.get(key), int | float) for group in optimizer.param_groups)
+        }
+        self.updates = 0
+        self.model = "model" if "model" in self._modules else next(iter(self._modules), None)
+
+    def watch(self) -> Callable[[], None]:
+        """Follow the steps of all optimizers, until the returned function is called."""
+        return register_optimizer_step_post_hook(self._after_step).remove
+
+    def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if torch.compiler.is_compiling():
+            torch.compiler.disable(self._note_step)(optimizer)
+        else:
+            self._note_step(optimizer)
+
+    def _note_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Mark one gradient. While that is unchanged, the loop has yet to clear all those of this optimizer."""
+        self.updates += 1
+        self._stepped.add(optimizer)
+        for group in optimizer.param_groups:
+            for parameter in reversed(group["params"]):
+                if (gradient := parameter.grad) is not None:
+                    setattr(gradient, APPLIED, gradient._version)
+                    return
+
+    def _applied(self) -> set[torch.Tensor]:
+        """Return the parameters whose gradients have served their optimizer's step."""
+        applied = set()
+        for parameters in map(parameters_of, self._stepped):
+            gradients = (parameter.grad for parameter in parameters if parameter.grad is not None)
+            if any(getattr(gradient, APPLIED, None) == gradient._version for gradient in gradients):
+                applied.update(parameters)
+        return applied
+
+    def _parameters(self) -> dict[str, torch.Tensor]:
+        """Return each parameter of the modules and the optimizers once, by name."""
+        names: dict[torch.Tensor, str] = {}
+        for name, part in self._modules.items():
+            for key, parameter in part.plain.named_parameters():
+                names.setdefault(parameter, f"{name}.{key}")
+        for name, optimizer in self.optimizers.items():
+            for index, parameter in enumerate(parameters_of(optimizer)):
+                names.setdefault(parameter, f"{name}.{index}")
+        return {name: parameter for parameter, name in names.items()}
+
+    def _layers(self) -> dict[str, torch.nn.Module]:
+        layers = {
+            key: layer for name, part in self._modules.items() for key, layer in part.plain.named_modules(None, name)
+        }
+        return layers | {f"{name} as given": part.given for name, part in self._modules.items()}
+
+    # --- saving and restoring ---
+
+    def state(self) -> Any:
+        """See `Part`. Collective over DDP's groups."""
+        for index, ddp in enumerate(self._wrappers):
+            if index not in self._buckets and (buckets := _final_buckets(ddp)):
+                self._buckets[index] = buckets
+        gradients: dict[str, Any] = {}
+        views = []
+        applied = self._applied()
+        for name, parameter in self._parameters().items():
+            if (gradient := parameter.grad) is None:
+                continue
+            is_applied = parameter in applied
+            if gradient._base is not None:
+                views.append(name)
+            if not gradient.is_sparse:
+                is_partial = is_sharded(gradient) or hasattr(parameter, WHOLE_SHAPE)  # all ranks must decide alike
+                is_pending = not is_applied and (is_partial or gradient.any())
+                gradients[name] = stored_like(parameter, gradient) if is_pending else ZEROS
+            elif not is_applied and gradient._nnz():
+                self._warn(f"the sparse gradient of {name} has not been applied yet, and a resume loses it")
+        return {
+            "gradients": gradients,
+            "views": views,
+            "settings": self._settings,
+            "evaluating": [name for name, layer in self._layers().items() if not layer.training],
+            "buckets": [self._buckets.get(index) for index in range(len(self._wrappers))],
+            "broadcasts buffers": [ddp.require_forward_param_sync for ddp in self._wrappers],
+        }
+
+    def destination(self, entries: Mapping[str, ArrayEntry]) -> Any:
+        """See `Part`."""
+        pending = {name: parameter for name, parameter in self._parameters().items() if f"gradients/{name}" in entries}
+        return {"gradients": {name: stored_like(weight, torch.empty_like(weight)) for name, weight in pending.items()}}
+
+    def load(self, state: Any) -> None:
+        """See `Part`. Collective over DDP's groups."""
+        parameters = self._parameters()
+        views = {parameters[name] for name in state["views"] if name in parameters}
+        for ddp, buckets, broadcasts in zip(
+            self._wrappers, state["buckets"], state["broadcasts buffers"], strict=False
+        ):
+            self._restore_buckets(ddp, buckets, views)
+            ddp.require_forward_param_sync = broadcasts
+        for name, parameter in parameters.items():
+            gradient = inner(state["gradients"].get(name))
+            if isinstance(gradient, str):
+                gradient = torch.zeros_like(parameter)
+            view = self._bucket_views.get(parameter) if parameter in views else None
+            parameter.grad = gradient if view is None or gradient is None else view.copy_(gradient)
+        for key, first in state["settings"].items():
+            if (now := self._settings.get(key, first)) != first:
+                self._warn(
+                    f"the script sets {key} to {now}, but the run began with {first}, and keeps its stored state"
+                )
+        self._settings = state["settings"]
+        evaluating = set(state["evaluating"])
+        for name, layer in self._layers().items():
+            layer.training = name not in evaluating
+
+    def _restore_buckets(self, ddp: DistributedDataParallel, buckets: list[list[int]] | None, views: set[Any]) -> None:
+        """Lay out a wrapper's buckets. DDP rounds the mean differently for a gradient that is one of their `views`."""
+        lacks_views = ddp.gradient_as_bucket_view and views.intersection(ddp.parameters()) - self._bucket_views.keys()
+        if not ddp.static_graph and (lacks_views or (buckets and not _final_buckets(ddp))):
+            _lay_out(ddp, buckets)
+            _final_buckets(ddp)
+            if ddp.gradient_as_bucket_view:
+                self._bucket_views |= {parameter: parameter.grad for parameter in ddp.parameters()}
+        is_alike = not ddp.static_graph and (not buckets or sorted(_final_buckets(ddp) or []) == sorted(buckets))
+        if not is_alike and ddp.process_group.size() > 2:  # a sum of two does not depend on their order
+            why = "static_graph=True" if ddp.static_graph else "other settings"
+            self._warn(f"with {why}, DDP's buckets differ after a resume, which can change the rounding of sums")
+
+    def can_copy(self, path: str) -> bool:
+        """See `Part`."""
+        return True
+
+    # --- checks ---
+
+    def before_batch(self, number: int) -> None:
+        """Check the loop before this process's batch `number`, counted from 0."""
+        if number == 0:
+            trained = (parameter for parameter in self._parameters().values() if parameter.requires_grad)
+            self._probes = [parameter.register_hook(self._note_backward) for parameter in trained]
+        elif number == 1:
+            self._check_first_batch()
+            self.check_parts()
+
+    @unserializable_hook
+    def _note_backward(self, gradient: torch.Tensor) -> None:
+        self._has_run_backward = True
+
+    def _check_first_batch(self) -> None:
+        for probe in self._probes:
+            probe.remove()
+        is_visible = self.optimizers and not any(map(is_sharded, self._parameters().values()))
+        if is_visible and not (self._has_run_backward or self.updates):
+            self._warn(
+                "the loop asked for a second batch before any backward pass. If a prefetcher reads ahead in "
+                "run.enumerate(), each resume loses its batches; leave the prefetching to the loader"
+            )
+
+    def check_parts(self) -> None:
+        """Warn of the optimizers, schedulers, parameters and DDP wrappers that the run was not given."""
+        given = [part.given for part in self._parts.values()]
+        has_opaque_part = any(type(part) is Part and _may_hold_others(part.given) for part in self._parts.values())
+        if has_opaque_part:
+            return
+        optimized = {parameter for optimizer in self.optimizers.values() for parameter in parameters_of(optimizer)}
+        wrappers = (each for each in given if not isinstance(each, torch.optim.lr_scheduler.LRScheduler))
+        known = {id(member) for each in wrappers for member in (each, *getattr(each, "__dict__", {}).values())}
+        for optimizer in self._stepped:
+            has_state = any(optimizer.state.values()) or "initial_lr" in optimizer.param_groups[0]
+            if has_state and id(optimizer) not in known:
+                self._warn(
+                    f"the loop steps an optimizer ({type(optimizer).__name__}) that is not saved; pass it to Run"
+                )
+        saved = {memory_of(parameter) for part in self._modules.values() for parameter in part.given.parameters()}
+        plain = [part.given for part in self._parts.values() if part.is_plain]
+        nested.walk(plain, lambda path, leaf: saved.add(memory_of(leaf)))
+        scheduled = [each.optimizer for each in given if hasattr(getattr(each, "optimizer", None), "param_groups")]
+        rated = {parameter for optimizer in scheduled for parameter in parameters_of(optimizer)}
+        for name, optimizer in self.optimizers.items():
+            parameters = parameters_of(optimizer)
+            if "initial_lr" in optimizer.param_groups[0] and not rated.issuperset(parameters):
+                self._warn(f"{name} has a learning-rate scheduler that is not saved; pass it to Run")
+            if any(memory_of(each) not in saved for each in parameters if each.requires_grad and not is_sharded(each)):
+                self._warn(f"{name} updates parameters that are not saved; pass their module to Run")
+        is_parallel = self._wrappers or any(map(is_sharded, optimized))
+        if self._modules and not is_parallel and dist.is_initialized() and dist.get_world_size() > 2:
+            self._warn(
+                "if the model is wrapped in DDP, pass the wrapper to Run, or a resume may round sums differently"
+            )
+
+
+def _may_hold_others(given: Any) -> bool:
+    """Return whether an object of the program's, such as its trainer, may save an optimizer among other things."""
+    attributes = getattr(given, "__dict__", {}).values()
+    return all(any(isinstance(each, kind) for each in attributes) for kind in (torch.nn.Module, torch.optim.Optimizer))
+
+
+def _final_buckets(ddp: DistributedDataParallel) -> list[list[int]] | None:
+    """Return the parameters' numbers in each bucket, or None if DDP still has its initial buckets. Collective.
+
+    DDP lays its buckets out once more after its first backward pass, and a sum's rounding depends on its place in them.
+    """
+    if ddp.static_graph or not hasattr(ddp, "reducer"):
+        return None
+    if not ddp._has_rebuilt_buckets:
+        ddp._has_rebuilt_buckets = ddp.reducer._rebuild_buckets()  # as the next forward pass would
+    if not ddp._has_rebuilt_buckets:
+        return None
+    if BUCKETS not in ddp._get_ddp_logging_data():
+        ddp.logger.set_runtime_stats_and_log()  # as a later forward pass would
+    listed = ddp._get_ddp_logging_data().get(BUCKETS)
+    return [[*map(int, bucket.split())] for bucket in listed.split(",")] if listed else None
+
+
+def _lay_out(ddp: DistributedDataParallel, buckets: list[list[int]] | None) -> None:
+    """Give a new DDP these buckets, by a backward pass in which the gradients arrive in their order. Collective."""
+    named = ddp.module.named_parameters()
+    reduced = [each for name, each in named if each.requires_grad and name not in ddp.parameters_to_ignore]
+    numbers = [number for bucket in buckets for number in bucket] if buckets else range(len(reduced))
+    if len(numbers) != len(reduced):
+        return
+    order = [reduced[number] for number in numbers]
+    tables = (layer for layer in ddp.modules() if isinstance(layer, torch.nn.Embedding | torch.nn.EmbeddingBag))
+    sparse = {table.weight for table in tables if table.sparse}
+    ddp.require_forward_param_sync = False
+    ddp.zero_grad()
+    with torch.enable_grad():
+        ddp._pre_forward(0)
+        terms = []
+        for parameter in reversed(order):  # autograd runs the latest operation first
+            if parameter in sparse:
+                row = torch.zeros(1, dtype=torch.long, device=parameter.device)
+                parameter = torch.nn.functional.embedding(row, parameter, sparse=True)
+            terms.append(parameter.sum().real.to(order[0].device, torch.float32))
+        ddp._post_forward(torch.stack(terms).sum() * 0).backward()

@@ -1,0 +1,97 @@
+"""Look up gradient compression methods by name: message codecs such as `topk`, and `dgc`, `signsgd`, `powersgd`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from hpcdist.sgd.reduction.bucket_reducers import BucketReducer, BucketTask
+
+DEEP = "dgc"
+MAJORITY = "signsgd"
+LOW_RANK = "powersgd"
+# The codecs are named here, so that runs without compression do not import them.
+METHODS = ("blockwise8", "levels", "multihop", "onebit", "qsgd", "terngrad", "topk", DEEP, MAJORITY, LOW_RANK)
+PART = "0.001"  # the default argument of dgc: the fraction of the elements that it sends
+RANK = "2"  # the default argument of powersgd: the rank of the approximation
+SIDE = 256  # side length of the typical weight matrix that `compression_ratio` assumes
+
+
+def check(name: str) -> None:
+    """Validate a compression method: one of `METHODS`, optionally with an argument, such as "dgc:0.001".
+
+    Raises:
+        ValueError: The name is unknown or the argument is invalid.
+    """
+    family, _, argument = name.partition(":")
+    if family not in METHODS or name == f"{MAJORITY}:{argument}":
+        raise ValueError(f"unknown codec {name!r} for gradients; choose from {', '.join(METHODS)}")
+    if family == LOW_RANK:
+        rank = argument or RANK
+        if not rank.isdecimal() or int(rank) == 0:
+            raise ValueError(f"{name}: the argument must be the rank of the approximation, an integer of at least 1")
+    elif family != MAJORITY:
+        from hpcdist.codecs import codec_of
+
+        codec_name = f"topk:{argument or PART}" if family == DEEP else name
+        codec_of(codec_name)  # raises if the argument is invalid
+
+
+def compression_ratio(name: str, ranks: int) -> float:
+    """Estimate the ratio of compressed to uncompressed size for a method.
+
+    Args:
+        name: The method (see `check`), or "" for no compression, which gives 1.
+        ranks: Number of ranks in the all-reduce.
+    """
+    if not name:
+        return 1.0
+    if name.startswith(LOW_RANK):
+        _, _, argument = name.partition(":")
+        return 2 * int(argument or RANK) / SIDE
+    from hpcdist.codecs import codec_of
+
+    return codec_of(hop_codec(name, ranks)).nbytes(SIDE * SIDE) / (4 * SIDE * SIDE)
+
+
+def hop_codec(name: str, ranks: int) -> str:
+    """Return the name of the codec in `hpcdist.codecs` that the method `name` applies to its messages."""
+    family, _, argument = name.partition(":")
+    if family == DEEP:
+        return f"topk:{argument or PART}"
+    if family == MAJORITY:
+        return f"votes:{ranks}"
+    return name
+
+
+def method_of(name: str, warmup: int = 0, clip: float = 0.0) -> Callable[[BucketTask], BucketReducer]:
+    """Return a factory that creates the reducer of one bucket, for the `method` argument of `Reducer`.
+
+    Args:
+        name: The method (see `check`), or "" for no compression.
+        warmup: Number of learning-rate warm-up steps. Compression starts after twice as many steps, except that `dgc`
+            starts immediately and sends a larger fraction during the warm-up.
+        clip: Maximum gradient norm, or 0 for no clipping. Used only by `dgc`, which does its own clipping.
+    """
+    # Imported late: these modules initialize MPI, and validating settings must not.
+    from hpcdist.sgd.reduction import bucket_reducers, low_rank
+
+    family, _, argument = name.partition(":")
+    if not name:
+        return bucket_reducers.uncompressed_reducer
+    if family == DEEP:
+        return partial(bucket_reducers.DeepCompression, part=float(argument or PART), warmup=warmup, clip=clip)
+
+    def make_reducer(task: BucketTask) -> BucketReducer:
+        if family == MAJORITY:
+            reducer: BucketReducer = bucket_reducers.MajorityVote(task)
+        elif family == LOW_RANK:
+            reducer = low_rank.LowRank(task, int(argument or RANK))
+        else:
+            reducer = bucket_reducers.CodecReducer(task, name)
+        reducer.plain = 2 * warmup  # the number of steps without compression
+        return reducer
+
+    return make_reducer
