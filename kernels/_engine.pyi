@@ -1,5 +1,6 @@
-"""The C interpreter of unbound programs. `hpcdist.collectives.executor.host.arguments` describes the tuples and the results.
+"""The C interpreter of unbound programs.
 
+`hpcdist.collectives.executor.host.arguments` describes the tuples and the results.
 It trusts the addresses and the programs that it is given.
 """
 

@@ -12,7 +12,7 @@ from statistics import fmean
 
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.verify import EXACT_CELLS
-from hpcdist.util.cgroups import require_memory
+from hpcdist.util.host.cgroups import require_memory
 
 Builder = Callable[[int], Schedule]  # number of ranks -> schedule
 

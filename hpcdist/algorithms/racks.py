@@ -16,7 +16,7 @@ import numpy as np
 
 from hpcdist.schedule.algebra import merge_rows, merge_steps, relabel
 from hpcdist.schedule.ir import ALLREDUCE, Contract, Ints, Rows, Schedule, Step, each_chunk
-from hpcdist.util.placement import numbered
+from hpcdist.util.host.placement import numbered
 
 Phase = Callable[[int], Schedule]  # builds a reduce-scatter or an all-gather in which rank c owns chunk c
 Holder = Callable[[Ints, Ints], Ints]  # from racks and chunks to the holders' numbers within those racks

@@ -317,7 +317,7 @@ class PieceReader(ExitStack):
         self._stream: dict[str, int] = {}  # the latest file that data was read from, and a descriptor of it
         self._most_files = FEWEST_FILES
         if (files := len(checkpoint.manifest.files)) > FEWEST_FILES:
-            from hpcdist.util.open_files import allow_open_files
+            from hpcdist.util.host.open_files import allow_open_files
 
             self._most_files = max(FEWEST_FILES, allow_open_files(files + SPARE_FILES) - SPARE_FILES)
         self.callback(self._close_files)

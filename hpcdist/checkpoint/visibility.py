@@ -96,7 +96,7 @@ def _appears(probe: Path) -> bool:
         with suppress(PermissionError):  # this node's directory of that name is another user's
             if exists(probe):
                 return True
-        from hpcdist.util.mounts import mount_of  # a healthy start does not get here
+        from hpcdist.util.host.mounts import mount_of  # a healthy start does not get here
 
         if probe.parent in _UNSHARED or mount_of(probe).kind in LOCAL or time.monotonic() > deadline:
             return False

@@ -13,7 +13,7 @@ from hpcdist.errors import AgreedError
 from hpcdist.launch.launcher import AS_HOSTS
 from hpcdist.sgd.reduction.methods import METHODS
 from hpcdist.tools.cluster.plan import format_rate, parse_rate
-from hpcdist.util.cgroups import available_memory, require_memory
+from hpcdist.util.host.cgroups import available_memory, require_memory
 from hpcdist.util.launcher_variables import started
 from hpcdist.util.parameters import Parsed, reported
 from hpcdist.util.sampling import digits

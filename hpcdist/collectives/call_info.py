@@ -27,7 +27,7 @@ from hpcdist.mpi.collective_errors import Failure, format_rank_messages, on_all,
 from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.transport.members import Members
 from hpcdist.transport.shared_memory import Place, place_of, why_not_shared
-from hpcdist.util.placement import numbered
+from hpcdist.util.host.placement import numbered
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -18,7 +18,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.util.cgroups import require_memory
+from hpcdist.util.host.cgroups import require_memory
 
 logger = logging.getLogger(__name__)
 

@@ -34,8 +34,8 @@ from hpcdist.controller.running_function import RunningFunction
 from hpcdist.device.accelerator import Accelerator, trim
 from hpcdist.device.transfers import on_host
 from hpcdist.mpi.failures import is_failure
-from hpcdist.util.allocator import return_freed_memory
 from hpcdist.util.backoff import Backoff
+from hpcdist.util.host.allocator import return_freed_memory
 from hpcdist.util.watchdog import WATCHDOG
 
 QUIET = 5e-4  # seconds for which a working host neither reports progress nor polls for control messages

@@ -10,7 +10,7 @@ from hpcdist.controller.attach import STATUS, reach
 from hpcdist.controller.client import Client
 from hpcdist.errors import LaunchError
 from hpcdist.mpi.world import world
-from hpcdist.util.allocator import keep_freed_memory
+from hpcdist.util.host.allocator import keep_freed_memory
 from hpcdist.util.signals import ENDINGS, handled
 
 

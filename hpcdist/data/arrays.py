@@ -24,7 +24,7 @@ from hpcdist.data.files import below, raise_if_outage
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
 from hpcdist.data.source import ALL, Source, Stream, blocks_of
 from hpcdist.util import text_files
-from hpcdist.util.cgroups import available_memory
+from hpcdist.util.host.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.storage import is_file
 

@@ -16,8 +16,8 @@ from hpcdist.data.dataset import MAX_CLASSES, MAX_SAMPLE_SIZE, MAX_SAMPLES, Data
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION
 from hpcdist.data.reading_rules import CURRENT, RULE_SETS
 from hpcdist.data.source import ALL, Source, Stream, rows_per_block, split, standardised
-from hpcdist.data.table_options import DATE_ORDERS, MISSING_LABELS, SKIP, TableOptions
-from hpcdist.util.cgroups import available_memory
+from hpcdist.data.tables.table_options import DATE_ORDERS, MISSING_LABELS, SKIP, TableOptions
+from hpcdist.util.host.cgroups import available_memory
 from hpcdist.util.parameters import Listed, Parsed, options, reported
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.storage import exists, patiently

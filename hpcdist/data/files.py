@@ -102,7 +102,7 @@ class SourceFiles:
 
     def _reserve_descriptors(self, file: h5py.File) -> None:
         """Raise the limit on open files, because HDF5 keeps all sources open."""
-        from hpcdist.util.open_files import allow_open_files
+        from hpcdist.util.host.open_files import allow_open_files
 
         opened = [os.path.realpath(path) for path in Path("/proc/self/fd").glob("*")]
         needed = len(opened) + len({os.path.realpath(path) for path, _ in self._checked} - {*opened})

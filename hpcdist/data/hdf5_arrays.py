@@ -21,7 +21,7 @@ from hpcdist.data.files import SourceFiles, close_file, raise_if_outage
 from hpcdist.data.packing import Packing
 from hpcdist.data.reading_rules import FROM_HDF5, LEFT_PACKED, MARKED, UNPACKED, UNSIGNED
 from hpcdist.data.source import ALL, Source, blocks_of, rows_per_block
-from hpcdist.data.table_options import TableOptions
+from hpcdist.data.tables.table_options import TableOptions
 from hpcdist.util.text_files import printable, suggestion
 
 MOST_LISTED = 20

@@ -34,9 +34,9 @@ from hpcdist.data.dataset import (
 from hpcdist.data.encoding import Split
 from hpcdist.data.files import SourceFiles, close_file, is_hdf5, open_file
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
-from hpcdist.data.parquet_parts import parts_of
 from hpcdist.data.source import ALL, SEED, TEST, Source, Stream, blocks_of, joined, split, unsplit
-from hpcdist.data.table_options import TableOptions
+from hpcdist.data.tables.parquet_parts import parts_of
+from hpcdist.data.tables.table_options import TableOptions
 from hpcdist.util import text_files
 from hpcdist.util.atomic_files import replacing
 from hpcdist.util.caches import in_cache
@@ -128,9 +128,9 @@ def _read_one(path: Path, options: TableOptions, scratch: Path | None, test: flo
         return arrays.read_folder(path, options.task)
     if not is_table(path):
         return arrays.read_npz(path, options.task)
-    from hpcdist.data import tables  # imports pyarrow, which only tables need
+    from hpcdist.data.tables import samples  # imports pyarrow, which only tables need
 
-    return tables.read(path, options, scratch, test, seed)
+    return samples.read(path, options, scratch, test, seed)
 
 
 @retried

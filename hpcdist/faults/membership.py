@@ -21,7 +21,7 @@ from hpcdist.faults.quorum import Quorum, Rules
 from hpcdist.faults.quorum_server import AbortRound, DeathNotice, Heartbeat, QuorumServer, Receipt
 from hpcdist.faults.raft.messages import Message
 from hpcdist.launch import supervisor
-from hpcdist.util.interfaces import addresses, chosen_address, family_of
+from hpcdist.util.host.interfaces import addresses, chosen_address, family_of
 
 Address = tuple[str, int]
 MAX_DATAGRAM_BYTES = 1 << 16  # maximum datagram size in bytes

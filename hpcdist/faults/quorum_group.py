@@ -36,7 +36,7 @@ from hpcdist.mpi.collective_errors import on_root
 from hpcdist.mpi.failures import survives
 from hpcdist.transport.mpi import MpiTransport, transport_of
 from hpcdist.util import watchdog
-from hpcdist.util.placement import numbered
+from hpcdist.util.host.placement import numbered
 
 logger = logging.getLogger(__name__)
 

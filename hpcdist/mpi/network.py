@@ -22,9 +22,9 @@ from hpcdist.mpi.collective_errors import waiting_for_all
 from hpcdist.mpi.cvars import text_of
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.world import topology_of
-from hpcdist.util import interfaces
-from hpcdist.util.interfaces import Port, Readings, Traffic
-from hpcdist.util.placement import read_attribute
+from hpcdist.util.host import interfaces
+from hpcdist.util.host.interfaces import Port, Readings, Traffic
+from hpcdist.util.host.placement import read_attribute
 from hpcdist.util.sizes import abridged
 
 TCP = "TCP"
@@ -178,7 +178,7 @@ def probe(comm: MPI.Intracomm, nodes: Sequence[int]) -> set[str]:
         comm: A communicator without pending messages.
         nodes: The node of each rank. The k-th ranks of all nodes form a ring, because ranks may use different ports.
     """
-    from hpcdist.util.tcp_connections import received_bytes  # a job on one node does not need it
+    from hpcdist.util.host.tcp_connections import received_bytes  # a job on one node does not need it
 
     ring = _ring_of(comm.rank, nodes)
     if len(ring) == 1:
@@ -257,7 +257,7 @@ def _observe(parent: MPI.Intracomm, nodes: Sequence[int]) -> Network:
 
 def _report(addresses: set[str], requests: Sequence[str], before: Readings, virtual: bool) -> NodeReport:
     """Describe this node, given the results of `probe` and `requested_ports` on its ranks."""
-    from hpcdist.util.link_rate import interface_rates  # a job on one node does not need it
+    from hpcdist.util.host.link_rate import interface_rates  # a job on one node does not need it
 
     host = MPI.Get_processor_name()
     ports = interfaces.active_ports()

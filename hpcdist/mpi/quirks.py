@@ -10,7 +10,7 @@ from functools import cache
 from mpi4py import MPI
 
 from hpcdist.mpi.cvars import text_of, value_of
-from hpcdist.util.interfaces import matching
+from hpcdist.util.host.interfaces import matching
 
 # --- oversubscription ---
 
@@ -64,7 +64,7 @@ def own_limit() -> int:
 @cache
 def own_link_rate() -> float | None:
     """Return the rate in bytes/s of the fastest interface through which Open MPI's TCP sends, if it is known."""
-    from hpcdist.util.link_rate import interface_rates  # loads psutil
+    from hpcdist.util.host.link_rate import interface_rates  # loads psutil
 
     if included := text_of("btl_tcp_if_include"):
         names = matching(included.split(","))

@@ -9,7 +9,7 @@ from mpi4py import MPI
 from threadpoolctl import threadpool_info
 
 from hpcdist.mpi.world import node_of
-from hpcdist.util.placement import physical_cores
+from hpcdist.util.host.placement import physical_cores
 
 
 def threads_per_rank(comm: MPI.Intracomm) -> int:

@@ -30,8 +30,8 @@ from hpcdist.mpi.comm_cache import WORLD_RANKS, CommCache, world_ranks_of
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.util import watchdog
+from hpcdist.util.host.placement import numbered
 from hpcdist.util.import_hooks import after_import
-from hpcdist.util.placement import numbered
 from hpcdist.util.shutdown import finish_work
 
 logger = logging.getLogger(__name__)

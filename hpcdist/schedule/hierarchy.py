@@ -10,7 +10,7 @@ import numpy as np
 
 from hpcdist.schedule.ir import Ints
 from hpcdist.schedule.unbound import Node
-from hpcdist.util.placement import numbered
+from hpcdist.util.host.placement import numbered
 
 RADIX = 8  # the most members of a group, and so the most flags that a rank reads at one level
 

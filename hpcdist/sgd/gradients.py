@@ -219,7 +219,7 @@ class CompressedGradients(Gradients):
         partition: This rank's layers and buckets.
         local: The flat buffer for this rank's gradient.
         plans: How the buckets are reduced.
-        method: The result of `gradients.methods.method_of`.
+        method: The result of `reduction.methods.method_of`.
         watch: Is told when the reduction of a bucket starts and ends.
     """
 

@@ -24,7 +24,7 @@ from hpcdist.sweep.collectives import ALLREDUCE, PINGPONG
 from hpcdist.sweep.contents import Point
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.record import WHOLE, of_library
-from hpcdist.util.cgroups import allocatable_memory, available_memory
+from hpcdist.util.host.cgroups import allocatable_memory, available_memory
 from hpcdist.util.sizes import format_bytes, plural
 
 BUFFERS = 2  # source and target

@@ -18,7 +18,7 @@ from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.sgd.partition import Partition
 from hpcdist.train.settings.config import AUTO, Config
 from hpcdist.transport.mpi import transport_of
-from hpcdist.util.placement import racks_of
+from hpcdist.util.host.placement import racks_of
 
 
 @dataclass(frozen=True)

@@ -49,7 +49,7 @@ from hpcdist.data.scaling import Scaling
 from hpcdist.errors import AgreedError, SettingError
 from hpcdist.mpi.collective_errors import Failure, agree_on, on_all, on_root
 from hpcdist.train.settings.config import AUTO, MOE, Config, ConfigError, flag
-from hpcdist.util import interfaces
+from hpcdist.util.host import interfaces
 from hpcdist.util.lazy import LazyTable
 from hpcdist.util.storage import exists
 from hpcdist.util.text_files import printable
@@ -58,7 +58,7 @@ from hpcdist.util.user_code import load_seeded, names_code
 if TYPE_CHECKING:
     from hpcdist.data.encoding import Encoding
     from hpcdist.data.from_code import CodeDataset
-    from hpcdist.data.table_options import TableOptions
+    from hpcdist.data.tables.table_options import TableOptions
 
 logger = logging.getLogger(__name__)
 
@@ -415,7 +415,7 @@ def _file_for_evaluation(config: Config, stored: Mapping[str, Any]) -> Path:
 
 def _detection(config: Config, rules: ReadingRules) -> TableOptions:
     """Return the options with which a new run imports its data."""
-    from hpcdist.data.table_options import TableOptions
+    from hpcdist.data.tables.table_options import TableOptions
 
     options = TableOptions(task=None if config.task == AUTO else cast(Task, config.task), rules=rules)
     if not _is_table(config.data):
@@ -425,7 +425,7 @@ def _detection(config: Config, rules: ReadingRules) -> TableOptions:
 
 def _readings(stored: Mapping[str, Any], encoding: Encoding) -> tuple[TableOptions, list[TableOptions]]:
     """Return how a checkpoint's model needs another table to be read, and how its own table may have been read."""
-    from hpcdist.data.table_options import TableOptions
+    from hpcdist.data.tables.table_options import TableOptions
 
     rules = rules_of(stored)
     classes = stored["data"].get("classes")
@@ -484,7 +484,7 @@ def check_back_end_unused(back_end: str, paths: dict[str, Path]) -> None:
     Raises:
         ValueError: The interface does not exist, a path uses it, or the route to a file server is unknown.
     """
-    from hpcdist.util.mounts import mount_of
+    from hpcdist.util.host.mounts import mount_of
 
     if back_end not in (names := interfaces.names()):
         raise SettingError(f"--back-end: there is no interface {back_end}; choose from {', '.join(names)}")

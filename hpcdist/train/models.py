@@ -127,7 +127,7 @@ def _check_has_arrays(config: Config, data: Dataset) -> None:
 def _torch_model(
     config: Config, data: Dataset, make: Callable[[], Any], made: Any, micro_batch: int, placement: Placement
 ) -> Model:
-    from hpcdist.adapters.torch_loading import TrialError, load_model
+    from hpcdist.train.pytorch.torch_loading import TrialError, load_model
 
     needs_float32 = (flag(name) for name in ("codec", "preset", "precision") if Feature(name).is_used_by(config))
     cast = "" if config.cast else next(needs_float32, None)

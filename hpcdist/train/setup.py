@@ -30,7 +30,7 @@ from hpcdist.train.resuming.identity import Identity
 from hpcdist.train.resuming.situation import Candidate, Start
 from hpcdist.train.saving.state import model_metadata
 from hpcdist.train.settings.config import AUTO, BACKGROUND, Config, blaming, flag
-from hpcdist.util.cgroups import available_memory
+from hpcdist.util.host.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.storage import exists, is_dir, may_write
 from hpcdist.util.user_code import names_code

@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 from hpcdist.mpi.collective_errors import raise_together
 from hpcdist.transport import Library
 from hpcdist.util import watchdog
-from hpcdist.util.cgroups import quota
-from hpcdist.util.placement import Placement, placement
+from hpcdist.util.host.cgroups import quota
+from hpcdist.util.host.placement import Placement, placement
 
 AllGather = Callable[[Any], list[Any]]
 

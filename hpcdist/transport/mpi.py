@@ -26,9 +26,9 @@ from hpcdist.transport import Library, Request
 from hpcdist.transport.members import Members, is_oversubscribed
 from hpcdist.transport.mpi_requests import OpenSends, Receive, Send
 from hpcdist.util import watchdog
-from hpcdist.util.placement import Placement, numbered, placement, racks_of
+from hpcdist.util.host.placement import Placement, numbered, placement, racks_of
+from hpcdist.util.host.symbols import address_for
 from hpcdist.util.shutdown import restore_imports
-from hpcdist.util.symbols import address_for
 
 progress_mpi: Callable[[], object] = MPI.COMM_SELF.Iprobe  # drives MPI progress for pending messages
 

@@ -23,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.mpi.collective_errors import Failure
-from hpcdist.util.cgroups import available_memory
+from hpcdist.util.host.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
 RESERVE = 16 << 20  # bytes per rank that stay available for the MPI library's own shared memory

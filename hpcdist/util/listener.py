@@ -17,7 +17,7 @@ from contextlib import suppress
 from struct import Struct
 from typing import Any, NamedTuple
 
-from hpcdist.util.interfaces import addresses, chosen_address, tcp_server
+from hpcdist.util.host.interfaces import addresses, chosen_address, tcp_server
 
 LIMIT = 10.0  # default timeout in seconds for authentication and for a reply
 LONGEST = 1 << 20  # maximum size of a request or reply, in bytes

@@ -7,10 +7,10 @@ from support.train_folders import cache, shared
 from support.training import own_code, rows, summary, train
 
 from hpcdist import checkpoint
-from hpcdist.adapters.torch_model import TorchModel
 from hpcdist.errors import AgreedError
 from hpcdist.optim.layers import layers_of
 from hpcdist.train.evaluate import _evaluate
+from hpcdist.train.pytorch.torch_model import TorchModel
 from hpcdist.train.step.health import GradientProbe
 from hpcdist.util.user_code import load_seeded
 

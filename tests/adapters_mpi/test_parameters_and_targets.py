@@ -12,11 +12,11 @@ from support.training import own_code, rows, train
 from torch import nn
 from torch.nn import functional
 
-from hpcdist.adapters.losses import Criterion
-from hpcdist.adapters.targets import TargetError
-from hpcdist.adapters.torch_inputs import Call
-from hpcdist.adapters.torch_parameters import MemoryTies
 from hpcdist.errors import AgreedError
+from hpcdist.train.pytorch.losses import Criterion
+from hpcdist.train.pytorch.targets import TargetError
+from hpcdist.train.pytorch.torch_inputs import Call
+from hpcdist.train.pytorch.torch_parameters import MemoryTies
 
 __all__ = ["cache", "shared"]  # fixtures
 

@@ -15,7 +15,7 @@ import itertools, json
 from mpi4py import MPI
 from hpcdist.mpi.network import Observation
 from hpcdist.transport.mpi import transport_of
-from hpcdist.util import interfaces, tcp_connections
+from hpcdist.util.host import interfaces, tcp_connections
 
 readings = itertools.count(step=1 << 30)
 interfaces.Port.counts = lambda port: (next(readings),) * 2  # storage, another job or IPoIB

@@ -13,7 +13,7 @@ from hpcdist.device.cuda import CudaAccelerator
 from hpcdist.device.paths import AWARE, PEER, STAGED
 from hpcdist.train.output import gpu_paths
 from hpcdist.transport.mpi import transport_of
-from hpcdist.util.placement import OVERRIDE
+from hpcdist.util.host.placement import OVERRIDE
 
 pytestmark = [
     pytest.mark.mpi,

@@ -13,7 +13,7 @@ from hpcdist.collectives import call_info
 from hpcdist.device import paths
 from hpcdist.parallel.experts import Dispatcher
 from hpcdist.transport.mpi import transport_of
-from hpcdist.util.placement import OVERRIDE
+from hpcdist.util.host.placement import OVERRIDE
 
 __all__ = ["automatic_path"]  # fixtures
 

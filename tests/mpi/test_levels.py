@@ -11,7 +11,7 @@ from support.matrix import WHOLE
 import hpcdist
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.transport import mpi
-from hpcdist.util.placement import OVERRIDE
+from hpcdist.util.host.placement import OVERRIDE
 
 pytestmark = [pytest.mark.mpi(min_size=3), pytest.mark.compiled]
 

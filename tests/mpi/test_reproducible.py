@@ -15,7 +15,7 @@ import hpcdist
 from hpcdist.checkpoint import committed, inspect, read
 from hpcdist.errors import ArgumentError
 from hpcdist.train import run as life_cycle
-from hpcdist.util.placement import OVERRIDE
+from hpcdist.util.host.placement import OVERRIDE
 
 __all__ = ["cache"]  # fixtures
 

@@ -24,7 +24,7 @@ import pyarrow.parquet
 from hpcdist.data import importing
 from hpcdist.data.dataset import DataError
 from hpcdist.data.source import ALL, blocks_of
-from hpcdist.data.table_options import TableOptions
+from hpcdist.data.tables.table_options import TableOptions
 
 
 class Locale(NamedTuple):

@@ -33,7 +33,12 @@ ROOT = Path(__file__).parents[2]
 LIMIT = 900  # seconds for one run of pytest; a single test has 60
 
 # A suite is a number of ranks, or 0 for no launcher, and test files.
-UNIT = (0, "unit/kernels/test_engine.py", "unit/executor/test_interleavings.py", "unit/algorithms/test_multilevel.py")
+UNIT = (
+    0,
+    "unit/kernels/test_engine.py",
+    "unit/collectives/executor/test_interleavings.py",
+    "unit/algorithms/test_multilevel.py",
+)
 CALLS = (3, *(f"mpi/test_{name}.py" for name in ("blocking", "bounced", "plain_errors", "what_runs", "levels")))
 PLAN_TESTS = ("collectives", "shared", "shared_array_lifetime", "progress", "first_call", "large_messages")
 PLANS = (3, *(f"mpi/test_{name}.py" for name in PLAN_TESTS))

@@ -5,7 +5,7 @@ import pytest
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.util.placement import OVERRIDE, RACK
+from hpcdist.util.host.placement import OVERRIDE, RACK
 
 RANK, SIZE = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
 

@@ -13,7 +13,7 @@ UNUSED_FEATURES = (
         "collectives.nccl",
         "device.cuda",
         "data.importing",
-        "data.table_files",
+        "data.tables.table_files",
     ),
     *("data.workers", "data.from_code", "data.encoding", "models.convnet", "models.transformer", "algorithms.rails"),
     *("checkpoint.collective", "train.output.tensorboard", "optim.noise"),

@@ -70,6 +70,7 @@ NEED_MPI = (
     "controller.runs",
     "controller.start",
     "tools.doctor",
+    "train.pytorch",  # it needs torch
     "dropin",
     "collectives.executor.gpu.one_kernel",
     "collectives.executor.gpu.peer_memory",

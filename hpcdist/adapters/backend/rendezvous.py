@@ -22,7 +22,7 @@ from hpcdist.errors import LaunchError
 from hpcdist.launch.torch_variables import HOW_TO_LAUNCH
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.world import abort_on_error, check_launcher
-from hpcdist.util.interfaces import chosen_address, tcp_server
+from hpcdist.util.host.interfaces import chosen_address, tcp_server
 from hpcdist.util.listener import Listener, connect
 
 

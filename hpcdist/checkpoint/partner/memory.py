@@ -19,7 +19,7 @@ from hpcdist.checkpoint.layout import MANIFEST, Manifest, digest, directory_name
 from hpcdist.checkpoint.reader import DamagedCheckpoint
 from hpcdist.compat.formats import NewerFormatError
 from hpcdist.util.atomic_files import opened
-from hpcdist.util.cgroups import available_memory
+from hpcdist.util.host.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
 SHARED_MEMORY = Path("/dev/shm")

@@ -11,9 +11,10 @@ from hpcdist.launch.checks import check_timeout
 from hpcdist.launch.job import state as notes
 from hpcdist.launch.job.state import State
 from hpcdist.launch.job.steps import log
-from hpcdist.util import hostlist, locality
+from hpcdist.util import hostlist
+from hpcdist.util.host import locality
+from hpcdist.util.host.locality import PciDevice
 from hpcdist.util.launcher_variables import from_launcher, local_rank, local_size, world_rank
-from hpcdist.util.locality import PciDevice
 
 NEAREST = "nearest"  # the GPU and the NICs next to the rank's cores
 BY_RANK = "by-rank"  # the GPU, and the entry of NICS, with the rank's local number

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import click
 
+from hpcdist.util.host.placement import physical_cores
 from hpcdist.util.launcher_variables import BatchJob, gpu_count
-from hpcdist.util.placement import physical_cores
 
 
 class Shape(NamedTuple):

@@ -18,7 +18,7 @@ import click
 
 from hpcdist.launch.restarts.agent import DISMISSAL, INTERVAL, Request, Status
 from hpcdist.launch.restarts.places import Place
-from hpcdist.util.open_files import allow_open_files
+from hpcdist.util.host.open_files import allow_open_files
 
 RETRY = 3.0  # seconds between the end of a host's agent and the start of another; each further end doubles them
 MAX_STARTING = 32  # agents that have not answered yet; centres forbid hundreds of calls of srun at once

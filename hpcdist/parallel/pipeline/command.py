@@ -15,7 +15,7 @@ from hpcdist.parallel.pipeline import limits
 from hpcdist.parallel.pipeline.order import Cell, Order, count_passes, format_cell, read
 from hpcdist.parallel.pipeline.schedules import NAMES, make, passes_of
 from hpcdist.parallel.pipeline.simulation import Costs, simulate
-from hpcdist.util.cgroups import require_memory
+from hpcdist.util.host.cgroups import require_memory
 from hpcdist.util.lazy_group import CONTEXT
 from hpcdist.util.parameters import options, reported
 from hpcdist.util.sampling import digits

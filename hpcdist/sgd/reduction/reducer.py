@@ -57,7 +57,7 @@ class Reducer:
             reduce-scattered, and `start_allgather` all-gathers the updated parameters.
         watch: Called as `watch(plan, finished)` when a bucket starts and completes, possibly from another thread.
         comms: A communicator for each bucket, to use instead of `comm`.
-        method: Factory for the bucket reducers; see `gradients.methods`. Sharded mode supports only the default.
+        method: Factory for the bucket reducers; see `methods`. Sharded mode supports only the default.
         calls: An object with `plan_bucket` and `allreduce`, if `comm` only stands in for an MPI communicator.
 
     Attributes:

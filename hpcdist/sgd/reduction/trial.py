@@ -28,7 +28,7 @@ class Trial:
 
     Args:
         comm: The ranks to reduce over.
-        codec: Compression method (see `gradients.methods`), or "" for none.
+        codec: Compression method (see `methods`), or "" for none.
         nbytes: Size of the gradient in bytes.
     """
 

@@ -14,8 +14,8 @@ from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.mpi.quirks import yields_when_idle
 from hpcdist.tools.doctor.finding import FAIL, OK, WARN, Finding, listing
 from hpcdist.tools.doctor.job import Job
-from hpcdist.util.cgroups import quota
-from hpcdist.util.placement import physical_cores
+from hpcdist.util.host.cgroups import quota
+from hpcdist.util.host.placement import physical_cores
 from hpcdist.util.sizes import plural
 
 

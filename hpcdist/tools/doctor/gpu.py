@@ -16,7 +16,8 @@ from hpcdist.mpi.library import libraries
 from hpcdist.tools.doctor import aware
 from hpcdist.tools.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing
 from hpcdist.tools.doctor.job import Job, RankPlacement
-from hpcdist.util import launcher_variables, locality
+from hpcdist.util import launcher_variables
+from hpcdist.util.host import locality
 from hpcdist.util.sizes import plural
 
 # Allocator settings (variable -> regex) that select memory pools which CUDA IPC cannot share.

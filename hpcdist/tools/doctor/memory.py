@@ -11,8 +11,8 @@ from pathlib import Path
 from hpcdist.launch import shm_cleanup
 from hpcdist.tools.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing
 from hpcdist.tools.doctor.job import Job
-from hpcdist.util.cgroups import available_memory
-from hpcdist.util.interfaces import active_ports
+from hpcdist.util.host.cgroups import available_memory
+from hpcdist.util.host.interfaces import active_ports
 from hpcdist.util.sizes import format_bytes, plural
 
 SHM = Path("/dev/shm")

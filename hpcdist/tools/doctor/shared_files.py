@@ -19,7 +19,7 @@ from hpcdist.checkpoint import fence
 from hpcdist.tools.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing
 from hpcdist.tools.doctor.job import Job
 from hpcdist.util.atomic_files import opened
-from hpcdist.util.mounts import Mount
+from hpcdist.util.host.mounts import Mount
 
 VERSIONS = 40
 PAUSE = 0.01  # seconds between two renames

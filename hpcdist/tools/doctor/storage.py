@@ -17,9 +17,9 @@ from hpcdist.mpi.collective_errors import format_rank_messages
 from hpcdist.tools.doctor import shared_files
 from hpcdist.tools.doctor.finding import FAIL, OK, SKIP, WARN, Finding, listing
 from hpcdist.tools.doctor.job import Job
-from hpcdist.util import interfaces
 from hpcdist.util.atomic_files import fsync
-from hpcdist.util.mounts import Mount, mount_of
+from hpcdist.util.host import interfaces
+from hpcdist.util.host.mounts import Mount, mount_of
 from hpcdist.util.sizes import format_bytes, plural
 
 PATIENCE = 5.0  # seconds to wait for a file written on one host to become visible on the others

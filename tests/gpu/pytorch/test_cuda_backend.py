@@ -15,7 +15,7 @@ from hpcdist.adapters.compression import CompressionState
 from hpcdist.collectives import call_info, nccl
 from hpcdist.errors import AgreedError
 from hpcdist.transport.mpi import transport_of
-from hpcdist.util.placement import OVERRIDE
+from hpcdist.util.host.placement import OVERRIDE
 
 __all__ = ["automatic_path"]  # fixtures
 

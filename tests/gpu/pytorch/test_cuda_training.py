@@ -18,14 +18,14 @@ from support.pipelined import CODE
 from support.training import close, losses, own_code, train
 from torch_gpus import SIZE, WORLD, slow, torch, values
 
-from hpcdist.adapters.losses import Criterion
-from hpcdist.adapters.torch_gpu import Uploader
-from hpcdist.adapters.torch_model import TorchModel
 from hpcdist.checkpoint import committed, inspect
 from hpcdist.collectives import nccl
 from hpcdist.errors import AgreedError
 from hpcdist.sgd.reduction.bucket_reducers import BucketReducer
 from hpcdist.train import evaluate
+from hpcdist.train.pytorch.losses import Criterion
+from hpcdist.train.pytorch.torch_gpu import Uploader
+from hpcdist.train.pytorch.torch_model import TorchModel
 from hpcdist.train.step.trainer import Trainer
 
 __all__ = ["automatic_path"]  # fixtures

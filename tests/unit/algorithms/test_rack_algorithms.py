@@ -15,7 +15,7 @@ from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.signature import Signature
 from hpcdist.schedule.verify import check_rank_views, verify
 from hpcdist.simulate import cost
-from hpcdist.util.placement import numbered
+from hpcdist.util.host.placement import numbered
 
 MIB = 1 << 20
 COLLECTIVES = "allreduce", "reduce_scatter", "allgather"

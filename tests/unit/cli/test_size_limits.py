@@ -9,7 +9,7 @@ from hpcdist import algorithms
 from hpcdist.algorithms import limits
 from hpcdist.cli.main import main
 from hpcdist.simulate import cost
-from hpcdist.util import cgroups
+from hpcdist.util.host import cgroups
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ import numpy as np
 
 from hpcdist.data import importing
 from hpcdist.data.source import ALL, blocks_of
-from hpcdist.data.table_options import TableOptions
+from hpcdist.data.tables.table_options import TableOptions
 
 NAMES = ["a", "b", "size", "town", "when", "cost", "note", "x", "y", "id", "user_id", "label", "class", "target", ""]
 CELLS = {

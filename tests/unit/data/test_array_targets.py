@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from hpcdist.data import command, dataset, importing, source
 from hpcdist.data.dataset import SPLITS, DataError, Dataset
-from hpcdist.data.table_options import TableOptions
+from hpcdist.data.tables.table_options import TableOptions
 
 X = np.random.default_rng(0).random((10, 2, 3)) * 3
 READ_AS = {"f2": "f4", "f4": "f4", ">f8": "f8", "g": "f8", "c8": "c8", "c16": "c16", "u1": "u1", "i8": "i8", "?": "?"}

@@ -14,7 +14,7 @@ from hpcdist.data.dataset import DataError
 from hpcdist.data.encoding import Encoding
 from hpcdist.data.reading_rules import CURRENT, RELEASE_0_5
 from hpcdist.data.source import ALL, blocks_of
-from hpcdist.data.table_options import TableOptions
+from hpcdist.data.tables.table_options import TableOptions
 
 
 @pytest.fixture(autouse=True)

@@ -13,8 +13,9 @@ from hpcdist.launch.job.command_line import command_line
 from hpcdist.launch.job.launchers import Library
 from hpcdist.launch.job.request import Request
 from hpcdist.launch.job.shape import on_first_nodes, shape_of, warnings_about
-from hpcdist.util import launcher_variables, locality
-from hpcdist.util.locality import PciDevice
+from hpcdist.util import launcher_variables
+from hpcdist.util.host import locality
+from hpcdist.util.host.locality import PciDevice
 
 ROOT = Path(__file__).parents[3]
 

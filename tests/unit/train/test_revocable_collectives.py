@@ -5,7 +5,7 @@ from pathlib import Path
 
 import hpcdist
 
-MEASUREMENTS = ("bench/", "sweep/", "gradients/trial.py")  # these never run under `--survive`
+MEASUREMENTS = ("tools/bench/", "sweep/", "sgd/reduction/trial.py")  # these never run under `--survive`
 
 
 def test_training_and_checkpoints_make_no_reductions_of_objects():

@@ -7,8 +7,9 @@ from contextlib import ExitStack
 import psutil
 import pytest
 
-from hpcdist.util import interfaces, listener
+from hpcdist.util import listener
 from hpcdist.util.caches import cached_file
+from hpcdist.util.host import interfaces
 from hpcdist.util.listener import NONCE, Listener, ask, write
 
 SECRET = b"secret"

@@ -21,7 +21,7 @@ from hpcdist.tools.bench.harness.draft import Draft
 from hpcdist.tools.bench.harness.launch import LocalMachine
 from hpcdist.tools.bench.harness.peers import NAMES, Peer
 from hpcdist.tools.bench.harness.processes import temporary_folder
-from hpcdist.util.cgroups import available_memory
+from hpcdist.util.host.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
 PART = "node"

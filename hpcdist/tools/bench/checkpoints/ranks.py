@@ -26,7 +26,7 @@ from hpcdist.tools.bench.checkpoints.ways import SaveMethod, Times, Torch, ways,
 from hpcdist.tools.bench.harness import rank_results
 from hpcdist.tools.bench.harness.rank_results import ResultCollector
 from hpcdist.tools.bench.harness.sampling import rounds, slowest, until
-from hpcdist.util.mounts import mount_of
+from hpcdist.util.host.mounts import mount_of
 from hpcdist.util.sampling import Spread
 
 KEPT = (SHARDS, TORCH, RAW)  # methods whose last checkpoint is kept for the restore measurements

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint.incremental import HEAD
 from hpcdist.tools.bench.checkpoints.report import BACKGROUND, TORCH_ASYNC
-from hpcdist.util.cgroups import available_memory
+from hpcdist.util.host.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
 MEMORY = Path("/dev/shm")  # memory-backed file system

@@ -20,7 +20,7 @@ from hpcdist.tools.bench.harness import rank_results
 from hpcdist.tools.bench.harness.rank_results import ResultCollector
 from hpcdist.tools.bench.harness.sampling import slowest
 from hpcdist.tools.bench.networks.report import ALONE, APART, KINDS, TOGETHER, NetworkResult, Part
-from hpcdist.util import interfaces
+from hpcdist.util.host import interfaces
 from hpcdist.util.sampling import Spread, order
 
 PERIOD = 50  # consecutive steps per case, and the checkpoint interval

@@ -9,10 +9,11 @@ import sys
 from collections import namedtuple
 from pathlib import Path
 
-import hpcdist
 import numpy as np
-from hpcdist.checkpoint import Store
 from mpi4py import MPI
+
+import hpcdist
+from hpcdist.checkpoint import Store
 
 SAVED = 7
 KINDS = {

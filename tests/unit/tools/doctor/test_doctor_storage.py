@@ -9,8 +9,8 @@ import pytest
 
 from hpcdist.tools.doctor import shared_files, storage
 from hpcdist.tools.doctor.finding import FAIL, OK, SKIP, WARN
-from hpcdist.util import mounts
-from hpcdist.util.mounts import Mount
+from hpcdist.util.host import mounts
+from hpcdist.util.host.mounts import Mount
 
 EXT4 = Mount("ext4", "/")
 

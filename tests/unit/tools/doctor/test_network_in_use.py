@@ -11,7 +11,7 @@ from support.rdma_ports import INFINIBAND, add_port, write_files
 from hpcdist.mpi.network import PROBE_NBYTES, Network, NodeReport, carriers, combine, count_ports
 from hpcdist.tools.doctor import network as doctor
 from hpcdist.tools.doctor import start
-from hpcdist.util import interfaces
+from hpcdist.util.host import interfaces
 
 ROCE = INFINIBAND | {"link_layer": "Ethernet", "rate": "25 Gb/sec (1X EDR)"}
 

@@ -6,8 +6,8 @@ import psutil
 import pytest
 
 from hpcdist.tools.doctor.storage import judge_routes
-from hpcdist.util import interfaces
-from hpcdist.util.mounts import mount_of
+from hpcdist.util.host import interfaces
+from hpcdist.util.host.mounts import mount_of
 
 
 @pytest.mark.parametrize(

@@ -21,8 +21,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
-from hpcdist.adapters.torch_parameters import memory_format_of
 from hpcdist.models.layers import NameCallback
+from hpcdist.train.pytorch.torch_parameters import memory_format_of
 from hpcdist.util.sizes import abridged
 from hpcdist.util.user_code import seed_generators
 

@@ -19,10 +19,6 @@ from torch import Tensor, nn
 from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_only, tree_map_with_path
 
 from hpcdist.adapters.arrays import as_complex, as_real, to_array, to_tensor
-from hpcdist.adapters.losses import Criterion, Number, Result, output_of, predictions_in
-from hpcdist.adapters.torch_inputs import Call
-from hpcdist.adapters.torch_parameters import ParameterCheck, memory_format_of
-from hpcdist.adapters.torch_trial import Findings, parts_of, uncompiled
 from hpcdist.adapters.torch_watching import BufferPlaces, GradientHooks, graph_of, has_checkpoint, unfrozen
 from hpcdist.data.dataset import Samples
 from hpcdist.device import accelerator_of
@@ -32,10 +28,14 @@ from hpcdist.device.kinds import Device
 from hpcdist.errors import SettingError
 from hpcdist.models.layers import Arrays, Intermediates, Layer, NameCallback, SavedActivations
 from hpcdist.models.model import Model, Tally, ignore_name, views
+from hpcdist.train.pytorch.losses import Criterion, Number, Result, output_of, predictions_in
+from hpcdist.train.pytorch.torch_inputs import Call
+from hpcdist.train.pytorch.torch_parameters import ParameterCheck, memory_format_of
+from hpcdist.train.pytorch.torch_trial import Findings, parts_of, uncompiled
 
 if TYPE_CHECKING:
-    from hpcdist.adapters.torch_gpu import Uploader
-    from hpcdist.adapters.torch_overlap import WeightGate
+    from hpcdist.train.pytorch.torch_gpu import Uploader
+    from hpcdist.train.pytorch.torch_overlap import WeightGate
 
 NO_SAMPLES = np.empty(0, np.float32)  # passes through a pipeline in place of an empty batch, which many modules refuse
 UNGATED = nullcontext()
@@ -243,7 +243,7 @@ class TorchModel(Model):
 
     def overlap_gather(self, obstacle: str) -> None:
         """Let training passes wait for each weight at its first use, unless `find_obstacle` has found an `obstacle`."""
-        from hpcdist.adapters.torch_overlap import WeightGate
+        from hpcdist.train.pytorch.torch_overlap import WeightGate
 
         self._gate = WeightGate(self._whole.trained, obstacle, self.parameter_check.warnings)
         self.reads_all_first = bool(obstacle)

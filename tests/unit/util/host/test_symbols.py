@@ -8,7 +8,7 @@ import pytest
 
 PROGRAM = """
 import ctypes, sys
-from hpcdist.util.symbols import address_for
+from hpcdist.util.host.symbols import address_for
 for path in sys.argv[2:]:
     ctypes.CDLL(path, ctypes.RTLD_LOCAL if path == sys.argv[1] else ctypes.RTLD_GLOBAL)
 assert address_for(sys.argv[1], "missing") is None

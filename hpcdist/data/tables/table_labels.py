@@ -12,7 +12,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.data import labels
-from hpcdist.data.cells import (
+from hpcdist.data.dataset import DataError
+from hpcdist.data.labels import CLASSIFICATION, REGRESSION
+from hpcdist.data.reading_rules import ReadingRules
+from hpcdist.data.source import Spool, Stream
+from hpcdist.data.tables.cells import (
     BOOLEANS,
     POINT,
     bare_number,
@@ -22,14 +26,10 @@ from hpcdist.data.cells import (
     lacks_number,
     without_unit,
 )
-from hpcdist.data.dataset import DataError
-from hpcdist.data.labels import CLASSIFICATION, REGRESSION
-from hpcdist.data.reading_rules import ReadingRules
-from hpcdist.data.source import Spool, Stream
-from hpcdist.data.table_columns import FLOAT32_OVERFLOW, check_finite, kind_of, numbers_in
-from hpcdist.data.table_files import Block
-from hpcdist.data.table_layout import TableLayout, are_prices
-from hpcdist.data.table_options import CLASS, REFUSE, TableOptions
+from hpcdist.data.tables.table_columns import FLOAT32_OVERFLOW, check_finite, kind_of, numbers_in
+from hpcdist.data.tables.table_files import Block
+from hpcdist.data.tables.table_layout import TableLayout, are_prices
+from hpcdist.data.tables.table_options import CLASS, REFUSE, TableOptions
 
 MAX_LABELS = 1_000_000  # different classes in a table
 MANY_INTEGERS = 200  # different labels in the first rows from which a column is read as numbers, not as texts

@@ -17,7 +17,7 @@ from hpcdist.adapters.arrays import to_tensor
 from hpcdist.data.collating import LABELS, MASK, TOKENS, Collated
 
 if TYPE_CHECKING:
-    from hpcdist.adapters.torch_gpu import GpuBatch, Uploader
+    from hpcdist.train.pytorch.torch_gpu import GpuBatch, Uploader
 
 LABEL_KEYS = (LABELS, "label")
 OTHER_TARGET_KEYS = ("target", "targets", "y")  # a module that takes one of these gets it as an input too

@@ -12,17 +12,17 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from hpcdist.adapters.losses import Criterion
-from hpcdist.adapters.targets import TargetError
-from hpcdist.adapters.torch_inputs import Feeder
-from hpcdist.adapters.torch_model import TorchModel
-from hpcdist.adapters.torch_parameters import USE_DDP, MemoryTies
-from hpcdist.adapters.torch_trial import SAMPLES, Findings, Trial, parts_of, uncompiled
 from hpcdist.data.dataset import Dataset
 from hpcdist.models.model import Placement
+from hpcdist.train.pytorch.losses import Criterion
+from hpcdist.train.pytorch.targets import TargetError
+from hpcdist.train.pytorch.torch_inputs import Feeder
+from hpcdist.train.pytorch.torch_model import TorchModel
+from hpcdist.train.pytorch.torch_parameters import USE_DDP, MemoryTies
+from hpcdist.train.pytorch.torch_trial import SAMPLES, Findings, Trial, parts_of, uncompiled
 
 if TYPE_CHECKING:
-    from hpcdist.adapters.torch_gpu import Uploader
+    from hpcdist.train.pytorch.torch_gpu import Uploader
 
 FULL_PRECISION = {torch.float32, torch.float64}
 HALF_PRECISION = {torch.float16, torch.bfloat16}
@@ -64,7 +64,7 @@ def load_model(
     device = torch.device("cpu")
     uploader = None
     if placement.on_gpu:
-        from hpcdist.adapters.torch_gpu import Uploader, share_current_gpu
+        from hpcdist.train.pytorch.torch_gpu import Uploader, share_current_gpu
 
         device = share_current_gpu()
         uploader = Uploader(device)
@@ -118,7 +118,7 @@ def load_model(
 
 def _obstacle_to_overlap(module: nn.Module, feeder: Feeder, data: Dataset, samples: int) -> str:
     """Try a module in training mode with weights that arrive late; see `find_obstacle`."""
-    from hpcdist.adapters.torch_overlap import COMPILED, find_obstacle
+    from hpcdist.train.pytorch.torch_overlap import COMPILED, find_obstacle
 
     def forward() -> object:
         call = feeder(*data.read("train", np.arange(min(samples, data.sizes["train"]))))
@@ -149,7 +149,7 @@ def _on_trial(module: nn.Module, device: torch.device, is_whole: bool) -> Iterat
         elif is_whole:
             yield module.to(device)
         else:
-            from hpcdist.adapters.torch_gpu import visiting
+            from hpcdist.train.pytorch.torch_gpu import visiting
 
             with visiting(parts_of(module), device):
                 yield module

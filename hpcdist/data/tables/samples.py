@@ -18,16 +18,16 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.data.cells import bare_number
 from hpcdist.data.dataset import DataError
 from hpcdist.data.encoding import OTHER, Column, Encoding, Kind, Label, Split
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION
 from hpcdist.data.source import ALL, SEED, TEST, Source, Spool, Stream, blocks_of, rows_per_block, tested_rows
-from hpcdist.data.table_columns import ColumnReader, WrongDateOrder, check_finite, kind_of, statistics
-from hpcdist.data.table_files import ParquetTable, TextTable, open_table
-from hpcdist.data.table_labels import LabelReader
-from hpcdist.data.table_layout import TableLayout
-from hpcdist.data.table_options import TableOptions
+from hpcdist.data.tables.cells import bare_number
+from hpcdist.data.tables.table_columns import ColumnReader, WrongDateOrder, check_finite, kind_of, statistics
+from hpcdist.data.tables.table_files import ParquetTable, TextTable, open_table
+from hpcdist.data.tables.table_labels import LabelReader
+from hpcdist.data.tables.table_layout import TableLayout
+from hpcdist.data.tables.table_options import TableOptions
 
 T = TypeVar("T")
 

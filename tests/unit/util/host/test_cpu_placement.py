@@ -2,7 +2,7 @@
 
 import pytest
 
-from hpcdist.util.placement import (
+from hpcdist.util.host.placement import (
     OVERRIDE,
     RACK,
     UNKNOWN,

@@ -17,11 +17,12 @@ import pyarrow.parquet
 import pytest
 from support.commands import cli_output
 
-from hpcdist.data import dialects, importing, source, table_columns, table_files
+from hpcdist.data import importing, source
 from hpcdist.data.command import data
 from hpcdist.data.encoding import Encoding
 from hpcdist.data.source import ALL, blocks_of
-from hpcdist.data.table_options import TableOptions
+from hpcdist.data.tables import dialects, table_columns, table_files
+from hpcdist.data.tables.table_options import TableOptions
 
 N = 50
 TESTED = np.isin(np.arange(N), np.random.default_rng(1).permutation(N)[:10])

@@ -9,10 +9,11 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
-from hpcdist.data import dialects, importing, table_files
+from hpcdist.data import importing
 from hpcdist.data.command import data
 from hpcdist.data.source import ALL, blocks_of
-from hpcdist.data.table_options import TableOptions
+from hpcdist.data.tables import dialects, table_files
+from hpcdist.data.tables.table_options import TableOptions
 
 BODY = ["5.1,3.5,0", "4.9,3,0", "4.7,3.2,0", "7,3.2,1", "6.4,3.1,1", "6.9,2.8,1"]
 X = np.array([row.split(",")[:2] for row in BODY], np.float32)

@@ -11,9 +11,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from hpcdist.data.cells import is_amount, is_missing, is_number
 from hpcdist.data.dataset import DataError
-from hpcdist.data.table_options import TableOptions
+from hpcdist.data.tables.cells import is_amount, is_missing, is_number
+from hpcdist.data.tables.table_options import TableOptions
 from hpcdist.util import text_files
 
 SAMPLE_LINES, SAMPLE_CHARACTERS = 1000, 2 << 20  # the start of the file, from which everything is detected

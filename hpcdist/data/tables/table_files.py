@@ -18,15 +18,15 @@ import pyarrow.compute as pc
 import pyarrow.csv
 from numpy.typing import NDArray
 
-from hpcdist.data import dialects, table_layout
-from hpcdist.data.cells import NO_NUMBER, POINT, is_number, may_have_thousands_point, unit_of, without_unit
 from hpcdist.data.dataset import DataError
-from hpcdist.data.dialects import Row
 from hpcdist.data.encoding import Column, Label, Unit, unit_factor
 from hpcdist.data.files import raise_if_outage
-from hpcdist.data.parquet_parts import partition_of, parts_of
-from hpcdist.data.table_layout import TOTAL, TableLayout
-from hpcdist.data.table_options import TableOptions
+from hpcdist.data.tables import dialects, table_layout
+from hpcdist.data.tables.cells import NO_NUMBER, POINT, is_number, may_have_thousands_point, unit_of, without_unit
+from hpcdist.data.tables.dialects import Row
+from hpcdist.data.tables.parquet_parts import partition_of, parts_of
+from hpcdist.data.tables.table_layout import TOTAL, TableLayout
+from hpcdist.data.tables.table_options import TableOptions
 from hpcdist.util.storage import is_dir
 
 CHARACTERS = 4 << 20  # of a text table that are parsed at a time

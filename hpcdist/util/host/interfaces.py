@@ -16,7 +16,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcdist.util.placement import SYSFS, read_attribute
+from hpcdist.util.host.placement import SYSFS, read_attribute
 
 INTERFACE = "HPCDIST_INTERFACE"
 WORDS = 4  # InfiniBand data counters count 4-byte words

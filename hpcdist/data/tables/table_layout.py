@@ -9,8 +9,12 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise, takewhile
 from pathlib import Path
 
-from hpcdist.data import dates, labels
-from hpcdist.data.cells import (
+from hpcdist.data import labels
+from hpcdist.data.dataset import DataError
+from hpcdist.data.encoding import Column, Encoding, Label, Unit
+from hpcdist.data.reading_rules import CURRENT, ReadingRules
+from hpcdist.data.tables import dates
+from hpcdist.data.tables.cells import (
     CURRENCY,
     ERRORS,
     LOSS,
@@ -24,11 +28,8 @@ from hpcdist.data.cells import (
     lacks_number,
     without_unit,
 )
-from hpcdist.data.dataset import DataError
-from hpcdist.data.dialects import Row, usual_width
-from hpcdist.data.encoding import Column, Encoding, Label, Unit
-from hpcdist.data.reading_rules import CURRENT, ReadingRules
-from hpcdist.data.table_options import TableOptions
+from hpcdist.data.tables.dialects import Row, usual_width
+from hpcdist.data.tables.table_options import TableOptions
 from hpcdist.util.text_files import printable, suggestion
 
 LABEL_NAME = re.compile(r"(class|target)?[ _]?(labels?|class|target|outcome|category|y)", re.IGNORECASE)

@@ -6,7 +6,7 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpcdist.util.interfaces import server_of
+from hpcdist.util.host.interfaces import server_of
 
 LOCK_OPTIONS = ("flock", "noflock", "localflock", "nolock", "local_lock")  # Lustre and NFS mount options
 

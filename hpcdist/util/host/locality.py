@@ -8,8 +8,8 @@ from operator import eq
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcdist.util import interfaces
-from hpcdist.util.placement import SYSFS, cpus_in, read_attribute
+from hpcdist.util.host import interfaces
+from hpcdist.util.host.placement import SYSFS, cpus_in, read_attribute
 
 
 class PciDevice(NamedTuple):

@@ -17,16 +17,16 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.dropout import _DropoutNd
 from torch.utils._pytree import tree_leaves
 
-from hpcdist.adapters.losses import BUILT_IN, Criterion, Result, output_of
-from hpcdist.adapters.targets import BINARY, OWN_LOSS, TargetError, class_axes, is_integer, require_probabilities
-from hpcdist.adapters.torch_inputs import Conversion, Feeder
-from hpcdist.adapters.torch_parameters import USE_DDP
 from hpcdist.data.dataset import Dataset
+from hpcdist.train.pytorch.losses import BUILT_IN, Criterion, Result, output_of
+from hpcdist.train.pytorch.targets import BINARY, OWN_LOSS, TargetError, class_axes, is_integer, require_probabilities
+from hpcdist.train.pytorch.torch_inputs import Conversion, Feeder
+from hpcdist.train.pytorch.torch_parameters import USE_DDP
 from hpcdist.util.sizes import abridged
 from hpcdist.util.user_code import seed_generators
 
 if TYPE_CHECKING:
-    from hpcdist.adapters.torch_gpu import Uploader
+    from hpcdist.train.pytorch.torch_gpu import Uploader
 
 SAMPLES = 4
 TOLERANCE = 1e-3  # relative difference between losses that is not rounding

@@ -15,8 +15,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from hpcdist.data import dates, labels
-from hpcdist.data.cells import (
+from hpcdist.data import labels
+from hpcdist.data.dataset import DataError
+from hpcdist.data.encoding import BEFORE_2000, DAY, OTHER, PERIODS, Column, Kind
+from hpcdist.data.reading_rules import ReadingRules
+from hpcdist.data.tables import dates
+from hpcdist.data.tables.cells import (
     ERRORS,
     LOSS,
     MISSING_SPELLINGS,
@@ -28,13 +32,10 @@ from hpcdist.data.cells import (
     is_number,
     lacks_number,
 )
-from hpcdist.data.dataset import DataError
-from hpcdist.data.dialects import SAMPLE_LINES
-from hpcdist.data.encoding import BEFORE_2000, DAY, OTHER, PERIODS, Column, Kind
-from hpcdist.data.reading_rules import ReadingRules
-from hpcdist.data.table_files import Block
-from hpcdist.data.table_layout import TableLayout, is_mostly_distinct
-from hpcdist.data.table_options import DAY_FIRST, TableOptions
+from hpcdist.data.tables.dialects import SAMPLE_LINES
+from hpcdist.data.tables.table_files import Block
+from hpcdist.data.tables.table_layout import TableLayout, is_mostly_distinct
+from hpcdist.data.tables.table_options import DAY_FIRST, TableOptions
 
 MAX_CATEGORIES = 64  # features per text column
 MAX_TEXTS, MAX_TEXT_BYTES = 20_000, 2 << 20  # of the different texts that are counted per column

@@ -3,8 +3,8 @@
 import psutil
 import pytest
 
-from hpcdist.util import cgroups
-from hpcdist.util.cgroups import available_memory, quota
+from hpcdist.util.host import cgroups
+from hpcdist.util.host.cgroups import available_memory, quota
 
 GIB = 1 << 30
 FREE = 64 * GIB

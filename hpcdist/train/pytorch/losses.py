@@ -22,7 +22,8 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
 from hpcdist.adapters.arrays import as_real, to_tensor
-from hpcdist.adapters.targets import (
+from hpcdist.data.collating import IGNORED, LABELS, MASK, TOKENS
+from hpcdist.train.pytorch.targets import (
     BINARY,
     ONE_CLASS,
     OWN_LOSS,
@@ -33,8 +34,7 @@ from hpcdist.adapters.targets import (
     require_classes,
     require_probabilities,
 )
-from hpcdist.adapters.torch_inputs import Call
-from hpcdist.data.collating import IGNORED, LABELS, MASK, TOKENS
+from hpcdist.train.pytorch.torch_inputs import Call
 from hpcdist.util.user_code import load_seeded, names_code
 
 CLASS_LOSSES = (functional.cross_entropy, functional.nll_loss)

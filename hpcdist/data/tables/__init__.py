@@ -1,0 +1,1 @@
+"""The import of CSV-like tables and Parquet files. Start reading at `samples`."""

@@ -1,0 +1,1 @@
+"""Probes of this host: its cores, memory, network interfaces, mounts and loaded libraries."""
