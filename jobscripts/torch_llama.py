@@ -24,7 +24,8 @@ class Block(nn.ModuleDict):
         """Return the next hidden states, and the mask."""
         hidden, mask = pair
         positions = torch.arange(hidden.shape[1], device=hidden.device)[None]
-        is_visible = (positions <= positions.T) & mask[:, None, None, :]
+        # Padding on the left must see itself: a position that sees nothing would attend to all, even later ones.
+        is_visible = ((positions < positions.T) & mask[:, None, None, :]) | (positions == positions.T)
         bias = hidden.new_zeros(is_visible.shape).masked_fill_(~is_visible, torch.finfo(hidden.dtype).min)
         return self.layer(hidden, attention_mask=bias, position_embeddings=self.rotary(hidden, positions)), mask
 
@@ -38,11 +39,14 @@ class Head(nn.ModuleDict):
 
 
 def as_sequential(llama):
-    """Return a module with the parameters of a LlamaForCausalLM. A tied embedding stays tied."""
+    """Return a module with the parameters of a LlamaForCausalLM. A tied embedding stays tied.
+
+    To use an export in Transformers, load it into `as_sequential(llama)`, and call `llama.save_pretrained`.
+    """
     body = llama.model
     blocks = [Block({"layer": layer, "rotary": body.rotary_emb}) for layer in body.layers]
     head = Head({"norm": body.norm, "output": llama.lm_head})
-    return nn.Sequential(Embed({"table": body.embed_tokens}), *blocks, head)
+    return nn.Sequential(Embed({"table": body.embed_tokens}), *blocks, head).train()
 
 
 def llama():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from copy import deepcopy
 from typing import Any
 
 import torch
@@ -56,7 +57,18 @@ class ShardedExperts(nn.Module):
                 if hasattr(parameter, WHOLE_SHAPE):
                     raise ArgumentError(f"expert {number} shares {name} with another; apply shared layers outside")
                 setattr(parameter, WHOLE_SHAPE, tuple(parameter.shape))
-                parameter.data = parameter.data.contiguous() if number in self.mine else parameter.new_empty(0)
+                # Scripts choose the parameter groups by `ndim`, and those must be the same on all ranks.
+                empty = parameter.new_empty((0, *parameter.shape[1:]))
+                parameter.data = parameter.data.contiguous() if number in self.mine else empty
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> ShardedExperts:
+        """Return a copy, such as an EMA, on the same communicator. PyTorch's own would drop the parameters' marks."""
+        copied = memo[id(self)] = object.__new__(type(self))
+        memo.update({id(shared): shared for shared in (self._comm, self._dispatchers)})
+        copied.__setstate__(deepcopy(vars(self), memo))
+        for original, parameter in zip(self.parameters(), copied.parameters(), strict=True):
+            setattr(parameter, WHOLE_SHAPE, getattr(original, WHOLE_SHAPE))
+        return copied
 
     def forward(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
         """Return the weighted sum of each token's experts.
@@ -126,16 +138,21 @@ def exclude_from_ddp(model: nn.Module) -> nn.Module:
     return model
 
 
-def clip_grad_norm_(parameters: Iterable[Tensor], max_norm: float, comm: MPI.Intracomm | None = None) -> float:
-    """Clip gradients by the norm of the whole model, and return it. Collective."""
+def clip_grad_norm_(
+    parameters: Iterable[Tensor], max_norm: float, norm_type: float = 2.0, *, comm: MPI.Intracomm | None = None
+) -> Tensor:
+    """Clip gradients by the norm of the whole model, and return that norm, as PyTorch's function does. Collective."""
     comm = comm or MPI.COMM_WORLD
+    norm_type = float(norm_type)
     gradients = {parameter: parameter.grad for parameter in parameters if parameter.grad is not None}
-    counted = (
-        gradient for parameter, gradient in gradients.items() if comm.rank == 0 or hasattr(parameter, WHOLE_SHAPE)
-    )
-    squares = float(sum(gradient.float().square().sum() for gradient in counted))
-    norm: float = sum(comm.allgather(squares)) ** 0.5
+    norms = [
+        torch.linalg.vector_norm(gradient.float(), norm_type)
+        for parameter, gradient in gradients.items()
+        if gradient.numel() and (comm.rank == 0 or hasattr(parameter, WHOLE_SHAPE))
+    ]
+    own = float(torch.linalg.vector_norm(torch.stack(norms), norm_type)) if norms else 0.0
+    norm = torch.linalg.vector_norm(torch.tensor(comm.allgather(own)), norm_type)
     if norm > max_norm:
         for gradient in gradients.values():
-            gradient.mul_(max_norm / norm)
+            gradient.mul_(max_norm / float(norm))
     return norm

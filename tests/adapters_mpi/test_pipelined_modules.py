@@ -1,6 +1,9 @@
 """`hpcdist train --pp` with modules that pass tuples or have frozen stages: it follows one process, and resumes."""
 
+import runpy
+
 import pytest
+import torch
 from mpi4py import MPI
 from support.pages import ROOT
 from support.pipelined import CODE
@@ -52,3 +55,15 @@ def test_the_recipe_follows_the_uncut_llama_on_padded_text(shared, schedule):
     settings = SHORT | {"data": f"{recipe}:data", "loss": "next_token", "steps": 12}
     cut = train(shared / "cut", model=f"{recipe}:model", pp=SIZE, schedule=schedule, **settings)
     assert close(cut, alone(shared, model=f"{recipe}:llama", **settings), 1e-5)
+
+
+@pytest.mark.soak
+def test_the_recipe_hides_later_tokens_from_padding_on_the_left():
+    pytest.importorskip("transformers")
+    recipe = runpy.run_path(str(ROOT / "jobscripts/torch_llama.py"))
+    llama = recipe["llama"]()
+    batch = {"input_ids": torch.tensor([[0, 0, 5, 6, 7], [0, 0, 5, 6, 8]]), "attention_mask": torch.ones(2, 5)}
+    batch["attention_mask"][:, :2] = 0
+    logits = recipe["as_sequential"](llama)(batch)
+    torch.testing.assert_close(logits[0, :4], logits[1, :4])
+    torch.testing.assert_close(logits[:, 2:], llama(**batch).logits[:, 2:])

@@ -6,6 +6,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from click.testing import CliRunner
+from mpi4py import MPI
 from support.mixture import loss_of, mixture
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -54,7 +55,7 @@ def train(comm, group, folder, epochs, clip=clip_grad_norm_):
         for _, step in run.enumerate(range(3 * epoch, 3 * epoch + 3)):
             loss_of(ddp, step, comm.rank, comm.size).backward()
             if step % 2:
-                clip(ddp.parameters(), 0.5, comm)
+                clip(ddp.parameters(), 0.5, comm=comm)
                 optimizer.step()
                 optimizer.zero_grad()
     return model
@@ -90,8 +91,56 @@ def test_a_run_resumes_on_half_of_the_ranks_and_back_and_exports_the_plain_model
 def test_only_pytorchs_clipping_gets_a_warning(shared_folder, caplog):
     train(COMM, None, shared_folder / "right", 1)
     assert "warning" not in caplog.text
-    train(COMM, None, shared_folder / "wrong", 1, lambda weights, most, _: nn.utils.clip_grad_norm_(weights, most))
+    train(COMM, None, shared_folder / "wrong", 1, lambda weights, most, comm: nn.utils.clip_grad_norm_(weights, most))
     assert ("have drifted apart" in caplog.text) == (RANK == 0)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_decay_groups_and_an_average_of_the_weights_resume_on_one_rank(shared_folder):
+    def start(comm):
+        model = mixture(comm)
+        loss_of(model, 0).backward()
+        average = torch.optim.swa_utils.AveragedModel(model)
+        groups = [
+            {"params": [each for each in model.parameters() if each.dim() >= 2]},
+            {"params": [each for each in model.parameters() if each.dim() < 2], "weight_decay": 0},
+        ]
+        optimizer = torch.optim.AdamW(groups)
+        return (
+            hpcdist.Run(shared_folder, comm=comm, model=model, average=average, optimizer=optimizer),
+            model,
+            average,
+            optimizer,
+        )
+
+    run, model, average, optimizer = start(COMM)
+    for _ in run.enumerate(range(2)):
+        optimizer.step()
+        average.update_parameters(model)
+    loss = loss_of(average, 1)
+    COMM.Barrier()
+    if RANK == 0:
+        _, _, whole, _ = start(MPI.COMM_SELF)
+        assert_own_are_close(average.parameters(), whole.parameters(), 0)
+        torch.testing.assert_close(loss_of(whole, 1), loss)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_an_optimizer_with_only_the_ranks_own_experts_is_refused(shared_folder):
+    model = mixture(COMM)
+    optimizer = torch.optim.AdamW(each for each in model.parameters() if each.numel())
+    with pytest.raises(hpcdist.ArgumentError, match="give it the empty parameters too"):
+        hpcdist.Run(shared_folder, model=model, optimizer=optimizer)
+
+
+@pytest.mark.parametrize("norm_type", [1, 2.0, "inf"])
+def test_clipping_returns_pytorchs_norm(norm_type):
+    model, whole = mixture(COMM), mixture(None)
+    for each in (model, whole):
+        loss_of(each, 0).backward()
+    norm = clip_grad_norm_(model.parameters(), 0.01, norm_type=norm_type)
+    torch.testing.assert_close(norm, nn.utils.clip_grad_norm_(whole.parameters(), 0.01, norm_type))
+    assert_own_are_close(*([each.grad for each in net.parameters()] for net in (model, whole)))
 
 
 def test_experts_that_cannot_be_sharded_are_refused():

@@ -18,6 +18,7 @@ from support.training import draw_nothing
 from hpcdist.checkpoint import committed
 from hpcdist.errors import AgreedError
 from hpcdist.train import run as life_cycle
+from hpcdist.train.asynchronous.passes import Passes
 from hpcdist.train.asynchrony.presets import PRESETS
 from hpcdist.train.method import Outcome
 from hpcdist.transport.messenger import MpiMessenger
@@ -78,6 +79,21 @@ def test_stopped_run_resumes_and_replays_from_the_start(shared: Path, monkeypatc
     assert train(shared / "run", resume="auto").completed
     train(shared / "again", replay=str(shared / "run/decisions.jsonl"))
     assert digest(shared / "again") == digest(shared / "run")
+
+
+@pytest.mark.parametrize("preset", ["synchronous", "diloco"])
+def test_a_resumed_run_continues_the_sample_order(shared: Path, monkeypatch, preset: str) -> None:
+    trained, run = [], Passes.run
+
+    def record_and_run(passes, worker, step, *arguments):
+        trained.extend(passes.samples.of(worker, step).tolist())
+        return run(passes, worker, step, *arguments)
+
+    monkeypatch.setattr(Passes, "run", record_and_run)
+    train(shared / "run", preset=preset, steps=12)
+    train(shared / "run", steps=36, resume="auto")
+    everything = COMM.allreduce(trained)
+    assert len(set(everything)) == len(everything) == 36 * 32
 
 
 def test_resume_skips_a_damaged_checkpoint(shared: Path) -> None:

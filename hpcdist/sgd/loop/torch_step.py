@@ -61,6 +61,19 @@ class StepState(Part):
         }
         self.updates = 0
         self.model = "model" if "model" in self._modules else next(iter(self._modules), None)
+        self._check_experts()
+
+    def _check_experts(self) -> None:
+        """Refuse an optimizer with only this rank's experts, whose state dict would have other keys on each rank."""
+        for name, optimizer in self.optimizers.items():
+            optimized = set(parameters_of(optimizer)) if isinstance(optimizer, torch.optim.Optimizer) else set()
+            for part in self._modules.values():
+                experts = [
+                    each for each in part.given.parameters() if hasattr(each, WHOLE_SHAPE) and each.requires_grad
+                ]
+                own = {each for each in experts if each.numel()}
+                if own and len(own) < len(experts) and optimized.intersection(experts) == own:
+                    raise ValueError(f"{name} has only this rank's experts; give it the empty parameters too")
 
     def watch(self) -> Callable[[], None]:
         """Follow the steps of all optimizers, until the returned function is called."""

@@ -161,15 +161,25 @@ class Asynchronous:
         transport_of(comm)  # lets the watchdog ask other ranks which one is causing a stall
         self._messenger = MpiMessenger(comm)
         send = self._messenger.send
+        starts = self._starts(roles)
         factory = RoleFactory(
-            roles, state.config, state.model, state.data, self._initial, send, self._record, self._delays, state.missed
+            roles,
+            state.config,
+            state.model,
+            state.data,
+            self._initial,
+            send,
+            self._record,
+            self._delays,
+            state.missed,
+            starts,
         )
 
         def make_role() -> Server | WorkerPool:
             if comm.rank >= roles.servers:
                 return factory.workers(comm.rank, self._device, self._loader)
             if comm.rank == 0:
-                state.decisions.append(json.dumps(self._head(roles)) + "\n")
+                state.decisions.append(json.dumps(self._head(roles, starts)) + "\n")
                 self._reporter = open_reporter()
                 self._recorder = RunRecorder(state, self._reporter, len(factory.parts))
             return factory.server(comm.rank, self._recorder or RemoteRecorder(send), state.arrays, state.merges)
@@ -178,7 +188,19 @@ class Asynchronous:
         if comm.rank:
             state.arrays = {}
 
-    def _head(self, roles: RoleAssignment) -> dict[str, object]:
+    def _starts(self, roles: RoleAssignment) -> dict[int, int]:
+        """Return where this launch continues the sample order; see `ResumedSamples`."""
+        config = self.state.config
+        if self._record:
+            return self._record.starts
+        if not roles.first or config.legacy_arithmetic:
+            return {}
+        steps = self.state.completed_steps
+        if config.waits.clients:  # begin with a new round
+            steps += -steps % config.waits.steps
+        return {roles.first: steps}
+
+    def _head(self, roles: RoleAssignment, starts: dict[int, int]) -> dict[str, object]:
         """Return the line of the decision log with which a launch begins."""
         state = self.state
         return {
@@ -189,6 +211,7 @@ class Asynchronous:
             "data": state.data.digest,
             "reading_rules": state.data.rules.number,
             "ranks": self._record.ranks if self._record else roles.ranks,
+            "starts": starts,
         }
 
     def run(self) -> Outcome:

@@ -30,7 +30,13 @@ from hpcdist.train.asynchrony.local_steps import Delays
 from hpcdist.train.asynchrony.log import DecisionLog, Replay
 from hpcdist.train.asynchrony.messages import Buffers
 from hpcdist.train.asynchrony.presets import GRADIENTS
-from hpcdist.train.asynchrony.samples import FederatedSamples, GlobalBatchSamples, Samples, dirichlet_partition
+from hpcdist.train.asynchrony.samples import (
+    FederatedSamples,
+    GlobalBatchSamples,
+    ResumedSamples,
+    Samples,
+    dirichlet_partition,
+)
 from hpcdist.train.asynchrony.server import Recorder, Send, Server
 from hpcdist.train.asynchrony.shard import KNOWN, PARAMETERS, Shard
 from hpcdist.train.asynchrony.worker import Worker
@@ -131,6 +137,7 @@ class RoleFactory:
         record: For `--replay`, the log of which updates an earlier run merged, and in which order. Otherwise None.
         delays: Artificial worker delays, used by benchmarks and tests.
         missed: For each layer that was frozen at first, the servers' steps without it.
+        starts: See `ResumedSamples`.
     """
 
     roles: RoleAssignment
@@ -142,6 +149,7 @@ class RoleFactory:
     record: DecisionLog | None = None
     delays: Delays = field(default_factory=Delays)
     missed: Mapping[str, int] = field(default_factory=dict)
+    starts: Mapping[int, int] = field(default_factory=dict)
 
     @property
     def parts(self) -> list[slice]:
@@ -236,7 +244,8 @@ class RoleFactory:
         """Create the pool of workers that `rank` hosts. By default they use the CPU, and read their own samples."""
         owners = [(ends, number % self.roles.servers) for number, ends in enumerate(self.parts)]
         config = self.config
-        passes = Passes(config, self.model, device or Host(), loader or Prefetcher(self.data), self._samples())
+        samples = ResumedSamples(self._samples(), self.starts)
+        passes = Passes(config, self.model, device or Host(), loader or Prefetcher(self.data), samples)
         steps = partial(GuardedSteps, self.data, self.send) if catches_errors(config, self.model) else WorkerSteps
 
         def make(number: int) -> Worker:

@@ -58,6 +58,7 @@ class DecisionLog:
         versions: Worker -> step -> partition -> version that the worker applied before that step.
         last: Worker -> its step count at the last update that a server received.
         ranks: Worker -> its rank.
+        starts: See `ResumedSamples`. The launches of 0.6.0 and earlier have none, and shuffled the data anew.
         digest: Digest of the final parameters, or "" if the log does not end with one.
     """
 
@@ -72,6 +73,7 @@ class DecisionLog:
         self.versions: dict[int, dict[int, dict[int, int]]] = {}
         self.last: dict[int, int] = {}
         self.ranks: dict[int, int] = {}
+        self.starts: dict[int, int] = {}
         self.digest = ""
         for line in found:
             self._take(line)
@@ -80,6 +82,7 @@ class DecisionLog:
         self.digest = line.get("digest", "")
         if "ranks" in line:
             self.ranks |= {int(worker): rank for worker, rank in line["ranks"].items()}
+        self.starts |= {int(worker): step for worker, step in line.get("starts", {}).items()}
         if "merged" in line:
             merged = {(worker, number): weight for worker, number, weight in line["merged"]}
             answered = tuple((worker, number) for worker, number in line["answered"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Protocol
@@ -75,6 +76,24 @@ class FederatedSamples:
         client = int(permutation(len(self.owned), self.seed, number, 1)[worker % self.workers])
         mine, size = self.owned[client], share(self.batch, self.workers, worker)
         return mine[permutation(len(mine), self.seed, number, 2, client)[place * size : (place + 1) * size]]
+
+
+@dataclass(frozen=True)
+class ResumedSamples:
+    """Lets the workers of a resumed run continue the sample order, although they count their steps from 0.
+
+    Attributes:
+        samples: The assignment of an uninterrupted run.
+        starts: For the first worker of each resumed launch, the step of that assignment at which the launch begins.
+    """
+
+    samples: Samples
+    starts: Mapping[int, int]
+
+    def of(self, worker: int, step: int) -> Indices:
+        """Return the sample indices of a worker's batch at a local step."""
+        first = max((number for number in self.starts if number <= worker), default=0)
+        return self.samples.of(worker - first, step + self.starts.get(first, 0))
 
 
 def share(batch: int, workers: int, worker: int) -> int:

@@ -9,11 +9,10 @@ import sys
 from collections import namedtuple
 from pathlib import Path
 
-import numpy as np
-from mpi4py import MPI
-
 import hpcdist
+import numpy as np
 from hpcdist.checkpoint import Store
+from mpi4py import MPI
 
 SAVED = 7
 KINDS = {

@@ -26,10 +26,9 @@ def normalized():
 
 
 def loop(steps):
-    from mpi4py import MPI
-
     import hpcdist
     from hpcdist.checkpoint import Store
+    from mpi4py import MPI
 
     comm = MPI.COMM_WORLD
     weights = {"w": np.ones((6, 6), np.float32)}

@@ -7,11 +7,10 @@ import shutil
 import sys
 from pathlib import Path
 
-import numpy as np
-from mpi4py import MPI
-
 import hpcdist
+import numpy as np
 from hpcdist.checkpoint import Store
+from mpi4py import MPI
 
 SAVED = 7
 KINDS = {

@@ -6,12 +6,11 @@
 import sys
 from pathlib import Path
 
-import numpy as np
-from mpi4py import MPI
-
 import hpcdist.checkpoint
+import numpy as np
 from hpcdist import Layout
 from hpcdist.checkpoint import Sharded, Store
+from mpi4py import MPI
 
 comm = MPI.COMM_WORLD
 ARRAYS = {  # rows, dtype, and the first row of each saving rank
