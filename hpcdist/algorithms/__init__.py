@@ -114,7 +114,7 @@ def allreduce(
         raise ValueError(f"an all-reduce needs at least 1 rank, not {size}.")
     if _custom.is_custom(name):
         return _custom.make(name, size, topology)
-    return _table.parse(name).allreduce(_table.Ranks(size, topology, racks))
+    return _table.parse(_table.canonical_name(name)).allreduce(_table.Ranks(size, topology, racks))
 
 
 def check(name: str) -> str:
@@ -125,7 +125,7 @@ def check(name: str) -> str:
     """
     if _custom.is_custom(name):
         _custom.function_of(_custom.without_digest(name))
-    elif _table.parse(name).family.name != SPARING:  # its slow ranks need a larger job
+    elif _table.parse(_table.canonical_name(name)).family.name != SPARING:  # its slow ranks need a larger job
         allreduce(name, 1)
     return name
 
@@ -227,6 +227,7 @@ def for_collective(
     Raises:
         ValueError: If the collective has no such algorithm for `size` ranks.
     """
+    name = _table.canonical_name(name)
     if is_reproducible(name):
         return _reproducible.build(collective, name, size, topology, root)
     if collective in ("reduce_scatter", "allgather"):

@@ -164,6 +164,12 @@ def names(trait: Trait) -> tuple[str, ...]:
     return tuple(name for name, family in FAMILIES.items() if trait in family.traits)
 
 
+def canonical_name(name: str) -> str:
+    """Return the name of a built-in algorithm with underscores in place of hyphens, and any other name as it is."""
+    underscored = name.replace("-", "_")
+    return name if family_of(underscored) is OTHER else underscored
+
+
 def family_of(name: object) -> Family:
     """Return the built-in family of an algorithm's name, or `OTHER`. The answer is the same in every process."""
     text = name if isinstance(name, str) else ""

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+import sys
+import time
+from typing import Any
 
 import click
 
 from hpcdist._version import __version__
 from hpcdist.compat.deprecation import show_deprecations
-from hpcdist.util.launcher_variables import is_shell_without_pmi
+from hpcdist.util.launcher_variables import is_shell_without_pmi, world_rank
 from hpcdist.util.lazy_group import LazyGroup
 
 # topic -> subcommand -> (location of its click command, summary that `--help` can print without importing MPI)
@@ -79,9 +82,40 @@ TOPICS = {
 }
 START_MPI = ("train", "evaluate", "sweep", "doctor")  # Open MPI 4 aborts them in a step without PMIx
 SUBCOMMANDS = {name: entry for subcommands in TOPICS.values() for name, entry in subcommands.items()}
+PATIENCE = 5.0  # seconds for which a rank leaves a usage error to rank 0
 
 
-@click.group(cls=LazyGroup, subcommands=SUBCOMMANDS, topics=TOPICS)
+class Main(LazyGroup):
+    """The command of a process, which may be one of many ranks with the same command line."""
+
+    _is_process = False
+
+    def __call__(self, *arguments: Any, **given: Any) -> Any:
+        """Run as the entry point. Click's test runner calls `main` instead."""
+        self._is_process = True
+        return super().__call__(*arguments, **given)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the subcommand. If all ranks make the same usage error, only rank 0 prints it."""
+        try:
+            return super().invoke(ctx)
+        except click.UsageError as error:
+            if self._is_process and world_rank(os.environ) and ctx.invoked_subcommand in (*START_MPI, None):
+                _leave_to_rank_0(error)
+            raise
+
+
+def _leave_to_rank_0(error: click.UsageError) -> None:
+    """Exit without a message, unless there is reason to think that rank 0 does not have this error."""
+    if "mpi4py.MPI" not in sys.modules:  # otherwise the exit waits for rank 0
+        time.sleep(PATIENCE)  # a launcher may kill rank 0 as soon as any rank fails
+        is_about_a_file = isinstance(getattr(getattr(error, "param", None), "type", None), click.Path)
+        if is_about_a_file or "OMPI_COMM_WORLD_RANK" in os.environ:  # that launcher would have ended the job by now
+            return
+    sys.exit(error.exit_code)
+
+
+@click.group(cls=Main, subcommands=SUBCOMMANDS, topics=TOPICS)
 @click.version_option(__version__, prog_name="hpcdist")
 def main() -> None:
     """Ring, halving-doubling and binary-blocks all-reduce on CPUs and GPUs, and data-parallel training with them.

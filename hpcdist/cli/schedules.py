@@ -19,6 +19,7 @@ from hpcdist.algorithms import custom, limits
 from hpcdist.algorithms.limits import MAX_INTERLEAVED_RANKS
 from hpcdist.algorithms.mistakes import verify_guarded
 from hpcdist.algorithms.reproducible import REPRODUCIBLE, VARIANTS
+from hpcdist.algorithms.table import canonical_name
 from hpcdist.collectives.executor.host.interleavings import MESSAGES, check_host_programs, check_program
 from hpcdist.collectives.tuning.auto import ENVIRONMENT, choose_by_cost_model, load_selection
 from hpcdist.collectives.tuning.choice import Source
@@ -109,7 +110,7 @@ _nodes = click.option("--topology", help="The node of each rank, such as 0,0,1,1
 
 
 @click.command()
-@click.argument("algorithm")
+@click.argument("algorithm", type=canonical_name)
 @_ranks
 @_per_node
 @_nodes
@@ -185,7 +186,7 @@ def _show_traffic(schedule: Schedule, nodes: tuple[int, ...] | None, figure: Pat
 
 
 @click.command("verify")
-@click.argument("names", nargs=-1, metavar="[ALGORITHM]...")
+@click.argument("names", nargs=-1, type=canonical_name, metavar="[ALGORITHM]...")
 @click.option("-n", "--ranks", default="1-33", help="Numbers of ranks to verify, such as 6 or 1-33,600.")
 @_per_node
 @reported()
@@ -266,7 +267,7 @@ def _sizes(text: str) -> list[int]:
 
 
 @click.command()
-@click.argument("names", nargs=-1, metavar="[ALGORITHM]...")
+@click.argument("names", nargs=-1, type=canonical_name, metavar="[ALGORITHM]...")
 @_ranks
 @click.option("--nbytes", type=BYTES, default="64MiB", help="Buffer size, such as 64MiB.")
 @_per_node

@@ -11,7 +11,7 @@ import gc
 import math
 import operator
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 import numpy as np
 from mpi4py import MPI
@@ -33,6 +33,8 @@ from hpcdist.util.sizes import format_bytes
 
 if TYPE_CHECKING:
     from hpcdist.collectives.plan import Plan
+
+Buffer = TypeVar("Buffer")
 
 Counts = Sequence[int] | None
 
@@ -193,6 +195,16 @@ def _shape_and_dtype(shape: Any, dtype: Any) -> tuple[tuple[int, ...], np.dtype,
 
 
 # --- blocking calls ---
+
+
+@overload
+def allreduce(
+    comm: MPI.Intracomm, buffer: Buffer, op: str | MPI.Op = ..., algorithm: str | Schedule = ..., *, out: None = ...
+) -> Buffer: ...
+@overload
+def allreduce(
+    comm: MPI.Intracomm, buffer: Any, op: str | MPI.Op = ..., algorithm: str | Schedule = ..., *, out: Buffer
+) -> Buffer: ...
 
 
 @with_shortcut(WHOLE)

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from hpcdist import algorithms
-from hpcdist.algorithms.table import Trait, family_of, has_trait
+from hpcdist.algorithms.table import Trait, canonical_name, family_of, has_trait
 from hpcdist.collectives.executor.averaged import accumulator_format
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.device import accelerator_of, problem_with
@@ -101,7 +101,7 @@ def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -
         count = -1
         dtype = type(buffer).__name__
     memory = device.kind if device else HOST
-    return Signature(call, count, dtype, str(op), str(algorithm), memory=memory, **more)
+    return Signature(call, count, dtype, str(op), canonical_name(str(algorithm)), memory=memory, **more)
 
 
 def schedule_of(

@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from hpcdist.launch import foreground, standard_input, torch_variables
-from hpcdist.launch.launcher import environment, find, launch, own_memory
+from hpcdist.launch.launcher import RANKS, environment, find, launch, own_memory, with_interpreter
 from hpcdist.launch.restarts.options import restart_options, settings_from
 from hpcdist.util.job_record import own_job
 from hpcdist.util.launcher_variables import is_interactive_step, rank_variable, variables_of_step
@@ -22,7 +22,9 @@ from hpcdist.util.launcher_variables import is_interactive_step, rank_variable, 
 
 # Arguments after COMMAND belong to it, with or without a `--` before it.
 @click.command(context_settings={"allow_interspersed_args": False})
-@click.option("-n", "ranks", type=click.IntRange(min=1), required=True, help="Number of ranks to start.")
+@RANKS
+# Users of mpirun and torchrun type these, and this command always behaves as they ask.
+@click.option("--oversubscribe", "--allow-run-as-root", "--standalone", is_flag=True, hidden=True, expose_value=False)
 @click.option(
     "--mpirun",
     metavar="PATH",
@@ -63,6 +65,7 @@ def run(
     """
     _leave_interactive_step()
     _warn_if_dropin_is_ignored()
+    command = with_interpreter(command, sys.executable)
     if more["restarts"] is not None:
         if survive or dry_run or stdin:
             raise click.UsageError("--restarts cannot be combined with --survive, --dry-run or --stdin")

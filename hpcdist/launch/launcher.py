@@ -31,6 +31,13 @@ KIND = {"Open MPI": "pmix", "Intel MPI": "hydra", "MPICH": "hydra"}
 
 ASK_LIBRARY = "import mpi4py; mpi4py.rc.initialize = False; from mpi4py import MPI; print(MPI.Get_library_version())"
 
+RANKS = click.option(
+    *("-n", "-np", "--np", "--nproc-per-node", "ranks"),
+    type=click.IntRange(min=1),
+    required=True,
+    help="Number of ranks to start.",
+)
+
 
 @dataclass(frozen=True)
 class Launcher:
@@ -70,6 +77,13 @@ def launch(
         options, variables = ["-disable-auto-cleanup", *options], variables | supervisor.death_counter()
         command = [sys.executable, supervisor.__file__, *command]
     return [launcher.path, *options, "-n", str(ranks), *command], variables
+
+
+def with_interpreter(command: tuple[str, ...], python: str) -> tuple[str, ...]:
+    """Put `python` before a command that begins with a Python script that is not executable, as torchrun does."""
+    program = command[0] if command else ""
+    is_script = program.endswith(".py") and os.path.isfile(program) and not os.access(program, os.X_OK)
+    return (python, *command) if is_script and not shutil.which(program) else command
 
 
 def _open_mpi(oversubscribed: bool, root: bool) -> tuple[list[str], dict[str, str]]:

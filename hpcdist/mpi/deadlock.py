@@ -79,6 +79,8 @@ def _entry_of(innermost: FrameType | None) -> str:
             is_wrapper = function and "<locals>" in frame.f_code.co_qualname
             function = function if is_wrapper else frame.f_code.co_qualname
         elif not path.startswith(STANDARD_LIBRARY):
+            if function == "complete":  # the public function of a blocking call is in C, and has no frame
+                function = "a collective call"
             return function and f"{function} ({path}, line {line})"
     return function
 

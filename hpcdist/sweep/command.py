@@ -11,11 +11,13 @@ import click
 from click.core import ParameterSource
 
 from hpcdist.algorithms import check, names_code
+from hpcdist.algorithms.table import canonical_name
 from hpcdist.device import Accelerator, kinds
 from hpcdist.device.host import CPU, Host
 from hpcdist.device.paths import AUTO, SELECTABLE_PATHS, current_name
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, OF_NCCL, PINGPONG, has_algorithm
+from hpcdist.util.grouped_help import GroupedCommand
 from hpcdist.util.parameters import Listed, reported
 from hpcdist.util.sizes import BYTES, parse_bytes
 
@@ -25,6 +27,24 @@ if TYPE_CHECKING:
 FILE = click.Path(dir_okay=False, path_type=Path)
 ALL = "all"
 STUDY_DEFAULTS = {"min_bytes": 4, "max_bytes": 256 << 20, "step_factor": 4, "warmup": 1}
+COMMON = "min_bytes max_bytes step_factor algorithms dtype collective device figure json csv tune study"
+TOPICS = {
+    "What to measure": (
+        "collective algorithms min_bytes max_bytes step_factor dtype op segment_bytes device path library "
+        "library_algorithms study nodes"
+    ),
+    "Measurement": "timing time_limit samples iterations warmup repeat check seed",
+    "Output": "format json csv figure ratios tune explain",
+}
+DETAILS = """\
+A data path of device buffers that the MPI library or the machine does not support is skipped with a note.
+
+The exit code is 1 if any element is wrong, 130 after Ctrl-C, and 138 after SIGUSR1. Completed sizes are kept.
+
+The launcher may interfere: on Ctrl-C, Open MPI's mpirun kills the ranks, drops their last output and returns its own
+exit code. The files then contain all completed sizes, and the JSON file has "interrupted": true if rank 0 had time to
+write it.
+"""
 
 
 def _one_of(what: str, names: Collection[str], renamed: Callable[[str], str] = str) -> Listed:
@@ -55,7 +75,7 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     return value
 
 
-@click.command()
+@click.command(cls=GroupedCommand, common=COMMON, topics=TOPICS, epilog=DETAILS)
 @click.option(
     "--collective",
     type=_one_of("collective", (*COLLECTIVES, ALL)),
@@ -66,7 +86,8 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
 )
 @click.option(
     "--algorithms",
-    type=Listed("names", str),
+    "--algorithm",
+    type=Listed("names", canonical_name),
     metavar="LIST",
     help="Comma-separated algorithms to measure, such as ring,hierarchical:tree+ring.  [default: all applicable]",
 )
@@ -210,30 +231,17 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     help="Comma-separated node counts of --study.  [default: up to 8, then 12, 16, 24, 32, 48, ..., and all]",
 )
 @click.option(
-    "--explain", is_flag=True, help='Print the all-reduce algorithm that "auto" selects at each size, and why.'
+    "--explain",
+    is_flag=True,
+    help='Print the predicted times, and the all-reduce algorithm that "auto" selects at each size, and why.',
 )
 def sweep(**options: Any) -> None:
     """Check and time every algorithm of a collective (by default all-reduce), and compare with the MPI library.
 
-    Run the command on all ranks:
-
-        hpcdist run -n 4 -- hpcdist sweep --max-bytes 1MiB --json sweep.json
-
-    A scaling study shows which algorithm wins at which size and node count:
-
-        srun --nodes=12 hpcdist sweep --study results
-
-    Device buffers can be measured on several data paths. A path that the MPI library or the machine does not support
-    is skipped with a note:
-
-        hpcdist run -n 4 -- hpcdist sweep --device cuda --path staged,aware,peer
-
-    The exit code is 1 if any element is wrong, 130 after Ctrl-C, and 138 after SIGUSR1. Completed sizes are kept.
-
-    The launcher may interfere: on Ctrl-C, Open MPI's mpirun kills the ranks, drops their last output and returns its
-    own exit code. The files then contain all completed sizes, and the JSON file has "interrupted": true if rank 0 had
-    time to write it.
-    """
+    \b
+      hpcdist run -n 4 -- hpcdist sweep --max-bytes 1MiB --figure sweep.png
+      srun --nodes=12 hpcdist sweep --study results
+    """  # noqa: D301 - click reads \b
     if options["study"]:
         source_of = click.get_current_context().get_parameter_source
         unset = {name: value for name, value in STUDY_DEFAULTS.items() if source_of(name) is ParameterSource.DEFAULT}

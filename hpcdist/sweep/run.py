@@ -48,6 +48,7 @@ CONTENDER_FACTOR = 1.3  # with --tune, cases within this factor of the fastest t
 EXTRA_SAMPLES_FACTOR = 3  # the extra samples, as a multiple of the regular number
 LONG_CALL = 0.1  # seconds; calls that take longer than this and than --time-limit get no extra samples
 REDRAW = 15.0  # the least seconds between two versions of the figures
+LIVE_AFTER = 30.0  # seconds after which a sweep also prints each result as it is measured
 DRAWING_SHARE = 0.1  # the most of its time that a sweep spends on figures that it will replace
 
 
@@ -67,6 +68,9 @@ class Sweep:
         self.comm, self.accelerator = comm, accelerator
         self._on_save = on_save
         self._next_drawing = monotonic() + REDRAW
+        self._written: set[Path] = set()
+        self._live_from = monotonic() + LIVE_AFTER
+        self._live_lines: list[str] = []  # not printed yet; a short sweep prints only its tables
         racks = tuple(rank * min(options.racks, comm.size) // comm.size for rank in range(comm.size))
         self.topology = racks if options.racks > 1 else transport_of(comm).topology
         asked = {each.collective: each for each in options.by_collective()}
@@ -178,8 +182,10 @@ class Sweep:
             for number, point in enumerate(points):
                 progress.show(number, str(point))
                 if number == 0 or points[number - 1].collective != point.collective:
-                    wide_header = [*self._heading(point.collective), *report.WIDE_HEADER]
-                    self._echo(wide_header if self._streams_table else report.LIVE_HEADER)
+                    if self._streams_table:
+                        self._echo([*self._heading(point.collective), *report.WIDE_HEADER])
+                    else:
+                        self._live_lines += report.LIVE_HEADER
                 try:
                     for results in self._point(point, interrupt):
                         self._keep(number, results)
@@ -199,7 +205,10 @@ class Sweep:
             self.runs[record.point(row)][number] = row
         self.report.results = [record.Record.of_runs([*runs.values()]) for runs in self.runs.values()]
         if not self._streams_table:
-            self._echo(report.live_rows(new, with_collective=len(self.by_collective) > 1))
+            self._live_lines += report.live_rows(new, with_collective=len(self.by_collective) > 1)
+        if monotonic() >= self._live_from:
+            self._echo(self._live_lines)
+            self._live_lines.clear()
         self._save()
         if monotonic() >= self._next_drawing:
             self._draw()
@@ -341,7 +350,8 @@ class Sweep:
             flags = [*deviation.flags(results, self.report.machine, self.report.model)]
             lines = []
             if self.options.format == "nccl":
-                lines = [*report.nccl(results), *report.model(results), *report.runs(results)]
+                predictions = report.model(results) if self.options.explain else ()
+                lines = [*report.nccl(results), *predictions, *report.runs(results)]
             elif self.options.repeat > 1:
                 lines = [*report.WIDE_HEADER, *map(report.wide_row, results)]
             self._echo([*self._heading(collective), *lines, *flags] if lines or flags else ())
@@ -352,13 +362,12 @@ class Sweep:
             self._echo(["# interrupted: only the sizes above were measured"])
 
     def _print_summary(self) -> None:
-        """Print the fastest algorithm at each size and, with --tune, the rules of the selection table.
-
-        This must be the sweep's last output, so that scripts can extract it.
-        """
+        """End the output with the fastest algorithm at each size, the selection table's rules, and the files."""
         self._echo(report.fastest_summary(self.report.results))
         if self.options.tunes:
             self._echo(report.format_rules(tune.rules(self.report.results)))
+        if self._written and not self.options.study:
+            self._echo(["#", *report.comment(f"Wrote {', '.join(map(str, sorted(self._written)))}")])
 
     def _notes(self) -> Iterator[str]:
         """Yield the notes that precede the results, such as the reasons for skipping algorithms and paths."""
@@ -434,6 +443,7 @@ class Sweep:
             record.write_csv(options.csv, self.report.results)
         if options.tune:
             self._selection().write(options.tune)
+        self._written.update(filter(None, (options.json, options.csv, options.tune)))
         self._on_save(False)
 
     def _write_json(self, path: Path) -> None:
@@ -472,7 +482,7 @@ class Sweep:
         from hpcdist.sweep import figure  # matplotlib takes longer to import than a small sweep to run
 
         self._on_save(True)
-        notes = figure.write(self.report.results, *files)
+        notes = figure.write(self.report.results, *files, on_written=self._written.update)
         self._next_drawing = monotonic() + max(REDRAW, (monotonic() - began) / DRAWING_SHARE)
         return notes
 

@@ -29,8 +29,9 @@ from hpcdist.train.settings.config import (
     stored_form,
     without_replaced,
 )
-from hpcdist.train.settings.options import GroupedCommand, options, without_old_flags
+from hpcdist.train.settings.options import COMMON, TOPICS, options, without_old_flags
 from hpcdist.util.caches import substitute_cache
+from hpcdist.util.grouped_help import GroupedCommand
 from hpcdist.util.stop_request import STOPPED, StopRequest
 from hpcdist.util.storage import TRANSIENT, exists
 from hpcdist.util.text_files import printable
@@ -43,9 +44,17 @@ if TYPE_CHECKING:
 
 CACHE = "cache"  # in the output directory, if the user's cache cannot be written
 Ending = tuple[int, str]  # exit code and final message
+DETAILS = """\
+The --out directory receives config.toml, log.csv, training.png and summary.json. The run is complete only if
+summary.json exists.
+
+On SIGUSR1, SIGTERM or Ctrl-C, the run writes a checkpoint and stopped.json and exits with code 85; continue it with
+--resume auto. A second Ctrl-C exits immediately. Unlike hpcdist run, Open MPI's own mpirun kills the ranks a second
+after Ctrl-C or SIGTERM, and srun -K may return the exit code of a rank that it killed.
+"""
 
 
-@click.command(cls=GroupedCommand)
+@click.command(cls=GroupedCommand, common=COMMON, topics=TOPICS, epilog=DETAILS)
 @options
 @click.option(
     "--config",
@@ -65,13 +74,11 @@ Ending = tuple[int, str]  # exit code and final message
 def train(file: Path | None, fallbacks: tuple[str, ...], explain: bool, dry_run: bool, **flags: Any) -> None:
     """Train a model on all ranks, with data parallelism and checkpoints.
 
-    Launch it with hpcdist run, mpirun or srun; without a launcher it trains on one rank. The --out directory receives
-    config.toml, log.csv, training.png and summary.json. The run is complete only if summary.json exists.
+    \b
+      hpcdist run -n 4 -- hpcdist train --model mine.py:make --data mine.csv --out run --resume auto
 
-    On SIGUSR1, SIGTERM or Ctrl-C, the run writes a checkpoint and stopped.json and exits with code 85; continue it with
-    --resume auto. A second Ctrl-C exits immediately. Unlike hpcdist run, Open MPI's own mpirun kills the ranks a
-    second after Ctrl-C or SIGTERM, and srun -K may return the exit code of a rank that it killed.
-    """
+    mpirun and srun work too; without a launcher it trains on one rank. Give the same command again to resume.
+    """  # noqa: D301 - click reads \b
     flags = without_old_flags(flags)
     with StopRequest() as stop:  # installed first, because a signal may arrive during MPI initialization
         choose_device(file, flags)

@@ -11,7 +11,12 @@ import click
 
 from hpcdist.compat.deprecation import renamed_arguments
 
-CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 110, "show_default": True}
+CONTEXT = {
+    "help_option_names": ["-h", "--help"],
+    "max_content_width": 110,
+    "show_default": True,
+    "token_normalize_func": lambda word: word.replace("_", "-"),  # --weight_decay
+}
 
 
 class LazyGroup(click.Group):

@@ -168,7 +168,7 @@ print(launch.judge_libraries([library.libraries()]))
 @pytest.mark.parametrize(
     ("options", "variables", "level", "words"),
     [
-        ([], {}, "warn", "but disabled"),
+        ([], {}, "ok", "but disabled"),
         ([], {"OMPI_MCA_mpi_ft_enable": "1"}, "warn", "without --with-ft mpirun aborts"),
         (["--with-ft", "ulfm"], {}, "warn", "surviving ranks can hang"),
         ([*launch.SURVIVE], {}, "ok", "ULFM is enabled"),

@@ -18,6 +18,7 @@ from hpcdist.launch.job import devices, rank
 from hpcdist.launch.job.request import Request
 from hpcdist.launch.job.state import State
 from hpcdist.launch.job.steps import OWN_VARIABLES, log
+from hpcdist.launch.launcher import with_interpreter
 from hpcdist.launch.restarts.reports import ATTEMPT
 from hpcdist.util.job_record import own_job
 from hpcdist.util.launcher_variables import BatchJob, Environment, batch_job, gpus_of_step, is_later_task, world_rank
@@ -64,7 +65,7 @@ def job(role: str | None, once: bool, print_launcher: bool, dry_run: bool, **opt
     SIGUSR1 is passed on to the ranks. A program that then saves and exits with code 85 has stopped with a checkpoint.
     hpcdist train gets an output folder, --resume auto and, in a job with GPUs, --device cuda.
     """
-    command = options["command"]
+    command = options["command"] = with_interpreter(options["command"], "python")
     of_rank = {name: options.pop(name) for name in ("state", "cores", "with_gpus")}
     if role and role not in ("plan", "judge"):
         sys.exit(_run_rank(role, command, options["devices"], **of_rank))

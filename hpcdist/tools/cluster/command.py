@@ -139,7 +139,7 @@ def _nodes(each: Cluster) -> dict[str, str]:
 
 # Options after COMMAND are passed to COMMAND, as with `hpcdist run`.
 @cluster.command(context_settings={"allow_interspersed_args": False})
-@click.option("-n", "ranks", type=click.IntRange(min=1), required=True, help="Number of ranks to start.")
+@click.option("-n", "-np", "--np", "ranks", type=click.IntRange(min=1), required=True, help="Number of ranks to start.")
 @click.option(
     "--ppn", type=click.IntRange(min=1), help="Ranks per host; hosts are filled in order.  [default: spread evenly]"
 )

@@ -115,6 +115,8 @@ def judge_tolerance(library: str | None, revoke: bool, enabled: int | None, laun
             OK, "fault tolerance", "ULFM is enabled: communicators can be revoked and rank failures are reported"
         )
     found, todo = missing
+    if not (revoke and enabled):  # the job has not asked for it
+        return Finding(OK, "fault tolerance", f"{found}. Restarts do not need ULFM, only --survive does; {todo}")
     why = (
         "a rank failure aborts the whole job or hangs the surviving ranks, even though Shrink, Agree and Get_failed "
         "may succeed while all ranks are alive"

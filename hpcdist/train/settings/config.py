@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta
 
 from hpcdist.algorithms import ALLREDUCE, check, names_code
+from hpcdist.algorithms.table import canonical_name
 from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS
 from hpcdist.collectives.tuning.choice import LIBRARIES, LIBRARY, NCCL
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION
@@ -67,6 +68,16 @@ FREQUENCIES = ("checkpoint_every", "checkpoint_budget", "checkpoint_mtbf")
 SIZE = ("_bytes", "checkpoint_rate")  # name suffixes of the settings that accept sizes such as 1MiB
 # Settings whose flag has another name than their key in config files and checkpoints. The old flags still work.
 RENAMED_FLAGS = {"split": "--shard-optimizer", "policy": "--lr-schedule"}
+# The names that PyTorch scripts usually give to settings, and to their values.
+OTHER_NAMES = {
+    "lr": "learning_rate",
+    "batch_size": "batch",
+    "num_workers": "data_workers",
+    "max_steps": "steps",
+    "warmup_steps": "warmup",
+    "max_grad_norm": "clip",
+}
+OTHER_PRECISIONS = {"fp32": "float32", "fp16": "float16", "bf16": "bfloat16"}
 # For a run that was stored before a setting existed, the value that describes how that run behaved.
 BEFORE_INTRODUCTION = {"preprocess": NONE, "cast": True, "widen_frozen": True, "legacy_arithmetic": True}
 # Stored settings that yield to a flag that excludes them. The others decide what a run learns, so the user must choose.
@@ -498,6 +509,12 @@ class Config:
 
 def stored_form(name: str, value: Any) -> Any:
     """Return a value from a flag or a file as the setting `name` stores it."""
+    if name == "algorithm":
+        return canonical_name(value)
+    if name == "optimizer":
+        return value.lower()
+    if name == "precision":
+        return OTHER_PRECISIONS.get(value, value)
     return "" if name in OPTIONAL_METHODS and value == NONE else value
 
 

@@ -7,13 +7,14 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
-from hpcdist.train.settings.config import RENAMED_FLAGS, SIZE, Config, ConfigError, stored_form
+from hpcdist.train.settings.config import OTHER_NAMES, RENAMED_FLAGS, SIZE, Config, ConfigError, stored_form
 from hpcdist.util import text_files
 from hpcdist.util.sizes import parse_bytes
 
 TYPES = {item.name: type(item.default) for item in fields(Config)}
 # Every accepted key, and the setting that it stands for.
 KEYS = {name: name for name in TYPES} | {new[2:].replace("-", "_"): name for name, new in RENAMED_FLAGS.items()}
+KEYS |= OTHER_NAMES
 
 
 def read(path: Path) -> dict[str, Any]:

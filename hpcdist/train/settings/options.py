@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from hpcdist.compat.deprecation import warn_deprecated
-from hpcdist.train.settings.config import NONE, OPTIONAL_METHODS, RENAMED_FLAGS, SIZE, Config, flag
+from hpcdist.train.settings.config import NONE, OPTIONAL_METHODS, OTHER_NAMES, RENAMED_FLAGS, SIZE, Config, flag
 from hpcdist.util.sizes import BYTES
 
 TOPICS = {
@@ -36,19 +36,8 @@ TOPICS = {
     ),
     "Fault tolerance": "spares shadow partner_every partner_dir",
 }
+COMMON = "model data epochs batch optimizer learning_rate device precision algorithm out checkpoint_every resume"
 OLD = "old_"  # prefix of the parameters that receive the deprecated flags
-
-
-class GroupedCommand(click.Command):
-    """A click command whose `--help` groups the options by topic, as `TOPICS` defines."""
-
-    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the options section of `--help`: first the options without a topic, then one section per topic."""
-        rows = {each.name: row for each in self.get_params(ctx) if (row := each.get_help_record(ctx))}
-        sections = {topic: [rows.pop(name) for name in names.split()] for topic, names in TOPICS.items()}
-        for title, section in {"Options": list(rows.values()), **sections}.items():
-            with formatter.section(title):
-                formatter.write_dl(section)
 
 
 def options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -57,7 +46,9 @@ def options(command: Callable[..., Any]) -> Callable[..., Any]:
         default = NONE if item.name in OPTIONAL_METHODS else item.default
         shown = item.metadata["help"] + ("" if default == "" else f" [default: {default}]")
         common: dict[str, Any] = {"type": BYTES if item.name.endswith(SIZE) else type(item.default), "default": None}
-        command = click.option(_spelling(flag(item.name), item.default), item.name, help=shown, **common)(command)
+        others = [flag(other) for other, name in OTHER_NAMES.items() if name == item.name]
+        spelling = _spelling(flag(item.name), item.default)
+        command = click.option(spelling, *others, item.name, help=shown, **common)(command)
         if item.name in RENAMED_FLAGS:
             old = _spelling(f"--{item.name}", item.default)
             command = click.option(old, OLD + item.name, hidden=True, **common)(command)

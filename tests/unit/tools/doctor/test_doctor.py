@@ -190,13 +190,13 @@ def test_uncompiled_executor_warns(monkeypatch, engine, switch, level, advice):
 @pytest.mark.parametrize(
     ("revoke", "enabled", "launcher", "level", "words"),
     [
-        (False, None, None, WARN, "no MPI_Comm_revoke"),
-        (True, 0, ["mpirun"], WARN, "but disabled"),
+        (False, None, None, OK, "no MPI_Comm_revoke"),
+        (True, 0, ["mpirun"], OK, "but disabled"),
         (True, 1, ["mpirun", "-n", "2"], WARN, "without --with-ft mpirun aborts"),
         (True, 1, ["mpirun", "--with-ft", "ulfm"], WARN, "surviving ranks can hang"),
         (True, 1, ["mpirun", "--with-ft", "ulfm", "--mca", "mpi_add_procs_cutoff", "9"], OK, "ULFM is enabled"),
         (True, 1, None, OK, "ULFM is enabled"),  # mpirun is on another host
-        (True, None, ["mpiexec"], WARN, "its launcher aborts the job"),
+        (True, None, ["mpiexec"], OK, "its launcher aborts the job"),
         (True, None, ["mpiexec", "-disable-auto-cleanup"], OK, "ULFM is enabled"),
     ],
 )
