@@ -58,8 +58,10 @@ def sparing(size: int, slow: Collection[int], parts: int = PARTS) -> Schedule:
             first = ((window - 1) * count + chunk) * steps
             rows.append(Rows.of(others, np.roll(others, -1), first, reduce=adds, count=steps))
         for part, adds in ((window, True), (window - 2, False)):
+            if not 0 <= part < parts:
+                continue
             slices = (part * count + place) * steps + step
-            for slow_rank in slow if 0 <= part < parts else ():
+            for slow_rank in slow:
                 src, dst = (slow_rank, others) if adds else (others, slow_rank)
                 rows.append(Rows.of(src, dst, slices, reduce=adds))
         return Rows.concatenate(rows)

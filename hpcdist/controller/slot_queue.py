@@ -160,7 +160,7 @@ class SlotQueue:
         while self.unneeded:
             held = self.unneeded.popleft()
             if program := held.run.program:
-                gangs = [program.holder_gangs[held.number & MAX_RESULTS]] * held.run.placed
+                gangs = [program.holder_gangs[held.number & MAX_RESULTS]] if held.run.placed else []
             else:
                 gangs = self.fan_out.gangs(held.ranks)
             for gang in gangs:

@@ -104,7 +104,9 @@ class QuorumServer:
         Returns:
             The (destination rank, message) pairs to send: Raft messages, `Quorum` and `AbortRound`.
         """
-        sent, asked, against = self._step(Tick(now)), len(self._asked), len(self._against)
+        sent = self._step(Tick(now))
+        asked = len(self._asked)
+        had_veto = bool(self._against)
         if isinstance(message, Message):
             sent += self._step(message)
         elif isinstance(message, DeathNotice):
@@ -117,7 +119,7 @@ class QuorumServer:
                     self._against.add(message.rank)
         # Examining all ranks after each of their heartbeats would take quadratic time.
         may_be_complete = len(self._asked) > asked and len(self._asked) >= self._alive
-        is_first_veto = len(self._against) > against == 0
+        is_first_veto = bool(self._against) and not had_veto
         if isinstance(message, Heartbeat) and now < self._next_tick and not (may_be_complete or is_first_veto):
             return sent
         if self.raft.role is Role.LEADER and self.raft.commit == self.raft.log.last and not self._replaced:

@@ -127,13 +127,13 @@ def _check_has_arrays(config: Config, data: Dataset) -> None:
 def _torch_model(
     config: Config, data: Dataset, make: Callable[[], Any], made: Any, micro_batch: int, placement: Placement
 ) -> Model:
-    from hpcdist.train.pytorch.torch_loading import TrialError, load_model
+    from hpcdist.train.pytorch.torch_loading import Float32Rules, TrialError, load_model
 
-    needs_float32 = (flag(name) for name in ("codec", "preset", "precision") if Feature(name).is_used_by(config))
-    cast = "" if config.cast else next(needs_float32, None)
+    flags = (flag(name) for name in ("codec", "preset", "precision") if Feature(name).is_used_by(config))
     widens_frozen = config.widen_frozen or config.meshed  # a pipeline passes float32 between its stages
+    float32 = Float32Rules(config.cast, next(flags, ""), widens_frozen)
     try:
-        return load_model(make, made, config.loss, data, (config.batch, micro_batch), cast, widens_frozen, placement)
+        return load_model(make, made, config.loss, data, (config.batch, micro_batch), float32, placement)
     except TrialError as error:
         cause = error.__cause__ or error
         raise cause if isinstance(cause, DataError) else _failure_on_samples(config, data, cause) from None

@@ -65,7 +65,7 @@ class Kept:
             assert not message.last or message.part not in self.ends
             self.ends |= {message.part} if message.last else set()
 
-    def learnt(self, part, updates):
+    def record_merge(self, part, updates):
         self.merges.append((part, sorted((each.worker, each.number) for each in updates)))
 
     @property
@@ -90,7 +90,7 @@ class Far:
     def take(self, message):
         self.send(0, message)
 
-    def learnt(self, part, updates):
+    def record_merge(self, part, updates):
         pass
 
 

@@ -41,7 +41,7 @@ class RemoteRecorder:
         """Send rank 0 a snapshot of a server's parameters, or a log line about which updates the server merged."""
         self._send(0, message)
 
-    def learnt(self, part: int, updates: object) -> None:
+    def record_merge(self, part: int, updates: object) -> None:
         """Do nothing: only the server on rank 0 logs the loss and accuracy that workers send with their updates."""
 
 
@@ -102,7 +102,7 @@ class RunRecorder:
         self._state.decisions.append(text + "\n")
         self._file.append(f"{text}\n".encode())
 
-    def learnt(self, part: int, updates: Sequence[Update]) -> None:
+    def record_merge(self, part: int, updates: Sequence[Update]) -> None:
         """Add the loss and accuracy of the worker updates that a server has just merged to the training log.
 
         Every partition of the parameters receives the same statistics, so they are counted only if `part` is 0.

@@ -33,7 +33,7 @@ class Decision:
 class Decider(Protocol):
     """Interface through which a server decides when to merge and reply, for one parameter partition."""
 
-    def come(self, update: Arrival, now: float) -> None:
+    def arrive(self, update: Arrival, now: float) -> None:
         """Record that a worker's update (a gradient or parameter delta) reached the server at `now`, in seconds."""
 
     def lose(self, worker: int) -> None:
@@ -63,7 +63,7 @@ class MergePolicy:
         self._arrived: list[Arrival] = []
         self._settled: list[Arrival] = []  # merged or dropped as stale, but not yet replied to
 
-    def come(self, update: Arrival, now: float) -> None:
+    def arrive(self, update: Arrival, now: float) -> None:
         """Queue a worker's update that reached the server at time `now`, in seconds.
 
         An update with sequence number 0 carries no data. It registers a new worker and requests the current parameters.

@@ -49,13 +49,13 @@ class Fragment:
         self._base = own.copy()  # last server version applied
         self._before = own.copy()  # local parameters when the last update was sent
         self._residual = np.zeros_like(own)  # error-feedback residual
-        self._steps, self._learnt = 0, StepStats()  # since the last update
+        self._steps, self._stats = 0, StepStats()  # since the last update
 
-    def learn(self, learnt: StepStats) -> None:
+    def learn(self, stats: StepStats) -> None:
         """Accumulate one local step's sample count, loss and correct predictions for the next update to the server."""
         self._steps += 1
-        samples, loss, correct = self._learnt
-        self._learnt = StepStats(samples + learnt.samples, loss + learnt.loss, correct + learnt.correct)
+        samples, loss, correct = self._stats
+        self._stats = StepStats(samples + stats.samples, loss + stats.loss, correct + stats.correct)
 
     def take_up(self, step: int, rules: Rules) -> Answer:
         """Apply the new parameter values in the server's reply to the worker's local parameters, and return the reply.
@@ -88,8 +88,8 @@ class Fragment:
         if rules.sends != GRADIENTS:
             self._before[...] = self._own
         self.sent, self.at, self.awaited = self.sent + 1, step, True
-        about = step, self._steps, *self._learnt
-        self._steps, self._learnt = 0, StepStats()
+        about = step, self._steps, *self._stats
+        self._steps, self._stats = 0, StepStats()
         return Update(worker, self.sent, self.number, self.version, *about, took, message)
 
     def _packed(self, change: Floats) -> NDArray[Any]:

@@ -142,7 +142,7 @@ class Replay:
         self._left = deque(decisions)
         self._there: set[UpdateId] = set()
 
-    def come(self, update: Arrival, now: float) -> None:
+    def arrive(self, update: Arrival, now: float) -> None:
         """Record that an update has arrived. The arrival time is ignored."""
         self._there.add(update[:2])
 

@@ -97,11 +97,12 @@ class MergeRules:
         fresh = [each for each in known.arrived if self.counts(each, known.version)]
         if not fresh:
             return math.inf
-        came = {each.worker for each in known.arrived}
-        missing = [since for worker, since in known.living.items() if worker not in came]
-        enough = sum(each.worker in known.living for each in fresh) >= self.quorum * len(known.living)
-        due = max(missing, default=-math.inf) + (self._window if enough else self.limit)(known.times)
-        return due if now < due else self._weights(fresh, known)
+        senders = {update.worker for update in known.arrived}
+        waiting_since = [since for worker, since in known.living.items() if worker not in senders]
+        has_quorum = sum(update.worker in known.living for update in fresh) >= self.quorum * len(known.living)
+        allowed = self._window(known.times) if has_quorum else self.limit(known.times)
+        deadline = max(waiting_since, default=-math.inf) + allowed
+        return deadline if now < deadline else self._weights(fresh, known)
 
     def counts(self, update: Arrival, version: int) -> bool:
         """Return whether a worker's update is recent enough to merge into parameters that are now at `version`."""

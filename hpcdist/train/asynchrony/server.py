@@ -32,7 +32,7 @@ class Recorder(Protocol):
     def take(self, message: Line | Snapshot) -> None:
         """Store a line of the log from which training can be replayed, or a snapshot of a parameter partition."""
 
-    def learnt(self, part: int, updates: Sequence[Update]) -> None:
+    def record_merge(self, part: int, updates: Sequence[Update]) -> None:
         """Record the training statistics of the updates that were just merged into partition `part`."""
 
 
@@ -113,9 +113,10 @@ class Server:
         if self._is_complete(shard):
             self._send(rank, Complete(shard.number))
             return
-        self._recorder.take(Line(line_of_steps(update) if update.number else line_of_rank(update.worker, rank)))
-        self._waiting[shard.number][update[:2]] = update
-        decider.come(Arrival(update.worker, update.number, update.samples, update.steps, update.version), now)
+        line = line_of_steps(update) if update.number else line_of_rank(update.worker, rank)
+        self._recorder.take(Line(line))
+        self._waiting[shard.number][update.worker, update.number] = update
+        decider.arrive(Arrival(update.worker, update.number, update.samples, update.steps, update.version), now)
 
     def lose(self, ranks: Iterable[int]) -> None:
         """Handle failed ranks: replace their workers with spares if available, or end the run if a server failed."""
@@ -177,7 +178,7 @@ class Server:
         if decision.merged:
             updates = {worker: (waiting[worker, number], by) for (worker, number), by in decision.merged.items()}
             shard.merge(updates, *self._pace(before))
-            self._recorder.learnt(shard.number, [update for update, _ in updates.values()])
+            self._recorder.record_merge(shard.number, [update for update, _ in updates.values()])
         self._recorder.take(Line(line_of(shard.number, shard.version, decision)))
         if self._is_complete(shard):
             return

@@ -123,11 +123,11 @@ class Worker:
             for each in due:
                 self._take_up(each)
             self._staging.to_device()
-        learnt = self.learner.learn(self.number, self.step, self._seen, self.rules.sends != GRADIENTS)
+        stats = self.learner.learn(self.number, self.step, self._seen, self.rules.sends != GRADIENTS)
         self.step += 1
         self._seen += self._batch
         for each in self._parts:
-            each.learn(learnt)
+            each.learn(stats)
             if self._sends(each) and not (each.awaited or each.complete):
                 self._send_update(each)
         return True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import torch
@@ -33,14 +33,27 @@ class TrialError(ValueError):
     """The module or its loss fails on the samples. The cause is the exception that they raised."""
 
 
+class Float32Rules(NamedTuple):
+    """When a module is converted to float32, although it could be trained in its own dtypes.
+
+    Attributes:
+        is_requested: Whether the user has asked for the conversion.
+        needed_by: The flag that rules out float64, or "".
+        widens_frozen: Whether frozen weights or buffers in half precision are a reason to convert.
+    """
+
+    is_requested: bool
+    needed_by: str
+    widens_frozen: bool
+
+
 def load_model(
     function: Callable[[], nn.Module],
     first: nn.Module,
     loss: str,
     data: Dataset,
     batches: tuple[int, int],
-    cast: str | None,
-    widens_frozen: bool,
+    float32: Float32Rules,
     placement: Placement,
 ) -> TorchModel:
     """Try a module on the data, and return a model of a new one.
@@ -53,8 +66,7 @@ def load_model(
         loss: The name of the loss.
         data: The data set.
         batches: The sizes of the global batch and of a micro-batch.
-        cast: None to keep float64, "" to convert to float32 as the user asked, or the setting that needs float32.
-        widens_frozen: Whether frozen weights or buffers in half precision are a reason to convert it.
+        float32: When to convert the module.
         placement: Where the module is to run.
 
     Raises:
@@ -78,13 +90,13 @@ def load_model(
             _initial_values[each] = each.detach().clone()
     real = {each.dtype for each in _tensors(_reset(first)) if each.is_floating_point()}
     real |= {parameter.dtype.to_real() for parameter in first.parameters() if parameter.is_complex()}
-    reason = _reason_to_convert(first, real, cast, widens_frozen)
+    reason = _reason_to_convert(first, real, float32)
 
     def prepared(made: nn.Module) -> nn.Module:
         made = _reset(
             made if uncompiled(made).training else made.train()
         )  # submodules that it set to evaluation stay so
-        return _in_float32(made) if reason or cast == "" else made
+        return _in_float32(made) if reason or float32.is_requested else made
 
     while True:
         try:
@@ -92,11 +104,11 @@ def load_model(
                 findings = _try(tried, criterion, data, batches, uploader)
             break
         except Exception as error:
-            if reason or cast == "" or real == {torch.float32} or isinstance(error, TargetError):
+            if reason or float32.is_requested or real == {torch.float32} or isinstance(error, TargetError):
                 raise TrialError from error
             reason = "it fails in its own dtypes"
     findings.notes.extend(ties.warnings())
-    if reason and cast != "":
+    if reason and not float32.is_requested:
         found = ", ".join(sorted(str(each).removeprefix("torch.") for each in real))
         findings.notes.append(f"warning: the module ({found}) is converted to float32, because {reason}")
     obstacle = ""
@@ -187,13 +199,16 @@ def _reset(module: nn.Module) -> nn.Module:
     return module
 
 
-def _reason_to_convert(module: nn.Module, real: set[torch.dtype], cast: str | None, widens_frozen: bool) -> str:
+def _reason_to_convert(module: nn.Module, real: set[torch.dtype], rules: Float32Rules) -> str:
     trained = {each.dtype.to_real() for each in module.parameters() if each.requires_grad}
-    if not (real if widens_frozen else trained) <= FULL_PRECISION or not real <= {*FULL_PRECISION, *HALF_PRECISION}:
+    if not (real if rules.widens_frozen else trained) <= FULL_PRECISION or not real <= {
+        *FULL_PRECISION,
+        *HALF_PRECISION,
+    }:
         return "the optimizer needs full precision; --precision sets the dtype of the computation"
     if len(trained) > 1:
         return "its trained parameters must have one dtype"
-    return f"{cast} needs that" if cast and torch.float64 in trained else ""
+    return f"{rules.needed_by} needs that" if rules.needed_by and torch.float64 in trained else ""
 
 
 def _check(module: nn.Module, device: torch.device) -> None:

@@ -22,7 +22,8 @@ def discover(hosts: Sequence[str], pairs: Sequence[Result]) -> list[list[str]]:
         return clusters
     cluster_of = {host: number for number, cluster in enumerate(clusters) for host in cluster}
     crossing = [result for result in pairs if cluster_of[result.hosts[0]] != cluster_of[result.hosts[1]]]
-    gain = _gain([_counts(same) for same in grouped(crossing, lambda result: result.round).values()])
+    by_round = grouped(crossing, lambda result: result.round)
+    gain = _gain([_counts(results) for results in by_round.values()])
     cut_gain, cut = _best_cut(hosts, pairs)
     is_better = cut_gain >= max(2, gain - (len(clusters) - 1))  # each free-form boundary could explain one outlier
     return [list(hosts[:cut]), list(hosts[cut:])] if is_better else clusters
@@ -37,8 +38,12 @@ def _gain(rounds: Sequence[tuple[int, int]]) -> int:
 
     The boundary predicts bad tests in the rounds in which the most tests cross it.
     """
-    by_load = grouped(sorted(rounds, reverse=True), lambda each: each[0]).values()
-    return max(accumulate((sum(2 * bad - count for count, bad in same) for same in by_load), initial=0))
+    gain_by_load: Counter[int] = Counter()
+    for crossing, bad in rounds:
+        good = crossing - bad
+        gain_by_load[crossing] += bad - good
+    busiest_first = [gain_by_load[load] for load in sorted(gain_by_load, reverse=True)]
+    return max(accumulate(busiest_first, initial=0))
 
 
 def _best_cut(hosts: Sequence[str], pairs: Sequence[Result]) -> tuple[int, int]:

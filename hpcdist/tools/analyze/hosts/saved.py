@@ -40,4 +40,5 @@ def compare(tables: Sequence[Table], unread: Sequence[str] = ()) -> Comparison:
 
 def _names_hosts(curve: Curve) -> bool:
     """Return whether the log lists all hosts of a table, with names that are safe to print in a command."""
-    return 0 < len(curve.host_names) >= curve.hosts and all(map(is_name, curve.host_names))
+    names = curve.host_names
+    return len(names) >= max(1, curve.hosts) and all(map(is_name, names))

@@ -161,36 +161,60 @@ def simulate(
     elif ranks is None:
         raise ValueError("--collective needs the number of ranks, -n")
     else:
-        unused = dict.fromkeys(others, "without --model")
-        if IN_NETWORK not in names:
-            unused["trees"] = f"without --algorithm {IN_NETWORK}"
-        if traces and (groups > 1 or calls > 1):
-            unused |= dict.fromkeys(["groups", "calls"], "on the --chakra traces, which hold one call of all ranks")
         asked = CollectiveRequest(str(kind), ranks, nbytes, calls, groups, trees)
+        forced = nccl.Forced(names, protocol or "", channels or 0)
+        figures = _collective(asked, library, forced, place, timeline, traces)
+        unused = dict.fromkeys(others, "without --model") | _unused_by_collective(asked, names, place, traces)
         title = f"{kind} of {format_bytes(nbytes)} on {ranks} ranks"
-        if library:
-            if timeline or traces or calls > 1 or groups > 1 or place.stragglers or place.jitter:
-                raise ValueError("--library excludes --timeline, --chakra, --calls, --groups, --straggler and --jitter")
-            figures = [_of_library(library, asked, nccl.Forced(names, protocol or "", channels or 0), place)]
-        else:
-            figures = _report(_schedules(asked, names, place, timeline, traces), timeline, "schedule")
-        unused |= cluster_reasons(place, place.of(ranks)) | collective_reasons(asked.kind)
     if warnings := given.without_effect(unused):
         figures = [result | {"warnings": [*result.get("warnings", ()), *warnings]} for result in figures]
+    _show(title, figures, place if searches else None, out)
+
+
+def _show(title: str, figures: Sequence[dict[str, Any]], searched: ClusterOptions | None, out: str | None) -> None:
+    """Print the results and write their JSON. `searched` is the cluster if they are the layouts of `--search`."""
     for warning in figures[0].get("warnings", ()):
         click.echo(f"Warning: {warning}", err=True)
-    text = json.dumps(figures if searches or len(figures) > 1 else figures[0], indent=1)
+    text = json.dumps(figures if searched or len(figures) > 1 else figures[0], indent=1)
     if out == "-":
         click.echo(text)
         return
-    if searches:
+    if searched:
         click.echo(describe_model(figures[0]))
-        print_layouts(figures, printable(place.topology))
+        print_layouts(figures, printable(searched.topology))
     else:
         _print_results(title, figures)
     click.echo(f"Expected error: {figures[0]['expected_error']}")
     if out:
         atomic_files.write_text(Path(out), text + "\n")
+
+
+def _collective(
+    asked: CollectiveRequest,
+    library: str | None,
+    forced: nccl.Forced,
+    place: ClusterOptions,
+    timeline: Path | None,
+    traces: Path | None,
+) -> list[dict[str, Any]]:
+    """Return the figures of a collective, with a library's algorithms or with hpcdist's."""
+    if not library:
+        return _report(_schedules(asked, forced.algorithms, place, timeline, traces), timeline, "schedule")
+    if timeline or traces or asked.calls > 1 or asked.groups > 1 or place.stragglers or place.jitter:
+        raise ValueError("--library excludes --timeline, --chakra, --calls, --groups, --straggler and --jitter")
+    return [_of_library(library, asked, forced, place)]
+
+
+def _unused_by_collective(
+    asked: CollectiveRequest, names: Sequence[str], place: ClusterOptions, traces: Path | None
+) -> dict[str, str]:
+    """Return the options that have no effect on a collective, each with the reason."""
+    unused = {}
+    if IN_NETWORK not in names:
+        unused["trees"] = f"without --algorithm {IN_NETWORK}"
+    if traces and (asked.groups > 1 or asked.calls > 1):
+        unused |= dict.fromkeys(["groups", "calls"], "on the --chakra traces, which hold one call of all ranks")
+    return unused | cluster_reasons(place, place.of(asked.ranks)) | collective_reasons(asked.kind)
 
 
 def _schedules(
