@@ -224,7 +224,7 @@ if comm.rank == 2:
 plan()
 """
     with by_python(tmp_path, 3, program, HPCDIST_TIMEOUT="0.4", HPCDIST_TIMEOUT_ACTION="abort") as job:
-        assert job.end() != 0
+        assert job.end() == 70
     assert "no progress" in job.output
     assert "HPCDIST_TIMEOUT_ACTION=abort ends the job" in job.output
 

@@ -153,43 +153,47 @@ def test_checkpoint_is_restored_on_a_different_world_size(
         some.Free()
 
 
-def test_arrays_can_be_modified_as_soon_as_save_returns(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    changed = threading.Event()
-    write_part = part.write_part
+@pytest.fixture
+def writes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Hold each write of this rank until the store waits for it. Return the list of their begins and ends."""
+    events: list[str] = []
+    awaited = threading.Semaphore(0)
+    write_part, wait_written = part.write_part, saving.BackgroundSave.wait_written
 
     def write_late(*arguments: Any) -> part.WriterResult:
-        assert changed.wait(30)
-        return write_part(*arguments)
+        events.append("begin")
+        assert awaited.acquire(timeout=30)
+        result = write_part(*arguments)
+        events.append("end")
+        return result
+
+    def release_and_wait(save: saving.BackgroundSave) -> None:
+        awaited.release()
+        wait_written(save)
 
     monkeypatch.setattr(saving, "write_part", write_late)
+    monkeypatch.setattr(saving.BackgroundSave, "wait_written", release_and_wait)
+    return events
+
+
+@pytest.mark.usefixtures("writes")
+def test_arrays_can_be_modified_as_soon_as_save_returns(shared: Path) -> None:
     state = arrays(1)
     with Store(COMM, shared, writers=COMM.size) as store:
         store.save(1, state, {})
         assert committed(shared) == []
         for values in state.values():
             values.fill(99)
-        changed.set()
         store.wait()
         assert same(read(inspect(committed(shared)[0])), arrays(1))
 
 
-def test_save_waits_for_the_previous_save(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    under_way, most = [0], [0]
-    write_part = part.write_part
-
-    def count(*arguments: Any) -> part.WriterResult:
-        under_way[0] += 1
-        most[0] = max(under_way[0], most[0])
-        result = write_part(*arguments)
-        under_way[0] -= 1
-        return result
-
-    monkeypatch.setattr(saving, "write_part", count)
+def test_save_waits_for_the_previous_save(shared: Path, writes: list[str]) -> None:
     with Store(COMM, shared, keep=9, writers=COMM.size) as store:
         for step in range(1, 6):
             store.save(step, arrays(step), {})
     assert [inspect(path).step for path in committed(shared)] == [1, 2, 3, 4, 5]
-    assert most == [1]
+    assert writes == ["begin", "end"] * 5
 
 
 @pytest.mark.extra_ranks(2, 5)
@@ -306,6 +310,7 @@ def test_non_json_metadata_is_rejected_on_all_ranks_before_writing(shared: Path,
     assert [path.name for path in committed(shared)] == ["step-00000002"]
 
 
+@pytest.mark.usefixtures("writes")
 def test_metadata_is_copied_at_save_time(shared: Path) -> None:
     facts: dict[Any, Any] = {9: "nine", 10: "ten", "list": [1]}
     with Store(COMM, shared) as store:

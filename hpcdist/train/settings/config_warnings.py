@@ -44,6 +44,11 @@ def setting_warnings(config: Config, total: int, samples: int, messages: bool = 
             f"{policy.at(total - 1, 0).rate:.4g} (peak {policy.rate:g}), "
             f"and --lr-schedule {config.policy} never applies"
         )
+    elif config.warmup and config.policy in ("one-cycle", "triangular"):
+        yield (
+            f"--lr-schedule {config.policy} has its own rise, so the rate falls to a tenth after the warm-up of "
+            f"{config.warmup} steps; give --warmup 0 for the published schedule"
+        )
     if config.optimizer in NORMALIZING and 0 < config.reference_batch < config.batch:
         yield (
             f"--reference-batch {config.reference_batch} multiplies the learning rate by "

@@ -5,6 +5,8 @@ import pytest
 
 from hpcdist.optim.noise import NoiseScale
 from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY, POLICIES, Policy, StepParams
+from hpcdist.train.settings.config import Config
+from hpcdist.train.settings.config_warnings import setting_warnings
 
 BATCH, SAMPLES = 10, 2000
 
@@ -114,3 +116,12 @@ def test_each_schedule_has_the_values_of_its_definition(name):
     found = [policy.at(10 + percent, 10 + percent, noise) for percent, noise in points]
     assert [step.rate / 2 for step in found] == pytest.approx(FACTORS[name], rel=1e-5)
     assert [step.batch for step in found] == BATCHES.get(name, [1] * 5)
+
+
+@pytest.mark.parametrize("name", POLICIES)
+def test_a_rate_that_drops_right_after_the_warm_up_gets_a_note(name):
+    config = Config(policy=name)
+    policy = config.policy_for(10_000)
+    drops = policy.at(config.warmup, config.warmup * config.batch).rate < policy.rate / 2
+    assert any("--warmup 0" in note for note in setting_warnings(config, 1000, 10_000)) == drops
+    assert not any("--warmup 0" in note for note in setting_warnings(Config(policy=name, warmup=0), 1000, 10_000))
