@@ -21,7 +21,7 @@ define HELP
   make dist     build a wheel and a source distribution into dist/
   make clean    remove everything that the other targets made
 Variables: VENV=dir, PYTHON=python3.12, MPI=openmpi|mpich|none (use the cluster's MPI)
-docs/contributing.md lists the other test suites and the long runs, and docs/benchmarks.md the benchmarks.
+docs/contributing.md lists the other test suites and the long runs, and docs/results.md the benchmarks.
 endef
 
 .PHONY: help demo test checks docs clean

@@ -57,7 +57,6 @@ nav:
       - large-models.md
       - pytorch-gpu.md
       - own-loop.md
-      - endings.md
       - pytorch.md
       - checkpoints.md
       - storage.md
@@ -69,8 +68,6 @@ nav:
       - fault-tolerance.md
       - troubleshooting.md
   - More ways to train:
-      - frameworks.md
-      - pytorch-adapters.md
       - reproducibility.md
       - compression.md
       - pipelines.md
@@ -79,7 +76,6 @@ nav:
   - Other tools:
       - dropin.md
       - analyze.md
-      - slow-hosts.md
       - simulator.md
       - virtual-hosts.md
       - controller.md
@@ -87,20 +83,18 @@ nav:
       - replication.md
   - Reference:
       - command-line.md
-      - flags.md
+      - training-reference.md
       - algorithms.md
       - feature-combinations.md
       - formats.md
       - checkpoint-format.md
       - limitations.md
-      - size-limits.md
       - administrators.md
       - public-api.md
       - upgrading.md
   - Measurements:
       - results.md
-      - benchmarks.md
-      - accuracy.md
+      - methods.md
   - Development:
       - architecture.md
       - contributing.md

@@ -28,7 +28,7 @@ $(CLIENT_PEERS): $(BENCH)/%/.installed:
 bench-peers: $(BENCH_PEERS) $(TORCH)/.installed
 
 # The figures of the README. Everything is installed first, so that the measurements have the machine to themselves.
-HEADLINE := bench-calls bench-algorithms bench-own-loop bench-training bench-checkpoints
+HEADLINE := bench-calls bench-algorithms bench-own-loop bench-step bench-checkpoints
 .PHONY: bench-headline $(HEADLINE) traffic-control
 bench-headline: $(STAMP) bench-peers $(TORCH)/.transformers $(FASHION) traffic-control
 	$(MAKE) --no-print-directory --keep-going --jobs=1 $(HEADLINE)
@@ -63,7 +63,7 @@ bench-llama-pipeline: $(TORCH)/.transformers
 	    PYTHONPATH=jobscripts $(TORCH)/bin/hpcdist run -n 2 -- python tests/soak/pipeline_speed.py $$sides || exit; done
 
 BENCH_STEP = $(HPCDIST) bench backend --torch $(TORCH)/bin/python --rounds 4 --out results/trainer
-bench-training: $(STAMP) $(TORCH)/.transformers traffic-control
+bench-step: $(STAMP) $(TORCH)/.transformers traffic-control
 	$(BENCH_STEP) --hosts 0 --only trainer
 	$(BENCH_STEP) --ranks 0 --hosts 2 --only trainer --only sharded --only training
 	PYTHONPATH=tests $(TORCH)/bin/python -m soak.training_memory --out results/trainer/memory.md
@@ -94,7 +94,10 @@ RATE := 0.1
 bench-methods:
 	$(MAKE) --no-print-directory --keep-going --jobs=1 $(METHODS)
 
-bench-accuracy: bench-large-batches bench-precision bench-codecs bench-presets
+# Former names.
+.PHONY: bench-training
+bench-accuracy: bench-large-batches bench-codecs
+bench-training: bench-step
 
 build/fashion.h5: | $(STAMP) $(FASHION)
 	mkdir -p $(@D)

@@ -93,7 +93,7 @@ def peak_per_rank(side):
 @click.option("--pairs", type=click.IntRange(1), default=3)
 @click.option("--out", type=Path, required=True)
 def main(pairs, out):
-    lines = reports.heading("Peak memory of training", "make bench-training")
+    lines = reports.heading("Peak memory of training", "make bench-step")
     peaks = {side: [] for side in COMMANDS}
     for pair in range(pairs):
         for side in order(list(COMMANDS), pair):

@@ -107,7 +107,7 @@ def _step_table(rows: Sequence[Case]) -> Iterator[str]:
 
 def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
     """Render the report as Markdown."""
-    body = ["Error is (simulated - measured) / measured. docs/accuracy.md describes the method.", ""]
+    body = ["Error is (simulated - measured) / measured. docs/simulator.md describes the method.", ""]
     for name, part in report.parts.items():
         if part.rows:
             body += [f"## {TITLES[name]}", "", *(_step_table if name == STEPS else _curve_table)(part.rows)]
