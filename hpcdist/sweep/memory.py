@@ -10,10 +10,10 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.algorithms import layered
+from hpcdist.collectives.executor.averaged import accumulator_format
 from hpcdist.device import Accelerator
 from hpcdist.device.accelerator import trim
 from hpcdist.device.paths import HOST, STAGED
-from hpcdist.executor.averaged import accumulator_format
 from hpcdist.mpi.collective_errors import agree
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
@@ -24,7 +24,7 @@ from hpcdist.sweep.collectives import ALLREDUCE, PINGPONG
 from hpcdist.sweep.contents import Point
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.record import WHOLE, of_library
-from hpcdist.util.cgroups import allocatable_memory, available_memory
+from hpcdist.util.host.cgroups import allocatable_memory, available_memory
 from hpcdist.util.sizes import format_bytes, plural
 
 BUFFERS = 2  # source and target

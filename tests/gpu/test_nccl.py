@@ -15,11 +15,11 @@ from support.collective_cases import assert_same_error
 from test_blocking_calls import assert_same, numbers
 
 import hpcdist
-from hpcdist.analyze.logs.sweeps import read_results, summarized
 from hpcdist.collectives import nccl
+from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.sweep import command
-from hpcdist.tuning.table import Bracket, Rule, Selection
+from hpcdist.tools.analyze.logs.sweeps import read_results, summarized
 
 __all__ = ["automatic_path"]  # fixtures
 

@@ -173,8 +173,8 @@ plan()
 @pytest.mark.long
 def test_watchdog_reports_a_stalled_gradient_reduction(tmp_path):
     program = """
-from hpcdist.gradients.buckets import buckets_of
-from hpcdist.gradients.reducer import Reducer
+from hpcdist.sgd.reduction.buckets import buckets_of
+from hpcdist.sgd.reduction.reducer import Reducer
 from hpcdist.optim.layers import layers_of
 
 layers = layers_of({"weight": (100,)})
@@ -224,7 +224,7 @@ if comm.rank == 2:
 plan()
 """
     with by_python(tmp_path, 3, program, HPCDIST_TIMEOUT="0.4", HPCDIST_TIMEOUT_ACTION="abort") as job:
-        assert job.end() != 0
+        assert job.end() == 70
     assert "no progress" in job.output
     assert "HPCDIST_TIMEOUT_ACTION=abort ends the job" in job.output
 

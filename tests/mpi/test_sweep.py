@@ -8,8 +8,8 @@ from support.sweep_cases import options
 from support.sweep_ranks import WORLD, after, folder
 
 from hpcdist.algorithms import ALLREDUCE
-from hpcdist.analyze import logs
 from hpcdist.collectives.calls import plan
+from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.simulate import cost
@@ -19,7 +19,7 @@ from hpcdist.sweep.measure import Bench, Point
 from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
 from hpcdist.sweep.timing import SamplingBudget
-from hpcdist.tuning.table import Selection
+from hpcdist.tools.analyze import logs
 
 __all__ = ["folder"]  # fixtures
 

@@ -33,7 +33,12 @@ ROOT = Path(__file__).parents[2]
 LIMIT = 900  # seconds for one run of pytest; a single test has 60
 
 # A suite is a number of ranks, or 0 for no launcher, and test files.
-UNIT = (0, "unit/kernels/test_engine.py", "unit/executor/test_interleavings.py", "unit/algorithms/test_multilevel.py")
+UNIT = (
+    0,
+    "unit/kernels/test_engine.py",
+    "unit/collectives/executor/test_interleavings.py",
+    "unit/algorithms/test_multilevel.py",
+)
 CALLS = (3, *(f"mpi/test_{name}.py" for name in ("blocking", "bounced", "plain_errors", "what_runs", "levels")))
 PLAN_TESTS = ("collectives", "shared", "shared_array_lifetime", "progress", "first_call", "large_messages")
 PLANS = (3, *(f"mpi/test_{name}.py" for name in PLAN_TESTS))
@@ -46,7 +51,11 @@ PARTS = {
         (CALLS, UNIT, PLANS, DROPIN),
     ),
     "lowering": ("hpcdist/schedule", "stages.py unbound.py", (CALLS, UNIT, PLANS)),
-    "executor": ("hpcdist/executor/host", "arguments.py bound.py executor.py reference.py", (CALLS, PLANS, UNIT)),
+    "executor": (
+        "hpcdist/collectives/executor/host",
+        "arguments.py bound.py executor.py reference.py",
+        (CALLS, PLANS, UNIT),
+    ),
     "blocking calls": ("hpcdist/collectives", "blocking.py programs.py size_classes.py", (CALLS, PLANS, DROPIN)),
 }
 

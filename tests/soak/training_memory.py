@@ -11,8 +11,8 @@ import click
 import psutil
 
 import hpcdist
-from hpcdist.bench.harness.page import ratio
-from hpcdist.bench.harness.processes import HPCDIST, Process, output_tail
+from hpcdist.tools.bench.harness.page import ratio
+from hpcdist.tools.bench.harness.processes import HPCDIST, Process, output_tail
 from hpcdist.util.sampling import Spread, order
 from soak import reports
 
@@ -29,7 +29,7 @@ import mpi4py
 mpi4py.rc.initialize = False
 import torch
 import torch.distributed as dist
-from hpcdist.bench.standalone import distilgpt2
+from hpcdist.tools.bench.standalone import distilgpt2
 
 dist.init_process_group("gloo")
 samples = distilgpt2.short_steps()[0][dist.get_rank() :: {RANKS}]
@@ -93,7 +93,7 @@ def peak_per_rank(side):
 @click.option("--pairs", type=click.IntRange(1), default=3)
 @click.option("--out", type=Path, required=True)
 def main(pairs, out):
-    lines = reports.heading("Peak memory of training", "make bench-training")
+    lines = reports.heading("Peak memory of training", "make bench-step")
     peaks = {side: [] for side in COMMANDS}
     for pair in range(pairs):
         for side in order(list(COMMANDS), pair):

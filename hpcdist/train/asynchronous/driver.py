@@ -10,12 +10,6 @@ from functools import partial
 
 from mpi4py import MPI
 
-from hpcdist.asynchrony.event_loop import run_event_loop
-from hpcdist.asynchrony.local_steps import Delays
-from hpcdist.asynchrony.log import DecisionLog
-from hpcdist.asynchrony.messages import Stop
-from hpcdist.asynchrony.server import Server
-from hpcdist.asynchrony.worker_pool import WorkerPool
 from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, read
 from hpcdist.checkpoint.extra_state import encode_supported
 from hpcdist.checkpoint.partner import PartnerCopies
@@ -32,6 +26,12 @@ from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.train.asynchronous.merged import MERGES, MergedModel
 from hpcdist.train.asynchronous.recorder import RemoteRecorder, RunRecorder
 from hpcdist.train.asynchronous.roles import RoleAssignment, RoleFactory
+from hpcdist.train.asynchrony.event_loop import run_event_loop
+from hpcdist.train.asynchrony.local_steps import Delays
+from hpcdist.train.asynchrony.log import DecisionLog
+from hpcdist.train.asynchrony.messages import Stop
+from hpcdist.train.asynchrony.server import Server
+from hpcdist.train.asynchrony.worker_pool import WorkerPool
 from hpcdist.train.execution import Execution
 from hpcdist.train.method import Outcome
 from hpcdist.train.models import model_of
@@ -161,15 +161,25 @@ class Asynchronous:
         transport_of(comm)  # lets the watchdog ask other ranks which one is causing a stall
         self._messenger = MpiMessenger(comm)
         send = self._messenger.send
+        starts = self._starts(roles)
         factory = RoleFactory(
-            roles, state.config, state.model, state.data, self._initial, send, self._record, self._delays, state.missed
+            roles,
+            state.config,
+            state.model,
+            state.data,
+            self._initial,
+            send,
+            self._record,
+            self._delays,
+            state.missed,
+            starts,
         )
 
         def make_role() -> Server | WorkerPool:
             if comm.rank >= roles.servers:
                 return factory.workers(comm.rank, self._device, self._loader)
             if comm.rank == 0:
-                state.decisions.append(json.dumps(self._head(roles)) + "\n")
+                state.decisions.append(json.dumps(self._head(roles, starts)) + "\n")
                 self._reporter = open_reporter()
                 self._recorder = RunRecorder(state, self._reporter, len(factory.parts))
             return factory.server(comm.rank, self._recorder or RemoteRecorder(send), state.arrays, state.merges)
@@ -178,7 +188,19 @@ class Asynchronous:
         if comm.rank:
             state.arrays = {}
 
-    def _head(self, roles: RoleAssignment) -> dict[str, object]:
+    def _starts(self, roles: RoleAssignment) -> dict[int, int]:
+        """Return where this launch continues the sample order; see `ResumedSamples`."""
+        config = self.state.config
+        if self._record:
+            return self._record.starts
+        if not roles.first or config.legacy_arithmetic:
+            return {}
+        steps = self.state.completed_steps
+        if config.waits.clients:  # begin with a new round
+            steps += -steps % config.waits.steps
+        return {roles.first: steps}
+
+    def _head(self, roles: RoleAssignment, starts: dict[int, int]) -> dict[str, object]:
         """Return the line of the decision log with which a launch begins."""
         state = self.state
         return {
@@ -189,6 +211,7 @@ class Asynchronous:
             "data": state.data.digest,
             "reading_rules": state.data.rules.number,
             "ranks": self._record.ranks if self._record else roles.ranks,
+            "starts": starts,
         }
 
     def run(self) -> Outcome:

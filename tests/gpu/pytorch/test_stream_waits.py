@@ -9,7 +9,7 @@ from pathlib import Path
 import cuda_emulation
 import pytest
 
-from hpcdist.doctor import aware
+from hpcdist.tools.doctor import aware
 
 pytest.importorskip("torch")
 pytestmark = [cuda_emulation.only, pytest.mark.limit(300)]
@@ -37,16 +37,21 @@ WAITS = [
     ("adapters/backend/streams.py", "self._wait_for(inputs_ready)", BACKEND, "callers_stream"),
     ("adapters/backend/streams.py", "self._wait_for(stream.record_event())", BACKEND, "every_stream_sees"),
     ("adapters/backend/work.py", "[each.device for each in self._tensors[:1] if each.is_cuda]", BACKEND, "callback"),
-    ("adapters/torch_gpu.py", "stream.wait_event(batch.copied)", TRAINING, "wait_for_a_batch"),
-    ("adapters/torch_gpu.py", "value.record_stream(stream)", TRAINING, "wait_for_a_batch"),
-    ("adapters/torch_model.py", "stream.wait_stream(torch.cuda.current_stream())", TRAINING, "technique and stream"),
+    ("train/pytorch/torch_gpu.py", "stream.wait_event(batch.copied)", TRAINING, "wait_for_a_batch"),
+    ("train/pytorch/torch_gpu.py", "value.record_stream(stream)", TRAINING, "wait_for_a_batch"),
+    (
+        "train/pytorch/torch_model.py",
+        "stream.wait_stream(torch.cuda.current_stream())",
+        TRAINING,
+        "technique and stream",
+    ),
     ("collectives/fusion.py", "device.current().record().wait()", TENSORS, "is_complete"),
     ("collectives/nccl.py", "stream.follow(self._input_ready)", "test_nccl.py", "any_order and not one_kernel"),
     ("device/cuda_tensors.py", ".current_stream(gpu). -> .default_stream(gpu).", TENSORS, "a_plan_follows"),
-    ("executor/gpu/tensor_run.py", "stream.record().wait()", TENSORS, "stand_in"),
-    ("executor/gpu/tensor_run.py", "self._delivered.done() -> True", TENSORS, "stand_in"),
+    ("collectives/executor/gpu/tensor_run.py", "stream.record().wait()", TENSORS, "stand_in"),
+    ("collectives/executor/gpu/tensor_run.py", "self._delivered.done() -> True", TENSORS, "stand_in"),
     (
-        "executor/gpu/one_kernel.py",
+        "collectives/executor/gpu/one_kernel.py",
         "self.stream.follow(self.group.device.current().record())",
         "test_nccl.py",
         "any_order and one_kernel",

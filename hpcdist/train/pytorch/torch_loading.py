@@ -1,0 +1,231 @@
+"""Check the PyTorch module that a user's function returns, choose its dtype, and make a `TorchModel` of it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import chain
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from hpcdist.data.dataset import Dataset
+from hpcdist.models.model import Placement
+from hpcdist.train.pytorch.losses import Criterion
+from hpcdist.train.pytorch.targets import TargetError
+from hpcdist.train.pytorch.torch_inputs import Feeder
+from hpcdist.train.pytorch.torch_model import TorchModel
+from hpcdist.train.pytorch.torch_parameters import USE_DDP, MemoryTies
+from hpcdist.train.pytorch.torch_trial import SAMPLES, Findings, Trial, parts_of, uncompiled
+
+if TYPE_CHECKING:
+    from hpcdist.train.pytorch.torch_gpu import Uploader
+
+FULL_PRECISION = {torch.float32, torch.float64}
+HALF_PRECISION = {torch.float16, torch.bfloat16}
+_initial_values = WeakIdKeyDictionary()  # of the tensors that outlive a call of the user's function
+
+
+class TrialError(ValueError):
+    """The module or its loss fails on the samples. The cause is the exception that they raised."""
+
+
+class Float32Rules(NamedTuple):
+    """When a module is converted to float32, although it could be trained in its own dtypes.
+
+    Attributes:
+        is_requested: Whether the user has asked for the conversion.
+        needed_by: The flag that rules out float64, or "".
+        widens_frozen: Whether frozen weights or buffers in half precision are a reason to convert.
+    """
+
+    is_requested: bool
+    needed_by: str
+    widens_frozen: bool
+
+
+def load_model(
+    function: Callable[[], nn.Module],
+    first: nn.Module,
+    loss: str,
+    data: Dataset,
+    batches: tuple[int, int],
+    float32: Float32Rules,
+    placement: Placement,
+) -> TorchModel:
+    """Try a module on the data, and return a model of a new one.
+
+    The module keeps its dtypes if it can be trained in them. Otherwise it is converted to float32, with a warning.
+
+    Args:
+        function: Creates the module, with the same values at every call.
+        first: A result of `function`.
+        loss: The name of the loss.
+        data: The data set.
+        batches: The sizes of the global batch and of a micro-batch.
+        float32: When to convert the module.
+        placement: Where the module is to run.
+
+    Raises:
+        ValueError: The module has no trained parameters, or has some that are not supported.
+        TrialError: It fails on the samples.
+    """
+    device = torch.device("cpu")
+    uploader = None
+    if placement.on_gpu:
+        from hpcdist.train.pytorch.torch_gpu import Uploader, share_current_gpu
+
+        device = share_current_gpu()
+        uploader = Uploader(device)
+    _check(first, device)
+    ties = MemoryTies(uncompiled(first))
+    _to_host(first)  # a GPU never holds two modules
+    module, criterion = _to_host(function()), Criterion(loss, device)
+    shared = {*_tensors(first)} & {*_tensors(module)}  # such as a global variable, which a trial must not spoil
+    for each in shared:
+        if each not in _initial_values:
+            _initial_values[each] = each.detach().clone()
+    real = {each.dtype for each in _tensors(_reset(first)) if each.is_floating_point()}
+    real |= {parameter.dtype.to_real() for parameter in first.parameters() if parameter.is_complex()}
+    reason = _reason_to_convert(first, real, float32)
+
+    def prepared(made: nn.Module) -> nn.Module:
+        made = _reset(
+            made if uncompiled(made).training else made.train()
+        )  # submodules that it set to evaluation stay so
+        return _in_float32(made) if reason or float32.is_requested else made
+
+    while True:
+        try:
+            with _on_trial(uncompiled(prepared(first)), device, placement.is_whole) as tried:
+                findings = _try(tried, criterion, data, batches, uploader)
+            break
+        except Exception as error:
+            if reason or float32.is_requested or real == {torch.float32} or isinstance(error, TargetError):
+                raise TrialError from error
+            reason = "it fails in its own dtypes"
+    findings.notes.extend(ties.warnings())
+    if reason and not float32.is_requested:
+        found = ", ".join(sorted(str(each).removeprefix("torch.") for each in real))
+        findings.notes.append(f"warning: the module ({found}) is converted to float32, because {reason}")
+    obstacle = ""
+    if placement.overlaps_gather and any(tensor.requires_grad for tensor in shared):
+        obstacle = "the model's function returns the same parameters at each call, so a trial would spoil them"
+    elif placement.overlaps_gather:
+        samples = max(min(findings.samples, *batches), findings.least_batch)  # no more memory than training needs
+        feeder = findings.feeder(uncompiled(first), criterion, uploader)
+        with _on_trial(first, device, is_whole=True):
+            obstacle = _obstacle_to_overlap(first, feeder, data, samples)
+    module = prepared(module)
+    if placement.on_gpu and placement.is_whole:
+        module.to(device)
+    model = TorchModel(lambda: prepared(_to_host(function())), module, criterion, findings, device, uploader)
+    if placement.overlaps_gather:
+        model.overlap_gather(obstacle)
+    return model
+
+
+def _obstacle_to_overlap(module: nn.Module, feeder: Feeder, data: Dataset, samples: int) -> str:
+    """Try a module in training mode with weights that arrive late; see `find_obstacle`."""
+    from hpcdist.train.pytorch.torch_overlap import COMPILED, find_obstacle
+
+    def forward() -> object:
+        call = feeder(*data.read("train", np.arange(min(samples, data.sizes["train"]))))
+        return module(*call.args, **call.kwargs)
+
+    return find_obstacle(module, forward) if uncompiled(module) is module else COMPILED
+
+
+def _in_float32(module: nn.Module) -> nn.Module:
+    for parameter in module.parameters():
+        if parameter.is_complex():
+            parameter.data = parameter.data.cfloat()
+    return module.float()
+
+
+def _to_host(module: nn.Module) -> nn.Module:
+    if any(each.is_cuda for each in _tensors(module)):
+        module.cpu()
+    return module
+
+
+@contextmanager
+def _on_trial(module: nn.Module, device: torch.device, is_whole: bool) -> Iterator[nn.Module]:
+    """Let a module on the host run on `device` for a `with` block: as a whole, or else one part at a time."""
+    try:
+        if device.type == "cpu":
+            yield module
+        elif is_whole:
+            yield module.to(device)
+        else:
+            from hpcdist.train.pytorch.torch_gpu import visiting
+
+            with visiting(parts_of(module), device):
+                yield module
+    finally:
+        _to_host(module)
+
+
+def _try(
+    module: nn.Module, criterion: Criterion, data: Dataset, batches: tuple[int, int], uploader: Uploader | None
+) -> Findings:
+    """Try the module on a few samples or, since it may need a certain number of them, on a micro-batch."""
+    batch, micro_batch = batches
+    modes = [(each, each.training) for each in module.modules()]
+    errors = []
+    for samples in dict.fromkeys([min(SAMPLES, batch), micro_batch]):
+        try:
+            return Trial(module, criterion, data, samples, uploader).run()
+        except Exception as error:
+            errors.append(error)
+        finally:
+            module.train()
+            for each, mode in modes:
+                each.training = mode
+    raise errors[-1]
+
+
+def _tensors(module: nn.Module) -> Iterator[Tensor]:
+    return chain(module.parameters(), module.buffers())
+
+
+def _reset(module: nn.Module) -> nn.Module:
+    for each in _tensors(module):
+        if each in _initial_values:
+            each.data = _initial_values[each].clone()
+    return module
+
+
+def _reason_to_convert(module: nn.Module, real: set[torch.dtype], rules: Float32Rules) -> str:
+    trained = {each.dtype.to_real() for each in module.parameters() if each.requires_grad}
+    if not (real if rules.widens_frozen else trained) <= FULL_PRECISION or not real <= {
+        *FULL_PRECISION,
+        *HALF_PRECISION,
+    }:
+        return "the optimizer needs full precision; --precision sets the dtype of the computation"
+    if len(trained) > 1:
+        return "its trained parameters must have one dtype"
+    return f"{rules.needed_by} needs that" if rules.needed_by and torch.float64 in trained else ""
+
+
+def _check(module: nn.Module, device: torch.device) -> None:
+    for name, each in module.named_parameters():
+        if nn.parameter.is_lazy(each):
+            raise ValueError(f"{name} is not initialized; call the module once on a sample before you return it")
+        if each.is_cuda and device.type == "cpu":
+            raise ValueError(f"{name} is on {each.device}; add --device cuda, or return the module on the CPU")
+        if not (each.is_cpu or each.is_cuda):
+            raise ValueError(f"{name} is on {each.device}; return the module on the CPU or a GPU, or {USE_DDP}")
+    for name, tensor in chain(module.named_parameters(), module.named_buffers()):
+        if (tensor.layout is not torch.strided or tensor.is_conj()) and name in module.state_dict():
+            raise ValueError(
+                f"{name} is sparse or a conjugate view, which a checkpoint cannot hold; call to_dense() or "
+                f"resolve_conj() on it, register it as a buffer with persistent=False, or {USE_DDP}"
+            )
+    if not any(each.requires_grad for each in module.parameters()):
+        raise ValueError(
+            "the module has no parameters to train; register them as nn.Parameter, with requires_grad=True"
+        )

@@ -1,0 +1,346 @@
+"""Try a PyTorch module on a few samples before training, to learn how to feed it and how to split its batches."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from itertools import product
+from traceback import clear_frames
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.modules.dropout import _DropoutNd
+from torch.utils._pytree import tree_leaves
+
+from hpcdist.data.dataset import Dataset
+from hpcdist.train.pytorch.losses import BUILT_IN, Criterion, Result, output_of
+from hpcdist.train.pytorch.targets import BINARY, OWN_LOSS, TargetError, class_axes, is_integer, require_probabilities
+from hpcdist.train.pytorch.torch_inputs import Conversion, Feeder
+from hpcdist.train.pytorch.torch_parameters import USE_DDP
+from hpcdist.util.sizes import abridged
+from hpcdist.util.user_code import seed_generators
+
+if TYPE_CHECKING:
+    from hpcdist.train.pytorch.torch_gpu import Uploader
+
+SAMPLES = 4
+TOLERANCE = 1e-3  # relative difference between losses that is not rounding
+
+
+@dataclass(frozen=True)
+class Findings:
+    """The results of a `Trial`.
+
+    Attributes:
+        inputs: The conversion that the inputs need.
+        targets: The conversion that the targets need.
+        targets_per_sample: The loss's denominator per sample, in the first samples.
+        least_batch: 2 if the module cannot train on one sample alone, and otherwise 1.
+        depends_on_split: Whether the losses depend on how a batch is split among ranks and micro-batches.
+        mixes_samples: Whether they do so in evaluation too.
+        passes_dict: See `Feeder`.
+        differentiates: Whether the module or the loss takes derivatives, so that evaluation needs autograd.
+        pipeline_obstacle: Why the module cannot be cut into pipeline stages, or "".
+        samples: The number of samples on which it has run.
+        notes: Messages for the user.
+    """
+
+    inputs: Conversion = Conversion.NONE
+    targets: Conversion = Conversion.NONE
+    targets_per_sample: float = 1.0
+    least_batch: int = 1
+    depends_on_split: bool = False
+    mixes_samples: bool = False
+    passes_dict: bool = False
+    differentiates: bool = False
+    pipeline_obstacle: str = ""
+    samples: int = SAMPLES
+    notes: list[str] = field(default_factory=list)
+
+    def feeder(self, module: nn.Module, criterion: Criterion, uploader: Uploader | None) -> Feeder:
+        """Return the feeder that calls `module` in the way that the trial has found."""
+        return Feeder(module, uploader, criterion.name == "auto", self.inputs, self.targets, self.passes_dict)
+
+
+def uncompiled(module: nn.Module) -> nn.Module:
+    """Return the module inside a result of `torch.compile`, which has the signature and the names, or else `module`."""
+    return dict(module.named_children()).get("_orig_mod", module)
+
+
+def parts_of(module: nn.Module) -> list[nn.Module]:
+    """Return the modules that run one after another in a plain `nn.Sequential`, or else the module itself."""
+    is_chain = isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward
+    if not is_chain or module._parameters or module._buffers or module._forward_hooks or module._forward_pre_hooks:
+        return [module]
+    return [part for child in module for part in parts_of(child)]
+
+
+def _are_probabilities(target: Tensor, axis: int) -> bool:
+    if target.ndim < 2 or target.shape[axis] < 2:
+        return False
+    return bool(target.min() >= 0 and (target.sum(axis) - 1).abs().max() < TOLERANCE)
+
+
+def _class_axis_warnings(logits: Tensor, target: Tensor) -> Iterator[str]:
+    shapes = f"the output has shape {list(logits.shape)} and the targets have {list(target.shape)}"
+    if len(class_axes(logits, target)) > 1:
+        yield f"warning: {shapes}, and the last axis is read as the classes; if it is the second, {OWN_LOSS}"
+    if logits.shape == target.shape and not _are_probabilities(target, 1):
+        yield (
+            f"warning: {shapes}, so they are read as class probabilities on the second axis, where their sum is not 1; "
+            f"for independent labels or masks, use --loss {BINARY}"
+        )
+
+
+def _depends_on_split(module: nn.Module) -> bool:
+    if isinstance(module, torch.jit.ScriptModule):
+        return str(module.original_name).startswith(("BatchNorm", "Dropout"))
+    return isinstance(module, _BatchNorm) or (isinstance(module, _DropoutNd) and module.p > 0)
+
+
+class Trial:
+    """Runs a module in evaluation mode, which may change it. Do not train the same object afterwards.
+
+    Args:
+        module: The module, in training mode.
+        criterion: Its loss.
+        data: The data set.
+        samples: The number of samples to try it on.
+        uploader: Copies the samples to the GPU, or is None on the CPU.
+    """
+
+    def __init__(
+        self, module: nn.Module, criterion: Criterion, data: Dataset, samples: int, uploader: Uploader | None
+    ) -> None:
+        self._uploader = uploader
+        self._module, self._criterion, self._data = module, criterion, data
+        self._split = "train" if data.sizes["train"] else "test"
+        self._indices = np.arange(min(samples, data.sizes[self._split]))
+        self._training = [each for each in module.modules() if each.training]
+        self._feeder = Feeder(module, uploader, criterion.name == "auto")
+        self._passes_dict = False
+        self._differentiates = False
+        self._output = torch.empty(0)  # has the shape that a built-in loss got in the latest pass
+        module.eval()
+
+    def _loss(self, indices: np.ndarray, draw: int = 0) -> Result:
+        x, y = self._data.read(self._split, indices, draw)
+        seed_generators(draw)
+        with torch.set_grad_enabled(self._differentiates):
+            result, output = self._criterion.run(self._module, self._feeder(x, y))
+        if self._criterion.chosen in BUILT_IN:
+            self._output = output_of(output).detach().to("meta")
+        return result._replace(mean=result.mean.detach(), weight=float(result.weight))
+
+    def run(self) -> Findings:
+        """Return the findings. If the module fails with every conversion, raise its error with the usual dtypes."""
+        found, whole = self._convert()
+        found.notes.extend(self._loss_notes())
+        if self._feeder.left_out:
+            found.notes.append(f"the module does not take {', '.join(sorted(self._feeder.left_out))} of the samples")
+        least = 2 if self._needs_two() else 1
+        is_split_dependent = any(map(_depends_on_split, self._training))
+        mixes_samples, warning = self._compare_split(whole, least) if len(self._indices) >= 2 * least else (False, "")
+        found.notes.extend(filter(None, [warning, *self._mode_warnings()]))
+        return replace(
+            found,
+            samples=len(self._indices),
+            least_batch=least,
+            depends_on_split=is_split_dependent or bool(warning),
+            mixes_samples=mixes_samples,
+            pipeline_obstacle=self._pipeline_obstacle(),
+        )
+
+    def _target(self) -> Any:
+        return self._feeder(*self._data.read(self._split, self._indices)).target
+
+    def _loss_notes(self) -> Iterator[str]:
+        """Yield the loss that `auto` has chosen, and warnings if a built-in loss may misread the targets."""
+        chosen = self._criterion.chosen
+        is_automatic = self._criterion.name == "auto"
+        if is_automatic:
+            yield f"the loss is {chosen} (--loss)"
+        if chosen not in ("mse", "cross_entropy", BINARY) or (target := self._target().cpu()).is_complex():
+            return
+        if chosen == BINARY:
+            require_probabilities(target)
+            if isinstance(parts_of(self._module)[-1], nn.Sigmoid):
+                yield f"warning: --loss {BINARY} takes logits; remove the module's last Sigmoid"
+        elif chosen == "cross_entropy":
+            yield from _class_axis_warnings(self._output, target)
+        elif is_automatic and _are_probabilities(target, -1):
+            yield "warning: the targets look like class probabilities, but the loss is mse; add --loss cross_entropy"
+        elif is_automatic and ((target == 0) | (target == 1)).all():
+            yield f"the first targets are all 0 or 1; for masks or yes/no labels, add --loss {BINARY}"
+
+    def _mode_warnings(self) -> Iterator[str]:
+        """Yield warnings about submodules that do not train as their user may expect."""
+        training = set(self._training)
+        names = {each: name for name, each in self._module.named_modules()}
+        resting = [
+            names[child]
+            for each in self._training
+            for child in each.children()
+            if child not in training and not isinstance(child, nn.Identity)
+        ]
+        if resting:
+            yield (
+                f"warning: {abridged(resting)} will stay in eval mode, as from_pretrained() returns a model, without "
+                "dropout, BatchNorm updates or activation checkpointing; unless that is intended, return module.train()"
+            )
+        hooked = [name for name, parameter in self._module.named_parameters() if parameter._backward_hooks]
+        if hooked:
+            yield (
+                f"warning: the gradient hooks of {abridged(hooked)} get the sum over one rank's micro-batch, not the "
+                f"batch's mean. That is right for a mask or a factor; to clip, use --clip, or {USE_DDP}"
+            )
+        if any(isinstance(each, nn.SyncBatchNorm) for each in self._training):
+            yield (
+                "warning: SyncBatchNorm does not synchronize here, and normalizes over each rank's own samples; use a "
+                "larger batch per rank, or GroupNorm"
+            )
+
+    def _conversions(self) -> Iterator[tuple[Conversion, Conversion]]:
+        """Yield the dtypes in which the user's code is offered inputs and targets, in the order of preference.
+
+        The dtypes in a file only say how it is stored. A built-in loss converts its targets itself.
+        """
+        kept = (Conversion.NONE,) if self._data.nbytes is None else ()
+        targets = (*kept, Conversion.CLASSES, Conversion.REAL)
+        if not kept and isinstance(stored := self._target(), Tensor) and stored.is_floating_point() and stored.ndim > 1:
+            targets = (Conversion.REAL,)
+        return product((*kept, Conversion.USUAL, Conversion.REAL), targets)
+
+    def _convert(self) -> tuple[Findings, Result]:
+        inputs, targets, whole = self._first_that_runs()
+        if self._criterion.one_class and whole.mean.item() == 0:
+            raise self._criterion.one_class
+        if self._reads_integers_as_real():
+            targets = Conversion.REAL  # also for --metric
+            self._feed(inputs, targets)
+        notes = [
+            f"the {name} of {self._data.path} are converted, {each.value}, because their own dtypes fail"
+            for name, each in {"inputs": inputs, "targets": targets}.items()
+            if each is not Conversion.NONE and self._data.nbytes is None
+        ]
+        per_sample = whole.weight / len(self._indices) or 1.0
+        return Findings(
+            inputs, targets, per_sample, passes_dict=self._passes_dict, differentiates=self._differentiates, notes=notes
+        ), whole
+
+    def _first_that_runs(self) -> tuple[Conversion, Conversion, Result]:
+        """Return the first conversions with which the module and the loss run, if possible without autograd.
+
+        These guesses are frozen. A module that needs another call takes --collate, --loss or `hpcdist.Run`.
+        """
+        errors: dict[tuple[bool, Conversion], Exception] = {}
+        for passes_dict, differentiates, (inputs, targets) in product(
+            (False, True), (False, True), self._conversions()
+        ):
+            if passes_dict and not self._feeder(*self._data.read(self._split, self._indices)).fields:
+                break
+            self._passes_dict = passes_dict
+            self._differentiates = differentiates
+            self._feed(inputs, targets)
+            try:
+                with warnings.catch_warnings(record=True, action="always") as caught:  # drop those of a failure
+                    result = self._loss(self._indices)
+            except TargetError as error:
+                if passes_dict or not isinstance(earlier := errors.get((differentiates, inputs)), IndexError):
+                    raise
+                raise earlier from error  # a label is out of range
+            except Exception as error:
+                clear_frames(error.__traceback__)  # they hold the activations
+                if targets is not Conversion.NONE:
+                    errors.setdefault((differentiates, inputs), error)
+            else:
+                for warning in caught:
+                    warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
+                return inputs, targets, result
+        raise errors[True, Conversion.USUAL]
+
+    def _feed(self, inputs: Conversion, targets: Conversion) -> None:
+        self._feeder = Feeder(
+            self._module, self._uploader, self._criterion.name == "auto", inputs, targets, self._passes_dict
+        )
+
+    def _reads_integers_as_real(self) -> bool:
+        """Return whether `auto` or `cross_entropy` has found an integer target for each element of the output."""
+        if self._criterion.name == "mse" or self._criterion.chosen not in ("mse", "cross_entropy"):
+            return False
+        target = self._target()
+        return is_integer(target) and target.numel() == self._output.numel()
+
+    def _needs_two(self) -> bool:
+        """Return whether one sample makes the module fail, or leaves a BatchNorm layer one value per channel."""
+        if any(getattr(module, "original_name", "") == "BatchNorm1d" for module in self._training):
+            return True  # a TorchScript module takes no hooks
+        values: list[int] = []
+        hooks = [
+            each.register_forward_pre_hook(lambda _, given: values.append(given[0].numel() // given[0].shape[1]))
+            for each in self._training
+            if isinstance(each, _BatchNorm)
+        ]
+        try:
+            self._loss(self._indices[:1])
+        except Exception:  # for example after squeeze()
+            return True
+        finally:
+            for hook in hooks:
+                hook.remove()
+        return 1 in values
+
+    def _compare_split(self, whole: Result, first: int) -> tuple[bool, str]:
+        """Return whether the loss of a batch is not the weighted mean of those of two parts of it, and a warning."""
+        try:
+            parts = [each for each in map(self._loss, np.split(self._indices, [first])) if each.weight]
+        except Exception:  # it needs a certain number of samples, which training may well give it
+            return self._takes_larger_batches(), ""
+        if not parts:
+            return False, ""
+        loss = whole.mean.item()
+        joined = sum(each.mean.item() * each.weight for each in parts) / sum(each.weight for each in parts)
+        if math.isclose(loss, joined, rel_tol=TOLERANCE):
+            return False, ""
+        if self._loss(self._indices, 1).mean.item() != loss:  # it is random
+            return False, ""
+        return True, (
+            f"warning: {len(self._indices)} samples have the loss {loss:.5g} as one batch and {joined:.5g} as two, so "
+            "training depends on the numbers of ranks and micro-batches; if the loss is a mean over something other "
+            "than the samples, return (mean, count) from --loss FILE.py:FUNCTION. If it adds means over different "
+            "things, such as energies and forces, average each term per sample, and return (mean, samples)"
+        )
+
+    def _takes_larger_batches(self) -> bool:
+        try:
+            self._loss(np.tile(self._indices, 2))
+        except Exception:  # its batch size is fixed, so it must be evaluated in micro-batches
+            return False
+        return True
+
+    def _pipeline_obstacle(self) -> str:
+        parts = parts_of(self._module)
+        if len(parts) == 1:
+            return "the module is not a plain nn.Sequential of several modules; jobscripts/torch_llama.py makes one"
+        if self._differentiates:
+            return "it takes derivatives in its forward pass"
+        call = self._feeder(*self._data.read(self._split, self._indices))
+        (values,) = *call.args, *call.kwargs.values()
+        for part in parts:
+            try:
+                with torch.no_grad():
+                    values = part(values)
+            except Exception as error:
+                return f"its {type(part).__name__} fails on its own: {error}"
+            items = values if type(values) is tuple and values and part is not parts[-1] else [values]
+            if not all(isinstance(item, Tensor) for item in items):
+                is_last = part is parts[-1] and self._criterion.name in ("auto", *BUILT_IN)
+                if not (is_last and sum(isinstance(each, Tensor) for each in tree_leaves(values)) == 1):
+                    wanted = "one tensor" if part is parts[-1] else "one tensor, or a plain tuple of only tensors"
+                    return f"its {type(part).__name__} returns a {type(values).__name__} and not {wanted}"
+        return ""
