@@ -86,10 +86,9 @@ bench-dropin: $(OUTSIDE)/.installed
 bench-backend: $(STAMP) $(TORCH)/.transformers
 	$(HPCDIST) bench backend --torch $(TORCH)/bin/python --hosts 0 --rounds 5
 
-# The tables of docs/methods.md. RATE is the learning rate that bench-codecs finds for its baseline.
+# The tables of docs/methods.md.
 METHODS := bench-large-batches bench-precision bench-codecs bench-presets bench-slow-link bench-dispatch bench-bubbles \
     bench-imbalance bench-recovery
-RATE := 0.1
 .PHONY: bench-methods $(METHODS)
 bench-methods:
 	$(MAKE) --no-print-directory --keep-going --jobs=1 $(METHODS)
@@ -110,13 +109,14 @@ bench-large-batches: $(STAMP) build/fashion.h5
 bench-precision bench-codecs: bench-%: $(STAMP) build/fashion.h5
 	$(HPCDIST) bench training $(ON_FASHION) --epochs 5 --only $* --out results/methods/$*
 
-ASYNCHRONY = $(HPCDIST) bench asynchrony $(ON_FASHION) --cases alone --batch 128 --learning-rate $(RATE) --seconds 5
+ASYNCHRONY = $(HPCDIST) bench asynchrony $(ON_FASHION) --cases alone --batch 128 --seconds 5
+# The learning rate is the one that bench-codecs finds for its baseline.
 bench-presets: $(STAMP) build/fashion.h5
-	$(ASYNCHRONY) --epochs 5 --here --hosts 3 --out results/methods/presets
+	$(ASYNCHRONY) --epochs 5 --learning-rate 0.2 --here --hosts 3 --out results/methods/presets
 
 bench-slow-link: $(STAMP) build/fashion.h5 traffic-control
-	$(ASYNCHRONY) --epochs 2 --hosts 3 --rate 200mbit --target 0.85 --ways all-reduce,all-reduce-powersgd,diloco \
-	    --out results/methods/slow-link
+	$(ASYNCHRONY) --epochs 2 --hosts 3 --rate 200mbit --target 0.85 \
+	    --ways all-reduce,all-reduce-dgc,diloco --out results/methods/slow-link
 
 bench-dispatch: $(STAMP)
 	$(HPCDIST) bench controller --only overhead --hosts 1,2 --seconds 0.4 --out results/methods/controller
