@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.algorithms import settled
+from hpcdist.algorithms.table import canonical_name
 from hpcdist.collectives.executor.host.arguments import RunArguments
 from hpcdist.collectives.signature import REDUCING, Signature, problem_of_memories, problem_of_root
 from hpcdist.device import Accelerator, accelerator_of
@@ -208,7 +209,7 @@ def validated(given: Arguments, transport: Members) -> ValidCall:
     typed = next((array for array in (buffer, out) if array is not None), np.empty(0, np.uint8))
     make: Any = partial(DeviceCall, device=device) if (device := accelerator_of(typed)) else ValidCall
     dtype = device.dtype_of(typed) if device else typed.dtype
-    call: ValidCall = make(given.collective, dtype, str(given.op), str(algorithm), int(root), form)
+    call: ValidCall = make(given.collective, dtype, str(given.op), canonical_name(str(algorithm)), int(root), form)
     own = _measure(call, given, buffer, out, transport)
     _attach(call, buffer, out, own)
     return call

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from hpcdist.algorithms import BY_COLLECTIVE, ONE_KERNEL, SHARED, is_reproducible, settled
+from hpcdist.algorithms.table import canonical_name
 from hpcdist.collectives.arguments import (
     Arguments,
     DeviceCall,
@@ -163,7 +164,7 @@ def _validated(transport: MpiTransport, arguments: Arguments, options: PlanOptio
     path = asked_for(options.path) if isinstance(call, DeviceCall) else options.path
     signature = replace(
         call.signature,
-        algorithm=str(algorithm),
+        algorithm=canonical_name(str(algorithm)),
         segment_nbytes=options.segment_nbytes,
         topology=nodes,
         path=str(path),

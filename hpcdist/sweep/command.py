@@ -17,8 +17,7 @@ from hpcdist.device.host import CPU, Host
 from hpcdist.device.paths import AUTO, SELECTABLE_PATHS, current_name
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, OF_NCCL, PINGPONG, has_algorithm
-from hpcdist.util.grouped_help import GroupedCommand
-from hpcdist.util.parameters import Listed, reported
+from hpcdist.util.parameters import GroupedCommand, Listed, reported
 from hpcdist.util.sizes import BYTES, parse_bytes
 
 if TYPE_CHECKING:

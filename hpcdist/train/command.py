@@ -31,7 +31,7 @@ from hpcdist.train.settings.config import (
 )
 from hpcdist.train.settings.options import COMMON, TOPICS, options, without_old_flags
 from hpcdist.util.caches import substitute_cache
-from hpcdist.util.grouped_help import GroupedCommand
+from hpcdist.util.parameters import GroupedCommand
 from hpcdist.util.stop_request import STOPPED, StopRequest
 from hpcdist.util.storage import TRANSIENT, exists
 from hpcdist.util.text_files import printable

@@ -52,7 +52,7 @@ class Result:
 
 @dataclass(frozen=True, kw_only=True)
 class LaunchEntry:
-    """One launch of a run; docs/formats.md describes the fields. They are None where a derived entry lacks them."""
+    """One launch of a run; docs/resuming.md describes the fields. They are None where a derived entry lacks them."""
 
     id: str | None = None
     began: str | None = None
