@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -28,19 +28,13 @@ MOST_COLOURED = 6
 BACKGROUND: dict[str, Any] = {"color": "0.78", "linewidth": 0.8, "zorder": 1}
 
 
-def write(
-    records: Sequence[Record],
-    over_links: Path | None,
-    over_library: Path | None,
-    on_written: Callable[[list[Path]], object] = lambda files: None,
-) -> list[str]:
+def write(records: Sequence[Record], over_links: Path | None, over_library: Path | None) -> list[str]:
     """Plot a sweep's bus bandwidth and speed-up to files. Results are in place if the collective has any.
 
     Args:
         records: Results of one or more sweeps.
         over_links: File for the bus bandwidth plot, or None.
         over_library: File for the plot of the speed-up over the MPI library, or None.
-        on_written: Receives the files of each plot.
 
     Returns:
         A comment line for each requested plot that has no data and was skipped.
@@ -52,7 +46,7 @@ def write(
         (over_library, ratios, leading(shown), "it needs results of both hpcdist and the MPI library"),
     ):
         if path and found:
-            on_written(charts.save(draw(found), figure_paths(path), bbox_inches="tight"))
+            charts.save(draw(found), figure_paths(path), bbox_inches="tight")
         elif path:
             notes.append(f"# note: {path} was not written because {lacking}")
     return notes

@@ -68,7 +68,6 @@ class Sweep:
         self.comm, self.accelerator = comm, accelerator
         self._on_save = on_save
         self._next_drawing = monotonic() + REDRAW
-        self._written: set[Path] = set()
         self._live_from = monotonic() + LIVE_AFTER
         self._live_lines: list[str] = []  # not printed yet; a short sweep prints only its tables
         racks = tuple(rank * min(options.racks, comm.size) // comm.size for rank in range(comm.size))
@@ -164,8 +163,9 @@ class Sweep:
         self.report.machine["network"] = self._observation.describe().to_json()
         self._print()
         self._save()
-        self._echo(self._draw())
-        self._print_summary()
+        notes = self._draw()
+        self._echo(notes)
+        self._print_summary(notes)
         sleeping_barrier(self.comm)  # the launcher may kill rank 0 when another rank exits with an error
 
     def _names(self, collective: str) -> tuple[str, ...]:
@@ -361,13 +361,18 @@ class Sweep:
         if self.report.interrupted:
             self._echo(["# interrupted: only the sizes above were measured"])
 
-    def _print_summary(self) -> None:
+    def _print_summary(self, figure_notes: list[str]) -> None:
         """End the output with the fastest algorithm at each size, the selection table's rules, and the files."""
         self._echo(report.fastest_summary(self.report.results))
         if self.options.tunes:
             self._echo(report.format_rules(tune.rules(self.report.results)))
-        if self._written and not self.options.study:
-            self._echo(["#", *report.comment(f"Wrote {', '.join(map(str, sorted(self._written)))}")])
+        options = self.options
+        files = [*filter(None, (options.json, options.csv, options.tune))]
+        for figure in filter(None, (options.figure, options.ratios)):
+            if self.report.results and not any(f" {figure} " in note for note in figure_notes):
+                files += record.figure_paths(figure)
+        if files and not options.study:
+            self._echo(["#", *report.comment(f"Wrote {', '.join(map(str, files))}")])
 
     def _notes(self) -> Iterator[str]:
         """Yield the notes that precede the results, such as the reasons for skipping algorithms and paths."""
@@ -443,7 +448,6 @@ class Sweep:
             record.write_csv(options.csv, self.report.results)
         if options.tune:
             self._selection().write(options.tune)
-        self._written.update(filter(None, (options.json, options.csv, options.tune)))
         self._on_save(False)
 
     def _write_json(self, path: Path) -> None:
@@ -482,7 +486,7 @@ class Sweep:
         from hpcdist.sweep import figure  # matplotlib takes longer to import than a small sweep to run
 
         self._on_save(True)
-        notes = figure.write(self.report.results, *files, on_written=self._written.update)
+        notes = figure.write(self.report.results, *files)
         self._next_drawing = monotonic() + max(REDRAW, (monotonic() - began) / DRAWING_SHARE)
         return notes
 
