@@ -48,7 +48,7 @@ CONTENDER_FACTOR = 1.3  # with --tune, cases within this factor of the fastest t
 EXTRA_SAMPLES_FACTOR = 3  # the extra samples, as a multiple of the regular number
 LONG_CALL = 0.1  # seconds; calls that take longer than this and than --time-limit get no extra samples
 REDRAW = 15.0  # the least seconds between two versions of the figures
-LIVE_AFTER = 30.0  # seconds after which a sweep also prints each result as it is measured
+LIVE_AFTER = 20.0  # seconds after which a sweep also prints each result as it is measured, as a study always does
 DRAWING_SHARE = 0.1  # the most of its time that a sweep spends on figures that it will replace
 
 
@@ -68,7 +68,7 @@ class Sweep:
         self.comm, self.accelerator = comm, accelerator
         self._on_save = on_save
         self._next_drawing = monotonic() + REDRAW
-        self._live_from = monotonic() + LIVE_AFTER
+        self._live_from = monotonic() + (0 if options.study else LIVE_AFTER)
         self._live_lines: list[str] = []  # not printed yet; a short sweep prints only its tables
         racks = tuple(rank * min(options.racks, comm.size) // comm.size for rank in range(comm.size))
         self.topology = racks if options.racks > 1 else transport_of(comm).topology

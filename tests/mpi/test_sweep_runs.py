@@ -68,7 +68,9 @@ def test_sweep_writes_json_csv_selection_table_and_figure(folder, capsys):
     assert ("Out of bounds values : 0 OK" in text) == (WORLD.rank == 0)
     assert ("auto, 8 B float32 sum" in text) == (WORLD.rank == 0)
     if WORLD.rank == 0:
-        _, *summary = text.partition("# Fastest hpcdist algorithm")[2].splitlines()
+        verdict, _, files = text.partition("# Fastest hpcdist algorithm")[2].partition("#\n# Wrote ")
+        _, *summary = verdict.splitlines()
+        assert {str(path) for path in folder.rglob("*.*")} == set(files.replace(",", "").replace("#", "").split())
         assert summary[4].startswith("# Selection table: "), "after the headings and three sizes"
         assert all("segments: " in line for line in summary[5:]), "only the rules follow"
         assert max(map(len, summary)) <= 100
@@ -140,7 +142,7 @@ def test_sent_bytes_match_the_schedule(folder):
 
 def test_one_sweep_covers_segment_sizes_and_library_algorithms(folder, capsys):
     files = {"json": folder / "s.json", "tune": folder / "t.json"}
-    asked = options(algorithms=("ring",), segment_bytes=(16, 64), library_algorithms=True, **files)
+    asked = options(algorithms=("ring",), segment_bytes=(16, 64), library_algorithms=True, explain=True, **files)
     assert Sweep(WORLD, asked).run() == 0
     WORLD.Barrier()
     rows = json.loads(files["json"].read_text())["results"]
