@@ -151,7 +151,7 @@ WITHOUT_MPI ?= tests/adapters_mpi/test_backend_calls.py
 # With `python -m pytest`, the folder kernels/ would hide the package of that name that Transformers imports.
 test-torch: $(TORCH)/.installed
 	set -e; for n in $(TORCH_SIZES); do echo "== tests/adapters_mpi on $$n ranks"; \
-	    timeout -k 10 900 $(TORCH)/bin/hpcdist run -n $$n -- python -m pytest -q --color=no -p no:cacheprovider \
+	    timeout -k 10 900 $(TORCH)/bin/hpcdist run -n $$n -- pytest -q --color=no -p no:cacheprovider \
 	    --with-mpi $(MARKS) tests/adapters_mpi; done
 	set -e; for size in $(TORCH_NODES); do echo "== tests/adapters_mpi as without MPI, on nodes of $$size ranks"; \
 	    HPCDIST_TEST_NODE_SIZE=$$size timeout -k 10 900 $(TORCH)/bin/hpcdist run -n 3 -- python -m pytest -q --color=no \
