@@ -5,8 +5,10 @@ import sys
 
 import pytest
 
+from hpcdist.launch import processes
 from hpcdist.tools.bench.experts import report as experts
 from hpcdist.tools.bench.experts.workloads import WORKLOADS
+from hpcdist.tools.bench.faults import recovery
 from hpcdist.tools.bench.gradients import report as gradients
 from hpcdist.tools.bench.harness.saved import read
 from hpcdist.tools.bench.pipelines import report as pipelines
@@ -45,6 +47,27 @@ def test_expert_benchmark_measures_all_dispatch_methods(tmp_path):
     assert all({*row.wrong} == {*experts.WAYS} - {experts.GLOO, experts.GLOO_PIECES} for row in part.rows)
     assert all(busiest[experts.REPAIRED] < busiest[experts.STALE] for busiest in (row.busiest for row in part.placed))
     assert "## 2 ranks" in text
+
+
+def test_both_runs_of_experts_have_the_same_load_until_the_first_rebalancing(tmp_path):
+    part, text = measure(tmp_path, "experts", "--tokens", "50", "--rounds", "1", "--seconds", "0", "--steps", "50")
+    without, rebalanced = part.imbalances
+    assert without[0] == rebalanced[0] >= 1
+    assert without[1] != rebalanced[1]
+    assert "## 2 ranks: load in training" in text
+
+
+@pytest.mark.parametrize("way", [recovery.RELAUNCH, "--survive"])
+def test_a_job_goes_on_after_the_benchmark_has_killed_a_rank(way, monkeypatch):
+    killed = []
+
+    def ranks_of(job):
+        killed.append((ranks := processes.ranks_of(job))[recovery.VICTIM])
+        return ranks
+
+    monkeypatch.setattr(recovery, "ranks_of", ranks_of)
+    assert recovery.seconds_lost(way) < recovery.TIMEOUT
+    assert [rank.is_running() for rank in killed] == [False]
 
 
 def test_no_pipeline_is_faster_than_its_kernels(tmp_path):
