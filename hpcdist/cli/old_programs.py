@@ -85,7 +85,7 @@ def _given(**options: object) -> list[object]:
 @click.option("--peers", help="Comma-separated communication libraries to compare hpcdist with.")
 def bench(rest: tuple[str, ...], out: str | None, **peers: str | None) -> None:
     """Run `hpcdist bench`, moving options such as --out from before the benchmark's name (old syntax) to after it."""
-    _run("python -m hpcdist.tools.bench", "bench", *rest, *_given(out=out, **({} if rest[:1] == ("table",) else peers)))
+    _run("python -m hpcdist.bench", "bench", *rest, *_given(out=out, **({} if rest[:1] == ("table",) else peers)))
 
 
 @_alias("bench overlap")

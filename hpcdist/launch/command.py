@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from hpcdist.launch import foreground, standard_input, torch_variables
-from hpcdist.launch.launcher import RANKS, environment, find, launch, own_memory, with_interpreter
+from hpcdist.launch.launcher import environment, find, launch, own_memory, with_interpreter
 from hpcdist.launch.restarts.options import restart_options, settings_from
 from hpcdist.util.job_record import own_job
 from hpcdist.util.launcher_variables import is_interactive_step, rank_variable, variables_of_step
@@ -22,7 +22,12 @@ from hpcdist.util.launcher_variables import is_interactive_step, rank_variable, 
 
 # Arguments after COMMAND belong to it, with or without a `--` before it.
 @click.command(context_settings={"allow_interspersed_args": False})
-@RANKS
+@click.option(
+    *("-n", "-np", "--np", "--nproc-per-node", "ranks"),
+    type=click.IntRange(min=1),
+    required=True,
+    help="Number of ranks to start.",
+)
 # Users of mpirun and torchrun type these, and this command always behaves as they ask.
 @click.option("--oversubscribe", "--allow-run-as-root", "--standalone", is_flag=True, hidden=True, expose_value=False)
 @click.option(

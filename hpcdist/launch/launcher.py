@@ -31,13 +31,6 @@ KIND = {"Open MPI": "pmix", "Intel MPI": "hydra", "MPICH": "hydra"}
 
 ASK_LIBRARY = "import mpi4py; mpi4py.rc.initialize = False; from mpi4py import MPI; print(MPI.Get_library_version())"
 
-RANKS = click.option(
-    *("-n", "-np", "--np", "--nproc-per-node", "ranks"),
-    type=click.IntRange(min=1),
-    required=True,
-    help="Number of ranks to start.",
-)
-
 
 @dataclass(frozen=True)
 class Launcher:

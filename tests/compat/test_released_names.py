@@ -98,3 +98,10 @@ def test_old_programs_start_and_name_their_replacement(program, replacement):
     done = subprocess.run([sys.executable, "-m", f"hpcdist.{program}", "--help"], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert f"use `hpcdist {replacement}`" in done.stdout
+
+
+def test_the_old_benchmark_program_warns_under_its_old_name(tmp_path):
+    done = subprocess.run(
+        [sys.executable, "-m", "hpcdist.bench", "table"], capture_output=True, text=True, cwd=tmp_path
+    )
+    assert "python -m hpcdist.bench is deprecated" in done.stderr
