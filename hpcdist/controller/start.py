@@ -266,14 +266,18 @@ def _drain_on_signal(address: Address, links: Links) -> Iterator[None]:
 
     Batch systems can send that signal shortly before a job's time limit.
     """
+    draining = threading.Lock()  # job.sbatch repeats the signal
 
     def ask() -> None:
         with suppress(OSError):  # the client has ended
-            if why := address.ask(LEAVE, None, rank=links.rank):
-                logger.warning("hpcdist: this island received SIGUSR1 but keeps serving: %s", why)
+            why = address.ask(LEAVE, None, rank=links.rank)
+            if not why:
+                return
+            logger.warning("hpcdist: this island received SIGUSR1 but keeps serving: %s", why)
+        draining.release()
 
     def leave(*_: object) -> None:
-        if links.rank == links.job.start:
+        if links.rank == links.job.start and draining.acquire(blocking=False):
             threading.Thread(target=ask, daemon=True).start()
 
     if threading.current_thread() is not threading.main_thread():  # only the main thread can handle signals

@@ -148,16 +148,18 @@ def test_controller_client_uses_islands_from_separate_slurm_jobs(slurm):
 
 @pytest.mark.soak
 def test_transformer_trains_through_a_service_with_islands_in_separate_slurm_jobs(slurm):
-    service = submit(slurm, "program.sbatch", "--nodes=1", arguments=["hpcdist", "controller", "start"])
+    service = submit(slurm, "job.sbatch", "--nodes=1", arguments=["hpcdist", "controller", "start"])
     flags = ["--nodes=1", "--ntasks-per-node=2", "--array=1-2", f"--dependency=after:{service}"]
-    islands = submit(slurm, "program.sbatch", *flags, arguments=["hpcdist", "controller", "attach"])
+    islands = submit(slurm, "job.sbatch", *flags, arguments=["hpcdist", "controller", "attach"])
     for way in ("pipeline", "data-parallel"):
         options = [way, "--steps=4", f"--losses={way}.txt", f"--checkpoints={way}"]
         script = ["python", SCRIPTS / "transformer.py", *options]
-        complete(slurm, submit(slurm, "program.sbatch", "--nodes=1", arguments=script))
+        complete(slurm, submit(slurm, "job.sbatch", "--nodes=1", arguments=script))
         assert list((slurm.folder / way).rglob("*.h5"))
     found = [np.loadtxt(slurm.folder / f"{way}.txt") for way in ("pipeline", "data-parallel")]
     np.testing.assert_allclose(*found, atol=1e-5)
+    slurm.exec("scancel", "--batch", "--signal=USR1", f"{islands}_1")  # as before its time limit
+    eventually(lambda: sorted(task["JobState"] for task in slurm.tasks(islands)) == ["COMPLETED", "RUNNING"], 60)
     slurm.exec("scancel", "--signal=TERM", service)
     complete(slurm, service)
     eventually(lambda: all(task["JobState"] in DONE for task in slurm.tasks(islands)), 60)
