@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from hpcdist.checkpoint.layout import step_of
 from hpcdist.train.resuming.continuation import asks_for_another_run, continue_from
-from hpcdist.train.resuming.identity import Identity
+from hpcdist.train.resuming.identity import Identity, is_final
 from hpcdist.train.resuming.situation import (
     Candidate,
     Refusal,
@@ -129,6 +129,11 @@ def _from_newest(situation: Situation) -> Start:
         else:
             start = continue_from(command, newest)
     notes = [f"{problem}; set aside" for problem in directory.damaged.values()]
+    if newest and not is_final(newest.saved) and (run is None or run.identity.is_other_run_than(newest.identity)):
+        notes.append(
+            f"warning: this launch continues the unfinished run in {directory.path}, of which {start.config.out} has "
+            "no record. If that run is still training, it will stop; to run both, give each its own --checkpoint-dir"
+        )
     return _as_part_of(run, replace(start, damaged=tuple(directory.damaged), notes=notes + start.notes))
 
 
