@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 TOLERANCE = 1.05  # the factor of more bytes, or of more predicted time, that an unmeasured choice may cost
+FEW_NUMBERS = 16  # a call of up to this many elements carries scores or flags, as that of a stop signal does
 ALL_PAIRS = ("direct", "pairwise", "one_shot", "two_shot")  # their transfers grow with the square of the ranks
 
 # Counting takes seconds on thousands of ranks, and is the same for all sizes.
@@ -105,7 +106,7 @@ def log_unused(rank: int, table: Selection, decision: Decision) -> None:
     That is a warning, except for the calls that programs make for bookkeeping and that nobody has tuned.
     """
     signature = decision.signature
-    is_gradient_like = signature.call == ALLREDUCE and "float" in signature.dtype
+    is_gradient_like = signature.call == ALLREDUCE and "float" in signature.dtype and signature.count > FEW_NUMBERS
     is_tuned = any((rule.collective, rule.dtype) == (signature.call, signature.dtype) for rule in table.rules)
     matters = len(decision.topology) > 1 and (decision.refusal or is_gradient_like or is_tuned)
     level = logging.WARNING if matters else logging.INFO

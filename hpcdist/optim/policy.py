@@ -69,7 +69,7 @@ GROWTHS = {"grow-batch": steps, "seesaw": cosine}  # schedules that replace this
 NOISE_SCALE_POLICY = "noise-scale"
 POLICIES = (*DECAYS, *GROWTHS, NOISE_SCALE_POLICY)
 MAX_BATCH_GROWTH = 1000.0  # cap on the growth factor, because the noise scale diverges as the model converges
-NOISE_SCALE_DIVISOR = 3  # target batch size = noise scale / THRIFT, for a sample efficiency of 75%
+NOISE_SCALE_DIVISOR = 3  # the batch aims at a third of the noise scale, for a sample efficiency of 75%
 ONE_CYCLE_MOMENTUM = 0.85, 0.95  # one-cycle momentum at the highest and at the lowest learning rate
 
 

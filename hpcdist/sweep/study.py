@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import replace
 from itertools import count, filterfalse
 from pathlib import Path
@@ -27,6 +28,8 @@ from hpcdist.util.storage import exists, matching, patiently
 EVERY_COUNT_UP_TO = 8
 IDLE_PAUSE = 0.1  # seconds between the polls of a rank that takes no part; virtual hosts share their cores
 BY_SIGNAL = 128  # exit codes above this
+TABLE = "selection.json"
+MAIN_FILES = "scaling.png", "busbw.png", "sweep.csv", "sweep.json", TABLE
 
 
 def node_counts(nodes: int, least: int) -> list[int]:
@@ -57,7 +60,7 @@ class Study:
         self.outputs = Outputs(
             json=folder / "sweep.json",
             csv=folder / "sweep.csv",
-            table=folder / "selection.json",
+            table=folder / TABLE,
             figure=folder / "busbw",
             scaling=folder / "scaling",
         )
@@ -89,8 +92,15 @@ class Study:
             self._echo(f"To finish the study, run it again with the same folder and --nodes {','.join(map(str, left))}")
         if self._figure_notes:
             click.echo("\n".join(self._figure_notes))
-        self._echo(f"The results are in {self.folder}")
+        if self.comm.rank == 0:
+            self._print_files()
         return code
+
+    def _print_files(self) -> None:
+        names = [name for name in MAIN_FILES if exists(self.folder / name)]
+        self._echo(f"The results are in {self.folder}: {', '.join(names)}")
+        if TABLE in names:
+            click.echo(f"# To use the table: export HPCDIST_SELECTION={shlex.quote(str(self.folder / TABLE))}")
 
     def _problem(self) -> str | None:
         nodes = max(self.topology) + 1

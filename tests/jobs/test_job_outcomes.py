@@ -78,6 +78,31 @@ def test_a_time_limit_reaches_the_program_and_requeues_only_this_task(site, code
     assert (job.returncode, site.requeues) == (85, ["requeue 7_2"])
 
 
+def test_usr2_also_announces_a_time_limit(site):
+    job = site.start("python", "-c", STOPS_LATE, "85")
+    eventually((site.folder / "started").exists, 100)
+    job.send_signal(signal.SIGUSR2)
+    assert "stopped with a checkpoint" in job.communicate()[0]
+    assert site.requeues == ["requeue 7"]
+
+
+def test_a_job_that_ends_without_a_warning_names_the_option_for_one(tmp_path):
+    site = Site(tmp_path, has_hpcdist=True)
+    job = site.start("python", "-c", STOPS_LATE, "85")
+    eventually((site.folder / "started").exists, 100)
+    job.terminate()
+    assert "give sbatch --signal=B:USR1@120" in job.communicate()[0]
+    assert not site.requeues
+
+
+@pytest.mark.parametrize("subcommand", ["sweep", "train"])
+def test_idle_cores_are_no_warning_for_a_sweep(tmp_path, subcommand):
+    site = Site(tmp_path, has_hpcdist=True)
+    shape = {"SLURM_NTASKS": "1", "SLURM_CPUS_PER_TASK": "1", "SLURM_JOB_CPUS_PER_NODE": "64"}
+    assert site.run("--dry-run", "hpcdist", subcommand, **shape) == 0, site.log
+    assert ("cores are idle" in site.log) == (subcommand == "train")
+
+
 def test_a_signal_while_python_starts_is_not_lost(site):
     (site.folder / "sitecustomize.py").write_text(
         "import os, time\nopen('loading', 'w').close()\nwhile not os.path.exists('sent'): time.sleep(0.01)"

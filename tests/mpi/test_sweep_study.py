@@ -60,11 +60,12 @@ def test_default_node_counts_end_at_the_allocation():
     assert node_counts(40, 1) == [*range(1, 9), 12, 16, 24, 32, 40]
 
 
-def test_a_study_merges_every_node_count_up_to_the_largest_size(comm, folder, drawn):
+def test_a_study_merges_every_node_count_up_to_the_largest_size(comm, folder, drawn, capsys):
     assert Study(comm, options(study=folder, max_bytes=64, json=folder / "mine.json")).run() == 0
     wanted = {(nodes, nbytes) for nodes in COUNTS for nbytes in (8, 32, 64)}
     assert measured(folder / "sweep.json") == measured(folder / "mine.json") == wanted
     assert measured(folder / "2-nodes.json") == {(2, 8), (2, 32), (2, 64)}
+    assert capsys.readouterr().out.endswith(f"HPCDIST_SELECTION={folder}/selection.json\n") == (WORLD.rank == 0)
     assert [rule["nodes"] for rule in json.loads((folder / "selection.json").read_text())["rules"]] == [*COUNTS]
     assert drawn[-1:] == ([wanted] if WORLD.rank == 0 else [])
 

@@ -27,6 +27,7 @@ MARK = "hpcdist-host: "  # precedes each line, because launchers and images prin
 TIMED_OUT = "124 | 137"  # the exit codes of `timeout`
 FORWARDING = """\
 trap 'cancelled=yes' TERM
+trap 'asked=yes' USR2
 (trap '' USR1; exec {launch}) &
 step=$! began=$SECONDS next=0 code=0
 while kill -0 $step 2>/dev/null; do

@@ -17,6 +17,7 @@ from hpcdist.launch import slurm
 from hpcdist.launch.checks import count_in
 from hpcdist.launch.job import state as notes
 from hpcdist.launch.job.request import Request
+from hpcdist.launch.job.steps import log
 from hpcdist.util.storage import patiently
 
 IDLE_STARTS = 3
@@ -57,7 +58,8 @@ def begin(request: Request) -> None:
 
 def judge(request: Request, ending: Ending, has_lost_node: Callable[[], bool]) -> Verdict:
     """Return the verdict on this start, and remove the notes that are no longer needed."""
-    may_requeue = request.requeue and request.job.may_requeue and not ending.was_cancelled
+    would_requeue = request.requeue and request.job.may_requeue
+    may_requeue = would_requeue and not ending.was_cancelled
     verdict = _of_restarts(ending) if request.restarts else _of_step(request, ending)
     if may_requeue and verdict.code not in (0, CUT_SHORT) and "PreemptTime" in ending.preemption:
         request.state.remove()
@@ -66,6 +68,8 @@ def judge(request: Request, ending: Ending, has_lost_node: Callable[[], bool]) -
         return Verdict(verdict.code, f"{verdict.message}; {action}", requeues=not by_slurm)
     if may_requeue and verdict.code and not (verdict.requeues or request.restarts) and has_lost_node():
         verdict = Verdict(TOO_FEW_HOSTS, "a node does not answer", requeues=True)
+    if verdict.requeues and would_requeue and ending.was_cancelled and not ending.was_asked:
+        log("a cancelled job is not requeued; if this was its time limit, give sbatch --signal=B:USR1@120")
     if verdict.requeues and may_requeue:
         verdict = _unless_idle(request, ending, verdict)
     elif verdict.code and request.is_trainer:

@@ -14,6 +14,7 @@ from hpcdist.launch.job.state import State
 from hpcdist.util.launcher_variables import BatchJob
 
 TRAINER = re.compile(r"(python\S* (-\w+ )*-m )?hpcdist train( |$)")
+SWEEP = re.compile(r"(python\S* (-\w+ )*-m )?hpcdist sweep( |$)")
 
 
 @dataclass(frozen=True)
@@ -33,11 +34,20 @@ class Request:
     only_launch: bool = False
 
     @property
+    def _bare_command(self) -> str:
+        return " ".join(Path(word).name for word in self.command)
+
+    @property
+    def is_sweep(self) -> bool:
+        """Whether the command is `hpcdist sweep`, whose ranks have no use for more cores."""
+        return bool(SWEEP.match(self._bare_command))
+
+    @property
     def _options_begin(self) -> int:
         """The index of the first option of `hpcdist train` in the command, or 0 for another program."""
         if self.as_given or self.only_launch:
             return 0
-        match = TRAINER.match(" ".join(Path(word).name for word in self.command))
+        match = TRAINER.match(self._bare_command)
         return len(match[0].split()) if match else 0
 
     @property

@@ -76,7 +76,7 @@ def threads_per_core() -> int:
     return len(cpus) // len(physical_cores(cpus))
 
 
-def warnings_about(shape: Shape, job: BatchJob) -> Iterator[str]:
+def warnings_about(shape: Shape, job: BatchJob, can_use_cores: bool = True) -> Iterator[str]:
     """Yield what the ranks leave idle on their nodes, or have to share."""
     gpus = (job.gpus_of_nodes or gpus_of(job))[: len(shape.counts)]
     if (idle := sum(gpus) - sum(map(min, gpus_of(job), shape.counts))) > 0:
@@ -87,9 +87,10 @@ def warnings_about(shape: Shape, job: BatchJob) -> Iterator[str]:
     given = os.environ.get("OMP_NUM_THREADS", "")
     busy = min(shape.cores, max(shape.threads, int(given) if given.isdecimal() else 0))
     cpus = sum(job.cpus[: len(shape.counts)])
+    idle = cpus - sum(shape.counts) * math.ceil(busy / threads_per_core()) * threads_per_core()
     if shape.is_overcommitted:
         yield "a node has fewer cores than ranks, so they share cores; ask for more, as with --cpus-per-gpu"
-    elif (idle := cpus - sum(shape.counts) * math.ceil(busy / threads_per_core()) * threads_per_core()) > 0:
+    elif can_use_cores and idle > 0:
         uneven = f"the nodes have {min(job.cpus)} to {max(job.cpus)}, so give --nodes and --ntasks-per-node"
         yield f"{idle} of {cpus} cores are idle; {uneven if len(set(job.cpus)) > 1 else 'raise --cpus-per-task'}"
     elif shape.cores < job.cpus_per_task:

@@ -32,6 +32,7 @@ START_UP = 30  # seconds after which the ranks count as started, even if this ho
 def supervise(request: Request) -> int:
     """Run the job's program, requeue the job if that is due, and return the exit code."""
     signals = Signals()
+    signal.signal(signal.SIGUSR2, lambda *_: signal.raise_signal(signal.SIGUSR1))  # submitit's warning of a limit
     plan = make_plan(request, tries_launchers=True)
     outcome.begin(request)
     if may_requeue := request.requeue and request.job.may_requeue:

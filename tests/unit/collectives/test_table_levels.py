@@ -136,6 +136,14 @@ def test_the_gpus_of_a_node_follow_their_rule():
     assert chosen(info, table(4, 1, "ring", memory="cuda", path="peer")) == "ring"
 
 
+@pytest.mark.parametrize(("nbytes", "level"), [(16, logging.INFO), (4096, logging.WARNING)])
+def test_a_missing_dtype_is_no_warning_for_a_few_flags(caplog, nbytes, level):
+    selection = Selection((Rule(3, 3, "float64", (Bracket(None, "ring"),)),), path=f"{nbytes}.json")
+    with caplog.at_level(logging.INFO):
+        log_unused(0, selection, decide(call([1] * 3, nbytes), selection))
+    assert [record.levelno for record in caplog.records] == [level]
+
+
 def test_a_rule_passed_over_for_zero_copy_is_logged_once_by_rank_0(caplog):
     selection = table(4, 1, "ring")
     decision = decide(call([4], not_in_place=None), selection)
