@@ -15,6 +15,8 @@ from hpcdist.checkpoint.layout import STATE, ArrayEntry, Piece, Shapes, row_nbyt
 LEAST = 4 << 20  # minimum bytes per writer; below this, an extra file costs more than it saves
 PER_NODE = 4  # default maximum of writers per node; a few saturate its link to the file system
 LEAST_READ = 256 << 10  # minimum bytes per reader
+MANY_READERS = 64
+LEAST_READ_OF_MANY = 4 << 20  # smaller blocks are sent packed, which would copy the whole state on every rank
 ROUND = 32 << 20  # the most bytes that each reader reads between two exchanges
 ROUNDS = 8  # a smaller state has shorter rounds, down to this fraction, because the last exchange overlaps nothing
 
@@ -123,7 +125,8 @@ def rounds_of(entries: Mapping[str, ArrayEntry], ranks: int) -> list[list[Block]
     A row belongs to the reader and the round of its first byte.
     """
     total = sum(rows(entry) * row_nbytes(entry) for entry in entries.values())
-    readers = max(1, min(ranks, total // LEAST_READ))
+    most_readers = max(MANY_READERS, total // LEAST_READ_OF_MANY)
+    readers = max(1, min(ranks, total // LEAST_READ, most_readers))
     share = max(1, math.ceil(total / readers))
     per_round = min(ROUND, math.ceil(max(ROUND, share) / ROUNDS))
     rounds: list[list[Block]] = [[] for _ in range(math.ceil(share / per_round))]

@@ -14,7 +14,6 @@ import tempfile
 import time
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from unittest import mock
 
 import click
@@ -27,7 +26,7 @@ from hpcdist.checkpoint import Store, restoring
 from hpcdist.checkpoint.layout import Manifest, Piece, rows_file, shapes_of
 from hpcdist.checkpoint.part import WriterResult, assemble
 from hpcdist.checkpoint.partition import PER_NODE, spread, writers_of
-from hpcdist.checkpoint.reader import Checkpoint, PieceReader
+from hpcdist.checkpoint.reader import Checkpoint
 from hpcdist.checkpoint.saving import BackgroundSave, marker_path
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives.blocking import calls_of
@@ -78,7 +77,10 @@ class LargeComm(MPI.Intracomm):
         return super().Recv_init(content, MPI.PROC_NULL, tag)
 
     def Ibcast(self, content, root):
-        return SimpleNamespace(Wait=lambda: None)
+        return MPI.Request()
+
+    def Iallgatherv(self, *_):
+        return MPI.Request()
 
     def Allgatherv(self, *_):
         pass
@@ -127,7 +129,7 @@ def restore(ranks, per_node, nbytes=4 << 30):
     checkpoint = Checkpoint(Path("checkpoint"), _manifest(arrays, ranks, per_node))
 
     def run():
-        with mock.patch.object(PieceReader, "read"):
+        with mock.patch.object(restoring._Reader, "read"):
             restoring.restore(LargeComm(ranks, per_node), checkpoint, arrays)
 
     return run

@@ -95,7 +95,8 @@ def test_changing_the_state_changes_every_block():
         before = {name: values.copy() for name, values in state.arrays.items()}
         state.change()
         for name, values in state.arrays.items():
-            assert (values.reshape(-1, HEAD // 8) != before[name].reshape(-1, HEAD // 8)).any(axis=1).all()
+            changed = values != before[name]
+            assert all(changed[start : start + HEAD // 8].any() for start in range(0, values.size, HEAD // 8))
 
 
 def test_hpcdist_case_reuses_one_store_and_writes_the_full_state_each_round(tmp_path, monkeypatch):
