@@ -1,4 +1,4 @@
-"""A plain single-process PyTorch loop. From hpcdist it takes only the seeds and the logged learning rates.
+"""A plain single-process PyTorch loop. From hpcdist it takes only the seeds, and the choices of `noise-scale`.
 
 It has the differences that hpcdist must warn of, so that such a run is compared too: it ties no parameters by memory,
 and trains only the module's parameters that need a gradient at the start.
@@ -6,11 +6,13 @@ and trains only the module's parameters that need a gradient at the start.
 
 import copy
 import itertools
+import math
 
 import numpy as np
 import torch
 from torch.utils._pytree import tree_map
 
+from generated_runs.schedules import rate_and_batch
 from generated_runs.tasks import PADDED_KINDS, TOKEN_KINDS
 from hpcdist.util.user_code import seed_generators
 
@@ -147,9 +149,16 @@ def train(case, config, log):
     module.to(config.device)
     optimizer, losses, scores = optimizer_of(module, config), [], []
     trained = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    dropped = len(training) % config.batch if config.drop_last else 0
+    total = config.epochs * (len(training) - dropped)
+    seen = 0
     for epoch, rows in itertools.groupby(log, lambda row: row.epoch - 1):
         order = np.random.default_rng([config.seed, epoch]).permutation(len(training)).tolist()
         for row in rows:
+            rate, batch = rate_and_batch(config, row, seen, total)
+            assert math.isclose(row.learning_rate, rate, rel_tol=1e-6), f"{row} should have the rate {rate}"
+            assert row.batch == min(batch, len(order) - dropped), f"{row} should have a batch of up to {batch}"
+            seen += row.batch
             samples = []
             for _ in range(row.batch):
                 seed_generators(config.seed, b"train", epoch, order[0])
@@ -159,11 +168,11 @@ def train(case, config, log):
             if config.clip:
                 torch.nn.utils.clip_grad_norm_(trained, config.clip)
             for group in optimizer.param_groups:
-                group["lr"] = row.learning_rate
+                group["lr"] = rate
                 if config.policy == "one-cycle":
-                    momentum = 0.95 - 0.1 * row.learning_rate / config.learning_rate
+                    momentum = 0.95 - 0.1 * rate / config.learning_rate
                     group |= {"betas": (momentum, group["betas"][1])} if "betas" in group else {"momentum": momentum}
             optimizer.step()
-        assert len(order) == (len(training) % config.batch if config.drop_last else 0), "an epoch has other samples"
+        assert len(order) == dropped, "an epoch has other samples"
         scores += [evaluate(case.task, module, each, config.batch)[0] for each in evaluated]
     return module.cpu(), losses, scores
