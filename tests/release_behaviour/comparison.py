@@ -11,6 +11,7 @@ import numpy as np
 VARYING = {
     *("seconds", "train_seconds", "samples_per_second", "elapsed", "left", "began", "start_up", "stepping", "goodput"),
     *("hosts", "job", "network", "path", "versions", "token", "notes", "import_notes"),
+    *("id", "trained_by", "host"),  # of a run's launches
     "decisions",  # the decision log in the checkpoints of --preset differs between equal runs
     *("digest", "files"),  # checksums and sizes change with the last bit; the arrays themselves are compared
 }
@@ -56,6 +57,8 @@ class Comparison:
                 continue
             if key not in new:
                 yield f"{place}: is gone"
+            elif key == "version" and isinstance(value, str):  # hpcdist's own; that of a format is a number
+                continue
             elif key in APPROXIMATE and isinstance(value, int):
                 yield from replace(self, tolerance=APPROXIMATE[key]).differences(float(value), new[key], place)
             elif key not in VARYING or (isinstance(value, np.ndarray) and value.dtype.kind == "f"):

@@ -34,7 +34,8 @@ CORRECTIONS = msgspec.toml.decode(
 
 def select(release, scenario, command):
     """Return the entries that apply to a command of the named scenario."""
-    return [entry for entry in CORRECTIONS.get(release, []) if entry.applies_to(scenario, command)]
+    entries = [entry for releases, listed in CORRECTIONS.items() if release in releases.split() for entry in listed]
+    return [entry for entry in entries if entry.applies_to(scenario, command)]
 
 
 def equivalent_command(entries, side, command):

@@ -11,6 +11,7 @@ TRAIN = "--model softmax --batch 64 --algorithm ring --epochs 2"
 # The scripts for GPUs need the CUDA emulation; tests/slurm/test_released_jobscripts.py runs them.
 # The exit code of slow-hosts.sbatch is a verdict on measured times, so it gets a benchmark that always fails.
 BATCH_ARGUMENTS = {
+    "job": f"hpcdist train {TRAIN}",
     "node_report": "--sizes 64,4KiB --rounds 1 --seconds 0",
     "program": "python jobscripts/own_model.py && cat job.out",
     "restarts": TRAIN,
