@@ -10,11 +10,18 @@ SIDE_TOOLS = (
     *("analyze", "asynchronous-training", "controller", "experts", "graphs", "pipelines", "replication"),
     *("compression", "methods", "reproducibility", "results", "simulator", "tuning"),
 )
+FIRST_PAGES = ("README", "tutorial")
+
+
+def _marks(page):
+    if page.stem in FIRST_PAGES:
+        return []
+    return [pytest.mark.soak if page.stem in SIDE_TOOLS else pytest.mark.sampled]
 
 
 def _with(found):
     pages = [page for page in PAGES if page.name not in TESTED_ELSEWHERE and found(page)]
-    cases = [pytest.param(page, marks=[pytest.mark.soak] if page.stem in SIDE_TOOLS else []) for page in pages]
+    cases = [pytest.param(page, marks=_marks(page)) for page in pages]
     return pytest.mark.parametrize("page", cases, ids=_name)
 
 

@@ -163,9 +163,8 @@ $(FASHION):
 test-environment: $(STAMP)
 parallel-hdf5: $(MPIO)/.installed
 
-# What .ci/run needs after `make test` and `make checks`.
-other-environments: $(CUPY)/.torch $(AWARE)/.installed $(TORCH)/.installed $(MPICH)/.installed $(MPIO)/.installed \
-    $(BUILDS)/newest/.installed $(BUILDS)/site/.installed clang slurm file-systems
+# What every sample of .ci/run needs after `make test` and `make checks`.
+other-environments: $(CUPY)/.torch $(TORCH)/.installed $(MPICH)/.installed slurm
 
 clang:
 	$(call debian,clang objdump,clang binutils)

@@ -19,7 +19,7 @@ soak: test-soak builds-soak site-stack-soak native-soak torch-soak generated-run
 COVERED ?= test test-long test-cupy test-cuda-aware test-cluster test-slurm test-storage test-torch test-mpio
 .PHONY: coverage
 coverage: export HPCDIST_COVERAGE_DIR := $(abspath build/coverage)
-coverage: $(STAMP) other-environments
+coverage: $(STAMP) other-environments $(MPIO)/.installed
 	for environment in $(VENV) $(CUPY) $(TORCH) $(MPIO); do $$environment/bin/python $(PIP) 'coverage>=7.13' || exit 1; done
 	rm -rf $(HPCDIST_COVERAGE_DIR) && mkdir -p -m 777 $(HPCDIST_COVERAGE_DIR)
 	-COVERAGE_PROCESS_START=$(abspath pyproject.toml) $(MAKE) --no-print-directory --keep-going $(COVERED)

@@ -2,6 +2,8 @@
 
 # tests/mpi runs on 3 ranks. On the other SIZES, only the tests that declare that number of ranks run.
 # MATRIX=full runs every combination on every size. TESTS replaces a target's own pytest arguments.
+# SAMPLE selects a third of the sampled tests: 1, 2, 3, or all.
+SAMPLE       ?= 1
 MATRIX       ?=
 TESTS        ?=
 SIZES        ?= 1 2 3 4 $(if $(filter full,$(MATRIX)),5 7 8)
@@ -10,6 +12,7 @@ MARKS        ?= $(if $(TESTS)$(filter full,$(MATRIX)),,-m "not long and not soak
 MPI_SECONDS  ?= 900
 LOCAL        := tests/crash tests/jobs tests/compat tests/unit
 export HPCDIST_TEST_MATRIX := $(MATRIX)
+export HPCDIST_TEST_SAMPLE := $(SAMPLE)
 export HPCDIST_TEST_SEED = $(SEED)
 
 on_ranks = HPCDIST_TEST_MATRIX=$$(echo " $(WHOLE_ON) " | grep -q " $$n " && echo $(MATRIX) || echo declared) \

@@ -33,8 +33,8 @@ class PytestCommand:
 
 
 def ci_targets():
-    """Return the targets that .ci/run makes."""
-    lines = re.findall(r"^timed ([^#\n]+)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    """Return the targets that .ci/run makes, in any of its samples."""
+    lines = re.findall(r"^ *timed ([^#\n]+)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
     return [word for line in lines for word in line.split() if not word.startswith("-")]
 
 

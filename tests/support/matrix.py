@@ -6,19 +6,16 @@ HPCDIST_TEST_MATRIX=full runs all combinations.
 
 A multi-rank test runs on its suite's usual number of ranks. `extra_ranks(1, 7)` adds rank counts, and `ranks(6, 7)`
 allows only these. HPCDIST_TEST_MATRIX=declared runs only the tests that name the world size in one of the two marks.
-
-With `@pytest.mark.sampled`, CI runs a third of a test's cases and the others are marked `soak`. HPCDIST_TEST_SEED
-selects the third.
 """
 
 import os
 from collections import Counter, defaultdict
-from zlib import crc32
 
 import pytest
 
+from support.sample import mark_other_samples
+
 MATRIX = os.environ.get("HPCDIST_TEST_MATRIX", "")
-SEED = int(os.environ.get("HPCDIST_TEST_SEED", "1"))
 ONCE = "tests/gpu/"  # cover each value only once here: the same cases run more often on host buffers
 # These count as `long`, so that `make test` stays short: the side tools, and a few slow files.
 LONG = (
@@ -30,14 +27,6 @@ LONG = (
     *(f"tests/mpi/test_{name}" for name in ("asynchronous", "controller", "dropin", "experts", "graphs")),
     *(f"tests/mpi/test_{name}" for name in ("combined_features", "mesh", "pipeline")),
     *(f"tests/mpi/test_{name}" for name in ("sweep_runs", "train_reports", "validation")),
-)
-# CI runs a third of what the other marks leave of each of these files.
-SIDE_TOOLS = (
-    *(f"tests/unit/tools/{name}/" for name in ("analyze", "bench", "doctor", "planner")),
-    *(f"tests/unit/{name}/" for name in ("train/asynchrony", "controller", "graph", "simulate")),
-    *(f"tests/jobs/test_{name}" for name in ("attached", "bench", "controller", "doctor", "export", "islands")),
-    "tests/crash/test_killed_replicas",
-    *(f"tests/mpi/test_{name}" for name in ("asynchronous", "controller", "graphs")),
 )
 WHOLE = MATRIX == "full"
 SELECTED = MATRIX == "declared"
@@ -87,20 +76,7 @@ def mark_tiers(items):
     for item in items:
         if item.nodeid.startswith(LONG):
             item.add_marker("long")
-    sampled = [item for item in items if item.get_closest_marker("sampled")]
-    _keep_a_third(sampled, "[")
-    side = [item for item in items if item.nodeid.startswith(SIDE_TOOLS) and not item.get_closest_marker("soak")]
-    _keep_a_third(side, "::")
-
-
-def _keep_a_third(items, separator):
-    """Mark two of every three cases as `soak`, in each group whose IDs are equal up to `separator`."""
-    seen = Counter()
-    for item in items:
-        group = item.nodeid.partition(separator)[0]
-        if (crc32(group.encode()) + seen[group] + SEED - 1) % 3:
-            item.add_marker("soak")
-        seen[group] += 1
+    mark_other_samples(items)
 
 
 def _paired(cases):

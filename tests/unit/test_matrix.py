@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from support import matrix
+from support import matrix, sample
 
 
 class Case:
@@ -75,16 +75,33 @@ def test_marks_decide_the_rank_counts(mark, usual, declared):
     assert [size for size in range(1, 5) if matrix.runs_on(case, size, only_declared=True)] == declared
 
 
-def test_three_seeds_sample_each_case_once(monkeypatch):
-    sampled = []
-    for seed in (1, 2, 3):
-        monkeypatch.setattr(matrix, "SEED", seed)
-        items = cases("test", (7,))
-        for case in items:
-            case.add_marker("sampled")
+@pytest.mark.parametrize(
+    ("test", "is_marked", "samples"),
+    [
+        ("tests/mpi/test_store.py::test[{}]", False, 3),
+        ("tests/mpi/test_store.py::test[{}]", True, 1),
+        ("tests/mpi/test_store.py::test[{}-binary_blocks]", True, 3),
+        ("tests/mpi/test_store.py::test[{}-sparing]", True, 1),
+        ("tests/mpi/test_graphs.py::test[{}]", False, 1),
+        ("tests/mpi/test_graphs.py::test[{}]", True, 1),
+    ],
+)
+def test_the_main_path_is_in_every_sample_and_each_other_case_in_one(monkeypatch, test, is_marked, samples):
+    runs = Counter()
+    for name in sample.SAMPLES:
+        monkeypatch.setattr(sample, "SAMPLE", name)
+        items = [Case(test.format(number), {}) for number in range(7)]
+        if is_marked:
+            for case in items:
+                case.add_marker("sampled")
         matrix.mark_tiers(items)
-        sampled += [case.nodeid for case in items if "soak" not in case.markers]
-    assert sorted(sampled) == [case.nodeid for case in items]
+        runs.update(case.nodeid for case in items if "soak" not in case.markers)
+    assert runs == {case.nodeid: samples for case in items}
+
+
+def test_the_listed_files_exist():
+    root = Path(__file__).parents[2]
+    assert [prefix for prefix in (*sample.SAMPLED_FILES, *matrix.LONG) if not any(root.glob(f"{prefix}*"))] == []
 
 
 def test_no_test_skips_itself_because_of_the_world_size():

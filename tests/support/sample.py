@@ -1,0 +1,68 @@
+"""Divide the tests outside the main path into three samples, of which CI runs one.
+
+A case is sampled if its file is in `SAMPLED_FILES`, or if it has the mark `sampled` and is not a case of one of the
+three algorithms. HPCDIST_TEST_SAMPLE is 1, 2, 3 or `all`. The cases of the other samples are marked `soak`.
+"""
+
+import os
+import re
+from collections import Counter
+from zlib import crc32
+
+import pytest
+
+SAMPLES = ("1", "2", "3")
+SAMPLE = os.environ.get("HPCDIST_TEST_SAMPLE", "1")
+OF_THE_THREE_ALGORITHMS = re.compile(r"[\[-](ring|halving_doubling|binary_blocks)[\]-]")
+
+
+def prefixes(start, names):
+    return tuple(f"tests/{start}{name}" for name in names.split())
+
+
+SAMPLED_FILES = (
+    # The side tools, and the other ways to train.
+    *prefixes("unit/", "tools/ controller/ faults/ graph/ parallel/ simulate/ train/asynchrony/"),
+    *prefixes("jobs/test_", "attached bench controller doctor dropin export generated_programs islands"),
+    *prefixes("crash/test_", "killed_replicas killed_workers lost_ranks"),
+    *prefixes("mpi/test_", "asynchronous codecs combined_features controller dropin experts graphs mesh pipeline"),
+    *prefixes("mpi/test_", "reproducible sums"),
+    *prefixes("adapters_mpi/test_", "compression_hook distributed pipelined_modules presets sharded_experts stage"),
+    # The trainer's inputs and folders, and the outputs of a sweep.
+    *prefixes("unit/", "cli/test_schedule_commands data/tables/ data/test_reading_rules models/"),
+    *prefixes("unit/train/test_", "earlier_run lasting_files other_data purged_run run_histories stored_reading"),
+    *prefixes("unit/sweep/test_", "sweep_figure sweep_merge"),
+    *prefixes("mpi/test_", "sweep_memory sweep_runs train_loading train_reports validation"),
+    *prefixes("adapters_mpi/test_", "failed_runs real_size_traits sample_forms"),
+    # Slow tests of launchers, unusual machines and rare failures.
+    *prefixes("unit/", "kernels/test_cuda_sources algorithms/test_multilevel test_full_nodes test_pure_imports"),
+    *prefixes("jobs/test_", "faults first_steps guard job_outcomes progress restarts shared_memory strict_sends"),
+    *prefixes("mpi/test_", "life_cycle racks selection_tables"),
+    *prefixes("adapters/test_", "backend_strict_sends launching scientific_models without_mpi"),
+    *prefixes("slurm/test_", "gpu_scripts jobscripts place slurm spare_gpu_host"),
+)
+
+
+def mark_other_samples(items):
+    """Mark two of every three sampled cases of each file or test as `soak`."""
+    if SAMPLE == "all":
+        return
+    if SAMPLE not in SAMPLES:
+        raise pytest.UsageError(f"SAMPLE must be 1, 2, 3 or all, got {SAMPLE!r}")
+    seen = Counter()
+    for item in items:
+        if group := _group_of(item):
+            if SAMPLES[(crc32(group.encode()) + seen[group]) % len(SAMPLES)] != SAMPLE:
+                item.add_marker("soak")
+            seen[group] += 1
+
+
+def _group_of(item):
+    """Return the file or the test within which a case is sampled, or None if it is not."""
+    if item.get_closest_marker("soak"):
+        return None
+    if item.nodeid.startswith(SAMPLED_FILES):
+        return item.nodeid.partition("::")[0]
+    if item.get_closest_marker("sampled") and not OF_THE_THREE_ALGORITHMS.search(item.nodeid):
+        return item.nodeid.partition("[")[0]
+    return None
