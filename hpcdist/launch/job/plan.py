@@ -75,7 +75,8 @@ def make_plan(request: Request, tries_launchers: bool) -> Plan:
     if given and tries_launchers and not shutil.which(given[0]):
         raise click.UsageError(f"LAUNCH must begin with a launcher such as srun, but {given[0]} is not in PATH")
     is_near_gpus = request.devices == NEAREST and job.has_gpus and not shape.is_overcommitted
-    launch = _launch(request, shape, given, (request.bind_cores or is_near_gpus) and not job.cpu_bind, tries_launchers)
+    binds_cores = (request.bind_cores or is_near_gpus) and not job.cpu_bind
+    launch = _launch(job, shape, given, binds_cores, tries_launchers, can_use_cores=not request.is_sweep)
     if request.is_trainer and job.has_gpus and not any(word.startswith("--device") for word in request.program):
         log("warning: this script trains on CPUs by default, and leaves the GPUs idle; add --device cuda")
     launcher = [] if restarts else launch.on()  # with restarts, other hosts may be dead
@@ -115,8 +116,9 @@ def parent(role: str, cores: int = 0, flags: Sequence[str] = (), by_name: bool =
     return [*IGNORING_STOP_SIGNAL, *program, "job", "--role", role, f"--cores={cores}", *flags, "--"]
 
 
-def _launch(request: Request, shape: Shape, given: list[str], binds_cores: bool, tries: bool) -> launchers.Launch:
-    job = request.job
+def _launch(
+    job: BatchJob, shape: Shape, given: list[str], binds_cores: bool, tries: bool, can_use_cores: bool = True
+) -> launchers.Launch:
     library = launchers.loaded_library()
     if hidden := hidden_site_library(library.path, os.environ):
         log(f"warning: {'; '.join(hidden)}")
@@ -125,7 +127,7 @@ def _launch(request: Request, shape: Shape, given: list[str], binds_cores: bool,
         log("ranks: as LAUNCH sets them")
     else:
         log(f"ranks: {sum(shape.counts)} on {plural(len(shape.counts), 'node')}, {shape.why} (override: {by_tasks})")
-        for warning in warnings_about(shape, job, can_use_cores=not request.is_sweep):
+        for warning in warnings_about(shape, job, can_use_cores):
             log(f"warning: {warning}")
     threads = os.environ.get("OMP_NUM_THREADS", 1)
     log(f"cores per rank: {shape.cores} (override: {by_cores}); threads: {threads} (override: OMP_NUM_THREADS)")
