@@ -19,7 +19,7 @@ from soak import reports
 RANKS = 2
 STEPS = 3
 INTERVAL = 0.05  # seconds between samples
-MODEL = Path(hpcdist.__file__).parent / "bench" / "standalone" / "distilgpt2.py"
+MODEL = Path(hpcdist.__file__).parent / "tools" / "bench" / "standalone" / "distilgpt2.py"
 TRAIN = (
     f"run -n {RANKS} -- hpcdist train --model {MODEL}:model --data {MODEL}:short_steps --batch {2 * RANKS} "
     f"--epochs {STEPS} --optimizer adamw --learning-rate 1e-5 --weight-decay 0.01 --warmup 0 --lr-schedule constant"
