@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import signal
 from contextlib import ExitStack
 from types import FrameType
@@ -42,4 +43,12 @@ class StopRequest(ExitStack):
     def _handle(self, number: int, frame: FrameType | None) -> None:
         if number == signal.SIGINT and self.requested:
             raise KeyboardInterrupt
+        if not self.requested:
+            atexit.register(_ignore_further_requests)
         self.requested = True
+
+
+def _ignore_further_requests() -> None:
+    """Keep the exit code of a process that has stopped. With PyTorch, exiting takes seconds, and has no handlers."""
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)

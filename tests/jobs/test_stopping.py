@@ -160,3 +160,33 @@ def test_banner_names_a_failed_rank_unless_the_program_reported_the_error(said, 
     done = subprocess.run([*RUN, "sh", "-c", script], env=OUTSIDE, capture_output=True, text=True, timeout=PATIENCE)
     assert (done.returncode, done.stdout.split(), done.stderr.splitlines()[0]) == (3, ["out"], said)
     assert ("non-zero status" in done.stderr) == has_banner
+
+
+SIGNALLED_WHILE_EXITING = """
+import atexit, signal, sys
+atexit.register(signal.raise_signal, signal.{second})
+import numpy as np
+from mpi4py import MPI
+import hpcdist
+from hpcdist.cli.main import main
+from hpcdist.train.step.trainer import Trainer
+
+def ask(*arguments):
+    signal.raise_signal(signal.SIGUSR1)
+
+{loop}
+"""
+LOOPS = {
+    "Run": "for _ in hpcdist.Run('out', weights=np.ones(2)).enumerate(range(3)): ask()",
+    "StopSignal": "with hpcdist.StopSignal(MPI.COMM_WORLD) as stop: ask(); sys.exit(85 * stop.received())",
+    "train": "step = Trainer.step; Trainer.step = lambda *a: ask() or step(*a); main(['train', '--data', 'teacher'])",
+}
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize("second", ["SIGUSR1", "SIGTERM"])
+@pytest.mark.paired
+def test_a_second_signal_does_not_kill_a_process_that_has_stopped_and_is_exiting(tmp_path, loop, second):
+    script = SIGNALLED_WHILE_EXITING.format(second=second, loop=LOOPS[loop])
+    done = subprocess.run([*RUN[:-1], "1", sys.executable, "-c", script], cwd=tmp_path, env=OUTSIDE, check=False)
+    assert done.returncode == 85
