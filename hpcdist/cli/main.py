@@ -123,7 +123,7 @@ def main() -> None:
     \b
       hpcdist show ring -n 4
       mpirun -n 4 hpcdist sweep --figure sweep
-      srun hpcdist train --model mine.py:make --data mine.h5 --device cuda --out run --resume auto
+      srun --mpi=pmix hpcdist train --model mine.py:make --data mine.h5 --out run --resume auto
     """  # noqa: D301 - click reads \b
     show_deprecations()
     if click.get_current_context().invoked_subcommand in START_MPI and is_shell_without_pmi(os.environ):

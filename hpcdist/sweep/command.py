@@ -239,7 +239,7 @@ def sweep(**options: Any) -> None:
 
     \b
       hpcdist run -n 4 -- hpcdist sweep --max-bytes 1MiB --figure sweep.png
-      srun --nodes=12 hpcdist sweep --study results
+      srun --mpi=pmix --nodes=12 hpcdist sweep --study results
     """  # noqa: D301 - click reads \b
     if options["study"]:
         source_of = click.get_current_context().get_parameter_source

@@ -44,11 +44,10 @@ def flags(records: Iterable[Record], machine: dict[str, Any], model: dict[str, f
     """Yield "#" lines for a sweep's output that list the results that are slower than predicted, with likely causes."""
     records = list(records)
     names = labels(records)
-    groups = grouped(
-        filter(slow, records), lambda r: (names[r.algorithm, r.segment_nbytes], r.dtype, r.op, cause(r, machine, model))
-    )
-    for (name, dtype, op, why), group in groups.items():
-        yield f"# slower than predicted: {name}, {_sizes(group)} {dtype} {op}: {_ratios(group)}"
+    for why, affected in grouped(filter(slow, records), lambda r: cause(r, machine, model)).items():
+        groups = grouped(affected, lambda r: (names[r.algorithm, r.segment_nbytes], r.dtype, r.op))
+        for (name, dtype, op), group in groups.items():
+            yield f"# slower than predicted: {name}, {_sizes(group)} {dtype} {op}: {_ratios(group)}"
         yield f"#   likely cause: {why}"
 
 

@@ -91,8 +91,16 @@ def test_a_job_that_ends_without_a_warning_names_the_option_for_one(tmp_path):
     job = site.start("python", "-c", STOPS_LATE, "85")
     eventually((site.folder / "started").exists, 100)
     job.terminate()
-    assert "give sbatch --signal=B:USR1@120" in job.communicate()[0]
+    assert "unless it has --signal=B:USR1@120" in job.communicate()[0]
     assert not site.requeues
+
+
+def test_a_program_that_a_cancellation_ends_is_not_reported_as_failed(tmp_path):
+    job = Site(tmp_path, has_hpcdist=True).start("python", "-c", STOPS_LATE, "143")
+    eventually((tmp_path / "started").exists, 100)
+    job.terminate()
+    assert job.communicate()[0].endswith("cancelled, with code 143\n")
+    assert job.returncode == 143
 
 
 @pytest.mark.parametrize("subcommand", ["sweep", "train"])

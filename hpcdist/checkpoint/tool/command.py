@@ -259,7 +259,7 @@ def export(path: Path, file: Path, only: str | None) -> None:
     if only is None:
         only = exporting.default_pattern(found)
         if others := exporting.other_groups(found, only):
-            click.echo(printable(f"exporting {only}; --only selects one of {', '.join(others)} instead"), err=True)
+            click.echo(printable(f"exporting {only}; --only selects another part: {', '.join(others)}"), err=True)
     keys = exporting.state_dict_keys(found, only, file.suffix)
     names = [*keys.values()] if keys else exporting.matching(found, "parameters*" if only is None else only)
     nbytes = exporting.nbytes_of(found, names)

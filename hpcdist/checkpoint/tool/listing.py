@@ -98,8 +98,7 @@ def writers(checkpoint: Checkpoint | None) -> int:
 
 def text(found: Listing) -> list[str]:
     """Format the listing of a checkpoint directory as lines of human-readable text."""
-    owner = f"owned by {found.owner.who}: {found.owner.why}" if found.owner else "no owner"
-    lines = [f"{found.directory}: {owner}"]
+    lines = [f"{found.directory}: {_use(found.owner)}"]
     if found.checkpoints:
         lines.append(f"  {'name':<15}{'committed':<27}{'size':>10}{'files':>7}  state")
     for line in found.checkpoints:
@@ -110,6 +109,14 @@ def text(found: Listing) -> list[str]:
     lines += [f"  {name}  set aside: a later job continued from an earlier step" for name in found.superseded]
     lines += [f"  {name}  {_draft(name, found.owner)}" for name in found.drafts]
     return lines if len(lines) > 1 else [*lines, "  no checkpoints"]
+
+
+def _use(owner: Owner | None) -> str:
+    if owner is None:
+        return "no owner"
+    if owner.running is False:
+        return f"not in use; it was last owned by {owner.who}"
+    return f"owned by {owner.who}: {owner.why}"
 
 
 def _draft(name: str, owner: Owner | None) -> str:

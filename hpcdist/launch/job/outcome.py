@@ -69,7 +69,7 @@ def judge(request: Request, ending: Ending, has_lost_node: Callable[[], bool]) -
     if may_requeue and verdict.code and not (verdict.requeues or request.restarts) and has_lost_node():
         verdict = Verdict(TOO_FEW_HOSTS, "a node does not answer", requeues=True)
     if verdict.requeues and would_requeue and ending.was_cancelled and not ending.was_asked:
-        log("a cancelled job is not requeued; if this was its time limit, give sbatch --signal=B:USR1@120")
+        log("a cancelled job is not requeued; nor is one at its time limit, unless it has --signal=B:USR1@120")
     if verdict.requeues and may_requeue:
         verdict = _unless_idle(request, ending, verdict)
     elif verdict.code and request.is_trainer:
@@ -105,6 +105,8 @@ def _of_step(request: Request, ending: Ending) -> Verdict:
     code = int((state.read(notes.FAILED) or str(ending.code)).split()[0])  # several ranks may have written it
     if code == 0:
         return Verdict(1, "failed: the launcher returned 0, but rank 0 has not completed; see the messages above")
+    if ending.was_cancelled:
+        return Verdict(code, f"cancelled, with code {code}")
     return Verdict(code, f"failed with code {code}; see the messages above")
 
 

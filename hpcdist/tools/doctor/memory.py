@@ -93,7 +93,8 @@ def judge_leftovers(hosts: Mapping[str, HostMemory]) -> Finding:
     """Warn if killed Open MPI jobs have left many files in /dev/shm, which a new job can collide with."""
     found = [f"{name}: {memory.leftovers}" for name, memory in hosts.items() if memory.leftovers > MAX_STALE_FILES]
     if not found:
-        return Finding(OK, "killed jobs", f"at most {MAX_STALE_FILES} stale Open MPI files in {SHM}")
+        count = sum(memory.leftovers for memory in hosts.values())
+        return Finding(OK, "killed jobs", f"stale Open MPI files in {SHM}: {count or 'none'}")
     return Finding(
         WARN,
         "killed jobs",

@@ -70,7 +70,9 @@ def test_list_distinguishes_active_from_leftover_drafts(tmp_path: Path) -> None:
     assert f"  {draft}  draft: being written" in text
     assert "  step-00000006.tmp-abc  draft: left over" in text
     own(tmp_path, process=ended())
-    assert f"  {draft}  draft: left over" in good("list", tmp_path)
+    text = good("list", tmp_path)
+    assert text.startswith(f"{tmp_path}: not in use; it was last owned by process")
+    assert f"  {draft}  draft: left over" in text
 
 
 def test_list_of_an_empty_directory(tmp_path: Path) -> None:

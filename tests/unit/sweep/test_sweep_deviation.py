@@ -55,3 +55,11 @@ def test_results_with_the_same_cause_are_reported_together():
     assert first_cause.startswith("#   likely cause: per-step overhead")
     assert second == "# slower than predicted: ring, 1 MiB float32 sum: x5.6"
     assert second_cause.startswith("#   likely cause: ")
+
+
+def test_a_cause_is_printed_once_for_all_algorithms():
+    rows = [row([200.0], nbytes=8, algorithm=name) for name in ("ring", "tree")]
+    ring, tree, cause = deviation.flags(rows, MACHINE, MODEL)
+    assert ring.startswith("# slower than predicted: ring")
+    assert tree.startswith("# slower than predicted: tree")
+    assert cause.startswith("#   likely cause: per-step overhead")
