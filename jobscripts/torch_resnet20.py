@@ -1,6 +1,6 @@
-"""ResNet-20 for small images (K. He et al., 2016), in plain PyTorch; see docs/gpu.md.
+"""ResNet-20 for small images (K. He et al., 2016), in plain PyTorch; see docs/pytorch-gpu.md.
 
-sbatch jobscripts/train-gpu.sbatch --model jobscripts/torch_resnet20.py:model --data /usr/share/datasets/fashion-mnist
+sbatch --gres=gpu:4 jobscripts/job.sbatch hpcdist train --model jobscripts/torch_resnet20.py:model --data fashion.h5
 """
 
 from torch import nn
