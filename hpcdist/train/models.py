@@ -101,10 +101,12 @@ def check_on_samples(config: Config, model: Model, data: Dataset, parameters: np
         raise _failure_on_samples(config, data, error) from error
 
 
-def _failure_on_samples(config: Config, data: Dataset, error: BaseException) -> ValueError:
+def _failure_on_samples(config: Config, data: Dataset, error: BaseException, why_float32: str = "") -> ValueError:
     """Return the error for a user's model or loss that has raised `error` on the first samples."""
     shape = f", of shape {list(data.sample_shape)}" if data.sample_shape else ""
     where = describe_failure(error, config.model, config.loss)
+    if why_float32:
+        where += f"; the module was converted to float32, because {why_float32}"
     advice = "if it needs another way of calling, use --collate or --loss, or your own loop with DDP and hpcdist.Run"
     return ValueError(f"{config.model} fails on the samples of {config.data}{shape}: {where}; {advice}")
 
@@ -136,7 +138,7 @@ def _torch_model(
         return load_model(make, made, config.loss, data, (config.batch, micro_batch), float32, placement)
     except TrialError as error:
         cause = error.__cause__ or error
-        raise cause if isinstance(cause, DataError) else _failure_on_samples(config, data, cause) from None
+        raise cause if isinstance(cause, DataError) else _failure_on_samples(config, data, cause, str(error)) from None
 
 
 def _with_fitting_samples(data: CodeDataset, load: Callable[[Any], Model], make: Callable[[], Any], made: Any) -> Model:

@@ -65,6 +65,13 @@ def half():
 def double():
     return linear().double()
 
+class Widening(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 2, dtype=torch.float64)
+
+    def forward(self, x):
+        return super().forward(x.double())
+
 def normalized():
     return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 2))
 
@@ -151,6 +158,12 @@ def test_a_float64_module_trains_in_float64_unless_it_is_cast(shared, own):
     assert "the module (float64) is converted" not in said(shared / "cast", cast=True, **settings)
     assert "converted to float32, because --codec needs that" in said(shared / "codec", codec="qsgd", **settings)
     assert [stored_dtype(shared / name) for name in ("kept", "cast", "codec")] == ["float64", "float32", "float32"]
+
+
+@pytest.mark.parametrize(("name", "value"), [("cast", True), ("codec", "qsgd"), ("precision", "bfloat16")])
+def test_a_module_that_works_only_in_float64_is_refused_with_the_flag_that_converts_it(shared, own, name, value):
+    with pytest.raises(AgreedError, match=f"fails on the samples.* converted to float32, because --{name} "):
+        train(shared, **own("Widening", data="doubles"), **{name: value})
 
 
 def test_dtypes_that_pytorch_refuses_are_converted_with_a_note(shared, own):

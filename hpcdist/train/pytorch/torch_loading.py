@@ -30,7 +30,10 @@ _initial_values = WeakIdKeyDictionary()  # of the tensors that outlive a call of
 
 
 class TrialError(ValueError):
-    """The module or its loss fails on the samples. The cause is the exception that they raised."""
+    """The module or its loss fails on the samples. The cause is the exception that they raised.
+
+    The message says why the module was tried only in float32, or is empty if it has failed in its own dtypes.
+    """
 
 
 class Float32Rules(NamedTuple):
@@ -91,6 +94,7 @@ def load_model(
     real = {each.dtype for each in _tensors(_reset(first)) if each.is_floating_point()}
     real |= {parameter.dtype.to_real() for parameter in first.parameters() if parameter.is_complex()}
     reason = _reason_to_convert(first, real, float32)
+    forced = "--cast asks for that" if float32.is_requested and real != {torch.float32} else reason
 
     def prepared(made: nn.Module) -> nn.Module:
         made = _reset(
@@ -105,7 +109,7 @@ def load_model(
             break
         except Exception as error:
             if reason or float32.is_requested or real == {torch.float32} or isinstance(error, TargetError):
-                raise TrialError from error
+                raise TrialError(forced) from error
             reason = "it fails in its own dtypes"
     findings.notes.extend(ties.warnings())
     if reason and not float32.is_requested:
