@@ -150,9 +150,6 @@ def check_training(case, config):
     assert [row.loss for row in log] == pytest.approx(expected, rel=rel, abs=1e-6)
     assert [each.loss for row in log for each in row.scores.values()] == pytest.approx(scores, rel=rel, abs=1e-6)
     found = exported(case, config, "whole/checkpoints")[0].state_dict()
-    if reference.renorms_padding(case.task):  # an evaluation does so only if a rank's part of a batch is padded
-        for state in (found, module.state_dict()):
-            next(each for each in state.values() if each.ndim == 2)[0] = 0  # the embedding
     torch.testing.assert_close(found, module.state_dict(), rtol=rel, atol=rel)
 
 

@@ -109,16 +109,21 @@ def untrained_state(module):
     return copy.deepcopy({key: each for key, each in module.state_dict().items() if key not in parameters})
 
 
+def shards_and_parts(case, config):
+    """Return the numbers of shards of a batch and of micro-batches of a shard, if they matter, and otherwise ones."""
+    if not depends_on_split(case.task):
+        return 1, 1
+    return case.ranks // config.pp - (config.shadow and case.ranks > 1), config.parts
+
+
 def step(case, config, module, samples, number):
     """Accumulate the gradient of a batch, and return its mean loss.
 
     A module with BatchNorm, dropout or other state gets the batch in the same pieces as the ranks, and keeps the
     buffers of the last rank. Any other module gets the whole batch at once.
     """
-    shards, parts, least = 1, 1, 1
-    if depends_on_split(case.task):
-        shards, parts = case.ranks // config.pp - (config.shadow and case.ranks > 1), config.parts
-        least = 2 if "batch_norm" in case.task.traits and case.task.kind not in TOKEN_KINDS else 1
+    shards, parts = shards_and_parts(case, config)
+    least = 2 if "batch_norm" in case.task.traits and case.task.kind not in TOKEN_KINDS else 1
     before, total, count = untrained_state(module), 0.0, 0.0
     for rank, shard in enumerate(pieces(samples, shards, least)):
         module.load_state_dict(before, strict=False)
@@ -151,6 +156,8 @@ def train(case, config, log):
     trained = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     dropped = len(training) % config.batch if config.drop_last else 0
     total = config.epochs * (len(training) - dropped)
+    micro_batch = math.ceil(config.batch / math.prod(shards_and_parts(case, config)))
+    test_batch = micro_batch if renorms_padding(case.task) else config.batch
     seen = 0
     for epoch, rows in itertools.groupby(log, lambda row: row.epoch - 1):
         order = np.random.default_rng([config.seed, epoch]).permutation(len(training)).tolist()
@@ -166,7 +173,7 @@ def train(case, config, log):
             optimizer.zero_grad()
             losses.append(step(case, config, module, samples, row.step - 1))
             if config.clip:
-                torch.nn.utils.clip_grad_norm_(trained, config.clip)
+                torch.nn.utils.clip_grad_norm_(trained, config.clip, foreach=False)  # for conjugate views
             for group in optimizer.param_groups:
                 group["lr"] = rate
                 if config.policy == "one-cycle":
@@ -174,5 +181,5 @@ def train(case, config, log):
                     group |= {"betas": (momentum, group["betas"][1])} if "betas" in group else {"momentum": momentum}
             optimizer.step()
         assert len(order) == dropped, "an epoch has other samples"
-        scores += [evaluate(case.task, module, each, config.batch)[0] for each in evaluated]
+        scores += [evaluate(case.task, module, each, test_batch)[0] for each in evaluated]
     return module.cpu(), losses, scores

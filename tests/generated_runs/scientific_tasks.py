@@ -23,12 +23,13 @@ class Spectral(nn.Module):
     def __init__(self, real):
         super().__init__()
         modes = WIDTH // 2 + 1
-        self.real = real
         self.mixing = nn.Parameter(torch.randn(modes, modes, dtype=real.to_complex()) / modes)
         self.offset = nn.Parameter(torch.randn(modes, dtype=real.to_complex()))
 
     def forward(self, x):
-        return x + torch.fft.irfft(torch.fft.rfft(x.to(self.real)) @ self.mixing + self.offset).to(x.dtype)
+        return x + torch.fft.irfft(torch.fft.rfft(x.to(self.mixing.dtype.to_real())) @ self.mixing + self.offset).to(
+            x.dtype
+        )
 
 
 class TiedByMemory(nn.Module):
