@@ -12,6 +12,9 @@ from hpcdist.errors import HUNG, STOPPED
 
 LEFT = "a rank has left the loop early"
 LOST = "was not committed and is lost"
+# For an abort, MPICH's launcher may report 9, from a rank that it has killed. Open MPI's may crash, with plain mpi4py
+# too, if one rank is in MPI_Finalize and two are not.
+MPIRUN_CRASHED = 139
 EXAMPLE = ["--epochs", "50", "--checkpoints", "run/checkpoints"]
 PROGRAMS = {
     "trainer": [HPCDIST, "train", "--epochs", "50", "--out", "run", "--checkpoint-every", "500", "--data"],
@@ -115,7 +118,7 @@ def test_rank_that_leaves_the_loop_ends_the_job(tmp_path, ranks, step, after):
     lines = [line for name, line in SET_UP.items() if name in step + after]
     lines += ["deadlock.SETTLE_SECONDS = 1", f"for _ in range(2 if comm.rank == 1 else 9): {step}", after]
     code, output = run_program(tmp_path, ranks, "\n".join(lines))
-    assert code in (HUNG, 9), output  # MPICH's launcher may report a rank that the abort has killed
+    assert code in (HUNG, 9) or (code == MPIRUN_CRASHED and ranks > 2 and f"Errorcode: {HUNG}" in output), output
     assert LEFT in output
     assert "store" not in step + after or committed(tmp_path / "saved")
 
