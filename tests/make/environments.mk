@@ -80,7 +80,7 @@ $(CUPY)/.installed: $(PROJECT)
 	$(call debian,g++ nm,g++ binutils)
 	$(call environment,openmpi digits test,$(CUPY_PINS))
 
-$(CUPY)/.emulated: setup.cfg tests/cuda_emulation/build.py $(wildcard tests/cuda_emulation/*/*.*) | $(CUPY)/.installed
+$(CUPY)/.emulated: setup.cfg tests/cuda_emulation/build.py $(filter-out %.pyc,$(wildcard tests/cuda_emulation/*/*.*)) | $(CUPY)/.installed
 	$(CUPY)/bin/python tests/cuda_emulation/build.py
 	touch $@
 

@@ -2,7 +2,7 @@
 
 # tests/mpi runs on 3 ranks. On the other SIZES, only the tests that declare that number of ranks run.
 # MATRIX=full runs every combination on every size. TESTS replaces a target's own pytest arguments.
-# SAMPLE selects a third of the sampled tests: 1, 2, 3, or all.
+# SAMPLE selects a sixth of the sampled tests: 1 to 6, or all.
 SAMPLE       ?= 1
 MATRIX       ?=
 TESTS        ?=
@@ -144,6 +144,8 @@ test-slurm: $(STAMP) $(CUPY)/.emulated $(MPICH)/.installed slurm
 test-mpio: $(MPIO)/.installed $(STAMP)
 	HPCDIST_SERIAL_PYTHON=$(abspath $(BIN)/python) $(MPIO)/bin/python -m pytest -q $(or $(TESTS),tests/mpio)
 
+# Only one sample of CI runs this suite, so its cases are not sampled again.
+test-mpich: export HPCDIST_TEST_SAMPLE := all
 test-mpich: $(MPICH)/.installed
 	$(MPICH)/bin/python -m pytest -q $(or $(TESTS),$(MARKS) tests/crash/test_lost_ranks.py)
 	$(if $(TESTS),,$(MPICH)/bin/python -m pytest -q tests/jobs/test_generated_programs.py)

@@ -1,7 +1,7 @@
-"""Divide the tests outside the main path into three samples, of which CI runs one.
+"""Divide the tests outside the main path into six samples, of which CI runs one.
 
 A case is sampled if its file is in `SAMPLED_FILES`, or if it has the mark `sampled` and is not a case of one of the
-three algorithms. HPCDIST_TEST_SAMPLE is 1, 2, 3 or `all`. The cases of the other samples are marked `soak`.
+three algorithms. HPCDIST_TEST_SAMPLE is 1 to 6, or `all`. The cases of the other samples are marked `soak`.
 """
 
 import os
@@ -11,7 +11,7 @@ from zlib import crc32
 
 import pytest
 
-SAMPLES = ("1", "2", "3")
+SAMPLES = ("1", "2", "3", "4", "5", "6")
 SAMPLE = os.environ.get("HPCDIST_TEST_SAMPLE", "1")
 OF_THE_THREE_ALGORITHMS = re.compile(r"[\[-](ring|halving_doubling|binary_blocks)[\]-]")
 
@@ -33,9 +33,10 @@ SAMPLED_FILES = (
     *prefixes("unit/train/test_", "earlier_run lasting_files other_data purged_run run_histories stored_reading"),
     *prefixes("unit/sweep/test_", "sweep_figure sweep_merge"),
     *prefixes("mpi/test_", "sweep_memory sweep_runs train_loading train_reports validation"),
-    *prefixes("adapters_mpi/test_", "failed_runs real_size_traits sample_forms"),
+    *prefixes("adapters_mpi/test_", "failed_runs module_traits parameters_and_targets real_size_traits sample_forms"),
     # Slow tests of launchers, unusual machines and rare failures.
     *prefixes("unit/", "kernels/test_cuda_sources algorithms/test_multilevel test_full_nodes test_pure_imports"),
+    *prefixes("unit/", "collectives/test_table_levels"),
     *prefixes("jobs/test_", "faults first_steps guard job_outcomes progress restarts shared_memory strict_sends"),
     *prefixes("mpi/test_", "life_cycle racks selection_tables"),
     *prefixes("adapters/test_", "backend_strict_sends launching scientific_models without_mpi"),
@@ -44,11 +45,11 @@ SAMPLED_FILES = (
 
 
 def mark_other_samples(items):
-    """Mark two of every three sampled cases of each file or test as `soak`."""
+    """Mark five of every six sampled cases of each file or test as `soak`."""
     if SAMPLE == "all":
         return
     if SAMPLE not in SAMPLES:
-        raise pytest.UsageError(f"SAMPLE must be 1, 2, 3 or all, got {SAMPLE!r}")
+        raise pytest.UsageError(f"SAMPLE must be 1 to 6, or all, got {SAMPLE!r}")
     seen = Counter()
     for item in items:
         if group := _group_of(item):

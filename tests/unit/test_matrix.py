@@ -78,9 +78,9 @@ def test_marks_decide_the_rank_counts(mark, usual, declared):
 @pytest.mark.parametrize(
     ("test", "is_marked", "samples"),
     [
-        ("tests/mpi/test_store.py::test[{}]", False, 3),
+        ("tests/mpi/test_store.py::test[{}]", False, 6),
         ("tests/mpi/test_store.py::test[{}]", True, 1),
-        ("tests/mpi/test_store.py::test[{}-binary_blocks]", True, 3),
+        ("tests/mpi/test_store.py::test[{}-binary_blocks]", True, 6),
         ("tests/mpi/test_store.py::test[{}-sparing]", True, 1),
         ("tests/mpi/test_graphs.py::test[{}]", False, 1),
         ("tests/mpi/test_graphs.py::test[{}]", True, 1),
