@@ -27,9 +27,8 @@ class Spectral(nn.Module):
         self.offset = nn.Parameter(torch.randn(modes, dtype=real.to_complex()))
 
     def forward(self, x):
-        return x + torch.fft.irfft(torch.fft.rfft(x.to(self.mixing.dtype.to_real())) @ self.mixing + self.offset).to(
-            x.dtype
-        )
+        spectrum = torch.fft.rfft(x.to(self.mixing.dtype.to_real()))
+        return x + torch.fft.irfft(spectrum @ self.mixing + self.offset).to(x.dtype)
 
 
 class TiedByMemory(nn.Module):
