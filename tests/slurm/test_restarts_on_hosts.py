@@ -65,11 +65,12 @@ def test_a_requeued_job_resumes(slurm, wanted, event):
     job.heal()
     job.wait_for_steps(1)
     job.finish()
-    first, second, *later = job.attempts()
+    first, *later = job.attempts()
     # After 60 s, Slurm 22.05 repeats the kill that the dead host has missed, and the requeued job's step has that ID.
-    assert len(later) <= (event == "the script's host dies")
+    # The kill can come before the attempt's first step.
+    assert len(later) <= (2 if event == "the script's host dies" else 1)
     assert first["cause"] == ("stopped on request" if event == "time limit" else "job ended")
-    assert second["first_step"] >= 10
+    assert min(each["first_step"] for each in later if each["first_step"] is not None) >= 10
     assert final_state(job.out) == wanted
 
 
