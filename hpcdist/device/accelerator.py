@@ -173,6 +173,7 @@ class ScratchMemory:
     """The scratch arrays of plans that never run at the same time, on `device` or, for None, on the host."""
 
     GROWTH = 1.5  # the least factor by which an array grows; plans that are bound to the smaller one keep it
+    HEADROOM = 1 / 64  # uneven shards make one phase of a bucket a few elements larger than the other
     HOST_ALIGNMENT = 64  # bytes
 
     def __init__(self, device: Accelerator | None) -> None:
@@ -184,7 +185,9 @@ class ScratchMemory:
         nbytes = count * np.dtype(dtype).itemsize
         memory = self._arrays.get((purpose, pinned))
         if memory is None or memory.size < nbytes:
-            size = nbytes if memory is None else max(nbytes, int(self.GROWTH * memory.size))
+            size = nbytes + int(self.HEADROOM * nbytes)
+            if memory is not None:
+                size = max(size, int(self.GROWTH * memory.size))
             memory = self._allocate(size, pinned)
             self._arrays[purpose, pinned] = memory
         return memory[:nbytes].view(dtype)
