@@ -53,7 +53,9 @@ def test_the_recipe_follows_the_uncut_llama_on_padded_text(shared, schedule):
     pytest.importorskip("transformers")
     recipe = ROOT / "jobscripts/torch_llama.py"
     settings = SHORT | {"data": f"{recipe}:data", "loss": "next_token", "steps": 12}
-    cut = train(shared / "cut", model=f"{recipe}:model", pp=SIZE, schedule=schedule, **settings)
+    # The recipe has 6 layers, and DualPipeV gives each rank two stages.
+    pp = 2 if (schedule, SIZE) == ("dualpipev", 4) else SIZE
+    cut = train(shared / "cut", model=f"{recipe}:model", pp=pp, schedule=schedule, **settings)
     assert close(cut, alone(shared, model=f"{recipe}:llama", **settings), 1e-5)
 
 
