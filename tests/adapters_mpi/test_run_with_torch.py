@@ -151,8 +151,10 @@ def test_no_sample_is_skipped_on_other_numbers_of_ranks(shared_folder, caplog, w
         assert "the global batch has changed" in caplog.text
     COMM.Barrier()
     seen = finished(train, shared_folder, **together).seen
-    assert sorted(seen[:41]) == [*range(41)]
-    assert 82 <= len(seen) < 82 + 2 * COMM.size
+    padded = 41 + -41 % COMM.size
+    resumed, undisturbed = seen[:-padded], seen[-padded:]
+    assert set(resumed) == set(undisturbed) == set(range(41))
+    assert len(resumed) < 41 + COMM.size
 
 
 class Rotating(list):
