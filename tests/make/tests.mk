@@ -156,10 +156,10 @@ WITHOUT_MPI ?= tests/adapters_mpi/test_backend_calls.py
 # With `python -m pytest`, the folder kernels/ would hide the package of that name that Transformers imports.
 test-torch: $(TORCH)/.installed
 	set -e; for n in $(TORCH_SIZES); do echo "== tests/adapters_mpi on $$n ranks"; \
-	    timeout -k 10 900 $(TORCH)/bin/hpcdist run -n $$n -- pytest -q --color=no -p no:cacheprovider \
+	    timeout -k 10 $(MPI_SECONDS) $(TORCH)/bin/hpcdist run -n $$n -- pytest -q --color=no -p no:cacheprovider \
 	    --with-mpi $(MARKS) tests/adapters_mpi; done
 	set -e; for size in $(TORCH_NODES); do echo "== tests/adapters_mpi as without MPI, on nodes of $$size ranks"; \
-	    HPCDIST_TEST_NODE_SIZE=$$size timeout -k 10 900 $(TORCH)/bin/hpcdist run -n 3 -- python -m pytest -q --color=no \
+	    HPCDIST_TEST_NODE_SIZE=$$size timeout -k 10 $(MPI_SECONDS) $(TORCH)/bin/hpcdist run -n 3 -- python -m pytest -q --color=no \
 	    -p no:cacheprovider --with-mpi $(MARKS) $(WITHOUT_MPI); done
 	$(TORCH)/bin/pytest -q --durations=5 --numprocesses 2 $(MARKS) tests/adapters
 	$(TORCH)/bin/python -m pytest -q tests/jobs/test_pages.py -k torch_programs
@@ -168,7 +168,7 @@ test-torch: $(TORCH)/.installed
 # More rank counts, the compiler, PyTorch's own suite, Fashion-MNIST, and a Hugging Face model, which is downloaded.
 torch-soak: $(TORCH)/.installed $(FASHION)
 	$(TORCH)/bin/python $(PIP) --no-compile transformers accelerate lightning deepspeed peft jax
-	$(MAKE) --no-print-directory test-torch TORCH_SIZES="1 3 4" TORCH_NODES="1 2 3" MARKS= \
+	$(MAKE) --no-print-directory test-torch TORCH_SIZES="1 3 4" TORCH_NODES="1 2 3" MARKS= MPI_SECONDS=3600 \
 	    WITHOUT_MPI="$(wildcard tests/adapters_mpi/test_backend_*.py) tests/adapters_mpi/test_compression_hook.py"
 	timeout -k 10 900 $(TORCH)/bin/hpcdist run -n 2 -- python -m pytest -q --color=no -p no:cacheprovider --with-mpi \
 	    -m soak tests/mpi/test_train_data_outage.py tests/mpi/test_run.py
