@@ -15,13 +15,15 @@ from dataclasses import replace
 from functools import wraps
 from numbers import Integral
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import xxhash
 
-from hpcdist.algorithms.mistakes import Source, guarded, verify_guarded
 from hpcdist.schedule.ir import Schedule, Step
 from hpcdist.util.user_code import describe_failure, load_function, names_code
+
+if TYPE_CHECKING:
+    from hpcdist.algorithms.mistakes import Source
 
 ScheduleFactory = Callable[..., Schedule]
 FILE = ".py:"  # separator in FILE.py:FUNCTION
@@ -91,6 +93,8 @@ def is_supported(name: str, size: int) -> bool:
 
 def source_of(name: str, size: int) -> Source:
     """Return the place where the user-defined algorithm `name` is defined, for errors about `size` ranks."""
+    from hpcdist.algorithms.mistakes import Source
+
     base = without_digest(name)
     return Source(f"{base} for {size} rank{'s' * (size != 1)}").at(function_of(base))
 
@@ -172,6 +176,8 @@ def make(name: str, size: int, topology: Sequence[int] | None) -> Schedule:
         ValueError: If the function does not support `size`, fails or returns an unsuitable schedule, or if the hash of
             the schedule differs from an "@digest" suffix of `name`.
     """
+    from hpcdist.algorithms.mistakes import guarded
+
     base = without_digest(name)
     digest = name[len(base) + 1 :]
     if digest and name in _kept:
@@ -209,6 +215,8 @@ def settled(algorithm: Any, size: int, topology: Sequence[int] | None) -> str:
     """
     if not isinstance(algorithm, Schedule) and not is_custom(str(algorithm)):
         return str(algorithm)
+    from hpcdist.algorithms.mistakes import Source, guarded, verify_guarded
+
     given = isinstance(algorithm, Schedule)
     name = str(algorithm.name if given else algorithm)
     try:

@@ -16,7 +16,7 @@ UNUSED_FEATURES = (
         "data.tables.table_files",
     ),
     *("data.workers", "data.from_code", "data.encoding", "models.convnet", "models.transformer", "algorithms.rails"),
-    *("checkpoint.collective", "train.output.tensorboard", "optim.noise"),
+    *("checkpoint.collective", "train.output.tensorboard", "optim.noise", "algorithms.mistakes"),
 )
 COST_MODEL = {"simulate", "simulate.cost"}  # it chooses the algorithms
 
