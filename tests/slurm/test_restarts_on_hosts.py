@@ -70,7 +70,10 @@ def test_a_requeued_job_resumes(slurm, wanted, event):
     # The kill can come before the attempt's first step.
     assert len(later) <= (2 if event == "the script's host dies" else 1)
     assert first["cause"] == ("stopped on request" if event == "time limit" else "job ended")
-    assert min(each["first_step"] for each in later if each["first_step"] is not None) >= 10
+    # That second failure can take n2 out of the job, and with it the last partner copy.
+    has_lost_both_copies = len(later) == 2 and later[0]["first_step"] is None and "n2" not in later[1]["hosts"]
+    resumed = min(each["first_step"] for each in later if each["first_step"] is not None)
+    assert resumed >= 10 or has_lost_both_copies
     assert final_state(job.out) == wanted
 
 
