@@ -191,7 +191,7 @@ def test_wrong_elements_are_counted_across_ranks():
 @pytest.mark.extra_ranks(1, 2, 5, 8)
 def test_sample_times_are_identical_on_all_ranks():
     with Bench(WORLD, Point(4, np.dtype("float32"), "sum"), ["ring", LIBRARY]) as bench:
-        bench.warm_up(SamplingBudget(samples=5, iterations=2))
+        bench.warm_up(SamplingBudget(samples=5, iterations=2, seconds=1e6))
         assert sum(1 for _ in bench.rounds()) == 5
         for case in bench.cases:
             seconds = bench.seconds(case)
@@ -237,7 +237,7 @@ def test_incorrect_algorithm_is_not_a_leader():
 
 def test_selected_cases_can_get_extra_samples():
     with Bench(WORLD, Point(4, np.dtype("float32"), "sum"), ["ring", LIBRARY]) as bench:
-        bench.warm_up(SamplingBudget(samples=5, iterations=2))
+        bench.warm_up(SamplingBudget(samples=5, iterations=2, seconds=1e6))
         assert sum(1 for _ in bench.rounds()) == 5
         ring = [case for case in bench.cases if case.algorithm == "ring"]
         assert sum(1 for _ in bench.rounds(ring, 3)) == 15
