@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import os
 import signal
-import sys
 import threading
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,7 +23,7 @@ from hpcdist.errors import HUNG
 from hpcdist.mpi.out_of_band import LIBRARY_PATHS
 from hpcdist.util.listener import JsonRequest
 from hpcdist.util.signals import handled
-from hpcdist.util.watchdog import WATCHDOG
+from hpcdist.util.watchdog import WATCHDOG, current_frames
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +65,7 @@ class RunningFunction:
 
     def location(self) -> str:
         """Return the name and the current line of the function that is executing, or "" if there is none."""
-        frames = _function_frames(sys._current_frames().get(self._thread))
+        frames = _function_frames(current_frames().get(self._thread))
         with suppress(IndexError):  # no function is executing, or it has just returned
             frame = next((each for each in frames if not each.f_code.co_filename.startswith(LIBRARY_PATHS)), frames[0])
             part, code = self._order[0].part, frame.f_code

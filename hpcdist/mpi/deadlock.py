@@ -7,7 +7,6 @@ does I/O, is suspended or cannot be reached prevents the verdict.
 
 from __future__ import annotations
 
-import sys
 import sysconfig
 import threading
 import traceback
@@ -16,7 +15,7 @@ from types import FrameType
 from typing import NamedTuple
 
 from hpcdist.mpi.collective_errors import format_rank_messages
-from hpcdist.util.watchdog import PACKAGE, WATCHDOG, timeout
+from hpcdist.util.watchdog import PACKAGE, WATCHDOG, current_frames, handled_exception, timeout
 
 STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 BATCH = 64  # ranks that are asked at once
@@ -53,7 +52,7 @@ ENDED = Standstill("has finished its script and is exiting")
 def own_standstill(known: Collection[int]) -> Standstill | None:
     """Describe the main thread's wait for other ranks, or return None. `known` are all ranks that it works with."""
     needs = WATCHDOG.needs(known)
-    frames = sys._current_frames()
+    frames = current_frames()
     entry = _entry_of(frames.get(threading.main_thread().ident or 0))
     has_other_callers = any(_may_call(thread, frames.get(thread.ident or 0)) for thread in threading.enumerate())
     frames.clear()  # it includes this frame, and that cycle would keep the arrays of all threads alive
@@ -87,9 +86,8 @@ def _entry_of(innermost: FrameType | None) -> str:
 
 def _handled_exception() -> str:
     """Describe the exception whose `except` or `finally` block the main thread runs, which nothing else will print."""
-    handled: object = sys._current_exceptions().get(threading.main_thread().ident or 0)
-    error = handled[1] if isinstance(handled, tuple) else handled  # a tuple before Python 3.12
-    if not (isinstance(error, BaseException) and error.__traceback__):
+    error = handled_exception(threading.main_thread())
+    if error is None or error.__traceback__ is None:
         return ""
     origin = traceback.extract_tb(error.__traceback__)[-1]
     return f" while it handles {error!r} from {origin.filename}, line {origin.lineno}"

@@ -31,7 +31,7 @@ from hpcdist.util.deadlines import map_within
 from hpcdist.util.launcher_variables import from_launcher
 from hpcdist.util.listener import Contact, JsonRequest, Listener, PeerUnresponsive, ask, connect, write
 from hpcdist.util.shutdown import finish_work
-from hpcdist.util.watchdog import PACKAGE, WATCHDOG, action, timeout
+from hpcdist.util.watchdog import PACKAGE, WATCHDOG, action, current_frames, timeout
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -431,7 +431,7 @@ def own_state() -> State:
         return State(BUSY, function)
     if waits := WATCHDOG.waits():
         return State(WAITS, waits[0])
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    frame = current_frames().get(threading.main_thread().ident or 0)
     while frame and frame.f_back and frame.f_code.co_filename.startswith(LIBRARY_PATHS):
         frame = frame.f_back
     where = frame and f"{frame.f_code.co_filename}, line {frame.f_lineno}, in {frame.f_code.co_name}"

@@ -14,6 +14,7 @@ They appear on stderr unless the program configures logging.
 from __future__ import annotations
 
 import contextlib
+import gc
 import linecache
 import logging
 import os
@@ -24,7 +25,8 @@ import weakref
 from collections.abc import Callable, Collection, Hashable, Iterator
 from contextvars import ContextVar
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from types import FrameType
+from typing import Any, NamedTuple, Protocol
 
 from hpcdist.errors import HUNG
 from hpcdist.util.deadlines import map_within
@@ -36,6 +38,35 @@ DIAGNOSIS_SECONDS = 25.0  # the longest that the search for a hang's cause may d
 DEADLOCK_POLL_SECONDS = 1.0
 MAX_POLLS_BETWEEN_SEARCHES = 16  # for a deadlock, while a wait lasts
 _DEFAULT_TIMEOUT = ContextVar("default watchdog timeout", default="60")
+_READING_THREADS = threading.RLock()  # keeps one reader from enabling the garbage collector under another
+
+
+def current_frames() -> dict[int, FrameType]:
+    """Return the innermost frame of each thread, by its identifier."""
+    return _read_threads(sys._current_frames)
+
+
+def handled_exception(thread: threading.Thread) -> BaseException | None:
+    """Return the exception whose `except` or `finally` block `thread` runs, if any."""
+    handled = _read_threads(sys._current_exceptions).get(thread.ident or 0)
+    error = handled[1] if isinstance(handled, tuple) else handled  # a tuple before Python 3.12
+    return error if isinstance(error, BaseException) else None
+
+
+def _read_threads(read: Callable[[], dict[int, Any]]) -> dict[int, Any]:
+    """Call `read` without a garbage collection.
+
+    Python 3.11 can start one while it holds the lock of its list of threads (CPython issue 106883). Freeing a
+    `threading.local` needs that lock too, so the process would freeze.
+    """
+    with _READING_THREADS:
+        if sys.version_info >= (3, 12) or not gc.isenabled():
+            return read()
+        gc.disable()
+        try:
+            return read()
+        finally:
+            gc.enable()
 
 
 class Watched(Protocol):
@@ -147,7 +178,7 @@ class _MainThread:
 
         Return None if the thread is outside hpcdist, or is sleeping in a polling loop, which has its own timeout.
         """
-        frame = sys._current_frames().get(threading.main_thread().ident or 0)
+        frame = current_frames().get(threading.main_thread().ident or 0)
         if frame is None or not frame.f_code.co_filename.startswith(PACKAGE):
             return None
         path, position = frame.f_code.co_filename, (id(frame), frame.f_lasti)

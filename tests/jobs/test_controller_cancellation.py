@@ -5,7 +5,6 @@ import ctypes
 import os
 import signal
 import subprocess
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -21,6 +20,7 @@ from hpcdist.controller.attach import FUNCTIONS, STATUS, reach
 from hpcdist.tools.bench.controller.local_service import HPCDIST, running
 from hpcdist.tools.bench.harness.processes import terminate
 from hpcdist.util.signals import handled
+from hpcdist.util.watchdog import current_frames
 
 pytestmark = pytest.mark.limit(300)
 LINE = r"test_controller_cancellation.py, line \d+, in "
@@ -87,7 +87,7 @@ def ctrl_c(call, when=lambda: True):
     main = threading.get_ident()
 
     def is_waiting():
-        frame = sys._current_frames()[main]
+        frame = current_frames()[main]
         return frame.f_code.co_name == "wait" and frame.f_back.f_code.co_name == "result"
 
     def press():

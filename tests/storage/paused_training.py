@@ -25,6 +25,7 @@ from hpcdist.cli.main import main as hpcdist
 from hpcdist.data import prefetch
 from hpcdist.train.step import accuracy
 from hpcdist.util.atomic_files import write_text
+from hpcdist.util.watchdog import current_frames
 
 # The innermost of these functions on the call stack gives the phase.
 PHASE_OF = {
@@ -64,7 +65,7 @@ def call_stack():
     is_prefetching = frames and frames[-1].f_code.co_qualname == "_InThread._prepared"
     if is_prefetching and any(frame.f_locals.get("split") == "test" for frame in frames):
         # The main thread is waiting for this batch, either to check it or to evaluate it.
-        frames[-1:] = product_frames(sys._current_frames()[threading.main_thread().ident])
+        frames[-1:] = product_frames(current_frames()[threading.main_thread().ident])
     return [frame.f_code.co_qualname for frame in frames]
 
 
