@@ -32,6 +32,7 @@ from dropin_support import (
 )
 from mpi4py import MPI
 from support.blocking_cases import OnlyDlpack
+from support.descriptors import open_descriptors
 
 import hpcdist
 from hpcdist.dropin import engine, specifications
@@ -325,7 +326,7 @@ def test_dup_and_free_leak_nothing(comm, paths, cycles):
         gc.collect()
         process = psutil.Process(os.getpid())
         shared = sum("/dev/shm" in each.path for each in process.memory_maps(grouped=False))
-        return (len(policy.routers.states), len(engine.ENGINES), process.num_fds(), shared), process.memory_info().rss
+        return (len(policy.routers.states), len(engine.ENGINES), open_descriptors(), shared), process.memory_info().rss
 
     counts, rss = usage(20)
     later_counts, later_rss = usage(cycles)

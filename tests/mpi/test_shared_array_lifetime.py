@@ -1,13 +1,15 @@
 """Allocation of hpcdist.empty arrays: lifetime, invalid arguments and insufficient memory."""
 
 import gc
-import os
+import socket
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from shared_arrays import COMM, LAST, RANK, SIZE, comm, filled, waiting
 from support.buffers import distinct
+from support.descriptors import open_descriptors
 
 import hpcdist
 from hpcdist.errors import AgreedError, ArgumentError
@@ -222,12 +224,14 @@ def fail_on_the_last_rank(patch, owner, name):
         patch.setattr(owner, name, fail)
 
 
-FAILURES = [(node_memory, "Block"), (node_memory.Block, "populate"), (node_memory.socket, "socket")]
+SOCKETS = SimpleNamespace(**vars(socket))  # the real module also serves the threads of the watchdog
+FAILURES = [(node_memory, "Block"), (node_memory.Block, "populate"), (SOCKETS, "socket")]
 
 
 @pytest.mark.parametrize(("owner", "name"), FAILURES, ids=[name for _, name in FAILURES])
 def test_a_failure_on_one_rank_raises_on_all_or_falls_back_to_messages(comm, monkeypatch, owner, name):
     transport_of(comm)
+    monkeypatch.setattr(node_memory, "socket", SOCKETS)
     with monkeypatch.context() as patch:
         fail_on_the_last_rank(patch, owner, name)
         with pytest.raises(AgreedError, match=f"rank {LAST}: shared memory for an array of 8 KiB cannot be set up"):
@@ -256,14 +260,14 @@ def test_communicators_are_freed_in_any_order_and_hold_bounded_memory(monkeypatc
     monkeypatch.setattr(shared_memory, "BOUNCE_BUDGET", taken + (2 << 20))
     hpcdist.barrier(comms := COMM.Dup())  # opens what all communicators share
     comms.Free()
-    before, descriptors = mappings(), len(os.listdir("/proc/self/fd"))
+    before, descriptors = mappings(), open_descriptors()
     comms = [COMM.Dup() for _ in range(5)]
     for each in comms:
         x = np.ones(100)
         hpcdist.allreduce(each, x)
         assert (x == SIZE).all()
     assert mappings() <= before + 2
-    assert len(os.listdir("/proc/self/fd")) <= descriptors
+    assert open_descriptors() <= descriptors
     if RANK:
         COMM.recv(source=0)  # rank 0 has freed all of them by now
     for each in comms[:: 1 if RANK % 2 else -1]:
