@@ -130,7 +130,7 @@ def test_a_pytorch_resnet_resumes_bit_for_bit_after_a_kill(slurm):
     job, out = submit_resnet(slurm, "killed", *options)
     eventually(lambda: checkpoint.committed(out / "checkpoints"), 300, lambda: slurm.story(job))
     for process in psutil.process_iter(["name", "cmdline"]):
-        if process.info["name"] != "srun" and str(out) in process.info["cmdline"]:
+        if process.info["name"] != "srun" and str(out) in (process.info["cmdline"] or []):
             with suppress(psutil.NoSuchProcess):  # srun ends the others when the first has died
                 process.kill()
     assert slurm.wait_for(job, *DONE) == "FAILED"
