@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 from collections.abc import Iterable
 from functools import cache
@@ -11,6 +10,7 @@ from mpi4py import MPI
 
 from hpcdist.mpi.cvars import text_of, value_of
 from hpcdist.util.host.interfaces import matching
+from hpcdist.util.watchdog import no_garbage_collection
 
 # --- oversubscription ---
 
@@ -79,11 +79,6 @@ def create_pickle_locks(comm: MPI.Intracomm) -> None:
     mpi4py allocates them under a global lock, which `Free` takes too. On Python 3.11 an allocation can start a
     collection, so a `__del__` that frees a communicator would deadlock.
     """
-    if is_collecting := gc.isenabled():
-        gc.disable()
-    try:
+    with no_garbage_collection():
         for key in ("allgather", "bcast") if "_comm_lock" in vars(MPI) else ():  # the function is private
             vars(MPI)["_comm_lock"](comm, key)
-    finally:
-        if is_collecting:
-            gc.enable()

@@ -26,7 +26,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator
 from contextvars import ContextVar
 from pathlib import Path
 from types import FrameType
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from hpcdist.errors import HUNG
 from hpcdist.util.deadlines import map_within
@@ -38,35 +38,39 @@ DIAGNOSIS_SECONDS = 25.0  # the longest that the search for a hang's cause may d
 DEADLOCK_POLL_SECONDS = 1.0
 MAX_POLLS_BETWEEN_SEARCHES = 16  # for a deadlock, while a wait lasts
 _DEFAULT_TIMEOUT = ContextVar("default watchdog timeout", default="60")
-_READING_THREADS = threading.RLock()  # keeps one reader from enabling the garbage collector under another
+_COLLECTOR_LOCK = threading.RLock()  # keeps one thread from enabling the garbage collector under another
+
+
+@contextlib.contextmanager
+def no_garbage_collection() -> Iterator[None]:
+    """Pause the collector for a short call into C, where on Python 3.11 any allocation can start a collection."""
+    with contextlib.nullcontext() if sys.is_finalizing() else _COLLECTOR_LOCK:  # at exit, its holder never runs again
+        if sys.version_info >= (3, 12) or not gc.isenabled():
+            yield
+            return
+        gc.disable()
+        try:
+            yield
+        finally:
+            gc.enable()
 
 
 def current_frames() -> dict[int, FrameType]:
-    """Return the innermost frame of each thread, by its identifier."""
-    return _read_threads(sys._current_frames)
+    """Return the innermost frame of each thread, by its identifier.
+
+    Python holds the lock of its list of threads meanwhile. A collection that frees a `threading.local` needs that lock
+    too, so the process would freeze (CPython issue 106883).
+    """
+    with no_garbage_collection():
+        return sys._current_frames()
 
 
 def handled_exception(thread: threading.Thread) -> BaseException | None:
     """Return the exception whose `except` or `finally` block `thread` runs, if any."""
-    handled = _read_threads(sys._current_exceptions).get(thread.ident or 0)
+    with no_garbage_collection():  # as in `current_frames`
+        handled: object = sys._current_exceptions().get(thread.ident or 0)
     error = handled[1] if isinstance(handled, tuple) else handled  # a tuple before Python 3.12
     return error if isinstance(error, BaseException) else None
-
-
-def _read_threads(read: Callable[[], dict[int, Any]]) -> dict[int, Any]:
-    """Call `read` without a garbage collection.
-
-    Python 3.11 can start one while it holds the lock of its list of threads (CPython issue 106883). Freeing a
-    `threading.local` needs that lock too, so the process would freeze.
-    """
-    with _READING_THREADS:
-        if sys.version_info >= (3, 12) or not gc.isenabled():
-            return read()
-        gc.disable()
-        try:
-            return read()
-        finally:
-            gc.enable()
 
 
 class Watched(Protocol):
