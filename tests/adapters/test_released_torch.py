@@ -2,6 +2,8 @@
 
 import json
 import runpy
+import sys
+from collections import Counter, deque
 from pathlib import Path
 
 import h5py
@@ -12,6 +14,7 @@ from support.released import (
     ALL,
     FIFTH,
     FOURTH,
+    SEVENTH,
     SIXTH,
     THIRD,
     check_api,
@@ -19,9 +22,13 @@ from support.released import (
     check_export,
     check_finished,
     check_finishes_on_its_own_nodes,
+    check_loop_results,
+    check_loops_continue,
+    check_more_steps,
     check_recorded,
     check_rerun,
     check_resume,
+    check_same_weights,
     copy_files,
     flags,
     hpcdist,
@@ -63,6 +70,15 @@ def fifth_release(tmp_path, monkeypatch):
 @pytest.fixture
 def sixth_release(tmp_path, monkeypatch):
     copy_files(SIXTH, tmp_path, monkeypatch)
+
+
+@pytest.fixture
+def seventh_release(tmp_path, monkeypatch):
+    copy_files(SEVENTH, tmp_path, monkeypatch)
+    monkeypatch.setenv("HPCDIST_INTERFACE", "lo")
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    yield
+    sys.modules.pop("common", None)  # each test must import its own copy
 
 
 @old_names_allowed
@@ -192,3 +208,56 @@ def test_a_loop_with_dgc_keeps_its_weight_decay_over_two_resumes(sixth_release):
     for steps in (10, 15):
         on_ranks(2, f"python methods.py {steps}")
     check_recorded("methods/loop", 1e-6, **newest_arrays("methods/loop"))
+
+
+def test_a_loop_over_a_stream_continues_with_the_same_samples_and_random_numbers(seventh_release, capfd):
+    sys.path.insert(0, str(Path.cwd()))
+    with pytest.raises(SystemExit, match=r"^0$"):
+        run_script("torch_loops.py", "own-loops", "stream")
+    check_loop_results("torch", 1, ["stream"], "".join(capfd.readouterr()))
+
+
+@soak
+@pytest.mark.parametrize(("ranks", "loops"), [(1, "ddp fsdp experts"), (2, "ddp fsdp accumulating experts")])
+def test_distributed_loops_continue_with_the_same_samples_and_random_numbers(seventh_release, ranks, loops):
+    check_loops_continue("torch", ranks, loops.split())
+
+
+@soak
+def test_stored_and_new_exports_of_loops_load_in_plain_pytorch(seventh_release):
+    Path("new").mkdir()
+    for loop in ("ddp", "experts"):
+        hpcdist("checkpoint", "export", f"own-loops/torch-{loop}", f"new/{loop}.pt")
+    check_loops_continue("torch", 1, ["exports"])
+
+
+@soak
+def test_a_nested_state_keeps_its_classes_over_a_restore_and_a_save(seventh_release):
+    on_ranks(2, "python -m mpi4py nested.py go-on nested")  # asserts its own results
+    assert "step-00000006" in hpcdist("checkpoint", "verify", "nested")
+
+
+@pytest.mark.parametrize(
+    ("run", "ranks", "steps"),
+    [
+        ("runs/torch-extra", 1, 12),
+        pytest.param("runs/torch-pipeline", 2, 12, marks=soak),
+        pytest.param("runs/torch-preset", 3, 16, marks=soak),
+    ],
+)
+def test_runs_continue_in_mid_epoch(seventh_release, run, ranks, steps):
+    check_more_steps(run, ranks, steps)
+
+
+@soak
+def test_a_decision_log_of_two_launches_is_replayed(seventh_release):
+    check_same_weights("runs/torch-preset", 2, "--replay runs/torch-preset/decisions.jsonl")
+
+
+def test_a_new_export_has_the_stored_classes_of_extra_state(seventh_release):
+    check_export("runs/torch-extra/checkpoints", "torch-extra.safetensors")
+    (encoded,) = json.loads(Path("exports/torch-extra.safetensors.json").read_text())["extra_state"].values()
+    state = decode(encoded)
+    assert state == {"sizes": Counter({32: 7}), "last": deque([32, 32]), "shape": torch.Size([32, 8])}
+    assert [type(value) for value in state.values()] == [Counter, deque, torch.Size]
+    assert state["last"].maxlen == 2

@@ -24,7 +24,8 @@ from hpcdist.cli.main import main
 from support import pages
 
 RELEASES = Path(__file__).parents[1] / "compat" / "releases"
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = ALL = ("ccea8a9", "89905e5", "1e1522c", "f32bfe4", "0b673a2", "0279a36")
+ALL = ("ccea8a9", "89905e5", "1e1522c", "f32bfe4", "0b673a2", "0279a36", "b3a75ae")
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH = ALL
 REMOVED = set((RELEASES / "removed.txt").read_text().split())
 OPTIONAL = ("torch", "numba", "simgrid", "harness", "google")  # what some modules need and may not find
 
@@ -216,7 +217,7 @@ def check_recorded(name, rel, **arrays):
         assert recorded.files
         for key, expected in recorded.items():
             assert np.shape(arrays[key]) == expected.shape, key
-            atol = rel * np.abs(expected).max() + 1e-7
+            atol = rel * np.abs(expected).max(initial=0) + 1e-7
             np.testing.assert_allclose(arrays[key], expected, rtol=0, atol=atol, err_msg=key)
 
 
@@ -251,9 +252,11 @@ def resume(run, ranks=1, **settings):
 
 
 def check_resume(run, ranks, **settings):
-    """Train one more epoch, compare its losses and final state with the release's, and return the output."""
+    """Train one more epoch or up to `steps`, compare the losses and state with the release's, and return the output."""
     old, rows = summary(run), log(run)
-    output = resume(run, ranks, epochs=old["configuration"]["epochs"] + 1, **settings)
+    if "steps" not in settings:
+        settings["epochs"] = old["configuration"]["epochs"] + 1
+    output = resume(run, ranks, **settings)
     new, new_rows = summary(run), log(run)
     assert new["steps"] > new["resumed_from"] == old["steps"]
     assert [{name: now[name] for name in then} for then, now in zip(rows, new_rows, strict=False)] == rows
@@ -278,9 +281,9 @@ def run_record(run):
     return json.loads(Path(run, "run.json").read_text())
 
 
-def check_new_launch(run, action, output):
+def check_new_launch(run, action, output, release=SIXTH):
     """Check that run.json keeps its ID, keys and launches, and gains one launch that sees the same code and data."""
-    old = run_record(RELEASES / SIXTH / run)
+    old = run_record(RELEASES / release / run)
     new = run_record(run)
     *earlier, last = new["launches"]
     assert (new["id"], new["outcome"], last["action"]) == (old["id"], "complete", action)
@@ -316,3 +319,38 @@ def check_finishes_on_its_own_nodes(run):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HPCDIST_TOPOLOGY", f"node={ranks_per_node}")
         check_finished(run, resume(run, ranks))
+
+
+# --- loops under hpcdist.Run, and runs that ended in mid-epoch, which the seventh release added ---
+
+
+def check_loop_results(library, ranks, loops, output):
+    """Compare the loops' samples and random numbers exactly with the release's, and their losses up to rounding."""
+    assert not re.search("not exact|starts over", output)
+    for loop in loops:
+        name = f"{library}-{loop}"
+        with np.load(f"new/{name}.npz") as results:
+            arrays = {f"{name} {key}": values for key, values in results.items()}
+        check_recorded(f"{name}-on-{ranks}-exact", 0, **arrays)
+        check_recorded(f"{name}-on-{ranks}-close", 1e-4, **arrays)
+
+
+def check_loops_continue(library, ranks, loops):
+    command = f"python {library}_loops.py own-loops {' '.join(loops)} 2>&1"
+    check_loop_results(library, ranks, loops, on_ranks(ranks, command, GLOO_SOCKET_IFNAME="lo"))
+
+
+def check_more_steps(run, ranks, steps):
+    check_new_launch(run, "continue", check_resume(run, ranks, steps=steps), SEVENTH)
+
+
+def check_same_weights(run, ranks, options):
+    """Train from the beginning with `options`, and compare the final parameters and buffers with those of `run`."""
+    on_ranks(ranks, f"hpcdist train --out again {' '.join(flags(run))} {options}")
+    old = newest_arrays(f"{run}/checkpoints")
+    new = newest_arrays("again/checkpoints")
+    names = [name for name in old if name.startswith(("parameters", "buffers"))]
+    assert names
+    for name in names:
+        atol = 1e-4 * np.abs(old[name]).max() + 1e-7
+        np.testing.assert_allclose(new[name], old[name], rtol=0, atol=atol, err_msg=name)
