@@ -93,7 +93,8 @@ def test_evaluation_gives_the_scores_of_the_run(release_files, run):
     check_evaluation(run)
 
 
-@pytest.mark.parametrize("run", ["runs/torch", pytest.param("runs/torch-tied-pp", marks=soak)])
+@soak
+@pytest.mark.parametrize("run", RUNS)
 def test_runs_resume_on_their_own_number_of_ranks(release_files, run):
     check_resume(run, 2)
 

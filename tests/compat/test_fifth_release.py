@@ -58,7 +58,7 @@ def test_runs_that_share_a_checkpoint_folder_find_their_own_checkpoints(run):
     [
         ("runs/sharded-blocks", 1),
         ("runs/steps", 1),
-        pytest.param("runs/preset", 2, marks=long),
+        pytest.param("runs/preset", 2, marks=soak),
         pytest.param("runs/sharded-blocks", 3, marks=soak),
         pytest.param("runs/steps", 2, marks=soak),
     ],

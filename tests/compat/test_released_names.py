@@ -93,6 +93,7 @@ def test_no_alias_hides_a_module_that_exists():
     assert [old for old in ALIASES if f"hpcdist.{old}" in existing] == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("program", "replacement"), PROGRAMS.items())
 def test_old_programs_start_and_name_their_replacement(program, replacement):
     done = subprocess.run([sys.executable, "-m", f"hpcdist.{program}", "--help"], capture_output=True, text=True)
@@ -100,6 +101,7 @@ def test_old_programs_start_and_name_their_replacement(program, replacement):
     assert f"use `hpcdist {replacement}`" in done.stdout
 
 
+@pytest.mark.soak
 def test_the_old_benchmark_program_warns_under_its_old_name(tmp_path):
     done = subprocess.run(
         [sys.executable, "-m", "hpcdist.bench", "table"], capture_output=True, text=True, cwd=tmp_path

@@ -121,9 +121,8 @@ def test_evaluation_on_another_file_gives_the_recorded_score(run, source):
     check_recorded(source, 1e-3, rmse=printed_score(hpcdist("evaluate", run, "--data", source), "test RMSE"))
 
 
-@pytest.mark.parametrize(
-    "container", [pytest.param("", id="host", marks=long), pytest.param("1", id="container", marks=soak)]
-)
+@soak
+@pytest.mark.parametrize("container", ["", "1"], ids=["host", "container"])
 def test_the_job_script_finishes_a_requeued_job(container):
     command = f"job.sbatch hpcdist train {' '.join(flags('job-77'))}"
     check_finished("job-77", submit(command, SLURM_RESTART_COUNT="1", CONTAINER=container))
