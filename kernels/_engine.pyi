@@ -60,6 +60,23 @@ class Engine:
     def enter(self, collective: str, buffer: Any, out: Any, op: Any, algorithm: Any, root: Any, /) -> int:
         """Begin and resume a blocking call, or return REFUSED if no entry takes its arguments as they are."""
 
+class Graph:
+    """Runs one device graph. Every method but `position` may release the GIL."""
+
+    def __new__(cls, mpi: object, driver: object, settings: object, nodes: list[Any], /) -> Graph:
+        """The attributes of the arguments are the fields of `Mpi`, `Driver`, `Graph` and `Node` in C."""
+
+    def resume(self, patience_ns: int, awake_ns: int, arrays: bytes = ..., stream: int = 0, /) -> int:
+        """Continue the run, or start one on `arrays`, a `RunArrays` that must outlive it. A wait ends `hand_over`."""
+
+    def hand_over(self, is_wanted: bool, /) -> None: ...
+    def position(self) -> int: ...
+    def abandon(self) -> list[int]: ...
+    def failure(self) -> tuple[int, int, int]:
+        """Return `Graph.failure`, and after WRONG_LENGTH the real and the expected size of the message."""
+
+def end_graph_thread() -> None: ...
+
 class Shortcut:
     """Calls `Engine.enter` in place of `function`; see `hpcdist.collectives.shortcut`."""
 

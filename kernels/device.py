@@ -125,6 +125,10 @@ class Launch:
         """Launch the kernel on the stream with this handle. The kernel's GPU must be current, with a context."""
         self._launch(self._function.ptr, self.blocks, 1, 1, THREADS, 1, 1, 0, stream, self._table, 0)
 
+    def for_driver(self) -> tuple[int, int, int]:
+        """Return the kernel's handle, its grid size, and the address of the pointers to its arguments."""
+        return self._function.ptr, self.blocks, self._table
+
 
 class _Recorder(Cuda):
     """A `Device` that packs a launch instead of running it."""

@@ -13,8 +13,8 @@ their arguments, to raise the same error everywhere.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
-from functools import cached_property
+from collections.abc import Callable, Hashable, Sequence
+from functools import cached_property, partial
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -81,14 +81,15 @@ def complete(code: int, comm: MPI.Intracomm, *arguments: Any) -> None:
 
 def calls_of(comm: MPI.Intracomm) -> BlockingCalls:
     """Return the state of a communicator's blocking calls. The first call is collective over `comm`."""
+    if hasattr(comm, "handle") and (calls := _CALLS.lookup(comm)):
+        return calls
     restore_imports()
     from hpcdist.transport.mpi import transport_of  # importing this module must not start MPI
 
     transport = transport_of(comm)
-    if (calls := _CALLS.lookup(comm)) is None:
-        calls = _CALLS.store(comm, BlockingCalls(transport))
-        if calls.executor.compiled:
-            ENGINES.store(comm, calls.executor.engine)
+    calls = _CALLS.store(comm, BlockingCalls(transport))
+    if calls.executor.compiled:
+        ENGINES.store(comm, calls.executor.engine)
     return calls
 
 
@@ -127,6 +128,7 @@ class BlockingCalls:
         not_bounced: The reason why the ranks of a node do not share memory, or None if they do.
         is_one_node: Whether all ranks share memory.
         enter: The C engine's method of that name, or a function that refuses every call.
+        enter_on_device: `device_entry.Entries.enter`, once there has been a call on device arrays.
         bare_check: The loaded program of `same_call`.
     """
 
@@ -157,7 +159,7 @@ class BlockingCalls:
         self.enter: Callable[..., int] = self.executor.engine.enter if compiled else _refuse
         self.bare_check = self.executor.load(self.programs.bare_check("a blocking call", 1))
         self._entries: set[tuple] = set()
-        self._repeat: Callable[[Arguments], bool | None] | None = None  # of `on_device`, once that exists
+        self.enter_on_device: Callable[..., bool | None] | None = None
         self._has_read_table = not transport.has_messages  # a table may choose an algorithm that sends them
         self._setup_error: Exception | None = None  # why this rank could not take part in the current call
         WATCHDOG.watch(self.executor)
@@ -189,11 +191,22 @@ class BlockingCalls:
     def on_device(self) -> DeviceCalls:
         """Runs the calls on device arrays."""
         from hpcdist.collectives.device_calls import DeviceCalls
+        from hpcdist.collectives.device_entry import Entries
 
-        calls = DeviceCalls(self._mpi, self.same_call)
-        calls.plans.rest = self.executor.rest
-        self._repeat = calls.repeat
+        entries = Entries(partial(self.executor.run, self.bare_check))
+        calls = DeviceCalls(self._mpi, self.same_call, entries)
+        calls.plans.rest = self._rest_on_device if self.executor.rest else None
+        self.enter_on_device = entries.enter
         return calls
+
+    def _rest_on_device(self, progress: Hashable) -> None:
+        """Let the owner of the waits check its deadline, and then wait for a device graph as the engine would."""
+        executor = self.executor
+        plan = self.on_device.plans.running
+        assert executor.rest
+        assert plan
+        executor.rest(progress)
+        plan.bound.linger(executor.engine.patience_ns, executor.engine.awake_ns)
 
     def _free(self) -> None:
         self._drop_entries()
@@ -247,8 +260,8 @@ class BlockingCalls:
         """Run a call if it is valid, the same on all ranks and needs no new plan. Return whether it ran. Collective."""
         restore_imports()
         self.executor.require_idle()
-        if self._repeat:
-            ran = self._repeat(given)
+        if self.enter_on_device and given.collective == "allreduce":
+            ran = self.enter_on_device(given.buffer, given.out, given.op, given.algorithm)
             if ran is not None:
                 return ran
         ran = self._attempt_compiled(given)

@@ -215,7 +215,7 @@ def allreduce(
 
     Blocking and collective over `comm`. New arrays and new counts cost no more than repeated ones, and no reference to
     them is kept. There are two exceptions. Plans are cached for large arrays from `empty`, and keep them alive. Device
-    arrays are copied through a workspace, which has a plan for each recent size.
+    arrays have a plan for each recent size, and on the path "peer" they are copied through a workspace.
 
     Args:
         comm: An mpi4py intracommunicator.
@@ -236,11 +236,16 @@ def allreduce(
         ArgumentError: On all ranks, if any rank's arguments are invalid or the ranks' arguments differ.
         AgreedError: On all ranks, if any rank cannot set the call up, for example because it is out of memory.
     """
-    arguments = Arguments("allreduce", buffer, out, operator_name(op), algorithm)
-    if isinstance(buffer, COLLECTIONS):
-        allreduce_fused(calls_of(comm), arguments)
-    else:
-        calls_of(comm).run(arguments.with_operands())
+    calls = calls_of(comm)
+    ran = calls.enter_on_device(buffer, out, op, algorithm) if calls.enter_on_device else None
+    if not ran:
+        arguments = Arguments("allreduce", buffer, out, operator_name(op), algorithm)
+        if ran is not None:  # the ranks make different calls
+            calls.resolve(arguments)
+        elif isinstance(buffer, COLLECTIONS):
+            allreduce_fused(calls, arguments)
+        else:
+            calls.run(arguments.with_operands())
     return buffer if out is None else out
 
 

@@ -1,7 +1,7 @@
-"""Blocking calls on device arrays: copy the input into a workspace, run a cached plan there, and copy the result out.
+"""Blocking calls on device arrays. Their plans are cached and bound to a workspace, so they keep no array alive.
 
-Plans are therefore never bound to the caller's arrays. Those may be temporaries, or come from a pool that CUDA IPC
-cannot share, and no other rank maps them. The cost is two copies within the device, which `hpcdist.plan` avoids.
+On the paths "aware" and "staged", a run borrows the caller's array instead. If ranks map each other's memory, or a rank
+has no whole array that the collective may overwrite, the data is copied into the workspace and out again.
 
 The ranks exchange their arguments only for a new kind of call or a larger workspace. For a new count, each builds its
 plan alone. An all-reduce whose algorithm is hpcdist's choice is padded to a size class, and so rarely needs even that.
@@ -9,30 +9,35 @@ plan alone. An all-reduce whose algorithm is hpcdist's choice is padded to a siz
 
 from __future__ import annotations
 
-import os
-import sys
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from itertools import pairwise
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hpcdist.algorithms import ONE_KERNEL, REPRODUCIBLE, SHARED
-from hpcdist.collectives.arguments import Arguments, DeviceCall, PlannedCall
+from hpcdist.algorithms import ONE_KERNEL
+from hpcdist.collectives.arguments import WHOLE, DeviceCall, PlannedCall
 from hpcdist.collectives.call_info import CallInfo, gather
-from hpcdist.collectives.decide import decide_together
+from hpcdist.collectives.decide import decide, decide_together
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.device_entry import PADDED, Entries, Repeat, borrowing_test, repeater, size_class, takes_loans
 from hpcdist.collectives.executor.gpu.one_kernel import OneKernel
+from hpcdist.collectives.executor.lifecycle import Loan
 from hpcdist.collectives.peer_access import neighbors
 from hpcdist.collectives.plan import Plan
 from hpcdist.collectives.plan_cache import INTERRUPTED, PlanCache
-from hpcdist.collectives.programs import identity_of
+from hpcdist.collectives.programs import chosen_schedule, identity_of
 from hpcdist.collectives.signature import Signature, problem_of_options, problem_of_sharing
-from hpcdist.device import Accelerator, DeviceArray, paths
+from hpcdist.collectives.tuning.choice import LIBRARIES
+from hpcdist.device import Accelerator, DeviceArray
 from hpcdist.device.accelerator import ScratchMemory, idle, trim
+from hpcdist.device.buffers import address_of
 from hpcdist.kernels.device import Launch
 from hpcdist.mpi.collective_errors import on_all
+from hpcdist.schedule.layout import near_equal
 from hpcdist.transport.mpi import MpiTransport
 
 if TYPE_CHECKING:
@@ -40,16 +45,8 @@ if TYPE_CHECKING:
 
 ALIGNMENT = 256  # bytes
 GROWTH = 1.5  # the least factor by which memory grows, so that rising sizes rarely need new plans
-LARGEST_PIECE = 256 << 20  # bytes; an elementwise collective passes a larger array through the workspace in pieces
+LARGEST_PIECE = 256 << 20  # bytes; an elementwise collective handles a larger array in pieces
 ELEMENTWISE = ("allreduce", "reduce", "bcast")
-PADDED = (paths.AUTO, SHARED, REPRODUCIBLE, ONE_KERNEL)  # a named algorithm cuts its chunks as it does on the host
-SMALLEST_CLASS = 256  # elements
-
-
-def size_class(count: int) -> int:
-    """Round `count` up by at most an eighth, or to the smallest class."""
-    step = 1 << max(0, (count - 1).bit_length() - 4)
-    return max(SMALLEST_CLASS, -(-count // step) * step)
 
 
 class Workspace:
@@ -66,53 +63,21 @@ class Workspace:
         self.scratch = ScratchMemory(device)
 
 
-class _Entry(NamedTuple):
-    """How to repeat an all-reduce of CuPy arrays without validating and converting its arguments again."""
-
-    identity: int
-    device: Any
-    run: Callable[[DeviceArray, DeviceArray], None]
-
-
 class DeviceCalls:
     """Runs one communicator's blocking calls on device arrays."""
 
-    def __init__(self, transport: MpiTransport, same_call: Callable[..., bool]) -> None:
+    def __init__(self, transport: MpiTransport, same_call: Callable[..., bool], entries: Entries) -> None:
         """`same_call` is the communicator's check that all ranks make the same call; see `BlockingCalls`."""
         self._transport = transport
         self._same_call = same_call
         self.plans = PlanCache(transport, same_call)
         self._workspace: Workspace | None = None
         self._infos: dict[Signature, tuple[CallInfo, Selection | None]] = {}  # by `_kind`; the same keys on all ranks
-        self._entries: dict[tuple, _Entry] = {}
+        self._entries = entries
         self._one_kernel: OneKernel | None = None
         self._launches: dict[tuple[str, np.dtype], Launch] = {}  # of `_one_kernel`, by operator and dtype
         self._one_kernel_tag = 0  # the transport keeps the memory of `_one_kernel` alive under this tag
-        self._cupy: Any = None
         transport.on_free.append(self._forget)
-
-    def repeat(self, given: Arguments) -> bool | None:
-        """Run an all-reduce of plain CuPy arrays like an earlier one. Return whether it ran, or None if it is new."""
-        buffer = given.buffer
-        if not self._entries or given.collective != "allreduce" or type(buffer) is not self._cupy.ndarray:
-            return None
-        if type(given.op) is not str or type(given.algorithm) is not str or not buffer.flags.c_contiguous:
-            return None
-        entry = self._entries.get(_entry_key(buffer.dtype, given.op, given.algorithm, buffer.size))
-        if entry is None:
-            return None
-        is_on_current_gpu = buffer.data.device_id == entry.device.number == self._cupy.cuda.runtime.getDevice()
-        if not is_on_current_gpu:
-            return None
-        out = given.out
-        if out is None:
-            out = buffer
-        elif not _is_plain_output(out, buffer):
-            return None
-        is_same_call = self._same_call(entry.identity ^ buffer.size)  # an entry serves a whole size class
-        if is_same_call:
-            entry.run(buffer, out)
-        return is_same_call
 
     def attempt(self, call: DeviceCall) -> bool:
         """Run `call` if all ranks make it and have made one of its kind. Return whether it ran. Collective.
@@ -120,23 +85,16 @@ class DeviceCalls:
         The ranks of an all-to-all with counts must already have compared those.
         """
         signature = _padded_signature(call)
-        fits_in_one_piece = self._fits(call) and not _needs_pieces(call)
-        is_set_up = fits_in_one_piece and _kind(signature) in self._infos
-        if not is_set_up or self.plans.is_interrupted(_plan_key(signature)):
+        is_set_up = self._fits(call) and _kind(signature) in self._infos
+        if not is_set_up or self._is_interrupted(call, signature):
             return self._same_call()  # the other ranks may be set up, and must learn that this one is not
-        identity = identity_of(signature)
-        if not call.has_own_counts:
-            identity ^= call.count  # the signature may hold only the size class
-        if not self._same_call(identity):
+        if not self._same_call(_identity(call, signature)):
             return False
         self._run_agreed(call, signature)
         return True
 
     def run(self, call: DeviceCall) -> None:
         """Run a call that all ranks have agreed on, with a new plan or workspace if necessary. Collective."""
-        if _needs_pieces(call):
-            self._run_in_pieces(call)
-            return
         # Ranks map each other's workspaces, so if one rank needs a new workspace, all ranks replace theirs.
         is_too_small = self._transport.exchange(not self._fits(call), "check their device workspaces")
         if any(is_too_small):
@@ -144,19 +102,16 @@ class DeviceCalls:
         assert self._workspace
         signature = _padded_signature(call)
         problem = problem_of_sharing(signature) or problem_of_options(signature, self._transport)
-        if not problem and self.plans.is_interrupted(_plan_key(signature)):
+        if not problem and self._is_interrupted(call, signature):
             problem = INTERRUPTED
         info, table, _ = gather(self._transport, signature, problem, self._workspace.data, None, None)
         self._infos[_kind(signature)] = info, table
         self._run_agreed(call, signature)
 
-    def _run_in_pieces(self, call: DeviceCall) -> None:
-        """Run an elementwise collective whose array is larger than the largest workspace. Collective."""
-        for piece in _pieces(call):
-            if not self.attempt(piece):
-                self.run(piece)
-        call.copy_back()
-        call.device.current().record().wait()
+    def _is_interrupted(self, call: DeviceCall, signature: Signature) -> bool:
+        if _needs_pieces(call):  # its plans depend on the algorithm's chunks, which may not be known yet
+            return any(collective.interrupted for collective in self.plans.collectives.values())
+        return self.plans.is_interrupted((signature, 1))
 
     def _replace_workspace(self, call: DeviceCall) -> None:
         """Free all plans, and allocate a workspace that `call` fits and that is no smaller than before. Collective."""
@@ -171,30 +126,55 @@ class DeviceCalls:
 
     def _run_agreed(self, call: DeviceCall, signature: Signature) -> None:
         """Run a call that all ranks make, and whose kind they have agreed on. Collective."""
-        key = _plan_key(signature)
+        is_large = _needs_pieces(call)
+        try:
+            for piece, windows in self._pieces(call) if is_large else [(signature, [slice(0, call.count)])]:
+                repeat = self._run_piece(call, piece, windows)
+        except BaseException:
+            self._entries.clear()  # they do not check for interrupted plans
+            raise
+        if repeat and not is_large and call.dtype != np.uint16:  # in a CuPy array, uint16 may stand for bfloat16
+            self._entries.add(call, _identity(call, signature), repeat)
+        if call.staged:
+            call.copy_back()
+            call.device.current().record().wait()
+
+    def _pieces(self, call: DeviceCall) -> Iterator[tuple[Signature, list[slice]]]:
+        """Yield the signature of each piece of a large array, and its ranges of the array.
+
+        An element's chunk decides the order of its sum. So for a named algorithm, a piece has a window of each chunk.
+        """
+        chunks = 1
+        if call.algorithm not in (*PADDED, *LIBRARIES):
+            info, table = self._infos[_kind(call.signature)]
+            chunks = chosen_schedule(decide(replace(info, signature=call.signature), table)).chunks
+        bounds = [*pairwise(near_equal(call.count, chunks))]
+        longest = -(-call.count // chunks)
+        widest = 1 << (LARGEST_PIECE // call.dtype.itemsize // chunks).bit_length() - 1
+        for offset in range(0, longest, widest):
+            width = min(widest, size_class(longest - offset))
+            windows = [slice(min(start + offset, stop), min(start + offset + width, stop)) for start, stop in bounds]
+            yield replace(call.signature, count=width * chunks), windows
+
+    def _run_piece(self, call: DeviceCall, signature: Signature, windows: list[slice]) -> Repeat | None:
+        """Run `call` on `windows` of its array. Return the function that repeats an all-reduce. Collective."""
+        key = signature, len(windows)
         planned = self._on_workspace(call, signature)
         if collective := self.plans.collectives.get(key):
             (plan,) = collective.plans.values()
-            run_plan: Callable[[], None] = partial(self.plans.execute, plan)
+            execute: Callable[[Plan, Loan | None], None] = self.plans.execute
         else:
             info, table = self._infos[_kind(signature)]
             decision = decide_together(self._transport, replace(info, signature=signature), table)
             if decision.signature.algorithm == ONE_KERNEL:
-                self._run_one_kernel(call, signature)
-                return
-            plan = self._bind(key, decision, planned)
-            run_plan = partial(self.plans.keep, key, plan)
+                return self._run_one_kernel(call, windows[0])
+            plan = self._bind(key, _within_windows(decision, len(windows), call.dtype.itemsize), planned)
+            execute = partial(self.plans.keep, key)
 
-        stream = call.device.current()
-        if call.source is not None:
-            stream.copy(planned.buffer[call.source_first :][: call.source.size], call.source)
-        run_plan()
-        if call.target is not None:
-            result = planned.buffer if planned.out is None else planned.out
-            stream.copy(call.target, result[call.target_first :][: call.target.size])
-            call.copy_back()
-        stream.record().wait()  # the next call may use the workspace from another stream
-        self._add_entry(call, signature, partial(self._run_through_workspace, plan, planned.buffer))
+        _run_plan(plan, execute, call, planned, windows)
+        if call.collective != "allreduce" or call.device.kind != "cuda":
+            return None
+        return repeater(plan, planned.buffer, self.plans.execute)
 
     def _bind(self, key: tuple, decision: Decision, planned: PlannedCall) -> Plan:
         """Create a plan on all ranks or on none. Collective."""
@@ -218,21 +198,7 @@ class DeviceCalls:
 
         workspace.peers = on_all(transport.comm, open_all)
 
-    def _run_through_workspace(self, plan: Plan, padded: DeviceArray, buffer: DeviceArray, out: DeviceArray) -> None:
-        """All-reduce `buffer` into `out` with `plan`, which is bound to the part `padded` of the workspace."""
-        assert plan.accelerator
-        stream = plan.accelerator.current()
-        unpadded = padded if padded.size == buffer.size else padded[: buffer.size]
-        stream.copy(unpadded, buffer)
-        try:
-            self.plans.execute(plan)
-        except BaseException:
-            self._entries.clear()  # `repeat` does not check for interrupted plans
-            raise
-        stream.copy(out, unpadded)
-        stream.record().wait()
-
-    def _run_one_kernel(self, call: DeviceCall, signature: Signature) -> None:
+    def _run_one_kernel(self, call: DeviceCall, window: slice) -> Repeat:
         """Run an all-reduce without an entry, and wait, as its arrays may belong to another library. Collective."""
         if self._one_kernel is None:
             self._one_kernel_tag = self._transport.take_tag()
@@ -242,17 +208,10 @@ class DeviceCalls:
         if key not in self._launches:
             self._launches[key] = on_all(self._transport.comm, partial(kernel.bind, call.op, call.dtype))
         launch = self._launches[key]
-        kernel.enqueue(launch, call.source, call.target)
-        call.copy_back()
+        source, target = (array[window] for array in (call.source, call.target) if array is not None)
+        kernel.enqueue(launch, source, target)
         kernel.wait()
-        self._add_entry(call, signature, partial(kernel.enqueue, launch))
-
-    def _add_entry(self, call: DeviceCall, signature: Signature, run: Callable[..., None]) -> None:
-        """Let `repeat` serve later all-reduces like `call`, by calling `run(buffer, out)`."""
-        if call.collective == "allreduce" and call.device.kind == "cuda":
-            self._cupy = sys.modules["cupy"]
-            key = _entry_key(call.dtype, call.op, call.algorithm, call.count)
-            self._entries[key] = _Entry(identity_of(signature), call.device, run)
+        return partial(kernel.enqueue, launch)
 
     def release(self) -> None:
         """Free the plans, and return the workspace to the device. Collective."""
@@ -291,28 +250,67 @@ class DeviceCalls:
         assert self._workspace
         array = call.target if call.source is None else call.source
         assert array is not None
-        views = [self._workspace.data[start:stop].view(array.dtype) for start, stop in _workspace_ranges(call)]
+        ranges = _workspace_ranges(call, call.count if call.starts else signature.count)
+        views = [self._workspace.data[start:stop].view(array.dtype) for start, stop in ranges]
         out = views[1] if call.collective == "alltoall" else None
         return PlannedCall(signature, views[0], out, call.starts)
 
 
-def _entry_key(dtype: np.dtype, op: str, algorithm: str, count: int) -> tuple:
-    if algorithm in PADDED:
-        count = size_class(count)
-    return dtype, op, algorithm, count, os.environ.get(paths.ENVIRONMENT)
+def _identity(call: DeviceCall, signature: Signature) -> int:
+    """Return what the ranks compare. The signature may hold only the size class."""
+    return identity_of(signature) ^ (0 if call.has_own_counts else call.count)
 
 
-def _plan_key(signature: Signature) -> tuple:
-    """Return the key in the `PlanCache`. It has no location of the arrays, because all plans use the workspace."""
-    return signature, None
+def _run_plan(
+    plan: Plan, execute: Callable[[Plan, Loan | None], None], call: DeviceCall, bound: PlannedCall, windows: list[slice]
+) -> None:
+    """Run `plan` on `windows` of the call's array: in the caller's arrays if it may, or else in those of `bound`."""
+    is_alltoall = bound.out is not None
+    result_windows = [slice(None)] if is_alltoall else windows
+    whole = _whole_result(call)
+    wanted = [whole, call.source] if is_alltoall else [whole]
+    borrows = takes_loans(plan)
+    if borrows and whole is not None and call.device.kind == "cuda" and all(map(borrowing_test(plan), wanted)):
+        results = [whole[window] for window in result_windows]
+        inputs = [call.source] if is_alltoall else results
+    else:
+        width = bound.buffer.size // len(windows)
+        inputs = [bound.buffer[row * width :][: window.stop - window.start] for row, window in enumerate(windows)]
+        results = [bound.out] if is_alltoall else inputs
+
+    stream = call.device.current()
+    for stand_in, part in _stand_ins(call.source, call.source_first, windows, inputs):
+        stream.copy(stand_in, part)
+    execute(plan, (results, inputs[0]) if borrows else None)
+    if pairs := _stand_ins(call.target, call.target_first, result_windows, results):
+        for stand_in, part in pairs:
+            stream.copy(part, stand_in)
+        stream.record().wait()  # the next call may use the workspace from another stream
 
 
-def _is_plain_output(out: Any, buffer: DeviceArray) -> bool:
-    """Return whether `out` is a CuPy array like the contiguous `buffer`, on its GPU, that does not overlap it."""
-    if type(out) is not type(buffer) or (out.shape, out.dtype) != (buffer.shape, buffer.dtype):
-        return False
-    is_apart = abs(out.data.ptr - buffer.data.ptr) >= buffer.nbytes
-    return is_apart and out.flags.c_contiguous and out.data.device_id == buffer.data.device_id
+def _whole_result(call: DeviceCall) -> DeviceArray | None:
+    """Return the caller's array in which the whole collective may work, if this rank has one."""
+    if call.form.in_place or (call.collective == "bcast" and call.target is None):
+        return call.source
+    return call.target if call.form.out is WHOLE else None
+
+
+def _stand_ins(array: DeviceArray | None, first: int, windows: list[slice], used: list[DeviceArray]) -> list[tuple]:
+    """Pair each window of `array`, which begins at element `first`, with its range in `used`, if that is elsewhere."""
+    if array is None:
+        return []
+    parts = [array[window] for window in windows]
+    pairs = [(memory[first:][: part.size], part) for memory, part in zip(used, parts, strict=True)]
+    return [(stand_in, part) for stand_in, part in pairs if address_of(stand_in) != address_of(part)]
+
+
+def _within_windows(decision: Decision, windows: int, itemsize: int) -> Decision:
+    """Return `decision` with segments that never cross from one window to the next."""
+    if windows == 1:
+        return decision
+    nbytes = decision.signature.count // windows * itemsize
+    between, within = (math.gcd(segment, nbytes) for segment in (decision.segment_nbytes, decision.node_segment_nbytes))
+    return replace(decision, segment_nbytes=between, node_segment_nbytes=within)
 
 
 def _padded_count(call: DeviceCall) -> int:
@@ -335,22 +333,13 @@ def _kind(signature: Signature) -> Signature:
 
 
 def _needs_pieces(call: DeviceCall) -> bool:
-    return call.collective in ELEMENTWISE and _workspace_nbytes(call) > LARGEST_PIECE
+    is_large = call.count * call.dtype.itemsize > LARGEST_PIECE
+    return is_large and call.collective in ELEMENTWISE and call.algorithm != ONE_KERNEL
 
 
-def _pieces(call: DeviceCall) -> Iterator[DeviceCall]:
-    length = LARGEST_PIECE // call.dtype.itemsize
-    for start in range(0, call.count, length):
-        stop = start + length
-        source = None if call.source is None else call.source[start:stop]
-        target = None if call.target is None else call.target[start:stop]
-        yield replace(call, count=min(length, call.count - start), source=source, target=target, staged=None)
-
-
-def _workspace_ranges(call: DeviceCall) -> list[tuple[int, int]]:
-    """Return the byte ranges of the workspace for the call's whole array and, in an all-to-all, for its output."""
-    count = 1 if call.algorithm == ONE_KERNEL else _padded_count(call)  # "one_kernel" has memory of its own
-    nbytes = count * call.dtype.itemsize
+def _workspace_ranges(call: DeviceCall, count: int) -> list[tuple[int, int]]:
+    """Return the byte ranges of the workspace for `count` elements and, in an all-to-all, for its output."""
+    nbytes = (1 if call.algorithm == ONE_KERNEL else count) * call.dtype.itemsize  # "one_kernel" has its own memory
     if call.collective != "alltoall":
         return [(0, nbytes)]
     assert call.target is not None
@@ -359,5 +348,5 @@ def _workspace_ranges(call: DeviceCall) -> list[tuple[int, int]]:
 
 
 def _workspace_nbytes(call: DeviceCall) -> int:
-    _, stop = _workspace_ranges(call)[-1]
-    return stop
+    _, stop = _workspace_ranges(call, _padded_count(call))[-1]
+    return LARGEST_PIECE if _needs_pieces(call) else stop

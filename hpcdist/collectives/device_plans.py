@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from abc import abstractmethod
 from dataclasses import replace
 from typing import TypeVar
 
@@ -14,10 +13,11 @@ from hpcdist.algorithms import ONE_KERNEL
 from hpcdist.codecs import codec_of
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.device_check import PEER_SUM, check_once, interpreter_class, setting
 from hpcdist.collectives.executor.averaged import AccumulatorFormat, Averaged, accumulator_format
 from hpcdist.collectives.executor.bind import BoundProgram, scratch_array
+from hpcdist.collectives.executor.gpu.graph import DeviceGraph
 from hpcdist.collectives.executor.gpu.one_kernel import OneKernel, OneKernelProgram
-from hpcdist.collectives.executor.gpu.peer_memory import PeerMemoryProgram
 from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.collectives.peer_access import neighbors
 from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
@@ -67,26 +67,36 @@ class OneKernelPlans(PlanExecutor):
 
 
 class LoweredPlans(PlanExecutor):
-    """Holds the programs of `schedule.lower` and their scratch memory, and wraps an average in its conversions."""
+    """Runs any schedule as a program of `schedule.lower`. Holds the scratch memory, and wraps an average."""
 
     def __init__(self, set_up: SetUp) -> None:
         super().__init__(set_up)
         signature = self.decision.signature
         self._format = accumulator_format(HOST_DTYPES[signature.dtype], signature.op, at_once=False)
-        self._programs: dict[bool, Program] = {}  # by `reads_input`
+        self._is_shared = is_shared(signature.algorithm)
         self._arrays: dict[tuple[str, str, int], NDArray] = {}  # scratch memory, by device, purpose and length
 
-    @abstractmethod
-    def _bind_as_is(self, buffer: NDArray, out: NDArray | None, device: Accelerator | None) -> Bound:
-        """Bind arrays that need no conversion to a wider dtype."""
+    @staticmethod
+    def takes(decision: Decision) -> bool:
+        """See `PlanExecutor`."""
+        return True
+
+    def connect(self, buffer: NDArray) -> None:
+        """Check the compiled interpreter, if the plans are device graphs. Collective."""
+        if (device := accelerator_of(buffer)) and not self.decision.signature.codec:
+            check_once(self.transport, self.decision, device)
 
     def _reach(self) -> Reach:
-        """Return the ranks whose memory this rank accesses directly."""
-        return Reach()
+        """Return the ranks whose memory this rank's kernels access directly."""
+        return reach(self.schedule, neighbors(self.transport), meet_first=True) if self._is_shared else Reach()
 
     def _piece(self) -> int:
         """Return the most elements of an operation on those ranks' memory, or 0 for no limit."""
-        return 0
+        node_size = len(neighbors(self.transport))
+        if not self._is_shared or node_size == self.transport.size:
+            return 0
+        share = self._format.each * self.decision.signature.count / node_size
+        return max(math.ceil(share / MOST_PIECES), SMALLEST_PIECE // self._format.dtype.itemsize)
 
     def _by_peer(self, within_node: T, between_nodes: T) -> list[T]:
         """Return one of the two values for each rank, depending on whether it is on this rank's node."""
@@ -115,13 +125,8 @@ class LoweredPlans(PlanExecutor):
         """See `PlanExecutor`."""
         self._arrays.clear()
 
-    def _program(self, reads_input: bool) -> Program:
-        """Return this rank's operations. With `reads_input`, they read a separate input instead of working in place."""
-        if reads_input not in self._programs:
-            self._programs[reads_input] = self._lowered(reads_input)
-        return self._programs[reads_input]
-
     def _lowered(self, reads_input: bool) -> Program:
+        """Return this rank's operations. With `reads_input`, they read a separate input instead of working in place."""
         decision = self.decision
         itemsize = self._format.dtype.itemsize
         segments = self._by_peer(
@@ -162,9 +167,6 @@ class LoweredPlans(PlanExecutor):
             return chunk_map.stretched(self._format.each)
         return chunk_map
 
-    def _inbox(self, program: Program, buffer: NDArray, device: Accelerator | None) -> NDArray:
-        return self._array("messages", program.inbox + program.outbox, buffer.dtype, device, pinned=program.staged)
-
     def _array(
         self, purpose: str, count: int, dtype: np.dtype, device: Accelerator | None, pinned: bool = False
     ) -> NDArray:
@@ -177,63 +179,25 @@ class LoweredPlans(PlanExecutor):
             self._arrays[key] = scratch_array(count, dtype, device, pinned)
         return self._arrays[key]
 
-
-class PeerMemoryPlans(LoweredPlans):
-    """Runs "shared" with kernels that access the other GPUs of the node."""
-
-    @staticmethod
-    def takes(decision: Decision) -> bool:
-        """See `PlanExecutor`."""
-        return is_shared(decision.signature.algorithm)
-
-    def _reach(self) -> Reach:
-        return reach(self.schedule, neighbors(self.transport), meet_first=True)
-
-    def _piece(self) -> int:
-        node_size = len(neighbors(self.transport))
-        if node_size == self.transport.size:
-            return 0
-        share = self._format.each * self.decision.signature.count / node_size
-        return max(math.ceil(share / MOST_PIECES), SMALLEST_PIECE // self._format.dtype.itemsize)
-
     def _bind_as_is(self, buffer: NDArray, out: NDArray | None, device: Accelerator | None) -> Bound:
+        """Bind arrays that need no conversion to a wider dtype."""
+        decision = self.decision
+        program = self._lowered(self._is_shared and out is not None and decision.signature.call == "allreduce")
         result = buffer if out is None else out
-        self.transport.exported.setdefault(self.tag, []).extend((buffer, result))
-        reads_input = out is not None and self.decision.signature.call == "allreduce"
-        program = self._program(reads_input)
-        inbox = self._inbox(program, buffer, device)
-        return PeerMemoryProgram(program, self.transport, buffer, result, self._format.op, self.tag, inbox)
-
-
-class MessagePlans(LoweredPlans):
-    """Runs any schedule with messages: those of MPI, or CUDA IPC copies to the ranks on the "peer" path."""
-
-    @staticmethod
-    def takes(decision: Decision) -> bool:
-        """See `PlanExecutor`."""
-        return True
-
-    def _bind_as_is(self, buffer: NDArray, out: NDArray | None, device: Accelerator | None) -> Bound:
-        program = self._program(reads_input=False)
-        result = buffer if out is None else out
-        source = None
-        copy_from = None
-        if self.schedule.input_chunks:  # the schedule reads a separate input, as an all-to-all does
-            source = buffer
-        elif out is not None:  # the schedule works in place, on a copy of the input in `out`
-            copy_from = buffer
-        return BoundProgram(
-            program,
-            self._message_transport(program, device),
-            result,
-            source=source,
-            copy_from=copy_from,
-            op=self._format.op,
-            tag=self.tag,
-            inbox=self._inbox(program, buffer, device),
-            accelerator=device,
-            device_inbox=self._array("unstaged messages", program.device_inbox, buffer.dtype, device),
-        )
+        source = None if out is None else buffer
+        inbox = self._array("messages", program.inbox + program.outbox, buffer.dtype, device, pinned=program.staged)
+        op = self._format.op
+        if device is None or decision.signature.codec:
+            transport = self._message_transport(program, device)
+            return BoundProgram(
+                program, transport, result, copy_from=source, op=op, tag=self.tag, inbox=inbox, accelerator=device
+            )
+        mapped_peers = neighbors(self.transport) if decision.maps_peer_memory else ()
+        copies_input = out is not None and not program.chunk_map.input_chunks  # an all-to-all reads its input
+        graph = DeviceGraph(program, mapped_peers, copies_input, sums_read_peers=setting(PEER_SUM) != "copy")
+        regions = result, source, inbox, self._array("unstaged messages", program.device_inbox, buffer.dtype, device)
+        interpreter = interpreter_class(self.transport, decision, device)
+        return interpreter(graph, self.transport, self.tag, device, op, regions)
 
     def _message_transport(self, program: Program, device: Accelerator | None) -> Transport:
         """Return the MPI transport, wrapped for CUDA IPC and for the codec if the decision uses them."""

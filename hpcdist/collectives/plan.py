@@ -44,10 +44,10 @@ def executors() -> Iterator[type[PlanExecutor]]:
     """Yield the ways to run a plan, in order of preference. Those for GPUs and codecs are imported when reached."""
     yield from (LibraryPlans, HostPlans)
     from hpcdist.collectives.device_library import DeviceLibraryPlans
-    from hpcdist.collectives.device_plans import MessagePlans, OneKernelPlans, PeerMemoryPlans
+    from hpcdist.collectives.device_plans import LoweredPlans, OneKernelPlans
     from hpcdist.collectives.nccl import NcclPlans
 
-    yield from (DeviceLibraryPlans, NcclPlans, OneKernelPlans, PeerMemoryPlans, MessagePlans)
+    yield from (DeviceLibraryPlans, NcclPlans, OneKernelPlans, LoweredPlans)
 
 
 class Plan:
@@ -140,8 +140,8 @@ class Plan:
 
         Args:
             progress: How the run makes progress. "calls": only inside your calls to `test` and `wait`. "thread": a
-                background thread polls it up to 10,000 times per second, and your next `test` or `wait` raises any
-                error from that thread. "auto": "thread" if MPI supports threads, and the arrays are on a GPU or the
+                background thread advances it, for GPU arrays without the GIL, and your next `test` or `wait` raises
+                any error from that thread. "auto": "thread" if MPI supports threads, and the arrays are on a GPU or the
                 ranks span several nodes; otherwise "calls".
 
         Raises:
@@ -349,32 +349,39 @@ class Collective:
         Raises:
             AgreedError: On all ranks, if any rank cannot bind its buffers.
         """
-        plan = None
+        plans: list[Plan] = []
+
+        def bind() -> None:
+            self._executor.connect(buffer)
+            plans.append(Plan(self, buffer, out, wrap))
+
+        try:
+            self._on_all(bind, all_true)
+            if plans[0].bound.is_graph:
+                self._on_all(plans[0].bound.connect, all_true)
+        except AgreedError:
+            for plan in plans:
+                plan.free()
+            self.transport.return_tag(self.tag)
+            raise
+        return plans[0]
+
+    def _on_all(self, step: Callable[[], None], all_true: Callable[[bool], bool] | None) -> None:
+        """Take one step of binding, and raise AgreedError on all ranks if it fails on any. Collective."""
         failure = None
         problem = None
         try:
-            self._executor.connect(buffer)
-            plan = Plan(self, buffer, out, wrap)
+            step()
         except AgreedError:  # all ranks have raised it, so they need no exchange
-            self.transport.return_tag(self.tag)
             raise
         except Exception as error:
             failure = error
             problem = Failure.of(error, f"the buffers cannot be bound: {type(error).__name__}: {error}")
-
-        problems: Sequence[str | None] = ()
         if all_true is None or not all_true(failure is None):
-            problems = self.transport.exchange(problem, "bind a plan")
-        if any(problems):
-            if plan:
-                plan.free()
-            self.transport.return_tag(self.tag)
             try:
-                raise_together(problems)
+                raise_together(self.transport.exchange(problem, "bind a plan"))
             except AgreedError as agreed:
                 raise agreed from failure
-        assert plan is not None
-        return plan
 
     def plan_for(self, buffer: NDArray, out: NDArray | None) -> Plan:
         """Return this rank's cached plan for `buffer` and `out`, creating it if necessary.

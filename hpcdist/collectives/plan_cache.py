@@ -16,6 +16,7 @@ from hpcdist.collectives.arguments import PER_RANK, PlannedCall
 from hpcdist.collectives.call_info import gather, places_of
 from hpcdist.collectives.decide import decide_together
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.executor.lifecycle import Loan
 from hpcdist.collectives.plan import Collective, Plan
 from hpcdist.collectives.plan_executor import Scratch
 from hpcdist.collectives.programs import identity_of
@@ -102,11 +103,11 @@ class PlanCache:
             self.collectives.pop(oldest).free(self.all_true)
         return Collective(self._transport, decision, identity_of(key), starts, self.scratch)
 
-    def keep(self, key: tuple, plan: Plan) -> None:
+    def keep(self, key: tuple, plan: Plan, loan: Loan | None = None) -> None:
         """Cache the first plan of a result of `collective_for`, and run it. Collective."""
         plan.collective.plans[plan.key] = plan
         self.collectives[key] = plan.collective
-        self.execute(plan)
+        self.execute(plan, loan)
         signature, _ = key
         if signature.counts == PER_RANK:  # the key does not identify such counts
             self.collectives.pop(key).free(self.all_true)
@@ -115,8 +116,9 @@ class PlanCache:
         """Return whether all ranks pass True. Collective."""
         return self._same_call(int(is_true)) and is_true
 
-    def execute(self, plan: Plan) -> None:
-        """Run a cached plan, after all ranks have agreed on that."""
+    def execute(self, plan: Plan, loan: Loan | None = None) -> None:
+        """Run a cached plan, after all ranks have agreed on that. If it fails, it keeps the arrays of `loan` alive."""
+        plan.bound.loan = loan
         self._calls += 1
         plan.collective.last_call = plan.last_call = self._calls
         self.running = plan
@@ -130,6 +132,7 @@ class PlanCache:
             raise
         finally:
             self.running = None
+        plan.bound.loan = None
 
     def clear(self) -> None:
         """Free all plans, and with them their references to arrays. Collective."""

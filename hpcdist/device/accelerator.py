@@ -157,6 +157,11 @@ def trim(accelerator: Accelerator) -> None:
     getattr(accelerator, "trim", lambda: None)()
 
 
+def use_in_background(accelerator: Accelerator) -> None:
+    """Select the device in one of hpcdist's threads, with the backend's optional method for that."""
+    getattr(accelerator, "use_in_background", accelerator.use)()
+
+
 def idle(accelerator: Accelerator, count: int, dtype: DTypeLike) -> DeviceArray:
     """Allocate a 1-D device array that any stream, or MPI, may write immediately.
 

@@ -75,6 +75,11 @@ class CudaAccelerator:
         self._device.use()
         self._runtime.setDevice(self.number)  # creates a context; CuPy skips this if the device is already current
 
+    def use_in_background(self) -> None:
+        """Like `use`, for a thread of hpcdist, whose polls must not disturb the program's stream captures."""
+        self.use()
+        self._driver.ignore_other_captures()
+
     def problem_with(self, name: str, array: DeviceArray, writable: bool) -> str | None:
         """Return the reason why `array` cannot be a communication buffer, or None if it can.
 

@@ -7,10 +7,12 @@ queries that CuPy lacks: which allocation contains an address, and whether CUDA 
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
 from itertools import permutations
 from pathlib import Path
+from types import SimpleNamespace
 
 LIBRARY = "libcuda.so.1"
 FILES = Path("/proc/driver/nvidia")
@@ -18,6 +20,7 @@ NO_DEVICE = "CUDA_ERROR_NO_DEVICE"  # the driver is loaded, but no GPU is visibl
 
 # CUpointer_attribute
 BUFFER_ID, IS_MANAGED, IS_LEGACY_CUDA_IPC_CAPABLE, MEMPOOL_HANDLE = 7, 8, 10, 17
+CAPTURES_OF_THIS_THREAD = 1  # CU_STREAM_CAPTURE_MODE_THREAD_LOCAL
 
 
 @dataclass(frozen=True)
@@ -109,6 +112,20 @@ def allocation(address: int) -> Allocation:
     return Allocation(base.value, nbytes.value, _attribute(address, BUFFER_ID))
 
 
+def sharing_test() -> Callable[[int], bool]:
+    """Return a fast test, for one thread at a time, of whether CUDA IPC can share the memory at an address."""
+    query = _library().cuPointerGetAttribute
+    answer = ctypes.c_int()
+    pointer = ctypes.byref(answer)
+    address = ctypes.c_uint64()
+
+    def is_shareable(value: int) -> bool:
+        address.value = value
+        return not query(pointer, IS_LEGACY_CUDA_IPC_CAPABLE, address) and answer.value != 0
+
+    return is_shareable
+
+
 def unshareable(address: int) -> str | None:
     """Return a description of the memory type at `address` if CUDA IPC cannot share it, otherwise None."""
     if _attribute(address, IS_LEGACY_CUDA_IPC_CAPABLE):
@@ -127,6 +144,27 @@ def unique_name(number: int) -> str:
     identifier = (ctypes.c_ubyte * 16)()
     _call("cuDeviceGetUuid_v2", ctypes.byref(identifier), _handle(number))
     return str(uuid.UUID(bytes=bytes(identifier)))
+
+
+def current_context() -> int | None:
+    """Return the handle of this thread's context."""
+    context = ctypes.c_void_p()
+    _call("cuCtxGetCurrent", ctypes.byref(context))
+    return context.value
+
+
+def ignore_other_captures() -> None:
+    """Keep this thread's calls from invalidating the stream capture of another thread, if the driver can do that."""
+    if exchange_mode := getattr(_library(), "cuThreadExchangeStreamCaptureMode", None):
+        exchange_mode(ctypes.byref(ctypes.c_int(CAPTURES_OF_THIS_THREAD)))
+
+
+@cache
+def graph_functions() -> SimpleNamespace:
+    """Return the addresses of the functions that the C interpreter calls. Raise AttributeError if one is missing."""
+    names = ["cuLaunchKernel", "cuMemcpyAsync", "cuEventRecord", "cuEventQuery", "cuStreamWaitEvent"]
+    names += ["cuCtxGetCurrent", "cuCtxSetCurrent", "cuThreadExchangeStreamCaptureMode"]
+    return SimpleNamespace(**{name: ctypes.cast(getattr(_library(), name), ctypes.c_void_p).value for name in names})
 
 
 def _attribute(address: int, which: int) -> int:

@@ -241,7 +241,7 @@ class _Lowering:
                 offsets[index] += messages[index].dst_start % self._alignment
             for index, message in enumerate(messages):
                 if self._receives(message):
-                    self._receive(number, message, offsets.get(index, message.dst_start))
+                    self._add_message(OpKind.RECV, number, message, offsets.get(index, message.dst_start))
             if number in self.reach.boxed:
                 self._fetch(number, messages, offsets)
             else:
@@ -272,7 +272,7 @@ class _Lowering:
                 start = offsets[message.src_start, message.count]
             else:
                 start = self._source(step, message).start
-            self._send(step, message, start)
+            self._add_message(OpKind.SEND, step, message, start)
 
     def _cut(self, message: _Message) -> Iterator[tuple[int, int]]:
         """Yield (offset, count) for each segment of a message, or each piece of a transfer through shared memory."""
@@ -282,19 +282,16 @@ class _Lowering:
         peer = row.dst if row.src == self.rank else row.src
         return message.cut(self.segments[peer])
 
-    def _send(self, step: int, message: _Message, message_start: int) -> None:
+    def _add_message(self, kind: OpKind, step: int, message: _Message, message_start: int) -> None:
+        """Add the segments of a send or a receive, which reads or writes this rank's memory from `message_start`."""
         row = message.row
+        peer = row.dst if kind is OpKind.SEND else row.src
+        access = self.hazards[HERE].read if kind is OpKind.SEND else self.hazards[HERE].write
         for segment, (offset, count) in enumerate(self._cut(message)):
             start = message_start + offset
-            before = self.hazards[HERE].read(len(self.operations), start, start + count)
-            self._add(OpKind.SEND, step, start, count, before, peer=row.dst, row=row.dst_chunk, segment=segment)
-
-    def _receive(self, step: int, message: _Message, message_start: int) -> None:
-        row = message.row
-        for segment, (offset, count) in enumerate(self._cut(message)):
-            start = message_start + offset
-            before = self.hazards[HERE].write(len(self.operations), start, start + count)
-            self._add(OpKind.RECV, step, start, count, before, peer=row.src, row=row.dst_chunk, segment=segment)
+            before = access(len(self.operations), start, start + count)
+            element = message.dst_start + offset
+            self._add(kind, step, start, count, before, peer=peer, row=row.dst_chunk, segment=segment, element=element)
 
     def _consume(self, step: int, message: _Message, operand: Location) -> None:
         """Add operations that reduce or copy the data at `operand` into the destination of `message`."""
@@ -429,7 +426,7 @@ class _Lowering:
         for offset in range(start, stop, segment):
             count = min(segment, stop - offset)
             before = self.hazards[HERE].write(len(self.operations), offset, offset + count)
-            self._add(OpKind.DIVIDE, step, offset, count, before, divisor=divisor)
+            self._add(OpKind.DIVIDE, step, offset, count, before, divisor=divisor, element=offset)
 
     # --- operations ---
 
@@ -456,7 +453,8 @@ class _Lowering:
                 before |= self.hazards[rank].read(number, start, start + count)
             start = target.start + offset
             before |= self.hazards[target.rank].write(number, start, start + count)
-            self._add(kind, step, start, count, before, peer=peer, operands=sources, owner=target.rank, divisor=divisor)
+            fields = {"operands": sources, "owner": target.rank, "element": message.dst_start + offset}
+            self._add(kind, step, start, count, before, peer=peer, divisor=divisor, **fields)
 
     def _add(self, kind: OpKind, step: int, start: int, count: int, before: set[int], **fields: Any) -> None:
         """Append an operation that waits for the operations in `before`, and for the most recent barrier."""

@@ -106,7 +106,7 @@ class Operation:
     holds integers from 0 to `most`.
 
     A message is identified by its graph node (if any), its step, the first chunk that it writes (`row`) and its
-    segment.
+    segment. `element` is the offset in the buffer to which the operation's data belongs, wherever it is staged.
     """
 
     kind: OpKind
@@ -124,6 +124,7 @@ class Operation:
     counter: Counter | None = None
     most: int = 0
     divisor: float = 1
+    element: int = 0
 
     @property
     def count(self) -> int:

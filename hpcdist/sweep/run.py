@@ -18,7 +18,7 @@ from mpi4py import MPI
 
 from hpcdist.algorithms import SPARING
 from hpcdist.collectives.call_info import agreed_on_engine, engine_here, is_shared
-from hpcdist.collectives.executor.gpu_streams import DeviceRunner
+from hpcdist.collectives.executor.gpu_streams import DeviceRun
 from hpcdist.collectives.executor.python import PythonRunner
 from hpcdist.collectives.preview import resolve
 from hpcdist.collectives.tuning.table import Choice, Selection
@@ -494,5 +494,5 @@ class Sweep:
 def executor_of(comm: MPI.Intracomm, accelerator: Accelerator | None) -> str:
     """Return which executor (compiled, Python or GPU) sends a plan's messages. Collective over `comm`."""
     if accelerator:
-        return DeviceRunner.name
+        return DeviceRun.executor
     return "compiled" if agreed_on_engine(comm.allgather(engine_here(transport_of(comm)))) else PythonRunner.name

@@ -1,20 +1,12 @@
-"""A barrier over messages that is a `Request`: start it, then test or wait for completion."""
+"""A non-blocking barrier over messages: start it, then test it until it is complete."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
 
 import numpy as np
 
 from hpcdist.transport import Request, Transport
-
-
-class Barrier(Request, Protocol):
-    """A non-blocking barrier with the interface of a `Request`."""
-
-    def waits_for(self) -> str:
-        """Describe the rank and the event that the barrier is waiting for, for watchdog reports."""
 
 
 class MessageBarrier:
@@ -61,12 +53,6 @@ class MessageBarrier:
             self._round += 1
             self._start_round()
         return True
-
-    def wait(self) -> None:
-        """Block until all ranks have entered the barrier."""
-        while not self.test():
-            self._receives[self._round].wait()
-            self._sends[self._round].wait()
 
     def waits_for(self) -> str:
         """Describe the rank whose message is outstanding. That rank may itself be waiting for another."""

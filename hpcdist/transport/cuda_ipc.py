@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import struct
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import numpy as np
 from mpi4py import MPI
@@ -228,57 +228,3 @@ class _ReceiveQueue:
             self.copying.append(receive)
         while self.copying and self.copying[0].is_copied():
             self.copying.popleft().acknowledge()
-
-
-class TokenBarrier:
-    """A barrier in which all ranks exchange tokens (serialized CUDA IPC handles) for their GPU memory.
-
-    Sending a token also signals that the memory is ready.
-
-    Attributes:
-        tokens: The token received from each other rank.
-    """
-
-    def __init__(
-        self, transport: MpiTransport, ranks: Sequence[int], tag: int, token: NDArray[np.uint8], what: str
-    ) -> None:
-        """Create the requests that exchange `token`, this rank's serialized IPC handles, with the other `ranks`.
-
-        `what` completes the phrase "waits for rank N to have ..." in hang reports.
-        """
-        self._peers = [rank for rank in ranks if rank != transport.rank]
-        self._what = what
-        self.tokens = {rank: np.empty_like(token) for rank in self._peers}
-        self._requests: list[Request] = [transport.receive(self.tokens[rank], rank, tag) for rank in self._peers]
-        self._requests += [transport.send(token, rank, tag) for rank in self._peers]
-        self._completed = 0
-
-    def start(self) -> None:
-        """Post the receives and send this rank's IPC handles to all other ranks."""
-        self._completed = 0
-        for request in self._requests:
-            request.start()
-
-    def test(self) -> bool:
-        """Return whether all ranks' IPC handles have been exchanged, without blocking."""
-        while self._completed < len(self._requests) and self._requests[self._completed].test():
-            self._completed += 1
-        return self._completed == len(self._requests)
-
-    def wait(self) -> None:
-        """Block until all ranks' IPC handles have been exchanged."""
-        for request in self._requests[self._completed :]:
-            request.wait()
-        self._completed = len(self._requests)
-
-    def waits_for(self) -> str:
-        """Describe, for hang reports, the first rank with which the exchange of IPC handles is incomplete."""
-        if not self._peers:
-            return "no other rank"
-        peer = self._peers[self._completed % len(self._peers)]  # each peer has a receive, and then a send
-        return f"rank {peer} to have {self._what}"
-
-    def free(self) -> None:
-        """Release the persistent requests."""
-        for request in self._requests:
-            request.free()

@@ -87,6 +87,7 @@ class MpiTransport(Members):
         # Device arrays that other ranks may have mapped. They must not be freed before all ranks are done with the tag.
         self.exported: dict[int, list[object]] = {}
         self.lost_peer_data: dict[tuple[str, ...], str | None] = {}  # the result of `peer_access`, by the ranks' GPUs
+        self.compiles_graphs: dict[tuple[str, str], bool] = {}  # the result of `device_check`, by the data paths
         self.dropped: set[int] = set()  # tags of plans that were garbage-collected on this rank
         self._open_sends: defaultdict[int, OpenSends] = defaultdict(OpenSends)  # by tag
         self._next_tag = 0

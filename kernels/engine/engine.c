@@ -292,7 +292,7 @@ void engine_start(Engine *engine, const Program *program, const Call *call) {
 
 Result engine_advance(Engine *engine, Patience patience) {
     const Program *program = engine->program;
-    engine->deadline = 0;
+    engine->pacing.deadline = 0;
     while (engine->stage < program->length) {
         const Stage *stage = &program->stages[engine->stage];
         Result result = DONE;

@@ -156,6 +156,25 @@ typedef struct {
 /* How long `engine_advance` waits for another rank before it returns PENDING. */
 typedef enum { NOT_AT_ALL, BRIEFLY, PATIENTLY } Patience;
 
+/* How a thread waits. */
+typedef struct {
+    bool shares_core;        /* whether to yield the core after every poll */
+    int64_t patience_ns;     /* from the first wait of an advance until it returns PENDING */
+    int64_t awake_ns;        /* of one wait, after which it sleeps between its polls; 0 for never */
+    int64_t nap_ns;          /* the shortest such sleep, or 0 for the default */
+    int64_t deadline;        /* of the current advance, or 0 before its first wait */
+    int64_t contended_until; /* the time up to which waits sleep instead of yielding */
+} Pacing;
+
+/* The state of one wait. */
+typedef struct {
+    int brief_polls; /* also the polls between two readings of the clock */
+    int64_t spin_ns;
+    int64_t polls;
+    int64_t began; /* the first reading of the clock */
+    bool is_long;  /* whether it has outlasted `spin_ns`, or sleeps */
+} Wait;
+
 /* The outcome of an instruction or a run. */
 typedef enum {
     DONE = 0,
@@ -166,6 +185,7 @@ typedef enum {
     UNREADABLE = -5,   /* the kernel refused to read the array of another rank */
     MPI_FAILED = -6,   /* with the code `Engine.mpi_error` */
     LEFT_STAGE = -7,   /* only of an instruction */
+    CUDA_FAILED = -8,  /* only of a device graph */
 } Result;
 
 /* The instruction at which a run is. `due` is the size of the message that it waits for. */
@@ -193,10 +213,7 @@ typedef struct {
     int me; /* this rank's index in `neighbors` */
     int64_t bank_nbytes;
     Turns *turns;
-    bool shares_core;    /* whether to yield the core after every poll */
-    int64_t patience_ns; /* from the first wait of `engine_advance` until it returns PENDING */
-    int64_t awake_ns;    /* of one wait, after which it sleeps between its polls; 0 for never */
-    int64_t nap_ns;      /* the shortest such sleep, or 0 for the default */
+    Pacing pacing;
     char *scratch;
     char *checks[2]; /* the outgoing and the incoming check message */
     int check_nbytes;
@@ -222,8 +239,6 @@ typedef struct {
     int arrived;          /* after WRONG_LENGTH, the size of the message */
     int mpi_error;
 
-    int64_t deadline;         /* of the current `engine_advance`, or 0 before its first wait */
-    int64_t contended_until;  /* the time up to which waits sleep instead of yielding */
     int64_t next_test_of_all; /* the coarse clock from which a long wait tests all open requests again */
     SharedWhereabouts last_wait;
     int runs_without_progress; /* since MPI was last driven */
@@ -237,13 +252,21 @@ Result engine_advance(Engine *engine, Patience patience);
 
 /* --- waits.c --- */
 
+/* These three return MPI's error code. `probe_mpi` lets the pending messages of the whole process make progress. */
+int post_message(const Mpi *mpi, Message *message, bool sends, char *memory, int nbytes, int peer, int tag);
+int test_message(const Mpi *mpi, Message *message);
+int probe_mpi(const Mpi *mpi);
+
+/* Return the state of a new wait for messages. */
+Wait message_wait(void);
+
+/* Spin, yield or sleep after a failed poll. Return whether there is patience for another. */
+bool rest_after_poll(Pacing *pacing, Wait *wait);
+
 Result start_message(Engine *engine, const Instruction *instruction, char *memory, int64_t nbytes);
 Result await_message(Engine *engine, Message *message, Patience patience);
 Result await_flag(Engine *engine, const BankHeader *header, uint64_t goal, Patience patience);
 Result read_process(int process, char *target, const char *source, int64_t nbytes);
-
-/* Let the pending messages of the whole process make progress. */
-Result drive_mpi(Engine *engine);
 
 /* Return whether a run should drive MPI although it has not had to wait. Ask once per run. */
 bool is_progress_due(Engine *engine);

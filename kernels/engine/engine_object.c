@@ -93,28 +93,32 @@ static PyObject *engine_position(EngineObject *self, PyObject *Py_UNUSED(unused)
                          runner->is_advancing ? 0 : engine->arrived);
 }
 
-static PyObject *engine_abandon(EngineObject *self, PyObject *Py_UNUSED(unused)) {
-    Runner *runner = &self->runner;
+PyObject *abandon_messages(const Mpi *mpi, Message *messages, int count) {
     PyObject *handles = PyList_New(0);
-    for (int i = 0; handles && !runner->is_advancing && i < runner->message_space; i++) {
-        Message *message = &runner->engine.messages[i];
+    for (int i = 0; handles && i < count; i++) {
+        Message *message = &messages[i];
         unsigned small = 0;
         memcpy(&small, &message->request, sizeof small);
-        if (message->nbytes) {
-            PyObject *handle = PyLong_FromSize_t(runner->engine.mpi.has_int_handles ? small : (size_t)message->request);
+        if (message->is_open) {
+            PyObject *handle = PyLong_FromSize_t(mpi->has_int_handles ? small : (size_t)message->request);
             if (!handle || PyList_Append(handles, handle) < 0) {
                 Py_CLEAR(handles);
             }
             Py_XDECREF(handle);
-            *message = (Message){0};
         }
+        *message = (Message){0};
     }
     return handles;
 }
 
+static PyObject *engine_abandon(EngineObject *self, PyObject *Py_UNUSED(unused)) {
+    Engine *engine = &self->runner.engine;
+    return abandon_messages(&engine->mpi, engine->messages, self->runner.is_advancing ? 0 : self->runner.message_space);
+}
+
 /* --- set-up --- */
 
-static Field mpi_fields[] = {
+Field mpi_fields[] = {
     FIELD(Mpi, isend),           FIELD(Mpi, irecv), FIELD(Mpi, test), FIELD(Mpi, get_count), FIELD(Mpi, iprobe),
     FIELD(Mpi, has_int_handles), FIELD(Mpi, byte),  FIELD(Mpi, comm), FIELD(Mpi, rank),      FIELD(Mpi, tag),
     FIELD(Mpi, unused_tag),      NO_MORE_FIELDS,
@@ -124,7 +128,7 @@ static Field layout_fields[] = {
     FIELD(Engine, me),
     FIELD(Engine, bank_nbytes),
     FIELD(Engine, turns),
-    FIELD(Engine, shares_core),
+    FIELD_AS("shares_core", Engine, pacing.shares_core),
     FIELD_AS("outgoing", Engine, checks[0]),
     FIELD_AS("incoming", Engine, checks[1]),
     FIELD(Engine, check_nbytes),
@@ -205,9 +209,9 @@ static PyMemberDef engine_members[] = {
     {"runs", T_LONGLONG, offsetof(EngineObject, runner.runs), READONLY, NULL},
     {"running", T_BOOL, offsetof(EngineObject, runner.is_running), READONLY, NULL},
     {"mpi_error", T_INT, offsetof(EngineObject, runner.engine.mpi_error), READONLY, NULL},
-    {"patience_ns", T_LONGLONG, offsetof(EngineObject, runner.engine.patience_ns), 0, NULL},
-    {"awake_ns", T_LONGLONG, offsetof(EngineObject, runner.engine.awake_ns), 0, NULL},
-    {"nap_ns", T_LONGLONG, offsetof(EngineObject, runner.engine.nap_ns), 0, NULL},
+    {"patience_ns", T_LONGLONG, offsetof(EngineObject, runner.engine.pacing.patience_ns), 0, NULL},
+    {"awake_ns", T_LONGLONG, offsetof(EngineObject, runner.engine.pacing.awake_ns), 0, NULL},
+    {"nap_ns", T_LONGLONG, offsetof(EngineObject, runner.engine.pacing.nap_ns), 0, NULL},
     {NULL, 0, 0, 0, NULL},
 };
 

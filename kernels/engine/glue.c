@@ -53,7 +53,7 @@ static Ok store(PyObject *value, const Field *field, void *member) {
 }
 
 Ok read_fields(PyObject *record, Field *fields, void *target) {
-    Ok ok = PyTuple_Check(record) || fail(PyExc_TypeError, "a record must be a named tuple");
+    Ok ok = true;
     for (Field *field = fields; ok && field->name; field++) {
         field->interned = field->interned ? field->interned : PyUnicode_InternFromString(field->name);
         PyObject *value = field->interned ? PyObject_GetAttr(record, field->interned) : NULL;

@@ -4,7 +4,7 @@
  * if, it returns false or NULL; so has one that returns the `Path` RAISED. No other function leaves an exception set.
  *
  * Each file uses only those before it: glue, arrays, program, runner, entries, engine_object, buffers, shortcut, route,
- * objects, module. */
+ * graph_object, objects, module. */
 #ifndef HPCDIST_GLUE_H
 #define HPCDIST_GLUE_H
 
@@ -44,7 +44,7 @@ typedef struct {
 #define NO_MORE_FIELDS {NULL, AS_BOOL, 0, NULL}
 /* clang-format on */
 
-/* Read `fields` of the named tuple `record` into the struct `target`. Objects are borrowed from the record. */
+/* Read the attributes `fields` of `record` into the struct `target`. Objects are borrowed from the record. */
 Ok read_fields(PyObject *record, Field *fields, void *target);
 
 /* Check that the named tuple class `type` has these fields, for code that indexes its instances to save time. */

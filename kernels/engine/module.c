@@ -7,6 +7,7 @@ static PyMethodDef functions[] = {
     {"add_or_match", (PyCFunction)(void (*)(void))add_or_match, METH_FASTCALL, NULL},
     {"sum_objects", (PyCFunction)(void (*)(void))sum_objects, METH_FASTCALL | METH_KEYWORDS, NULL},
     {"as_method", as_method, METH_O, NULL},
+    {"end_graph_thread", end_graph_thread, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 
@@ -18,7 +19,7 @@ static PyModuleDef definition = {
 };
 
 PyMODINIT_FUNC PyInit__engine(void) {
-    PyTypeObject *types[] = {&ProgramType, &EngineType, &ShortcutType, &ForwardType, &RouteType};
+    PyTypeObject *types[] = {&ProgramType, &EngineType, &ShortcutType, &ForwardType, &RouteType, &GraphType};
     PyObject *module = PyModule_Create(&definition);
     for (size_t i = 0; module && i < sizeof types / sizeof(PyTypeObject *); i++) {
         if (PyModule_AddType(module, types[i]) < 0) {

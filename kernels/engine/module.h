@@ -11,6 +11,10 @@ extern PyTypeObject ForwardType;
 /* route.c */
 extern PyTypeObject RouteType;
 
+/* graph_object.c */
+extern PyTypeObject GraphType;
+PyObject *end_graph_thread(PyObject *module, PyObject *unused);
+
 /* objects.c */
 PyObject *add_or_match(PyObject *module, PyObject *const *given, Py_ssize_t count);
 PyObject *sum_objects(PyObject *module, PyObject *const *given, Py_ssize_t count, PyObject *keywords);

@@ -87,20 +87,19 @@ static Result result_of(Engine *engine, int mpi_code) {
 
 /* A probe that finds a message returns without driving MPI, so this one looks for a tag that nothing sends. Its source
  * is this rank, because a probe for any source fails once some rank has died. */
-Result drive_mpi(Engine *engine) {
+int probe_mpi(const Mpi *mpi) {
     typedef int WithInts(int, int, int, int *, void *);
     typedef int WithPointers(int, int, intptr_t, int *, void *);
-    const Mpi *mpi = &engine->mpi;
     int64_t status[STATUS_WORDS];
     int found = 0;
     if (!mpi->iprobe) {
-        return DONE;
+        return 0;
     }
-    return result_of(engine,
-                     mpi->has_int_handles
-                         ? ((WithInts *)mpi->iprobe)(mpi->rank, mpi->unused_tag, (int)mpi->comm, &found, status)
-                         : ((WithPointers *)mpi->iprobe)(mpi->rank, mpi->unused_tag, mpi->comm, &found, status));
+    return mpi->has_int_handles ? ((WithInts *)mpi->iprobe)(mpi->rank, mpi->unused_tag, (int)mpi->comm, &found, status)
+                                : ((WithPointers *)mpi->iprobe)(mpi->rank, mpi->unused_tag, mpi->comm, &found, status);
 }
+
+static Result drive_mpi(Engine *engine) { return result_of(engine, probe_mpi(&engine->mpi)); }
 
 /* A probe costs a third of a small call. So a tight loop probes rarely, and calls that are a tick apart always. */
 bool is_progress_due(Engine *engine) {
@@ -131,17 +130,27 @@ static int received_nbytes(const Mpi *mpi, void *status) {
     return nbytes;
 }
 
-static inline Result test_message(Engine *engine, Message *message) {
+int post_message(const Mpi *mpi, Message *message, bool sends, char *memory, int nbytes, int peer, int tag) {
+    typedef int WithInts(void *, int, int, int, int, int, void *);
+    typedef int WithPointers(void *, int, intptr_t, int, int, intptr_t, void *);
+    void (*start)(void) = sends ? mpi->isend : mpi->irecv;
+    int code = mpi->has_int_handles
+                   ? ((WithInts *)start)(memory, nbytes, (int)mpi->byte, peer, tag, (int)mpi->comm, message)
+                   : ((WithPointers *)start)(memory, nbytes, mpi->byte, peer, tag, mpi->comm, message);
+    message->nbytes = code ? 0 : nbytes;
+    message->is_open = !code;
+    return code;
+}
+
+int test_message(const Mpi *mpi, Message *message) {
     int64_t status[STATUS_WORDS];
     int done = 0;
-    if (result_of(engine, engine->mpi.test(&message->request, &done, status)) != DONE) {
-        return MPI_FAILED;
-    }
-    if (done) {
+    int code = mpi->test(&message->request, &done, status);
+    if (done && !code) {
         message->is_open = false;
-        message->arrived = message->is_exact ? received_nbytes(&engine->mpi, status) : message->nbytes;
+        message->arrived = message->is_exact ? received_nbytes(mpi, status) : message->nbytes;
     }
-    return done ? DONE : PENDING;
+    return code;
 }
 
 /* MPI reports a failed send only to a test of that send, and the awaited rank may be waiting for its data. */
@@ -152,7 +161,8 @@ static bool has_failed_message(Engine *engine) {
     }
     engine->next_test_of_all = tick + TEST_OF_ALL_NS;
     for (int i = 0; i < engine->program->most_messages; i++) {
-        if (engine->messages[i].is_open && test_message(engine, &engine->messages[i]) == MPI_FAILED) {
+        Message *message = &engine->messages[i];
+        if (message->is_open && result_of(engine, test_message(&engine->mpi, message)) != DONE) {
             return true;
         }
     }
@@ -161,56 +171,55 @@ static bool has_failed_message(Engine *engine) {
 
 /* --- waiting --- */
 
-/* The state of one wait. */
-typedef struct {
-    int brief_polls; /* also the polls between two readings of the clock */
-    int64_t spin_ns;
-    int64_t polls;
-    int64_t began; /* the first reading of the clock */
-    bool is_long;  /* whether it has outlasted `spin_ns`, or sleeps */
-} Wait;
+Wait message_wait(void) { return (Wait){.brief_polls = BRIEF_MESSAGE_POLLS, .spin_ns = MESSAGE_SPIN_NS}; }
 
-static void nap(const Engine *engine, int64_t waited_ns) {
+static void nap(const Pacing *pacing, int64_t waited_ns) {
     int64_t length = waited_ns / NAP_SHARE;
     length = length < SHORTEST_NAP_NS ? SHORTEST_NAP_NS : length > LONGEST_NAP_NS ? LONGEST_NAP_NS : length;
-    nanosleep(&(struct timespec){0, length < engine->nap_ns ? engine->nap_ns : length}, NULL);
+    nanosleep(&(struct timespec){0, length < pacing->nap_ns ? pacing->nap_ns : length}, NULL);
 }
 
 /* A busy thread on this core keeps it for a whole time slice after a yield, but is preempted at the end of a nap. */
-static void yield_core(Engine *engine, int64_t now) {
+static void yield_core(Pacing *pacing, int64_t now) {
     sched_yield();
-    int64_t lost = engine->shares_core ? 0 : now_ns() - now;
+    int64_t lost = pacing->shares_core ? 0 : now_ns() - now;
     if (lost > SLOW_YIELD_NS) {
         int64_t period = lost * NAPS_PER_LOSS;
-        engine->contended_until = now + (period < LONGEST_CONTENTION_NS ? period : LONGEST_CONTENTION_NS);
+        pacing->contended_until = now + (period < LONGEST_CONTENTION_NS ? period : LONGEST_CONTENTION_NS);
     }
 }
 
-/* Spin, yield or sleep after a failed poll. Return whether to poll again. */
-static inline bool keeps_waiting(Engine *engine, Wait *wait, Patience patience) {
+bool rest_after_poll(Pacing *pacing, Wait *wait) {
     wait->polls++;
-    if (patience != PATIENTLY) {
-        return patience == BRIEFLY && !engine->shares_core && wait->polls < wait->brief_polls;
-    }
-    if (!wait->is_long && !engine->shares_core && wait->polls % wait->brief_polls) {
+    if (!wait->is_long && !pacing->shares_core && wait->polls % wait->brief_polls) {
         return true;
     }
     int64_t now = now_ns();
     if (!wait->began) {
         wait->began = now;
-        engine->deadline = engine->deadline ? engine->deadline : now + engine->patience_ns;
-        announce_wait(engine);
+        pacing->deadline = pacing->deadline ? pacing->deadline : now + pacing->patience_ns;
     }
     int64_t waited = now - wait->began;
-    bool is_contended = now < engine->contended_until;
-    bool sleeps = (engine->awake_ns && waited > engine->awake_ns) || (is_contended && waited > CONTENDED_SPIN_NS);
+    bool is_contended = now < pacing->contended_until;
+    bool sleeps = (pacing->awake_ns && waited > pacing->awake_ns) || (is_contended && waited > CONTENDED_SPIN_NS);
     wait->is_long = sleeps || waited > wait->spin_ns;
     if (sleeps) {
-        nap(engine, waited);
-    } else if ((wait->is_long && !is_contended) || engine->shares_core) {
-        yield_core(engine, now);
+        nap(pacing, waited);
+    } else if ((wait->is_long && !is_contended) || pacing->shares_core) {
+        yield_core(pacing, now);
     }
-    return now < engine->deadline;
+    return now < pacing->deadline;
+}
+
+/* Return whether to poll again after a failed poll. */
+static inline bool keeps_waiting(Engine *engine, Wait *wait, Patience patience) {
+    if (patience != PATIENTLY) {
+        return patience == BRIEFLY && !engine->pacing.shares_core && ++wait->polls < wait->brief_polls;
+    }
+    if (!wait->polls) {
+        announce_wait(engine);
+    }
+    return rest_after_poll(&engine->pacing, wait);
 }
 
 /* Return the result of a wait that has run out of patience. Many such waits in a row are a long wait too. */
@@ -238,25 +247,17 @@ Result await_flag(Engine *engine, const BankHeader *header, uint64_t goal, Patie
 }
 
 Result start_message(Engine *engine, const Instruction *instruction, char *memory, int64_t nbytes) {
-    typedef int WithInts(void *, int, int, int, int, int, void *);
-    typedef int WithPointers(void *, int, intptr_t, int, int, intptr_t, void *);
     const Mpi *mpi = &engine->mpi;
     Message *message = &engine->messages[instruction->number];
-    void (*start)(void) = instruction->action == SEND || instruction->action == SEND_CHECK ? mpi->isend : mpi->irecv;
-    int peer = instruction->peer;
-    int code = mpi->has_int_handles
-                   ? ((WithInts *)start)(memory, (int)nbytes, (int)mpi->byte, peer, mpi->tag, (int)mpi->comm, message)
-                   : ((WithPointers *)start)(memory, (int)nbytes, mpi->byte, peer, mpi->tag, mpi->comm, message);
-    message->nbytes = code ? 0 : (int)nbytes;
-    message->is_open = !code;
+    bool sends = instruction->action == SEND || instruction->action == SEND_CHECK;
     message->is_exact = instruction->action == RECEIVE;
-    return result_of(engine, code);
+    return result_of(engine, post_message(mpi, message, sends, memory, (int)nbytes, instruction->peer, mpi->tag));
 }
 
 Result await_message(Engine *engine, Message *message, Patience patience) {
-    Wait wait = {.brief_polls = BRIEF_MESSAGE_POLLS, .spin_ns = MESSAGE_SPIN_NS};
+    Wait wait = message_wait();
     while (message->is_open) { /* an empty message is skipped at both ends */
-        Result result = test_message(engine, message);
+        Result result = result_of(engine, test_message(&engine->mpi, message));
         if (result == MPI_FAILED || (wait.is_long && has_failed_message(engine))) {
             return MPI_FAILED;
         }

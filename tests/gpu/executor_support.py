@@ -1,9 +1,15 @@
 """The transport and the buffer helpers that the tests of the GPU executors share."""
 
+import os
+import weakref
+
 import gpus
 import pytest
 from mpi4py import MPI
 
+from hpcdist.collectives.executor.bind import allocate_scratch
+from hpcdist.collectives.executor.gpu.graph import DeviceGraph
+from hpcdist.collectives.executor.gpu.reference import PythonRun
 from hpcdist.device.paths import PEER
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.transport.mpi import transport_of
@@ -18,12 +24,33 @@ peer_only = pytest.mark.skipif(
 )
 
 
+@pytest.fixture(params=["compiled", "python"])
+def executor(request, monkeypatch):
+    """Force each interpreter in turn."""
+    monkeypatch.setenv("HPCDIST_GPU_EXECUTOR", request.param)
+    return request.param
+
+
 @pytest.fixture
-def transport():
+def transport(executor):
     """Yield the transport of a communicator that no other test uses."""
     comm = COMM.Dup()
     yield transport_of(comm)
     comm.Free()
+
+
+def device_run(program, transport, buffer, source=None, copy_from=None, op="sum", tag=0, inbox=None, peers=()):
+    """Bind a program to device arrays with the forced interpreter, or else with the one in Python. Collective."""
+    interpreter = PythonRun
+    if os.environ.get("HPCDIST_GPU_EXECUTOR") == "compiled":
+        from hpcdist.collectives.executor.gpu.compiled import CompiledRun as interpreter
+    graph = DeviceGraph(program, peers, copies_input=copy_from is not None)
+    if inbox is None:
+        inbox = allocate_scratch(program, buffer.dtype, DEVICE)
+    run = interpreter(graph, transport, tag, DEVICE, op, (buffer, copy_from if source is None else source, inbox, None))
+    run.connect()
+    run.scratch = weakref.ref(inbox)
+    return run
 
 
 def fill(buffer, values, late=0.0):

@@ -117,6 +117,7 @@ def test_gpu_report_runs_the_doctor_the_tests_and_a_sweep(tmp_path):
     report = out.read_text()
     assert done.returncode == 0, report
     assert "- Doctor: passed\n- Tests: passed\n- Sweep: passed\n" in report
+    assert "Python executor: passed\n- Sweep with copies before the sums on the peer path: passed\n" in report
     assert "2 ranks with a GPU each" in report
     assert "cupy-cuda13x" in report
     assert "secret" not in report

@@ -4,18 +4,33 @@ import re
 import threading
 import time
 import weakref
+from contextlib import nullcontext
+from functools import partial
 
 import cuda_emulation
 import gpus
 import numpy as np
 import pytest
-from executor_support import COMM, COUNTS, DEVICE, LAST, RANK, SIZE, fill, ops_of, peer_only, transport
+from executor_support import (
+    COMM,
+    COUNTS,
+    DEVICE,
+    LAST,
+    RANK,
+    SIZE,
+    device_run,
+    executor,
+    fill,
+    ops_of,
+    peer_only,
+    transport,
+)
 from mpi4py import MPI
 from support.buffers import bits, check, distinct, special
 
 import hpcdist
 from hpcdist import algorithms
-from hpcdist.collectives.executor import gpu_streams
+from hpcdist.collectives.executor import stream_order
 from hpcdist.collectives.executor.bind import BoundProgram, allocate_scratch
 from hpcdist.device.cuda import CudaAccelerator, CudaStream
 from hpcdist.device.paths import PEER, STAGED
@@ -26,7 +41,7 @@ from hpcdist.transport import TransferError
 from hpcdist.transport.cuda_ipc import IpcTransport
 from hpcdist.transport.mpi import transport_of
 
-__all__ = ["transport"]  # fixtures
+__all__ = ["executor", "transport"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 TWO_NODES = [rank % 2 for rank in range(SIZE)]
@@ -41,8 +56,7 @@ def bind(path, transport, schedule, buffer, segment=1 << 20, **how):
     source = how.get("source")
     chunk_map = ChunkMap.near_equal(schedule, buffer.size, 0 if source is None else source.size)
     program = lower(schedule, RANK, chunk_map, segment, path == STAGED, average=how.get("op") == "avg")
-    carrier = IpcTransport(transport, DEVICE) if path == PEER else transport
-    return BoundProgram(program, carrier, buffer, accelerator=DEVICE, **how)
+    return device_run(program, transport, buffer, peers=range(SIZE) if path == PEER else (), **how)
 
 
 def on_host(transport, schedule, values, segment=1 << 20, op="sum"):
@@ -253,8 +267,10 @@ def test_freeing_a_plan_releases_its_memory_immediately(transport, path):
     buffer = gpus.put(np.zeros(1000))
     program = bind(path, transport, named("recursive_doubling"), buffer)
     program()
-    kept = [weakref.ref(buffer.base), weakref.ref(program.inbox)]
+    kept = [weakref.ref(buffer.base), program.scratch]
     program.free()
+    COMM.Barrier()
+    transport.return_tag(0)
     del buffer
     assert [reference() for reference in kept] == [None, None]
     with pytest.raises(RuntimeError, match="it was closed"):
@@ -275,7 +291,7 @@ def test_programs_that_never_run_concurrently_can_share_scratch_memory(transport
 
 
 @pytest.mark.mpi(min_size=2)
-def test_plan_freed_while_running_keeps_its_memory(path):
+def test_plan_freed_while_running_keeps_its_memory(path, executor):
     comm = COMM.Dup()
     transport = transport_of(comm)
     buffer = gpus.put(np.zeros(5000))
@@ -312,7 +328,7 @@ def test_device_fault_is_raised_by_the_run(transport, path):
 
 @pytest.mark.mpi(min_size=2)
 def test_broken_device_kernels_raise_when_a_plan_is_bound(transport, path, monkeypatch):
-    monkeypatch.setattr(gpu_streams, "_PREPARED", set())
+    monkeypatch.setattr(stream_order, "_PREPARED", set())
     for name, op in (("combine", "sum"), ("average", "avg")):
         with monkeypatch.context() as broken:
             broken.setattr(CudaStream, name, lambda *arguments: 1 / 0)
@@ -323,20 +339,25 @@ def test_broken_device_kernels_raise_when_a_plan_is_bound(transport, path, monke
 
 
 @pytest.mark.mpi(min_size=2)
-def test_mismatched_counts_raise_a_transfer_error(path):
+def test_mismatched_counts_raise_a_transfer_error(path, executor):
     """The public collectives reject this mismatch before binding, so the test binds a program directly."""
     pair = COMM.Split(0 if RANK < 2 else MPI.UNDEFINED)
     if pair == MPI.COMM_NULL:
         return
-    program = bind(path, transport_of(pair), algorithms.bcast(2, 0), gpus.put(np.zeros(4 + RANK)))
-    if RANK == 0 and path != PEER:
-        program()
+    bound = partial(bind, path, transport_of(pair), algorithms.bcast(2, 0), gpus.put(np.zeros(4 + RANK)))
+    mismatch = pytest.raises(TransferError, match="rank 0 sent 32 bytes but 40 were expected")
+    if path == PEER:  # the handles have the sizes
+        with mismatch if RANK else nullcontext():
+            bound()
+        pair.Barrier()
         return
-    said = "rank 0 sent 32 bytes but 40 were expected" if RANK else "rank 1 rejected 32 bytes because it expects 40"
-    with pytest.raises(TransferError, match=said):
+    program = bound()
+    with mismatch if RANK else nullcontext():
         program()
-    with pytest.raises(RuntimeError, match="cannot run: its last run ended with"):
-        program()
+    if RANK:
+        for again in (program, program.start, program.test, program.wait):
+            with pytest.raises(RuntimeError, match="cannot run: its last run ended with"):
+                again()
 
 
 @peer_only

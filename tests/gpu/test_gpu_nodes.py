@@ -59,6 +59,7 @@ def result_of(comm, array, collective, **options):
 @pytest.fixture
 def sent(comm, monkeypatch):
     """Return a list that gets (whether the peer is on this node, whether from the host) for each data message."""
+    monkeypatch.setenv("HPCDIST_GPU_EXECUTOR", "python")  # the C interpreter calls MPI itself
     transport = transport_of(comm)
     send, messages = transport.send, []
 

@@ -6,22 +6,34 @@ import threading
 import time
 import weakref
 
+import cuda_emulation
 import gpus
 import numpy as np
 import pytest
-from executor_support import COMM, COUNTS, DEVICE, LAST, RANK, SIZE, fill, ops_of, peer_only, transport
+from executor_support import (
+    COMM,
+    COUNTS,
+    DEVICE,
+    LAST,
+    RANK,
+    SIZE,
+    device_run,
+    executor,
+    fill,
+    ops_of,
+    peer_only,
+    transport,
+)
 from mpi4py import MPI
 from support.buffers import bits, check, distinct
 
 from hpcdist import algorithms
-from hpcdist.collectives.executor.gpu.peer_memory import PeerMemoryProgram
-from hpcdist.device.cuda import CudaStream
 from hpcdist.kernels.reduce import DTYPES, average, binary
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.reach import reach
 
-__all__ = ["transport"]  # fixtures
+__all__ = ["executor", "transport"]  # fixtures
 
 pytestmark = pytest.mark.mpi
 NODES = {
@@ -40,7 +52,8 @@ def shared_program(transport, buffer, out, op="sum", algorithm="shared", topolog
     program = lower(
         schedule, RANK, chunk_map, 50, average=op == "avg", reachable=everybody, reads_input=out is not buffer
     )
-    return PeerMemoryProgram(program, transport, buffer, out, op, transport.take_tag())
+    separate = {} if out is buffer else {"source" if program.reads_input else "copy_from": buffer}
+    return device_run(program, transport, out, op=op, tag=transport.take_tag(), **separate)
 
 
 def in_order(values, op):
@@ -175,6 +188,8 @@ def test_freeing_a_shared_plan_releases_its_memory_unless_it_is_running(transpor
     running = programs[1].running
     programs[1].free()
     del buffer, other
+    COMM.Barrier()
+    transport.exported.clear()
     assert [reference() is None for reference in kept] == [True, not running]
     with pytest.raises(RuntimeError, match="it was closed"):
         programs[0]()
@@ -182,13 +197,16 @@ def test_freeing_a_shared_plan_releases_its_memory_unless_it_is_running(transpor
 
 
 @peer_only
+@cuda_emulation.only
 @pytest.mark.mpi(min_size=2)
-def test_failed_shared_run_keeps_its_memory_alive(transport, monkeypatch):
+def test_failed_shared_run_keeps_its_memory_alive(transport):
     buffer = gpus.put(np.zeros(100))
     program, kept = shared_program(transport, buffer, buffer), weakref.ref(buffer.base)
-    monkeypatch.setattr(CudaStream, "combine", lambda *arguments: 1 / 0)
-    with pytest.raises(ZeroDivisionError):
-        program()
+    with gpus.new_stream():
+        cuda_emulation.fail(DEVICE.current().raw)
+        with pytest.raises(gpus.cupy.cuda.runtime.CUDARuntimeError):
+            program()
+    transport.exported.clear()
     del program, buffer
     gc.collect()
     assert kept() is not None
@@ -214,11 +232,6 @@ def test_describe_reports_a_wait_in_peer_memory(transport, tmp_path, topology):
     while RANK == LAST and not seen.exists():
         time.sleep(0.001)
     program()
-    assert f"rank 0 of {SIZE} in shared (sum, float64, run 1), step" in seen.read_text()
+    assert f"rank 0 of {SIZE} in shared (sum, float64, 80 bytes, run 1), step" in seen.read_text()
     assert program.progress() is None
     assert "between two runs" in program.describe()
-
-
-def test_peer_memory_program_rejects_host_buffers(transport):
-    with pytest.raises(ValueError, match="out is in host memory"):
-        shared_program(transport, np.zeros(4), np.zeros(4))

@@ -1,4 +1,4 @@
-"""The GPU stream runner with threads as ranks and staging through host memory."""
+"""The Python interpreter of device graphs, with threads as ranks and staging through host memory."""
 
 import gc
 import threading
@@ -9,12 +9,13 @@ import cuda_emulation
 import gpus
 import numpy as np
 import pytest
+from executor_support import device_run
 from support.buffers import bits, distinct
 from support.thread_transport import ThreadWorld
 
 from hpcdist import algorithms
 from hpcdist.collectives.executor.bind import BoundProgram
-from hpcdist.collectives.executor.gpu_streams import prepare
+from hpcdist.collectives.executor.stream_order import prepare
 from hpcdist.device import shared_streams
 from hpcdist.device.cuda import CudaStream
 from hpcdist.kernels.reduce import DTYPES, OPS
@@ -26,12 +27,17 @@ from hpcdist.util.backoff import wait_until
 DEVICE = gpus.GPU
 
 
+@pytest.fixture(autouse=True)
+def in_python(monkeypatch):
+    monkeypatch.setenv("HPCDIST_GPU_EXECUTOR", "python")
+
+
 def bind(schedule, transport, buffer, segment=1 << 20, **how):
     """Lower `schedule` for this rank and bind it to device memory."""
     source = how.get("source")
     chunk_map = ChunkMap.near_equal(schedule, buffer.size, 0 if source is None else source.size)
     program = lower(schedule, transport.rank, chunk_map, segment, staged=True, average=how.get("op") == "avg")
-    return BoundProgram(program, transport, buffer, accelerator=DEVICE, **how)
+    return device_run(program, transport, buffer, **how)
 
 
 def run(schedule, values, *, op="sum", segment=1 << 20, eager=0, runs=1):
@@ -289,7 +295,7 @@ def test_freed_program_releases_its_buffers_without_garbage_collection(op):
         return bind(algorithms.ring(2), transport, *arrays[:1], copy_from=arrays[1], op=op) if transport.rank else None
 
     program = ThreadWorld(2).run(rank_main)[1]
-    kept = [weakref.ref(array.base) for array in arrays] + [weakref.ref(program.inbox)]
+    kept = [weakref.ref(array.base) for array in arrays] + [program.scratch]
     gc.disable()
     try:
         program.free()

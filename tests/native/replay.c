@@ -278,8 +278,7 @@ static void *run_rank(void *argument) {
         .me = rank->me,
         .bank_nbytes = job->bank_nbytes,
         .turns = &turns,
-        .shares_core = job->shares_core,
-        .patience_ns = 20000,
+        .pacing = {.shares_core = job->shares_core, .patience_ns = 20000},
         .checks = {allocate(job->check_nbytes, 1), allocate(job->check_nbytes, 1)},
         .check_nbytes = job->check_nbytes,
     };

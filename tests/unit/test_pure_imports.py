@@ -73,7 +73,9 @@ NEED_MPI = (
     "train.pytorch",  # it needs torch
     "dropin",
     "collectives.executor.gpu.one_kernel",
-    "collectives.executor.gpu.peer_memory",
+    "collectives.executor.gpu.compiled",
+    "collectives.executor.gpu.reference",
+    "collectives.executor.gpu_streams",
     "collectives.executor.progress_thread",
     "collectives.executor.host",
     "explicit",

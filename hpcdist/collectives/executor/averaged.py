@@ -61,10 +61,6 @@ def accumulator_format(dtype: np.dtype, op: str, at_once: bool) -> AccumulatorFo
 Conversions = tuple[Callable[[], object], Callable[[], object]]  # convert to and from the accumulator
 
 
-def _nothing() -> None:
-    """Do nothing. Replaces the functions that convert to and from an accumulator array once that array is freed."""
-
-
 def host_conversions(accumulator: NDArray, buffer: NDArray, out: NDArray, size: int) -> Conversions:
     """Return two functions: one converts `buffer` into `accumulator`, the other `accumulator` into `out`.
 
@@ -182,15 +178,36 @@ class Averaged(Bound):
             size: Number of ranks.
             accelerator: Device that holds the arrays, or None for host memory.
         """
-        conversions = partial(_device_conversions, accelerator) if accelerator else host_conversions
+        self._conversions = partial(_device_conversions, accelerator) if accelerator else host_conversions
         arrays = accumulator, buffer.reshape(-1), out.reshape(-1)
-        self._inner = inner
+        self._inner: Bound = inner
         self._keep = [*arrays]
-        self._widen, self._narrow = conversions(*arrays, size)
+        self._size = size
+        self._own = [self._conversions(*arrays, size)]
+        self._current = self._own
         self.executor = inner.executor
+        self.is_graph = inner.is_graph
         self.requests = inner.requests
         self.payload = inner.payload
         super().__init__()
+
+    def _widen(self) -> None:
+        if self.loan:
+            accumulator, buffer, _ = self._keep
+            each = accumulator.size // max(1, buffer.size)
+            flat = [window.reshape(-1) for window in self.loan[0]]
+            parts = accumulator.reshape(len(flat), accumulator.size // len(flat))
+            self._current = [
+                self._conversions(part[: each * window.size], window, window, self._size)
+                for part, window in zip(parts, flat, strict=True)
+            ]
+        for widen, _ in self._current:
+            widen()
+
+    def _narrow(self) -> None:
+        for _, narrow in self._current:
+            narrow()
+        self._current = self._own
 
     def _begin(self) -> None:
         self._widen()
@@ -212,11 +229,8 @@ class Averaged(Bound):
         self._narrow()
 
     def _forget(self) -> None:
-        self._inner.requests = []  # already freed by `Bound.free`
-        self._inner.free()
         self._keep = []
-        self._widen = _nothing
-        self._narrow = _nothing
+        self._own.clear()
 
     def _position(self) -> Hashable:
         return self._inner.progress()

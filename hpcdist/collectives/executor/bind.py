@@ -1,8 +1,7 @@
 """Bind a rank's program to buffers and to the requests of any transport, to run it many times.
 
-This serves what the engine in `host` cannot: device memory, messages that a codec transforms, and transports other
-than MPI. Binding turns the program into a flat list of calls (start a message, wait for a message, reduce a range). A
-runner executes the list: in order (`python`), or in dependency order for device memory (`gpu_streams`).
+This serves what the engine in `host` cannot: messages that a codec transforms, and transports other than MPI. Binding
+turns the program into a flat list of calls (start a message, wait for a message, reduce a range), which run in order.
 """
 
 from __future__ import annotations
@@ -14,9 +13,8 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from hpcdist.collectives.executor.calls import Call
-from hpcdist.collectives.executor.gpu_streams import DeviceRunner, prepare
 from hpcdist.collectives.executor.python import BoundCalls, PythonRunner
-from hpcdist.collectives.executor.stream_order import InputReady, on_stream, start_and_wait
+from hpcdist.collectives.executor.stream_order import InputReady, on_stream, prepare, start_and_wait
 from hpcdist.device.accelerator import Accelerator, DeviceArray, idle
 from hpcdist.schedule.order import ExecutorAction, in_order
 from hpcdist.schedule.program import Memory, Operation, OpKind, Program
@@ -46,9 +44,10 @@ class BoundProgram(BoundCalls):
     """One rank's sends, receives and reductions for a collective, bound to buffers and ready to run repeatedly.
 
     Attributes:
-        executor: Name of the runner: "python" or "gpu_streams".
         transport: Transport that carries the messages.
     """
+
+    executor = PythonRunner.name
 
     def __init__(
         self,
@@ -62,7 +61,6 @@ class BoundProgram(BoundCalls):
         copy_from: NDArray | DeviceArray | None = None,
         inbox: NDArray | DeviceArray | None = None,
         accelerator: Accelerator | None = None,
-        device_inbox: DeviceArray = None,
     ) -> None:
         """Bind `program` to the buffers and create its message requests.
 
@@ -76,8 +74,7 @@ class BoundProgram(BoundCalls):
             tag: Tag of all messages. No other plan in flight between these ranks may use it.
             copy_from: Array to copy into `buffer` at the start of each run, for an out-of-place result.
             inbox: Scratch buffer from `allocate_scratch`, to share it between bindings that never run concurrently.
-            accelerator: Device that holds the arrays, or None for host memory.
-            device_inbox: Scratch buffer on the device, if `program.device_inbox` is not 0.
+            accelerator: Device that holds the arrays, or None for host memory. It needs a `DeviceCodedTransport`.
 
         Raises:
             ValueError: If `op` does not match `program.average`, or if the program accesses other ranks' memory.
@@ -93,7 +90,7 @@ class BoundProgram(BoundCalls):
         self.transport = transport
         self.requests: list[Request] = []
         self.inbox = allocate_scratch(program, buffer.dtype, accelerator) if inbox is None else inbox
-        self._memory = Memory(buffer, source, self.inbox, device_inbox)
+        self._memory = Memory(buffer, source, self.inbox)
         input_copy = None if copy_from is None else (buffer.reshape(-1), copy_from.reshape(-1))
         calls = [self._call(operation) for operation in program.operations]
         self.requests = [call.request for call in calls if call.request]
@@ -106,7 +103,6 @@ class BoundProgram(BoundCalls):
             self._set_up_host_runner(calls, input_copy)
         else:
             self._set_up_device_runner(accelerator, calls, input_copy)
-        self.executor = self._runner.name
         super().__init__()
 
     def _set_up_host_runner(self, calls: Sequence[Call], input_copy: tuple[NDArray, NDArray] | None) -> None:
@@ -120,16 +116,14 @@ class BoundProgram(BoundCalls):
     def _set_up_device_runner(
         self, accelerator: Accelerator, calls: Sequence[Call], input_copy: tuple[DeviceArray, DeviceArray] | None
     ) -> None:
-        """Arrange to run `calls` after the caller's stream: in dependency order, or for a codec in program order."""
+        """Arrange to run `calls` in order on the codec's stream, after the caller's stream."""
+        if not isinstance(self.transport, DeviceCodedTransport):
+            raise ValueError("device arrays without a codec run as a graph; create the plan with hpcdist.plan.")
         if any(call.op for call in calls):
             prepare(accelerator, self.op, self.dtype)
         input_ready = InputReady(accelerator, input_copy)
-        if isinstance(self.transport, DeviceCodedTransport):
-            self._calls = start_and_wait(input_ready) + on_stream(self.transport.stream, self._ordered(calls))
-            self._runner = PythonRunner(self._calls)
-        else:
-            self._calls = [Call(ExecutorAction.START, request=input_ready), *calls]
-            self._runner = DeviceRunner(accelerator, self.program, self._calls)
+        self._calls = start_and_wait(input_ready) + on_stream(self.transport.stream, self._ordered(calls))
+        self._runner = PythonRunner(self._calls)
 
     def _call(self, operation: Operation) -> Call:
         """Bind one operation of the program to its arrays or request, and return it as an executable `Call`.
@@ -193,16 +187,17 @@ class BoundProgram(BoundCalls):
             return f"{where} is between two runs"
         call = next(iter(self._calls[self._runner.position :]), None)  # None after the last call
         if call and call.operation:
-            return f"{where}, {self._describe_operation(call.operation)}"
+            return f"{where}, {describe_operation(self.program, call.operation, self.dtype.itemsize)}"
         if call and isinstance(call.request, InputReady):
             return f"{where}: waits for earlier work on its device"
-        if self.executor == DeviceRunner.name or (call and call.request):
+        if call and call.request:
             return f"{where}: waits for its last work on its device"
         return f"{where} is between two runs"
 
-    def _describe_operation(self, operation: Operation) -> str:
-        step = f"step {operation.step} of {len(self.program.schedule.steps)}"
-        fills_outbox = operation.kind is OpKind.COPY and operation.start >= self.program.outbox_start
-        direction = "to" if operation.kind is OpKind.SEND or fills_outbox else "from"
-        nbytes = operation.count * self.dtype.itemsize
-        return f"{step}: {operation.kind.value} {nbytes} bytes {direction} rank {operation.peer}"
+
+def describe_operation(program: Program, operation: Operation, itemsize: int) -> str:
+    """Return the step, the size and the peer of an operation, for hang reports."""
+    step = f"step {operation.step} of {len(program.schedule.steps)}"
+    fills_outbox = operation.kind is OpKind.COPY and operation.start >= program.outbox_start
+    direction = "to" if operation.kind is OpKind.SEND or fills_outbox else "from"
+    return f"{step}: {operation.kind.value} {operation.count * itemsize} bytes {direction} rank {operation.peer}"

@@ -1,10 +1,9 @@
-"""The executable form of a rank's operations (a list of `Call` objects), and the interface that executes it."""
+"""The executable form of a rank's operations as a list of `Call` objects."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol
 
 from numpy.typing import NDArray
 
@@ -46,19 +45,3 @@ class Call:
     def is_plain(self) -> bool:
         """Whether the call is a simple copy or two-operand reduction, with one target and no divisor."""
         return len(self.targets) == 1 and self.divisor == 1 and len(self.sources) == (2 if self.op else 1)
-
-
-class Runner(Protocol):
-    """Interpreter for a rank's list of sends, receives and reductions. It rewinds after the last, to run again."""
-
-    name: str
-
-    @property
-    def position(self) -> int:
-        """Index of the next entry to complete in the list of sends, receives and reductions."""
-
-    def run(self) -> None:
-        """Execute the rank's remaining sends, receives and reductions, blocking until all have completed."""
-
-    def attempt(self) -> bool:
-        """Execute the rank's remaining operations until one would block. Return whether all have completed."""

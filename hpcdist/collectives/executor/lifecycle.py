@@ -6,13 +6,19 @@ An executor that has failed or been freed cannot run again.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 
+from hpcdist.device.accelerator import DeviceArray
 from hpcdist.transport import Request
 from hpcdist.util.backoff import wait_until
 from hpcdist.util.watchdog import WATCHDOG, Need
 
 IDLE, STARTED, BLOCKED, FAILED, CLOSED = range(5)  # states
+
+# Contiguous device arrays that take the place of a plan's own for one run: windows, and any separate input. The windows
+# stand for equal parts of the buffer, and no operation may cross from one to the next. A window may be shorter than its
+# part, if it is on all ranks. The rest of the part is then left out.
+Loan = tuple[Sequence[DeviceArray], DeviceArray]
 
 _IN_FLIGHT: set[Bound] = set()  # keeps programs and their buffers alive while data may still arrive
 
@@ -30,6 +36,8 @@ class Bound(ABC):
         payload: Bytes that this rank sends in messages per run.
         needed: Describes a run for the watchdog's search for deadlocks, or is None.
         spins: Whether a wait that polls does so without sleeping.
+        is_graph: Whether it runs a device graph. Unless that maps peer memory, it then takes a `loan`.
+        loan: The arrays for the next run, or None for its own.
     """
 
     executor: str
@@ -37,6 +45,9 @@ class Bound(ABC):
     payload = 0
     needed: Need | None = None
     spins = False
+    is_graph = False
+    loan: Loan | None = None
+    _inner: Bound | None = None  # the executor that this one wraps
 
     def __init__(self) -> None:
         self._state = IDLE
@@ -126,6 +137,20 @@ class Bound(ABC):
             raise
         self.test()
 
+    def connect(self) -> None:
+        """Finish the set-up of a device graph, once all ranks have bound theirs. Collective."""
+        if self._inner:
+            self._inner.connect()
+
+    def hand_over(self, is_wanted: bool = True) -> bool:
+        """Give the started run to a thread that needs no GIL, or take it back. Return whether such a thread has it."""
+        return self._inner is not None and self._inner.hand_over(is_wanted)
+
+    def linger(self, patience_ns: int, awake_ns: int) -> None:
+        """Wait for the run without the GIL, if it can, as `Engine.resume` does. The next poll has the outcome."""
+        if self._inner:
+            self._inner.linger(patience_ns, awake_ns)
+
     def test(self) -> bool:
         """Make as much progress as possible without blocking. Return whether the result is ready."""
         if self._state == FAILED:
@@ -170,9 +195,10 @@ class Bound(ABC):
 
         If it is still in flight, the buffers are kept alive, because data may still arrive.
         """
-        for request in self.requests:
-            request.free()
-        self.requests = []
+        if self._inner:
+            self._inner.free()
+        while self.requests:  # a wrapper shares the list
+            self.requests.pop().free()
         if self.running:
             _IN_FLIGHT.add(self)
         else:
@@ -200,6 +226,7 @@ class Bound(ABC):
     def _fail(self, error: BaseException) -> None:
         self._unusable = f"its last run ended with {error!r}"
         self._state = FAILED
+        self.hand_over(False)
         _IN_FLIGHT.add(self)  # pending messages and device work may still write to the buffers
 
     def _refuse(self) -> None:

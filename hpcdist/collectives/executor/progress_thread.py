@@ -12,14 +12,15 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Protocol
 
+from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.compat.deprecation import Renamed
-from hpcdist.device import Accelerator
+from hpcdist.device.accelerator import Accelerator, use_in_background
 from hpcdist.util.backoff import SHORTEST_INTERVAL, Pace
 
 AUTO, CALLS, THREAD = "auto", "calls", "thread"  # progress modes: polled by the caller, or by the thread
 INTERVAL = SHORTEST_INTERVAL  # seconds between two polls of a run, unless it asks for more
+HANDED_OVER_INTERVAL = 1e-3  # the same if compiled code advances the run, and a poll only has to notice its end
 
 
 class PendingRun:
@@ -163,23 +164,6 @@ def resolve_progress_mode(progress: str, topology: Sequence[int], on_device: boo
     return progress
 
 
-class Program(Protocol):
-    """An operation with a non-blocking start/test/wait interface."""
-
-    @property
-    def running(self) -> bool:
-        """Whether the operation has started and not yet completed."""
-
-    def start(self) -> None:
-        """Start the operation and make as much progress as possible without blocking."""
-
-    def test(self) -> bool:
-        """Make as much progress as possible without blocking. Return whether the result is ready."""
-
-    def wait(self) -> None:
-        """Block until the started operation is complete."""
-
-
 def _mpi_allows_threads() -> bool:
     from mpi4py import MPI  # gradient compression imports this module without MPI too
 
@@ -195,7 +179,7 @@ class BackgroundRun:
 
     def __init__(
         self,
-        program: Program,
+        program: Bound,
         topology: Sequence[int],
         accelerator: Accelerator | None,
         steps: int = 0,
@@ -234,13 +218,14 @@ class BackgroundRun:
         self._began = 0.0
         if mode == THREAD and self._program.running:
             self._began = time.perf_counter()
-            self._pending = PendingRun(self._poll, self._pace.interval if self._pace else INTERVAL)
+            interval = self._pace.interval if self._pace else INTERVAL
+            self._pending = PendingRun(self._poll, HANDED_OVER_INTERVAL if self._program.hand_over() else interval)
             PROGRESS.take(self._pending)
 
     def _poll(self) -> bool:
         """Select the operation's GPU, if any, in the progress thread, and return whether the operation is complete."""
         if self._accelerator:
-            self._accelerator.use()
+            use_in_background(self._accelerator)
         is_complete = self._program.test()
         if is_complete:
             self._note_duration()
@@ -277,6 +262,7 @@ class BackgroundRun:
         if pending:
             with pending.lock:
                 pending.over = True
+            self._program.hand_over(False)
             self._raise_error_of(pending)
 
     def wait(self) -> None:

@@ -14,7 +14,7 @@ from time import perf_counter_ns
 
 import numpy as np
 
-from hpcdist.collectives.executor.calls import Call, Runner
+from hpcdist.collectives.executor.calls import Call
 from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.kernels import reduce as kernels
 from hpcdist.kernels.float_mode import in_default_mode
@@ -74,7 +74,7 @@ class BoundCalls(Bound):
     """Base class of the executors that pass a list of calls to a runner."""
 
     _calls: list[Call]
-    _runner: Runner
+    _runner: PythonRunner
 
     def _begin(self) -> None:
         """Do nothing: a runner rewinds itself."""

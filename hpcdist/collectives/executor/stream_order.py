@@ -7,31 +7,30 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 
+import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.collectives.executor.calls import Call
-from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, Stream
+from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, Stream, idle
 from hpcdist.device.shared_streams import shared_streams
 from hpcdist.schedule.order import ExecutorAction
 from hpcdist.transport import Request
 
 
 class DeviceRequest:
-    """A `Request` that completes when the work that `streams` hold at its start has finished."""
+    """A `Request` that completes when the work that `stream` holds at its start has finished."""
 
-    def __init__(self, *streams: Stream) -> None:
-        self._streams = streams
-        self._events: list[Event] = []
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+        self._event: Event
 
     def start(self) -> None:
-        """Record an event on each stream."""
-        self._events = [stream.record() for stream in self._streams]
+        """Record an event on the stream."""
+        self._event = self._stream.record()
 
     def test(self) -> bool:
         """Return whether the work has completed."""
-        while self._events and self._events[-1].done():
-            self._events.pop()
-        return not self._events
+        return self._event.done()
 
     def wait(self) -> None:
         """Poll until the work completes, yielding the CPU between polls."""
@@ -42,7 +41,7 @@ class DeviceRequest:
         """Do nothing: the request holds no resources."""
 
 
-class InputReady:
+class InputReady(DeviceRequest):
     """A `Request` that completes when the caller's stream has finished with a collective's arrays.
 
     The host polls for that, because a shared stream that waited for a late gradient would hold up earlier buckets.
@@ -53,11 +52,10 @@ class InputReady:
     """
 
     def __init__(self, accelerator: Accelerator, copied: tuple[DeviceArray, DeviceArray] | None = None) -> None:
+        super().__init__(shared_streams(accelerator).compute)
         self._accelerator = accelerator
-        self._stream = shared_streams(accelerator).compute
         self._copied = copied
         self._is_copying = False
-        self._event: Event
 
     def start(self) -> None:
         """Record an event on the calling thread's current stream."""
@@ -74,14 +72,31 @@ class InputReady:
             self._is_copying = True
         return self._event.done()
 
-    def wait(self) -> None:
-        """Poll until the arrays are ready, yielding the CPU between polls."""
-        while not self.test():
-            os.sched_yield()
-
     def free(self) -> None:
         """Drop the references to the arrays."""
         self._copied = None
+
+
+_PREPARED: set[tuple[str, str, np.dtype, bool]] = set()  # the device identity and the other arguments of `prepare`
+
+
+def prepare(accelerator: Accelerator, op: str, dtype: np.dtype, many: bool = False) -> None:
+    """Launch the GPU kernels for `op` and `dtype` once, so that they compile, or fail, before the first collective.
+
+    `many` adds the kernel that reduces more than two arrays.
+    """
+    if (accelerator.identity, op, dtype, many) in _PREPARED:
+        return
+    first = idle(accelerator, 1, dtype)
+    second = idle(accelerator, 1, dtype)
+    stream = shared_streams(accelerator).compute
+    stream.combine(op, [first], [first, second])
+    if many:
+        stream.combine(op, [first, second], [first, second])
+    if op == "avg":
+        stream.average(first, first, 2)
+    stream.record().wait()
+    _PREPARED.add((accelerator.identity, op, dtype, many))
 
 
 def device_work(stream: Stream, call: Call) -> Callable[[], None]:

@@ -16,7 +16,7 @@ from time import perf_counter
 from typing import TYPE_CHECKING, NamedTuple
 
 from hpcdist.collectives.executor.progress_thread import AUTO, PROGRESS, THREAD, PendingRun, resolve_progress_mode
-from hpcdist.device.accelerator import Event
+from hpcdist.device.accelerator import Event, use_in_background
 from hpcdist.sgd.reduction.bucket_reducers import BucketReducer
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import Backoff, Pace
@@ -204,7 +204,7 @@ class BucketQueue:
             return False
         try:
             if self._device:
-                self._device.use()
+                use_in_background(self._device)
             self._poll(in_background=True)
         except BaseException as error:
             self._error = error

@@ -21,10 +21,6 @@ CUresult cuCtxGetDevice(CUdevice *gpu) {
     return has_context() ? CUDA_SUCCESS : CUDA_ERROR_INVALID_CONTEXT;
 }
 
-CUresult cuCtxSetCurrent(CUcontext context) {
-    return context ? CUresult(cudaSetDevice(reinterpret_cast<long>(context) - 1)) : CUDA_SUCCESS;
-}
-
 thread_local CUcontext below; // Open MPI pushes only one
 
 CUresult cuCtxPushCurrent(CUcontext context) {
@@ -59,14 +55,19 @@ CUresult cuDevicePrimaryCtxRetain(CUcontext *context, CUdevice gpu) {
 // --- streams and events ---
 
 CUresult cuStreamCreate(CUstream *stream, unsigned flags) {
+    REQUIRE_CONTEXT;
     return CUresult(cudaStreamCreateWithPriority(stream, flags, 0));
 }
 CUresult cuStreamDestroy(CUstream stream) { return CUresult(cudaStreamDestroy(stream)); }
-CUresult cuStreamSynchronize(CUstream stream) { return CUresult(cudaStreamSynchronize(stream)); }
-CUresult cuEventCreate(CUevent *event, unsigned flags) { return CUresult(cudaEventCreateWithFlags(event, flags)); }
+CUresult cuStreamSynchronize(CUstream stream) {
+    REQUIRE_CONTEXT;
+    return CUresult(cudaStreamSynchronize(stream));
+}
+CUresult cuEventCreate(CUevent *event, unsigned flags) {
+    REQUIRE_CONTEXT;
+    return CUresult(cudaEventCreateWithFlags(event, flags));
+}
 CUresult cuEventDestroy(CUevent event) { return CUresult(cudaEventDestroy(event)); }
-CUresult cuEventQuery(CUevent event) { return CUresult(cudaEventQuery(event)); }
-CUresult cuEventRecord(CUevent event, CUstream stream) { return CUresult(cudaEventRecord(event, stream)); }
 
 // Open MPI sends such a handle, but never opens it.
 CUresult cuIpcGetEventHandle(CUipcEventHandle *handle, CUevent) {
@@ -77,6 +78,7 @@ CUresult cuIpcGetEventHandle(CUipcEventHandle *handle, CUevent) {
 // --- memory ---
 
 CUresult cuMemAlloc(CUdeviceptr *address, size_t size) {
+    REQUIRE_CONTEXT;
     return CUresult(cudaMalloc(reinterpret_cast<void **>(address), size));
 }
 CUresult cuMemFree(CUdeviceptr address) { return CUresult(cudaFree(pointer(address))); }
@@ -85,15 +87,13 @@ CUresult cuMemHostUnregister(void *) { return CUDA_SUCCESS; }
 CUresult cuPointerSetAttribute(const void *, CUpointer_attribute, CUdeviceptr) { return CUDA_SUCCESS; }
 CUresult cuIpcCloseMemHandle(CUdeviceptr address) { return CUresult(cudaIpcCloseMemHandle(pointer(address))); }
 
-CUresult cuMemcpyAsync(CUdeviceptr to, CUdeviceptr from, size_t size, CUstream stream) {
-    return CUresult(copy(pointer(to), pointer(from), size, stream, "mpi_"));
-}
-
 CUresult cuIpcGetMemHandle(CUipcMemHandle *handle, CUdeviceptr address) {
+    REQUIRE_CONTEXT;
     return CUresult(cudaIpcGetMemHandle(reinterpret_cast<cudaIpcMemHandle_t *>(handle), pointer(address)));
 }
 
 CUresult cuIpcOpenMemHandle(CUdeviceptr *address, CUipcMemHandle handle, unsigned flags) {
+    REQUIRE_CONTEXT;
     cudaIpcMemHandle_t same;
     memcpy(&same, &handle, sizeof same);
     return CUresult(cudaIpcOpenMemHandle(reinterpret_cast<void **>(address), same, flags));

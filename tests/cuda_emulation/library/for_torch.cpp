@@ -21,7 +21,6 @@ void __cudaPushCallConfiguration() {
 }
 
 cudaError_t cudaPeekAtLastError() { return cudaSuccess; }
-cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode*) { return cudaSuccess; }
 
 cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned) {
     return cudaEventRecord(event, stream);

@@ -68,6 +68,7 @@ class Coroutine {
 extern "C" {
 
 CUresult cuModuleLoadData(CUmodule* module, const void* image) {
+    REQUIRE_CONTEXT;
     const char* ptx = static_cast<const char*>(image);
     if (!strstr(ptx, ".version")) return CUDA_ERROR_INVALID_IMAGE;  // machine code cannot be emulated
     Lock lock;
@@ -88,6 +89,7 @@ CUresult cuModuleUnload(CUmodule module) {
 }
 
 CUresult cuModuleGetFunction(CUfunction* function, CUmodule module, const char* name) {
+    REQUIRE_CONTEXT;
     const std::string file = module->file + "." + hash_of(name) + ".so";
     const std::string command = TRANSLATE " '" + module->file + "' '" + name + "' '" + file + "'";
     if (access(file.c_str(), F_OK) && system(command.c_str())) return CUDA_ERROR_INVALID_PTX;
@@ -110,6 +112,8 @@ CUresult cuFuncGetAttribute(int* value, CUfunction_attribute attribute, CUfuncti
 
 CUresult cuLaunchKernel(CUfunction kernel, unsigned grid_x, unsigned grid_y, unsigned grid_z, unsigned block_x,
                         unsigned block_y, unsigned block_z, unsigned, CUstream stream, void** given, void**) {
+    if (stands_in_for(LAUNCH)) return CUDA_SUCCESS;
+    REQUIRE_CONTEXT;
     Lock lock;
     if (kernel->device != current_device() || device_of(stream) != current_device()) return CUDA_ERROR_INVALID_HANDLE;
     if (!grid_x || !grid_y || !grid_z || block_x * block_y * block_z - 1 >= 1024) return CUDA_ERROR_INVALID_VALUE;

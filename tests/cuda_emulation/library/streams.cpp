@@ -165,6 +165,16 @@ void synchronize_all(Lock& lock) {
     for (const auto& queue : live_queues()) end_of(queue).wait(lock);
 }
 
+static thread_local cudaStreamCaptureMode capture_mode = cudaStreamCaptureModeGlobal;
+static std::thread::id capturing_thread;
+
+// Counts a wait or a poll. In CUDA, one in the default mode invalidates the capture of any other thread.
+static void count_wait() {
+    counter("waits")++;
+    const bool is_foreign = capturing_thread != std::thread::id() && capturing_thread != std::this_thread::get_id();
+    counter("disturbed_captures") += is_foreign && capture_mode == cudaStreamCaptureModeGlobal;
+}
+
 static Event& event_of(cudaEvent_t event) { return *reinterpret_cast<Event*>(event); }
 
 }  // namespace emulation
@@ -183,6 +193,17 @@ void emulation_delay(cudaStream_t stream, double seconds, const volatile int* ga
 void emulation_fail(cudaStream_t stream) {
     Lock lock;
     enqueue(stream, [queue = queue_of(stream).get()] { queue->error = cudaErrorIllegalAddress; });
+}
+
+// Begins or ends a time in which this thread counts as capturing a stream. Nothing is captured.
+void emulation_capture(int is_capturing) {
+    Lock lock;
+    capturing_thread = is_capturing ? std::this_thread::get_id() : std::thread::id();
+}
+
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
+    std::swap(*mode, capture_mode);
+    return cudaSuccess;
 }
 
 cudaError_t cudaDeviceSynchronize() {
@@ -225,14 +246,15 @@ cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus* status)
 }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
+    if (stands_in_for(EVENT)) return cudaSuccess;
     Lock lock;
-    counter("waits")++;
+    count_wait();
     return synchronize(stream, lock);
 }
 
 cudaError_t cudaStreamQuery(cudaStream_t stream) {
     Lock lock;
-    counter("waits")++;
+    count_wait();
     return end_of(queue_of(stream)).poll();
 }
 
@@ -266,14 +288,14 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
     Lock lock;
-    counter("waits")++;
+    count_wait();
     counter("blocking_waits")++;
     return Mark(event_of(event).mark).wait(lock);
 }
 
 cudaError_t cudaEventQuery(cudaEvent_t event) {
     Lock lock;
-    counter("waits")++;
+    count_wait();
     return event_of(event).mark.poll();
 }
 

@@ -26,9 +26,10 @@ def programs_for(call, algorithm, hosts, count, is_aware, unopened=None, segment
     support = paths.PathSupport(len(set(hosts)), None, unopened, is_aware, "a probe", is_tested=True)
     decision = decide(CallInfo(signature, hosts, hosts, device=support, nics=8), None)
     schedule = chosen_schedule(decision)
-    kind = next(kind for kind in (device_plans.PeerMemoryPlans, device_plans.MessagePlans) if kind.takes(decision))
     transports = (SimpleNamespace(rank=rank, size=len(hosts), topology=hosts) for rank in range(len(hosts)))
-    return [kind(SetUp(transport, decision, schedule, 1, None, None))._program(False) for transport in transports]
+    return [
+        device_plans.LoweredPlans(SetUp(each, decision, schedule, 1, None, None))._lowered(False) for each in transports
+    ]
 
 
 def share_before(program, is_waiting, is_counted):

@@ -35,12 +35,13 @@ class TensorRun(Bound):
     """
 
     def __init__(self, inner: Bound, gpu: int, stand_ins: StandIns | None) -> None:
-        self._inner = inner
+        self._inner: Bound = inner
         self._gpu = gpu
         self._stand_ins = stand_ins
         self._stream = shared_streams(stand_ins.device).compute if stand_ins else None
         self._delivered: Event | None = None
         self.executor = inner.executor
+        self.is_graph = inner.is_graph
         self.requests = inner.requests
         self.payload = inner.payload
         super().__init__()
@@ -79,8 +80,6 @@ class TensorRun(Bound):
                 stream.record().wait()  # the next run may fill the stand-ins from another stream
 
     def _forget(self) -> None:
-        self._inner.requests = []  # already freed by `Bound.free`
-        self._inner.free()
         self._stand_ins = None
 
     def _position(self) -> Hashable:

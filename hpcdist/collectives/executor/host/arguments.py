@@ -20,6 +20,7 @@ REFUSED = -3  # it has not started
 WRONG_LENGTH = -4  # of a received message
 UNREADABLE = -5  # the kernel refused to read the array of another rank
 MPI_FAILED = -6  # with the engine's `mpi_error`
+CUDA_FAILED = -8  # only of a device graph
 
 MISMATCH = -1  # the key of a call that matches no other, not even one with this key
 ALIGNMENT = 128  # bytes

@@ -45,6 +45,9 @@ class Program:
         while self.running:
             Program.test(self)
 
+    def hand_over(self, is_wanted=True):
+        return False
+
 
 class Plan(BackgroundRun):
     """A BackgroundRun that exposes the attributes of its fake program."""

@@ -1,0 +1,114 @@
+"""Choose the interpreter of device graphs. The compiled one must first pass a small all-reduce on the communicator.
+
+Both send the same messages, so the ranks need not agree on a forced choice.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from time import monotonic, sleep
+
+import numpy as np
+
+from hpcdist.collectives.call_info import agreed_on_engine, engine_here, warn_once
+from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.executor.gpu.reference import PythonRun
+from hpcdist.collectives.executor.gpu_streams import DeviceRun
+from hpcdist.collectives.executor.progress_thread import CALLS
+from hpcdist.collectives.plan import Collective, Plan
+from hpcdist.collectives.signature import Signature
+from hpcdist.device import Accelerator
+from hpcdist.device.cuda import CudaAccelerator
+from hpcdist.errors import AgreedError
+from hpcdist.kernels.extension import cause, remedy
+from hpcdist.mpi.collective_errors import on_all, raise_together
+from hpcdist.transport.mpi import MpiTransport
+from hpcdist.util import watchdog
+
+EXECUTOR = "HPCDIST_GPU_EXECUTOR"
+PEER_SUM = "HPCDIST_PEER_SUM"
+CHOICES = {EXECUTOR: ("compiled", "python"), PEER_SUM: ("read", "copy")}
+COUNT = 256  # elements of the check
+POLL_SECONDS = 0.001
+
+
+def setting(name: str) -> str:
+    """Return the environment variable `name`, or "" if it is not set. Raise ValueError if it is invalid."""
+    value = os.environ.get(name, "")
+    if value not in ("", *CHOICES[name]):
+        raise ValueError(f"{name} must be {' or '.join(CHOICES[name])}, not {value!r}")
+    return value
+
+
+def interpreter_class(transport: MpiTransport, decision: Decision, device: Accelerator) -> type[DeviceRun]:
+    """Return the interpreter for a plan, after `check_once`. Raise an error if a forced one cannot run."""
+    forced = setting(EXECUTOR)
+    is_usable = transport.compiles_graphs[decision.path, decision.node_path]
+    if forced == "python" or not (forced or is_usable) or not isinstance(device, CudaAccelerator):
+        return PythonRun
+    if not engine_here(transport)[0]:
+        raise RuntimeError(f"{EXECUTOR}=compiled, but there is no compiled code: {cause()}; {remedy()}")
+    from hpcdist.collectives.executor.gpu.compiled import CompiledRun
+
+    return CompiledRun
+
+
+def check_once(transport: MpiTransport, decision: Decision, device: Accelerator) -> None:
+    """Find out whether the compiled interpreter works on the paths of `decision`, unless that is known. Collective."""
+    paths = decision.path, decision.node_path
+    if paths in transport.compiles_graphs:
+        return
+    forced, _ = on_all(transport.comm, lambda: (setting(EXECUTOR), setting(PEER_SUM)))
+    wants_check = isinstance(device, CudaAccelerator) and not forced
+    answers = transport.exchange((engine_here(transport), wants_check), "choose the executor for their GPUs")
+    engines, wishes = zip(*answers, strict=True)
+    transport.compiles_graphs[paths] = agreed_on_engine(engines)  # the check's own plan reads this
+    if not (transport.compiles_graphs[paths] and any(wishes)):
+        return
+    try:
+        _check(transport, decision, device)
+    except AgreedError as error:
+        transport.compiles_graphs[paths] = False
+        warn_once(
+            f"hpcdist: GPU collectives use the slower Python executor, because the compiled one failed its check: "
+            f"{error}. Please report this with `hpcdist gpu-report`; {EXECUTOR}=python skips the check"
+        )
+
+
+def _check(transport: MpiTransport, decision: Decision, device: Accelerator) -> None:
+    """Raise AgreedError on all ranks unless an all-reduce gives the host's sum. Collective."""
+    values = np.arange(COUNT, dtype=np.float32)
+    offsets = np.arange(transport.size) % 16  # the sums stay exact
+    arrays = values + np.float32(offsets[transport.rank]), np.zeros_like(values)
+    buffer, out = on_all(transport.comm, lambda: [device.put(array) for array in arrays])
+    signature = Signature("allreduce", COUNT, "float32", "sum", "halving_doubling", memory=device.kind)
+    plan = Collective(transport, replace(decision, signature=signature)).bind_together(buffer, out)
+    try:
+        _run_together(plan)
+        is_right = on_all(transport.comm, lambda: (device.get(out) == values * transport.size + offsets.sum()).all())
+        raise_together(transport.exchange(None if is_right else "the sum is wrong", "compare their sums"))
+    except AgreedError:
+        plan.free()  # its tag stays taken, because messages may still arrive
+        raise
+    plan.close()
+
+
+def _run_together(plan: Plan) -> None:
+    """Run `plan` in the interpreter's thread, and stop on all ranks if it fails on one. Collective."""
+    deadline = monotonic() + watchdog.timeout()
+
+    def start() -> None:
+        plan.start(CALLS)
+        plan.bound.hand_over()
+
+    def is_done() -> bool:
+        sleep(POLL_SECONDS)
+        if not plan.test() and monotonic() > deadline:
+            raise TimeoutError(plan.describe())
+        return not plan.running
+
+    transport = plan.collective.transport
+    on_all(transport.comm, start)
+    while not all(transport.exchange(on_all(transport.comm, is_done), "check the executor for their GPUs")):
+        pass
