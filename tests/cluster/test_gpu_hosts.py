@@ -23,6 +23,8 @@ TESTS = Path(__file__).parents[1] / "gpu"
         (True, 2, "matches_the_host or cross_to_the_host", 19),
         (False, 4, "share_the_network", 2),
         (True, 4, "share_the_network", 2),
+        (False, 2, "test_generated_plans", 96),
+        (True, 3, "test_generated_plans", 96),
         (False, 3, "test_gpu_nodes", 43),
         (True, 3, "test_gpu_nodes or test_mpi_baseline", 51),
     ],
@@ -32,7 +34,7 @@ def test_collectives_are_right_across_hosts(monkeypatch, is_aware, gpus, chosen,
         monkeypatch.setenv(variable, value)
     files = [
         str(TESTS / f"test_{each}.py")
-        for each in ("blocking_calls", "model_parallel", "one_kernel", "gpu_nodes", "mpi_baseline")
+        for each in ("blocking_calls", "model_parallel", "one_kernel", "gpu_nodes", "mpi_baseline", "generated_plans")
     ]
     options = ["-q", "--color=no", "-p", "no:cacheprovider", "--with-mpi", "-k", chosen, *files]
     hpcdist("up", "--hosts", "2", "--rate", "1gbit", name=(name := f"{NAME}-gpu"))

@@ -139,6 +139,12 @@ GPU ?= report
 bench-gpu: $(STAMP)
 	$(HPCDIST) bench gpu --out results/gpu/$(GPU)
 
+# Needs no GPU: a stand-in takes its place.
+.PHONY: bench-gpu-host
+bench-gpu-host: $(CUPY)/.emulated
+	EMULATED_GPUS=8 EMULATED_CUDA_AWARE_MPI=1 PYTHONPATH=$(CURDIR)/tests $(CUPY)/bin/hpcdist run -n 8 -- \
+	    python -m soak.gpu_host_time --out results/gpu-host
+
 bench-controller: $(STAMP) $(CLIENT_PEERS) traffic-control
 	$(HPCDIST) bench controller --environments $(BENCH)
 

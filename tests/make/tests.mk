@@ -108,7 +108,7 @@ torch-cuda-soak: $(CUPY)/.torch $(AWARE)/.installed $(FASHION)
 # MATRIX=paired runs only enough combinations to cover every value, and each number of ranks in one mode.
 IS_PAIRED := $(filter paired,$(MATRIX))
 cupy-soak: export HPCDIST_TEST_MATRIX := $(or $(MATRIX),full)
-cupy-soak: $(CUPY)/.emulated
+cupy-soak: $(CUPY)/.emulated $(FASHION) generated-gpu-plans
 	$(CUPY)/bin/$(GPU_TESTS) -m "not mpi" $(WITHOUT_TORCH)
 	set -e; for n in 1 2 3 4; do $(call emulated,$$n,mpi,$(if $(IS_PAIRED),$$((1 - n % 2)),0 1)); done
 	set -e; export HPCDIST_TEST_MATRIX=declared; for n in 5 6 7 8; do $(call emulated,$$n,mpi,0 1); done
@@ -118,6 +118,17 @@ cupy-soak: $(CUPY)/.emulated
 	$(call debian,tc,iproute2)
 	HPCDIST_AWARE_MPI='$(AWARE_MPI)' $(CUPY)/bin/$(GPU_TESTS) tests/cluster/test_gpu_hosts.py
 	HPCDIST_AWARE_MPI='$(AWARE_MPI)' $(MAKE) --no-print-directory test-slurm TESTS='-k cuda_aware tests/slurm'
+
+# Both interpreters of device graphs against the recorded bits of a release, under three MPI libraries.
+GENERATED_PLANS := tests/gpu/test_generated_plans.py
+.PHONY: generated-gpu-plans
+generated-gpu-plans: $(CUPY)/.emulated $(MPICH)/.installed
+	set -e; for n in 2 3 4 5 6 7; do $(call emulated,$$n,mpi,0,$(GENERATED_PLANS)); done
+	set -e; for pml in ob1 ucx; do $(MAKE) --no-print-directory test-cuda-aware AWARE_PML=$$pml AWARE_SIZES='2 3 4 5 6 7' \
+	    AWARE_MARKS=mpi TESTS=$(GENERATED_PLANS); done
+	set -e; for n in 2 3 4 5 6 7; do for aware in 0 1; do echo "== $(GENERATED_PLANS) on $$n ranks of MPICH"; \
+	    EMULATED_CUDA_AWARE_MPI=$$aware MPI4PY_LIBMPI=$(abspath $(MPICH))/lib/libmpi.so.12 timeout -k 10 7200 \
+	    $(MPICH)/bin/mpiexec -n $$n $(CUPY)/bin/$(GPU_TESTS) --with-mpi $(GENERATED_PLANS); done; done
 
 test-gpu: $(STAMP)
 	$(BIN)/python -m pytest -q tests/gpu

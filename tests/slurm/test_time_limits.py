@@ -149,6 +149,31 @@ def test_the_explicit_loop_crosses_two_limits_on_a_cuda_aware_mpi(tmp_path):
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("algorithm", ["ring", "halving_doubling", "binary_blocks"])
+def test_the_optimizer_learns_fashion_mnist_across_a_limit_on_a_cuda_aware_mpi(tmp_path, algorithm):
+    script = ["jobscripts/sgd_optimizer.py", "real.h5", "--gpu", "--epochs=1", "--algorithm", algorithm]
+    pages.run("hpcdist data import /usr/share/datasets/fashion-mnist -o real.h5", tmp_path)
+    with aware_centre(tmp_path) as site:
+        site.variables |= aware_library() | {"LONG_STEP": "200", "EMULATION_REPORT": "compiled_events"}
+        job = site.sbatch(*ON_GPUS, SCRIPT, "python", "-c", WITH_A_LONG_STEP, 1, *script, "--checkpoints=requeued")
+        wait_until(site, job, (tmp_path / "waiting-0").exists)
+        shorten_limit(site, job)
+        restart(site, job, 1)
+        log = site.completed(job)
+        site.completed(site.sbatch(*ON_GPUS, SCRIPT, "python", *script, "--checkpoints=undisturbed"))
+    print(log)
+    assert log.count("stopped with a checkpoint; requeueing") == 1
+    assert log.count("CUDA-aware MPI: yes") == 2
+    assert "slow path" not in log
+    assert "resumed from step 200\n" in log
+    assert float(re.findall(r"test accuracy (\S+) %", log)[-1]) >= 83
+    assert final_state(tmp_path / "requeued") == final_state(tmp_path / "undisturbed")
+    # The C interpreter records an event or more in every step, on 3 ranks and in both starts.
+    events = [int(count) for count in re.findall(r"compiled_events (\d+)", log)]
+    assert sum(count >= 200 for count in events) == 6
+
+
+@pytest.mark.soak
 def test_a_ddp_script_with_workers_learns_fashion_mnist_across_two_limits_and_saves_when_cancelled(tmp_path):
     script = ["jobscripts/torch_run.py", "real.h5", "--algorithm", "binary_blocks", "--out"]
     assert (pages.ROOT / script[0]).read_text().count("# hpcdist\n") == 4
