@@ -13,10 +13,11 @@ import numpy as np
 
 from hpcdist.collectives.call_info import agreed_on_engine, engine_here, warn_once
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.executor.gpu.device_run import DeviceRun
 from hpcdist.collectives.executor.gpu.reference import PythonRun
-from hpcdist.collectives.executor.gpu_streams import DeviceRun
-from hpcdist.collectives.executor.progress_thread import CALLS
-from hpcdist.collectives.plan import Collective, Plan
+from hpcdist.collectives.executor.lifecycle import Bound
+from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
+from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.signature import Signature
 from hpcdist.device import Accelerator
 from hpcdist.device.cuda import CudaAccelerator
@@ -54,20 +55,26 @@ def interpreter_class(transport: MpiTransport, decision: Decision, device: Accel
     return CompiledRun
 
 
-def check_once(transport: MpiTransport, decision: Decision, device: Accelerator) -> None:
-    """Find out whether the compiled interpreter works on the paths of `decision`, unless that is known. Collective."""
-    paths = decision.path, decision.node_path
+def check_once(plans: PlanExecutor, device: Accelerator) -> None:
+    """Find out whether the compiled interpreter works on the paths of `plans`, unless that is known. Collective."""
+    transport = plans.transport
+    paths = plans.decision.path, plans.decision.node_path
     if paths in transport.compiles_graphs:
         return
     forced, _ = on_all(transport.comm, lambda: (setting(EXECUTOR), setting(PEER_SUM)))
     wants_check = isinstance(device, CudaAccelerator) and not forced
     answers = transport.exchange((engine_here(transport), wants_check), "choose the executor for their GPUs")
     engines, wishes = zip(*answers, strict=True)
-    transport.compiles_graphs[paths] = agreed_on_engine(engines)  # the check's own plan reads this
+    transport.compiles_graphs[paths] = agreed_on_engine(engines)  # the check's own run reads this
     if not (transport.compiles_graphs[paths] and any(wishes)):
         return
+    signature = Signature("allreduce", COUNT, "float32", "sum", "halving_doubling", memory=device.kind)
+    decision = replace(plans.decision, signature=signature)
+    tag = transport.take_tag()
     try:
-        _check(transport, decision, device)
+        _check(type(plans)(SetUp(transport, decision, chosen_schedule(decision), tag, None, None)), device)
+        transport.exchange(None, "unmap each other's memory")
+        transport.return_tag(tag)  # after a failure, its messages may still arrive
     except AgreedError as error:
         transport.compiles_graphs[paths] = False
         warn_once(
@@ -76,39 +83,33 @@ def check_once(transport: MpiTransport, decision: Decision, device: Accelerator)
         )
 
 
-def _check(transport: MpiTransport, decision: Decision, device: Accelerator) -> None:
+def _check(plans: PlanExecutor, device: Accelerator) -> None:
     """Raise AgreedError on all ranks unless an all-reduce gives the host's sum. Collective."""
+    transport = plans.transport
     values = np.arange(COUNT, dtype=np.float32)
     offsets = np.arange(transport.size) % 16  # the sums stay exact
-    arrays = values + np.float32(offsets[transport.rank]), np.zeros_like(values)
-    buffer, out = on_all(transport.comm, lambda: [device.put(array) for array in arrays])
-    signature = Signature("allreduce", COUNT, "float32", "sum", "halving_doubling", memory=device.kind)
-    plan = Collective(transport, replace(decision, signature=signature)).bind_together(buffer, out)
+    out = on_all(transport.comm, lambda: device.put(np.zeros_like(values)))
+    run = on_all(transport.comm, lambda: plans.bind(device.put(values + np.float32(offsets[transport.rank])), out))
     try:
-        _run_together(plan)
+        on_all(transport.comm, run.connect)
+        _run_together(run, transport)
         is_right = on_all(transport.comm, lambda: (device.get(out) == values * transport.size + offsets.sum()).all())
         raise_together(transport.exchange(None if is_right else "the sum is wrong", "compare their sums"))
-    except AgreedError:
-        plan.free()  # its tag stays taken, because messages may still arrive
-        raise
-    plan.close()
+    finally:
+        run.free()
 
 
-def _run_together(plan: Plan) -> None:
-    """Run `plan` in the interpreter's thread, and stop on all ranks if it fails on one. Collective."""
+def _run_together(run: Bound, transport: MpiTransport) -> None:
+    """Run in the interpreter's thread, and stop on all ranks if that fails on one. Collective."""
     deadline = monotonic() + watchdog.timeout()
-
-    def start() -> None:
-        plan.start(CALLS)
-        plan.bound.hand_over()
 
     def is_done() -> bool:
         sleep(POLL_SECONDS)
-        if not plan.test() and monotonic() > deadline:
-            raise TimeoutError(plan.describe())
-        return not plan.running
+        if not run.test() and monotonic() > deadline:
+            raise TimeoutError(run.describe())
+        return not run.running
 
-    transport = plan.collective.transport
-    on_all(transport.comm, start)
+    on_all(transport.comm, run.start)
+    on_all(transport.comm, run.hand_over)
     while not all(transport.exchange(on_all(transport.comm, is_done), "check the executor for their GPUs")):
         pass

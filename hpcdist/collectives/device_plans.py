@@ -84,7 +84,7 @@ class LoweredPlans(PlanExecutor):
     def connect(self, buffer: NDArray) -> None:
         """Check the compiled interpreter, if the plans are device graphs. Collective."""
         if (device := accelerator_of(buffer)) and not self.decision.signature.codec:
-            check_once(self.transport, self.decision, device)
+            check_once(self, device)
 
     def _reach(self) -> Reach:
         """Return the ranks whose memory this rank's kernels access directly."""

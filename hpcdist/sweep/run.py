@@ -18,7 +18,7 @@ from mpi4py import MPI
 
 from hpcdist.algorithms import SPARING
 from hpcdist.collectives.call_info import agreed_on_engine, engine_here, is_shared
-from hpcdist.collectives.executor.gpu_streams import DeviceRun
+from hpcdist.collectives.executor.gpu.device_run import DeviceRun
 from hpcdist.collectives.executor.python import PythonRunner
 from hpcdist.collectives.preview import resolve
 from hpcdist.collectives.tuning.table import Choice, Selection

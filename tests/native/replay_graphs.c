@@ -125,6 +125,8 @@ static int64_t read_word(void) {
     return word;
 }
 
+/* NOLINTBEGIN(*.TaintedAlloc,*.ArrayBound,*.Malloc): the input comes from the tests, and the graphs stay */
+
 /* Read a list, and turn each item into `base + scale * item`. */
 static Word *read_list(Word base, Word scale) {
     int64_t length = read_word();
@@ -187,6 +189,8 @@ static void read_graph(int plan, int rank) {
         read_node(&graph->nodes[number], plan, rank, events, number);
     }
 }
+
+/* NOLINTEND(*.TaintedAlloc,*.ArrayBound,*.Malloc) */
 
 /* --- a rank --- */
 

@@ -75,7 +75,7 @@ NEED_MPI = (
     "collectives.executor.gpu.one_kernel",
     "collectives.executor.gpu.compiled",
     "collectives.executor.gpu.reference",
-    "collectives.executor.gpu_streams",
+    "collectives.executor.gpu.device_run",
     "collectives.executor.progress_thread",
     "collectives.executor.host",
     "explicit",

@@ -12,8 +12,8 @@ from typing import Any
 
 from mpi4py import MPI
 
+from hpcdist.collectives.executor.gpu.device_run import DeviceRun
 from hpcdist.collectives.executor.gpu.graph import BUFFER, INPUT, Node, NodeKind
-from hpcdist.collectives.executor.gpu_streams import DeviceRun
 from hpcdist.collectives.executor.host.arguments import CUDA_FAILED, DONE, MPI_FAILED, PENDING, WRONG_LENGTH
 from hpcdist.collectives.executor.host.executor import PATIENCE_NS
 from hpcdist.collectives.executor.lifecycle import Loan

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 
 import numpy as np
 
+from hpcdist.collectives.executor.gpu.device_run import DeviceRun
 from hpcdist.collectives.executor.gpu.graph import BUFFER, NOWHERE, Node, NodeKind, Place
-from hpcdist.collectives.executor.gpu_streams import DeviceRun
 from hpcdist.collectives.executor.lifecycle import Loan
 from hpcdist.collectives.executor.stream_order import device_work
 from hpcdist.device.accelerator import Event

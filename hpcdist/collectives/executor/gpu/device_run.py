@@ -1,6 +1,6 @@
 """Executor for device memory: the host drives the messages, and copies and reductions run on the GPU's streams.
 
-`gpu.graph` turns the program into a graph. This module binds it, and `gpu.compiled` or `gpu.reference` runs it.
+`graph` turns the program into a graph. This module binds it, and `compiled` or `reference` runs it.
 """
 
 from __future__ import annotations
