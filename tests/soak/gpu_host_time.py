@@ -29,7 +29,7 @@ from hpcdist.transport import mpi as transports  # noqa: E402
 # first four come from public bug reports and benchmarks of other projects; the last two are assumptions.
 PRICES = {"launch": 3.0, "copy": 2.5, "event call": 0.25, "device message": 1.5, "host message": 0.3, "MPI_Test": 0.1}
 SHAPES = {"8 GPUs": (8, 8), "6 GPUs": (6, 6), "2 x 4 GPUs": (8, 4)}  # ranks, and ranks per node
-SIZES = (4 << 10, 1 << 20, 25 << 20)
+SIZES = (4 << 10, 1 << 20, 25 << 20, 256 << 20)
 ALGORITHMS = ("ring", "halving_doubling", "binary_blocks")
 REPEATS = 2000
 
