@@ -10,7 +10,6 @@
 #SBATCH --job-name=gpu-report
 #SBATCH --nodes=1
 #SBATCH --gpus-per-node=4
-#SBATCH --ntasks-per-node=4
 #SBATCH --gpu-bind=none
 #SBATCH --cpus-per-task=2
 #SBATCH --time=00:45:00

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import importlib
+import os
 from array import array
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
@@ -23,6 +24,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from hpcdist._version import require
+from hpcdist.util.caches import CUPY_CACHE, cupy_cache
 
 FOLDER = Path(__file__).resolve().parent
 SOURCES = ("average", "bucket", "combine", "digits", "sparse", "unscale", "update")  # for one GPU
@@ -148,8 +150,11 @@ def recorded(launcher: Callable[..., None], *arguments: Any) -> Launch | None:
 @cache
 def cupy_with_gpu() -> Any:
     """Import and return `cupy`. Raise RuntimeError if it is missing or too old, or finds no GPU."""
+    os.environ.update(cupy_cache(os.environ))
     try:
         cupy: Any = importlib.import_module("cupy")
+    except OSError as error:
+        raise RuntimeError(f"CuPy cannot be imported ({error}); check that {CUPY_CACHE} can be written") from error
     except ImportError as error:
         raise RuntimeError(
             f"CUDA kernels need CuPy, which cannot be imported ({error}); pip install 'cupy-cuda12x[ctk]'"

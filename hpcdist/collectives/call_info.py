@@ -202,7 +202,7 @@ def gather(
     if device and _may_choose(LIBRARY, signature, selection):
         from hpcdist.collectives.device_library import why_no_device_plan
 
-        info = replace(info, not_library=why_no_device_plan(transport))
+        info = replace(info, not_library=why_no_device_plan(transport, signature.call))
     has_same_places = len({(rank_info.places, rank_info.unshareable) for rank_info in rank_infos}) == 1
     return info, selection, has_same_places
 

@@ -6,9 +6,10 @@ communicator has a thread that makes the blocking calls, in an order that the ra
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Future
-from functools import partial
+from functools import cache, partial
 from itertools import pairwise
 from queue import SimpleQueue
 from threading import Thread
@@ -23,21 +24,40 @@ from hpcdist.collectives.library import opaque_datatype
 from hpcdist.collectives.plan_executor import PlanExecutor
 from hpcdist.collectives.start_order import StartOrder
 from hpcdist.collectives.tuning.choice import LIBRARY
-from hpcdist.device import Accelerator, DeviceArray, accelerator_of
+from hpcdist.device import Accelerator, DeviceArray, accelerator_of, cuda_aware
 from hpcdist.device.accelerator import ScratchMemory
 from hpcdist.device.paths import HOST
 from hpcdist.device.shared_streams import shared_streams
-from hpcdist.mpi.collective_errors import format_rank_messages
+from hpcdist.mpi.collective_errors import format_rank_messages, on_root
+from hpcdist.mpi.library import libraries
 from hpcdist.transport.mpi import MpiTransport
 
 Step = Callable[[], object]
 
 _WORKERS: dict[MpiTransport, _Worker] = {}
+_probe_once = cache(cuda_aware.probe)
 
 
-def why_no_device_plan(transport: MpiTransport) -> str | None:
+def why_not_on_device(comm: MPI.Intracomm, collective: str) -> str | None:
+    """Return why a CUDA-aware MPI's own `collective` must not get device memory, or None if it may. Collective."""
+
+    def ask() -> cuda_aware.Awareness:
+        library = next(iter(libraries()), "")
+        awareness = cuda_aware.known(library, os.environ, collective)
+        if awareness.aware is None and cuda_aware.known(library, os.environ).aware:  # only messages have been probed
+            _probe_once()
+            return cuda_aware.known(library, os.environ, collective)
+        return awareness
+
+    awareness = on_root(comm, ask)
+    takes = "cannot take" if awareness.aware is False else "is not known to take"
+    return None if awareness.aware else f"this MPI's {collective} {takes} device memory ({awareness.source})"
+
+
+def why_no_device_plan(transport: MpiTransport, collective: str) -> str | None:
     """Return why no further plan on device arrays can use the MPI library, or None if one can. Collective."""
-    problem = None
+    if problem := why_not_on_device(transport.comm, collective):
+        return problem
     if MPI.Query_thread() < MPI.THREAD_MULTIPLE:
         problem = "its calls on device memory need MPI_THREAD_MULTIPLE, and MPI was initialized without it"
     elif transport in _WORKERS:

@@ -2,7 +2,7 @@
 
 A rank cannot test this itself, because an MPI without CUDA support crashes on a device pointer. `hpcdist doctor` runs
 the test in a child process and stores the result in a per-user cache file, keyed by the MPI library, the driver, CuPy
-and the transport-related environment variables. This module reads and writes that file.
+and the transport settings. This module reads and writes that file. Messages and each collective have their own result.
 """
 
 from __future__ import annotations
@@ -10,9 +10,11 @@ from __future__ import annotations
 import importlib.util
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,6 +22,8 @@ from hpcdist.util.caches import is_trusted, protect, user_cache
 from hpcdist.util.storage import patiently
 
 ENVIRONMENT = "HPCDIST_CUDA_AWARE"
+MESSAGES = "messages"
+COLLECTIVES = ("allreduce", "reduce_scatter", "reduce", "allgather", "bcast", "gather", "scatter", "alltoall")
 VERSION = Path("/proc/driver/nvidia/version")
 
 # Prefixes of variables that affect how MPI moves device memory. A probe result is valid only for the same settings.
@@ -29,7 +33,10 @@ TRANSPORTS = (
     "PSM2_CUDA", "PSP_CUDA", "MV2_USE_CUDA", "FI_PROVIDER", "FI_HMEM", "FI_EFA_USE_DEVICE_RDMA",
     "FI_MR_CUDA", "UCX_TLS", "UCX_CUDA", "UCX_MEMTYPE", "UCX_MODULE", "UCX_RNDV", "UCX_IB_GPU_DIRECT_RDMA",
     "OMPI_MCA_pml", "OMPI_MCA_btl", "OMPI_MCA_mtl", "OMPI_MCA_opal_cuda", "OMPI_MCA_accelerator", "OMPI_MCA_smsc",
+    "OMPI_MCA_coll", "MVP_ENABLE_GPU", "MVP_USE_CUDA", "MVP_GPU", "MVP_CUDA", "LD_PRELOAD",
 )  # fmt: skip
+OF_HPCDIST_RUN = re.compile(r"\w+_backing_directory=.*|OMPI_MCA_btl=\^ofi")  # these say nothing about GPUs
+NETWORK_LIBRARIES = ("libucp.so.0", "libfabric.so.1")  # LD_LIBRARY_PATH may select other builds of these
 CUPY = "cupy="  # precedes the CuPy installation in a key
 
 
@@ -40,38 +47,42 @@ class Awareness:
     Attributes:
         aware: Whether MPI accepts device pointers, or None if that is unknown.
         source: Where the information came from, for use in messages.
+        setting: After a conclusive `probe`, the value of HPCDIST_CUDA_AWARE that stands for all its results.
     """
 
     aware: bool | None
     source: str
+    setting: str = ""
 
 
 UNKNOWN = Awareness(None, "not probed yet; run `hpcdist doctor`")
 
 
-def known(library: str, environment: Mapping[str, str]) -> Awareness:
+def known(library: str, environment: Mapping[str, str], call: str = MESSAGES) -> Awareness:
     """Return whether MPI is CUDA-aware, from HPCDIST_CUDA_AWARE or, if that is unset, from the cached probe result.
 
     Args:
         library: Path of the MPI library.
         environment: Environment variables of this process.
+        call: `MESSAGES`, or one of `COLLECTIVES`. HPCDIST_CUDA_AWARE=1 allows those that the probe has not seen fail.
 
     Raises:
-        ValueError: If HPCDIST_CUDA_AWARE is set to a value other than 0 or 1.
+        ValueError: If HPCDIST_CUDA_AWARE is invalid.
     """
-    setting = environment.get(ENVIRONMENT)
-    if setting:
-        if setting not in ("0", "1"):
-            raise ValueError(f"{ENVIRONMENT} must be 0 or 1, not {setting!r}")
-        return Awareness(setting == "1", f"{ENVIRONMENT}={setting}")
-    awareness = verdict(library, environment)
+    setting = environment.get(ENVIRONMENT, "")
+    allowed = setting.split(",")
+    if setting not in ("", "0", "1") and not {MESSAGES} <= set(allowed) <= {MESSAGES, *COLLECTIVES}:
+        raise ValueError(f"{ENVIRONMENT} must be 0 or 1, not {setting!r}; or {MESSAGES}, and the collectives that work")
+    if setting and not (setting == "1" and call != MESSAGES and verdict(library, environment, call) is False):
+        return Awareness(setting == "1" or call in allowed, f"{ENVIRONMENT}={setting}")
+    awareness = verdict(library, environment, call)
     return UNKNOWN if awareness is None else Awareness(awareness, "probed by `hpcdist doctor`")
 
 
-def verdict(library: str, environment: Mapping[str, str]) -> bool | None:
+def verdict(library: str, environment: Mapping[str, str], call: str = MESSAGES) -> bool | None:
     """Return whether `hpcdist doctor` found this MPI library CUDA-aware in this environment, or None if untested."""
     try:
-        return read(cache_file(environment)).get(key(library, environment))
+        return read(cache_file(environment)).get(key(library, environment, call))
     except OSError:  # for example, the user has no home directory
         return None
 
@@ -82,7 +93,8 @@ def probe() -> Awareness:
     without_init = os.environ | {"MPI4PY_RC_INITIALIZE": "0"}
     done = subprocess.run(command, env=without_init, capture_output=True, text=True, errors="replace", check=False)
     answer = (done.stdout.strip() or done.stderr.strip()).rpartition("\n")[2]
-    return Awareness({"yes": True, "no": False}.get(answer.partition(",")[0]), answer)
+    setting = "".join(re.findall(rf"^{ENVIRONMENT}=(\S+)$", done.stdout, re.MULTILINE))
+    return Awareness(setting != "0" if setting else None, answer, setting)
 
 
 def least(known_by: Iterable[Awareness]) -> Awareness:
@@ -90,15 +102,34 @@ def least(known_by: Iterable[Awareness]) -> Awareness:
     return min(known_by, key=lambda evidence: (False, None, True).index(evidence.aware))
 
 
-def key(library: str, environment: Mapping[str, str]) -> str:
+def key(library: str, environment: Mapping[str, str], call: str = MESSAGES) -> str:
     """Return the key under which the result of the CUDA-awareness test is cached.
 
     It consists of the paths and modification times of the MPI library and CuPy, the NVIDIA driver version, and the
-    environment variables that configure MPI's transports.
+    settings of MPI's transports. It is the same under every launcher.
     """
-    settings = [f"{name}={environment[name]}" for name in sorted(environment) if name.startswith(TRANSPORTS)]
+    variables = {**_parameter_files(library, environment), **environment}
+    settings = [f"{name}={variables[name]}" for name in sorted(variables) if name.startswith(TRANSPORTS)]
+    settings = [setting for setting in settings if not OF_HPCDIST_RUN.fullmatch(setting)]
+    folders = [os.path.realpath(folder) for folder in environment.get("LD_LIBRARY_PATH", "").split(":") if folder]
+    folders = [folder for folder in folders if folder != os.path.dirname(os.path.realpath(library))]  # mpirun adds it
+    for name in NETWORK_LIBRARIES:
+        settings += [_stamped(f"{folder}/{name}") for folder in folders if os.path.exists(f"{folder}/{name}")][:1]
     cupy = getattr(importlib.util.find_spec("cupy"), "origin", None) or ""
-    return " ".join([_stamped(library), driver_version(), CUPY + _stamped(cupy), *settings])
+    return " ".join([_stamped(library), driver_version(), CUPY + _stamped(cupy), *settings, *{call} - {MESSAGES}])
+
+
+def _parameter_files(library: str, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings in Open MPI's parameter files of the installation and of the user, as variables."""
+    prefix = Path(library).parent.parent
+    text = ""
+    for file in (
+        prefix / "etc/openmpi-mca-params.conf",
+        Path(environment.get("HOME", "/"), ".openmpi/mca-params.conf"),
+    ):
+        with suppress(OSError):
+            text += file.read_text(errors="replace") + "\n"
+    return {f"OMPI_MCA_{name}": value for name, value in re.findall(r"^ *(\w+) *= *(\S*)", text, re.MULTILINE)}
 
 
 def _stamped(path: str) -> str:
@@ -129,11 +160,11 @@ def read(cache: Path) -> dict[str, bool]:
     return {key: aware for key, aware in verdicts.items() if isinstance(aware, bool)}
 
 
-def remember(library: str, environment: Mapping[str, str], aware: bool) -> None:
+def remember(library: str, environment: Mapping[str, str], aware: bool, call: str = MESSAGES) -> None:
     """Record in the user's cache file whether this MPI library is CUDA-aware in this environment."""
     from hpcdist.util import atomic_files, typed_json  # ranks only read the file, and should not load msgspec
 
     cache = cache_file(environment)
     current = {name: entry for name, entry in read(cache).items() if CUPY in name}  # other keys may contain a secret
-    atomic_files.write_text(cache, typed_json.text({**current, key(library, environment): aware}))
+    atomic_files.write_text(cache, typed_json.text({**current, key(library, environment, call): aware}))
     protect(cache)

@@ -8,6 +8,7 @@ import site
 import socket
 import sys
 from collections.abc import Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -93,6 +94,10 @@ def run(
     if not stdin:  # mpirun would consume all input, including that of an enclosing shell loop
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     sys.stdout.flush()
+    if find_spec("cupy"):  # the program may import it before hpcdist
+        from hpcdist.util.caches import cupy_cache
+
+        variables |= cupy_cache(os.environ)
     of_ranks = environment(os.environ, variables | own_memory(launcher), sys.stderr.isatty())
     if launcher.maker == "Open MPI":
         sys.exit(foreground.run(argv, of_ranks, reads_terminal=os.isatty(0)))

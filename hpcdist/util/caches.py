@@ -18,11 +18,13 @@ from pathlib import Path
 
 from hpcdist.util.atomic_files import new_draft
 from hpcdist.util.attribute_cache import refresh_name
+from hpcdist.util.launcher_variables import world_rank
 from hpcdist.util.storage import NO_SPACE, TRANSIENT, is_file, patiently, poll_intervals, retried
 
 logger = logging.getLogger(__name__)
 
 WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
+CUPY_CACHE = "CUPY_CACHE_DIR"
 LOCK_TIMEOUT = 10.0  # seconds; a lock covers one rename, and a killed job leaves it behind
 _substitute: ContextVar[Path | None] = ContextVar("substitute_cache", default=None)
 
@@ -39,6 +41,23 @@ def user_cache(environment: Mapping[str, str] = os.environ) -> Path:
     except RuntimeError:
         advice = "the current user has no home directory; set HOME or XDG_CACHE_HOME to a writable directory"
         raise OSError(errno.ENOENT, advice) from None
+
+
+def cupy_cache(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variable that moves CuPy's compiled kernels, if it is unset and their usual folder is unwritable."""
+    if environment.get(CUPY_CACHE) or not why_unwritable(Path(os.path.expanduser("~/.cupy/kernel_cache"))):
+        return {}
+    if environment.get("XDG_CACHE_HOME") and not why_unwritable(user_cache(environment) / "cupy"):
+        folder = user_cache(environment) / "cupy"
+    else:
+        folder = Path(tempfile.gettempdir(), f"hpcdist-cupy-{os.geteuid()}")
+        with suppress(FileExistsError):
+            folder.mkdir(stat.S_IRWXU)
+        if not is_trusted(folder.lstat()):  # CuPy runs what it finds there
+            folder = Path(tempfile.mkdtemp(prefix="hpcdist-cupy-"))
+    if world_rank(environment) == 0:
+        logger.warning("hpcdist: cannot write ~/.cupy, so GPU kernels are cached in %s; see %s", folder, CUPY_CACHE)
+    return {CUPY_CACHE: str(folder)}
 
 
 @retried

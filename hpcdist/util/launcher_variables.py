@@ -53,6 +53,7 @@ OF_TRANSPORTS = (
     "OMPI_MCA_opal",
     "OMPI_MCA_accelerator",
     "OMPI_MCA_smsc",
+    "OMPI_MCA_coll",
 )
 OF_A_STEP = re.compile(
     r"PMIX_(?!MCA_)\w+|SLURM_(STEP_?(?!GRES|_GRES)\w+|CPU_BIND_\w+|PMIX_MAPPING_SERV|PTY_\w+)|HPCDIST_(AGENT|ATTEMPT)"

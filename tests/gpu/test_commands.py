@@ -99,6 +99,19 @@ def test_doctor_finds_out_whether_mpi_is_cuda_aware(monkeypatch, tmp_path, is_aw
     assert verdict.aware is is_aware
     assert "one process" not in verdict.how
     assert [*json.loads(cuda_aware.cache_file(os.environ).read_text()).values()] == [is_aware]
+    assert not is_aware or aware.cached_collectives() == dict.fromkeys(cuda_aware.COLLECTIVES, True)
+
+
+@pytest.mark.parametrize(
+    ("launcher", "program"),
+    [((), "import hpcdist; hpcdist.select_gpu()"), ((*HPCDIST, "run", "-n", "1", "--"), "import cupy")],
+)
+def test_kernels_are_cached_elsewhere_without_a_writable_home(tmp_path, launcher, program):
+    (tmp_path / "home").touch()
+    variables = {"HOME": str(tmp_path / "home"), "CUPY_CACHE_DIR": "", "XDG_CACHE_HOME": "", "TMPDIR": str(tmp_path)}
+    done = run(*launcher, sys.executable, "-c", program, **variables)
+    assert done.returncode == 0, done.stderr
+    assert f"cached in {tmp_path}/hpcdist-cupy-" in done.stderr
 
 
 def test_broken_cupy_is_neither_blamed_on_mpi_nor_cached(monkeypatch, tmp_path):

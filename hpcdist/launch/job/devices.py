@@ -12,6 +12,7 @@ from hpcdist.launch.job import state as notes
 from hpcdist.launch.job.state import State
 from hpcdist.launch.job.steps import log
 from hpcdist.util import hostlist
+from hpcdist.util.caches import cupy_cache
 from hpcdist.util.host import locality
 from hpcdist.util.host.locality import PciDevice
 from hpcdist.util.launcher_variables import from_launcher, local_rank, local_size, world_rank
@@ -31,8 +32,8 @@ def probe_cuda_aware(state: State) -> None:
 
     awareness = cuda_aware.probe()
     log(f"CUDA-aware MPI: {awareness.source} (override: HPCDIST_CUDA_AWARE=0 or 1)")
-    if awareness.aware is not None:
-        state.write(notes.CUDA_AWARE, int(awareness.aware))
+    if awareness.setting:
+        state.write(notes.CUDA_AWARE, awareness.setting)
 
 
 def variables_for(mapping: str, gpu_notes: State | None, step: str, planned_cores: int) -> dict[str, str]:
@@ -42,7 +43,7 @@ def variables_for(mapping: str, gpu_notes: State | None, step: str, planned_core
     """
     rank = local_rank(os.environ)
     cores = os.sched_getaffinity(0)
-    variables = {}
+    variables = cupy_cache(os.environ) if gpu_notes else {}
     gpu = None
     if gpu_notes and (verdict := gpu_notes.read(notes.CUDA_AWARE)):
         variables["HPCDIST_CUDA_AWARE"] = verdict

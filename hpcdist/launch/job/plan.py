@@ -88,7 +88,7 @@ def make_plan(request: Request, tries_launchers: bool) -> Plan:
     checks = []
     if request.uses_gpus and (aware := os.environ.get("HPCDIST_CUDA_AWARE")):
         log(f"CUDA-aware MPI: not probed, because of HPCDIST_CUDA_AWARE={aware}")
-    elif request.uses_gpus and (restarts or not request.doctor):  # the doctor has the probe too
+    elif request.uses_gpus:  # the doctor has the probe too, but its result reaches the ranks only through the cache
         checks.append(Check("the probe for CUDA-aware MPI", [*launcher, *step("survey")], is_required=False))
     if request.doctor and not restarts:
         doctor = "hpcdist", "doctor", "--checkpoint-dir", str(request.out), "--timeout", DOCTOR_TIMEOUT

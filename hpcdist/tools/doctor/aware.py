@@ -1,7 +1,8 @@
 """Check whether the MPI library is CUDA-aware.
 
 Passing a device buffer to an MPI that is not CUDA-aware crashes the process, so the probe runs in two child processes,
-which exchange device memory as plans do. Where they cannot be launched, one process sends to itself.
+which exchange device memory as plans do. Where they cannot be launched, one process sends to itself. A library that
+can send device memory may still crash in its collectives, so each of those is tried too.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -27,6 +28,7 @@ from hpcdist.tools.doctor.job import Job
 from hpcdist.util.launcher_variables import singleton_environment
 
 NAME = "CUDA-aware MPI"
+OF_COLLECTIVES = "MPI's GPU collectives"
 
 
 def check(job: Job) -> list[Finding]:
@@ -39,7 +41,11 @@ def check(job: Job) -> list[Finding]:
     verdict = job.ask("send device memory in a child process", lambda: cached_probe() if job.rank == first else None)[
         first
     ]
-    return [judge(reported, verdict, _is_switched_off())]
+    findings = [judge(reported, verdict, _is_switched_off())]
+    if verdict and verdict.aware:
+        works = job.ask("try MPI's collectives on GPUs", lambda: cached_collectives() if job.rank == first else {})
+        findings.append(judge_collectives(works[first]))
+    return findings
 
 
 def _is_switched_off() -> bool:
@@ -82,6 +88,38 @@ def cached_probe() -> Verdict | None:
     return verdict
 
 
+def cached_collectives() -> dict[str, bool]:
+    """Return whether each collective of a CUDA-aware MPI takes device memory, if that is cached or can be tested."""
+    path = next(iter(libraries()), "")
+    known = {name: cuda_aware.verdict(path, os.environ, name) for name in cuda_aware.COLLECTIVES}
+    tested = run_collectives(DEVICE, [name for name, works in known.items() if works is None])
+    with suppress(OSError):
+        for name, works in tested.items():
+            cuda_aware.remember(path, os.environ, works, name)
+    return {name: works for name, works in known.items() if works is not None} | tested
+
+
+def judge_collectives(works: Mapping[str, bool]) -> Finding:
+    """Report which of the MPI library's own collectives take device memory."""
+    if not (limits := _limits(works)):
+        return Finding(OK, OF_COLLECTIVES, "all take device memory")
+    return Finding(
+        WARN,
+        OF_COLLECTIVES,
+        limits,
+        'hpcdist needs only messages, but algorithm="mpi" is not used for these, and a sweep stages their baselines',
+        "in your own MPI calls of these, pass host arrays",
+    )
+
+
+def _limits(works: Mapping[str, bool]) -> str:
+    """Return the collectives that are not known to take device memory, in words, or ""."""
+    failing = ", ".join(name for name in cuda_aware.COLLECTIVES if works.get(name) is False)
+    unknown = ", ".join(name for name in cuda_aware.COLLECTIVES if name not in works)
+    parts = failing and f"device memory fails in {failing}", unknown and f"unknown, as the probe did not run: {unknown}"
+    return "; ".join(filter(None, parts))
+
+
 def judge(reported: Mapping[str, bool], verdict: Verdict | None, is_switched_off: bool = False) -> Finding:
     """Report whether MPI is CUDA-aware.
 
@@ -122,13 +160,16 @@ BEFORE_SENDING = "before sending"
 
 # Buffer helpers for the probe program: `make` fills n bytes with 7, and `right` verifies the received bytes.
 DEVICE = """
-import cupy, os
+import os
+from hpcdist.kernels.device import cupy_with_gpu
 from hpcdist.util.launcher_variables import world_rank
+cupy = cupy_with_gpu()
 cupy.cuda.Device(world_rank(os.environ) % cupy.cuda.runtime.getDeviceCount()).use()
 def make(n): return cupy.full(n, 7, cupy.uint8)
 def empty(n): return cupy.zeros(n, cupy.uint8)
 def ready(): cupy.cuda.get_current_stream().synchronize()
 def right(x): return bool((x == 7).all())
+put, get = cupy.asarray, cupy.asnumpy
 """
 HOST = """
 import numpy
@@ -136,6 +177,7 @@ def make(n): return numpy.full(n, 7, numpy.uint8)
 def empty(n): return numpy.zeros(n, numpy.uint8)
 def ready(): pass
 def right(x): return bool((x == 7).all())
+put = get = numpy.array
 """
 
 # The message sizes cover the eager, rendezvous and pipelined protocols.
@@ -167,6 +209,49 @@ except Exception as error:
     sys.exit(f"{{type(error).__name__}}: {{error}}")
 """
 
+# Each call, in place too, must give on device memory what it gives on host memory. `y` has the size of `x`.
+COLLECTIVES_PROGRAM = """
+import signal
+signal.alarm({seconds})
+{memory}
+import numpy
+put(numpy.ones(1))
+from mpi4py import MPI
+comm = MPI.COMM_WORLD
+if comm.size != {ranks}:
+    raise SystemExit("the probe process joined another MPI job")
+def call(name, x, y, given):
+    half = x.size // 2
+    at_root = given if comm.rank == 0 else x
+    if name == "allreduce": comm.Allreduce(given, y)
+    if name == "reduce_scatter": comm.Reduce_scatter_block(given, y[:half] if given is x else y)
+    if name == "reduce": comm.Reduce(at_root, y)
+    if name == "allgather": comm.Allgather(x[:half] if given is x else given, y)
+    if name == "allgather": comm.Allgatherv(MPI.IN_PLACE, [y, [half, half]])
+    if name == "bcast": comm.Bcast(y)
+    if name == "gather": comm.Gather(x[:half], y)
+    if name == "scatter": comm.Scatter(x, y[:half])
+    if name == "alltoall": comm.Alltoall(x, y)
+    return get(y[:half] if name == "reduce_scatter" else y)
+for name in {names}:
+    comm.Barrier()
+    print(f"trying {{name}};", flush=True)
+    comm.Barrier()
+    for count in (2, 1 << 14, 1 << 21):
+        for in_place in (False, True):
+            values = numpy.arange(count, dtype="f") % 1000 + comm.rank
+            results = []
+            for place in (numpy.array, put):
+                x, y = place(values), place(-values)
+                ready()
+                results.append(call(name, x, y, MPI.IN_PLACE if in_place else x))
+            if not comm.allreduce(numpy.array_equal(*results), MPI.LAND):
+                raise SystemExit("wrong")
+    print(f"passed {{name}};", flush=True)
+    comm.Barrier()
+"""
+FROM_OUTSIDE = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGALRM)  # such an end says nothing about MPI
+
 
 @dataclass(frozen=True)
 class Verdict:
@@ -195,12 +280,33 @@ def run(memory: str) -> Verdict:
     )
 
 
+def run_collectives(memory: str, names: Sequence[str]) -> dict[str, bool]:
+    """Return whether each of MPI's collectives `names` works on `memory`. Those that cannot be tested are left out."""
+    works: dict[str, bool] = {}
+    while left := [name for name in names if name not in works]:
+        done = _launch(2, COLLECTIVES_PROGRAM, memory=memory, names=left)
+        tried = [name for name in left if done and f"trying {name};" in done.stdout]
+        if not (done and tried):
+            break
+        works |= {name: True for name in tried if f"passed {name};" in done.stdout}
+        if _is_from_outside(done.returncode):
+            break
+        works.setdefault(tried[-1], False)
+    return works
+
+
 def _run_on(ranks: int, memory: str) -> Verdict:
+    if done := _launch(ranks, PROGRAM, memory=memory):
+        return interpret(done.returncode, done.stdout, done.stderr)
+    return Verdict(None, f"timed out after {check_timeout()} s ({CHECK_TIMEOUT})")
+
+
+def _launch(ranks: int, program: str, **fields: object) -> subprocess.CompletedProcess[str] | None:
+    """Run a probe program in a job of its own. Return None if it times out."""
     launcher = [sys.executable, "-m", "hpcdist", "run", "-n", str(ranks), "--"] if ranks > 1 else []
-    program = PROGRAM.format(memory=memory, ranks=ranks, seconds=check_timeout() + 5)
     try:
-        done = subprocess.run(
-            [*launcher, sys.executable, "-c", program],
+        return subprocess.run(
+            [*launcher, sys.executable, "-c", program.format(ranks=ranks, seconds=check_timeout() + 5, **fields)],
             env=singleton_environment(os.environ),
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -210,8 +316,11 @@ def _run_on(ranks: int, memory: str) -> Verdict:
             check=False,
         )
     except subprocess.TimeoutExpired:
-        return Verdict(None, f"timed out after {check_timeout()} s ({CHECK_TIMEOUT})")
-    return interpret(done.returncode, done.stdout, done.stderr)
+        return None
+
+
+def _is_from_outside(code: int) -> bool:
+    return -code in FROM_OUTSIDE or code - 128 in FROM_OUTSIDE
 
 
 def interpret(code: int, output: str, errors: str) -> Verdict:
@@ -226,8 +335,10 @@ def interpret(code: int, output: str, errors: str) -> Verdict:
         return Verdict(None, f"failed outside MPI: {last}")
     if "wrong" in output:
         return Verdict(False, "the received data was corrupted")
-    if code == 0 and "moved" in output:
+    if output.count("moved") >= output.count("ready") > 0:  # Open MPI's launcher can crash as it exits
         return Verdict(True, "messages of 8 B to 16 MiB arrived intact")
+    if "ready" in output and _is_from_outside(code):
+        return Verdict(None, _describe_exit(code))
     if "ready" in output and code:
         return Verdict(False, f"the probe process {_describe_exit(code)}")
     return Verdict(None, f"{_describe_exit(code)} {BEFORE_SENDING}: {last}")
@@ -240,14 +351,20 @@ def _describe_exit(code: int) -> str:
 
 
 def _answer_job() -> str:
-    """Probe for `hpcdist job`, which runs this module without initializing MPI, and return the line for its log."""
+    """Probe for `hpcdist job`, which runs this module without initializing MPI, and return its setting and log line."""
     os.environ.pop("MPI4PY_RC_INITIALIZE", None)  # the probe's processes do initialize it
     verdict = cached_probe()
     if verdict is None:
         return "not tested, because CuPy is not installed"
     if verdict.aware is None:
         return f"unknown, because the probe process {verdict.how}"
-    return f"yes, {verdict.how}" if verdict.aware else f"no, {verdict.how}; `hpcdist doctor` has advice"
+    if not verdict.aware:
+        return f"{cuda_aware.ENVIRONMENT}=0\nno, {verdict.how}; `hpcdist doctor` has advice"
+    works = cached_collectives()
+    if not (limits := _limits(works)):
+        return f"{cuda_aware.ENVIRONMENT}=1\nyes, {verdict.how}"
+    setting = ",".join([cuda_aware.MESSAGES, *filter(works.get, works)])
+    return f"{cuda_aware.ENVIRONMENT}={setting}\nyes, {verdict.how}; of its collectives: {limits}"
 
 
 if __name__ == "__main__":

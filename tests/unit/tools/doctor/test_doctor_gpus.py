@@ -1,5 +1,7 @@
 """The doctor's GPU checks: the probe process on host memory, and the evaluation of devices."""
 
+import pytest
+
 from hpcdist.device import cuda_aware
 from hpcdist.device.driver import Devices
 from hpcdist.mpi import library as loaded
@@ -45,6 +47,63 @@ def test_probe_that_exits_before_sending_is_inconclusive():
 def test_python_error_after_sending_does_not_blame_mpi():
     verdict = aware.run(aware.HOST + "def right(x): return any(x is sent for sent, _ in pairs) or 1 / 0")
     assert verdict == Verdict(None, "failed outside MPI: ZeroDivisionError: division by zero")
+
+
+@pytest.mark.parametrize(
+    ("code", "output", "is_aware"),
+    [(139, "ready ready moved moved", True), (139, "ready ready moved", False), (137, "ready ready", None)],
+    ids=["the launcher crashes at the end", "a rank crashes", "a rank is killed"],
+)
+def test_only_a_crash_in_a_transfer_counts_against_mpi(code, output, is_aware):
+    assert aware.interpret(code, output, "").aware is is_aware
+
+
+CRASHES_IN_REDUCE = """
+import os, sys
+def ready():
+    if globals().get("name") == "reduce": os.abort()
+"""
+
+
+def test_each_collective_is_probed_although_another_crashes():
+    works = aware.run_collectives(aware.HOST + CRASHES_IN_REDUCE, cuda_aware.COLLECTIVES)
+    assert works == {name: name != "reduce" for name in cuda_aware.COLLECTIVES}
+    assert aware.judge_collectives(works).found == "device memory fails in reduce"
+
+
+def test_collectives_stay_unknown_if_the_probe_cannot_run():
+    assert aware.run_collectives("raise SystemExit('there is no device')", ["allreduce"]) == {}
+    assert aware.judge_collectives({}).found.startswith("unknown")
+
+
+def test_a_collective_that_failed_its_probe_is_not_used_under_any_setting(tmp_path):
+    home = {"XDG_CACHE_HOME": str(tmp_path)}
+    cuda_aware.remember("", home, True)
+    cuda_aware.remember("", home, False, "allreduce")
+    for setting, answers in (("", [True, False, None]), ("1", [True, False, True]), ("messages", [True, False, False])):
+        environment = home | {"HPCDIST_CUDA_AWARE": setting}
+        assert [cuda_aware.known("", environment, call).aware for call in ("messages", "allreduce", "bcast")] == answers
+
+
+def test_a_verdict_holds_under_every_launcher_and_for_no_other_software(tmp_path):
+    library = tmp_path / "lib/libmpi.so"
+    for file in (library, tmp_path / "lib/libucp.so.0", tmp_path / "ucx/libucp.so.0", tmp_path / ".openmpi/x"):
+        file.parent.mkdir(exist_ok=True)
+        file.touch()
+    home = {"HOME": str(tmp_path)}
+    cuda_aware.remember(str(library), home, True)
+    launched = {"OMPI_MCA_btl": "^ofi", "OMPI_MCA_btl_sm_backing_directory": "/a", "LD_LIBRARY_PATH": f"{tmp_path}/lib"}
+    assert cuda_aware.verdict(str(library), home | launched) is True
+    others = {
+        "MVP_ENABLE_GPU": "0",
+        "OMPI_MCA_coll": "^cuda",
+        "LD_PRELOAD": "gtl.so",
+        "LD_LIBRARY_PATH": f"{tmp_path}/ucx",
+    }
+    for name, value in others.items():
+        assert cuda_aware.verdict(str(library), home | {name: value}) is None
+    (tmp_path / ".openmpi/mca-params.conf").write_text("# a comment\nopal_cuda_support = 0\n")
+    assert cuda_aware.verdict(str(library), home) is None
 
 
 def test_cached_verdict_holds_across_job_steps_and_stores_no_token(tmp_path):
