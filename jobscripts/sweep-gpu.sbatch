@@ -1,5 +1,6 @@
 #!/bin/bash
-# A scaling study on GPUs: validate and time every all-reduce algorithm on every usable data path, with one rank per GPU.
+# A scaling study on GPUs, with one rank per GPU: validate and time every algorithm of the all-reduce and of its two
+# phases, on the default data path and on each usable one, beside the explicit mpi4py versions, MPI and NCCL.
 #
 #     sbatch sweep-gpu.sbatch [OPTIONS OF hpcdist sweep]
 #     sbatch --nodes=16 --gpus-per-node=8 sweep-gpu.sbatch --max-bytes 1GiB
@@ -11,8 +12,8 @@
 # count of its index. Output in OUT or sweep-gpu-JOBID/, also after a time limit:
 #   scaling.png, .svg                            bandwidth and latency over nodes, and the winner by size and nodes
 #   selection.json                               table for algorithm="auto": export HPCDIST_SELECTION=.../selection.json
-#   sweep.json, sweep.csv, busbw.png, busbw.svg  all results
-#   N-nodes.json, .png, .svg                     results of each node count
+#   sweep.json, sweep.csv, busbw.png, busbw.svg  all results; the figure has the default path
+#   N-nodes.json, .png, .svg                     results of each node count, on all paths
 # The job succeeds only if it has finished, and every element of every result was correct.
 
 #SBATCH --account=YOUR_ACCOUNT
@@ -22,7 +23,7 @@
 #SBATCH --gpu-bind=none
 #SBATCH --cpus-per-task=8
 #SBATCH --exclusive
-#SBATCH --time=00:30:00
+#SBATCH --time=01:30:00
 #SBATCH --signal=B:USR1@30
 #SBATCH --output=%x-%j.out
 
@@ -39,7 +40,8 @@ if [ -n "$index" ] && [ -e "$log" ]; then
     ln -sf "$log" "$SLURM_JOB_NAME-${SLURM_ARRAY_JOB_ID}_$index.out" || true
 fi
 job=(--name "$out" ${index:+--nodes "$index"} --devices by-rank --bind-cores --doctor --
-    hpcdist sweep --study "$out" ${index:+--nodes "$index"} --device cuda --path "staged,aware,peer" "$@")
+    hpcdist sweep --study "$out" ${index:+--nodes "$index"} --device cuda --path "auto,staged,aware,peer"
+    --collective "allreduce,reduce_scatter,allgather" "$@")
 ! command -v hpcdist >/dev/null || exec hpcdist job "${job[@]}"
 
 # hpcdist is only in a container.

@@ -134,13 +134,19 @@ class NcclGroup:
         self._lock = Lock()
         self._failure = ""
 
-    def enqueue(self, op: str, buffer: DeviceArray, out: DeviceArray, stream: Any) -> None:
-        """Call ncclAllReduce on a `CudaStream`. All ranks must do so in the same order, while no plan is running."""
+    def enqueue(self, op: str, buffer: DeviceArray, out: DeviceArray, stream: Any, call: str = "allreduce") -> None:
+        """Enqueue an all-reduce, reduce-scatter or all-gather on a `CudaStream`.
+
+        All ranks must do so in the same order, while no plan is running.
+        """
         type_name, values_per_element = NCCL_TYPES[buffer.dtype.name]
-        count = values_per_element * buffer.size
-        nccl_type = getattr(self._nccl, f"NCCL_{type_name.upper()}")
-        nccl_op = getattr(self._nccl, f"NCCL_{op.upper()}")
-        self._communicator.allReduce(buffer.data.ptr, out.data.ptr, count, nccl_type, nccl_op, stream.raw.ptr)
+        count = values_per_element * min(buffer.size, out.size)
+        arguments = buffer.data.ptr, out.data.ptr, count, getattr(self._nccl, f"NCCL_{type_name.upper()}")
+        if call == "allgather":
+            self._communicator.allGather(*arguments, stream.raw.ptr)
+        else:
+            function = self._communicator.allReduce if call == "allreduce" else self._communicator.reduceScatter
+            function(*arguments, getattr(self._nccl, f"NCCL_{op.upper()}"), stream.raw.ptr)
 
     def poll(self) -> None:
         """Enqueue the plans that all ranks have started.

@@ -58,25 +58,33 @@ def describe(comm: MPI.Intracomm, topology: Sequence[int], accelerator: Accelera
 
 
 def devices(comm: MPI.Intracomm, accelerator: Accelerator) -> dict[str, Any]:
-    """Return the device models in use, the ranks per device and the driver versions. Collective over `comm`."""
+    """Return the device models, the ranks per device, each rank's device and the versions. Collective."""
     every = comm.allgather((MPI.Get_processor_name(), accelerator.identity, accelerator.name))
     users, names = Counter(every), Counter(name for _, _, name in dict.fromkeys(every))
     return {
         "kind": accelerator.kind,
         "names": dict(names),
         "ranks_per_device": list(users.values()),
+        "ranks": [{"host": host, "address": address, "name": name} for host, address, name in every],
         "versions": device_versions(),
     }
 
 
 def device_versions() -> dict[str, str]:
-    """Return the versions of the NVIDIA kernel driver and of CuPy, omitting any that is not loaded."""
+    """Return the versions of the NVIDIA kernel driver, CUDA, CuPy and NCCL, omitting any that is not loaded."""
     from hpcdist.device.cuda_aware import driver_version
 
     match = re.search(r"\d+\.\d+(\.\d+)?", driver_version())
     versions = {"driver": match.group()} if match else {}
-    cupy = sys.modules.get("cupy")  # already imported if the program uses CuPy arrays
-    return {**versions, "cupy": cupy.__version__} if cupy else versions
+    if cupy := sys.modules.get("cupy"):  # already imported if the program uses CuPy arrays
+        runtime = cupy.cuda.runtime
+        for name, number in (("driver_api", runtime.driverGetVersion()), ("cuda", runtime.runtimeGetVersion())):
+            versions[name] = f"{number // 1000}.{number % 1000 // 10}"
+        versions["cupy"] = cupy.__version__
+    if (nccl := sys.modules.get("cupy.cuda.nccl")) and nccl.available:
+        number = nccl.get_version()
+        versions["nccl"] = f"{number // 10000}.{number // 100 % 100}.{number % 100}"
+    return versions
 
 
 def cpu_model() -> str:

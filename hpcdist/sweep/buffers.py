@@ -9,11 +9,9 @@ from functools import cache
 from typing import Any
 
 import numpy as np
-from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.device import Accelerator
-from hpcdist.mpi.collective_errors import on_all
 
 PIECE = 1 << 20  # bytes
 
@@ -76,38 +74,3 @@ class DeviceBuffers(Buffers):
     def get(self, buffer: Any, dtype: np.dtype) -> NDArray:
         """Return a host copy of the device array `buffer`, viewed as `dtype`."""
         return self.accelerator.get(buffer).view(dtype)
-
-
-class StagedAllreduce:
-    """A reusable `MPI_Allreduce` of device buffers, staged through pinned host memory.
-
-    This is the baseline that an application without CUDA-aware MPI would write. Collective over `comm`.
-
-    Args:
-        comm: Communicator of the all-reduce.
-        accelerator: Device that holds the buffers.
-        source: Input buffer on the device.
-        target: Output buffer on the device; may be `source`.
-        op: MPI reduction operation.
-        dtype: Element type, which MPI must be able to reduce.
-
-    Raises:
-        AgreedError: On all ranks, if any rank cannot allocate the pinned memory.
-    """
-
-    def __init__(
-        self, comm: MPI.Intracomm, accelerator: Accelerator, source: Any, target: Any, op: MPI.Op, dtype: np.dtype
-    ) -> None:
-        self.comm, self.accelerator, self.source, self.target, self.op = comm, accelerator, source, target, op
-        self.staging = on_all(comm, lambda: accelerator.pinned(source.size, dtype))
-        self.stream = accelerator.stream()
-
-    def __call__(self) -> None:
-        """Run the all-reduce and block until the result is in device memory."""
-        stream = self.stream
-        stream.follow(self.accelerator.current().record())
-        stream.copy(self.staging, self.source)
-        stream.record().wait()
-        self.comm.Allreduce(MPI.IN_PLACE, self.staging, self.op)
-        stream.copy(self.target, self.staging)
-        stream.record().wait()

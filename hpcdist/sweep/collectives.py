@@ -15,8 +15,13 @@ from hpcdist.collectives.tuning.choice import NCCL
 
 ALLREDUCE, PINGPONG = "allreduce", "pingpong"
 IN_PLACE, OUT_OF_PLACE = "in_place", "out_of_place"
-NCCL_CALL = "ncclAllReduce"  # the bare call, as a baseline
-OF_NCCL = (NCCL_CALL, NCCL)  # the second is a plan that makes that call
+NCCL_CALL = "ncclAllReduce"
+NCCL_CALLS = {ALLREDUCE: NCCL_CALL, "reduce_scatter": "ncclReduceScatter", "allgather": "ncclAllGather"}  # baselines
+OF_NCCL = (*NCCL_CALLS.values(), NCCL)  # the last is a plan that calls ncclAllReduce
+MAIN = ("ring", "halving_doubling", "binary_blocks")
+WITH_PHASES = (ALLREDUCE, "reduce_scatter", "allgather")
+EXPLICIT = "explicit:"  # precedes one of `MAIN`, for `hpcdist.explicit`, or a user's FILE.py:FUNCTION
+EXPLICIT_MAIN = tuple(EXPLICIT + name for name in MAIN)
 
 
 @dataclass(frozen=True)
@@ -87,5 +92,12 @@ def has_algorithm(collective: str, name: str) -> bool:
 
     All-reduce names have parameters or are the user's own, so any name counts that is not just another collective's.
     """
-    owners = [each for each, what in COLLECTIVES.items() if name in (*what.algorithms, what.library)]
-    return collective in (owners or [ALLREDUCE])
+    owners = [
+        each for each, what in COLLECTIVES.items() if name in (*what.algorithms, what.library, NCCL_CALLS.get(each))
+    ]
+    return collective in (WITH_PHASES if name in EXPLICIT_MAIN else owners or [ALLREDUCE])
+
+
+def is_explicit(name: str) -> bool:
+    """Return whether the algorithm `name` is code that calls MPI itself, and not a schedule."""
+    return name.startswith(EXPLICIT)

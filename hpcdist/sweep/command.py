@@ -16,7 +16,16 @@ from hpcdist.device import Accelerator, kinds
 from hpcdist.device.host import CPU, Host
 from hpcdist.device.paths import AUTO, SELECTABLE_PATHS, current_name
 from hpcdist.kernels.reduce import DTYPES, OPS
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, OF_NCCL, PINGPONG, has_algorithm
+from hpcdist.sweep.collectives import (
+    ALLREDUCE,
+    COLLECTIVES,
+    EXPLICIT,
+    EXPLICIT_MAIN,
+    OF_NCCL,
+    PINGPONG,
+    has_algorithm,
+    is_explicit,
+)
 from hpcdist.util.parameters import GroupedCommand, Listed, reported
 from hpcdist.util.sizes import BYTES, parse_bytes
 
@@ -61,6 +70,17 @@ def _one_of(what: str, names: Collection[str], renamed: Callable[[str], str] = s
     return Listed("names", known)
 
 
+def _algorithm(text: str) -> str:
+    if not is_explicit(text):
+        return canonical_name(text)
+    name = EXPLICIT + canonical_name(text.removeprefix(EXPLICIT))
+    if not (name in EXPLICIT_MAIN or names_code(name)):
+        raise ValueError(
+            f"unknown algorithm {text!r}; choose from {', '.join(EXPLICIT_MAIN)}, {EXPLICIT}FILE.py:FUNCTION."
+        )
+    return name
+
+
 def _node_count(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
         raise ValueError(f"a node count must be a whole number of at least 1, got {text!r}.")
@@ -86,9 +106,11 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
 @click.option(
     "--algorithms",
     "--algorithm",
-    type=Listed("names", canonical_name),
+    type=Listed("names", _algorithm),
     metavar="LIST",
-    help="Comma-separated algorithms to measure, such as ring,hierarchical:tree+ring.  [default: all applicable]",
+    help="Comma-separated algorithms to measure, such as ring,hierarchical:tree+ring. explicit:ring runs the plain "
+    "mpi4py code of hpcdist.explicit, and explicit:FILE.py:FUNCTION your own function of (comm, buffer), which sums in "
+    "place.  [default: all applicable]",
 )
 @click.option(
     "--device",
@@ -108,7 +130,7 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     "--library/--no-library",
     default=True,
     help="Also measure the MPI library's own call, such as MPI_Allreduce, as the baseline. On GPUs, also measure "
-    "ncclAllReduce if NCCL is installed.",
+    "NCCL's all-reduce, reduce-scatter and all-gather, if it is installed.",
 )
 @click.option(
     "--library-algorithms",
@@ -116,13 +138,14 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
     help="Also measure each all-reduce algorithm of Open MPI or MPICH separately. `hpcdist export` needs these "
     "results to write a tuning file for the library.",
 )
-@click.option("--min-bytes", type=BYTES, default=8, help="Smallest buffer size, such as 8, 4K or 1MiB.")
-@click.option("--max-bytes", type=BYTES, default="4MiB", help="Largest buffer size.")
+@click.option("--min-bytes", "-b", type=BYTES, default=8, help="Smallest buffer size, such as 8, 4K or 1MiB.")
+@click.option("--max-bytes", "-e", type=BYTES, default="4MiB", help="Largest buffer size.")
 # These two serve the deprecated `python -m hpcdist.sweep.awkward`.
 @click.option("--sizes", type=Listed("sizes", parse_bytes), default=(), hidden=True)
 @click.option("--racks", type=click.IntRange(min=1), default=1, hidden=True)
 @click.option(
     "--step-factor",
+    "-f",
     type=click.IntRange(min=2),
     default=2,
     help="Multiplication factor between consecutive buffer sizes.",
@@ -294,10 +317,15 @@ def _validate(options: dict[str, Any]) -> None:
         raise ValueError(f"--tune requires a collective other than {PINGPONG}")
     if ALLREDUCE not in names and options["explain"]:
         raise ValueError(f"--explain requires allreduce in --collective, got {name}")
-    if name != ALLREDUCE and (options["library_algorithms"] or not on_host):
-        raise ValueError(f"--library-algorithms and --device require --collective allreduce, got {name}")
+    if name != ALLREDUCE and options["library_algorithms"]:
+        raise ValueError(f"--library-algorithms requires --collective allreduce, got {name}")
     own = [*dict.fromkeys(algorithm for each in names for algorithm in COLLECTIVES[each].algorithms)]
-    known = [*own, *(COLLECTIVES[each].library for each in names), *(() if on_host else OF_NCCL)]
+    special = (*EXPLICIT_MAIN, *(() if on_host else OF_NCCL))
+    known = [
+        *own,
+        *(COLLECTIVES[each].library for each in names),
+    ]
+    known += [algorithm for algorithm in special if any(has_algorithm(each, algorithm) for each in names)]
     if on_host and set(OF_NCCL) & set(options["algorithms"] or ()):
         raise ValueError("NCCL takes only device buffers: add --device cuda")
     options["algorithms"] = options["algorithms"] or tuple(own)

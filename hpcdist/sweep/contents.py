@@ -58,15 +58,19 @@ class ReferenceData:
         """Return the slice of the buffer that is the shard of `rank`."""
         return part(self.point.count, rank, self.size)
 
-    def before(self, rank: int) -> list[Block]:
-        """Return the input buffer of `rank`. Elements that the rank does not contribute hold a filler byte pattern."""
+    def given(self, rank: int) -> slice:
+        """Return the slice of the buffer that `rank` contributes."""
         match self.point.collective:
             case "allgather" | "gather":
-                own = self.part(rank)
+                return self.part(rank)
             case "bcast" | "scatter" if rank:
-                own = slice(0, 0)
+                return slice(0, 0)
             case _:
-                own = slice(0, self.point.count)
+                return slice(0, self.point.count)
+
+    def before(self, rank: int) -> list[Block]:
+        """Return the input buffer of `rank`. Elements that the rank does not contribute hold a filler byte pattern."""
+        own = self.given(rank)
         return self._filler(0, own.start) + self._input(rank, own, own.start) + self._filler(own.stop, self.point.count)
 
     def result(self, rank: int) -> slice:
@@ -90,7 +94,7 @@ class ReferenceData:
         shards = enumerate(map(self.part, range(self.size)))
         match self.point.collective:
             case "reduce_scatter":
-                return self._reduced(own)
+                return self.reduced(own)
             case "reduce" | "gather" if rank:
                 return []
             case "scatter":
@@ -104,16 +108,17 @@ class ReferenceData:
             case "pingpong":
                 return self._filler(0, self.point.count)
             case _:
-                return self._reduced(whole)
+                return self.reduced(whole)
+
+    def reduced(self, source: slice) -> list[Block]:
+        """Return the elements `source` of the reduction of all ranks' inputs."""
+        return self._blocks(partial(numbers.expected, self.size), source, 0)
 
     def _filler(self, start: int, stop: int) -> list[Block]:
         return self._blocks(_poison, slice(start, stop), start)
 
     def _input(self, rank: int, source: slice, offset: int = 0) -> list[Block]:
         return self._blocks(partial(numbers.inputs, rank, self.size), source, offset)
-
-    def _reduced(self, source: slice) -> list[Block]:
-        return self._blocks(partial(numbers.expected, self.size), source, 0)
 
     def _blocks(self, generate: Callable[..., NDArray], source: slice, offset: int) -> list[Block]:
         """Return the blocks that hold the elements `source` of a generated buffer, placed from `offset` onwards."""

@@ -3,38 +3,51 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
 
-from hpcdist.device.paths import HOST
+from hpcdist.device.paths import AWARE, HOST, STAGED
 from hpcdist.sweep import tune
-from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, NCCL_CALL
-from hpcdist.sweep.record import CALL, Record, figure_paths, grouped, labels, of_library
+from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, MAIN, OF_NCCL, is_explicit
+from hpcdist.sweep.record import CALL, FIXED, Record, by_route, figure_paths, grouped, is_schedule, labels, of_library
+from hpcdist.sweep.styles import Style, is_baseline, named, styles_of
 from hpcdist.util import charts
 from hpcdist.util.sampling import Spread
 
 MODEL = "predicted"  # label of the dotted lines, each in the colour of its algorithm
 OTHERS = "others"  # label of the thin grey lines
 FASTEST = "fastest of hpcdist"  # label of the rings around the best time of an hpcdist algorithm
-MAIN = ("ring", "halving_doubling", "binary_blocks")  # these always have the first colours
 FEW = 3  # curves of hpcdist, up to which the predictions are drawn too
 MOST_COLOURED = 6
 BACKGROUND: dict[str, Any] = {"color": "0.78", "linewidth": 0.8, "zorder": 1}
+RING: Style = {"linestyle": "", "marker": "o", "markersize": 10, "fillstyle": "none", "color": "0.3", "label": FASTEST}
 
 
-def write(records: Sequence[Record], over_links: Path | None, over_library: Path | None) -> list[str]:
+class Curve(NamedTuple):
+    """The results of one variant of an algorithm, by size."""
+
+    algorithm: str
+    points: list[Record]
+    style: Style
+
+
+def write(
+    records: Sequence[Record], over_links: Path | None, over_library: Path | None, gpus: Sequence[str] = ()
+) -> list[str]:
     """Plot a sweep's bus bandwidth and speed-up to files. Results are in place if the collective has any.
 
     Args:
         records: Results of one or more sweeps.
         over_links: File for the bus bandwidth plot, or None.
         over_library: File for the plot of the speed-up over the MPI library, or None.
+        gpus: The models of the GPUs, for the title.
 
     Returns:
         A comment line for each requested plot that has no data and was skipped.
@@ -46,7 +59,7 @@ def write(records: Sequence[Record], over_links: Path | None, over_library: Path
         (over_library, ratios, leading(shown), "it needs results of both hpcdist and the MPI library"),
     ):
         if path and found:
-            charts.save(draw(found), figure_paths(path), bbox_inches="tight")
+            charts.save(draw(found, gpus, styles_of(records)), figure_paths(path), bbox_inches="tight")
         elif path:
             notes.append(f"# note: {path} was not written because {lacking}")
     return notes
@@ -63,21 +76,24 @@ def plotted(records: Sequence[Record]) -> list[Record]:
     ]
 
 
-def busbw(records: Sequence[Record]) -> Figure:
+def busbw(records: Sequence[Record], gpus: Sequence[str] = (), styles: Mapping[str, Style] | None = None) -> Figure:
     """Plot bus bandwidth beside latency, with one row per combination of ranks, dtype, operation and data path."""
-    cases = grouped(records, _case).values()
-    grid = charts.panels(2 * len(cases), (4.6, 3.6), (2.2, 0.4), sharey="col")
-    styles = _styles(records)
+    cases = by_route(records, _case)
+    grid = charts.panels(2 * len(cases), (4.6, 3.6), (3.4 if gpus else 2.4, 0.6), sharey="col")
+    styles = styles or styles_of(records)
+    coloured = _coloured(records)
+    order = {OTHERS: len(coloured), FASTEST: len(coloured) + 1, MODEL: len(coloured) + 2}
     for (bandwidth, latency), panel in zip(grid, cases, strict=True):
-        _curves(bandwidth, latency, panel, labels(records), styles)
+        curves = _curves(panel, styles)
+        order |= {label: coloured.index(name) for label, (name, _, _) in curves.items() if name in coloured}
+        _draw_row(bandwidth, latency, curves, coloured)
     for (bandwidth, latency), panel in zip(grid, cases, strict=True):  # the rows' common scales are known now
         bandwidth.set(ylabel="bus bandwidth [GB/s]", ylim=(0, None))
         logarithmic(latency, "latency [us]")
         for axes in (bandwidth, latency):
             charts.over_sizes(axes, [record.nbytes for record in panel])
-        _set_title(bandwidth, panel[0], records)
-    order = [*styles, OTHERS, FASTEST, MODEL]
-    return charts.finish(grid[0, 0].figure, _title(records), lambda line: order.index(str(line.get_label())))
+        _set_title(bandwidth, panel, records)
+    return charts.finish(grid[0, 0].figure, _title(records, gpus), lambda line: order[str(line.get_label())])
 
 
 def logarithmic(axes: Axes, label: str) -> None:
@@ -89,39 +105,42 @@ def logarithmic(axes: Axes, label: str) -> None:
     axes.yaxis.set_major_formatter(lambda value, _: f"{value:,.7g}")
 
 
-def ratios(records: Sequence[Record]) -> Figure:
+def ratios(records: Sequence[Record], gpus: Sequence[str] = (), styles: Mapping[str, Style] | None = None) -> Figure:
     """Plot the time of the MPI library's call divided by the time of each hpcdist algorithm."""
     calls = {record.algorithm for record in records if record.algorithm.startswith(CALL)}
     library = calls.pop() if len(calls) == 1 else "the MPI library"
-    cases = grouped(records, _case).values()
-    grid = charts.panels(len(cases), (5.2, 4.0), (2.2, 0.4), sharey=True)
+    cases = by_route(records, _case)
+    grid = charts.panels(len(cases), (5.2, 4.0), (2.8, 0.6), sharey=True)
     for axes, panel in zip(grid.flat, cases, strict=False):
-        _ratios(axes, panel)
-        _set_title(axes, panel[0], records)
+        baseline = _ratios(axes, panel, styles or styles_of(records))
+        _set_title(
+            axes, panel, records, f"against {label_of(baseline.algorithm, baseline)}" * (baseline.memory != HOST)
+        )
     for axes in grid[:, 0]:
         axes.set_ylabel(f"time of {library} / hpcdist")
-    return charts.finish(grid[0, 0].figure, _title(records), lambda line: -np.asarray(line.get_ydata())[-1])
+    return charts.finish(grid[0, 0].figure, _title(records, gpus), lambda line: -np.asarray(line.get_ydata())[-1])
 
 
 def leading(records: Sequence[Record]) -> list[Record]:
-    """Select the results for the speed-up plot: the MPI library's, and each hpcdist algorithm that wins at some size.
+    """Select the results for the speed-up plot: the MPI library's, the named algorithms and those that win somewhere.
 
     Only configurations in which both hpcdist and the MPI library were measured are included.
     """
     theirs = [record for record in records if record.algorithm.startswith(CALL)]
     panels = set(map(_case, theirs))
     ours = [each for each in tune.correct_records(records) if not of_library(each.algorithm) and _case(each) in panels]
-    names = {(record.algorithm, record.segment_nbytes) for record in _winners(ours)}
+    winners = {(record.algorithm, record.segment_nbytes) for record in _winners(ours)}
+    wanted = named(ours)
     measured_cases = set(map(_case, ours))
     return [each for each in theirs if _case(each) in measured_cases] + [
-        each for each in ours if (each.algorithm, each.segment_nbytes) in names
+        each for each in ours if each.algorithm in wanted or (each.algorithm, each.segment_nbytes) in winners
     ]
 
 
 def _winners(records: Sequence[Record]) -> list[Record]:
     """Return the fastest correct result of an hpcdist algorithm for each panel and size."""
-    ours = [record for record in tune.correct_records(records) if not of_library(record.algorithm)]
-    points = grouped(ours, lambda record: (_case(record), record.nbytes)).values()
+    ours = [record for record in tune.correct_records(records) if is_schedule(record.algorithm)]
+    points = grouped(ours, lambda record: (_case(record), record.route, record.nbytes)).values()
     return [min(found, key=lambda record: record.time_us_p50) for found in points]
 
 
@@ -129,25 +148,36 @@ def _is_one_place(records: Sequence[Record]) -> bool:
     return len({(record.ranks, record.nodes) for record in records}) == 1
 
 
-def _set_title(axes: Axes, record: Record, records: Sequence[Record]) -> None:
-    """Name what sets the panel of `record` apart from those of the other `records`."""
-    where = "" if _is_one_place(records) else f"{_ranks(record)}, "
-    if len({other.collective for other in records}) > 1:
-        where = f"{COLLECTIVES[record.collective].words}, {where}"
-    axes.set_title(f"{where}{_what(record)}", fontsize="medium", loc="left")
+def _set_title(axes: Axes, panel: Sequence[Record], records: Sequence[Record], remark: str = "") -> None:
+    """Name what sets `panel` apart from the panels of the other `records`."""
+    first = panel[0]
+    parts = [COLLECTIVES[first.collective].words] * (len({other.collective for other in records}) > 1)
+    parts += [_ranks(first)] * (not _is_one_place(records))
+    parts += [first.dtype, *[first.op] * (first.op != "none")]
+    lines = [", ".join(parts), *(f"path {route}" for route in routes_of(panel)), remark]
+    axes.set_title("\n".join(filter(None, lines)), fontsize="medium", loc="left")
+
+
+def routes_of(records: Sequence[Record]) -> list[str]:
+    """Return the data paths of the schedules on GPUs, in words."""
+    return [*dict.fromkeys(each.route for each in records if each.memory != HOST and is_schedule(each.algorithm))]
 
 
 def _case(record: Record) -> tuple:
-    return record.ranks, record.nodes, record.dtype, record.op, record.memory, record.path, record.collective
+    return record.ranks, record.nodes, record.dtype, record.op, record.memory, record.collective
 
 
-def _title(records: Sequence[Record]) -> str:
+def _title(records: Sequence[Record], gpus: Sequence[str]) -> str:
     """Return the figure title, which lists the settings that all panels share."""
     names = dict.fromkeys(COLLECTIVES[record.collective].words for record in records)
-    what = " and ".join(names).capitalize() if len(names) <= 2 else "Collectives"
+    what = ", ".join(names).capitalize() if len(names) <= 3 else "Collectives"
     placement = "in place where possible" if len({each.placement for each in records}) > 1 else records[0].placement
     where = f" on {_ranks(records[0])}" if _is_one_place(records) else ""
-    return f"{what}{where}, {placement.replace('_', ' ')} ({records[0].library})"
+    title = f"{' and '.join(what.rsplit(', ', 1))}{where}, {placement.replace('_', ' ')} ({records[0].library})"
+    if not (on_gpus := [record for record in records if record.memory != HOST]):
+        return title
+    routes = routes_of(on_gpus) or dict.fromkeys(each.path for each in on_gpus if each.algorithm not in OF_NCCL)
+    return f"{title}\nGPUs: {', '.join(gpus) or on_gpus[0].memory}. Path: {'; '.join(routes) or 'NCCL'}"
 
 
 def _ranks(record: Record) -> str:
@@ -155,15 +185,18 @@ def _ranks(record: Record) -> str:
     return f"{record.ranks} rank{'s'[: record.ranks > 1]}, {record.nodes} node{'s'[: record.nodes > 1]}"
 
 
-def _ratios(axes: Axes, records: Sequence[Record]) -> None:
-    names = labels(records)
-    library = {record.nbytes: record for record in records if record.algorithm.startswith(CALL)}
-    curves: dict[str, list[tuple[int, Spread]]] = {name: [] for name in names.values() if not name.startswith(CALL)}
-    for record in sorted(records, key=lambda record: record.nbytes):
-        if (name := names[record.algorithm, record.segment_nbytes]) in curves and record.nbytes in library:
-            curves[name].append((record.nbytes, _speedup(library[record.nbytes], record)))
-    charts.draw(axes, curves)
+def _ratios(axes: Axes, records: Sequence[Record], styles: Mapping[str, Style]) -> Record:
+    """Draw one panel, and return a result of its baseline."""
+    calls = sorted((each for each in records if each.algorithm.startswith(CALL)), key=lambda each: each.path == AWARE)
+    library = {record.nbytes: record for record in calls}
+    curves = _curves([record for record in records if not record.algorithm.startswith(CALL)], styles)
+    speedups = {
+        label: [(each.nbytes, _speedup(library[each.nbytes], each)) for each in curve.points if each.nbytes in library]
+        for label, curve in curves.items()
+    }
+    charts.draw(axes, speedups, styles={label: curve.style for label, curve in curves.items()})
     charts.ratios(axes)
+    return calls[-1]
 
 
 def _speedup(baseline: Record, record: Record) -> Spread:
@@ -172,59 +205,58 @@ def _speedup(baseline: Record, record: Record) -> Spread:
     return Spread(baseline.time_us_p50 / record.time_us_p50, low / most, high / least, record.runs)
 
 
-def _styles(records: Sequence[Record]) -> dict[str, dict[str, Any]]:
-    """Return the style of each curve that stands out, in the order of the legend.
+def _coloured(records: Sequence[Record]) -> list[str]:
+    """Return the algorithms that stand out, in the order of the legend.
 
-    Those are the winners, the three main algorithms and the libraries' calls, or all curves if they are few.
+    Those are the winners, the three main algorithms, the named ones and the libraries' calls, or all if they are few.
     """
-    names, winners = labels(records), _winners(records)
-    calls = [name for (algorithm, _), name in names.items() if algorithm.startswith(CALL) or algorithm == NCCL_CALL]
-    wins = Counter(names[record.algorithm, record.segment_nbytes] for record in winners)
-    at_largest = sorted(winners, key=lambda record: record.nbytes)[-1:]
-    first = [names[record.algorithm, record.segment_nbytes] for record in at_largest]
-    others = [name for name in names.values() if name not in calls]
-    main = [name for name in MAIN if name in others]
-    ranked = [*first, *main, *(name for name, _ in wins.most_common()), *others * (len(others) <= MOST_COLOURED)]
-    coloured = [*dict.fromkeys(ranked)][:MOST_COLOURED]
-    numbers = [*MAIN, *(name for name in coloured if name not in MAIN)] if main else coloured
-    styles = {name: charts.style(numbers.index(name) % len(charts.COLOURS)) | {"linewidth": 1.8} for name in coloured}
-    for number, name in enumerate(calls):
-        styles[name] = charts.LIMIT | ({"marker": charts.MARKERS[number], "markersize": 4.5} if number else {})
-    return styles
+    winners = sorted(_winners(records), key=lambda record: record.nbytes)
+    names = [*dict.fromkeys(record.algorithm for record in records)]
+    others = [name for name in names if not (is_baseline(name) or is_explicit(name))]
+    ranked = [record.algorithm for record in winners[-1:]] + [name for name in MAIN if name in others]
+    ranked += [name for name, _ in Counter(record.algorithm for record in winners).most_common()]
+    ranked += others * (len(others) <= MOST_COLOURED)
+    wanted = [name for name in named(records) if not (is_baseline(name) or name.startswith(FIXED))]
+    chosen = dict.fromkeys([*dict.fromkeys(ranked)][:MOST_COLOURED] + wanted)
+    return [
+        *sorted(chosen, key=lambda name: (is_explicit(name), name not in MAIN, names.index(name))),
+        *filter(is_baseline, names),
+    ]
 
 
-def _curves(
-    bandwidth: Axes,
-    latency: Axes,
-    records: Sequence[Record],
-    names: dict[tuple[str, int | None], str],
-    styles: dict[str, dict[str, Any]],
-) -> None:
-    """Draw the curves of one row, given the labels and the styles of the whole figure."""
-    curves = grouped(records, lambda record: (record.algorithm, record.segment_nbytes))
-    is_few = sum(not of_library(algorithm) for algorithm, _ in curves) <= FEW
-    for case, curve in curves.items():
-        points = sorted(curve, key=lambda record: record.nbytes)
-        sizes, name = [record.nbytes for record in points], names[case]
-        style: dict[str, Any] = styles[name] | {"label": name} if name in styles else BACKGROUND | {"label": OTHERS}
+def label_of(name: str, record: Record) -> str:
+    """Return `name`, with the path of a case that does not take its panel's."""
+    if record.memory == HOST or is_schedule(record.algorithm) or record.algorithm in OF_NCCL:
+        return name
+    is_hidden = record.through_host and record.path == AWARE
+    return f"{name}, {record.path}" + "\n(the library copies through the host)" * bool(is_hidden)
+
+
+def _curves(panel: Sequence[Record], styles: Mapping[str, Style]) -> dict[str, Curve]:
+    """Return the curves of a panel by their labels. An algorithm's variants differ in their markers."""
+    names = labels(panel)
+    segments = sorted({record.segment_nbytes or 0 for record in panel})
+    curves = {}
+    for (algorithm, segment, path), points in grouped(panel, attrgetter("algorithm", "segment_nbytes", "path")).items():
+        style = styles[algorithm]
+        if names[algorithm, segment] != algorithm:
+            style = style | {"marker": charts.MARKERS[segments.index(segment or 0) % len(charts.MARKERS)]}
+        if algorithm.startswith(CALL) and path == STAGED:
+            style = style | {"linestyle": (0, (5, 2, 1, 2, 1, 2)), "linewidth": 1.1}
+        label = label_of(names[algorithm, segment], points[0]) + " (WRONG)" * any(each.wrong for each in points)
+        curves[label] = Curve(algorithm, sorted(points, key=lambda record: record.nbytes), style)
+    return curves
+
+
+def _draw_row(bandwidth: Axes, latency: Axes, curves: Mapping[str, Curve], coloured: Sequence[str]) -> None:
+    is_few = sum(is_schedule(curve.algorithm) for curve in curves.values()) <= FEW
+    for label, (algorithm, points, own_style) in curves.items():
+        sizes = [record.nbytes for record in points]
+        style = own_style | {"label": label} if algorithm in coloured else BACKGROUND | {"label": OTHERS}
         bandwidth.plot(sizes, [record.busbw for record in points], **style)
         latency.plot(sizes, [record.time_us_p50 for record in points], **style)
         if is_few and all(record.predicted_us for record in points):
             predicted = [record.predicted_us or 0.0 for record in points]
             latency.plot(sizes, predicted, label=MODEL, color=style["color"], linestyle=":", linewidth=0.9)
-    if not is_few and (winners := _winners(records)):
-        ring: dict[str, Any] = {
-            "linestyle": "",
-            "marker": "o",
-            "markersize": 10,
-            "fillstyle": "none",
-            "color": "0.3",
-            "label": FASTEST,
-        }
-        sizes = [record.nbytes for record in winners]
-        latency.plot(sizes, [record.time_us_p50 for record in winners], **ring)
-
-
-def _what(record: Record) -> str:
-    path = "" if record.memory == HOST else f", {record.path}"
-    return f"{record.dtype}, {record.op}{path}"
+    if not is_few and (winners := _winners([record for curve in curves.values() for record in curve.points])):
+        latency.plot([record.nbytes for record in winners], [record.time_us_p50 for record in winners], **RING)

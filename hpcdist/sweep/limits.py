@@ -8,6 +8,7 @@ from mpi4py import MPI
 
 from hpcdist.algorithms import custom
 from hpcdist.mpi.collective_errors import agree
+from hpcdist.sweep.explicit_code import functions_of
 from hpcdist.sweep.memory import sample_program
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.record import Record
@@ -24,6 +25,8 @@ def check_algorithms(comm: MPI.Intracomm, topology: Sequence[int], options: Opti
     """
     problem = None
     try:
+        for name in options.explicit:
+            functions_of(name)
         for name in options.with_messages:
             if custom.is_custom(name):
                 custom.verified(name, comm.size, topology)

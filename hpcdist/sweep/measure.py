@@ -12,9 +12,10 @@ copies that it needs. All times are host wall-clock times from the call until th
 from __future__ import annotations
 
 import math
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any, Self
@@ -28,30 +29,31 @@ from hpcdist.collectives import calls
 from hpcdist.collectives.arguments import Arguments, validated_for_plan
 from hpcdist.collectives.library import LibraryRun
 from hpcdist.collectives.library_limits import supports, why_unsupported_by_nccl
-from hpcdist.collectives.nccl import group_of
 from hpcdist.collectives.plan import Plan
 from hpcdist.collectives.signature import Signature
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.device import Accelerator
-from hpcdist.device.paths import AUTO, AWARE, HOST
+from hpcdist.device.paths import AUTO, AWARE, ENVIRONMENT, HOST, STAGED, asked_for
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.allreduce import why_unsupported
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.world import sleeping_barrier
-from hpcdist.sweep import pingpong
-from hpcdist.sweep.buffers import Buffers, DeviceBuffers, StagedAllreduce
-from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, NCCL_CALL, OF_NCCL, PINGPONG
+from hpcdist.sweep import baselines, explicit_code, pingpong
+from hpcdist.sweep.baselines import MPI_OPS
+from hpcdist.sweep.buffers import Buffers, DeviceBuffers
+from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, IN_PLACE, NCCL_CALLS, OF_NCCL, PINGPONG, is_explicit
 from hpcdist.sweep.contents import POISON, Point, ReferenceData
+from hpcdist.sweep.interrupt import StoppedError
 from hpcdist.sweep.library import ForcedAlgorithm, Library
 from hpcdist.sweep.paths import ON_HOST, Paths
 from hpcdist.sweep.pingpong import Pair, pair_of
-from hpcdist.sweep.record import CALL, FIXED, grouped, of_library
+from hpcdist.sweep.record import CALL, FIXED, grouped, is_schedule, of_library
 from hpcdist.sweep.timing import LONG_CALL, SamplingBudget, collector_paused, sample
 from hpcdist.sweep.validation import Expected, Mismatch, bits, expected_result, gather_mismatches, load
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util.sampling import order
 
-MPI_OPS = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN, "prod": MPI.PROD}
+ONLY_BLOCKING_ON_GPUS = ("gather", "scatter")  # these have no plans there
 MPI_DTYPES = ("float64", "float32", "int64", "int32")
 
 
@@ -60,9 +62,10 @@ class Case:
     """One benchmark case of a sweep: an algorithm with one segment size and data path, in place or out of place.
 
     `call` runs the collective once, and must be used inside `with chosen():`, which forces the MPI library's algorithm
-    if there is one to force. `plan` is the hpcdist plan, or None for the MPI library. `result` is the slice of the
+    or a blocking call's path, if necessary. `plan` is the hpcdist plan, if it has one. `result` is the slice of the
     buffer that receives the result. `pair` is the two ranks of a ping-pong. `finish` waits for calls that only enqueue
-    their work. `reopen` creates the case again, after `close`.
+    their work. `reopen` creates the case again, after `close`. Explicit code has `own_comm` to itself, so that its
+    stray messages reach nothing else; in one of its phases, `own_part` is what this rank has between the two.
     """
 
     algorithm: str
@@ -81,11 +84,16 @@ class Case:
     finish: Callable[[], object] | None = None
     reopen: Callable[[], Case] | None = None
     is_long: bool = False  # whether a call takes `LONG_CALL` or more
+    node_path: str | None = None  # see `Record`
+    own_comm: MPI.Intracomm | None = None
+    own_part: slice | None = None
 
     def close(self) -> None:
         """Release the plan and the memory that the call holds. Collective."""
         if self.plan:
             self.plan.close()
+        if self.own_comm:
+            self.own_comm.Free()
         self.call = _closed
 
     def open(self) -> None:
@@ -94,6 +102,7 @@ class Case:
         fresh = self.reopen()
         self.call = fresh.call
         self.plan = fresh.plan
+        self.own_comm = fresh.own_comm
 
     @property
     def in_place(self) -> bool:
@@ -105,9 +114,9 @@ class Case:
         return sum(self.pair) - rank if self.pair and rank in self.pair else None
 
     @property
-    def kind(self) -> tuple[str, int | None, str]:
-        """The key (algorithm, segment size, data path), shared by a benchmark's in-place and out-of-place variants."""
-        return self.algorithm, self.segment_nbytes, self.path
+    def kind(self) -> tuple[str, int | None, str, str | None]:
+        """The algorithm, segment size and data paths, shared by a benchmark's in-place and out-of-place variants."""
+        return self.algorithm, self.segment_nbytes, self.path, self.node_path
 
 
 class Bench:
@@ -157,15 +166,18 @@ class Bench:
         )
         self.library, self.topology = library, topology
         self.cases: list[Case] = []
+        self._paths = paths
+        self._lacks_plans = bool(accelerator) and point.collective in ONLY_BLOCKING_ON_GPUS
         self._most_open = most_open
         self._poll = poll
         self._is_batched = False
         self._input: Expected | None = None  # the contents of `source`, while it holds the test input
         try:
             for name in algorithms:
+                places = (IN_PLACE,) if is_explicit(name) else placements or COLLECTIVES[point.collective].placements
                 for segment in distinct(self._segments(name, segments), point.nbytes):
                     for path in paths.of(name):
-                        for place in placements or COLLECTIVES[point.collective].placements:
+                        for place in places:
                             self._add(partial(self.case, name, place, segment, path))
         except AgreedError:
             self.close()
@@ -174,8 +186,9 @@ class Bench:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *exception: object) -> None:
-        self.close()
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if error is None or isinstance(error, AgreedError | StoppedError | GeneratorExit):  # others may be this rank's
+            self.close()
 
     def close(self) -> None:
         """Close all benchmark cases."""
@@ -186,7 +199,7 @@ class Bench:
     def _segments(self, algorithm: str, asked: Sequence[int | None]) -> Sequence[int | None]:
         if self.library and algorithm.startswith(FIXED):
             return self.library.segments(algorithm, asked)
-        return (None,) if of_library(algorithm) else asked
+        return asked if is_schedule(algorithm) and not self._lacks_plans else (None,)
 
     def _add(self, create: Callable[[], Case]) -> None:
         """Add a benchmark case unless it is a duplicate, as when the data path "auto" equals another requested path."""
@@ -196,7 +209,9 @@ class Bench:
                 earlier.close()
         case = create()
         case.reopen = create
-        is_duplicate = case.plan and any((case.kind, case.placement) == (old.kind, old.placement) for old in self.cases)
+        is_duplicate = not of_library(case.algorithm) and any(
+            (case.kind, case.placement) == (old.kind, old.placement) for old in self.cases
+        )
         if is_duplicate or self._is_batched:
             case.close()
         if not is_duplicate:
@@ -226,10 +241,25 @@ class Bench:
         if algorithm == COLLECTIVES[self.point.collective].nonblocking:
             call = validated_for_plan(given, transport_of(self.comm))
             return Case(algorithm, placement, LibraryRun(self.comm, call), result=result)
-        if algorithm == NCCL_CALL:
-            return self._nccl_case(given.buffer, placement, path)
+        if is_explicit(algorithm):
+            return self._explicit_case(algorithm)
+        if algorithm in NCCL_CALLS.values():
+            return self._nccl_case(algorithm, placement, given.buffer)
         if of_library(algorithm) and algorithm != NCCL:
             return self._library_case(algorithm, placement, segment_nbytes, path)
+        node_path = self._paths.node_path if path == AUTO else None
+        if self._lacks_plans:
+            call = partial(getattr(calls, given.collective), self.comm, given.buffer, given.out, algorithm=algorithm)
+            taken = self._paths.taken[path]
+            return Case(
+                algorithm,
+                placement,
+                call,
+                chosen=partial(_on_path, path),
+                path=taken,
+                result=result,
+                node_path=node_path,
+            )
         plan = calls.plan(
             self.comm,
             given.buffer,
@@ -242,16 +272,29 @@ class Bench:
             collective=self.point.collective,
         )
         run = partial(_start_and_wait, plan) if algorithm == ONE_KERNEL else plan  # calling it would not wait
-        segment = None if algorithm == NCCL else plan.segment_nbytes
-        return Case(algorithm, placement, run, plan, segment, path=plan.path, result=result)
+        if algorithm == NCCL:
+            return Case(algorithm, placement, run, plan, path=NCCL)
+        return Case(
+            algorithm, placement, run, plan, plan.segment_nbytes, path=plan.path, result=result, node_path=node_path
+        )
 
-    def _nccl_case(self, buffer: Any, placement: str, path: str) -> Case:
-        """Return ncclAllReduce as nccl-tests times it: a sample enqueues all of its calls, and then waits once."""
+    def _explicit_case(self, algorithm: str) -> Case:
+        collective = self.point.collective
+        comm = self.comm.Dup()
+        call = explicit_code.call(algorithm, collective, comm, self.target, self.accelerator)
+        case = Case(algorithm, IN_PLACE, call, path=AWARE if self.accelerator else HOST, own_comm=comm)
+        if collective != ALLREDUCE:
+            self.buffers.fill(self.target, 0)
+            case.own_part = explicit_code.own_part(algorithm, comm, self.target)
+        return case
+
+    def _nccl_case(self, algorithm: str, placement: str, source: Any) -> Case:
+        """Return NCCL's call as nccl-tests times it: a sample enqueues all of its calls, and then waits once."""
         assert self.accelerator
         stream = self.accelerator.current()
-        enqueue = group_of(transport_of(self.comm), self.accelerator).enqueue
-        call = partial(enqueue, self.point.op, buffer, self.target, stream)
-        return Case(NCCL_CALL, placement, call, path=path, finish=lambda: stream.record().wait())
+        call = baselines.nccl_call(self.comm, self.contents, self.accelerator, source, self.target)
+        result = self.contents.result(self.comm.rank)
+        return Case(algorithm, placement, call, path=NCCL, result=result, finish=lambda: stream.record().wait())
 
     def _arguments(self, placement: str) -> Arguments:
         """Return the arguments of an hpcdist plan on this object's buffers."""
@@ -264,59 +307,23 @@ class Bench:
         return Arguments(collective, buffer, out, self.point.op if COLLECTIVES[collective].reduces else "sum")
 
     def _library_case(self, algorithm: str, placement: str, segment_nbytes: int | None, path: str) -> Case:
+        device = self.accelerator
+        path = path if device else HOST
+        source = self.target if placement == IN_PLACE else self.source
         if self.point.collective == PINGPONG:
             pair = pair_of(algorithm)
-            return Case(
-                algorithm, placement, pingpong.call(self.comm, pair, bits(self.source), bits(self.target)), pair=pair
-            )
+            call = pingpong.call(self.comm, pair, bits(source), bits(self.target), device if path == STAGED else None)
+            return Case(algorithm, placement, call, path=path, pair=pair)
         forced = ForcedAlgorithm(self.comm)
         if self.library and not algorithm.startswith(CALL):
             forced = self.library.forced(algorithm, segment_nbytes)
-        case = Case(algorithm, placement, self._library_call(forced.comm, placement, path))
-        case.segment_nbytes, case.chosen = forced.segment_nbytes, forced.chosen
-        case.path = path if self.accelerator else HOST
-        is_at_start = self.point.collective == "reduce_scatter"  # where MPI_IN_PLACE puts the result
-        case.result = self.contents.result(0 if is_at_start else self.comm.rank)
-        return case
-
-    def _library_call(self, comm: MPI.Intracomm, placement: str, path: str) -> Callable[[], object]:
-        """Return a function that runs the MPI library's own version of the collective on the benchmark buffers."""
-        in_place, contents, target = placement == IN_PLACE, self.contents, self.target
-        match self.point.collective:
-            case "allreduce":
-                return self._allreduce(comm, in_place, path)
-            case "reduce_scatter":
-                given, taken = (MPI.IN_PLACE, target) if in_place else (self.source, target[contents.part(0)])
-                return partial(comm.Reduce_scatter_block, given, taken, MPI_OPS[self.point.op])
-            case "allgather":
-                own = MPI.IN_PLACE if in_place else bits(self.source[contents.part(self.comm.rank)])
-                return partial(comm.Allgather, own, bits(target))
-            case "bcast":
-                return partial(comm.Bcast, bits(target))
-            case "reduce" if comm.rank:
-                return partial(comm.Reduce, target if in_place else self.source, None, MPI_OPS[self.point.op])
-            case "reduce":
-                return partial(comm.Reduce, MPI.IN_PLACE if in_place else self.source, target, MPI_OPS[self.point.op])
-            case "gather":
-                return partial(comm.Gather, bits(self.source[contents.part(comm.rank)]), bits(target))
-            case "scatter":
-                return partial(comm.Scatter, bits(self.source), bits(target[contents.part(comm.rank)]))
-            case _:
-                return partial(comm.Alltoall, bits(self.source), bits(target))
-
-    def _allreduce(self, comm: MPI.Intracomm, in_place: bool, path: str) -> Callable[[], object]:
-        """Return a function that runs `MPI_Allreduce`, with any staging or synchronization for device buffers."""
-        accelerator, target, op = self.accelerator, self.target, MPI_OPS[self.point.op]
-        if accelerator and path != AWARE:
-            return StagedAllreduce(comm, accelerator, target if in_place else self.source, target, op, self.point.dtype)
-        source: Any = MPI.IN_PLACE if in_place else self.source
-
-        def call() -> None:
-            if accelerator:  # MPI does not wait for the device work that produces its input
-                accelerator.current().record().wait()
-            comm.Allreduce(source, target, op)
-
-        return call
+        if device and path != AWARE:
+            call = baselines.staged_call(forced.comm, self.contents, device, source, self.target)
+        else:
+            call = baselines.mpi_call(forced.comm, self.contents, source, self.target)
+            call = baselines.aware_call(device, call) if device else call
+        result = baselines.result_of(self.contents, self.comm.rank)
+        return Case(algorithm, placement, call, None, forced.segment_nbytes, forced.chosen, path=path, result=result)
 
     # --- correctness ---
 
@@ -332,15 +339,22 @@ class Bench:
         rank = self.comm.rank
         if self._input is None:
             self._input = load(self.buffers, self.source, self.contents.before(rank))
-        if case.in_place:
+        if case.own_part and self.point.collective == "allgather":
+            load(self.buffers, self.target, self.contents.after(rank))
+            self.buffers.fill(self.target[: case.own_part.start], POISON)
+            self.buffers.fill(self.target[case.own_part.stop :], POISON)
+        elif case.in_place:
             self.buffers.copy(self.target, self.source)
         else:
             self.buffers.fill(self.target, POISON)
         with case.chosen():
             sample(self.comm, case.call, 1, case.finish)
-        peer = case.peer_of(rank)
-        expected = self._result if peer is None else Expected.of(self.contents.before(peer))
-        mismatch = expected.mismatch(self.buffers, self.target[case.result], rank, "result")
+        expected, where = self._result, case.result
+        if (peer := case.peer_of(rank)) is not None:
+            expected = Expected.of(self.contents.before(peer))
+        elif case.own_part and self.point.collective == "reduce_scatter":
+            expected, where = Expected.of(self.contents.reduced(case.own_part)), case.own_part
+        mismatch = expected.mismatch(self.buffers, self.target[where], rank, "result")
         if mismatch or case.in_place:
             return mismatch
         return self._input.mismatch(self.buffers, self.source, rank, "untouched input")
@@ -391,14 +405,14 @@ class Bench:
         wrong = {case.algorithm for case in self.cases if case.bad}
         planned = [case for case in self.cases if case.plan and case.algorithm not in wrong]
         medians = [float(np.median(self.seconds(case))) for case in planned]
-        fastest: dict[tuple[str, str], float] = {}
+        fastest: dict[tuple, float] = {}
         for case, median in zip(planned, medians, strict=True):
-            against = case.placement, case.path
+            against = case.placement, case.path, case.node_path
             fastest[against] = min(median, fastest.get(against, math.inf))
         ahead = {
             case.kind
             for case, median in zip(planned, medians, strict=True)
-            if median <= within * fastest[case.placement, case.path]
+            if median <= within * fastest[case.placement, case.path, case.node_path]
         }
         return [case for case in planned if case.kind in ahead]
 
@@ -441,6 +455,17 @@ def distinct(segments: Sequence[int | None], nbytes: int) -> list[int | None]:
     return list(found.values())
 
 
+@contextmanager
+def _on_path(path: str) -> Iterator[None]:
+    """Make blocking calls take `path` within the block."""
+    before = os.environ.get(ENVIRONMENT, "")
+    os.environ[ENVIRONMENT] = asked_for(path)
+    try:
+        yield
+    finally:
+        os.environ[ENVIRONMENT] = before
+
+
 def _closed() -> None:
     raise RuntimeError("the benchmark case is closed")
 
@@ -454,7 +479,9 @@ def skip_reason(algorithm: str, point: Point) -> str | None:
     """Return why `algorithm` cannot be measured with the dtype and operation of `point`, or None if it can."""
     if algorithm == ONE_KERNEL:
         return why_unsupported(point.op, point.dtype.name, 1)
-    if algorithm in OF_NCCL:
+    if is_explicit(algorithm):
+        return None if point.op in ("sum", "none") else "explicit code only sums"
+    if algorithm in OF_NCCL and COLLECTIVES[point.collective].reduces:
         signature = Signature(point.collective, point.count, point.dtype.name, point.op, NCCL, memory="cuda")
         return why_unsupported_by_nccl(signature)
     if not (of_library(algorithm) and COLLECTIVES[point.collective].reduces):

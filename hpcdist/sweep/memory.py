@@ -20,10 +20,10 @@ from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.program import Program
 from hpcdist.schedule.segments import SEGMENT, segments_per_round
-from hpcdist.sweep.collectives import ALLREDUCE, PINGPONG
+from hpcdist.sweep.collectives import ALLREDUCE, IN_PLACE, PINGPONG
 from hpcdist.sweep.contents import Point
 from hpcdist.sweep.options import Options
-from hpcdist.sweep.record import WHOLE, of_library
+from hpcdist.sweep.record import WHOLE, is_schedule
 from hpcdist.util.host.cgroups import allocatable_memory, available_memory
 from hpcdist.util.sizes import format_bytes, plural
 
@@ -54,7 +54,7 @@ class Footprint:
 
     def __init__(self, rank: int, topology: Sequence[int], options: Options, paths: Sequence[str] = (HOST,)) -> None:
         self._options = options
-        self._paths = set(paths)
+        self._paths = [*paths]
         self._overhead = OVERHEAD + (PLOTTING if rank == 0 and (options.figure or options.ratios) else 0)
         self._is_layered = layered(topology)
         self._programs = [
@@ -77,9 +77,10 @@ class Footprint:
         if (options.library or options.library_algorithms) and point.collective != PINGPONG:
             staging = 0 if HOST in self._paths else point.nbytes
             host = max(host, host - scratch.host + staging + LIBRARY_BUFFERS * point.nbytes)
+        buffers = (BUFFERS + bool(options.explicit)) * point.nbytes  # explicit code allocates what it receives
         if HOST in self._paths:
-            return Memory(self._overhead + host + BUFFERS * point.nbytes)
-        return Memory(self._overhead + host, DEVICE_OVERHEAD + open_cases * scratch.device + BUFFERS * point.nbytes)
+            return Memory(self._overhead + host + buffers)
+        return Memory(self._overhead + host, DEVICE_OVERHEAD + open_cases * scratch.device + buffers)
 
     def _scratch(self, point: Point) -> Memory:
         """Return the most memory that one open case holds."""
@@ -90,7 +91,7 @@ class Footprint:
             partial_results = 0 if point.collective in (ALLREDUCE, PINGPONG) else nbytes
             inbox = max(self._host_inboxes(nbytes), default=0)
             return Memory(accumulator + partial_results + max(inbox, self._inbox_of_shared(nbytes)))
-        pinned = [point.nbytes]  # the MPI library's staging buffer
+        pinned = [point.nbytes * (1 if IN_PLACE in self._options.what.placements else 2)]  # for staging MPI's call
         on_device = [self._inbox_of_shared(nbytes)]
         for program in self._programs:
             boxes = (program.inbox + program.outbox) * nbytes // program.chunk_map.count
@@ -110,7 +111,7 @@ class Footprint:
 
     def _inbox_of_shared(self, nbytes: int) -> int:
         """Return the inbox size of "shared" between nodes, whose schedule is not known before its plan exists."""
-        own = [name for name in self._options.names if not of_library(name)]
+        own = [name for name in self._options.names if is_schedule(name)]
         return nbytes if self._is_layered and own != self._options.with_messages else 0
 
 

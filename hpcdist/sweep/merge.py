@@ -16,7 +16,7 @@ from hpcdist.collectives.tuning.table import Rule, Selection
 from hpcdist.simulate import cost
 from hpcdist.sweep import report, tune
 from hpcdist.sweep.headers import check_header
-from hpcdist.sweep.record import INVALID_FILE, VERSION, Record, point, read_json, write_csv
+from hpcdist.sweep.record import INVALID_FILE, VERSION, Record, gpus_of, on_default_route, point, read_json, write_csv
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.parameters import reported
 from hpcdist.util.text_files import printable
@@ -86,6 +86,7 @@ class Outputs(NamedTuple):
     figure: Path | None = None
     ratios: Path | None = None
     scaling: Path | None = None
+    has_all_paths: bool = True  # in the figures over sizes
 
     def write_tables(self, heads: list[dict[str, Any]], records: list[Record], owners: list[int]) -> Sequence[Rule]:
         """Write the JSON file, the CSV file and the selection table, and return the rules that were written."""
@@ -104,7 +105,10 @@ class Outputs(NamedTuple):
         from hpcdist.sweep import figure, scaling  # in a study, only rank 0 needs Matplotlib
 
         notes = scaling.write(records, heads[-1], self.scaling) if self.scaling else []
-        return notes + figure.write(records, self.figure, self.ratios)
+        gpus = gpus_of(head["machine"] for head in heads)
+        return notes + figure.write(
+            records if self.has_all_paths else on_default_route(records), self.figure, self.ratios, gpus
+        )
 
 
 def collect(paths: tuple[Path, ...]) -> tuple[list[dict[str, Any]], list[Record], list[int]]:

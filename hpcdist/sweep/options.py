@@ -15,15 +15,27 @@ from hpcdist.algorithms import ONE_KERNEL, SHARED, SPARING, layered, names_code
 from hpcdist.algorithms.custom import absolute
 from hpcdist.algorithms.table import family_of
 from hpcdist.collectives.signature import Signature, schedule_of
+from hpcdist.collectives.tuning.choice import NCCL
 from hpcdist.collectives.tuning.racks import COLLECTIVES as RACK_COLLECTIVES
 from hpcdist.device.host import CPU
 from hpcdist.device.paths import AUTO
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.schedule.ir import Schedule
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, NCCL_CALL, OF_NCCL, PINGPONG, Collective, has_algorithm
+from hpcdist.sweep.collectives import (
+    ALLREDUCE,
+    COLLECTIVES,
+    EXPLICIT_MAIN,
+    NCCL_CALLS,
+    OF_NCCL,
+    PINGPONG,
+    WITH_PHASES,
+    Collective,
+    has_algorithm,
+    is_explicit,
+)
 from hpcdist.sweep.contents import Point
 from hpcdist.sweep.measure import skip_reason
-from hpcdist.sweep.record import figure_paths, of_library
+from hpcdist.sweep.record import figure_paths, is_schedule, of_library
 from hpcdist.sweep.timing import SamplingBudget
 from hpcdist.sweep.tune import PATHS_KEY
 
@@ -91,7 +103,7 @@ class Options:
         """Return a copy of the options that is adapted to the job's ranks. `topology` is the node of each rank.
 
         If all algorithms were requested, drop those that do not apply, and add the straggler-aware algorithm if `slow`
-        lists ranks with slow links, and those for racks if the job `has_racks`.
+        lists ranks with slow links, those for racks if the job `has_racks`, and in a study on GPUs the explicit ones.
         """
         found = replace(self, parts=len(topology)) if self.what.parted else self
         if not self.everything:
@@ -102,7 +114,8 @@ class Options:
         by_racks = [*FOR_RACKS] * (has_racks and self.collective in RACK_COLLECTIVES)
         if self.collective == ALLREDUCE and layered(topology):
             by_racks += [f"{SHARED}:{name}" for name in by_racks]
-        return replace(found, algorithms=(*names, *on_gpus, *spares, *by_racks))
+        explicit = EXPLICIT_MAIN if self.study and self.device != CPU and self.collective in WITH_PHASES else ()
+        return replace(found, algorithms=(*names, *on_gpus, *spares, *by_racks, *explicit))
 
     def _fits(self, name: str, topology: Sequence[int]) -> bool:
         """Return whether algorithm `name` is worth measuring on the ranks in `topology`.
@@ -133,7 +146,8 @@ class Options:
         if self.library:
             names.append(self.what.library)
         if self.library and self.device != CPU:
-            names += OF_NCCL if self.tunes else [NCCL_CALL]
+            names += filter(None, [NCCL_CALLS.get(self.collective)])
+            names += [NCCL] * (self.tunes and self.collective == ALLREDUCE)
         elif self.library and self.tunes and self.collective != PINGPONG:
             names.append(self.what.nonblocking)
         return tuple(dict.fromkeys(names))
@@ -145,8 +159,13 @@ class Options:
 
     @property
     def with_messages(self) -> list[str]:
-        """The hpcdist algorithms to measure that send all their data as messages."""
-        return [name for name in self.names if not of_library(name) and family_of(name).name != SHARED]
+        """The schedules to measure that send all their data as messages."""
+        return [name for name in self.names if is_schedule(name) and family_of(name).name != SHARED]
+
+    @property
+    def explicit(self) -> list[str]:
+        """The algorithms to measure that call MPI themselves."""
+        return [name for name in self.algorithms if is_explicit(name)]
 
     @property
     def segments(self) -> tuple[int | None, ...]:
@@ -211,6 +230,6 @@ class Options:
 
     def as_json(self) -> dict[str, Any]:
         """Return the options as a JSON-serializable dictionary, with the absolute path of each FILE.py:FUNCTION."""
-        paths = {name: absolute(name) for name in self.algorithms if names_code(name)}
+        paths = {name: absolute(name) for name in self.algorithms if names_code(name) and not is_explicit(name)}
         options = {name: str(value) if isinstance(value, Path) else value for name, value in asdict(self).items()}
         return {**options, PATHS_KEY: paths} if paths else options

@@ -6,6 +6,7 @@ memory (staged), CUDA-aware MPI (aware) or CUDA IPC (peer).
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -16,12 +17,14 @@ from mpi4py import MPI
 from hpcdist.algorithms import ONE_KERNEL, SHARED, layered
 from hpcdist.algorithms.table import family_of
 from hpcdist.collectives import calls
+from hpcdist.collectives.device_library import why_not_on_device
 from hpcdist.collectives.tuning.choice import NCCL
-from hpcdist.device import Accelerator
+from hpcdist.device import Accelerator, cuda_aware
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.mpi.collective_errors import agree
-from hpcdist.sweep.collectives import OF_NCCL
+from hpcdist.mpi.collective_errors import agree, on_root
+from hpcdist.mpi.library import libraries
+from hpcdist.sweep.collectives import ALLREDUCE, OF_NCCL, PINGPONG, WITH_PHASES, is_explicit
 from hpcdist.sweep.record import of_library
 from hpcdist.transport.mpi import transport_of
 
@@ -33,42 +36,48 @@ class Paths:
     Attributes:
         taken: Maps each usable requested path to the path that a plan uses. The two differ for "auto".
         impossible: Maps each unusable requested path to the reason.
-        not_shared: The reason why the `shared` algorithm cannot be used on other paths than peer, or "" if it can.
+        not_shared: The reason why the `shared` algorithm cannot be used, or "" if it can.
         not_one_kernel: The reason why the `one_kernel` algorithm cannot be used, or "" if it can.
-        has_peers_in_nodes: Whether there are several nodes, whose GPUs can each use their peers' memory.
         not_nccl: The reason why NCCL cannot be used, or "" if it can.
+        node_path: The path within a node that "auto" takes, if that differs from its path between nodes.
+        not_aware: The reason why explicit code cannot pass its buffers to MPI, or "" if it can.
+        not_library: The reason why the MPI library's own call does not get device buffers, or "" if it does.
     """
 
     taken: Mapping[str, str]
     impossible: Mapping[str, str] = field(default_factory=dict)
     not_shared: str = ""
     not_one_kernel: str = "it requires GPUs"
-    has_peers_in_nodes: bool = False
     not_nccl: str = "it requires GPUs"
+    node_path: str | None = None
+    not_aware: str = ""
+    not_library: str = ""
 
     def of(self, algorithm: str) -> tuple[str, ...]:
         """Return the data paths, such as "staged" or "aware" (CUDA-aware MPI), on which to measure `algorithm`.
 
         With device buffers, the MPI library is always measured with staging through host memory, and also on the device
-        buffer directly if the `aware` path is in use.
+        buffer directly if it can take that.
         """
-        taken = self.taken.values()
-        if algorithm in OF_NCCL:  # it takes no path of hpcdist's, and competes on each
-            return () if self.not_nccl else tuple(dict.fromkeys(taken))
-        if of_library(algorithm) and HOST not in taken:
-            return (STAGED, AWARE) if AWARE in taken else (STAGED,)
+        if algorithm in OF_NCCL:  # it takes no path of hpcdist's
+            return () if self.not_nccl else tuple(self.taken)[:1]
+        if HOST not in self.taken.values() and is_explicit(algorithm):
+            return () if self.not_aware else (AWARE,)
+        if HOST not in self.taken.values() and of_library(algorithm):
+            return (STAGED,) if self.not_library else (STAGED, AWARE)
         if algorithm == ONE_KERNEL:
             return () if self.not_one_kernel else tuple(asked for asked, found in self.taken.items() if found == PEER)
         if family_of(algorithm).name == SHARED:
-            others = (HOST, STAGED, AWARE) if self.has_peers_in_nodes else (HOST,)
-            fitting = (PEER,) if self.not_shared else (PEER, *others)
-            return tuple(asked for asked, found in self.taken.items() if found in fitting)
+            on_peer = tuple(asked for asked, found in self.taken.items() if found == PEER)
+            return () if self.not_shared else on_peer or tuple(self.taken)
         return tuple(self.taken)
 
     def why_none(self, algorithm: str) -> str:
         """Return why `of` has no path for `algorithm`."""
         if algorithm in OF_NCCL:
             return self.not_nccl
+        if is_explicit(algorithm):
+            return f"it passes GPU buffers to MPI, but {self.not_aware}"
         return self.not_one_kernel if algorithm == ONE_KERNEL else self.not_shared
 
 
@@ -86,10 +95,10 @@ def on_host(comm: MPI.Intracomm) -> Paths:
     return Paths({AUTO: HOST}, not_shared=refusal)
 
 
-def _refusal(comm: MPI.Intracomm, buffer: Any, algorithm: str, path: str) -> str:
+def _refusal(comm: MPI.Intracomm, buffer: Any, algorithm: str, path: str, **call: Any) -> str:
     """Return why there can be no such plan, or "". Collective."""
     try:
-        calls.plan(comm, buffer, algorithm=algorithm, path=path).close()
+        calls.plan(comm, buffer, algorithm=algorithm, path=path, **call).close()
     except ArgumentError as error:
         return str(error)
     return ""
@@ -104,7 +113,20 @@ def _why_no_nccl(comm: MPI.Intracomm, buffer: Any, path: str) -> str:
         return f"it does not start: {error}"
 
 
-def find(comm: MPI.Intracomm, accelerator: Accelerator, asked: Sequence[str], tries_nccl: bool = True) -> Paths:
+def probe_if_unknown(comm: MPI.Intracomm) -> None:
+    """Find out whether MPI is CUDA-aware, as `hpcdist.explicit` would, unless that is known. Collective."""
+    is_unknown = on_root(comm, lambda: cuda_aware.known(next(iter(libraries()), ""), os.environ).aware is None)
+    if is_unknown:
+        os.environ[cuda_aware.ENVIRONMENT] = on_root(comm, cuda_aware.probe).setting
+
+
+def find(
+    comm: MPI.Intracomm,
+    accelerator: Accelerator,
+    asked: Sequence[str],
+    tries_nccl: bool = True,
+    collective: str = ALLREDUCE,
+) -> Paths:
     """Find which of the data paths in `asked` work for GPU buffers, by trying a plan on each. Collective over `comm`.
 
     With `tries_nccl`, this also starts NCCL, if possible.
@@ -112,8 +134,9 @@ def find(comm: MPI.Intracomm, accelerator: Accelerator, asked: Sequence[str], tr
     Raises:
         AgreedError: On all ranks, if none of the paths is available.
     """
-    buffer = accelerator.empty(1, np.float32)
+    buffer = accelerator.empty(comm.size, np.float32)
     taken, impossible = {}, {}
+    node_path = None
     for path in asked:
         try:
             plan = calls.plan(comm, buffer, algorithm="ring", path=path)
@@ -121,11 +144,30 @@ def find(comm: MPI.Intracomm, accelerator: Accelerator, asked: Sequence[str], tr
             impossible[path] = str(error)
             continue
         taken[path] = plan.path
+        if plan.node_path != plan.path:
+            node_path = plan.node_path
         plan.close()
     why = "; ".join(f"{path}: {text}" for path, text in impossible.items())
     agree(comm, bool(taken), f"none of the paths in --path is available. {why}")
-    other, needs_peer = next((path for path in taken if taken[path] != PEER), None), "it requires the peer path"
-    not_shared = _refusal(comm, buffer, SHARED, other) if other and layered(transport_of(comm).topology) else needs_peer
-    not_one_kernel = _refusal(comm, buffer, ONE_KERNEL, PEER) if PEER in taken.values() else needs_peer
-    not_nccl = _why_no_nccl(comm, buffer, next(iter(taken))) if tries_nccl else "it was not asked for"
-    return Paths(taken, impossible, not_shared, not_one_kernel, not not_shared, not_nccl)
+
+    first = next(iter(taken))
+    has_peer = PEER in taken.values()
+    not_shared = needs_peer = "it requires the peer path"
+    if collective not in WITH_PHASES:
+        not_shared = "on GPUs it has only the all-reduce and its phases"
+    elif has_peer or layered(transport_of(comm).topology):
+        not_shared = _refusal(comm, buffer, SHARED, PEER if has_peer else first, collective=collective)
+    not_aware = "" if AWARE in taken else _refusal(comm, buffer, "ring", AWARE)
+    not_library = not_aware or ("" if {AUTO, AWARE} & set(taken) else f"--path has neither {AUTO} nor {AWARE}")
+    if not not_library and collective != PINGPONG:
+        not_library = why_not_on_device(comm, collective) or ""
+    return Paths(
+        taken,
+        impossible,
+        not_shared,
+        not_one_kernel=_refusal(comm, buffer, ONE_KERNEL, PEER) if has_peer else needs_peer,
+        not_nccl=_why_no_nccl(comm, buffer, first) if tries_nccl else "it was not asked for",
+        node_path=node_path,
+        not_aware=not_aware,
+        not_library=not_library,
+    )

@@ -5,12 +5,16 @@ The sweep measures one pair within a node and one pair across nodes, if such pai
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
 
 from mpi4py import MPI
-from numpy.typing import NDArray
 
+from hpcdist.device import Accelerator
 from hpcdist.errors import AgreedError
+from hpcdist.mpi.collective_errors import on_all
+from hpcdist.sweep.baselines import Call, copier
 from hpcdist.sweep.collectives import COLLECTIVES, PINGPONG
 
 Pair = tuple[int, int]
@@ -37,17 +41,22 @@ def pair_of(name: str) -> Pair:
     return int(first), int(second)
 
 
-def call(comm: MPI.Intracomm, pair: Pair, source: NDArray, target: NDArray) -> Callable[[], object]:
-    """Return a function that performs one round trip between the ranks of `pair`, and does nothing on other ranks."""
-    if comm.rank not in pair:
-        return lambda: None
-    leads, peer = comm.rank == pair[0], sum(pair) - comm.rank
+def call(comm: MPI.Intracomm, pair: Pair, source: Any, target: Any, staging: Accelerator | None = None) -> Call:
+    """Return a function that performs one round trip between the ranks of `pair`, and does nothing on other ranks.
+
+    With `staging`, the buffers are on that device, and each message passes through pinned host memory. Collective.
+    """
+    peer = sum(pair) - comm.rank
+    send: list[Call] = [partial(comm.Send, source, peer)]
+    receive: list[Call] = [partial(comm.Recv, target, peer)]
+    if staging:
+        pinned = on_all(comm, lambda: staging.pinned(source.size, source.dtype))
+        send = [copier(staging, pinned, source), partial(comm.Send, pinned, peer)]
+        receive = [partial(comm.Recv, pinned, peer), copier(staging, target, pinned)]
+    steps = {pair[0]: send + receive, pair[1]: receive + send}.get(comm.rank, [])
 
     def there_and_back() -> None:
-        if leads:
-            comm.Send(source, peer)
-        comm.Recv(target, peer)
-        if not leads:
-            comm.Send(source, peer)
+        for step in steps:
+            step()
 
     return there_and_back

@@ -6,7 +6,7 @@ Because people read these files, times are in microseconds and bandwidths in dec
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -14,11 +14,12 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.collectives.tuning.choice import NCCL
 from hpcdist.collectives.tuning.table import PATHS
 from hpcdist.compat.formats import refuse_newer
-from hpcdist.device.paths import HOST, current_name
+from hpcdist.device.paths import AWARE, HOST, PEER, STAGED, current_name
 from hpcdist.kernels.reduce import DTYPES
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, OF_NCCL
+from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, OF_NCCL, is_explicit
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import parse_json, read_text, suggestion
@@ -64,13 +65,16 @@ class Record:
         predicted_us: Cost model prediction [us]. None for the MPI library, `shared` and device memory.
         wrong: Number of wrong elements over all ranks, or None if the result was not checked.
         memory: "host", or the kind of device that holds the buffers.
-        path: Data path; "host" for host memory.
+        path: Data path, on several nodes the one between them; "host" for host memory, and "nccl" for NCCL.
         executor: The executor that ran the plan, such as "compiled" or "bounce_buffers". None for the MPI library.
         runs: Number of runs of the whole sweep (--repeat). Each time statistic is the median over the runs.
         run_us_min: Lowest median of a single run [us], or None if there was one run.
         run_us_max: Highest median of a single run [us], or None if there was one run.
         check_us: For the MPI library's call in host memory, the time [us] of the checks that a blocking call of hpcdist
             makes before it. None if that was not measured.
+        node_path: The data path within a node, if the default was measured and that differs from `path`.
+        through_host: For the MPI library's call on device memory, whether the data passes through host memory, even
+            on the path "aware". None if that is unknown.
     """
 
     algorithm: str
@@ -108,6 +112,8 @@ class Record:
     run_us_min: float | None = None
     run_us_max: float | None = None
     check_us: float | None = None
+    node_path: str | None = None
+    through_host: bool | None = None
 
     @classmethod
     def of_runs(cls, runs: Sequence[Record]) -> Record:
@@ -131,13 +137,23 @@ class Record:
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (field name, error message) for each invalid value, to validate a record that was read from a file."""
-        for name, known in (("collective", COLLECTIVES), ("dtype", DTYPES), ("path", PATHS)):
-            if (value := getattr(self, name)) not in known:
+        for name, known in (
+            ("collective", COLLECTIVES),
+            ("dtype", DTYPES),
+            ("path", (*PATHS, NCCL)),
+            ("node_path", PATHS),
+        ):
+            if (value := getattr(self, name)) not in (*known, None):
                 yield name, f"unknown value {value!r:.60}; {suggestion(value, known)}"
         for name, value in vars(self).items():
             least = _LEAST.get(name, 0)
             if isinstance(value, int | float) and not least <= value < 2**63:
                 yield name, f"expected a number from {least:g} to 2**63; found {value!r:.60}"
+
+    @property
+    def route(self) -> str:
+        """The data paths in words."""
+        return f"{self.node_path} within nodes and {self.path} between them" if self.node_path else self.path
 
     @property
     def scatter(self) -> float:
@@ -159,12 +175,50 @@ def of_library(algorithm: str) -> bool:
     return algorithm.startswith((CALL, FIXED)) or algorithm in OF_NCCL
 
 
+def is_schedule(algorithm: str) -> bool:
+    """Return whether hpcdist's executors run `algorithm`, on the data path that was asked for."""
+    return not (of_library(algorithm) or is_explicit(algorithm))
+
+
+def by_route(records: Sequence[Record], key: Callable[[Record], Any]) -> list[list[Record]]:
+    """Group `records` by `key`, and by the data paths of their schedules, which come first in each group.
+
+    The libraries and explicit code have paths of their own, so they join every group: on the group's path if they were
+    measured on it, and otherwise on their most direct one. Without a schedule, all their paths form one group.
+    """
+    groups = []
+    for alike in grouped(records, lambda record: (key(record), record.memory)).values():
+        others = [record for record in alike if not is_schedule(record.algorithm)]
+        routes = grouped((record for record in alike if is_schedule(record.algorithm)), lambda record: record.route)
+        for own in routes.values():
+            paths = {}
+            for record in sorted(others, key=lambda record: (record.path == own[0].path, record.path != STAGED)):
+                paths[record.algorithm] = record.path
+            groups.append(own + [record for record in others if record.path == paths[record.algorithm]])
+        if not routes:
+            groups.append(others)
+    return groups
+
+
+def on_default_route(records: Sequence[Record]) -> list[Record]:
+    """Return the results on the data paths that programs get, or on the most direct ones that were measured."""
+
+    def key(record: Record) -> tuple:
+        return record.collective, record.ranks, record.nodes, record.memory, record.dtype
+
+    def directness(group: Sequence[Record]) -> tuple[bool, ...]:
+        return bool(group[0].node_path), group[0].path == PEER, group[0].path == AWARE
+
+    rivals = grouped(by_route(records, key), lambda group: key(group[0]))
+    return [record for groups in rivals.values() for record in max(groups, key=directness)]
+
+
 def point(record: Record) -> tuple:
     """Return a key for what `record` measured (algorithm, size, dtype, ranks and so on), to match repetitions."""
     return (
         record.ranks, record.nodes, record.dtype, record.op, record.nbytes,
         record.algorithm, record.segment_nbytes, record.placement, record.timing, record.memory, record.path,
-        record.collective,
+        record.collective, record.node_path,
     )  # fmt: skip
 
 
@@ -179,13 +233,14 @@ def grouped(records: Iterable[T], key: Callable[[T], Any]) -> dict[Any, list[T]]
 def labels(records: Iterable[Record]) -> dict[tuple[str, int | None], str]:
     """Return a display label for each (algorithm, segment size) in `records`.
 
-    The label is the algorithm's name, plus a suffix like "/64KiB" if it was measured with several segment sizes.
+    The label is the algorithm's name, plus a suffix like "/64KiB" if it has several segment sizes on one path.
     """
-    cases = dict.fromkeys((record.algorithm, record.segment_nbytes) for record in records)
-    several = Counter(algorithm for algorithm, _ in cases)
+    cases = dict.fromkeys((record.algorithm, record.segment_nbytes, record.route) for record in records)
+    counts = Counter((algorithm, route) for algorithm, _, route in cases)
+    several = {algorithm for (algorithm, _), count in counts.items() if count > 1}
     return {
-        (algorithm, segment): f"{algorithm}/{segment_name(segment)}" if several[algorithm] > 1 else algorithm
-        for algorithm, segment in cases
+        (algorithm, segment): f"{algorithm}/{segment_name(segment)}" if algorithm in several else algorithm
+        for algorithm, segment, _ in cases
     }
 
 
@@ -218,6 +273,11 @@ class Report:
     interrupted: bool = False
     left_out: list[str] = field(default_factory=list)
     results: list[Record] = field(default_factory=list)
+
+
+def gpus_of(machines: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return the models of the GPUs in the `machine` entries of sweeps."""
+    return [*dict.fromkeys(str(name) for machine in machines for name in machine.get("devices", {}).get("names", ()))]
 
 
 def figure_paths(path: Path) -> list[Path]:

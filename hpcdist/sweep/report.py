@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from hpcdist.collectives.tuning.table import Rule
-from hpcdist.device.paths import HOST
+from hpcdist.device.paths import AWARE, HOST
 from hpcdist.sweep import deviation, tune
-from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, NCCL_CALL, OUT_OF_PLACE, PINGPONG
-from hpcdist.sweep.record import Record, Report, grouped, labels, of_library, segment_name
+from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, NCCL_CALLS, OUT_OF_PLACE, PINGPONG, is_explicit
+from hpcdist.sweep.record import CALL, Record, Report, by_route, grouped, labels, of_library, segment_name
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import format_bytes
 
@@ -55,6 +55,8 @@ def head(report: Report) -> Iterator[str]:
         yield f"# {'' if start else 'cost model:':<11} {', '.join(parameters[start : start + PARAMETERS_PER_LINE])}"
     if machine.get("devices"):
         yield from comment(f"memory: {devices(machine['devices'])}")
+        for rank, gpu in enumerate(machine["devices"].get("ranks", ())):
+            yield f"#   rank {rank} on {gpu['host']}: {gpu['name']} at {gpu['address']}"
         yield "# times are measured on the host, from the call until the result is ready"
     if machine["ranks"] == 1:
         yield "# note: a single rank sends nothing, so busbw is 0"
@@ -111,16 +113,17 @@ def fastest_summary(records: Sequence[Record]) -> Iterator[str]:
     Each time is a geometric mean over the reduction operations and the in-place and out-of-place variants that the
     algorithms have in common.
     """
-    groups = grouped(
-        tune.correct_records(records), lambda r: (r.collective, r.ranks, r.nodes, r.dtype, r.memory, r.path)
-    )
-    for (collective, *where), block in groups.items():
+    results = [record for record in tune.correct_records(records) if not is_explicit(record.algorithm)]
+    for block in by_route(results, lambda r: (r.collective, r.ranks, r.nodes, r.dtype)):
+        first = block[0]
         rows = [_best(nbytes, found) for nbytes, found in grouped(block, lambda r: r.nbytes).items()]
         if any(rows):
+            where = _where(first.ranks, first.nodes, first.dtype, first.memory, first.route)
             yield "#"
-            yield f"# Fastest hpcdist algorithm: {COLLECTIVES[collective].words}, {_where(*where)}"
+            yield f"# Fastest hpcdist algorithm: {COLLECTIVES[first.collective].words}, {where}"
+            yield from {f"#   MPI: {_path(r)}" for r in block if r.memory != HOST and r.algorithm.startswith(CALL)}
             header = ANSWER.format("size", "algorithm", "segment", "hpcdist (us)", "MPI (us)", "hpcdist / MPI")
-            has_nccl = any(record.algorithm == NCCL_CALL for record in block)
+            has_nccl = any(record.algorithm in NCCL_CALLS.values() for record in block)
             yield header + WITH_NCCL.format("NCCL (us)", "hpcdist / NCCL") if has_nccl else header
             yield from filter(None, rows)
 
@@ -139,7 +142,7 @@ def _best(nbytes: int, records: Sequence[Record]) -> str:
     us, library = ours[name, segment], times.get((COLLECTIVES[records[0].collective].library, None))
     baseline = ("-", "-") if library is None else (digits(library), f"{us / library:.2f}")
     line = ANSWER.format(format_bytes(nbytes), name, segment_name(segment), digits(us), *baseline)
-    nccl_us = times.get((NCCL_CALL, None))
+    nccl_us = times.get((NCCL_CALLS.get(records[0].collective, ""), None))
     return line if nccl_us is None else line + WITH_NCCL.format(digits(nccl_us), f"{us / nccl_us:.2f}")
 
 
@@ -170,11 +173,9 @@ LIVE_HEADER = (
 def live_rows(records: Sequence[Record], with_collective: bool) -> Iterator[str]:
     """Yield a "#" line for each algorithm at one size: its time out of place and in place, and the higher busbw."""
     names = labels(records)
-    for (name, path), pair in grouped(records, lambda r: (names[r.algorithm, r.segment_nbytes], r.path)).items():
+    for name, pair in grouped(records, lambda r: _with_path(names[r.algorithm, r.segment_nbytes], r)).items():
         first = pair[0]
-        label = name if path == HOST else f"{name}, {path}"
-        if with_collective:
-            label = f"{first.collective} {label}"
+        label = f"{first.collective} {name}" if with_collective else name
         times = dict.fromkeys((OUT_OF_PLACE, IN_PLACE), "-") | {r.placement: digits(r.time_us_p50) for r in pair}
         busbw = digits(max(record.busbw for record in pair))
         wrong = "N/A" if first.wrong is None else sum(record.wrong or 0 for record in pair)
@@ -183,7 +184,7 @@ def live_rows(records: Sequence[Record], with_collective: bool) -> Iterator[str]
 
 def nccl(records: Sequence[Record]) -> Iterator[str]:
     """Yield one nccl-tests table for each algorithm, segment size, data path, dtype and operation."""
-    blocks = grouped(records, lambda r: (r.algorithm, r.segment_nbytes, r.memory, r.path, r.dtype, r.op, r.collective))
+    blocks = grouped(records, lambda r: (r.algorithm, r.segment_nbytes, r.memory, r.route, r.dtype, r.op, r.collective))
     for (algorithm, *_), block in blocks.items():
         yield from ["#", f"# Algorithm: {', '.join([algorithm, *_how(block[0])])}", "#", *NCCL_HEADER]
         yield from map(_nccl_row, grouped(block, lambda record: record.nbytes).values())
@@ -198,9 +199,22 @@ def _how(record: Record) -> Iterator[str]:
     elif record.segment_nbytes:
         yield f"segments of {format_bytes(record.segment_nbytes)}"
     if record.memory != HOST:
-        yield f"{record.memory} memory, path {record.path}"
+        yield f"{record.memory} memory, {_path(record)}"
     if record.executor:
         yield record.executor
+
+
+def _path(record: Record) -> str:
+    is_hidden = record.through_host and record.path == AWARE
+    return f"path {record.route}" + ", but the library itself copies through the host" * bool(is_hidden)
+
+
+def _with_path(name: str, record: Record) -> str:
+    return name if record.path == HOST else f"{name}, {_short_path(record)}"
+
+
+def _short_path(record: Record) -> str:
+    return f"{record.node_path}+{record.path}" if record.node_path else record.path
 
 
 MODEL_ROW = "# {:<28}  {:>9}  {:>8}  {:>4}  {:>10}  {:>12}  {:>12}"
@@ -229,7 +243,7 @@ def _placement_table(
     record.
     """
     names = labels(records)
-    rows = grouped(records, lambda r: (names[r.algorithm, r.segment_nbytes], r.nbytes, r.dtype, r.op))
+    rows = grouped(records, lambda r: (_with_path(names[r.algorithm, r.segment_nbytes], r), r.nbytes, r.dtype, r.op))
     if rows:
         yield from ["#", f"# {title}"]
         yield MODEL_ROW.format("algorithm", "size", "type", "op", column, "out-of-place", "in-place")
@@ -301,7 +315,7 @@ WIDE: tuple[tuple[str, int, Callable[[Record], str]], ...] = (
     ("op", 4, lambda r: r.op),
     ("placement", 12, lambda r: r.placement),
     ("memory", 6, lambda r: r.memory),
-    ("path", 6, lambda r: r.path),
+    ("path", 6, _short_path),
     ("executor", 15, lambda r: r.executor or "-"),
     ("p50 (us)", 10, lambda r: digits(r.time_us_p50)),
     ("run p50s (us)", 13, _range),

@@ -17,13 +17,14 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.algorithms import SPARING
+from hpcdist.collectives import nccl
 from hpcdist.collectives.call_info import agreed_on_engine, engine_here, is_shared
 from hpcdist.collectives.executor.gpu.device_run import DeviceRun
 from hpcdist.collectives.executor.python import PythonRunner
 from hpcdist.collectives.preview import resolve
 from hpcdist.collectives.tuning.table import Choice, Selection
 from hpcdist.device import Accelerator
-from hpcdist.device.paths import HOST
+from hpcdist.device.paths import HOST, STAGED
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.extension import COST, remedy
 from hpcdist.mpi import machine
@@ -31,7 +32,7 @@ from hpcdist.mpi.collective_errors import agree, format_ranks
 from hpcdist.mpi.network import Observation
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.simulate import cost
-from hpcdist.sweep import deviation, library, limits, memory, model, paths, pingpong, record, report, tune
+from hpcdist.sweep import baselines, deviation, library, limits, memory, model, paths, pingpong, record, report, tune
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, OF_NCCL, PINGPONG
 from hpcdist.sweep.contents import Point
 from hpcdist.sweep.interrupt import Interrupt, StoppedError
@@ -92,10 +93,9 @@ class Sweep:
         if executor == PythonRunner.name:
             self.notes.append(f"{COST}; {comm.bcast(remedy())}")
         self.runs: dict[tuple, dict[int, record.Record]] = defaultdict(dict)  # per case, one record for each run
-        tries_nccl = any(name in OF_NCCL for each in options.by_collective() for name in each.names)
-        self.paths = paths.find(comm, accelerator, options.path, tries_nccl) if accelerator else paths.on_host(comm)
+        self.paths = self._find_paths()
         self._footprints = {
-            name: memory.Footprint(comm.rank, self.topology, each, [*self.paths.taken.values()])
+            name: memory.Footprint(comm.rank, self.topology, each, [*self.paths[name].taken.values()])
             for name, each in self.by_collective.items()
         }
         self._observation = Observation(comm)
@@ -112,6 +112,19 @@ class Sweep:
             config=options.as_json(),
             model=self.model.as_dict(),
         )
+
+    def _find_paths(self) -> dict[str, paths.Paths]:
+        """Return the data paths of each collective."""
+        if not self.accelerator:
+            return dict.fromkeys(self.by_collective, paths.on_host(self.comm))
+        if self.accelerator.kind == "cuda":
+            nccl.bindings()  # so that the results have its version
+        if any(options.explicit for options in self.by_collective.values()):
+            paths.probe_if_unknown(self.comm)
+        return {
+            name: paths.find(self.comm, self.accelerator, options.path, bool({*OF_NCCL} & {*options.names}), name)
+            for name, options in self.by_collective.items()
+        }
 
     def run(self, outer: Interrupt | None = None) -> int:
         """Measure every size, dtype and operation, write the requested outputs and return the process exit code.
@@ -138,7 +151,8 @@ class Sweep:
                     self._finish()
                 raise
             self._finish()
-        return interrupt.exit_code or int(any(row.wrong for row in self.report.results))
+        is_all_skipped = bool(self.options.explicit) and not self.report.results
+        return interrupt.exit_code or int(is_all_skipped or any(row.wrong for row in self.report.results))
 
     def _points_that_fit(self) -> list[Point]:
         """Check the memory for all points. Of a study's default sizes, return only those that fit."""
@@ -229,7 +243,7 @@ class Sweep:
             self.options.seed,
             library=self.library,
             accelerator=self.accelerator,
-            paths=self.paths,
+            paths=self.paths[point.collective],
             topology=self.topology if self.options.racks > 1 else None,
             most_open=self.comm.allreduce(self._footprints[point.collective].most_open(point), MPI.MIN),
             poll=interrupt.poll,
@@ -305,15 +319,17 @@ class Sweep:
             executor=case.plan.executor if case.plan else None,
             collective=point.collective,
             check_us=self.check_us if case.algorithm == COLLECTIVES[point.collective].library else None,
+            node_path=case.node_path,
+            through_host=_through_host(point, case),
         )
 
     def _schedule_fields(self, point: Point, case: Case) -> dict[str, Any]:
         """Return the record fields that follow from the schedule: segment size, bytes sent and predicted time.
 
-        The MPI library exposes no schedule. The cost model covers only messages in host memory, so device buffers and
-        shared-memory algorithms get no prediction.
+        The libraries and explicit code have no schedule. The cost model covers only messages in host memory, so
+        device buffers and shared-memory algorithms get no prediction.
         """
-        if record.of_library(case.algorithm):
+        if not (case.plan and record.is_schedule(case.algorithm)):
             unknown = dict.fromkeys(("sent_bytes", "sent_bytes_max", "predicted_us"))
             return {"segment_nbytes": case.segment_nbytes, **unknown}
         schedule = case.plan.schedule
@@ -389,7 +405,7 @@ class Sweep:
             yield from report.comment(f"note: {note}")
         skipped = (note for options in self.by_collective.values() for note in self._skipped(options))
         yield from chain.from_iterable(dict.fromkeys(tuple(report.comment(f"note: {note}")) for note in skipped))
-        for path, why in self.paths.impossible.items():
+        for path, why in next(iter(self.paths.values())).impossible.items():
             yield from report.comment(f"note: path {path} is skipped: {why}")
 
     def _unmeasured_defaults(self) -> list[str]:
@@ -399,26 +415,31 @@ class Sweep:
         for collective, options in self.by_collective.items():
             if collective == PINGPONG or options.everything:
                 continue
-            for point, path in product(options.points(), self.paths.taken.values()):
+            for point, path in product(options.points(), self.paths[collective].taken.values()):
                 usual = tune.usual_algorithm(collective, self.comm.size, nodes, point.nbytes, path)
-                if usual not in options.names and self.paths.of(usual):
+                if usual not in options.names and self.paths[collective].of(usual):
                     missing.add(usual)
         return sorted(missing)
 
     def _skipped(self, options: Options) -> Iterator[str]:
         """Yield the reasons for skipping algorithms of one collective."""
         points = {(point.dtype, point.op): point for point in options.points()}.values()
+        available = self.paths[options.collective]
+        if options.library and available.not_library and not available.not_aware:
+            yield f"{options.what.library} is only measured through host memory: {available.not_library}"
         for name in options.names:
             for why in dict.fromkeys(skip_reason(name, point) for point in points):
                 if why:
                     yield f"{name} is skipped in some cases: {why}"
-            if not self.paths.of(name):
-                yield f"{name} is skipped: {self.paths.why_none(name)}"
+            if not available.of(name):
+                is_own_reason = self.accelerator and is_shared(name)
+                label = self._qualified(options.collective, name) if is_own_reason else name
+                yield f"{label} is skipped: {available.why_none(name)}"
 
     def _explanations(self) -> Iterator[str]:
         """Yield the all-reduce that "auto" chooses at each size, by the table from --tune or else by default."""
         table = self._selection() if self.options.tunes else None
-        for path in dict.fromkeys(self.paths.taken.values()):
+        for path in dict.fromkeys(self.paths[ALLREDUCE].taken.values()):
             choices = [(self._choice(table, point, path), point) for point in self.by_collective[ALLREDUCE].points()]
             for choice, same in groupby(choices, key=lambda pair: pair[0]):
                 first, *others = (point for _, point in same)
@@ -428,7 +449,7 @@ class Sweep:
     def _choice(self, table: Selection | None, point: Point, path: str) -> Choice:
         memory = HOST if self.accelerator is None else self.accelerator.kind
         what = (point.dtype.name, point.nbytes, memory, path)
-        return resolve(table, self.comm.size, self.topology, *what, bounced=not self.paths.not_shared)
+        return resolve(table, self.comm.size, self.topology, *what, bounced=not self.paths[ALLREDUCE].not_shared)
 
     def _echo(self, lines: Iterable[str], err: bool = False) -> None:
         if self.comm.rank == 0:
@@ -486,9 +507,16 @@ class Sweep:
         from hpcdist.sweep import figure  # matplotlib takes longer to import than a small sweep to run
 
         self._on_save(True)
-        notes = figure.write(self.report.results, *files)
+        notes = figure.write(self.report.results, *files, record.gpus_of([self.report.machine]))
         self._next_drawing = monotonic() + max(REDRAW, (monotonic() - began) / DRAWING_SHARE)
         return notes
+
+
+def _through_host(point: Point, case: Case) -> bool | None:
+    """Return the field of a `Record`."""
+    if case.path == HOST or not case.algorithm.startswith(record.CALL):
+        return None
+    return case.path == STAGED or baselines.copies_through_host(point.collective)
 
 
 def executor_of(comm: MPI.Intracomm, accelerator: Accelerator | None) -> str:

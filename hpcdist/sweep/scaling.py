@@ -16,15 +16,14 @@ from matplotlib.patches import Patch, Rectangle
 from hpcdist.collectives.tuning.choice import NCCL
 from hpcdist.device.paths import HOST
 from hpcdist.sweep import tune
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, NCCL_CALL
-from hpcdist.sweep.figure import MAIN, logarithmic, plotted
-from hpcdist.sweep.record import CALL, FIXED, Record, figure_paths, grouped
+from hpcdist.sweep.collectives import COLLECTIVES, MAIN, WITH_PHASES, is_explicit
+from hpcdist.sweep.figure import label_of, logarithmic, plotted, routes_of
+from hpcdist.sweep.record import FIXED, Record, figure_paths, gpus_of, grouped, on_default_route
+from hpcdist.sweep.styles import Style, is_baseline, named, styles_of
 from hpcdist.util import charts
 from hpcdist.util.sizes import format_bytes, plural
 
 BEST_OTHER = "fastest other algorithm"
-LIBRARY_COLOURS = ("0.35", "#76B900")  # MPI and NCCL
-MORE_COLOURS = ("#332288", "#44AA99", "#DDCC77", "#AA4499", "#661100", "#6699CC")
 CLOSE = 1.05  # a lead below this factor is within the noise
 HATCH = "//"
 OPACITY = 0.65
@@ -46,25 +45,31 @@ def write(records: Sequence[Record], head: Mapping[str, Any], path: Path) -> lis
     """Write the figure, or return a comment line that says why not. `head` is the header of the largest sweep."""
     shown = [
         record
-        for record in plotted(tune.correct_records(records))
+        for record in plotted(on_default_route(tune.correct_records(records)))
         if record.ranks > 1 and record.algorithm != NCCL and not record.algorithm.startswith(FIXED)
     ]
     if not shown:
         return [f"# note: {path} was not written because it needs correct results of at least 2 ranks"]
-    charts.save(draw(shown, head), figure_paths(path))
+    charts.save(draw(shown, head, styles_of(records)), figure_paths(path))
     return []
 
 
-def draw(records: Sequence[Record], head: Mapping[str, Any]) -> Figure:
+def draw(records: Sequence[Record], head: Mapping[str, Any], styles: Mapping[str, Style] | None = None) -> Figure:
     """Return the figure, with four panels for each collective, kind of memory and number of ranks per node."""
     series = [*_series(records)]
     figure = Figure(figsize=(11, 8.6 * len(series)), layout="constrained")
     FigureCanvasAgg(figure)
     network = head["machine"].get("network") or {}
-    gpus = head["machine"].get("devices", {}).get("names", ())
+    gpus = gpus_of([head["machine"]])
     parts = figure.subfigures(len(series), squeeze=False)
     for part, rows in zip(parts.flat, series, strict=True):
-        _draw_series(part, rows, _link(head), "virtual hosts" if network.get("virtual") else "nodes")
+        _draw_series(
+            part,
+            rows,
+            styles or styles_of(records),
+            _link(head),
+            "virtual hosts" if network.get("virtual") else "nodes",
+        )
         part.suptitle(_title(rows, network, gpus), x=0.01, ha="left", parse_math=False)
     return figure
 
@@ -97,7 +102,9 @@ def _title(rows: Sequence[Record], network: Mapping[str, Any], gpus: Iterable[st
     if first.op not in ("sum", "none"):
         what += f", {first.op}"
     if first.memory != HOST:
-        what += f", on {', '.join(gpus) or first.memory}, by the fastest data path"
+        what += f", on {', '.join(gpus) or first.memory}"
+    if routes := routes_of(rows):
+        what += f"\nPath: {'; '.join(routes)}"
     where = [first.library]
     if len({row.ranks / row.nodes for row in rows}) == 1:
         where.append(f"{plural(first.ranks // first.nodes, 'rank')} per node")
@@ -109,7 +116,7 @@ def _title(rows: Sequence[Record], network: Mapping[str, Any], gpus: Iterable[st
 
 
 def cells_of(rows: Sequence[Record]) -> Cells:
-    """Return each algorithm's best result over its segment sizes and data paths, by node count and size."""
+    """Return each algorithm's best result over its segment sizes, by node count and size."""
     by_place = grouped(rows, attrgetter("nodes", "nbytes"))
     cells: dict[tuple[int, int], dict[str, Record]] = {}
     for (nodes, _), results in sorted(by_place.items()):
@@ -127,16 +134,17 @@ def _nominal_size(row: Record) -> int:
     return 1 << ((3 * row.nbytes // 2).bit_length() - 1)
 
 
-def _draw_series(part: SubFigure, rows: Sequence[Record], link: Link | None, unit: str) -> None:
+def _draw_series(
+    part: SubFigure, rows: Sequence[Record], all_styles: Mapping[str, Style], link: Link | None, unit: str
+) -> None:
     (bandwidth, latency), (among_main, among_all) = part.subplots(2, 2, height_ratios=(1, 1.25))
     cells = cells_of(rows)
     names = [*dict.fromkeys(row.algorithm for row in rows)]
-    libraries = sorted(name for name in names if name.startswith(CALL) or name == NCCL_CALL)
+    libraries = sorted(filter(is_baseline, names))
     own = [name for name in names if name not in libraries]
-    main = [name for name in MAIN if name in own and rows[0].collective == ALLREDUCE] or own[: len(MAIN)]
-    styles = {name: charts.style(number) | {"linewidth": 1.8} for number, name in enumerate(main)}
-    for name in libraries:
-        styles[name] = charts.LIMIT | {"color": LIBRARY_COLOURS[name == NCCL_CALL], "marker": "x"}
+    main = [name for name in MAIN if name in own and rows[0].collective in WITH_PHASES] or own[: len(MAIN)]
+    wanted = sorted((name for name in named(rows) if name in own), key=is_explicit)
+    styles = {name: all_styles[name] for name in (*main, *wanted, *libraries)}
 
     smallest, largest = _sizes_of_curves(cells, [*styles])
     _curves(bandwidth, cells, largest, "busbw", styles)
@@ -152,11 +160,7 @@ def _draw_series(part: SubFigure, rows: Sequence[Record], link: Link | None, uni
     latency.set_title(f"Latency at {format_bytes(smallest)} (lower is better)", loc="left", fontsize="medium")
     latency.set(ylabel="time [us]", ylim=(0, None))
 
-    colours = {name: str(style["color"]) for name, style in styles.items()}
-    palette = (*charts.COLOURS[len(MAIN) :], *MORE_COLOURS)
-    known = dict.fromkeys([*COLLECTIVES[rows[0].collective].algorithms, *names])  # for the same colours in every study
-    for number, name in enumerate(name for name in known if name not in styles):
-        colours[name] = palette[number % len(palette)]
+    colours = {name: all_styles[name]["color"] for name in (*styles, *names)}
     _winners(among_main, cells, main, main, colours)
     title = f"Fastest of these {plural(len(main), 'algorithm')}, and its speed-up over the slowest"
     among_main.set_title(title, loc="left", fontsize="medium")
@@ -187,16 +191,18 @@ def _sizes_of_curves(cells: Cells, names: Sequence[str]) -> tuple[int, int]:
     return smallest, max(points, key=lambda nbytes: (without_shortest[nbytes], nbytes))
 
 
-def _curves(axes: Axes, cells: Cells, nbytes: int, field: str, styles: Mapping[str, dict[str, Any]]) -> None:
+def _curves(axes: Axes, cells: Cells, nbytes: int, field: str, styles: Mapping[str, Style]) -> None:
     curves: dict[str, dict[int, float]] = {name: {} for name in (*styles, BEST_OTHER)}
     counts = sorted({nodes for nodes, _ in cells})
+    labels = {}
     for nodes in counts:
         for name, row in cells.get((nodes, nbytes), {}).items():
+            labels[name] = label_of(name, row)
             curves[name if name in styles else BEST_OTHER].setdefault(nodes, getattr(row, field))
     for name, points in curves.items():
         if points:
             style = styles.get(name, {"color": "0.7", "marker": ".", "zorder": 1})
-            axes.plot([*points], [*points.values()], label=name, **style)
+            axes.plot([*points], [*points.values()], label=labels.get(name, name), **style)
     if counts[-1] > MOST_LINEAR:
         axes.set_xscale("log", base=2)
     axes.set_xticks(counts, [*map(str, counts)], fontsize="small")

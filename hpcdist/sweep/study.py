@@ -63,6 +63,7 @@ class Study:
             table=folder / TABLE,
             figure=folder / "busbw",
             scaling=folder / "scaling",
+            has_all_paths=False,
         )
         self.named_outputs = Outputs(options.json, options.csv, options.tune, options.figure, options.ratios)
         self._figure_notes: list[str] = []

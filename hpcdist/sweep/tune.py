@@ -14,14 +14,16 @@ from statistics import geometric_mean
 from typing import Any
 
 from hpcdist.algorithms import SHARED
+from hpcdist.algorithms.table import ON_RAILS
+from hpcdist.collectives.decide import LEAST_ON_RAILS
 from hpcdist.collectives.size_classes import CHECK_PATTERN, MAX_RIDING, RIDING
 from hpcdist.collectives.tuning.auto import choose_by_cost_model, choose_messages
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.collectives.tuning.table import Bracket, Rule
 from hpcdist.device.paths import HOST, PEER
 from hpcdist.simulate.cost import DEFAULT
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG
-from hpcdist.sweep.record import Record, grouped, of_library
+from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG, is_explicit
+from hpcdist.sweep.record import Record, by_route, grouped, of_library
 from hpcdist.util import typed_json
 
 MARGIN = 1.05  # switch algorithms only for a speed-up above this factor; smaller differences are noise
@@ -39,8 +41,12 @@ def rules(records: Sequence[Record]) -> tuple[Rule, ...]:
     There is one rule per collective, rank count, node count, dtype, memory kind and data path for which an hpcdist
     algorithm was measured. Algorithms that produced a wrong result are excluded.
     """
-    usable = [r for r in correct_records(records) if r.collective != PINGPONG]
-    groups = grouped(usable, lambda r: (r.ranks, r.nodes, r.dtype, r.memory, r.path, r.collective))
+    usable = [r for r in correct_records(records) if r.collective != PINGPONG and not is_explicit(r.algorithm)]
+    routes = by_route(usable, lambda r: (r.ranks, r.nodes, r.dtype, r.collective))
+    groups = {}
+    for rows in sorted(routes, key=lambda rows: bool(rows[0].node_path)):  # the default path wins over a forced one
+        first = rows[0]
+        groups[first.ranks, first.nodes, first.dtype, first.memory, first.path, first.collective] = rows
     faulty = {r.collective for r in records if r.wrong and r.algorithm == COLLECTIVES[r.collective].nonblocking}
     found = []
     for key in sorted(groups, key=lambda key: ([*COLLECTIVES].index(key[5]), key[3] != HOST, key)):
@@ -52,7 +58,9 @@ def rules(records: Sequence[Record]) -> tuple[Rule, ...]:
 
 def usual_algorithm(collective: str, ranks: int, nodes: int, nbytes: int, path: str = HOST) -> str:
     """Return the algorithm that a call runs without a table and without racks. Tuning should measure it."""
-    if nodes < ranks and (nodes > 1 or path in (HOST, PEER)):
+    is_on_rails = collective in ON_RAILS and nodes > 1 and nbytes >= LEAST_ON_RAILS * ranks
+    can_share = path == HOST or collective == ALLREDUCE or is_on_rails
+    if can_share and nodes < ranks and (nodes > 1 or path in (HOST, PEER)):
         return SHARED
     topology = [rank * nodes // ranks for rank in range(ranks)]
     if collective != ALLREDUCE:

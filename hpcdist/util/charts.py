@@ -27,6 +27,7 @@ COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#8
 MARKERS = "osD^vP*X"
 DASHES = ("-", "-.", (0, (6, 1.5)))
 LIMIT: dict[str, Any] = {"color": "black", "linestyle": "--", "linewidth": 1.6}
+MOST_PIXELS = 60_000  # of a figure's height; Matplotlib refuses 2**16
 LABELS = 6  # maximum number of tick labels on the size axis
 
 Curve = Sequence[tuple[int, Spread | None]]  # (buffer size in bytes, measurement)
@@ -43,7 +44,7 @@ def save(figure: Figure, files: list[Path], **options: Any) -> list[Path]:
             atomic_files.replacing(file) as draft,
         ):
             metadata = {"Date": None} if file.suffix == ".svg" else None
-            figure.savefig(draft, dpi=200, metadata=metadata, **options)
+            figure.savefig(draft, dpi=min(200, MOST_PIXELS / figure.get_figheight()), metadata=metadata, **options)
     return files
 
 
@@ -106,13 +107,14 @@ def style(number: int) -> dict[str, Any]:
     return {"color": colour, "marker": marker, "markersize": 4.5, "linewidth": 1.3, "linestyle": dashes}
 
 
-def draw(axes: Axes, curves: Mapping[str, Curve], limit: str = "") -> None:
+def draw(axes: Axes, curves: Mapping[str, Curve], limit: str = "", styles: Mapping[str, Any] | None = None) -> None:
     """Plot measurements against buffer size: for each curve, a line for the medians and a band for the variation.
 
     The curve named `limit` is the baseline, drawn dashed and black. Points without a measurement (None) are skipped.
+    `styles` has the line options of each curve, if they should not follow from its position.
     """
     for number, (label, points) in enumerate(curves.items()):
-        line_style = LIMIT if label == limit else style(number)
+        line_style = styles[label] if styles else LIMIT if label == limit else style(number)
         measured = [(nbytes, spread) for nbytes, spread in points if spread]
         if measured:
             sizes = [nbytes for nbytes, _ in measured]

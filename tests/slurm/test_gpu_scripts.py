@@ -13,6 +13,7 @@ from support.waiting import eventually
 from virtual_slurm import NAME, Slurm, hpcdist, up
 
 from hpcdist import checkpoint
+from hpcdist.sweep.collectives import COLLECTIVES, EXPLICIT_MAIN, MAIN, NCCL_CALLS, WITH_PHASES
 from hpcdist.train.output.log import read
 
 SCRIPTS = Path(__file__).parents[2] / "jobscripts"
@@ -93,6 +94,31 @@ def test_gpu_scripts_complete_with_a_cuda_aware_mpi(slurm, name, arguments):
         rows = json.loads((slurm.folder / f"sweep-gpu-{job}" / "sweep.json").read_text())["results"]
         assert not any(row["wrong"] for row in rows)
         assert {row["nodes"] for row in rows if (row["algorithm"], row["path"]) == ("ring", "aware")} == {1, 2}
+
+
+@soak
+def test_one_line_compares_the_three_algorithms_with_everything_on_a_cuda_aware_mpi(slurm):
+    (slurm.folder / "home").touch()  # so that no cache can be written
+    env = emulated(slurm, 2) | aware_library() | {"XDG_CACHE_HOME": str(slurm.folder / "home")}
+    sizes = ["-b", "4K", "-e", "64K", "-f", "16", "--samples", "3", "--time-limit", "0.001", "--nodes", "1,3"]
+    job = completed(slurm, slurm.submit(SCRIPTS / "sweep-gpu.sbatch", *flags_for(2, 3), arguments=sizes, env=env))
+    out = slurm.folder / f"sweep-gpu-{job}"
+    rows = json.loads((out / "sweep.json").read_text())["results"]
+    assert not any(row["wrong"] for row in rows)
+    for collective in WITH_PHASES:
+        routes = {
+            (row["algorithm"], row["path"], row["node_path"])
+            for row in rows
+            if (row["collective"], row["nodes"]) == (collective, 3)
+        }
+        assert routes >= {
+            (name, *route) for name in MAIN for route in (("aware", "peer"), ("aware", None), ("staged", None))
+        }
+        assert routes >= {(name, "aware", None) for name in (*EXPLICIT_MAIN, COLLECTIVES[collective].library)}
+        assert (NCCL_CALLS[collective], "nccl", None) in routes
+    for name in ("busbw", "scaling", "3-nodes"):
+        drawing = (out / f"{name}.svg").read_text()
+        assert all(f">{label}" in drawing for label in (*MAIN, *EXPLICIT_MAIN, "MPI_Allreduce", *NCCL_CALLS.values()))
 
 
 def submit_resnet(slurm, name, *arguments):

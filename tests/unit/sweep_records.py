@@ -30,7 +30,7 @@ def record(algorithm="ring", nbytes=1048576, placement="in_place", us=100.0, **f
         "wrong": 0,
         "library": "Open MPI v5.0.0",
         "host": "n1",
-        "command": "hpcdist sweep --algorithms ring",
+        "command": "hpcdist sweep --max-bytes 4MiB",
     }
     return Record(**{**made, **fields})
 

@@ -170,7 +170,6 @@ ALIASES = {
     "sweep.awkward:__main__": "cli.old_programs:awkward",
     "sweep.awkward.table:__main__": "cli.old_programs:awkward_table",
     "sweep.buffers:OnDevice": "sweep.buffers:DeviceBuffers",
-    "sweep.buffers:Staged": "sweep.buffers:StagedAllreduce",
     "sweep.command:device_or_why": "sweep.command:device_or_error",
     "sweep.contents:Contents": "sweep.contents:ReferenceData",
     "sweep.device:__main__": "cli.old_programs:device",

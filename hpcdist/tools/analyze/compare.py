@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from statistics import geometric_mean
 
 import click
 
-from hpcdist.sweep.collectives import ALLREDUCE
+from hpcdist.sweep.collectives import ALLREDUCE, OF_NCCL
 from hpcdist.sweep.merge import REPORT, collect
 from hpcdist.sweep.record import Record, grouped, point, segment_name
 from hpcdist.tools.analyze import logs
@@ -38,8 +39,7 @@ def compare(before: Path, after: Path) -> None:
     if not (logs.is_sweep_json(before) and logs.is_sweep_json(after)):
         sys.exit(_compare_logs(before, after))
     (_, old, _), (_, new, _) = collect((before,)), collect((after,))
-    known = {point(each): each for each in old}
-    pairs = [(known[point(each)], each) for each in new if point(each) in known]
+    pairs = _pairs(old, new)
     if not pairs:
         raise click.ClickException(
             f"{before} and {after} have no case in common; compare sweeps with the same ranks, algorithms, sizes "
@@ -51,6 +51,19 @@ def compare(before: Path, after: Path) -> None:
     if alone:
         click.echo(f"{alone} cases appear in only one of the two sweeps")
     sys.exit(int(any(verdict(*pair) == "slower" for pair in pairs)))
+
+
+def _pairs(old: Sequence[Record], new: Sequence[Record]) -> list[tuple[Record, Record]]:
+    """Match the same measurements. Up to release b3a75ae, a sweep had no `node_path`, and gave NCCL hpcdist's paths."""
+
+    def loosely(record: Record) -> tuple:
+        return point(replace(record, node_path=None, path="" if record.algorithm in OF_NCCL else record.path))
+
+    known = {point(each): each for each in old}
+    exact = [known.pop(point(each), None) for each in new]
+    others = {loosely(each): each for each in known.values()}
+    partners = [partner or others.pop(loosely(each), None) for partner, each in zip(exact, new, strict=True)]
+    return [(partner, each) for partner, each in zip(partners, new, strict=True) if partner]
 
 
 def _compare_logs(before: Path, after: Path) -> int:

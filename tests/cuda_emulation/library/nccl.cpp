@@ -23,7 +23,7 @@ namespace {
 constexpr int MOST_RANKS = 16;
 constexpr size_t MOST_BYTES = size_t{1} << 30;  // of a rank's input; untouched pages cost nothing
 
-enum class Collective { ALL_REDUCE, BROADCAST, ALL_GATHER };
+enum class Collective { ALL_REDUCE, BROADCAST, ALL_GATHER, REDUCE_SCATTER };
 
 struct Call {
     Collective collective;
@@ -104,6 +104,11 @@ void reduce(const Member& member, const Call& call, void* output) {
 void deliver(const Member& member, const Call& call, char* output) {
     const size_t bytes = call.count * item_size(call.type);
     if (call.collective == Collective::ALL_REDUCE) reduce(member, call, output);
+    if (call.collective == Collective::REDUCE_SCATTER) {
+        std::vector<char> whole(bytes);
+        reduce(member, call, whole.data());
+        memcpy(output, whole.data() + bytes / member.size * member.rank, bytes / member.size);
+    }
     if (call.collective == Collective::BROADCAST) memcpy(output, member.clique->ranks[call.op_or_root].input, bytes);
     for (int rank = 0; call.collective == Collective::ALL_GATHER && rank < member.size; rank++) {
         memcpy(output + rank * bytes, member.clique->ranks[rank].input, bytes);
@@ -238,6 +243,12 @@ ncclResult_t ncclAllReduce(const void* input, void* output, size_t count, ncclDa
                            ncclComm_t comm, cudaStream_t stream) {
     if (op >= ncclNumOps) return ncclInvalidArgument;
     return issue(comm, {Collective::ALL_REDUCE, count, type, op}, input, output, stream);
+}
+
+ncclResult_t ncclReduceScatter(const void* input, void* output, size_t count, ncclDataType_t type, ncclRedOp_t op,
+                               ncclComm_t comm, cudaStream_t stream) {
+    if (!comm || op >= ncclNumOps) return ncclInvalidArgument;
+    return issue(comm, {Collective::REDUCE_SCATTER, count * (*comm)->size, type, op}, input, output, stream);
 }
 
 ncclResult_t ncclBcast(void* buffer, size_t count, ncclDataType_t type, int root, ncclComm_t comm, cudaStream_t stream) {

@@ -127,7 +127,7 @@ def test_each_dtype_has_a_panel_and_the_legend_lists_each_name_once():
 def test_only_one_placement_is_drawn(tmp_path, monkeypatch):
     drawn = []
     real = figure.busbw
-    monkeypatch.setattr(figure, "busbw", lambda rows: drawn.extend(rows) or real(rows))
+    monkeypatch.setattr(figure, "busbw", lambda rows, *more: drawn.extend(rows) or real(rows, *more))
     figure.write([*records(), *records(placement="out_of_place")], tmp_path / "f.svg", None)
     assert {row.placement for row in drawn} == {"in_place"}
 

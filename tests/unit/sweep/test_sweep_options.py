@@ -36,7 +36,7 @@ from hpcdist.sweep.record import LIBRARY
         (["--algorithms", "pairwise"], "unknown allreduce algorithm 'pairwise'"),
         (["--collective", "pingpong", "--tune", "a"], "--tune requires a collective other than pingpong"),
         (["--collective", "allgather", "--explain"], "--explain requires allreduce in --collective"),
-        (["--collective", "allgather", "--library-algorithms"], "require --collective allreduce, got allgather"),
+        (["--collective", "allgather", "--library-algorithms"], "requires --collective allreduce, got allgather"),
         (["--collective", "allgather", "--algorithms", "tree"], "unknown allgather algorithm 'tree'; choose from ring"),
         (["--nodes", "2,3"], "add --study FOLDER"),
         (["--study", "a", "--nodes", "2,0"], "a whole number of at least 1, got '0'"),

@@ -15,29 +15,26 @@ def test_hpcdist_algorithms_are_measured_on_every_available_path():
     assert Paths({"staged": "staged", "peer": "peer"}, {"aware": "not known"}).of("ring") == ("staged", "peer")
 
 
-@pytest.mark.parametrize(
-    ("taken", "measured"),
-    [
-        ({"staged": "staged"}, ("staged",)),
-        ({"peer": "peer"}, ("staged",)),
-        ({"staged": "staged", "aware": "aware"}, ("staged", "aware")),
-        ({"auto": "aware"}, ("staged", "aware")),
-        ({"auto": "peer"}, ("staged",)),
-    ],
-)
-def test_the_library_gets_device_memory_only_if_it_is_cuda_aware(taken, measured):
-    assert Paths(taken).of(LIBRARY) == measured
+def test_the_library_and_explicit_code_get_device_memory_only_if_they_can_take_it():
+    taken = {"auto": "peer"}
+    assert (Paths(taken).of(LIBRARY), Paths(taken).of("explicit:ring")) == (("staged", "aware"), ("aware",))
+    assert Paths(taken, not_library="it crashes").of(LIBRARY) == ("staged",)
+    assert Paths(taken, not_aware="it crashes").of("explicit:ring") == ()
+
+
+def test_nccl_is_measured_once():
+    assert len(Paths({"staged": "staged", "peer": "peer"}, not_nccl="").of("ncclAllReduce")) == 1
 
 
 @pytest.mark.parametrize(
     ("taken", "asked"),
     [
-        ({"staged": "staged"}, ()),
         ({"staged": "staged", "aware": "aware", "peer": "peer"}, ("peer",)),
         ({"auto": "peer"}, ("auto",)),
-        ({"auto": "staged"}, ()),
+        ({"auto": "aware", "staged": "staged"}, ("auto", "staged")),
     ],
 )
 @pytest.mark.parametrize("name", ["shared", "shared:ring"])
-def test_shared_is_measured_only_on_the_peer_path(name, taken, asked):
+def test_shared_is_measured_on_the_peer_path_or_else_on_all_paths_between_nodes(name, taken, asked):
     assert Paths(taken).of(name) == asked
+    assert Paths(taken, not_shared="no peers").of(name) == ()

@@ -10,7 +10,7 @@ from typing import Any
 
 from hpcdist.device.paths import HOST
 from hpcdist.sweep.collectives import COLLECTIVES
-from hpcdist.sweep.record import from_json, grouped, of_library
+from hpcdist.sweep.record import from_json, grouped, is_schedule
 from hpcdist.sweep.report import NCCL_TYPES, PROGRAM, WIDE
 from hpcdist.tools.analyze.logs.curve import NO_ROWS, NUMBER, SWEEP, Curve, Line, Point
 from hpcdist.util.sizes import parse_bytes
@@ -95,7 +95,7 @@ def summarized(curves: Iterable[Curve]) -> list[Curve]:
     """Return `curves` with hpcdist's algorithms of each sweep merged into one curve: the fastest at each size."""
 
     def key(curve: Curve) -> object:
-        if curve.tool != SWEEP or not curve.points or of_library(curve.variant.partition(",")[0]):
+        if curve.tool != SWEEP or not curve.points or not is_schedule(curve.variant.partition(",")[0]):
             return id(curve)
         return (
             curve.collective,
