@@ -14,7 +14,7 @@ import tempfile
 from importlib.util import find_spec
 
 import pytest
-from support.matrix import pytest_collection_modifyitems
+from support.matrix import pytest_collection_modifyitems, select_usual_tests
 
 __all__ = ["pytest_collection_modifyitems"]
 
@@ -33,6 +33,7 @@ FOLDER = pytest.StashKey[str]()
 
 
 def pytest_configure(config):
+    select_usual_tests(config)
     config.addinivalue_line("markers", "limit(seconds): time limit of the test; 0 disables it")
     config.stash[TERMINAL] = os.dup(2)  # while a test runs, file descriptor 2 belongs to pytest's capture
     config.stash[FOLDER] = os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="hpcdist-")

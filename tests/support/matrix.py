@@ -13,9 +13,11 @@ from collections import Counter, defaultdict
 
 import pytest
 
+from hpcdist.util.launcher_variables import is_interactive_step, started
 from support.sample import mark_other_samples
 
 MATRIX = os.environ.get("HPCDIST_TEST_MATRIX", "")
+LOCAL = ("tests/crash", "tests/jobs", "tests/compat", "tests/unit")
 ONCE = "tests/gpu/"  # cover each value only once here: the same cases run more often on host buffers
 # These count as `long`, so that `make test` stays short: the side tools, and a few slow files.
 LONG = (
@@ -34,6 +36,16 @@ LONG = (
 )
 WHOLE = MATRIX == "full"
 SELECTED = MATRIX == "declared"
+
+
+def select_usual_tests(config):
+    """Make `pytest` without a path run the tests of `make test`: those for one process, or with --with-mpi the rest."""
+    has_mpi = config.getoption("--with-mpi", False)
+    if not has_mpi and (launch := started(os.environ)) and launch.processes > 1 and not is_interactive_step(os.environ):
+        raise pytest.UsageError(f"under {launch.launcher}, run `python -m pytest --with-mpi`")
+    if config.args_source is not pytest.Config.ArgsSource.ARGS and config.invocation_params.dir == config.rootpath:
+        config.args = ["tests/mpi"] if has_mpi else [*LOCAL]
+        config.option.markexpr = config.option.markexpr or "not long and not soak"
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m "not long"` deselects tests
@@ -58,6 +70,8 @@ def declared_ranks(item):
 
 def runs_on(item, size, only_declared):
     """Return whether a case belongs in a run on `size` ranks."""
+    if size > 1 and not (item.get_closest_marker("mpi") or item.get_closest_marker("gpu_sample")):
+        return False  # it is for one process, and may start a launcher of its own
     if any(size < mark.kwargs.get("min_size", 1) for mark in item.iter_markers("mpi")):
         return False
     if only_declared or item.get_closest_marker("ranks"):
