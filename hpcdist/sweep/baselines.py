@@ -29,7 +29,7 @@ def result_of(contents: ReferenceData, rank: int) -> slice:
 def mpi_call(comm: MPI.Intracomm, contents: ReferenceData, source: Any, target: Any) -> Call:
     """Return the MPI library's own collective. It works in place if `source` is `target`."""
     in_place = source is target
-    op = MPI_OPS.get(contents.point.op)
+    op = MPI_OPS.get(contents.point.op, MPI.OP_NULL)
     own = contents.part(comm.rank)
     match contents.point.collective:
         case "allreduce":

@@ -252,7 +252,7 @@ def _draw_row(bandwidth: Axes, latency: Axes, curves: Mapping[str, Curve], colou
     is_few = sum(is_schedule(curve.algorithm) for curve in curves.values()) <= FEW
     for label, (algorithm, points, own_style) in curves.items():
         sizes = [record.nbytes for record in points]
-        style = own_style | {"label": label} if algorithm in coloured else BACKGROUND | {"label": OTHERS}
+        style: Style = own_style | {"label": label} if algorithm in coloured else BACKGROUND | {"label": OTHERS}
         bandwidth.plot(sizes, [record.busbw for record in points], **style)
         latency.plot(sizes, [record.time_us_p50 for record in points], **style)
         if is_few and all(record.predicted_us for record in points):

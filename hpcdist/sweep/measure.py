@@ -249,7 +249,7 @@ class Bench:
             return self._library_case(algorithm, placement, segment_nbytes, path)
         node_path = self._paths.node_path if path == AUTO else None
         if self._lacks_plans:
-            call = partial(getattr(calls, given.collective), self.comm, given.buffer, given.out, algorithm=algorithm)
+            once = partial(getattr(calls, given.collective), self.comm, given.buffer, given.out, algorithm=algorithm)
             taken = self._paths.taken[path]
             return Case(
                 algorithm,
