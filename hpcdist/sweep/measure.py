@@ -254,7 +254,7 @@ class Bench:
             return Case(
                 algorithm,
                 placement,
-                call,
+                once,
                 chosen=partial(_on_path, path),
                 path=taken,
                 result=result,
