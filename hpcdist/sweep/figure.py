@@ -27,6 +27,7 @@ FASTEST = "fastest of hpcdist"  # label of the rings around the best time of an 
 FEW = 3  # curves of hpcdist, up to which the predictions are drawn too
 MOST_COLOURED = 6
 BACKGROUND: dict[str, Any] = {"color": "0.78", "linewidth": 0.8, "zorder": 1}
+STAGED_CALL: Style = {"color": "0.5", "linestyle": (0, (5, 2, 1, 2, 1, 2)), "linewidth": 1.3}
 RING: Style = {"linestyle": "", "marker": "o", "markersize": 10, "fillstyle": "none", "color": "0.3", "label": FASTEST}
 
 
@@ -100,7 +101,7 @@ def logarithmic(axes: Axes, label: str) -> None:
     """Give `axes` a logarithmic y axis with plain numbers."""
     axes.set(ylabel=label, yscale="log")
     low, high = axes.get_ylim()
-    if high < 100 * low:  # the powers of ten alone may give a single label
+    if high < 500 * low:  # the powers of ten alone may give a single label
         axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
     axes.yaxis.set_major_formatter(lambda value, _: f"{value:,.7g}")
 
@@ -122,7 +123,7 @@ def ratios(records: Sequence[Record], gpus: Sequence[str] = (), styles: Mapping[
 
 
 def leading(records: Sequence[Record]) -> list[Record]:
-    """Select the results for the speed-up plot: the MPI library's, the named algorithms and those that win somewhere.
+    """Select the results for the speed-up plot: the MPI library's, the main and named algorithms, and the winners.
 
     Only configurations in which both hpcdist and the MPI library were measured are included.
     """
@@ -130,7 +131,7 @@ def leading(records: Sequence[Record]) -> list[Record]:
     panels = set(map(_case, theirs))
     ours = [each for each in tune.correct_records(records) if not of_library(each.algorithm) and _case(each) in panels]
     winners = {(record.algorithm, record.segment_nbytes) for record in _winners(ours)}
-    wanted = named(ours)
+    wanted = [*MAIN, *named(ours)]
     measured_cases = set(map(_case, ours))
     return [each for each in theirs if _case(each) in measured_cases] + [
         each for each in ours if each.algorithm in wanted or (each.algorithm, each.segment_nbytes) in winners
@@ -176,8 +177,9 @@ def _title(records: Sequence[Record], gpus: Sequence[str]) -> str:
     title = f"{' and '.join(what.rsplit(', ', 1))}{where}, {placement.replace('_', ' ')} ({records[0].library})"
     if not (on_gpus := [record for record in records if record.memory != HOST]):
         return title
-    routes = routes_of(on_gpus) or dict.fromkeys(each.path for each in on_gpus if each.algorithm not in OF_NCCL)
-    return f"{title}\nGPUs: {', '.join(gpus) or on_gpus[0].memory}. Path: {'; '.join(routes) or 'NCCL'}"
+    whose = " of hpcdist's algorithms" if routes_of(on_gpus) else ""
+    routes = routes_of(on_gpus) or dict.fromkeys(each.path for each in on_gpus)
+    return f"{title}\nGPUs: {', '.join(gpus) or on_gpus[0].memory}. Path{whose}: {'; '.join(routes)}"
 
 
 def _ranks(record: Record) -> str:
@@ -242,7 +244,7 @@ def _curves(panel: Sequence[Record], styles: Mapping[str, Style]) -> dict[str, C
         if names[algorithm, segment] != algorithm:
             style = style | {"marker": charts.MARKERS[segments.index(segment or 0) % len(charts.MARKERS)]}
         if algorithm.startswith(CALL) and path == STAGED:
-            style = style | {"linestyle": (0, (5, 2, 1, 2, 1, 2)), "linewidth": 1.1}
+            style = style | STAGED_CALL
         label = label_of(names[algorithm, segment], points[0]) + " (WRONG)" * any(each.wrong for each in points)
         curves[label] = Curve(algorithm, sorted(points, key=lambda record: record.nbytes), style)
     return curves

@@ -77,7 +77,8 @@ class Paths:
         if algorithm in OF_NCCL:
             return self.not_nccl
         if is_explicit(algorithm):
-            return f"it passes GPU buffers to MPI, but {self.not_aware}"
+            reason, _, _advice_for_plans = self.not_aware.partition(". ")
+            return f"it passes GPU buffers to MPI, but {reason}"
         return self.not_one_kernel if algorithm == ONE_KERNEL else self.not_shared
 
 

@@ -116,14 +116,14 @@ def fastest_summary(records: Sequence[Record]) -> Iterator[str]:
     results = [record for record in tune.correct_records(records) if not is_explicit(record.algorithm)]
     for block in by_route(results, lambda r: (r.collective, r.ranks, r.nodes, r.dtype)):
         first = block[0]
-        rows = [_best(nbytes, found) for nbytes, found in grouped(block, lambda r: r.nbytes).items()]
+        has_nccl = any(record.algorithm in NCCL_CALLS.values() for record in block)
+        rows = [_best(nbytes, found, has_nccl) for nbytes, found in grouped(block, lambda r: r.nbytes).items()]
         if any(rows):
             where = _where(first.ranks, first.nodes, first.dtype, first.memory, first.route)
             yield "#"
             yield f"# Fastest hpcdist algorithm: {COLLECTIVES[first.collective].words}, {where}"
             yield from {f"#   MPI: {_path(r)}" for r in block if r.memory != HOST and r.algorithm.startswith(CALL)}
             header = ANSWER.format("size", "algorithm", "segment", "hpcdist (us)", "MPI (us)", "hpcdist / MPI")
-            has_nccl = any(record.algorithm in NCCL_CALLS.values() for record in block)
             yield header + WITH_NCCL.format("NCCL (us)", "hpcdist / NCCL") if has_nccl else header
             yield from filter(None, rows)
 
@@ -132,7 +132,7 @@ ANSWER = "# {:>10}  {:<28}  {:>9}  {:>12}  {:>12}  {:>13}"
 WITH_NCCL = "  {:>12}  {:>14}"
 
 
-def _best(nbytes: int, records: Sequence[Record]) -> str:
+def _best(nbytes: int, records: Sequence[Record], has_nccl: bool) -> str:
     """Format the fastest hpcdist algorithm at size `nbytes` and the baselines as one line, or "" if there is none."""
     times = tune.times_of(records)
     ours = {case: us for case, us in times.items() if not of_library(case[0])}
@@ -143,7 +143,8 @@ def _best(nbytes: int, records: Sequence[Record]) -> str:
     baseline = ("-", "-") if library is None else (digits(library), f"{us / library:.2f}")
     line = ANSWER.format(format_bytes(nbytes), name, segment_name(segment), digits(us), *baseline)
     nccl_us = times.get((NCCL_CALLS.get(records[0].collective, ""), None))
-    return line if nccl_us is None else line + WITH_NCCL.format(digits(nccl_us), f"{us / nccl_us:.2f}")
+    against_nccl = ("-", "-") if nccl_us is None else (digits(nccl_us), f"{us / nccl_us:.2f}")
+    return line + WITH_NCCL.format(*against_nccl) if has_nccl else line
 
 
 def _where(ranks: int, nodes: int, dtype: str, memory: str, path: str) -> str:

@@ -18,12 +18,13 @@ from hpcdist.device.paths import HOST
 from hpcdist.sweep import tune
 from hpcdist.sweep.collectives import COLLECTIVES, MAIN, WITH_PHASES, is_explicit
 from hpcdist.sweep.figure import label_of, logarithmic, plotted, routes_of
-from hpcdist.sweep.record import FIXED, Record, figure_paths, gpus_of, grouped, on_default_route
+from hpcdist.sweep.record import CALL, FIXED, Record, figure_paths, gpus_of, grouped, on_default_route
 from hpcdist.sweep.styles import Style, is_baseline, named, styles_of
 from hpcdist.util import charts
 from hpcdist.util.sizes import format_bytes, plural
 
 BEST_OTHER = "fastest other algorithm"
+MPI_CELL = "0.55"  # the black of its curves would hide the numbers
 CLOSE = 1.05  # a lead below this factor is within the noise
 HATCH = "//"
 OPACITY = 0.65
@@ -103,8 +104,9 @@ def _title(rows: Sequence[Record], network: Mapping[str, Any], gpus: Iterable[st
         what += f", {first.op}"
     if first.memory != HOST:
         what += f", on {', '.join(gpus) or first.memory}"
-    if routes := routes_of(rows):
-        what += f"\nPath: {'; '.join(routes)}"
+    for where, is_one in (("on one node", True), ("on several nodes", False)):
+        if routes := routes_of([row for row in rows if (row.nodes == 1) == is_one]):
+            what += f"\nPath {where}: {'; '.join(routes)}"
     where = [first.library]
     if len({row.ranks / row.nodes for row in rows}) == 1:
         where.append(f"{plural(first.ranks // first.nodes, 'rank')} per node")
@@ -161,6 +163,7 @@ def _draw_series(
     latency.set(ylabel="time [us]", ylim=(0, None))
 
     colours = {name: all_styles[name]["color"] for name in (*styles, *names)}
+    colours |= {name: MPI_CELL for name in libraries if name.startswith(CALL)}
     _winners(among_main, cells, main, main, colours)
     title = f"Fastest of these {plural(len(main), 'algorithm')}, and its speed-up over the slowest"
     among_main.set_title(title, loc="left", fontsize="medium")

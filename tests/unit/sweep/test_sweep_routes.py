@@ -61,7 +61,9 @@ def test_a_colour_does_not_depend_on_the_other_algorithms():
 
 def test_each_path_has_a_row_with_all_baselines_and_the_title_names_gpus_and_paths():
     drawn = figure.busbw(results(), ["A GPU"])
-    assert drawn.get_suptitle().endswith("GPUs: A GPU. Path: peer within nodes and aware between them; aware; staged")
+    assert drawn.get_suptitle().endswith(
+        "GPUs: A GPU. Path of hpcdist's algorithms: peer within nodes and aware between them; aware; staged"
+    )
     baselines = [
         {
             line.get_label(): (line.get_color(), line._unscaled_dash_pattern[1][0])
@@ -84,7 +86,7 @@ def test_a_wrong_result_is_marked_in_the_legend():
 
 def test_the_scaling_figure_shows_the_default_path_alone(tmp_path):
     assert scaling.write(results(), HEAD, tmp_path / "f.svg") == []
-    assert "Path: peer within nodes and aware between them<" in (tmp_path / "f.svg").read_text()
+    assert "Path on several nodes: peer within nodes and aware between them<" in (tmp_path / "f.svg").read_text()
 
 
 def test_a_table_follows_the_default_path_and_has_no_explicit_code():
