@@ -105,7 +105,7 @@ def test_among_many_curves_the_winners_the_three_algorithms_and_the_library_stan
     rows = [*records(names)[1:], record("shared", 8, us=99.0)]
     drawn = figure.busbw(rows)
     legend = [text.get_text() for text in drawn.legends[0].get_texts()]
-    assert legend == ["shared", *figure.MAIN, "tree", "MPI_Allreduce", figure.OTHERS, figure.FASTEST]
+    assert legend == [*figure.MAIN, "shared", "tree", "MPI_Allreduce", figure.OTHERS, figure.FASTEST]
     colours = [line.get_color() for line in drawn.axes[0].get_lines()]
     assert (len(set(colours)), colours.count(figure.BACKGROUND["color"])) == (7, 3)
 
@@ -135,7 +135,7 @@ def test_only_one_placement_is_drawn(tmp_path, monkeypatch):
 def test_each_path_of_device_buffers_has_its_panel():
     rows = [*records(), *(row for path in ("staged", "peer") for row in records(memory="cuda", path=path))]
     titles = [axes.get_title(loc="left") for axes in figure.busbw(rows).axes[::2]]
-    assert titles == [f"float32, sum{path}" for path in ("", ", staged", ", peer")]
+    assert titles == [f"float32, sum{path}" for path in ("", "\npath staged", "\npath peer")]
 
 
 def test_rank_and_node_counts_are_shown_once():
