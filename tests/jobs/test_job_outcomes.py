@@ -68,6 +68,13 @@ def test_a_launcher_that_returns_0_without_running_the_ranks_fails_the_job(site)
     assert "the launcher returned 0" in site.log
 
 
+def test_a_crash_is_no_stop_although_the_other_ranks_then_save(tmp_path):
+    site = Site(tmp_path, has_hpcdist=True)
+    site.tool("two", 'SLURM_PROCID=1 enter "$@"; code=$?; SLURM_PROCID=0 enter "$@"; exit $code')
+    assert site.run("bash", "-c", '[ "$SLURM_PROCID" = 0 ] && exit 85; kill -9 $$', LAUNCH="two") == 137, site.log
+    assert not site.requeues
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(("code", "words"), [(85, "with a checkpoint"), (1, "without a new checkpoint")])
 def test_a_time_limit_reaches_the_program_and_requeues_only_this_task(site, code, words):

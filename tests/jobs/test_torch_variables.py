@@ -31,4 +31,6 @@ def test_the_innermost_launcher_provides_the_variables():
     srun = {"SLURM_PROCID": "5", "SLURM_STEP_NUM_TASKS": "8", "SLURM_LOCALID": "1"}
     assert from_launcher(srun) == {"RANK": "5", "WORLD_SIZE": "8", "LOCAL_RANK": "1"}
     assert from_launcher(srun | {"PMI_RANK": "2", "PMI_SIZE": "3", "MPI_LOCALRANKID": "2"})["RANK"] == "2"
+    pals = {"PMI_RANK": "5", "PMI_SIZE": "8", "PMI_LOCAL_RANK": "1", "PMI_LOCAL_SIZE": "4"}
+    assert from_launcher(pals) == {"RANK": "5", "WORLD_SIZE": "8", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "4"}
     assert from_launcher({"SLURM_PROCID": "0", "SLURM_LOCALID": "0"}) == {}  # a batch script is not a rank

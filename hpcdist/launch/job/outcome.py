@@ -93,7 +93,8 @@ def _of_step(request: Request, ending: Ending) -> Verdict:
     launch = _last_launch(request)
     is_new = state.read(notes.EARLIER_LAUNCH) not in (None, str(launch.get("id")))
     recorded = launch.get("outcome") if is_new else None
-    if recorded == "stopped" or request.state.read(notes.STOPPED) is not None:
+    crash = state.read(notes.CRASHED)
+    if not crash and (recorded == "stopped" or state.read(notes.STOPPED) is not None):
         return Verdict(STOPPED, "stopped with a checkpoint", requeues=True)
     if recorded == "complete" or (ending.code == 0 and state.read(notes.EXITED) == "0"):
         has_results = request.is_trainer or request.name
@@ -102,7 +103,8 @@ def _of_step(request: Request, ending: Ending) -> Verdict:
         return Verdict(CUT_SHORT, "stopped before the time limit, with the results so far")
     if ending.was_asked:  # the last save has failed, so the next start resumes from the one before
         return Verdict(STOPPED, "stopped without a new checkpoint", requeues=True)
-    code = int((state.read(notes.FAILED) or str(ending.code)).split()[0])  # several ranks may have written it
+    codes = state.read(notes.FAILED) or str(ending.code or crash or 0)
+    code = int(codes.split()[0])  # several ranks may have written it
     if code == 0:
         return Verdict(1, "failed: the launcher returned 0, but rank 0 has not completed; see the messages above")
     if ending.was_cancelled:

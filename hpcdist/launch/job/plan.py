@@ -140,7 +140,7 @@ def step_variables(request: Request, threads: int) -> dict[str, str]:
     forced = {}
     if request.restarts:  # each attempt fills these in
         defaults |= {"MASTER_ADDR": "", "MASTER_PORT": ""}
-    elif request.devices == NEAREST and request.job.this_node:  # for PyTorch scripts; rank 0 runs on this host
+    elif request.devices == NEAREST and (request.job.this_node or not request.job.is_slurm):  # rank 0 runs on this host
         defaults |= {"MASTER_ADDR": socket.gethostname(), "MASTER_PORT": str(free_port())}
     if request.job.is_slurm:
         defaults |= slurm.STEP_VARIABLES

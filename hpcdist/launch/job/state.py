@@ -13,6 +13,7 @@ STARTED = "started"  # rank 0 runs
 EXITED = "exited"  # its exit code
 STOPPED = "stopped"  # some rank has exited with 85
 FAILED = "failed"  # the exit code of the first rank that has failed
+CRASHED = "crashed"  # the same, if no signal and no stop came before that
 BEGAN = "began"  # the batch host's time at the start
 EARLIER_LAUNCH = "earlier-launch"  # the ID of the last launch in the run's record before this start
 CUDA_AWARE = "cuda-aware"  # the result of the probe
