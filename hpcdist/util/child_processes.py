@@ -1,6 +1,6 @@
 """Keep the workers that a rank starts through `multiprocessing` out of MPI, and alive until the rank has stopped.
 
-Neither `multiprocessing` nor PyTorch has a hook for this, so three of their functions are wrapped, once. A spawned
+Neither `multiprocessing` nor PyTorch has a hook for this, so three of their functions are wrapped. A spawned
 worker imports this module before the program's script, so it must import nothing heavy.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial, wraps
@@ -22,9 +23,13 @@ from hpcdist.util.stop_request import SIGNALS
 
 # `Process.terminate` sends this too, because Python hides the sender of a SIGTERM from its handler. Others ignore it.
 FROM_PARENT = signal.SIGURG
+FORKING = "multiprocessing.popen_fork"
+LOADING = "torch.utils.data.dataloader"
 WORKER_EXIT = 5.0  # seconds for a data worker to act on that, which it cannot do inside a C function
 
 _sheltering: list[None] = []
+_originals: dict[tuple[type, str], Callable[..., Any]] = {}  # of the methods that are wrapped while that is not empty
+_sheltered_servers: set[int] = set()  # the process IDs of fork servers
 
 
 class OnArrival:
@@ -100,7 +105,6 @@ def sheltering_workers() -> Iterator[None]:
 
     Call this after installing the rank's handlers. Other forked processes inherit those. `terminate` still ends both.
     """
-    _wrap_for_signals()
     rank = os.getpid()
     inherited = signal.getsignal(signal.SIGTERM)
 
@@ -113,18 +117,41 @@ def sheltering_workers() -> Iterator[None]:
     is_unused = bool(_sheltering) or signal.getsignal(FROM_PARENT) == signal.SIG_DFL
     _sheltering.append(None)
     try:
+        _watch_imports()
+        _wrap_for_signals()
         with handled([FROM_PARENT] if is_unused else [], end_forked):
             yield
     finally:
         _sheltering.pop()
+        if not _sheltering:
+            _unwrap()
 
 
 @cache
+def _watch_imports() -> None:
+    for module in (FORKING, LOADING):
+        after_import(module, _wrap_for_signals)
+
+
 def _wrap_for_signals() -> None:
-    forking = "multiprocessing.popen_fork"
-    loading = "torch.utils.data.dataloader"
-    after_import(forking, lambda: _wrap(sys.modules[forking].Popen, "terminate", _terminate))
-    after_import(loading, lambda: _wrap(sys.modules[loading].DataLoader, "_get_iterator", _start_workers))
+    for module, kind, name, wrapper in (
+        (FORKING, "Popen", "terminate", _terminate),
+        (LOADING, "DataLoader", "_get_iterator", _start_workers),
+    ):
+        owner: Any = getattr(sys.modules.get(module), kind, None)
+        if _sheltering and hasattr(owner, name) and (owner, name) not in _originals:
+            _originals[owner, name] = getattr(owner, name)
+            _wrap(owner, name, wrapper)
+
+
+def _unwrap() -> None:
+    """Put the original methods back. The children that still run keep the `terminate` that can end them."""
+    for (owner, name), original in _originals.items():
+        for child in sys.modules["multiprocessing"].active_children() if name == "terminate" else ():
+            child._popen.terminate = partial(_terminate, original, weakref.proxy(child._popen))
+        if getattr(getattr(owner, name), "__wrapped__", None) is original:  # unless the program has replaced it since
+            setattr(owner, name, original)
+    _originals.clear()
 
 
 def _terminate(original: Callable[[Any], None], child: Any) -> None:
@@ -143,23 +170,42 @@ def _start_workers(original: Callable[[Any], Any], loader: Any) -> Any:
     own_start = loader.worker_init_fn
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     try:
-        if (loader.multiprocessing_context or multiprocessing).get_start_method() != "fork":
+        method = (loader.multiprocessing_context or multiprocessing).get_start_method()
+        if method != "fork":
             multiprocessing.resource_tracker.ensure_running()  # starting it unblocks the signals
         signal.pthread_sigmask(signal.SIG_BLOCK, [*SIGNALS, FROM_PARENT])
+        if method == "forkserver":
+            _shelter_fork_server()
         loader.worker_init_fn = partial(_begin_worker, own_start)
         iterator = original(loader)
     finally:
         loader.worker_init_fn = own_start
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
-    for worker in iterator._workers:
+    for worker in getattr(iterator, "_workers", ()):
         worker._popen.is_sheltered = True
     return iterator
 
 
+def _shelter_fork_server() -> None:
+    """Start a fork server with the signals blocked. One that is older would die of them, and its workers with it."""
+    import multiprocessing.forkserver
+
+    server = multiprocessing.forkserver._forkserver
+    if server._forkserver_pid not in _sheltered_servers:  # type: ignore[attr-defined]
+        vars(server).update(_forkserver_pid=None, _forkserver_address=None, _forkserver_alive_fd=None)
+    server.ensure_running()
+    _sheltered_servers.add(server._forkserver_pid)  # type: ignore[attr-defined]
+
+
 def _begin_worker(own_start: Callable[[int], None] | None, number: int) -> None:
+    """Ignore the stop signals. The helpers that a worker starts now inherit their blocking; later ones, SIGUSR1's."""
     for stop in SIGNALS:
         signal.signal(stop, lambda *_: None)  # unlike SIG_IGN, a handler does not pass to the worker's subprocesses
     signal.signal(FROM_PARENT, lambda *_: os._exit(0))  # as PyTorch's own handler does
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [*SIGNALS, FROM_PARENT])
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [FROM_PARENT])
     if own_start:
         own_start(number)
+    torch = sys.modules["torch"]
+    if torch.multiprocessing.get_sharing_strategy() == "file_system":
+        torch.empty(1).share_memory_()  # starts torch_shm_manager
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM, signal.SIGINT])  # a data set may end its subprocesses
