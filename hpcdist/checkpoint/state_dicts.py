@@ -176,7 +176,7 @@ class Flattened:
         try:
             if isinstance(value, np.generic) or not _is_array(value):
                 return nested.encode(value)
-            leaf = _View(value).leaf
+            leaf = self._storable(value)
         except nested.Unsupported as error:
             advice = f"use {nested.SUPPORTED}; vars(x) gives the attributes of an object x"
             raise TypeError(f"{path} cannot be saved: it is {error}; {advice}") from None
@@ -188,6 +188,9 @@ class Flattened:
         self.arrays[path] = Shard.whole(leaf) if is_own else leaf
         self.originals[path] = inner(value)
         return {"array": path, "whole": is_whole, **describe_array(inner(value))}
+
+    def _storable(self, array: Any) -> Any:
+        return _View(array).leaf
 
     def _per_rank(self, path: str, value: Any) -> Node:
         """Add this rank's own state, with an outline of its own."""

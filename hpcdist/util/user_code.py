@@ -111,12 +111,12 @@ def _seed_torch() -> None:
     torch = sys.modules["torch"]
     torch.default_generator.manual_seed(_torch_seed[0])
     if torch.cuda.is_initialized():  # it never is in a data worker
-        torch.cuda.manual_seed(_torch_seed[0])
+        torch.cuda.manual_seed_all(_torch_seed[0])
 
 
 def _seed_gpu() -> None:
-    """Seed the generator of PyTorch's current GPU, now or when CUDA starts. This is too slow for each sample."""
-    sys.modules["torch"].cuda.manual_seed(_torch_seed[0])
+    """Seed the generators of PyTorch's GPUs, now or when CUDA starts. This is too slow for each sample."""
+    sys.modules["torch"].cuda.manual_seed_all(_torch_seed[0])
 
 
 def describe_failure(error: BaseException, *names: str) -> str:

@@ -55,3 +55,25 @@ def test_generated_loops_end_with_the_bits_of_their_undisturbed_runs():
     assert outcome["exact"] == 4
     assert outcome["stops"]
     assert outcome["SIGKILL"]
+
+
+STUCK = """
+import datetime, time
+import torch, torch.distributed as dist
+import hpcdist
+
+def batches():
+    yield from range(2)
+    time.sleep(3600 * dist.get_rank())
+
+dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=20))
+for _ in hpcdist.Run("out").enumerate(batches()):
+    pass
+"""
+
+
+@pytest.mark.soak
+def test_a_loader_that_outlasts_the_groups_timeout_ends_the_job(tmp_path):
+    (tmp_path / "mine.py").write_text(STUCK)
+    output = pages.run("! hpcdist run -n 2 -- python mine.py 2>&1", tmp_path)
+    assert "rank 1 ends the job: its loader has given no batch for step 3" in output

@@ -53,4 +53,9 @@ def case_of(seed):
         )
         for step in sorted(rng.sample(range(1, 13), rng.choice([1, 2, 2, 3])))
     ]
+    case.first_epoch = rng.choice([0, 0, 1])
+    case.own_batches = chance(0.3)
+    case.flat_gradients = chance(0.3) and case.wrapper in ("ddp", "small buckets", "zero")
+    if case.flat_gradients:
+        case.zeroes = "in place"
     return case

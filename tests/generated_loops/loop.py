@@ -44,6 +44,14 @@ class Ragged:
         return (random.sample(range(SAMPLES), random.randint(2, 6)) for _ in range(6))
 
 
+class Batch:
+    def __init__(self, samples):
+        self.inputs, self.targets = data.default_collate(samples)
+
+    def __iter__(self):
+        return iter((self.inputs, self.targets))
+
+
 class Network(nn.Module):
     """Its layers run in another order than they are declared, so that DDP rearranges its buckets."""
 
@@ -118,6 +126,7 @@ def loader_of(case, launch):
         return data.DataLoader(Stream(), BATCH, num_workers=case.workers)
     workers = (case.workers + launch) % 3
     make = functools.partial(data.DataLoader, num_workers=workers, persistent_workers=case.persistent and workers > 0)
+    make = functools.partial(make, collate_fn=Batch if case.own_batches else None)
     dataset = Augmented()
     if case.sampler in ("distributed", "dropping"):
         drops = case.sampler == "dropping"
@@ -130,6 +139,15 @@ def loader_of(case, launch):
         return make(dataset, batch_sampler=hpcdist.DistributedSampler(MPI.COMM_WORLD, SAMPLES, 3 * BATCH))
     generator = torch.Generator().manual_seed(launch) if case.sampler == "generator" else None
     return make(data.Subset(dataset, range(dist.get_rank(), 69, 3)), BATCH, shuffle=True, generator=generator)
+
+
+def flat_gradients(network):
+    """Return one buffer of which all gradients are views."""
+    sizes = [parameter.numel() for parameter in network.parameters()]
+    flat = torch.zeros(sum(sizes))
+    for parameter, piece in zip(network.parameters(), flat.split(sizes), strict=True):
+        parameter.grad = piece.view_as(parameter)
+    return flat
 
 
 def local(tensor):
@@ -160,6 +178,7 @@ def train(case, folder, launch, save_every, after_step):
     if case.second_optimizer:
         critic = wrapped(case, Network(case))
         second = torch.optim.SGD(critic.parameters(), 0.01, 0.9)
+    flat = flat_gradients(network) if case.flat_gradients else None
     loader = loader_of(case, launch)
     parts = {"model": model, "optimizers": [optimizer, second], "scheduler": scheduler, "scaler": scaler}
     run = hpcdist.Run(folder, save_every=save_every, ema=ema, critic=critic, **parts)
@@ -169,7 +188,7 @@ def train(case, folder, launch, save_every, after_step):
         if when == case.scheduled:
             scheduler.step(1.0) if case.scheduler == "ReduceLROnPlateau" else scheduler.step()
 
-    for epoch in run.epochs(EPOCHS):
+    for epoch in run.epochs(case.first_epoch, case.first_epoch + EPOCHS):
         if isinstance(loader.sampler, data.DistributedSampler):
             loader.sampler.set_epoch(epoch)
         schedule("before")
@@ -187,7 +206,9 @@ def train(case, folder, launch, save_every, after_step):
                 scaler.step(optimizer)
                 scaler.update()
                 schedule("per step")
-            if updates and case.zeroes != "before":
+            if updates and case.flat_gradients:
+                flat.zero_()
+            elif updates and case.zeroes != "before":
                 optimizer.zero_grad(set_to_none=case.zeroes == "after")
             if critic:
                 (critic(x) - loss.detach()).square().mean().backward()

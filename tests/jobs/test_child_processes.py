@@ -60,4 +60,4 @@ def test_a_worker_that_is_forked_during_a_commit_does_not_keep_the_lock(tmp_path
 @pytest.mark.long
 def test_sigterm_ends_a_script_that_never_begins_the_loop_of_its_run(tmp_path):
     script = "import hpcdist, signal; run = hpcdist.Run('out'); signal.raise_signal(15); signal.pause()"
-    assert pages.run(f'python -c "{script}"; echo $?', tmp_path).split() == ["85"]
+    assert pages.run(f'python -c "{script}"; echo $?', tmp_path).split() == ["143"]

@@ -16,6 +16,8 @@ from hpcdist.checkpoint.host import in_host
 from hpcdist.sgd.loop.seeds import Seeds
 from hpcdist.sgd.sampler import DistributedSampler, SamplerEpoch
 
+DEEPEST = 6  # separators in the path of an object whose attributes count as part of a batch
+
 
 @dataclass(frozen=True)
 class Epoch:
@@ -23,13 +25,13 @@ class Epoch:
 
     Attributes:
         number: The epoch's number, or None if the loop has no epochs.
-        count: The number of epochs.
+        epochs: The numbers of all epochs, or likewise None.
         seeds: The run's seeds.
         warn: Reports a reason why a resume may not be exact.
     """
 
     number: int | None
-    count: int
+    epochs: range | None
     seeds: Seeds
     warn: Callable[[str], None]
 
@@ -59,6 +61,11 @@ class Source:
         self.index = 0
         self.samples = 0
 
+    @property
+    def is_stream(self) -> bool:
+        """Whether it reads the earlier batches again."""
+        return type(self).batches is Source.batches
+
     def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
         """Return what `seek` needs, in order to continue with the `upcoming` batch."""
         return {}
@@ -68,6 +75,10 @@ class Source:
         self.index = index
         self.samples = samples
         return self.is_global or not is_resized
+
+    def split(self) -> list[tuple[int, str]]:
+        """Return the length and a checksum of the indices of each `Subset` that the batches come from."""
+        return []
 
     def rewind(self) -> None:
         """Move to the start of the epoch."""
@@ -84,8 +95,7 @@ class Source:
         """Yield the remaining batches."""
         if self.index:
             self._epoch.warn(
-                f"reading the first {self.index} batches of the epoch again, because a stream cannot skip them. If it "
-                "only wraps a DataLoader, as tqdm does, wrap run.enumerate(loader) instead"
+                f"reading the first {self.index} batches of the epoch again, because a stream cannot skip them"
             )
         return map(Drawn, islice(self._seeded(self._loader), self.index, None))
 
@@ -119,7 +129,9 @@ class Sampled(Source):
 
     def __init__(self, sampler: DistributedSampler, epoch: Epoch) -> None:
         super().__init__(sampler, epoch)
-        self._span = SamplerEpoch(sampler, epoch.number, epoch.count)
+        epochs = range(1) if epoch.epochs is None else epoch.epochs
+        shift = int(epochs.start == 1)  # a program that begins later than that continues an older run
+        self._span = SamplerEpoch(sampler, None if epoch.number is None else epoch.number - shift, epochs.stop - shift)
 
     def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
         """See `Source`."""
@@ -150,9 +162,10 @@ def source_of(loader: Any, epoch: Epoch) -> Source:
     return Source(loader, epoch)
 
 
-def fingerprint(batch: Any) -> str:
-    """Return a checksum of the arrays, numbers and strings in a batch."""
+def fingerprint(batch: Any, reads_objects: bool = True) -> str:
+    """Return a checksum of the arrays, numbers and strings in a batch, and in the attributes of its objects."""
     state = xxhash.xxh3_64()
+    seen: set[int] = set()
 
     def add(path: str, leaf: Any) -> None:
         if is_dataclass(leaf):
@@ -163,6 +176,10 @@ def fingerprint(batch: Any) -> str:
             with suppress(TypeError):  # a sparse tensor, for example
                 array = nested.values_of(leaf) if nested.is_tensor(leaf) else np.asarray(in_host(leaf))
                 state.update(b"" if array.dtype.hasobject else array.tobytes())
+        elif reads_objects and id(leaf) not in seen and not callable(leaf) and path.count("/") < DEEPEST:
+            seen.add(id(leaf))
+            slots = [getattr(leaf, name, None) for name in getattr(type(leaf), "__slots__", ())]
+            nested.walk([*getattr(leaf, "__dict__", {}).values(), *slots], add, f"{path}/")
 
     with suppress(nested.Unsupported):  # a dict with keys of the program's own class
         nested.walk(batch, add)

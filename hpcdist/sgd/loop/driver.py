@@ -1,4 +1,4 @@
-"""The two loops of a `Run`, and the position in them.
+"""The two loops of a `Run`.
 
 A run is saved just before the loop gets a batch, so a resumed inner loop is never empty, and its first batch can be
 checked. The code above the inner loop then runs a second time, and its changes to the parts are undone.
@@ -12,28 +12,26 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
+from enum import Enum, auto
 from numbers import Integral
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from mpi4py import MPI
 
 from hpcdist._version import check_torch
-from hpcdist.checkpoint.layout import LOOP
 from hpcdist.checkpoint.restoring import or_argument_error
 from hpcdist.errors import STOPPED, ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on
 from hpcdist.mpi.world import guard
-from hpcdist.sgd.loop.batches import Drawn, Epoch, Source, fingerprint, source_of
-from hpcdist.sgd.loop.parts import Part, Scores, named_objects, part_of
-from hpcdist.sgd.loop.saver import Poll, Saver, exiting_unless_polled
-from hpcdist.sgd.loop.seeds import Seeds, is_generator
+from hpcdist.sgd.loop.batches import Drawn, Epoch, Source
+from hpcdist.sgd.loop.contents import Contents
+from hpcdist.sgd.loop.loader_timeout import ending_if_stuck, timeout_of_group
+from hpcdist.sgd.loop.resume import Position, Resume, record_of_data
+from hpcdist.sgd.loop.saver import Accumulation, Poll, Saver, exiting_unless_polled
+from hpcdist.sgd.loop.seeds import Seeds
 from hpcdist.sgd.loop.storage import STEP_STATE, RunStore
-from hpcdist.sgd.optimizer import DistributedOptimizer
-
-if TYPE_CHECKING:
-    from hpcdist.sgd.loop.torch_loader import Loaders
-    from hpcdist.sgd.loop.torch_step import StepState
+from hpcdist.sgd.loop.variables import Variables
 
 logger = logging.getLogger(__name__)
 
@@ -59,6 +57,53 @@ class Counted(Generic[T]):
         return self._length
 
 
+class Phase(Enum):
+    """What a run is doing. Each epoch passes from ABOVE_BATCHES to BETWEEN_EPOCHS."""
+
+    BEFORE_LOOP = auto()
+    ABOVE_BATCHES = auto()  # the program runs the code above the inner loop
+    LOADING = auto()  # the run waits for the loader
+    BEFORE_STEP = auto()  # it has a batch and may save; or the program has left the inner loop early
+    IN_STEP = auto()  # the program works on a batch
+    BELOW_BATCHES = auto()  # the inner loop has reached its end
+    BETWEEN_EPOCHS = auto()
+    CLOSED = auto()
+
+
+OUTSIDE_EPOCHS = (Phase.BEFORE_LOOP, Phase.BETWEEN_EPOCHS, Phase.CLOSED)
+
+
+class Notes:
+    """Logs each message once, on rank 0."""
+
+    def __init__(self, rank: int) -> None:
+        self._is_silent = rank > 0
+        self._said: set[str] = set()
+
+    def say(self, text: str) -> None:
+        """Log `text`."""
+        if not (self._is_silent or text in self._said):
+            self._said.add(text)
+            logger.warning("hpcdist: %s", text)
+
+    def warn(self, text: str) -> None:
+        """Log a reason why a resume may not be exact."""
+        self.say(f"warning: {text}")
+
+    def name_variables(self, names: list[str], problem: str) -> None:
+        """Warn of those of the program's unsaved variables that have not been named yet."""
+        if new := [name for name in dict.fromkeys(names) if name not in self._said]:
+            self._said.update(new)
+            remedy = "keep numbers and arrays in run.values, and pass other objects to Run as parts"
+            self.warn(f"{problem}: {', '.join(new)}. If their values matter in a later batch, {remedy}")
+
+    def remind(self) -> None:
+        """Warn at exit of a loop that was left early. It cannot be saved, because only this rank may have left it."""
+        if not hasattr(sys, "last_value"):  # an uncaught exception speaks for itself
+            remedy = "after a break, call run.finish() on all ranks"
+            self.warn(f"the loop was left early, so its last steps are not saved; {remedy}")
+
+
 class Driver:
     """Implements `Run`, which documents the arguments and the methods."""
 
@@ -75,37 +120,28 @@ class Driver:
         if "torch" in sys.modules:
             check_torch()
         self._comm = comm
-        self._rank = comm.rank
-        self._warned: set[str] = set()
+        self._notes = notes = Notes(comm.rank)
         agree_on(comm, {"whether save_every is set": save_every is not None}, ArgumentError)
-        self._every = 0 if save_every is None else self._agreed_count("save_every", save_every, 1)
-        self._generators: dict[str, Any] = {}
-        self._parts: dict[str, Part] = {}
-        self._torch: StepState | None = None
-        self._loaders: Loaders | None = None
-        or_argument_error(comm, lambda: self._add_parts(given))
-        self._parts["values"] = Scores(values)
-        agree_on(comm, {"the names of the parts": [*self._parts]}, ArgumentError)
-        self._optimizers = [part.given for part in self._parts.values() if isinstance(part.given, DistributedOptimizer)]
+        every = 0 if save_every is None else self._agreed_count("save_every", save_every, 1)
+        self._contents = contents = or_argument_error(comm, lambda: Contents(given, values, notes.warn))
+        agree_on(comm, {"the names of the parts": [*contents.parts]}, ArgumentError)
         with ExitStack() as hooks:
-            self._poll = hooks.enter_context(Poll(comm))
+            poll = hooks.enter_context(Poll(comm))
             self._before_loop = hooks.enter_context(ExitStack())
             self._before_loop.enter_context(exiting_unless_polled())
-            self._store = RunStore(comm, Path(directory), self._agreed_count("keep", keep, 1), self._parts, self._warn)
-            self._resumed = self._store.restore_parts()  # the checkpoint, until the loop has reached its position
+            self._store = RunStore(
+                comm, Path(directory), self._agreed_count("keep", keep, 1), contents.parts, notes.warn
+            )
+            checkpoint = self._store.restore_parts()
             self._hooks = hooks.pop_all()
-        self._stored = self._resumed.metadata[LOOP] if self._resumed else {}
-        self.step = self._first_step = self._resumed.step if self._resumed else 0
-        self._epoch: int = self._stored.get("epoch", 0)
-        self._index: int = self._stored.get("batch", 0)
-        self._samples: int = self._stored.get("samples", 0)
-        self._count: int | None = None  # the number of epochs; None for a run that has only the inner loop
+        self._resume = Resume(self._store, checkpoint, notes.warn) if checkpoint else None  # until the loop is there
+        self.position = self._resume.position() if self._resume else Position()
+        self._saver = Saver(self._store, poll, every, self.position.step)
+        self._variables = Variables(values)
+        self._phase = Phase.BEFORE_LOOP
+        self._epochs: range | None = None  # None for a run that has only the inner loop
+        self._end = 0  # the end of `_epochs`, or else the length of the only loop
         self._source: Source | None = None  # that of the current epoch
-        self._open_step = 0  # the step whose batch the program is working on, if any
-        self._has_begun = False
-        self._is_in_epoch = False
-        self._is_exhausted = False  # whether the inner loop of this epoch has reached its end
-        self._is_closed = False
 
     def _agreed_count(self, name: str, value: Any, least: int) -> int:
         is_valid = isinstance(value, Integral) and int(value) >= least
@@ -113,292 +149,248 @@ class Driver:
         agree_on(self._comm, {name: int(value)}, ArgumentError)
         return int(value)
 
-    def _add_parts(self, given: Mapping[str, Any]) -> None:
-        has_torch = "torch" in sys.modules
-        if has_torch:
-            from hpcdist.sgd.loop import torch_loader, torch_parts, torch_step
+    # --- the start ---
 
-        for name, value in (pair for item in given.items() for pair in named_objects(*item)):
-            if is_generator(value):
-                self._generators[name] = value
-            elif has_torch and (parts := torch_parts.parts_of(name, value)):
-                self._parts |= parts
-            elif value is not None:
-                self._parts[name] = part_of(name, value)
-        if has_torch:
-            self._parts[STEP_STATE] = self._torch = torch_step.StepState(self._parts, self._warn)
-            self._loaders = torch_loader.Loaders()
-
-    def _note(self, text: str) -> None:
-        if self._rank == 0 and text not in self._warned:
-            self._warned.add(text)
-            logger.warning("hpcdist: %s", text)
-
-    def _warn(self, text: str) -> None:
-        self._note(f"warning: {text}")
-
-    # --- the outer loop ---
-
-    def epochs(self, count: int) -> Iterator[int]:
-        """See `Run`."""
-        self._begin(self._agreed_count("the number of epochs", count, 0))
-        end = self._epoch if self._stored.get("finished") == count else count
-        return Counted(self._epochs(end), max(0, end - self._epoch))
-
-    def _begin(self, count: int | None) -> None:
-        if self._has_begun or self._is_closed:
+    def _begin(self, epochs: range | None) -> None:
+        if self._phase is not Phase.BEFORE_LOOP:
             raise ArgumentError(
                 "a Run has one loop: call run.epochs() once, and run.enumerate() within it. For another phase of "
                 "training, create another Run with its own folder"
             )
-        if count is None and self._stored.get("has epochs"):
+        resume = self._resume
+        if epochs is None and resume and resume.shared.get("has epochs"):
             raise ArgumentError(
                 f"the run in {self._store.directory} has epochs, so call run.enumerate() within run.epochs(); to "
                 "evaluate it, iterate over the loader directly"
             )
         self._before_loop.close()
-        self._has_begun = True
-        self._count = count
-        seeds: dict[str, int] = {}
-        if self._resumed:
-            record = self._store.record_of(self._resumed)
-            for name in sorted(record["parts"].keys() - self._parts.keys() - {STEP_STATE}):
-                self._warn(f"the checkpoint has a part {name} that Run was not given; later checkpoints lack it")
-            seeds = {} if self._store.is_resized(self._resumed) else record["seeds"]
-            self._store.undo_changes(self._resumed)
-        self._seeds = Seeds(self._generators, seeds)
-        self._saver = Saver(self._store, self._poll, self._every, self.step, self._updates)
-        if self._torch:
-            from hpcdist.sgd.loop.torch_loader import watching_other_loaders
+        self._phase = Phase.BETWEEN_EPOCHS
+        self._epochs = epochs
+        if resume:
+            for name in sorted(resume.own["parts"].keys() - self._contents.parts.keys() - {STEP_STATE}):
+                self._notes.warn(f"the checkpoint has a part {name} that Run was not given; later checkpoints lack it")
+            self._store.undo_changes(resume.checkpoint)
+        self._first_step = self.position.step
+        self._saver.begin()
+        self._seeds = Seeds(self._contents.generators, resume.own["seeds"] if resume and not resume.is_resized else {})
+        self._contents.watch(self._hooks, lambda: self.position.step if self._phase is Phase.IN_STEP else 0)
+        self._accumulation = Accumulation(self._contents.updates, self._contents.may_have_pending_gradients)
+        if seconds := timeout_of_group():
+            self._hooks.enter_context(ending_if_stuck(seconds, self._awaited_step, self._comm.rank))
+        atexit.register(self._notes.remind)
 
-            self._hooks.callback(self._torch.watch())
-            self._hooks.enter_context(watching_other_loaders(lambda: self._open_step, self._warn))
-        self._reminder = _Reminder(self._rank)
+    def _awaited_step(self) -> int:
+        return self.position.step + 1 if self._phase is Phase.LOADING else 0
 
-    def _updates(self) -> int | None:
-        counts = [optimizer.steps for optimizer in self._optimizers]
-        if self._torch and self._torch.optimizers:
-            counts.append(self._torch.updates)
-        return sum(counts) if counts else None
+    def _announce(self, is_complete: bool) -> None:
+        resume = self._resume
+        if not is_complete:
+            self._store.begin_training(self.position.step)
+        if resume and is_complete:
+            longer = "run.enumerate() a longer loader" if self._epochs is None else "run.epochs() a larger count"
+            self._notes.say(
+                f"the run ended with {resume.checkpoint.path}, so its loop is skipped; to continue, give {longer}"
+            )
+        elif resume:
+            position = self.position
+            self._notes.say(
+                f"resumed from {resume.checkpoint.path}, at batch {position.batch} of epoch {position.epoch}"
+            )
+            self._variables.earlier = resume.own.get("unsaved", [])
+            self._notes.name_variables(
+                self._variables.earlier, "these variables had changed in the loop, and start anew"
+            )
 
-    def _epochs(self, end: int) -> Iterator[int]:
-        with self._hooks:  # a `break` or an exception restores the signal handlers, which needs no other rank
-            self._announce(is_complete=self._epoch >= end)
-            if not self._stored.get("in epoch"):
-                self._resumed = None
-            while self._epoch < end and not self._is_closed:
+    def _saved_objects(self) -> list[Any]:
+        return [*self._contents.objects(), *self._seeds.generators]
+
+    # --- the outer loop ---
+
+    def epochs(self, first: int, end: int) -> Iterator[int]:
+        """See `Run`."""
+        epochs = range(
+            self._agreed_count("the first epoch", first, 0), self._agreed_count("the number of epochs", end, 0)
+        )
+        self._begin(epochs)
+        self._end = epochs.stop
+        is_finished = self._resume and self._resume.shared.get("finished") == epochs.stop
+        if self.position.epoch < epochs.start and not is_finished:
+            self.position = Position(self.position.step, epochs.start)
+            self._resume = None
+        remaining = range(self.position.epoch, self.position.epoch if is_finished else epochs.stop)
+        return Counted(self._each_epoch(remaining), len(remaining))
+
+    def _each_epoch(self, remaining: range) -> Iterator[int]:
+        with self._hooks:  # a `break` or an exception undoes them, which needs no other rank
+            self._announce(is_complete=not remaining)
+            if self._resume and not self._resume.shared["in epoch"]:
+                self._resume = None
+            self._variables.watch(self._saved_objects())
+            for epoch in remaining:
                 self._begin_epoch()
-                yield self._epoch
-                if self._is_in_epoch and self._end_epoch() and self._epoch < end:
+                yield epoch
+                if self._phase is Phase.CLOSED:
+                    break
+                if self._end_epoch() and epoch != remaining[-1]:
                     self._save(None)
             self.finish()
 
-    def _announce(self, is_complete: bool) -> None:
-        if not is_complete:
-            self._store.begin_training(self.step)
-        if self._resumed and is_complete:
-            longer = "run.enumerate() a longer loader" if self._count is None else "run.epochs() a larger count"
-            self._note(f"the run ended with {self._resumed.path}, so its loop is skipped; to continue, give {longer}")
-        elif self._resumed:
-            self._note(
-                f"resumed from {self._resumed.path}, at batch {self._index} of epoch {self._epoch}; local variables "
-                "start anew, so keep sums, counters and whatever else outlasts a batch in run.values"
-            )
-
     def _begin_epoch(self) -> None:
-        self._is_in_epoch = True
-        self._is_exhausted = False
-        self._source = None
-        self._step_at_epoch = self.step
-        self._updates_at_epoch = self._updates() or 0
-        self._seeds.begin_epoch(self._epoch)
+        self._phase = Phase.ABOVE_BATCHES
+        self._variables.end_inner_loop()
+        self._at_epoch = self.position.step, self._contents.updates()
+        self._seeds.begin_epoch(self.position.epoch)
 
     def _end_epoch(self) -> bool:
         """Move to the next epoch, and return whether to save now, because this one had no batch to save before."""
-        is_empty = self.step == self._step_at_epoch
-        if is_empty and (self._updates() or 0) > self._updates_at_epoch + 1:
-            self._warn("without run.enumerate(loader) as the inner loop, the run can save and stop only between epochs")
-        self._is_in_epoch = False
-        self._resumed = None
-        if self._count is not None:
-            self.step += is_empty  # each checkpoint needs a step of its own
-            self._epoch += 1
-            self._index = self._samples = 0
+        step, updates = self._at_epoch
+        is_empty = self.position.step == step
+        has_polled = self._phase is Phase.BELOW_BATCHES and not is_empty
+        if is_empty and self._contents.updates() > updates + 1:
+            self._notes.warn(
+                "without run.enumerate(loader) as the inner loop, the run can save and stop only between epochs"
+            )
+        self._phase = Phase.BETWEEN_EPOCHS
+        self._resume = None
+        if self._epochs is not None:
+            self.position = Position(self.position.step + is_empty, self.position.epoch + 1)  # a save needs a new step
             self._source = None
-        if self._is_exhausted and not is_empty:
-            return False
-        return self._saver.must_save(self.step, has_batch=False) and is_empty
+        if not has_polled:
+            self._saver.poll(self.position.step, has_batch=False)
+        return is_empty and self._saver.is_due(self.position.step)
 
     # --- the inner loop ---
 
     def enumerate(self, loader: Any, start: int) -> Iterator[tuple[int, Any]]:
         """See `Run`."""
-        if not self._is_in_epoch:
+        if self._phase in OUTSIDE_EPOCHS:
             self._begin(None)
             self._begin_epoch()
         elif self._source:
             raise ArgumentError("call run.enumerate() once in each epoch; iterate over a validation loader directly")
-        elif self._resumed:
-            self._store.undo_changes(self._resumed)
+        elif self._resume:
+            self._store.undo_changes(self._resume.checkpoint)
         self._seeds.follow_program()
-        source = self._source = or_argument_error(self._comm, lambda: self._source_of(loader))
-        if self._count is not None:
-            expected = self._seek(source)
-            return Counted(self._batches(source, expected, start), source.remaining())
-        is_complete = self._is_complete(source)
+        number = None if self._epochs is None else self.position.epoch
+        epoch = Epoch(number, self._epochs, self._seeds, self._notes.warn)
+        source = self._source = or_argument_error(self._comm, lambda: self._contents.source_of(loader, epoch))
+        if self._epochs is None and not self._begin_only_loop(source):
+            return Counted(iter(()), 0)
+        resume, self._resume = self._resume, None
+        to_check = resume if resume and resume.seek(source, self.position) else None
+        batches = self._each_batch(source, to_check, start, has_data=not isinstance(loader, range))
+        return Counted(self._only_loop(batches) if self._epochs is None else batches, source.remaining())
+
+    def _begin_only_loop(self, source: Source) -> bool:
+        """Return whether a run without epochs has batches left. One that has ended needs a longer loader for that."""
+        self._end = self._comm.bcast(source.remaining() or 0)
+        resume = self._resume
+        is_complete = False
+        if resume and "finished" in resume.shared:
+            is_complete = (resume.is_resized and not source.is_global) or self._end <= resume.shared["finished"]
         self._announce(is_complete)
         if is_complete:
             self.finish()
-            return Counted(iter(()), 0)
-        expected = self._seek(source)
-        return Counted(self._only_loop(source, expected, start), source.remaining())
+        return not is_complete
 
-    def _source_of(self, loader: Any) -> Source:
-        epoch = Epoch(None if self._count is None else self._epoch, self._count or 1, self._seeds, self._warn)
-        if self._loaders and isinstance(loader, sys.modules["torch"].utils.data.DataLoader):
-            source = self._loaders.source_of(loader, epoch)
-        else:
-            source = source_of(loader, epoch)
-        streams = (loader, getattr(loader, "dataset", loader)) if type(source) is Source else ()
-        for name, part in self._parts.items():
-            if any(part.given is stream for stream in streams):
-                raise ValueError(
-                    f"the part {name} restores its own position, so run.enumerate() would skip batches twice; leave it "
-                    "out of the parts, or draw from it within a loop over run.enumerate(range(steps))"
-                )
-        return source
-
-    def _is_complete(self, source: Source) -> bool:
-        """Return whether a run without epochs has ended, and its loader has not been made longer since."""
-        self._length = self._comm.bcast(source.remaining() or 0)
-        if not self._resumed or "finished" not in self._stored:
-            return False
-        depends_on_ranks = self._store.is_resized(self._resumed) and not source.is_global
-        return depends_on_ranks or self._length <= self._stored["finished"]
-
-    def _seek(self, source: Source) -> str | None:
-        """Move `source` to the stored position, and return the checksum that its first batch should have."""
-        checkpoint, self._resumed = self._resumed, None
-        if checkpoint is None:
-            return None
-        record = self._store.record_of(checkpoint)
-        is_resized = self._store.is_resized(checkpoint)
-        continues = all(self._comm.allgather(source.seek(self._index, self._samples, record["data"], is_resized)))
-        if not continues:
-            source.rewind()
-        if not continues and not is_resized:
-            self._warn(
-                f"the sampler's order differs from the stopped run's, so epoch {self._epoch} starts over and the run "
-                "is not exact; the order should depend only on the epoch and the global generators"
-            )
-        elif not continues and self._index:
-            self._warn(
-                f"repeating epoch {self._epoch} from its start, because only a DistributedSampler can continue on "
-                "another number of ranks"
-            )
-        is_alike = continues and not is_resized and source.index == self._index
-        self._index = source.index
-        self._samples = source.samples
-        return record["next batch"] if is_alike else None
-
-    def _only_loop(self, source: Source, expected: str | None, start: int) -> Iterator[tuple[int, Any]]:
+    def _only_loop(self, batches: Iterator[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
         with self._hooks:
-            yield from self._batches(source, expected, start)
+            yield from batches
             self.finish()
 
-    def _batches(self, source: Source, expected: str | None, start: int) -> Iterator[tuple[int, Any]]:
-        for drawn in source.batches():
-            if self._is_closed:
-                return
-            if threading.current_thread() is not threading.main_thread():
-                raise ArgumentError("iterate over run.enumerate() in the main thread; leave prefetching to the loader")
-            must_save = self._saver.must_save(self.step, has_batch=True, begins_epoch=self._index == 0)
-            if expected:
-                self._compare(fingerprint(drawn.batch), expected)
-                expected = None
-            if self._torch:
-                self._torch.before_batch(self.step - self._first_step)
-            if must_save:
-                self._save(drawn)
-            self._seeds.apply("step", self.step)
-            self.step += 1
-            self._index += 1
-            self._samples += drawn.samples
-            self._open_step = self.step
-            try:
-                yield start + self._index - 1, drawn.batch
-            finally:
-                self._open_step = 0
-        if not self._is_closed:
-            self._saver.must_save(self.step, has_batch=False)
-            if expected:
-                self._compare("", expected)
-            self._is_exhausted = True
-            self._seeds.apply("after", self._epoch)
+    def _each_batch(
+        self, source: Source, to_check: Resume | None, start: int, has_data: bool
+    ) -> Iterator[tuple[int, Any]]:
+        position = self.position
+        is_first_loop = position.step == self._first_step
+        if is_first_loop:
+            self._variables.watch(self._saved_objects(), is_inner=self._epochs is not None)
+        self._phase = Phase.BEFORE_STEP if source.is_stream and source.index else Phase.LOADING  # skipping may be long
+        try:
+            for drawn in source.batches():
+                self._phase = Phase.BEFORE_STEP
+                self._before_step(drawn, to_check, has_data)
+                to_check = None
+                self._seeds.apply("step", position.step)
+                position.step += 1
+                position.batch += 1
+                position.samples += drawn.samples
+                self._phase = Phase.IN_STEP
+                yield start + position.batch - 1, drawn.batch
+                if self._phase is not Phase.IN_STEP:  # the program has called `finish`, or has gone on to another epoch
+                    return
+                self._accumulation.note_batch()
+                self._phase = Phase.LOADING
+        finally:
+            if self._source is source and self._phase in (Phase.LOADING, Phase.IN_STEP):
+                self._phase = Phase.BEFORE_STEP
+        self._saver.poll(position.step, has_batch=False)
+        if to_check:
+            to_check.check_batch(None)
+        if is_first_loop and self._epochs is not None:  # the frame of the inner loop may not outlive it
+            self._variables.compare(self._saved_objects())
+        self._phase = Phase.BELOW_BATCHES
+        self._seeds.apply("after", position.epoch)
 
-    def _compare(self, found: str, expected: str) -> None:
-        if any(self._comm.allgather(found != expected)):
-            self._warn(
-                "the first batch differs from the one that the stopped run had loaded, so the run is not exact; the "
-                "data has changed, or depends on a generator or a counter that Run was not given. If the loader has "
-                "set_epoch(), call that in each epoch"
-            )
+    def _before_step(self, drawn: Drawn, to_check: Resume | None, has_data: bool) -> None:
+        if threading.current_thread() is not threading.main_thread():
+            raise ArgumentError("iterate over run.enumerate() in the main thread; leave prefetching to the loader")
+        step = self.position.step
+        self._saver.poll(step, has_batch=True)
+        if to_check:
+            to_check.check_batch(drawn)
+        if self._contents.torch:
+            self._contents.torch.before_batch(step - self._first_step, has_data)
+        if self._saver.is_due(step) and not self._saver.must_wait(self._accumulation):
+            self._save(drawn)
 
     # --- saving ---
 
     def _save(self, upcoming: Drawn | None, is_final: bool = False) -> None:
         """Save the run as it is before the `upcoming` batch. Exit afterwards if a signal has asked for that."""
-        position = {"epoch": self._epoch, "batch": self._index, "samples": self._samples, "in epoch": bool(upcoming)}
-        shared: dict[str, Any] = {**position, "model": self._torch and self._torch.model}
-        shared["has epochs"] = self._count is not None
-        if is_final:
-            shared["finished"] = self._length if self._count is None else self._count
-        own = {
-            "seeds": self._seeds.bases,
-            "data": self._source.mark(upcoming) if self._source else {},
-            "next batch": upcoming and fingerprint(upcoming.batch),
+        position = self.position
+        torch = self._contents.torch
+        shared: dict[str, Any] = {
+            "epoch": position.epoch,
+            "batch": position.batch,
+            "samples": position.samples,
+            "in epoch": bool(upcoming),
+            "model": torch and torch.model,
+            "has epochs": self._epochs is not None,
         }
-        if self._torch:
-            self._torch.check_parts()
-        stops = self._saver.is_stopping and not is_final
-        self._saver.save(self.step, shared, own, is_last=stops or is_final)
+        if is_final:
+            shared["finished"] = self._end
+        self._variables.compare(self._saved_objects())
+        unsaved = [*dict.fromkeys(name for names in self._comm.allgather(self._variables.unsaved()) for name in names)]
+        self._notes.name_variables(unsaved, "the loop changes variables that are not saved, so a resume resets them")
+        own = {"seeds": self._seeds.bases, **record_of_data(self._source, upcoming)}
+        if self._comm.rank == 0:
+            own["unsaved"] = unsaved
+        if torch:
+            torch.check_parts()
+        stops = bool(self._saver.stopping_since) and not is_final
+        self._saver.save(position.step, shared, own, is_last=stops or is_final)
         if stops:
-            self._note(f"stopped after step {self.step}, with a checkpoint; run the same command to continue")
+            self._notes.say(f"stopped after step {position.step}, with a checkpoint; run the same command to continue")
             self._close()
             sys.exit(STOPPED)
 
     def finish(self) -> None:
         """See `Run`."""
-        if self._is_closed:
+        if self._phase is Phase.CLOSED:
             return
-        if self._is_in_epoch:
+        if self._phase not in OUTSIDE_EPOCHS:
             self._end_epoch()
-        if self._has_begun:
-            if self.step > self._saver.saved_step:
+        if self._phase is not Phase.BEFORE_LOOP:
+            if self.position.step > self._saver.saved_step:
                 self._save(None, is_final=True)
             self._seeds.begin_epoch(-1)  # for the code below the loop
         self._close()
 
     def _close(self) -> None:
-        self._is_closed = True
-        self._is_in_epoch = False
-        self._source = self._loaders = None  # ends persistent workers
-        if self._has_begun:
-            atexit.unregister(self._reminder)
+        self._phase = Phase.CLOSED
+        self._source = None
+        self._contents.end_workers()
+        atexit.unregister(self._notes.remind)
         self._store.close()
         self._hooks.close()
-
-
-class _Reminder:
-    """Warns at exit of a loop that was left early. It cannot save, because only this rank may have left."""
-
-    def __init__(self, rank: int) -> None:
-        if rank == 0:
-            atexit.register(self)
-
-    def __call__(self) -> None:
-        if not hasattr(sys, "last_value"):  # an uncaught exception speaks for itself
-            logger.warning(
-                "hpcdist: warning: the loop was left early, so its last steps are not saved; after a break, call "
-                "run.finish() on all ranks"
-            )

@@ -83,15 +83,17 @@ class Run:
     @property
     def step(self) -> int:
         """The number of batches that the loop has received in all its launches, including the current one."""
-        return self._driver.step
+        return self._driver.position.step
 
-    def epochs(self, count: int) -> Iterator[int]:
-        """Yield the numbers of the remaining epochs, as `range(count)` does, and save at the end.
+    def epochs(self, count: int, end: int | None = None) -> Iterator[int]:
+        """Yield the numbers of the remaining epochs, as `range(count)` or `range(first, end)` does, and then save.
 
         Args:
-            count: The number of epochs in all launches. A larger one extends a completed run.
+            count: The number of epochs in all launches. A larger one extends a completed run. With `end`, the number of
+                the first epoch.
+            end: The number after that of the last epoch.
         """
-        return self._driver.epochs(count)
+        return self._driver.epochs(0, count) if end is None else self._driver.epochs(count, end)
 
     def enumerate(self, loader: Iterable[T], start: int = 0) -> Iterator[tuple[int, T]]:
         """Yield the number and the content of each remaining batch of the epoch, as `enumerate(loader)` does.

@@ -14,7 +14,7 @@ from typing import Any
 
 from hpcdist.checkpoint.frequency import Frequency
 from hpcdist.collectives.stop_signal import StopSignal
-from hpcdist.errors import STOPPED, ArgumentError, StorageError
+from hpcdist.errors import ArgumentError, StorageError
 from hpcdist.launch.restarts.reports import AGENT, report_step
 from hpcdist.sgd.loop.storage import RunStore
 from hpcdist.util.signals import handled
@@ -23,12 +23,14 @@ BUDGET = 0.01  # the share of the run time that saving by time may take
 MTBF = 24 * 3600.0  # the assumed seconds between failures
 UNTIL_LOOP = 5.0  # seconds after a SIGTERM within which a loop must begin
 SHORTEST = 60.0  # seconds between saves by time
+USUAL_ACCUMULATION = 32  # batches for which a save waits for an optimizer, unless it has seen that take more
+STOP_PATIENCE = 10.0  # seconds for which a stop waits for one
 
 
 class Poll(StopSignal):
-    """A `StopSignal` whose all-reduce also counts the ranks that meet three conditions."""
+    """A `StopSignal` whose all-reduce also counts the ranks that meet two conditions."""
 
-    _FLAGS = 3
+    _FLAGS = 2
 
     def count(self, *flags: bool) -> list[float]:
         """Return the number of ranks that have received a signal, and of those that pass each flag. Collective."""
@@ -42,7 +44,7 @@ class Poll(StopSignal):
 def exiting_unless_polled() -> Iterator[None]:
     """Let SIGTERM end a process that stays in this block, such as one that has only restored a run to evaluate it."""
     note_request: Any = signal.getsignal(signal.SIGTERM)
-    timer = threading.Timer(UNTIL_LOOP, os._exit, [STOPPED])  # nothing is unsaved yet
+    timer = threading.Timer(UNTIL_LOOP, os._exit, [128 + signal.SIGTERM])  # it may follow another rank's crash
     timer.daemon = True
 
     @wraps(note_request)
@@ -58,6 +60,35 @@ def exiting_unless_polled() -> Iterator[None]:
         timer.cancel()
 
 
+class Accumulation:
+    """Follows the optimizers' steps. A save should wait for the next, because a loop's counters are then zero.
+
+    Args:
+        updates: Returns the number of steps that the optimizers have taken.
+        may_be_pending: Returns whether gradients may be waiting for the next.
+    """
+
+    def __init__(self, updates: Callable[[], int], may_be_pending: Callable[[], bool]) -> None:
+        self._updates = updates
+        self._may_be_pending = may_be_pending
+        self._first = self._latest = updates()
+        self._batches = 0  # since the latest step
+        self._longest = USUAL_ACCUMULATION
+
+    def note_batch(self) -> None:
+        """Count a batch that the loop has worked on."""
+        self._batches += 1
+        if (updates := self._updates()) != self._latest:
+            if self._latest != self._first:  # the first step may follow a phase without gradients
+                self._longest = max(self._longest, self._batches)
+            self._latest = updates
+            self._batches = 0
+
+    def is_open(self) -> bool:
+        """Return whether gradients accumulate for a step that should come soon."""
+        return 0 < self._batches < self._longest and self._updates() == self._latest and self._may_be_pending()
+
+
 class Saver:
     """Saves a run when a checkpoint is due or a signal has arrived. All methods are collective.
 
@@ -66,30 +97,29 @@ class Saver:
         poll: The run's signal handlers.
         every: The steps between checkpoints, or 0 to save by time.
         step: The step at which this process starts.
-        updates: Returns the number of steps that the optimizers have taken, or None if there are no optimizers.
 
     Attributes:
-        is_stopping: Whether a rank had received a signal at the latest poll.
+        stopping_since: The time of the first poll at which a rank had received a signal, or None.
         saved_step: The step of the newest checkpoint.
     """
 
-    def __init__(self, store: RunStore, poll: Poll, every: int, step: int, updates: Callable[[], int | None]) -> None:
+    def __init__(self, store: RunStore, poll: Poll, every: int, step: int) -> None:
         self._store = store
         self._poll = poll
         self._size = store.comm.size
         self._is_supervised = AGENT in os.environ
         self._frequency = Frequency(every, BUDGET, MTBF)
         self._frequency.begin(step)
-        self._updates = updates
-        self._updates_at_batch = self._updates_at_epoch = updates()
         self._saved_at = time.perf_counter()
-        self.is_stopping = False
+        self.stopping_since: float | None = None
         self.saved_step = step
 
-    def must_save(self, step: int, has_batch: bool, begins_epoch: bool = False) -> bool:
-        """Return whether to save now, before a batch or after the last of an epoch.
+    def begin(self) -> None:
+        """Start timing the steps. This does not communicate."""
+        self._saved_at = time.perf_counter()
 
-        While gradients accumulate, a save waits for the optimizer's step: the loop's own counters are then at zero.
+    def poll(self, step: int, has_batch: bool) -> None:
+        """Learn of the other ranks' signals and failures, before a batch or after the last of an epoch.
 
         Raises:
             ArgumentError: On all ranks, if only some of them have a batch.
@@ -97,23 +127,25 @@ class Saver:
         """
         if self._is_supervised:
             report_step(step)
-        updates = self._updates()
-        is_idle = begins_epoch and updates == self._updates_at_epoch
-        accumulates = has_batch and updates is not None and updates == self._updates_at_batch and not is_idle
-        if has_batch:
-            self._updates_at_batch = updates
-        if begins_epoch:
-            self._updates_at_epoch = updates
-        signals, batches, accumulating, failures = self._poll.count(has_batch, accumulates, self._store.failed)
+        signals, batches, failures = self._poll.count(has_batch, self._store.failed)
         if 0 < batches < self._size:
             raise ArgumentError(
                 f"after step {step}, only {batches:.0f} of {self._size} ranks continue the epoch; give all "
                 "ranks the same number of batches, as DistributedSampler does, and break out of a loop on all at once"
             )
-        self.is_stopping = bool(signals)
-        if failures and not self.is_stopping:
+        if signals:
+            self.stopping_since = self.stopping_since or time.perf_counter()
+        elif failures:
             self._store.wait()
-        return step > self.saved_step and not accumulating and (self.is_stopping or self._frequency.due(step))
+
+    def is_due(self, step: int) -> bool:
+        """Return whether a signal or the interval asks for a save. This does not communicate."""
+        return step > self.saved_step and bool(self.stopping_since or self._frequency.due(step))
+
+    def must_wait(self, accumulation: Accumulation) -> bool:
+        """Return whether a save that is due should wait for the optimizer's step."""
+        is_urgent = self.stopping_since and time.perf_counter() > self.stopping_since + STOP_PATIENCE
+        return bool(self._store.comm.allreduce(not is_urgent and accumulation.is_open()))
 
     def save(self, step: int, shared: dict[str, Any], own: dict[str, Any], is_last: bool) -> None:
         """Save the run. The last save waits for the commit, and is tried even if the one before it has failed."""

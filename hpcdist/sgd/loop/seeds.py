@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import random
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -15,7 +16,10 @@ import xxhash
 
 from hpcdist.util.user_code import set_seeds
 
-_latest: list[Seeds] = []  # a forked data worker finds the program's own generators here
+PART = "part "  # precedes the name of a generator that is a part of the run
+Own = list[tuple[str, int, Any]]  # the name, the base seed and the object of each of the program's own generators
+
+_of_batches: Own = []  # those that this process seeds for each batch that it reads
 
 
 def mixed(*key: object) -> int:
@@ -54,15 +58,30 @@ class Seeds:
         }
         self._torch_base = self.bases["torch"]
         self._torch_seed = 0
-        self._generators: dict[str, Any] = {}
+        self._own: dict[str, tuple[str, int, Any]] = {}
+        _of_batches.clear()
         for name, generator in generators.items():
-            self.add(f"part {name}", generator)
-        _latest[:] = [self]
+            self.add(PART + name, generator)
 
     def add(self, name: str, generator: Any) -> None:
         """Seed `generator` too from now on."""
-        self._generators[name] = generator
-        self.bases.setdefault(name, _base_of(generator))
+        self._own[name] = name, self.bases.setdefault(name, _base_of(generator)), generator
+        _of_batches[:] = self._own.values()
+
+    @property
+    def generators(self) -> list[Any]:
+        """The program's own generators."""
+        return [generator for _, _, generator in self._own.values()]
+
+    def for_workers(self, own_start: Callable[[int], None] | None) -> Callable[[int], None]:
+        """Return a `worker_init_fn` that brings the generators among the parts to a worker that is not forked.
+
+        They are pickled together with the data set, so they stay the objects that it holds. PyTorch's are left out.
+        """
+        own = [each for each in self._own.values() if each[0].startswith(PART) and not hasattr(each[2], "manual_seed")]
+        script = vars(sys.modules["__main__"])
+        aliases = {alias: each[:2] for each in self._own.values() for alias in script if script[alias] is each[2]}
+        return partial(_begin_worker, own, aliases, own_start)
 
     def begin_epoch(self, epoch: int) -> None:
         """Seed all generators for the code above the inner loop."""
@@ -80,20 +99,9 @@ class Seeds:
         place = mixed(*key)
         self._torch_seed = self._torch_base ^ place
         set_seeds(self.bases["random"] ^ place, self.bases["numpy"] ^ place, self._torch_seed)
-        self.apply_to_own(place)
+        _seed_own(self._own.values(), place)
         for generator in _cupy_generators():
             generator.seed(self.bases["cupy"] ^ place)
-
-    def apply_to_own(self, place: int) -> None:
-        """Seed the program's own generators."""
-        for name, generator in self._generators.items():
-            seed = mixed(name, self.bases[name], place)
-            if isinstance(generator, np.random.Generator):
-                generator.bit_generator.state = type(generator.bit_generator)(seed).state
-            elif hasattr(generator, "manual_seed"):
-                generator.manual_seed(seed)
-            else:
-                generator.seed(seed)
 
     def for_batch(self, *key: object) -> int:
         """Return the seed for reading a batch. As in PyTorch's workers, all generators follow PyTorch's seed."""
@@ -103,9 +111,32 @@ class Seeds:
 def seeded(seed: int, indices: Any) -> Any:
     """Seed this process for reading a batch, and return the batch's `indices`."""
     set_seeds(seed, seed ^ 1, seed ^ 2)  # with one seed, NumPy and PyTorch would draw the same bits
-    for seeds in _latest:
-        seeds.apply_to_own(seed)
+    _seed_own(_of_batches, seed)
     return indices
+
+
+def _seed_own(own: Iterable[tuple[str, int, Any]], place: int) -> None:
+    for name, base, generator in own:
+        seed = mixed(name, base, place)
+        if isinstance(generator, np.random.Generator):
+            generator.bit_generator.state = type(generator.bit_generator)(seed).state
+        elif hasattr(generator, "manual_seed"):
+            generator.manual_seed(seed)
+        else:
+            generator.seed(seed)
+
+
+def _begin_worker(
+    own: Own, aliases: Mapping[str, tuple[str, int]], own_start: Callable[[int], None] | None, number: int
+) -> None:
+    """Take over the generators, and those that the script has created again under `aliases` as it was imported."""
+    if not _of_batches:  # a forked worker has them already
+        script = vars(sys.modules["__main__"])
+        _of_batches[:] = own + [
+            (*key, script[alias]) for alias, key in aliases.items() if is_generator(script.get(alias))
+        ]
+    if own_start:
+        own_start(number)
 
 
 def _base_of(generator: Any) -> int:

@@ -49,6 +49,27 @@ def _below(part: str, names: Collection[str]) -> list[str]:
     return [name for name in names if name == part or name.startswith(f"{part}/")]
 
 
+class _GpuTensor:
+    """A tensor on a GPU as an array for the store. Only the rows that are asked for come to host memory."""
+
+    def __init__(self, tensor: Any) -> None:
+        self._tensor = tensor.detach()
+        self.dtype = nested.values_of(tensor.new_empty(0, device="cpu")).dtype
+        self.shape = tuple(tensor.shape)
+        self.ndim = tensor.ndim
+        self.size = tensor.numel()
+        self.nbytes = self.size * self.dtype.itemsize
+
+    def __len__(self) -> int:
+        return self.shape[0]
+
+    def __getitem__(self, rows: slice) -> _GpuTensor:
+        return _GpuTensor(self._tensor[rows])
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
+        return nested.values_of(self._tensor)
+
+
 class _Contents(Flattened):
     """This rank's state as arrays, with a checksum of each array and of each part."""
 
@@ -63,6 +84,15 @@ class _Contents(Flattened):
             part: xxhash.xxh3_64_hexdigest(json.dumps([node, *map(checksums.get, _below(part, arrays))]).encode())
             for part, node in top_nodes(arrays[OUTLINE]).items()
         }
+
+    def _storable(self, array: Any) -> Any:
+        is_plain = nested.is_tensor(array) and not (hasattr(array, "placements") or array.is_sparse)
+        return _GpuTensor(array) if is_plain and array.is_cuda and array.nbytes > SMALL else super()._storable(array)
+
+    def to_write(self, name: str) -> Any:
+        """Return the array `name` for a rank that writes all of it."""
+        array = self.arrays[name]
+        return np.asarray(array) if isinstance(array, _GpuTensor) else array
 
     def _leaf(self, path: str, value: Any, is_own: bool = False) -> nested.Node:
         """Store JAX's keys, and dtypes that HDF5 lacks such as bfloat16, as unsigned integers."""
@@ -134,9 +164,9 @@ class RunStore(Store):
         arrays = {name: _contiguous_on_gpu(array) for name, array in arrays.items()}
         arrays |= {name: array for name, array in contents.arrays.items() if name not in contents.whole}
         if comm.rank == 0:
-            arrays |= {name: Shard.whole(contents.arrays[name]) for name in differing}
+            arrays |= {name: Shard.whole(contents.to_write(name)) for name in differing}
         elif names := [name for name, checksum in contents.whole.items() if checksum != first.get(name)]:
-            arrays |= self._own_arrays({name: contents.arrays[name] for name in names})
+            arrays |= self._own_arrays({name: contents.to_write(name) for name in names})
         ranks = comm.gather({**own, "parts": contents.digests})
         self.save(step, arrays, {LOOP: {"format": FORMAT, **shared, "differing": differing, "ranks": ranks}}, wait=wait)
 

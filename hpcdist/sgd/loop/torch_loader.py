@@ -7,8 +7,9 @@ them, so the data set needs no wrapper, and the number of workers does not matte
 from __future__ import annotations
 
 import copy
+import inspect
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from itertools import chain, islice
 from numbers import Integral
@@ -37,8 +38,11 @@ class Loaders:
     def source_of(self, loader: data.DataLoader, epoch: Epoch) -> Source:
         """Return the source of an epoch's batches."""
         batcher = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-        for name, owner in {"loader": loader, "batcher": batcher, "sampler": getattr(batcher, "sampler", None)}.items():
-            if is_generator(generator := getattr(owner, "generator", None)):
+        owners = {"loader": loader, "batcher": batcher, "sampler": getattr(batcher, "sampler", None)}
+        generators = {name: getattr(owner, "generator", None) for name, owner in owners.items()}
+        generators["accelerate"] = getattr(loader, "synchronized_generator", None)
+        for name, generator in generators.items():
+            if is_generator(generator):
                 epoch.seeds.add(name, generator)
         is_unordered = loader.num_workers and not getattr(loader, "in_order", True)
         if is_unordered:
@@ -46,8 +50,16 @@ class Loaders:
         if isinstance(loader.dataset, data.IterableDataset) or type(loader).__iter__ is not data.DataLoader.__iter__:
             if loader.persistent_workers:
                 epoch.warn("persistent workers of a stream make a resume inexact if they draw random numbers")
-            return Source(loader, epoch)
-        return _Loaded(self._copied(loader), epoch, self._order_of(batcher, epoch), self._requests)
+            return Streamed(loader, epoch)
+        return _Loaded(self._copied(loader, epoch), epoch, self._order_of(batcher, epoch), self._requests)
+
+    @staticmethod
+    def is_hidden_in(iterable: Any) -> bool:
+        """Return whether `iterable` is a progress bar or a generator around one DataLoader."""
+        held = [getattr(iterable, "iterable", None)]
+        if inspect.isgenerator(iterable):
+            held = [*inspect.getgeneratorlocals(iterable).values()]
+        return sum(isinstance(each, data.DataLoader) for each in held) == 1
 
     def _order_of(self, batcher: Any, epoch: Epoch) -> Source:
         if isinstance(batcher, DistributedSampler):
@@ -61,32 +73,33 @@ class Loaders:
         self._shuffle = shuffle
         return _DistributedOrder(batcher, epoch)
 
-    def _copied(self, loader: data.DataLoader) -> data.DataLoader:
-        workers = self._copy._iterator if loader is self._original else None
+    def _copied(self, loader: data.DataLoader, epoch: Epoch) -> data.DataLoader:
+        workers = getattr(self._copy, "_iterator", None) if loader is self._original else None
         self._original = loader
         self._copy = copy.copy(loader)
         replaced = "sampler" if loader.batch_sampler is None else "batch_sampler"
         vars(self._copy).update({replaced: self._requests, "_iterator": workers})  # `setattr` refuses a new sampler
+        self._copy.worker_init_fn = epoch.seeds.for_workers(loader.worker_init_fn)
         return self._copy
 
 
 @contextmanager
-def watching_other_loaders(open_step: Callable[[], int], warn: Callable[[str], None]) -> Iterator[None]:
+def watching_other_loaders(
+    open_step: Callable[[], int], parts: Collection[Any], warn: Callable[[str], None]
+) -> Iterator[None]:
     """Warn if the steps of a loop take turns at a DataLoader's iterator, whose position a run cannot restore."""
-    kind = data.dataloader._BaseDataLoaderIter
+    kind = getattr(data.dataloader, "_BaseDataLoaderIter", None)
+    if kind is None:  # `check_private_names` has reported that
+        yield
+        return
     original = kind.__next__
     latest: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 
     def draw(iterator: Any) -> Any:
         if step := open_step():
-            continues = iterator._num_yielded and latest.get(iterator, step) != step
-            if continues and not hasattr(iterator, "state_dict"):
-                warn(
-                    "the loop calls next() on a DataLoader, which starts over after a resume; iterate over it with "
-                    "run.enumerate(loader), or over several with run.enumerate(zip(first, second))"
-                )
-            elif continues and iterator._num_workers:
-                warn("random numbers in the workers of a loader outside run.enumerate() differ after a resume")
+            continues = getattr(iterator, "_num_yielded", 0) and latest.get(iterator, step) != step
+            if continues and (problem := _problem_of_drawing(iterator, parts)):
+                warn(problem)
             latest[iterator] = step
         return original(iterator)
 
@@ -95,6 +108,49 @@ def watching_other_loaders(open_step: Callable[[], int], warn: Callable[[str], N
         yield
     finally:
         kind.__next__ = original
+
+
+def _problem_of_drawing(iterator: Any, parts: Collection[Any]) -> str | None:
+    has_workers = getattr(iterator, "_num_workers", 0)
+    if hasattr(iterator, "state_dict"):
+        problem = "random numbers in the workers of a loader outside run.enumerate() differ after a resume"
+        return problem if has_workers else None
+    if any(getattr(iterator, "_dataset", ()) is part for part in parts):
+        problem = "a DataLoader's workers read copies of a part, which are not saved; give it num_workers=0"
+        return problem if has_workers else None
+    return (
+        "the loop calls next() on a DataLoader, which starts over after a resume; iterate over it with "
+        "run.enumerate(loader), or over several with run.enumerate(zip(first, second))"
+    )
+
+
+def _subsets(dataset: Any, depth: int = 4) -> Iterator[tuple[int, str]]:
+    """Yield the length and a checksum of the indices of each `Subset` within a data set."""
+    if isinstance(dataset, data.Subset):
+        yield len(dataset), fingerprint(np.asarray(dataset.indices))
+    for held in getattr(dataset, "__dict__", {}).values() if depth else ():
+        for inner in held if isinstance(held, list) and isinstance(dataset, data.ConcatDataset) else [held]:
+            if isinstance(inner, data.Dataset):
+                yield from _subsets(inner, depth - 1)
+
+
+class Streamed(Source):
+    """A DataLoader that decides on its batches itself. Accelerate's counts its epochs, and may shuffle by that."""
+
+    def split(self) -> list[tuple[int, str]]:
+        """See `Source`."""
+        return [*_subsets(self._loader.dataset)]
+
+    def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
+        """See `Source`."""
+        is_counting = hasattr(self._loader, "synchronized_generator") or hasattr(self._loader, "split_batches")
+        return {"iteration": self._loader.iteration} if is_counting and hasattr(self._loader, "iteration") else {}
+
+    def seek(self, index: int, samples: int, mark: dict[str, Any], is_resized: bool) -> bool:
+        """See `Source`."""
+        if "iteration" in mark:
+            self._loader.iteration = mark["iteration"]
+        return super().seek(index, samples, mark, is_resized)
 
 
 class _Requests:
@@ -115,6 +171,9 @@ class _Loaded(Source):
         self.is_global = order.is_global
         self._order = order
         self._requests = requests
+
+    def split(self) -> list[tuple[int, str]]:
+        return [*_subsets(self._loader.dataset)]
 
     def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
         return self._order.mark(upcoming)

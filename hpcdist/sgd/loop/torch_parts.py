@@ -115,8 +115,9 @@ class Optimizer(Part):
         return state
 
     def load(self, state: Any) -> None:
-        """Load the state, and undo PyTorch's cast of each entry to the dtype of its parameter."""
+        """Load the state into the tensors that exist, and undo PyTorch's cast of each to the dtype of its parameter."""
         groups = self.given.param_groups
+        before = {parameter: dict(entries) for parameter, entries in self.given.state.items()}
         self.given.load_state_dict(self._with_experts(state, lambda parameter, value: inner(value)))
         _keep_groups(self.given, groups)
         for index, parameter in enumerate(parameters_of(self.given)):
@@ -124,6 +125,7 @@ class Optimizer(Part):
             for key, stored in state.get("state", {}).get(index, {}).items():
                 if torch.is_tensor(stored) and torch.is_tensor(loaded.get(key)) and loaded[key].dtype != stored.dtype:
                     loaded[key] = stored.to(loaded[key].device)
+            _keep_tensors(before.get(parameter, {}), loaded)
 
     def can_copy(self, path: str) -> bool:
         """See `Part`."""
@@ -139,7 +141,9 @@ class ZeroSettings(Part):
 
     def load(self, state: Any) -> None:
         """See `Part`."""
+        groups = self.given.param_groups
         torch.optim.Optimizer.load_state_dict(self.given, state)
+        _keep_groups(self.given, groups)
 
 
 class Scheduler(Part):
@@ -155,6 +159,28 @@ def _keep_groups(optimizer: Any, groups: list[dict[str, Any]]) -> None:
     loaded = optimizer.param_groups
     for index, group in enumerate(groups):
         settings = dict(loaded[index])
+        _keep_tensors(group, settings)
         group.clear()
         group.update(settings)
         loaded[index] = group
+
+
+def _keep_tensors(before: Mapping[str, Any], loaded: dict[str, Any]) -> None:
+    """Put the earlier tensors back into `loaded`, with the loaded values."""
+    for key in before.keys() & loaded.keys():
+        if isinstance(loaded[key], tuple) and isinstance(before[key], tuple):  # such as Adam's betas
+            if any(map(torch.is_tensor, before[key])):
+                loaded[key] = tuple(map(filled, before[key], loaded[key]))
+        else:
+            loaded[key] = filled(before[key], loaded[key])
+
+
+def filled(tensor: Any, value: Any) -> Any:
+    """Return `tensor` with the values of `value` if it can hold them, and otherwise `value` itself."""
+    if tensor is value or not all(torch.is_tensor(each) and not each.is_sparse for each in (tensor, value)):
+        return value
+    is_alike = all(getattr(tensor, name) == getattr(value, name) for name in ("shape", "dtype", "device"))
+    if not is_alike or 0 in tensor.stride() or is_sharded(tensor) != is_sharded(value):
+        return value
+    with torch.no_grad():
+        return tensor.copy_(value)

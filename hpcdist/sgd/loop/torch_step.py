@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -18,7 +19,8 @@ from hpcdist.checkpoint.layout import ArrayEntry
 from hpcdist.checkpoint.shards import WHOLE_SHAPE
 from hpcdist.checkpoint.state_dicts import inner
 from hpcdist.sgd.loop.parts import Part
-from hpcdist.sgd.loop.torch_parts import Module, is_sharded, parameters_of, stored_like
+from hpcdist.sgd.loop.private_names import has_private_names
+from hpcdist.sgd.loop.torch_parts import Module, filled, is_sharded, parameters_of, stored_like
 
 APPLIED = "_hpcdist_applied"  # an attribute of a gradient: its version when an optimizer last used it
 BUCKETS = "rebuilt_per_bucket_param_indices"  # in DDP's logging data
@@ -48,6 +50,7 @@ class StepState(Part):
         self.optimizers = {name: part.given for name, part in parts.items() if hasattr(part.given, "param_groups")}
         layers = (layer for part in self._modules.values() for layer in part.given.modules())
         self._wrappers = [*dict.fromkeys(layer for layer in layers if isinstance(layer, DistributedDataParallel))]
+        self._wrappers = [ddp for ddp in self._wrappers if has_private_names(ddp, warn)]
         self._buckets: dict[int, list[list[int]]] = {}  # of each wrapper that has laid them out for good
         self._bucket_views: dict[torch.Tensor, Any] = {}
         self._stepped: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -75,9 +78,20 @@ class StepState(Part):
                 if own and len(own) < len(experts) and optimized.intersection(experts) == own:
                     raise ValueError(f"{name} has only this rank's experts; give it the empty parameters too")
 
-    def watch(self) -> Callable[[], None]:
-        """Follow the steps of all optimizers, until the returned function is called."""
-        return register_optimizer_step_post_hook(self._after_step).remove
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Follow the steps of all optimizers within the block."""
+        with register_optimizer_step_post_hook(self._after_step):
+            try:
+                yield
+            finally:
+                self._remove_probes()
+
+    def has_pending_gradients(self) -> bool:
+        """Return whether a gradient of the optimizers waits to be applied. This may wait for a GPU."""
+        parameters = {parameter for optimizer in self.optimizers.values() for parameter in parameters_of(optimizer)}
+        gradients = (parameter.grad for parameter in parameters - self._applied() if parameter.grad is not None)
+        return any(each.is_sparse or (each.to_local() if is_sharded(each) else each).any() for each in gradients)
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if torch.compiler.is_compiling():
@@ -128,6 +142,9 @@ class StepState(Part):
         for index, ddp in enumerate(self._wrappers):
             if index not in self._buckets and (buckets := _final_buckets(ddp)):
                 self._buckets[index] = buckets
+            is_hidden = index not in self._buckets and ddp._has_rebuilt_buckets and not ddp.static_graph
+            if is_hidden and ddp.process_group.size() > 2:
+                self._warn("this PyTorch does not show DDP's buckets, so a resume may round sums differently")
         gradients: dict[str, Any] = {}
         views = []
         applied = self._applied()
@@ -161,6 +178,7 @@ class StepState(Part):
         """See `Part`. Collective over DDP's groups."""
         parameters = self._parameters()
         views = {parameters[name] for name in state["views"] if name in parameters}
+        existing = {parameter: parameter.grad for parameter in parameters.values()}
         for ddp, buckets, broadcasts in zip(
             self._wrappers, state["buckets"], state["broadcasts buffers"], strict=False
         ):
@@ -170,8 +188,11 @@ class StepState(Part):
             gradient = inner(state["gradients"].get(name))
             if isinstance(gradient, str):
                 gradient = torch.zeros_like(parameter)
-            view = self._bucket_views.get(parameter) if parameter in views else None
-            parameter.grad = gradient if view is None or gradient is None else view.copy_(gradient)
+            target = (
+                self._bucket_views.get(parameter, existing[parameter]) if parameter in views else existing[parameter]
+            )
+            is_alike = target is not None and (target._base is not None) == (parameter in views)
+            parameter.grad = filled(target, gradient) if is_alike else gradient
         for key, first in state["settings"].items():
             if (now := self._settings.get(key, first)) != first:
                 self._warn(
@@ -201,9 +222,9 @@ class StepState(Part):
 
     # --- checks ---
 
-    def before_batch(self, number: int) -> None:
-        """Check the loop before this process's batch `number`, counted from 0."""
-        if number == 0:
+    def before_batch(self, number: int, has_data: bool) -> None:
+        """Check the loop before this process's batch `number`, counted from 0. Without `has_data`, it counts steps."""
+        if number == 0 and has_data:
             trained = (parameter for parameter in self._parameters().values() if parameter.requires_grad)
             self._probes = [parameter.register_hook(self._note_backward) for parameter in trained]
         elif number == 1:
@@ -214,10 +235,13 @@ class StepState(Part):
     def _note_backward(self, gradient: torch.Tensor) -> None:
         self._has_run_backward = True
 
+    def _remove_probes(self) -> None:
+        while self._probes:
+            self._probes.pop().remove()
+
     def _check_first_batch(self) -> None:
-        for probe in self._probes:
-            probe.remove()
-        is_visible = self.optimizers and not any(map(is_sharded, self._parameters().values()))
+        is_visible = self._probes and self.optimizers and not any(map(is_sharded, self._parameters().values()))
+        self._remove_probes()
         if is_visible and not (self._has_run_backward or self.updates):
             self._warn(
                 "the loop asked for a second batch before any backward pass. If a prefetcher reads ahead in "

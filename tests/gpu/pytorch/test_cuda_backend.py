@@ -262,3 +262,19 @@ def test_staging_between_nodes_is_logged_once(new_group, monkeypatch, caplog):
     for count in (8, 5000):
         dist.all_reduce(own(count), group=group)
     assert caplog.text.count("staged through host memory") == (RANK == 0 and not gpus.IS_AWARE)
+
+
+def test_a_run_restores_large_tensors_that_all_ranks_share_or_that_differ(tmp_path):
+    def train(folder, tick):
+        state = {
+            "shared": torch.zeros(300, 100, device="cuda"),
+            "own": torch.full((100, 300), RANK, device="cuda", dtype=torch.float32).T,
+        }
+        run = hpcdist.Run(folder, state=state)
+        for step, _ in run.enumerate(range(7)):
+            for tensor in state.values():
+                tensor[step].add_(step)
+            tick(run)
+        return [tensor.cpu().tolist() for tensor in state.values()]
+
+    assert_exact(train, WORLD.bcast(tmp_path), WORLD)

@@ -1,0 +1,105 @@
+"""Everything that a program has given its run, sorted by what the run does with it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any
+
+from hpcdist.sgd.loop.batches import Epoch, Source, source_of
+from hpcdist.sgd.loop.parts import Part, Scores, named_objects, part_of
+from hpcdist.sgd.loop.private_names import check_private_names
+from hpcdist.sgd.loop.seeds import is_generator
+from hpcdist.sgd.loop.storage import STEP_STATE
+from hpcdist.sgd.optimizer import DistributedOptimizer
+
+if TYPE_CHECKING:
+    from hpcdist.sgd.loop.torch_loader import Loaders
+    from hpcdist.sgd.loop.torch_step import StepState
+
+
+class Contents:
+    """The parts and generators of a run, and what it needs for PyTorch if the program has imported that.
+
+    Args:
+        given: The keyword arguments of `Run`.
+        values: `Run.values`.
+        warn: Reports a reason why a resume may not be exact.
+
+    Attributes:
+        parts: What is saved, by name.
+        generators: What is seeded, by name.
+        torch: The part for the state of PyTorch's step.
+    """
+
+    def __init__(self, given: Mapping[str, Any], values: dict[str, Any], warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self.parts: dict[str, Part] = {}
+        self.generators: dict[str, Any] = {}
+        self.torch: StepState | None = None
+        self._loaders: Loaders | None = None
+        has_torch = "torch" in sys.modules
+        if has_torch:
+            from hpcdist.sgd.loop import torch_loader, torch_parts, torch_step
+        check_private_names(warn)
+
+        for name, value in (pair for item in given.items() for pair in named_objects(*item)):
+            if is_generator(value):
+                self.generators[name] = value
+            elif has_torch and (parts := torch_parts.parts_of(name, value)):
+                self.parts |= parts
+            elif value is not None:
+                self.parts[name] = part_of(name, value)
+        if has_torch:
+            self.parts[STEP_STATE] = self.torch = torch_step.StepState(self.parts, warn)
+            self._loaders = torch_loader.Loaders()
+        self.parts["values"] = Scores(values)
+        self._optimizers = [each for each in self.objects() if isinstance(each, DistributedOptimizer)]
+
+    def objects(self) -> list[Any]:
+        """Return the program's objects that are saved."""
+        return [part.given for part in self.parts.values()]
+
+    def updates(self) -> int:
+        """Return the number of steps that the optimizers have taken."""
+        count = self.torch.updates if self.torch and self.torch.optimizers else 0
+        for optimizer in self._optimizers:
+            count += optimizer.steps
+        return count
+
+    def may_have_pending_gradients(self) -> bool:
+        """Return whether gradients may be accumulating. For hpcdist's optimizer, only the program knows."""
+        return bool(self._optimizers or (self.torch and self.torch.has_pending_gradients()))
+
+    def watch(self, hooks: ExitStack, open_step: Callable[[], int]) -> None:
+        """Follow PyTorch's optimizers and loaders until `hooks` is closed. `open_step` is 0 between the steps."""
+        if self.torch:
+            from hpcdist.sgd.loop.torch_loader import watching_other_loaders
+
+            hooks.enter_context(self.torch.watching())
+            hooks.enter_context(watching_other_loaders(open_step, self.objects(), self._warn))
+
+    def source_of(self, loader: Any, epoch: Epoch) -> Source:
+        """Return the source of an epoch's batches. Raise ValueError or TypeError if `loader` cannot be one."""
+        if self._loaders and isinstance(loader, sys.modules["torch"].utils.data.DataLoader):
+            source = self._loaders.source_of(loader, epoch)
+        else:
+            source = source_of(loader, epoch)
+        streams = (loader, getattr(loader, "dataset", loader)) if source.is_stream else ()
+        for name, part in self.parts.items():
+            if any(part.given is stream for stream in streams):
+                raise ValueError(
+                    f"the part {name} restores its own position, so run.enumerate() would skip batches twice; leave it "
+                    "out of the parts, or draw from it within a loop over run.enumerate(range(steps))"
+                )
+        if self._loaders and self._loaders.is_hidden_in(loader):
+            self._warn(
+                "run.enumerate() gets a wrapper around a DataLoader, so a resume must run it over the earlier batches "
+                "again; if it only logs, as tqdm does, wrap run.enumerate(loader) instead"
+            )
+        return source
+
+    def end_workers(self) -> None:
+        """Let go of the loaders, which ends their persistent workers."""
+        self._loaders = None

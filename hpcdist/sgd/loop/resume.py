@@ -1,0 +1,103 @@
+"""Bring a resumed run's loader to the stored position, and check that it has the data of the stopped run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from hpcdist.checkpoint.layout import LOOP
+from hpcdist.checkpoint.reader import Checkpoint
+from hpcdist.sgd.loop.batches import Drawn, Source, fingerprint
+from hpcdist.sgd.loop.storage import RunStore
+
+
+@dataclass(slots=True)
+class Position:
+    """How far a run has come.
+
+    Attributes:
+        step: The batches that the loop has received in all its launches.
+        epoch: The number of the current epoch.
+        batch: The batches that the loop has received in it.
+        samples: The samples of all ranks in those, if the loader shows them.
+    """
+
+    step: int = 0
+    epoch: int = 0
+    batch: int = 0
+    samples: int = 0
+
+
+def record_of_data(source: Source | None, upcoming: Drawn | None) -> dict[str, Any]:
+    """Return what a rank stores about its loader before the `upcoming` batch, for `Resume`."""
+    return {
+        "data": source.mark(upcoming) if source else {},
+        "split": source.split() if source else [],
+        "next batch": upcoming and fingerprint(upcoming.batch),
+        "reads objects": True,
+    }
+
+
+class Resume:
+    """The checkpoint from which a run continues. The methods are collective.
+
+    Attributes:
+        checkpoint: The checkpoint.
+        shared: Its record of the loop.
+        own: Its record of this rank, or of rank 0 if `is_resized`.
+        is_resized: Whether another number of ranks saved it.
+    """
+
+    def __init__(self, store: RunStore, checkpoint: Checkpoint, warn: Callable[[str], None]) -> None:
+        self.checkpoint = checkpoint
+        self.shared = checkpoint.metadata[LOOP]
+        self.own = store.record_of(checkpoint)
+        self.is_resized = store.is_resized(checkpoint)
+        self._comm = store.comm
+        self._warn = warn
+
+    def position(self) -> Position:
+        """Return the stored position."""
+        return Position(self.checkpoint.step, self.shared["epoch"], self.shared["batch"], self.shared["samples"])
+
+    def seek(self, source: Source, position: Position) -> bool:
+        """Move `source` to `position`, or else move that back. Return whether `check_batch` applies."""
+        has_other_split = self._check_split(source)
+        is_there = source.seek(position.batch, position.samples, self.own["data"], self.is_resized)
+        continues = all(self._comm.allgather(is_there))
+        if not continues:
+            source.rewind()
+        if not continues and not self.is_resized:
+            self._warn(
+                f"the sampler's order differs from the stopped run's, so epoch {position.epoch} starts over and the "
+                "run is not exact; the order should depend only on the epoch and the global generators"
+            )
+        elif not continues and position.batch:
+            self._warn(
+                f"repeating epoch {position.epoch} from its start, because only a DistributedSampler can continue on "
+                "another number of ranks"
+            )
+        is_alike = continues and not self.is_resized and source.index == position.batch
+        position.batch = source.index
+        position.samples = source.samples
+        return all(self._comm.allgather(is_alike and bool(self.own["next batch"]))) and not has_other_split
+
+    def _check_split(self, source: Source) -> bool:
+        pairs = zip(self.own.get("split", ()), source.split(), strict=False)
+        differs = any(self._comm.allgather(any(old[0] == new[0] and old[1] != new[1] for old, new in pairs)))
+        if differs:
+            self._warn(
+                "the data set is another Subset than in the stopped run, so earlier validation samples may now be "
+                "trained on; give random_split a seeded generator, or call torch.manual_seed before it, and start anew"
+            )
+        return differs
+
+    def check_batch(self, drawn: Drawn | None) -> None:
+        """Warn unless `drawn` is the batch that the stopped run had loaded."""
+        found = drawn and fingerprint(drawn.batch, self.own.get("reads objects", False))
+        if any(self._comm.allgather(found != self.own["next batch"])):
+            self._warn(
+                "the first batch differs from the one that the stopped run had loaded, so the run is not exact; the "
+                "data has changed, or depends on a generator or a counter that Run was not given"
+            )

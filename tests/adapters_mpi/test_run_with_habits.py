@@ -1,0 +1,133 @@
+"""`hpcdist.Run` in PyTorch programs that were not written for it."""
+
+import multiprocessing.popen_fork
+from contextlib import suppress
+
+import pytest
+import torch
+from mpi4py import MPI
+from support.run_cases import assert_exact, finished, stopped
+from torch import nn
+from torch.utils import data
+
+import hpcdist
+from hpcdist.checkpoint import committed, inspect
+from hpcdist.sgd.loop import saver
+
+pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("world")]
+
+COMM = MPI.COMM_WORLD
+
+
+def linear():
+    torch.manual_seed(0)
+    model = nn.Linear(2, 1)
+    return model, torch.optim.Adam(model.parameters(), torch.tensor(0.1))
+
+
+def saved_steps(folder):
+    return COMM.bcast([inspect(path).step for path in committed(folder)])
+
+
+def test_a_resume_fills_the_tensors_that_a_captured_graph_would_hold(shared_folder):
+    def train(folder, tick):
+        model, optimizer = linear()
+        model(torch.ones(2)).backward()  # the warm-up before a capture
+        optimizer.step()
+
+        def tensors():
+            states = [tensor for state in optimizer.state.values() for tensor in state.values()]
+            return [model.weight, model.weight.grad, model.bias.grad, optimizer.param_groups[0]["lr"], *states]
+
+        held = [(tensor, tensor.data_ptr()) for tensor in tensors()]
+        run = hpcdist.Run(folder, model=model, optimizer=optimizer)
+        for step, _ in run.enumerate(range(8)):
+            assert all(now is old and now.data_ptr() == at for now, (old, at) in zip(tensors(), held, strict=True))
+            held[1][0].fill_(step)
+            held[3][0].mul_(0.9)
+            optimizer.step()
+            tick(run)
+        return model.weight.tolist()
+
+    assert_exact(train, shared_folder, COMM)
+
+
+def stepping(folder, tick, first_backward, first_update):
+    model, optimizer = linear()
+    run = hpcdist.Run(folder, model=model, optimizer=optimizer)
+    for step, _ in run.enumerate(range(100), 1):
+        if step >= first_backward:
+            model(torch.ones(2)).backward()
+        if step >= first_update:
+            optimizer.step()
+            optimizer.zero_grad()
+        tick(run)
+
+
+@pytest.mark.parametrize(
+    ("first_backward", "first_update", "patience", "expected"),
+    [(90, 90, 1e9, 2), (1, 4, 1e9, 4), (1, 90, 1e9, saver.USUAL_ACCUMULATION), (1, 90, -1, 2)],
+)
+def test_a_stop_waits_only_for_gradients_and_not_for_long(
+    shared_folder, monkeypatch, first_backward, first_update, patience, expected
+):
+    monkeypatch.setattr(saver, "STOP_PATIENCE", patience)
+    stopped(stepping, shared_folder, 2, COMM, first_backward=first_backward, first_update=first_update)
+    assert saved_steps(shared_folder)[-1] == expected
+
+
+class Batch:
+    def __init__(self, samples):
+        self.samples = torch.tensor(samples)
+
+
+def reading(folder, tick, split_seed=0, offset=0, wrap=lambda loader: loader):
+    subset, _ = data.random_split(range(offset, offset + 40), [30, 10], torch.Generator().manual_seed(split_seed))
+    run = hpcdist.Run(folder)
+    for _ in run.enumerate(wrap(data.DataLoader(subset, 5, collate_fn=Batch))):
+        tick(run)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"), [({}, None), ({"split_seed": 1}, "random_split"), ({"offset": 1}, "the first batch differs")]
+)
+def test_other_data_in_batches_of_an_own_class_is_named(shared_folder, caplog, change, message):
+    stopped(reading, shared_folder, 2, COMM)
+    finished(reading, shared_folder, **change)
+    log = COMM.bcast(caplog.text)
+    assert log.count("warning") == bool(message)
+    assert (message or "") in log
+
+
+def test_a_logging_wrapper_is_named_in_the_first_launch(shared_folder, caplog):
+    def logged(loader):
+        yield from loader
+
+    finished(reading, shared_folder, wrap=logged)
+    assert "wrap run.enumerate(loader) instead" in COMM.bcast(caplog.text)
+
+
+def patched():
+    iterator = data.dataloader._BaseDataLoaderIter
+    return data.DataLoader._get_iterator, iterator.__next__, multiprocessing.popen_fork.Popen.terminate
+
+
+@pytest.mark.parametrize("ending", ["end", "finish", "exception"])
+def test_other_libraries_get_their_functions_back(shared_folder, ending):
+    before = patched()
+    run = hpcdist.Run(shared_folder)
+    with suppress(KeyError):
+        for _ in run.epochs(2):
+            assert not set(patched()) & set(before)
+            if ending == "exception":
+                raise KeyError
+            if ending == "finish":
+                run.finish()
+    assert patched() == before
+    run.finish()
+
+
+def test_a_missing_private_name_is_reported_before_the_loop(shared_folder, caplog, monkeypatch):
+    monkeypatch.delattr(nn.parallel.DistributedDataParallel, "_post_forward")
+    hpcdist.Run(shared_folder, model=nn.parallel.DistributedDataParallel(linear()[0])).finish()
+    assert "DDP lacks _post_forward" in COMM.bcast(caplog.text)

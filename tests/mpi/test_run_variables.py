@@ -1,0 +1,115 @@
+"""Which variables `hpcdist.Run` names as unsaved, and how it numbers epochs."""
+
+import re
+import time
+import weakref
+from collections import deque
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+from support.run_cases import assert_exact, finished, stopped
+from support.train_folders import shared
+
+import hpcdist
+from hpcdist import Run
+
+__all__ = ["shared"]
+
+pytestmark = pytest.mark.mpi
+
+COMM = MPI.COMM_WORLD
+
+
+def named(caplog, problem):
+    lines = re.findall(rf"{problem}: (.*?)\. If", COMM.bcast(caplog.text))
+    return sorted(name for line in lines for name in line.split(", "))
+
+
+class Meter:
+    def __init__(self):
+        self.total = 0
+        self.title = "loss"
+
+
+def careless(folder, tick):
+    rate, best, constant = 1.0, None, 7
+    hidden, order, recent, meter = np.zeros(3), np.arange(9), deque(maxlen=2), Meter()
+    options = SimpleNamespace(warm=True)
+    rng = np.random.default_rng(0)
+    on_last_rank = 0
+    run = Run(folder, save_every=1)
+    for _ in run.epochs(2):
+        of_epoch = 0
+        for i, _ in run.enumerate(range(3)):
+            temporary = i + constant
+            rate *= 0.9
+            best = best or temporary
+            hidden = hidden + 1
+            rng.shuffle(order)
+            recent.append(i)
+            meter.total += 1
+            options.warm = False
+            of_epoch += 2
+            on_last_rank += COMM.rank == COMM.size - 1
+            tick(run)
+
+
+def test_each_changed_variable_is_named_once_and_again_at_a_resume(shared, caplog):
+    expected = ["best", "hidden", "meter.total", "of_epoch", "on_last_rank", "options.warm", "order", "rate", "recent"]
+    expected.append("rng")
+    stopped(careless, shared, 2, COMM)
+    assert named(caplog, "a resume resets them") == expected
+    caplog.clear()
+    finished(careless, shared)
+    assert named(caplog, "start anew") == expected
+    assert not named(caplog, "a resume resets them")
+
+
+def test_parts_values_targets_and_clocks_are_not_named(shared, caplog):
+    weights, rng, meter = np.zeros(4), np.random.default_rng(0), Meter()
+    view = weights[:2]
+    epoch = i = x = -1
+    wall, counter, nanoseconds = time.time(), time.perf_counter(), time.monotonic_ns()
+    run = Run(shared, save_every=1, weights=weights, rng=rng, meter=vars(meter), values={"history": []})
+    history = run.values.history
+    for epoch in run.epochs(2):
+        for i, (x, _) in run.enumerate([(1, 2), (3, 4)]):
+            view += rng.random() + x
+            meter.total += i
+            history.append(epoch)
+            wall, counter, nanoseconds = time.time(), time.perf_counter(), time.monotonic_ns()
+    assert min(wall, counter, nanoseconds) > 0
+    assert "warning" not in COMM.bcast(caplog.text)
+
+
+def test_the_check_keeps_no_variable_alive(shared):
+    large = np.zeros(10)
+    for _ in Run(shared, save_every=1).enumerate(range(3)):
+        earlier = weakref.ref(large)
+        large = large + 1
+        assert earlier() is None
+
+
+@pytest.mark.parametrize(("first", "end"), [(0, 3), (1, 4), (5, 8)])
+def test_epochs_are_those_of_range(shared, first, end):
+    def train(folder, tick):
+        run = Run(folder, values={"seen": []})
+        for epoch in run.epochs(first, end):
+            for _, x in run.enumerate(range(3)):
+                run.values.seen.append((epoch, x, np.random.rand()))  # noqa: NPY002
+                tick(run)
+        return [epoch for epoch, x, _ in run.values.seen if x == 0]
+
+    assert_exact(train, shared, COMM)
+    assert finished(train, shared / "disturbed") == [*range(first, end)]
+
+
+def test_epochs_from_1_cover_those_of_the_sampler(shared):
+    def batches(folder, *arguments, **named):
+        sampler = hpcdist.DistributedSampler(COMM, 4 * COMM.size, 2 * COMM.size, epochs=2)
+        run = Run(folder)
+        return [indices.tolist() for _ in run.epochs(*arguments, **named) for _, indices in run.enumerate(sampler)]
+
+    assert batches(shared / "from 1", 1, 3) == batches(shared / "from 0", count=2)
