@@ -104,9 +104,9 @@ def _title(rows: Sequence[Record], network: Mapping[str, Any], gpus: Iterable[st
         what += f", {first.op}"
     if first.memory != HOST:
         what += f", on {', '.join(gpus) or first.memory}"
-    for where, is_one in (("on one node", True), ("on several nodes", False)):
+    for place, is_one in (("on one node", True), ("on several nodes", False)):
         if routes := routes_of([row for row in rows if (row.nodes == 1) == is_one]):
-            what += f"\nPath {where}: {'; '.join(routes)}"
+            what += f"\nPath {place}: {'; '.join(routes)}"
     where = [first.library]
     if len({row.ranks / row.nodes for row in rows}) == 1:
         where.append(f"{plural(first.ranks // first.nodes, 'rank')} per node")
