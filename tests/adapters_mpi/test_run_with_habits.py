@@ -1,6 +1,7 @@
 """`hpcdist.Run` in PyTorch programs that were not written for it."""
 
 import multiprocessing.popen_fork
+import random
 from contextlib import suppress
 
 import pytest
@@ -97,6 +98,30 @@ def test_other_data_in_batches_of_an_own_class_is_named(shared_folder, caplog, c
     log = COMM.bcast(caplog.text)
     assert log.count("warning") == bool(message)
     assert (message or "") in log
+
+
+class Noise(data.Dataset):
+    def __init__(self):
+        self.generator = random.Random(0)
+
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        return self.generator.random()
+
+
+def test_a_seeded_generator_of_a_data_set_needs_no_seed_for_torch(shared_folder):
+    def train(folder, tick):
+        torch.seed()
+        noise = Noise()
+        run = hpcdist.Run(folder, generator=noise.generator, values={"seen": []})
+        for _, x in run.enumerate(data.DataLoader(noise)):
+            run.values.seen.append(x.item())
+            tick(run)
+        return run.values.seen
+
+    assert_exact(train, shared_folder, COMM, [2])
 
 
 def test_a_logging_wrapper_is_named_in_the_first_launch(shared_folder, caplog):

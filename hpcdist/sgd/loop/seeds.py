@@ -17,6 +17,7 @@ import xxhash
 from hpcdist.util.user_code import set_seeds
 
 PART = "part "  # precedes the name of a generator that is a part of the run
+UNSEEDED = "torch is unseeded"  # among the bases: 1 if PyTorch's seed has more than 32 bits, as a random one has
 Own = list[tuple[str, int, Any]]  # the name, the base seed and the object of each of the program's own generators
 
 _of_batches: Own = []  # those that this process seeds for each batch that it reads
@@ -54,6 +55,7 @@ class Seeds:
             "numpy": _base_of(np.random),
             "torch": mixed(torch.initial_seed(), of_gpu) if torch else 0,
             "cupy": mixed(*(int(generator._rk_seed) for generator in _cupy_generators())),
+            UNSEEDED: int(not stored and bool(torch and torch.initial_seed() >> 32)),
             **stored,
         }
         self._torch_base = self.bases["torch"]
@@ -103,15 +105,19 @@ class Seeds:
         for generator in _cupy_generators():
             generator.seed(self.bases["cupy"] ^ place)
 
-    def for_batch(self, *key: object) -> int:
-        """Return the seed for reading a batch. As in PyTorch's workers, all generators follow PyTorch's seed."""
-        return mixed(self.bases.get("loader", self._torch_base), *key)
+    def for_batch(self, *key: object) -> tuple[int, int]:
+        """Return the seeds of the global and the own generators for reading a batch.
+
+        As in PyTorch's workers, they follow PyTorch's seed. The own ones stay repeatable if that is random.
+        """
+        seed = mixed(self.bases.get("loader", self._torch_base), *key)
+        return seed, mixed(*key) if self.bases[UNSEEDED] else seed
 
 
-def seeded(seed: int, indices: Any) -> Any:
+def seeded(seed: int, own: int, indices: Any) -> Any:
     """Seed this process for reading a batch, and return the batch's `indices`."""
     set_seeds(seed, seed ^ 1, seed ^ 2)  # with one seed, NumPy and PyTorch would draw the same bits
-    _seed_own(_of_batches, seed)
+    _seed_own(_of_batches, own)
     return indices
 
 

@@ -206,8 +206,8 @@ def _requests_for(order: Source, epoch: Epoch, has_workers: bool, requested: deq
         indices = drawn.batch
         first = indices[0] if isinstance(indices, list | np.ndarray) and len(indices) else indices
         # With the first index, ranks that were seeded alike augment different samples differently.
-        seed = epoch.seeds.for_batch(epoch.number, number, int(first) if isinstance(first, Integral) else None)
-        yield OnArrival(seeded, seed, indices) if has_workers else seeded(seed, indices)
+        seeds = epoch.seeds.for_batch(epoch.number, number, int(first) if isinstance(first, Integral) else None)
+        yield OnArrival(seeded, *seeds, indices) if has_workers else seeded(*seeds, indices)
 
 
 class _AnyOrder(Source):

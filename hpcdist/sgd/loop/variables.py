@@ -274,7 +274,7 @@ def _generator_state(value: Any) -> bytes | None:
     if isinstance(value, np.random.Generator):
         return repr(value.bit_generator.state).encode()
     if isinstance(value, np.random.RandomState):
-        return repr(value.get_state()[2:]).encode() + value.get_state()[1].tobytes()  # type: ignore[index,union-attr]
+        return repr(value.get_state()[2:]).encode() + value.get_state()[1].tobytes()  # type: ignore[index]
     if type(value) is random.Random:
         return repr(value.getstate()).encode()
     is_torch = "torch" in sys.modules and isinstance(value, sys.modules["torch"].Generator)
@@ -284,7 +284,7 @@ def _generator_state(value: Any) -> bytes | None:
 def _reachable(parts: Iterable[object]) -> set[int]:
     """Return the IDs of the objects that `parts` refer to, and the `_memory` of the arrays and gradients among them."""
     found: set[int] = set()
-    pending = [*parts]
+    pending: list[Any] = [*parts]
     while pending:
         value = pending.pop()
         if type(value) in weakref.ProxyTypes or isinstance(value, PLAIN) or id(value) in found:
