@@ -70,7 +70,7 @@ def declared_ranks(item):
 
 def runs_on(item, size, only_declared):
     """Return whether a case belongs in a run on `size` ranks."""
-    if size > 1 and not (item.get_closest_marker("mpi") or item.get_closest_marker("gpu_sample")):
+    if size > 1 and not any(map(item.get_closest_marker, ("mpi", "gpu_sample", "ranks", "extra_ranks"))):
         return False  # it is for one process, and may start a launcher of its own
     if any(size < mark.kwargs.get("min_size", 1) for mark in item.iter_markers("mpi")):
         return False

@@ -145,7 +145,7 @@ class Saver:
     def must_wait(self, accumulation: Accumulation) -> bool:
         """Return whether a save that is due should wait for the optimizer's step."""
         is_urgent = self.stopping_since and time.perf_counter() > self.stopping_since + STOP_PATIENCE
-        return bool(self._store.comm.allreduce(not is_urgent and accumulation.is_open()))
+        return any(self._store.comm.allgather(not is_urgent and accumulation.is_open()))
 
     def save(self, step: int, shared: dict[str, Any], own: dict[str, Any], is_last: bool) -> None:
         """Save the run. The last save waits for the commit, and is tried even if the one before it has failed."""

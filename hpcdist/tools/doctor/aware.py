@@ -245,7 +245,7 @@ for name in {names}:
                 x, y = place(values), place(-values)
                 ready()
                 results.append(call(name, x, y, MPI.IN_PLACE if in_place else x))
-            if not comm.allreduce(numpy.array_equal(*results), MPI.LAND):
+            if not all(comm.allgather(numpy.array_equal(*results))):
                 raise SystemExit("wrong")
     print(f"passed {{name}};", flush=True)
     comm.Barrier()
