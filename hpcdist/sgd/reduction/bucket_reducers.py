@@ -126,7 +126,8 @@ class BucketReducer:
         self._current = next(self._steps, None)
         if self._current:
             self._current.start(CALLS)  # the queue polls it
-            self._current.bound.hand_over()
+            if self._current.accelerator:
+                self._current.bound.hand_over()
 
     def test(self, in_background: bool = False) -> bool:
         """Make progress without blocking, and return whether the reduction has completed."""
