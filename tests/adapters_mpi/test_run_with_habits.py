@@ -132,6 +132,28 @@ def test_a_logging_wrapper_is_named_in_the_first_launch(shared_folder, caplog):
     assert "wrap run.enumerate(loader) instead" in COMM.bcast(caplog.text)
 
 
+def cycle(loader):
+    while True:
+        yield from loader
+
+
+@pytest.mark.parametrize("is_cycled", [True, False])
+def test_a_single_draw_from_a_cycled_loader_is_named_before_the_resumed_step(shared_folder, caplog, is_cycled):
+    def train(folder, tick):
+        validation = data.DataLoader(range(9), shuffle=True)
+        batches = cycle(validation)
+        run = hpcdist.Run(folder)
+        for step, _ in run.enumerate(range(5)):
+            if step == 0:
+                next(batches if is_cycled else iter(validation))
+            tick(run)
+
+    stopped(train, shared_folder, 2, COMM)
+    caplog.clear()
+    finished(train, shared_folder)
+    assert ("calls next() on a DataLoader" in COMM.bcast(caplog.text)) == is_cycled
+
+
 def patched():
     iterator = data.dataloader._BaseDataLoaderIter
     return data.DataLoader._get_iterator, iterator.__next__, multiprocessing.popen_fork.Popen.terminate

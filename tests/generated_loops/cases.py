@@ -54,6 +54,7 @@ def case_of(seed):
         for step in sorted(rng.sample(range(1, 13), rng.choice([1, 2, 2, 3])))
     ]
     case.first_epoch = rng.choice([0, 0, 1])
+    case.pairs = case.sampler == "stream" and chance(0.5)
     case.own_batches = chance(0.3)
     case.flat_gradients = chance(0.3) and case.wrapper in ("ddp", "small buckets", "zero")
     if case.flat_gradients:

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import hashlib
+import itertools
 import random
 
 import numpy as np
@@ -141,6 +142,12 @@ def loader_of(case, launch):
     return make(data.Subset(dataset, range(dist.get_rank(), 69, 3)), BATCH, shuffle=True, generator=generator)
 
 
+def in_pairs(loader):
+    """Return steps that take two batches each."""
+    batches = itertools.chain(loader, loader)
+    return map(lambda first, second: (first[0], second[1]), batches, batches)
+
+
 def flat_gradients(network):
     """Return one buffer of which all gradients are views."""
     sizes = [parameter.numel() for parameter in network.parameters()]
@@ -180,8 +187,9 @@ def train(case, folder, launch, save_every, after_step):
         second = torch.optim.SGD(critic.parameters(), 0.01, 0.9)
     flat = flat_gradients(network) if case.flat_gradients else None
     loader = loader_of(case, launch)
+    noise = 0.01 * torch.randn(8)
     parts = {"model": model, "optimizers": [optimizer, second], "scheduler": scheduler, "scaler": scaler}
-    run = hpcdist.Run(folder, save_every=save_every, ema=ema, critic=critic, **parts)
+    run = hpcdist.Run(folder, save_every=save_every, ema=ema, critic=critic, noise=noise, **parts)
     run.values.history = []
 
     def schedule(when):
@@ -194,12 +202,12 @@ def train(case, folder, launch, save_every, after_step):
         schedule("before")
         model.train()
         run.values.total = 0.0
-        for i, (x, y) in run.enumerate(loader):
+        for i, (x, y) in run.enumerate(in_pairs(loader) if case.pairs else loader):
             if case.zeroes == "before" and i % case.accumulation == 0:
                 optimizer.zero_grad()
             updates = (i + 1) % case.accumulation == 0
             with contextlib.nullcontext() if updates or is_sharded else model.no_sync():
-                loss = (model(x * random.uniform(0.9, 1)) - y).square().mean()
+                loss = (model(x * random.uniform(0.9, 1) + noise) - y).square().mean()
                 overflows = scaler.is_enabled() and run.step == 4
                 scaler.scale(loss * float("inf") if overflows else loss).backward()
             if updates:

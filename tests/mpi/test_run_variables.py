@@ -45,7 +45,7 @@ def careless(folder, tick):
         for i, _ in run.enumerate(range(3)):
             temporary = i + constant
             rate *= 0.9
-            best = best or temporary
+            best = np.full(2, temporary)
             hidden = hidden + 1
             rng.shuffle(order)
             recent.append(i)
@@ -82,6 +82,19 @@ def test_parts_values_targets_and_clocks_are_not_named(shared, caplog):
             wall, counter, nanoseconds = time.time(), time.perf_counter(), time.monotonic_ns()
     assert min(wall, counter, nanoseconds) > 0
     assert "warning" not in COMM.bcast(caplog.text)
+
+
+@pytest.mark.parametrize("seed", [0, None])
+def test_an_array_that_a_launch_draws_anew_is_named(shared, caplog, seed):
+    def train(folder, tick):
+        noise = np.random.default_rng(seed).random(4)
+        run = Run(folder)
+        for _ in run.enumerate(noise.tolist()):
+            tick(run)
+
+    stopped(train, shared, 2, COMM)
+    finished(train, shared)
+    assert named(caplog, "without a seed") == ([] if seed == 0 else ["noise"])
 
 
 def test_the_check_keeps_no_variable_alive(shared):

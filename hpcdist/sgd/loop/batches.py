@@ -93,7 +93,7 @@ class Source:
 
     def batches(self) -> Iterator[Drawn]:
         """Yield the remaining batches."""
-        if self.index:
+        if self.index and not isinstance(self._loader, count):
             self._epoch.warn(
                 f"reading the first {self.index} batches of the epoch again, because a stream cannot skip them"
             )

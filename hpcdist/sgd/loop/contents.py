@@ -31,6 +31,7 @@ class Contents:
         parts: What is saved, by name.
         generators: What is seeded, by name.
         torch: The part for the state of PyTorch's step.
+        loader_problems: Returns the warnings about the loaders that the loop draws from itself.
     """
 
     def __init__(self, given: Mapping[str, Any], values: dict[str, Any], warn: Callable[[str], None]) -> None:
@@ -38,6 +39,7 @@ class Contents:
         self.parts: dict[str, Part] = {}
         self.generators: dict[str, Any] = {}
         self.torch: StepState | None = None
+        self.loader_problems: Callable[[], list[str]] = list
         self._loaders: Loaders | None = None
         has_torch = "torch" in sys.modules
         if has_torch:
@@ -78,7 +80,7 @@ class Contents:
             from hpcdist.sgd.loop.torch_loader import watching_other_loaders
 
             hooks.enter_context(self.torch.watching())
-            hooks.enter_context(watching_other_loaders(open_step, self.objects(), self._warn))
+            self.loader_problems = hooks.enter_context(watching_other_loaders(open_step, self.objects(), self._warn))
 
     def source_of(self, loader: Any, epoch: Epoch) -> Source:
         """Return the source of an epoch's batches. Raise ValueError or TypeError if `loader` cannot be one."""

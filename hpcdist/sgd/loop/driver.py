@@ -86,13 +86,14 @@ class Notes:
             self._said.add(text)
             logger.warning("hpcdist: %s", text)
 
-    def warn(self, text: str) -> None:
-        """Log a reason why a resume may not be exact."""
-        self.say(f"warning: {text}")
+    def warn(self, *texts: str) -> None:
+        """Log reasons why a resume may not be exact."""
+        for text in texts:
+            self.say(f"warning: {text}")
 
     def name_variables(self, names: list[str], problem: str) -> None:
         """Warn of those of the program's unsaved variables that have not been named yet."""
-        if new := [name for name in dict.fromkeys(names) if name not in self._said]:
+        if new := [name for name in names if name not in self._said]:
             self._said.update(new)
             remedy = "keep numbers and arrays in run.values, and pass other objects to Run as parts"
             self.warn(f"{problem}: {', '.join(new)}. If their values matter in a later batch, {remedy}")
@@ -196,13 +197,23 @@ class Driver:
             self._notes.say(
                 f"resumed from {resume.checkpoint.path}, at batch {position.batch} of epoch {position.epoch}"
             )
-            self._variables.earlier = resume.own.get("unsaved", [])
-            self._notes.name_variables(
-                self._variables.earlier, "these variables had changed in the loop, and start anew"
-            )
+            self._notes.warn(*resume.own.get("loader problems", ()))
+            earlier = self._variables.earlier = resume.own.get("unsaved", [])
+            self._notes.name_variables(earlier, "these variables had changed in the loop, and start anew")
+            self._variables.constants = {} if resume.is_resized else resume.own.get("constants", {})
 
     def _saved_objects(self) -> list[Any]:
         return [*self._contents.objects(), *self._seeds.generators]
+
+    def _name_variables(self, own: list[str], problem: str) -> list[str]:
+        """Warn of the variables that any rank has found, and return their names."""
+        names = [*dict.fromkeys(name for each in self._comm.allgather(own) for name in each)]
+        self._notes.name_variables(names, problem)
+        return names
+
+    def _watch_variables(self, is_inner: bool = False) -> None:
+        differing = self._variables.watch(self._saved_objects(), is_inner)
+        self._name_variables(differing, "these arrays differ from the stopped run's, as random ones do without a seed")
 
     # --- the outer loop ---
 
@@ -225,7 +236,7 @@ class Driver:
             self._announce(is_complete=not remaining)
             if self._resume and not self._resume.shared["in epoch"]:
                 self._resume = None
-            self._variables.watch(self._saved_objects())
+            self._watch_variables()
             for epoch in remaining:
                 self._begin_epoch()
                 yield epoch
@@ -304,7 +315,7 @@ class Driver:
         position = self.position
         is_first_loop = position.step == self._first_step
         if is_first_loop:
-            self._variables.watch(self._saved_objects(), is_inner=self._epochs is not None)
+            self._watch_variables(is_inner=self._epochs is not None)
         self._phase = Phase.BEFORE_STEP if source.is_stream and source.index else Phase.LOADING  # skipping may be long
         try:
             for drawn in source.batches():
@@ -361,11 +372,14 @@ class Driver:
         if is_final:
             shared["finished"] = self._end
         self._variables.compare(self._saved_objects())
-        unsaved = [*dict.fromkeys(name for names in self._comm.allgather(self._variables.unsaved()) for name in names)]
-        self._notes.name_variables(unsaved, "the loop changes variables that are not saved, so a resume resets them")
+        problem = "the loop changes variables that are not saved, so a resume resets them"
+        unsaved = self._name_variables(self._variables.unsaved(), problem)
+        of_loaders = self._contents.loader_problems() if upcoming else []
+        self._notes.warn(*of_loaders)
         own = {"seeds": self._seeds.bases, **record_of_data(self._source, upcoming)}
+        own["constants"] = {name: mark for name, mark in self._variables.constants.items() if name not in unsaved}
         if self._comm.rank == 0:
-            own["unsaved"] = unsaved
+            own |= {"unsaved": unsaved, "loader problems": of_loaders}
         if torch:
             torch.check_parts()
         stops = bool(self._saver.stopping_since) and not is_final

@@ -86,26 +86,37 @@ class Loaders:
 @contextmanager
 def watching_other_loaders(
     open_step: Callable[[], int], parts: Collection[Any], warn: Callable[[str], None]
-) -> Iterator[None]:
-    """Warn if the steps of a loop take turns at a DataLoader's iterator, whose position a run cannot restore."""
+) -> Iterator[Callable[[], list[str]]]:
+    """Warn if the steps of a loop take turns at a DataLoader's iterator, whose position a run cannot restore.
+
+    Yields a function for a save: it returns those warnings, and any for an iterator that a step has left open.
+    """
     kind = getattr(data.dataloader, "_BaseDataLoaderIter", None)
     if kind is None:  # `check_private_names` has reported that
-        yield
+        yield list
         return
     original = kind.__next__
     latest: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+    found: set[str | None] = set()
 
     def draw(iterator: Any) -> Any:
+        earlier = latest.pop(iterator, None)
+        continues = getattr(iterator, "_num_yielded", 0)
+        batch = original(iterator)
         if step := open_step():
-            continues = getattr(iterator, "_num_yielded", 0) and latest.get(iterator, step) != step
-            if continues and (problem := _problem_of_drawing(iterator, parts)):
+            if continues and earlier != step and (problem := _problem_of_drawing(iterator, parts)):
+                found.add(problem)
                 warn(problem)
             latest[iterator] = step
-        return original(iterator)
+        return batch
+
+    def problems() -> list[str]:
+        left_open = (each for each in latest if not getattr(each, "_persistent_workers", True))  # its loader keeps that
+        return sorted(filter(None, {*found, *(_problem_of_drawing(each, parts) for each in left_open)}))
 
     kind.__next__ = draw
     try:
-        yield
+        yield problems
     finally:
         kind.__next__ = original
 
@@ -120,7 +131,8 @@ def _problem_of_drawing(iterator: Any, parts: Collection[Any]) -> str | None:
         return problem if has_workers else None
     return (
         "the loop calls next() on a DataLoader, which starts over after a resume; iterate over it with "
-        "run.enumerate(loader), or over several with run.enumerate(zip(first, second))"
+        "run.enumerate(loader), or over several with run.enumerate(zip(first, second)). For a batch of a shuffled "
+        "validation loader, call next(iter(loader))"
     )
 
 

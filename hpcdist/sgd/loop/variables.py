@@ -58,6 +58,7 @@ class Variables:
 
     Attributes:
         earlier: The names that earlier launches have found.
+        constants: A checksum of the arrays in each variable when the outer loop began; until then, the stored ones.
     """
 
     def __init__(self, values: Mapping[str, Any]) -> None:
@@ -67,13 +68,21 @@ class Variables:
         self._noted: set[str] = set()
         self._changed: dict[str, None] = {}
         self.earlier: list[str] = []
+        self.constants: dict[str, str] = {}
 
-    def watch(self, saved: Iterable[object], is_inner: bool = False) -> None:
-        """Note the variables of the frame whose loop is asking for its first item."""
+    def watch(self, saved: Iterable[object], is_inner: bool) -> list[str]:
+        """Note the variables of the frame whose loop is beginning. Return those that differ from `constants`."""
         frame = next((each for each in _callers() if not each.f_code.co_flags & inspect.CO_GENERATOR), None)
-        if frame:
-            self._loops.append(Loop(frame.f_code, self._summary(frame, _reachable(saved)), is_inner))
-            self._noted.update(path[0] for path in self._loops[-1].before)
+        summary = self._summary(frame, _reachable(saved)) if frame else {}
+        self._loops += [Loop(frame.f_code, summary, is_inner)] if frame else []
+        self._noted.update(path[0] for path in summary)
+        if is_inner:
+            return []
+        stored, self.constants = self.constants, {}
+        for name, mark in ((path[0], mark) for path, mark in summary.items() if isinstance(mark, tuple)):
+            self.constants[name] = xxhash.xxh3_64_hexdigest(f"{self.constants.get(name)} {mark}".encode())
+        differing = [name for name, mark in self.constants.items() if stored.get(name, mark) != mark]
+        return [name for name in differing if name.rpartition(".")[2] not in self._values]
 
     def end_inner_loop(self) -> None:
         """Stop watching that, because each epoch may set its variables anew."""
@@ -142,7 +151,7 @@ def _marks_of_array(path: tuple, array: Any) -> Iterator[tuple[tuple, object]]:
         yield (*path, "writes"), str(array._version)
     is_parameter = is_tensor(array) and array.requires_grad and array.is_leaf
     if (sample := _sample(array)) is not None:
-        yield path, f"{array.shape} {xxhash.xxh3_64_hexdigest(sample.tobytes())}"
+        yield path, (*array.shape, xxhash.xxh3_64_hexdigest(sample.tobytes()))  # no other mark is a tuple
     elif type(array).__weakrefoffset__ and not is_parameter:  # PyTorch cannot swap one that has a weak reference
         yield path, _Identity(array)
 
