@@ -187,10 +187,10 @@ def train(case, folder, launch, save_every, after_step):
         second = torch.optim.SGD(critic.parameters(), 0.01, 0.9)
     flat = flat_gradients(network) if case.flat_gradients else None
     loader = loader_of(case, launch)
-    noise = 0.01 * torch.randn(8)
     parts = {"model": model, "optimizers": [optimizer, second], "scheduler": scheduler, "scaler": scaler}
-    run = hpcdist.Run(folder, save_every=save_every, ema=ema, critic=critic, noise=noise, **parts)
+    run = hpcdist.Run(folder, save_every=save_every, ema=ema, critic=critic, **parts)
     run.values.history = []
+    run.values.noise = 0.01 * torch.randn(8)
 
     def schedule(when):
         if when == case.scheduled:
@@ -207,7 +207,7 @@ def train(case, folder, launch, save_every, after_step):
                 optimizer.zero_grad()
             updates = (i + 1) % case.accumulation == 0
             with contextlib.nullcontext() if updates or is_sharded else model.no_sync():
-                loss = (model(x * random.uniform(0.9, 1) + noise) - y).square().mean()
+                loss = (model(x * random.uniform(0.9, 1) + run.values.noise) - y).square().mean()
                 overflows = scaler.is_enabled() and run.step == 4
                 scaler.scale(loss * float("inf") if overflows else loss).backward()
             if updates:

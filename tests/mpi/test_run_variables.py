@@ -45,7 +45,7 @@ def careless(folder, tick):
         for i, _ in run.enumerate(range(3)):
             temporary = i + constant
             rate *= 0.9
-            best = np.full(2, temporary)
+            best = np.full(2, temporary) if best is None else best
             hidden = hidden + 1
             rng.shuffle(order)
             recent.append(i)

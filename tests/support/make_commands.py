@@ -46,7 +46,7 @@ def pytest_commands(targets):
         settings = [f"SHELL={folder}/shell", "WORKERS=1"]
         for name in ("VENV", *environments):
             settings.append(f"{name}={folder}/{name}")
-            for program in ("python", "pytest", "hpcdist"):
+            for program in ("python", "pytest", "hpcdist", "mpiexec"):
                 _write_program(Path(folder, name, "bin", program), RECORDER)
         log = Path(folder, "commands")
         variables = {"PATH": os.environ["PATH"], "RECORDED_COMMANDS": str(log)}
