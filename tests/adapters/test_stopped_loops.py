@@ -51,7 +51,7 @@ def test_workers_serve_the_last_step_and_end_with_their_rank(tmp_path, how):
 
 
 def test_generated_loops_end_with_the_bits_of_their_undisturbed_runs():
-    outcome = json.loads(pages.run(f"{sys.executable} -m generated_loops 0 4", Path(__file__).parents[1], limit=800))
+    outcome = json.loads(pages.run(f"{sys.executable} -m generated_loops 15 4", Path(__file__).parents[1], limit=800))
     assert outcome["exact"] == 4
     assert outcome["stops"]
     assert outcome["SIGKILL"]
