@@ -9,6 +9,13 @@
 
 #include "engine.h"
 
+/* Newer versions of these symbols are the same functions, and would keep a wheel from loading with glibc 2.28. */
+#if defined(__GLIBC__) && defined(__x86_64__)
+#define OLDEST(name) ".symver " #name "," #name "@GLIBC_2.2.5\n"
+__asm__(OLDEST(pthread_create) OLDEST(pthread_join) OLDEST(pthread_once));
+__asm__(OLDEST(pthread_mutex_trylock) OLDEST(pthread_sigmask));
+#endif
+
 typedef uintptr_t Word; /* an address, or a handle of CUDA */
 
 /* The functions of the CUDA driver, which have the same names and parameters in CUDA 12 and 13. */

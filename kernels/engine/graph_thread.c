@@ -1,5 +1,5 @@
 /* The thread that advances started graphs. It never takes the GIL. */
-#define _GNU_SOURCE /* NOLINT: for pthread_setname_np */
+#define _POSIX_C_SOURCE 200809L /* NOLINT: for pthread_sigmask */
 
 #include <signal.h>
 
@@ -101,9 +101,6 @@ static int create_thread(void) {
     int error = pthread_create(&started.thread, NULL, advance_started, NULL);
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     started.has_thread = !error;
-    if (!error) {
-        pthread_setname_np(started.thread, "hpcdist graphs");
-    }
     return error;
 }
 
