@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.mpi, pytest.mark.skipif(not cuda_emulation.HAS_AWARE_L
 @pytest.mark.gpu_sample
 def test_the_library_moves_the_data(comm, memory):
     x = cupy.ones(1 << 18, np.float32)
+    hpcdist.allreduce(comm, x.copy(), algorithm="ring")  # a communicator's first call checks a sum on the host
     with cuda_emulation.counting() as counted:
         hpcdist.allreduce(comm, x, algorithm="ring")
     assert bool(counted["mpi_copies"]) == (comm.size > 1)

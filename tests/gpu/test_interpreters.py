@@ -149,11 +149,12 @@ def test_progress_in_calls_makes_none_between_them(comm, memory, executor):
     array, plan = ring(comm, memory.path)
     with gpus.new_stream(), cuda_emulation.held(gpus.GPU.current().raw):
         plan.start("calls")
-    with cuda_emulation.counting() as counted:
+    with cuda_emulation.counting() as asleep:
         time.sleep(0.05)
+    with cuda_emulation.counting() as in_barrier:  # here a CUDA-aware MPI waits for its own copies
         comm.Barrier()
     plan.wait()
-    assert counted["launches"] == counted["waits"] == 0
+    assert asleep["launches"] == asleep["waits"] == in_barrier["launches"] == 0
     assert is_sum(array)
 
 
