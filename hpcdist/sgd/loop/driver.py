@@ -58,7 +58,7 @@ class Counted(Generic[T]):
 
 
 class Phase(Enum):
-    """What a run is doing. Each epoch passes from ABOVE_BATCHES to BETWEEN_EPOCHS."""
+    """The phases of a run. Each epoch passes from ABOVE_BATCHES to BETWEEN_EPOCHS."""
 
     BEFORE_LOOP = auto()
     ABOVE_BATCHES = auto()  # the program runs the code above the inner loop

@@ -14,7 +14,7 @@ from hpcdist.sgd.loop.storage import RunStore
 
 @dataclass(slots=True)
 class Position:
-    """How far a run has come.
+    """The position of a run in its loops.
 
     Attributes:
         step: The batches that the loop has received in all its launches.
