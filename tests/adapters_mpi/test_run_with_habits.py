@@ -149,6 +149,7 @@ def test_a_single_draw_from_a_cycled_loader_is_named_before_the_resumed_step(sha
             tick(run)
 
     stopped(train, shared_folder, 2, COMM)
+    stopped(train, shared_folder, 3, COMM)  # this launch draws nothing
     caplog.clear()
     finished(train, shared_folder)
     assert ("calls next() on a DataLoader" in COMM.bcast(caplog.text)) == is_cycled

@@ -32,6 +32,7 @@ class Contents:
         generators: What is seeded, by name.
         torch: The part for the state of PyTorch's step.
         loader_problems: Returns the warnings about the loaders that the loop draws from itself.
+        earlier_problems: Those of earlier launches. This one may end before it reaches a rare draw.
     """
 
     def __init__(self, given: Mapping[str, Any], values: dict[str, Any], warn: Callable[[str], None]) -> None:
@@ -40,6 +41,7 @@ class Contents:
         self.generators: dict[str, Any] = {}
         self.torch: StepState | None = None
         self.loader_problems: Callable[[], list[str]] = list
+        self.earlier_problems: list[str] = []
         self._loaders: Loaders | None = None
         has_torch = "torch" in sys.modules
         if has_torch:

@@ -197,7 +197,8 @@ class Driver:
             self._notes.say(
                 f"resumed from {resume.checkpoint.path}, at batch {position.batch} of epoch {position.epoch}"
             )
-            self._notes.warn(*resume.own.get("loader problems", ()))
+            problems = self._contents.earlier_problems = resume.own.get("loader problems", [])
+            self._notes.warn(*(f"as an earlier launch found, {problem}" for problem in problems))
             earlier = self._variables.earlier = resume.own.get("unsaved", [])
             self._notes.name_variables(earlier, "these variables had changed in the loop, and start anew")
             self._variables.constants = {} if resume.is_resized else resume.own.get("constants", {})
@@ -379,7 +380,7 @@ class Driver:
         own = {"seeds": self._seeds.bases, **record_of_data(self._source, upcoming)}
         own["constants"] = {name: mark for name, mark in self._variables.constants.items() if name not in unsaved}
         if self._comm.rank == 0:
-            own |= {"unsaved": unsaved, "loader problems": of_loaders}
+            own |= {"unsaved": unsaved, "loader problems": sorted({*of_loaders, *self._contents.earlier_problems})}
         if torch:
             torch.check_parts()
         stops = bool(self._saver.stopping_since) and not is_final
