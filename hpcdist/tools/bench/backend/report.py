@@ -115,9 +115,7 @@ command = options.subcommand(
     "Compare the torch.distributed backend with Gloo: collectives, tensor-parallel decoding and a DDP step.",
     measure,
     options.TORCH,
-    options.numbers(
-        "--ranks", "2", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
-    ),
+    options.local_ranks("2"),
     options.numbers(
         "--hosts", "4", "Comma-separated virtual host counts, one rank per host. 0 uses no virtual hosts.", none=True
     ),

@@ -100,15 +100,8 @@ command = options.subcommand(
     "Compare the step time of hpcdist.adapters.torch with DistributedDataParallel over Gloo.",
     measure,
     options.TORCH,
-    options.numbers(
-        "--ranks", "2", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
-    ),
-    options.numbers(
-        "--hosts",
-        "4",
-        "Comma-separated virtual host counts, with one rank per host. 0 uses no virtual hosts.",
-        none=True,
-    ),
+    options.local_ranks("2"),
+    options.virtual_hosts("4"),
     options.rate("1gbit"),
     options.rounds(15, "Maximum number of timing rounds per model."),
     options.seconds(60, "Approximate seconds of measurement for each value of --ranks and --hosts."),

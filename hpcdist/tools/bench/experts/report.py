@@ -185,15 +185,8 @@ command = options.subcommand(
     options.integer("--width", 1024, "Number of float32 elements per token."),
     options.integer("--experts", 16, "Total number of experts across all ranks."),
     options.integer("--top-k", 4, "Number of experts that each token is routed to."),
-    options.numbers(
-        "--ranks", "2,4", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
-    ),
-    options.numbers(
-        "--hosts",
-        "0",
-        "Comma-separated virtual host counts, with one rank per host. 0 uses no virtual hosts.",
-        none=True,
-    ),
+    options.local_ranks("2,4"),
+    options.virtual_hosts("0"),
     options.rate("1gbit"),
     options.rounds(15, "Maximum number of timing rounds per token-routing pattern."),
     options.seconds(60, "Approximate seconds of measurement for each value of --ranks and --hosts."),

@@ -115,15 +115,8 @@ command = jobs.job_subcommand(
     "Measure how much gradient communication overlaps with computation, bucketed and with a sharded optimizer.",
     options.size("--nbytes", "8MiB", "Total gradient size in bytes, split into 16 layers."),
     options.size("--bucket-bytes", "1MiB", "Minimum size of a gradient bucket, in bytes."),
-    options.numbers(
-        "--ranks", "0", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
-    ),
-    options.numbers(
-        "--hosts",
-        "4",
-        "Comma-separated virtual host counts, with one rank per host. 0 uses no virtual hosts.",
-        none=True,
-    ),
+    options.local_ranks("0"),
+    options.virtual_hosts("4"),
     options.rate("200mbit"),
     options.rounds(9, "Maximum number of timing rounds per simulated workload."),
     options.seconds(60, "Approximate seconds of measurement for each value of --ranks and --hosts."),

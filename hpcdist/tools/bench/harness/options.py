@@ -105,6 +105,18 @@ def numbers(
     return click.option(name, type=Listed("numbers", read), default=default, help=description)
 
 
+def local_ranks(default: str) -> Callable:
+    """Return the `--ranks` option of a benchmark that can also run on virtual hosts."""
+    description = "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only."
+    return numbers("--ranks", default, description, none=True)
+
+
+def virtual_hosts(default: str) -> Callable:
+    """Return the `--hosts` option of a benchmark that can also run on this machine."""
+    description = "Comma-separated virtual host counts, with one rank per host. 0 uses no virtual hosts."
+    return numbers("--hosts", default, description, none=True)
+
+
 def rounds(
     default: int,
     description: str = "Maximum number of times that the measurements are repeated at each size.",

@@ -165,15 +165,8 @@ command = options.subcommand(
     "Time training with combined data, pipeline and expert parallelism. With --racks, also time the rank "
     "placement that `hpcdist place` recommends.",
     _measure,
-    options.numbers(
-        "--ranks", "0", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
-    ),
-    options.numbers(
-        "--hosts",
-        "8",
-        "Comma-separated virtual host counts, with one rank per host. 0 uses no virtual hosts.",
-        none=True,
-    ),
+    options.local_ranks("0"),
+    options.virtual_hosts("8"),
     options.rate("1gbit"),
     options.RACKS,
     options.integer("--stages", 2, "Pipeline-parallel degree."),

@@ -103,15 +103,8 @@ command = jobs.job_subcommand(
         20,
         "Number of test() or MPI_Test calls during the computation, in the variants that poll for progress.",
     ),
-    options.numbers(
-        "--ranks", "2", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
-    ),
-    options.numbers(
-        "--hosts",
-        "0",
-        "Comma-separated virtual host counts, with one rank per host. 0 uses no virtual hosts.",
-        none=True,
-    ),
+    options.local_ranks("2"),
+    options.virtual_hosts("0"),
     options.rate("200mbit"),
     options.rounds(41),
     options.seconds(60, "Approximate time budget per buffer size, in seconds."),

@@ -114,15 +114,8 @@ command = options.subcommand(
     "pipelines",
     "Time pipeline schedules with fixed-duration passes, and compare them with the pipeline simulator.",
     measure,
-    options.numbers(
-        "--ranks", "4", "Comma-separated rank counts to run on this machine. 0 runs on virtual hosts only.", none=True
-    ),
-    options.numbers(
-        "--hosts",
-        "0",
-        "Comma-separated virtual host counts, with one rank per host. 0 uses no virtual hosts.",
-        none=True,
-    ),
+    options.local_ranks("4"),
+    options.virtual_hosts("0"),
     options.rate("1gbit"),
     options.numbers("--micro-batches", "16,64", "Comma-separated numbers of micro-batches per batch."),
     options.real(
