@@ -12,7 +12,7 @@ from msgspec import field
 from hpcdist.tools.bench.harness import options, page, saved
 from hpcdist.tools.bench.harness.draft import Draft, ReportKind
 from hpcdist.tools.bench.harness.jobs import run_jobs
-from hpcdist.tools.bench.harness.peers import GLOO, PeerUnavailable, peer_of
+from hpcdist.tools.bench.harness.peers import require_gloo
 from hpcdist.util.sampling import Spread, digits
 
 OURS, THEIRS, ALONE = "hpcdist", "gloo", "no communication"
@@ -96,10 +96,7 @@ def measure(
     rounds: int,
 ) -> None:
     """Run one job per launcher and rank or host count. By default, virtual hosts run only the training."""
-    try:
-        peer = peer_of(GLOO, torch)
-    except PeerUnavailable as why:
-        raise click.ClickException(f"PyTorch is not available (see --torch): {why}") from why
+    peer = require_gloo(torch)
     module = "hpcdist.tools.bench.backend.ranks"
     asked: dict[str, Any] = {"workloads": only or (CALLS, DECODING, TRAINING), "most": rounds}
     on_hosts = asked | {"workloads": only or [TRAINING]}

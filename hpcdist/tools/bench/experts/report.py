@@ -6,14 +6,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import click
 from msgspec import field
 
 from hpcdist.tools.bench.harness import options, page, saved
 from hpcdist.tools.bench.harness.draft import Draft, ReportKind
-from hpcdist.tools.bench.harness.jobs import CURRENT_ENVIRONMENT as HERE
-from hpcdist.tools.bench.harness.jobs import run_jobs
-from hpcdist.tools.bench.harness.peers import GLOO, PeerUnavailable, peer_of
+from hpcdist.tools.bench.harness.jobs import CURRENT_ENVIRONMENT, run_jobs
+from hpcdist.tools.bench.harness.peers import GLOO, require_gloo
 from hpcdist.util.sampling import Spread
 
 # Dispatch methods and placement strategies, as stored in the JSON report.
@@ -168,10 +166,7 @@ def measure(
     **asked: Any,
 ) -> None:
     """Run one benchmark job per local rank count in `ranks`, then one per virtual host count in `hosts`."""
-    try:
-        peer = peer_of(GLOO, torch) if torch else HERE
-    except PeerUnavailable as why:
-        raise click.ClickException(f"PyTorch is not available (see --torch): {why}") from why
+    peer = require_gloo(torch) if torch else CURRENT_ENVIRONMENT
     run_jobs(draft, "hpcdist.tools.bench.experts.ranks", asked, ranks, hosts, rate, name, peer=peer)
 
 

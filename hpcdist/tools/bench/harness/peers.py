@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import click
+
 from hpcdist.launch.launcher import maker
 from hpcdist.tools.bench.harness.processes import output_tail
 
@@ -101,6 +103,14 @@ def peer_of(name: str | None, python: Path) -> Peer:
     library = found.pop("library")
     versions = ", ".join([library, *(f"{other} {number}" for other, number in found.items())])
     return Peer(name, python.absolute(), versions)
+
+
+def require_gloo(torch: Path) -> Peer:
+    """Return Gloo in the interpreter given by `--torch`, or end the command with an error."""
+    try:
+        return peer_of(GLOO, torch)
+    except PeerUnavailable as why:
+        raise click.ClickException(f"PyTorch is not available (see --torch): {why}") from why
 
 
 def _install_hint(python: Path) -> str:
