@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import click
-from msgspec import field
 
 from hpcdist.tools.bench.harness import options, page, saved
 from hpcdist.tools.bench.harness.draft import Draft, ReportKind
@@ -57,10 +56,8 @@ class BackendResult(saved.Row):
         return [] if self.agrees else [f"{self.operation}: the result differs from Gloo's"]
 
 
-class BackendSection(saved.ReportPart):
+class BackendSection(saved.ReportPart[BackendResult]):
     """The results for one number of ranks or virtual hosts."""
-
-    rows: list[BackendResult] = field(default_factory=list)
 
 
 HEAD = ("operation", ALONE, "Gloo", OURS, "hpcdist time / Gloo time")

@@ -6,8 +6,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from msgspec import field
-
 from hpcdist.tools.bench.harness import options, page, saved
 from hpcdist.tools.bench.harness.draft import Draft, ReportKind
 from hpcdist.tools.bench.harness.jobs import run_jobs
@@ -50,10 +48,8 @@ class DdpResult(saved.Row):
         return [f"{self.model}: relative loss difference is {self.apart:.2g}"] if not self.apart < ROUNDING else []
 
 
-class DdpSection(saved.ReportPart):
+class DdpSection(saved.ReportPart[DdpResult]):
     """Section of the DDP comparison report, with the results for one number of ranks or virtual hosts."""
-
-    rows: list[DdpResult] = field(default_factory=list)
 
 
 def text(report: saved.Report[DdpSection], figures: Mapping[str, str]) -> str:

@@ -105,10 +105,9 @@ class PlacementResult(saved.Row):
     changed: dict[str, float]
 
 
-class ExpertsSection(saved.ReportPart):
+class ExpertsSection(saved.ReportPart[DispatchResult]):
     """Report section for one number of ranks or virtual hosts: token dispatch times and expert load balance."""
 
-    rows: list[DispatchResult] = field(default_factory=list)
     placed: list[PlacementResult] = field(default_factory=list)
     imbalances: list[list[float]] = field(default_factory=list)  # by interval, without and with rebalancing
 

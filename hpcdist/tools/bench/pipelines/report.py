@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from msgspec import field
-
 from hpcdist.tools.bench.harness import options, page, saved
 from hpcdist.tools.bench.harness.draft import Draft, ReportKind
 from hpcdist.tools.bench.harness.jobs import run_jobs
@@ -49,10 +47,8 @@ class PipelineResult(saved.Row):
     tokens: float = 0.0
 
 
-class PipelinesSection(saved.ReportPart):
+class PipelinesSection(saved.ReportPart[PipelineResult]):
     """Section of the pipeline schedule report, with the results for one number of ranks or virtual hosts."""
-
-    rows: list[PipelineResult] = field(default_factory=list)
 
 
 def text(report: saved.Report[PipelinesSection], figures: Mapping[str, str]) -> str:
