@@ -205,9 +205,7 @@ def _json_half(half: dict[str, Any]) -> _Half:
 
 def _curves(run: _Run) -> Iterator[Curve]:
     """Yield one curve per dtype and operation of a run."""
-    tables: dict[tuple[str, str], list[_Row]] = {}
-    for row in run.rows:
-        tables.setdefault((row.dtype, row.op), []).append(row)
+    tables = grouped(run.rows, lambda row: (row.dtype, row.op))
     job = _job(run)
     if run.start and not run.rows:
         stopped = run.out_of_bounds is None and not run.mean_busbw

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +10,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hpcdist.collectives.tuning.table import Selection
-from hpcdist.sweep.record import Record, read_json
+from hpcdist.sweep.record import Record, grouped, read_json
 from hpcdist.sweep.tune import MARGIN, Case, times_of
 from hpcdist.tools.bench.allreduce.record import TuningAccuracy
 from hpcdist.tools.bench.harness.launch import Place
@@ -119,10 +118,7 @@ def validate_table(
 
 
 def _by_size(records: Sequence[Record]) -> dict[int, list[Record]]:
-    found: dict[int, list[Record]] = defaultdict(list)
-    for record in records:
-        found[record.nbytes].append(record)
-    return dict(found)
+    return grouped(records, lambda record: record.nbytes)
 
 
 def _behind(

@@ -13,6 +13,7 @@ import click
 import numpy as np
 
 from hpcdist.sgd.reduction.methods import METHODS
+from hpcdist.sweep.record import grouped
 from hpcdist.tools.bench.harness import options, page, saved
 from hpcdist.tools.bench.harness.draft import Draft, ReportKind
 from hpcdist.tools.bench.harness.launch import Hosts, place_of
@@ -152,9 +153,7 @@ def _table(rows: Sequence[AsynchronyResult], plain: Sequence[AsynchronyResult], 
 
     `plain` holds the synchronous baseline runs. Times are shown only for runs on virtual hosts.
     """
-    groups: dict[tuple[str, str], list[AsynchronyResult]] = {}
-    for row in rows:
-        groups.setdefault((row.way, row.case), []).append(row)
+    groups = grouped(rows, lambda row: (row.way, row.case))
     wanted = target or min(row.accuracy for row in [row for row in rows if row.case == ALONE] or rows) - 0.01
     on_hosts, lines = bool(rows[0].nbytes), []
     for (preset, case), runs in groups.items():
