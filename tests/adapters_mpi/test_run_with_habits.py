@@ -2,7 +2,7 @@
 
 import multiprocessing.popen_fork
 import random
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 import torch
@@ -179,3 +179,28 @@ def test_a_missing_private_name_is_reported_before_the_loop(shared_folder, caplo
     monkeypatch.delattr(nn.parallel.DistributedDataParallel, "_post_forward")
     hpcdist.Run(shared_folder, model=nn.parallel.DistributedDataParallel(linear()[0])).finish()
     assert "DDP lacks _post_forward" in COMM.bcast(caplog.text)
+
+
+def test_a_layer_that_was_used_only_under_no_sync_before_the_stop_is_reduced(shared_folder, monkeypatch):
+    class Branches(nn.ModuleList):
+        def forward(self, x, number):
+            return self[number](x).sum()
+
+    def train(folder, tick):
+        torch.manual_seed(0)
+        model = nn.parallel.DistributedDataParallel(
+            Branches(nn.Linear(2, 1, False) for _ in "ab"), find_unused_parameters=True
+        )
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        run = hpcdist.Run(folder, model=model, optimizer=optimizer)
+        for step, _ in run.enumerate(range(6)):
+            with nullcontext() if step % 2 else model.no_sync():
+                model(torch.rand(2) + COMM.rank, step % 2).backward()
+            if step % 2:
+                optimizer.step()
+                optimizer.zero_grad()
+            tick(run)
+        return [each.tolist() for each in model.parameters()]
+
+    monkeypatch.setattr(saver, "USUAL_ACCUMULATION", 0)
+    assert_exact(train, shared_folder, COMM, steps=(1, 3))

@@ -184,6 +184,8 @@ class StepState(Part):
         ):
             self._restore_buckets(ddp, buckets, views)
             ddp.require_forward_param_sync = broadcasts
+            if ddp.find_unused_parameters and not broadcasts:
+                _mark_as_used(ddp, {each: state["gradients"].get(name) for name, each in parameters.items()})
         for name, parameter in parameters.items():
             gradient = inner(state["gradients"].get(name))
             if isinstance(gradient, str):
@@ -302,6 +304,20 @@ def _final_buckets(ddp: DistributedDataParallel) -> list[list[int]] | None:
         ddp.logger.set_runtime_stats_and_log()  # as a later forward pass would
     listed = ddp._get_ddp_logging_data().get(BUCKETS)
     return [[*map(int, bucket.split())] for bucket in listed.split(",")] if listed else None
+
+
+def _mark_as_used(ddp: DistributedDataParallel, gradients: Mapping[torch.Tensor, Any]) -> None:
+    """Remind DDP of the parameters that `no_sync` has left unreduced, or it may skip them as unused. Collective."""
+    parameters = [*ddp.parameters()]
+    own = [
+        float(gradients[each].abs().sum(dtype=float)) if torch.is_tensor(gradients[each]) else 0.0
+        for each in parameters
+    ]
+    least = torch.tensor(own, dtype=torch.float64, device=ddp.device)
+    dist.all_reduce(least, dist.ReduceOp.MIN, ddp.process_group)
+    for parameter, norm, least_norm in zip(parameters, own, least.tolist(), strict=True):
+        if norm and norm != least_norm and parameter.requires_grad:  # a reduced gradient is the same on all ranks
+            parameter.backward(torch.zeros_like(parameter))
 
 
 def _lay_out(ddp: DistributedDataParallel, buckets: list[list[int]] | None) -> None:
