@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -119,16 +120,21 @@ class Block(NamedTuple):
     rows: Piece
 
 
-def rounds_of(entries: Mapping[str, ArrayEntry], ranks: int) -> list[list[Block]]:
+def rounds_of(entries: Mapping[str, ArrayEntry], topology: Sequence[int]) -> list[list[Block]]:
     """Give the readers even, consecutive ranges of the arrays' bytes, and return their blocks for each round.
 
-    A row belongs to the reader and the round of its first byte.
+    A row belongs to the reader and the round of its first byte. All nodes of `topology` get as many readers, in turn,
+    so that their links carry equal loads.
     """
     total = sum(rows(entry) * row_nbytes(entry) for entry in entries.values())
     most_readers = max(MANY_READERS, total // LEAST_READ_OF_MANY)
-    readers = max(1, min(ranks, total // LEAST_READ, most_readers))
+    node_sizes = Counter(topology).values()
+    ranks = spread(topology, min(node_sizes))
+    readers = max(1, min(len(ranks), total // LEAST_READ, most_readers))
+    readers -= readers % min(readers, len(node_sizes))
     share = max(1, math.ceil(total / readers))
-    per_round = min(ROUND, math.ceil(max(ROUND, share) / ROUNDS))
+    longest = ROUND * ROUNDS // min(max(len(node_sizes), ROUNDS), MANY_READERS)  # an exchange should cover many nodes
+    per_round = min(longest, math.ceil(max(ROUND, share) / ROUNDS))
     rounds: list[list[Block]] = [[] for _ in range(math.ceil(share / per_round))]
     offset = 0
     for name, entry in entries.items():
@@ -140,7 +146,7 @@ def rounds_of(entries: Mapping[str, ArrayEntry], ranks: int) -> list[list[Block]
                 left = min(share - within, per_round - within % per_round)
                 stop = min(piece.stop, start + math.ceil(left / nbytes))
                 part = replace(piece, at=piece.at + start - piece.start, start=start, stop=stop)
-                rounds[within // per_round].append(Block(reader * ranks // readers, name, piece, part))
+                rounds[within // per_round].append(Block(ranks[reader], name, piece, part))
                 offset += (stop - start) * nbytes
                 start = stop
     return rounds

@@ -1,7 +1,7 @@
 """Restore a checkpoint on any number of ranks.
 
-Each rank reads an even, consecutive range of the replicated bytes and sends it to all. Of a sharded array it reads only
-the pieces that overlap its own part.
+Each node reads an equal part of the replicated bytes and sends it to all. Of a sharded array, a rank reads only the
+pieces that overlap its own part.
 """
 
 from __future__ import annotations
@@ -9,12 +9,10 @@ from __future__ import annotations
 import math
 import socket
 import threading
-import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import accumulate, count
-from operator import itemgetter
+from itertools import count
 from typing import Any, TypeVar
 
 import numpy as np
@@ -27,6 +25,7 @@ from hpcdist.checkpoint.layout import ArrayEntry, Piece
 from hpcdist.checkpoint.partition import Block, rounds_of
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, PieceReader, UnreadableCheckpoint
 from hpcdist.checkpoint.shards import PerRank, Shard, per_rank_name, separate
+from hpcdist.checkpoint.spreading import batches_of, nodes_of, spread_bytes
 from hpcdist.checkpoint.state_dicts import (
     OUTLINE,
     Destinations,
@@ -39,16 +38,11 @@ from hpcdist.checkpoint.state_dicts import (
 from hpcdist.device import accelerator_of
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all
-from hpcdist.mpi.large_messages import as_bytes
 from hpcdist.mpi.world import guard
 
 T = TypeVar("T")
 
-AT_ONCE = 256 << 20  # bytes exchanged per batch; device arrays need as much host staging memory
 MOST_NAMED = 8  # ranks in the message about a failed restore
-POLLS = 20  # in a row, because each moves a transfer only one stage on
-PAUSE = 0.0005  # seconds between such bursts
-LARGE = 1 << 20  # pieces of at least this many bytes are broadcast in place instead of being packed
 
 
 def restore(comm: MPI.Intracomm, checkpoint: Checkpoint, into: Mapping[Any, Any]) -> None:
@@ -99,7 +93,7 @@ def restore_arrays(comm: MPI.Intracomm, checkpoint: Checkpoint, arrays: Mapping[
     problem = _other_rank_count(entries, per_rank, comm.size) or _misfit(entries, shards, str(checkpoint.path))
     agree(comm, problem is None, problem or "", ArgumentError)
     agree_on_arrays(comm, entries, into, str(checkpoint.path))
-    rounds = rounds_of({name: entry for name, entry in entries.items() if name in into}, comm.size)
+    rounds = rounds_of({name: entry for name, entry in entries.items() if name in into}, nodes_of(comm).topology)
     landing = RestoreBuffers(into)
     with PieceReader(checkpoint) as contents:
         reader = _Reader(contents, landing)
@@ -182,44 +176,11 @@ def broadcast_pieces(
         read: (reader rank, array name, piece) for every piece, the same on all ranks.
         is_reading: Returns whether another thread needs the core. The waits then sleep between their polls.
     """
-    ends, first = [0, *accumulate(landing.nbytes(name, piece) for _, name, piece in read)], 0
-    while first < len(read):
-        end = max(first + 1, bisect_right(ends, ends[first] + AT_ONCE) - 1)
-        batch = read[first:end]
-        if comm.size > 1:
-            _broadcast(comm, [(reader, raw(landing.memory(name, piece))) for reader, name, piece in batch], is_reading)
+    for part in batches_of([landing.nbytes(name, piece) for _, name, piece in read]):  # bounds a GPU's staging memory
+        batch = read[part]
+        spread_bytes(comm, [(reader, raw(landing.memory(name, piece))) for reader, name, piece in batch], is_reading)
         for _, name, piece in batch:
             landing.deliver(name, piece)
-        first = end
-
-
-def _broadcast(
-    comm: MPI.Intracomm, pieces: Sequence[tuple[int, NDArray[np.uint8]]], is_reading: Callable[[], bool]
-) -> None:
-    """Send each (reader, bytes) to all ranks: large ones in place and concurrently, small ones in one all-gather."""
-    requests = []
-    for reader, memory in pieces:
-        if memory.nbytes >= LARGE:
-            with as_bytes(memory) as content:
-                requests.append(comm.Ibcast(content, reader))
-    if small := sorted((each for each in pieces if each[1].nbytes < LARGE), key=itemgetter(0)):
-        starts = [0, *accumulate(memory.nbytes for _, memory in small)]
-        packed, counts = np.empty(starts[-1], np.uint8), [0] * comm.size
-        for (reader, memory), start in zip(small, starts, strict=False):
-            counts[reader] += memory.nbytes
-            if reader == comm.rank:
-                packed[start : start + memory.nbytes] = memory
-        _wait(comm.Iallgatherv(MPI.IN_PLACE, [packed, counts]), is_reading)
-        for (_, memory), start in zip(small, starts, strict=False):
-            memory[:] = packed[start : start + memory.nbytes]
-    for request in requests:
-        _wait(request, is_reading)
-
-
-def _wait(request: MPI.Request, is_reading: Callable[[], bool]) -> None:
-    while is_reading() and not any(request.Test() for _ in range(POLLS)):
-        time.sleep(PAUSE)
-    request.Wait()
 
 
 def agree_on_arrays(

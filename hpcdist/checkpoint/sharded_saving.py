@@ -19,7 +19,7 @@ from hpcdist.checkpoint.host import Joined, in_host, raw
 from hpcdist.checkpoint.layout import PIECE, ArraySpec, rows
 from hpcdist.checkpoint.regular import Regular, find_regular, own_shapes
 from hpcdist.checkpoint.shards import Range, Shard, separate
-from hpcdist.collectives import calls
+from hpcdist.checkpoint.spreading import spread_bytes
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import on_all
 
@@ -209,9 +209,10 @@ def gathered(comm: MPI.Intracomm, arrays: Mapping[str, Any]) -> dict[str, NDArra
     whole, shards = on_all(comm, lambda: separate(arrays, comm.rank))
     shapes, held = declared_by_all(comm, shards)
     for name, spec in shapes.items():
-        _segments(name, spec, held[name], 0)
-        whole[name] = np.zeros(*spec)
+        segments = _segments(name, spec, held[name], 0)
+        whole[name] = np.empty(*spec)
+        flat = whole[name].reshape(-1)
         for start, stop, part in shards[name].parts() if name in shards else ():
-            whole[name].reshape(-1)[start:stop] = in_host(part)
-        calls.allreduce(comm, raw(whole[name]), "bor")  # unlike a sum, this keeps the bits of equal copies
+            flat[start:stop] = in_host(part)
+        spread_bytes(comm, [(writer, raw(flat[start:stop])) for start, stop, _, writer in segments])
     return whole

@@ -53,6 +53,7 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, kind: str = CPU
     from threadpoolctl import threadpool_limits
 
     from hpcdist.checkpoint.extra_state import unsaved_warnings
+    from hpcdist.checkpoint.spreading import allgather_objects
     from hpcdist.data.matching import import_advice
     from hpcdist.mpi.collective_errors import on_all, on_root
     from hpcdist.mpi.threads import threads_per_rank
@@ -63,7 +64,10 @@ def _evaluate(path: Path, data: str | None, comm: MPI.Intracomm, kind: str = CPU
     from hpcdist.train.step.skipping import SkippedSamples
 
     device = on_all(comm, lambda: by_name(kind))
-    found, weights, untrained = on_root(comm, lambda: _read(path))
+    stored: list[object] = []
+    on_root(comm, lambda: stored.extend(_read(path)))
+    found, weights, untrained = allgather_objects(comm, stored)[0]
+    stored.clear()
     given = {name: each for name, each in {"data": data, **code}.items() if each}
     # Stored settings that may name a Python file are left out if evaluation does not need them.
     unneeded = {"algorithm": AUTO, "metric": AUTO, "minimize": False}

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from hpcdist.checkpoint.restoring import _broadcast
+from hpcdist.checkpoint.spreading import spread_bytes
 from hpcdist.mpi import large_messages
 from hpcdist.transport.exchange import exchange_sparsely, exchanging
 from hpcdist.transport.mailbox import Mailbox
@@ -55,5 +55,5 @@ def test_exchange(comm, array):
 
 def test_checkpoint_piece(comm, array):
     piece = array if comm.rank == 0 else np.zeros_like(array)
-    _broadcast(comm, [(0, piece)], is_reading=lambda: True)
+    spread_bytes(comm, [(0, piece)], is_reading=lambda: True)
     assert np.array_equal(piece, array)

@@ -22,7 +22,7 @@ import numpy as np
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.checkpoint import Store, restoring
+from hpcdist.checkpoint import Store, restoring, spreading
 from hpcdist.checkpoint.layout import Manifest, Piece, rows_file, shapes_of
 from hpcdist.checkpoint.part import WriterResult, assemble
 from hpcdist.checkpoint.partition import PER_NODE, spread, writers_of
@@ -53,6 +53,9 @@ class LargeComm(MPI.Intracomm):
 
     def Dup(self):
         return LargeComm(self.ranks, self.per_node)
+
+    def Split(self, *_):
+        return MPI.Intracomm()  # a restore's data is not moved between the nodes
 
     def Split_type(self, *_):
         return LargeComm(self.per_node, self.per_node)
@@ -129,7 +132,10 @@ def restore(ranks, per_node, nbytes=4 << 30):
     checkpoint = Checkpoint(Path("checkpoint"), _manifest(arrays, ranks, per_node))
 
     def run():
-        with mock.patch.object(restoring._Reader, "read"):
+        with (
+            mock.patch.object(restoring._Reader, "read"),
+            mock.patch.object(spreading, "numbered", return_value=[rank // per_node for rank in range(ranks)]),
+        ):
             restoring.restore(LargeComm(ranks, per_node), checkpoint, arrays)
 
     return run

@@ -13,6 +13,7 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.algorithms.hierarchical import members
 from hpcdist.transport import TransferError, Transport
 from hpcdist.util import watchdog
 
@@ -48,14 +49,6 @@ class RankPlacement:
     def kept(self, rank: int) -> list[int]:
         """Return the other ranks for which `rank` stores a replica of their checkpoint shard."""
         return [other for other, partner in enumerate(self.partners) if partner == rank != other]
-
-
-def members(topology: Sequence[int]) -> list[list[int]]:
-    """Return the list of ranks on each node, with the nodes ordered by their lowest rank."""
-    nodes: dict[int, list[int]] = {}
-    for rank, node in enumerate(topology):
-        nodes.setdefault(node, []).append(rank)
-    return list(nodes.values())
 
 
 def partners(topology: Sequence[int]) -> list[int]:

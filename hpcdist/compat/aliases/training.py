@@ -38,6 +38,8 @@ ALIASES = {
     "checkpoint.partner.recovery:share_out": "checkpoint.partner.recovery:assign_readers",
     "checkpoint.reader:Contents": "checkpoint.reader:PieceReader",
     "checkpoint.reader:look": "checkpoint.reader:inspect",
+    "checkpoint.restoring:AT_ONCE": "checkpoint.spreading:AT_ONCE",
+    "checkpoint.restoring:LARGE": "checkpoint.spreading:LARGE",
     "checkpoint.restoring:give_to_all": "checkpoint.restoring:broadcast_pieces",
     "checkpoint.saving:LOOK_EVERY": "util.storage:MAX_POLL_INTERVAL",
     "checkpoint.saving:LOOK_FIRST": "util.storage:MIN_POLL_INTERVAL",

@@ -15,10 +15,11 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 from mpi4py import MPI
 
+from hpcdist.checkpoint.host import raw
+from hpcdist.checkpoint.spreading import spread_bytes
 from hpcdist.errors import AgreedError, AgreedSettingError
 from hpcdist.mpi.collective_errors import agree_on, format_ranks
 from hpcdist.mpi.failures import revoke_with_parent, survives
-from hpcdist.mpi.large_messages import as_bytes
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.train.settings.config import AUTO, Config
 from hpcdist.train.step.trainer import Trainer
@@ -105,9 +106,7 @@ class SurvivorState:
             own = memory.trainer.state_dict()
             for name, values in arrays.items():
                 values[...] = own[name]
-        for values in arrays.values():
-            with as_bytes(values.reshape(-1).view(np.uint8)) as content:
-                comm.Bcast(content, self.holder)
+        spread_bytes(comm, [(self.holder, raw(values)) for values in arrays.values()])
 
 
 def newest(comm: MPI.Intracomm, memory: RecoveryState) -> SurvivorState | None:

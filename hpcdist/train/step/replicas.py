@@ -10,6 +10,7 @@ from xxhash import xxh3_64_intdigest
 
 from hpcdist.checkpoint.extra_state import decode, encode_supported
 from hpcdist.checkpoint.host import in_host
+from hpcdist.checkpoint.spreading import allgather_objects
 from hpcdist.device.transfers import like, on_host
 from hpcdist.errors import AgreedError
 from hpcdist.models.layers import Arrays, NameCallback
@@ -181,7 +182,7 @@ class Replicas:
             problem = Failure.of(error, f"the extra state cannot be read: {where}")
         own_keys = own if strategy.holds_all else strategy.untrained
         sent = {key: value for key, value in own.items() if key in own_keys and strategy.replicas.rank == source}
-        problems, parts = zip(*strategy.comm.allgather((problem, sent)), strict=True)
+        problems, parts = zip(*allgather_objects(strategy.comm, (problem, sent)), strict=True)
         raise_together(problems, UserCodeError)
         received = {key: value for part in parts for key, value in part.items()}
         changed = {key: value for key, value in received.items() if key in own and value != own[key]}
@@ -219,7 +220,7 @@ class Replicas:
         own_changes = self._take_changes(parameters)
         if self._written is None:
             self._written = set()
-        for changes in self._strategy.replicas.allgather(own_changes):
+        for changes in allgather_objects(self._strategy.replicas, own_changes):
             for name, (indices, values) in changes.items():
                 if indices.size:
                     target = parameters[name]
