@@ -67,6 +67,8 @@ class CallInfo:
         link_rate: The rate of the links between hosts in bytes/s, or None.
         tolerates_failures: Whether the job continues after a rank has failed.
         has_shared_arrays: Whether any rank's result buffer comes from `hpcdist.empty`.
+        keeps_order: Whether "auto" must choose alike in every release and on any link, because a checkpoint omits the
+            choice. It then ignores the link's rate, and the candidates that have been added since 0.7.0.
     """
 
     signature: Signature
@@ -85,6 +87,7 @@ class CallInfo:
     link_rate: float | None = None
     tolerates_failures: bool = False
     has_shared_arrays: bool = False
+    keeps_order: bool = False
 
     @property
     def hierarchy(self) -> Hierarchy:

@@ -1,7 +1,7 @@
 """Choose the algorithm and the segment sizes of a collective.
 
-`CANDIDATES` lists the ways to choose, in the order of preference: the caller's request, a selection table, shared
-memory, and the cost model. Each proposes an algorithm or abstains. The first proposal without an objection wins, and
+`CANDIDATES` lists the ways to choose, in the order of preference: the caller's request, a selection table, and the
+model of the links. Each proposes an algorithm or abstains. The first proposal without an objection wins, and
 the objections to earlier ones become part of `plan.why`.
 
 The choice depends only on information gathered from all ranks, so every rank makes the same choice.
@@ -19,7 +19,7 @@ from hpcdist.collectives.call_info import CallInfo, is_shared, warn_once
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.situation import Situation
 from hpcdist.collectives.tuning import levels, racks, reproducible
-from hpcdist.collectives.tuning.auto import choose_by_cost_model, choose_messages
+from hpcdist.collectives.tuning.auto import Nominal, choose_by_cost_model, choose_messages
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL, Choice, Source
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
@@ -151,56 +151,79 @@ def _table_rule_between_nodes(situation: Situation) -> Choice | None:
 
 
 def _table_model(situation: Situation) -> Choice | None:
-    """Propose what the remaining candidates choose with the table's cost model."""
+    """Propose the choice of the table's cost model."""
     model = situation.fitted_model
     if model is None:
         return None
-    choice = _peer_memory(situation, model) or _shared_memory(situation) or _messages(situation, model)
-    return replace(choice, source=Source.FITTED_MODEL, model=model)
+    return replace(_by_model(situation, model), source=Source.FITTED_MODEL)
 
 
-def _peer_memory(situation: Situation, model: Model | None = None) -> Choice | None:
+def _link_model(situation: Situation) -> Choice:
+    """Propose the choice for the links' rate. Small arrays ignore it, because they can ride on the same-call check."""
+    info = situation.info
+    if situation.nodes == 1 or info.keeps_order:
+        return _by_model(situation, None)
+    usual = levels.network_of(info.hierarchy)
+    beta = 1 / info.link_rate if info.link_rate else usual.beta
+    gamma = DEFAULT.gamma * usual.alpha / DEFAULT.alpha  # keeps the size from which two nodes halve their sums
+    gap = None if info.nics else levels.TCP_PACKET
+    model = Nominal(usual.alpha, beta, gamma, DEFAULT.alpha, min(beta, DEFAULT.beta), gap=gap)
+    choice = _by_model(situation, model if info.nbytes > racks.SMALL else None)
+    rate = f"{8e-6 / beta:g} Mbit/s" if beta > 8e-9 else f"{8e-9 / beta:g} Gbit/s"
+    why = f"{choice.why}; the links {'have' if info.link_rate else 'are assumed to have'} {rate}"
+    return replace(choice, why=why if choice.model else f"{why}, which counts only above {racks.SMALL >> 10} KiB")
+
+
+def _by_model(situation: Situation, model: Model | None) -> Choice:
+    choice = _peer_memory(situation, model) or _shared_memory(situation, model) or _messages(situation, model)
+    return replace(choice, model=model)
+
+
+def _with_outer(situation: Situation, why: str, model: Model | None) -> Choice:
+    """Return "shared" with the all-reduce between nodes that one rank on each NIC would run."""
+    info = situation.info
+    per_nic = info.nbytes // max(1, info.nics)
+    outer = choose_by_cost_model(situation.nodes, None, per_nic, model or DEFAULT, keeps_order=info.keeps_order)
+    return Choice(f"{SHARED}:{outer.algorithm}", None, f"{why}; between nodes, {outer.why}")
+
+
+def _peer_memory(situation: Situation, model: Model | None) -> Choice | None:
     """Propose that the GPUs of each node reduce in each other's memory, and all send their shares between nodes."""
     info = situation.info
     if not (info.device and situation.shares_within_nodes):
         return None
     why = "the ranks of each node can map each other's device memory"
     if situation.is_allreduce:
-        outer = choose_by_cost_model(situation.nodes, None, info.nbytes // max(1, info.nics), model or DEFAULT)
-        return Choice(f"{SHARED}:{outer.algorithm}", None, f"{why}; between nodes, {outer.why}")
+        return _with_outer(situation, why, model)
     if info.signature.call in ON_RAILS and info.nbytes >= LEAST_ON_RAILS * situation.size:
         return Choice(f"{SHARED}:ring", None, f"{why}, and all of them send between nodes")
     return None
 
 
-def _shared_memory(situation: Situation) -> Choice | None:
+def _shared_memory(situation: Situation, model: Model | None) -> Choice | None:
     """Propose that the ranks of a node use bounce buffers, or reduce in each other's arrays."""
     if situation.sharing.bounced:
-        return Choice(SHARED, None, "the ranks of a node can use shared-memory bounce buffers")
-    if situation.is_zero_copy and (situation.is_one_node or situation.shares_within_nodes):
-        return Choice(SHARED, None, "the buffers of all ranks are in shared memory")
-    return None
+        why = "the ranks of a node can use shared-memory bounce buffers"
+    elif situation.is_zero_copy and (situation.is_one_node or situation.shares_within_nodes):
+        why = "the buffers of all ranks are in shared memory"
+    else:
+        return None
+    # Two nodes exchange the same bytes in any algorithm, so only the work within them matters.
+    has_outer = situation.is_allreduce and situation.nodes > 2 and not situation.info.keeps_order
+    return _with_outer(situation, why, model) if has_outer else Choice(SHARED, None, why)
 
 
-def _messages(situation: Situation, model: Model | None = None) -> Choice:
+def _messages(situation: Situation, model: Model | None) -> Choice:
     """Propose the algorithm whose messages have the lowest predicted time."""
     info = situation.info
+    model = model or DEFAULT
     if not situation.is_allreduce:
-        return choose_messages(info.signature.call, info.topology, info.nbytes, model or DEFAULT, info.nics)
-    fastest = choose_by_cost_model(situation.size, info.topology, info.nbytes, model or DEFAULT, info.nics)
+        return choose_messages(info.signature.call, info.topology, info.nbytes, model, info.nics)
+    fastest = choose_by_cost_model(situation.size, info.topology, info.nbytes, model, info.nics, info.keeps_order)
     return _adapted(situation, fastest)
 
 
-CANDIDATES = (
-    _canonical_order,
-    _requested,
-    _table_rule,
-    _table_rule_between_nodes,
-    _table_model,
-    _peer_memory,
-    _shared_memory,
-    _messages,
-)
+CANDIDATES = (_canonical_order, _requested, _table_rule, _table_rule_between_nodes, _table_model, _link_model)
 
 
 def _adapted(situation: Situation, choice: Choice) -> Choice:

@@ -36,7 +36,7 @@ class Decision:
         racks: As in `CallInfo`.
         source: The origin of the choice.
         node_path: Data path between the ranks of a node.
-        model: The cost model of a selection table, if the choice has used it.
+        model: The cost model of a selection table or of the links, if the choice has used one.
         unused: The parts of `why` about a request or a rule that was passed over, or about a table without a rule.
     """
 

@@ -90,7 +90,7 @@ def _make_plan(transport: MpiTransport, arguments: Arguments, options: PlanOptio
     assert call
 
     if hierarchy is not None:
-        info = replace(info, domains=hierarchy.domains, nics=hierarchy.nics, racks=hierarchy.racks)
+        info = replace(info, domains=hierarchy.domains, nics=hierarchy.nics, racks=hierarchy.racks, keeps_order=True)
     if call.has_own_counts:
         largest_count = _largest_count(transport, call)
         info = replace(info, signature=replace(signature, count=largest_count * transport.size))

@@ -27,6 +27,7 @@ def resolve(
     path: str = HOST,
     bounced: bool = False,
     nics: int = 1,
+    link_rate: float | None = None,
 ) -> Choice:
     """Choose the all-reduce algorithm for "auto". Ranks with the same table and arguments get the same result.
 
@@ -40,6 +41,7 @@ def resolve(
         path: Data path: "host", or for GPU buffers "staged", "aware" or "peer".
         bounced: Whether the algorithm "shared" is available for the buffer.
         nics: The number of NICs of a node.
+        link_rate: The rate of the links between nodes in bytes/s, if it is known.
 
     Returns:
         The algorithm, the segment size and the reason for the choice.
@@ -59,7 +61,9 @@ def resolve(
     if bounced or path == PEER:
         sharing = Sharing(None, bounced=path == HOST)
     nodes = topology or range(size)
-    info = CallInfo(signature, nodes, nodes, compiled=True, device=device, nics=nics, not_nccl=None)
+    info = CallInfo(
+        signature, nodes, nodes, compiled=True, device=device, nics=nics, not_nccl=None, link_rate=link_rate
+    )
     situation = Situation(info, selection, path, "", sharing)
     decision = decide_in(situation)
     segment = None

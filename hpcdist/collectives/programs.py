@@ -21,13 +21,18 @@ from hpcdist.collectives.executor.averaged import AccumulatorFormat, Conversions
 from hpcdist.collectives.executor.host.arguments import Elements
 from hpcdist.collectives.executor.host.banks import Banks
 from hpcdist.collectives.signature import REDUCING, schedule_of
+from hpcdist.collectives.tuning.reproducible import MOST_PIPELINED
+from hpcdist.device.paths import HOST
 from hpcdist.kernels.reduce import LOGICAL
+from hpcdist.schedule.algebra import pipelined
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.stages import Sizes, lower_unbound
 from hpcdist.schedule.unbound import UnboundProgram
 from hpcdist.transport.members import Members
 
 SINGLE_COPY = 1 << 14  # bytes per chunk, above which a system call costs less than a second copy
+BLOCK_PIECES = 4
+PIPELINED_PER_RANK = 1 << 18  # bytes, from which the pieces are worth their messages
 FEW_READERS = 4  # ranks, up to which all may read the same chunk from its owner's array
 
 
@@ -78,7 +83,20 @@ def chosen_schedule(decision: Decision) -> Schedule:
     signature = decision.signature
     if decision.maps_peer_memory and is_shared(signature.algorithm) and signature.call in ON_RAILS:
         return _on_rails(decision)
-    return schedule_of(signature, len(decision.topology), decision.topology, decision.racks)
+    schedule = schedule_of(signature, len(decision.topology), decision.topology, decision.racks)
+    return pipelined(schedule, BLOCK_PIECES) if _pipelines_blocks(decision) else schedule
+
+
+def _pipelines_blocks(decision: Decision) -> bool:
+    """Return whether to overlap the phases of binary blocks. All its chunks add in one order, so the bits stay."""
+    signature = decision.signature
+    size = len(decision.topology)
+    is_sum = signature.call == "allreduce" and signature.op in ("sum", "avg") and not signature.codec
+    if not (is_sum and signature.algorithm == "binary_blocks" and decision.path == HOST):
+        return False
+    has_two_blocks = size.bit_count() == 2  # with more, pieces measured no faster
+    is_large = signature.nbytes >= max(size, 8) * PIPELINED_PER_RANK
+    return has_two_blocks and is_large and size <= MOST_PIPELINED and len(set(decision.topology)) > 1
 
 
 def _on_rails(decision: Decision) -> Schedule:

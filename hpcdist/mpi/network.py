@@ -155,14 +155,14 @@ def transport_settings() -> dict[str, str]:
     return chosen | {name: os.environ[name] for name in VARIABLES if name in os.environ}
 
 
-def count_ports(node: MPI.Intracomm) -> int:
-    """Return the number of ports that the ranks of a node use, unless `uses_tcp`. Collective over them.
+def port_rates(node: MPI.Intracomm) -> list[float | None]:
+    """Return the nominal rate of each port that the ranks of a node use, unless `uses_tcp`. Collective over them.
 
     No counter is read: other traffic must not change the algorithms, and with them the rounding of sums.
     """
     requests = node.gather(interfaces.requested_ports())
     ports = interfaces.permitted(interfaces.active_ports(), requests) if requests else []
-    return node.bcast(len(interfaces.fastest(ports)))
+    return node.bcast([port.rate for port in interfaces.fastest(ports)])
 
 
 def uses_tcp(comm: MPI.Intracomm, nodes: Sequence[int]) -> bool:

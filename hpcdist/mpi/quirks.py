@@ -63,7 +63,7 @@ def own_limit() -> int:
 
 @cache
 def own_link_rate() -> float | None:
-    """Return the rate in bytes/s of the fastest interface through which Open MPI's TCP sends, if it is known."""
+    """Return the rate in bytes/s of the fastest interface through which MPI may send by TCP, if it is known."""
     from hpcdist.util.host.link_rate import interface_rates  # loads psutil
 
     if included := text_of("btl_tcp_if_include"):

@@ -449,7 +449,9 @@ class Sweep:
     def _choice(self, table: Selection | None, point: Point, path: str) -> Choice:
         memory = HOST if self.accelerator is None else self.accelerator.kind
         what = (point.dtype.name, point.nbytes, memory, path)
-        return resolve(table, self.comm.size, self.topology, *what, bounced=not self.paths[ALLREDUCE].not_shared)
+        transport = transport_of(self.comm)
+        bounced = not self.paths[ALLREDUCE].not_shared
+        return resolve(table, self.comm.size, self.topology, *what, bounced, transport.nics, transport.link_rate)
 
     def _echo(self, lines: Iterable[str], err: bool = False) -> None:
         if self.comm.rank == 0:

@@ -98,7 +98,7 @@ class Execution:
                 {
                     "algorithm": _algorithm_in_mesh(config, group.repeats),
                     "segment_nbytes": config.segment_nbytes,
-                    "topology": self._with_stored_network(group.comm, partition.comm) if self.topology else None,
+                    "topology": self._with_stored_network(group.comm, partition.comm),
                     **common,
                 }
                 for group in partition.groups
@@ -116,7 +116,7 @@ class Execution:
         """Return the present nodes of some of the ranks of `comm`, with this execution's racks and NICs. Collective."""
         whole = transport_of(comm)
         transport = transport_of(group)
-        racks = None
+        racks = None if self.topology else transport.racks
         if self.racks and (ranks := whole.ranks_of(transport)):
             racks = racks_of(transport.topology, [str(self.racks[rank]) for rank in ranks])
         has_nics = self.uses_shared_memory or self.nics != 1  # otherwise, older checkpoints hold 1 for any number

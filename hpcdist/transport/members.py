@@ -36,7 +36,7 @@ class Members(ABC):
         oversubscribed: Whether the ranks of this node share cores.
         any_oversubscribed: Whether those of any node do.
         eager_limit: The eager limit of messages between nodes, if it is known.
-        link_rate: With such a limit, the rate of the slowest node's link in bytes/s, if it is known.
+        link_rate: The nominal rate of the slowest node's link in bytes/s, if it is known.
         on_free: Functions that higher layers register to release their state when the group is freed.
         shared_pool: The `SharedMemoryPool`, created on first use.
     """

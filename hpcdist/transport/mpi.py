@@ -18,7 +18,7 @@ from hpcdist.mpi.collective_errors import raise_together, waiting_for_all
 from hpcdist.mpi.comm_cache import CommCache, world_ranks_of
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.large_messages import as_bytes
-from hpcdist.mpi.network import count_ports, uses_tcp
+from hpcdist.mpi.network import port_rates, uses_tcp
 from hpcdist.mpi.out_of_band import OUT_OF_BAND, Peer
 from hpcdist.mpi.quirks import create_pickle_locks, eager_limit, own_limit, own_link_rate, yields_when_idle
 from hpcdist.mpi.world import guard, leader_of, node_of
@@ -41,8 +41,8 @@ class _RankInfo(NamedTuple):
         eager_limit: Its eager limit over TCP in bytes, or 0 if that does not apply.
         contact: The address of its out-of-band listener, if it has one.
         placement: The fields of its `Placement`.
-        link_rate: With an eager limit, the rate of its link in bytes/s, if that is known.
-        ports: The number of RDMA ports that its host uses.
+        link_rate: The rate of its link for TCP in bytes/s, if that is known.
+        ports: The rate of each RDMA port that its host uses.
         oversubscribed: Whether the ranks of its host share cores.
         problem: The error message if one of its settings is invalid, or None.
     """
@@ -52,7 +52,7 @@ class _RankInfo(NamedTuple):
     contact: Peer | None
     placement: tuple
     link_rate: float | None
-    ports: int
+    ports: list[float | None]
     oversubscribed: bool
     problem: str | None
 
@@ -106,7 +106,6 @@ class MpiTransport(Members):
         # This avoids `supervisor.is_supervised`, whose module is slow to import and registers MPI_Finalize at exit.
         OUT_OF_BAND.tolerates_failures = survives() or "HPCDIST_STAND_IN" in os.environ
         self.eager_limit = eager_limit([info.eager_limit for info in infos]) if spans_nodes else None
-        self.link_rate = min((info.link_rate for info in infos if info.link_rate), default=None)
         self.any_oversubscribed = any(info.oversubscribed for info in infos)
 
         leaders = [info.leader for info in infos]
@@ -115,9 +114,11 @@ class MpiTransport(Members):
         self.domains = tuple(place.domains for place in places)
         self.topology = numbered(zip(leaders, host_parts, strict=True))
         self.racks = racks_of(self.topology, [place.rack for place in places])
-        detected_nics = min(info.ports for info in infos)
+        detected_nics = min(len(info.ports) for info in infos)
         if spans_nodes and detected_nics and uses_tcp(self.comm, leaders):
             detected_nics = 0
+        rates = (info.ports[0] if detected_nics else info.link_rate for info in infos)
+        self.link_rate = min(filter(None, rates), default=None)
         self.nics = min(detected_nics if place.nics is None else place.nics for place in places)
         if any(host_parts):  # the user has divided a host into several nodes
             self.node.Free()
@@ -127,8 +128,8 @@ class MpiTransport(Members):
     def _own_info(self, spans_nodes: bool) -> _RankInfo:
         """Inspect this rank's host, links and settings. Collective."""
         limit = own_limit() if spans_nodes else 0
-        rate = own_link_rate() if limit else None
-        ports = count_ports(self.node) if spans_nodes else 1
+        rate = own_link_rate() if spans_nodes else None
+        ports: list[float | None] = port_rates(self.node) if spans_nodes else [None]
         affinities = self.node.allgather(os.sched_getaffinity(0))
         oversubscribed = is_oversubscribed(affinities, self.node.size) or yields_when_idle()
         contact = None

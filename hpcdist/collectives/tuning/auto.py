@@ -26,6 +26,7 @@ from hpcdist.algorithms import (
 )
 from hpcdist.algorithms.custom import ALLOW_CODE, is_defined, verified
 from hpcdist.algorithms.multi_channel import MAX_CHANNELS
+from hpcdist.algorithms.table import HIERARCHICAL
 from hpcdist.collectives.tuning.choice import Choice
 from hpcdist.errors import ArgumentError
 from hpcdist.schedule.ir import Schedule
@@ -40,20 +41,24 @@ if TYPE_CHECKING:
 Places = tuple[int, ...] | None  # the node of each rank, or None for one rank per node
 
 ENVIRONMENT = "HPCDIST_SELECTION"
-SHORT_BLOCK = 1 << 15  # bytes per peer, up to which an all-to-all sends to all peers at once; more would congest
+SHORT_BLOCK = 1 << 15  # bytes per peer, up to which messages cause no congestion, even to all peers at once
 
-# Only a selection table may choose these. The cost model favours them for many large buffers, but circulant measured
-# slower than ring at a few MiB over TCP, and the trees are untested at the hundreds of ranks that they target.
-TABLE_ONLY = frozenset({"circulant", "double_binary_trees"})
+# The candidates for an all-reduce between nodes, whether or not a node's ranks share memory.
+BETWEEN_NODES = ("recursive_doubling", "ring", "halving_doubling", "circulant", "binary_blocks")
+TABLE_ONLY = frozenset({"double_binary_trees"})  # untested at the hundreds of ranks that they target
 
 MANY_RANKS = 512
 # Not considered above `MANY_RANKS`: their number of messages grows with the square of the number of ranks.
 QUADRATIC = frozenset({"direct", "ring"})
 
-# Between nodes, ring is chosen if the default cost model puts it within this factor of the best. That model knows no
+# Between nodes, ring is chosen if a model that was not fitted puts it within this factor of the best. That knows no
 # contention. Ring's one-way traffic to one peer reached the link rate over TCP, where others took up to 1.8
 # times as long.
 RING_MARGIN = 1.02
+
+
+class Nominal(cost.Model):
+    """A model with the links' nominal rate. Unlike a timing, that is the same in each launch, and so are the bits."""
 
 
 def load_selection(table: Selection | str | os.PathLike[str] | None) -> Selection | None:
@@ -105,7 +110,7 @@ def _blocked_message(table: str, name: str) -> str:
 
 
 def choose_by_cost_model(
-    size: int, topology: Sequence[int] | None, nbytes: int, model: cost.Model, nics: int = 1
+    size: int, topology: Sequence[int] | None, nbytes: int, model: cost.Model, nics: int = 1, keeps_order: bool = False
 ) -> Choice:
     """Choose the all-reduce algorithm with the lowest predicted time, except as `RING_MARGIN` says.
 
@@ -113,26 +118,31 @@ def choose_by_cost_model(
         size: Number of ranks.
         topology: Node number of each rank, or None for one rank per node.
         nbytes: Buffer size in bytes.
-        model: The cost model, either fitted by a sweep or `cost.DEFAULT`.
+        model: The cost model, which is `cost.DEFAULT`, `Nominal` or fitted by a sweep.
         nics: The number of NICs of a node. With several, the multi-NIC algorithms are considered too.
+        keeps_order: See `CallInfo`.
 
     Returns:
         The choice. Its `why` lists the three lowest predicted times.
     """
     places = None if topology is None else tuple(topology)
-    is_layered = layered(places or ())
-    names = set(ALLREDUCE) - TABLE_ONLY
-    if not is_layered:
-        names.discard("hierarchical")
+    nodes = len(set(places)) if places else size
+    is_layered = 1 < nodes < size
+    names = set(BETWEEN_NODES)
+    if nodes < size or keeps_order:  # circulant's distant peers would share a NIC
+        names = set(ALLREDUCE) - TABLE_ONLY - {"circulant", HIERARCHICAL}
+    if is_layered:
+        names.add(HIERARCHICAL)
+    if is_layered and nodes.bit_count() > 1 and nics <= 1 and not keeps_order:  # its halving-doubling would send more
+        names.add(f"{HIERARCHICAL}:ring+{choose_by_cost_model(nodes, None, nbytes, model).algorithm}")
+    if size.bit_count() == 1 and (nodes == size or size > MANY_RANKS):
+        names -= {"binary_blocks", "circulant"}  # one block is halving-doubling, and circulant has more messages
     if size > MANY_RANKS:
         names -= QUADRATIC
-        is_power_of_two = size & (size - 1) == 0
-        if is_power_of_two:
-            names.discard("binary_blocks")  # one block is halving-doubling
     elif nics > 1 and is_layered:
         channels = min(nics, MAX_CHANNELS)
         names |= {PIPELINED, f"{MULTI_RING}:{channels}", f"{MULTI_TREE}:{channels}"}
-    return _fastest("allreduce", names, size, places, nbytes, model, nics)
+    return _fastest("allreduce", frozenset(names), size, places, nbytes, model, nics)
 
 
 def choose_messages(
@@ -155,11 +165,12 @@ def choose_messages(
         max_ring_size = 4 * MANY_RANKS if layered(topology) else MANY_RANKS
         if size <= max_ring_size:
             names.add("ring")
-    return _fastest(collective, names, size, tuple(topology), nbytes, model, nics)
+    return _fastest(collective, frozenset(names), size, tuple(topology), nbytes, model, nics)
 
 
+@lru_cache(maxsize=256)
 def _fastest(
-    collective: str, names: set[str], size: int, places: Places, nbytes: int, model: cost.Model, nics: int
+    collective: str, names: frozenset[str], size: int, places: Places, nbytes: int, model: cost.Model, nics: int
 ) -> Choice:
     predictions = []
     for name in sorted(names):
@@ -173,7 +184,8 @@ def _fastest(
     ring_seconds = next((seconds for seconds, name in predictions if name == "ring"), math.inf)
     is_between_nodes = size > 2 and (places is None or len(set(places)) > 1)
     is_close = best_name != "ring" and ring_seconds <= RING_MARGIN * best_seconds
-    if model == cost.DEFAULT and is_between_nodes and is_close:
+    may_contend = model == cost.DEFAULT or (isinstance(model, Nominal) and nbytes > SHORT_BLOCK * size)
+    if may_contend and is_between_nodes and is_close:
         return Choice("ring", None, f"{why}; ring is within {RING_MARGIN - 1:.0%} and causes the least contention")
     return Choice(best_name, None, why)
 

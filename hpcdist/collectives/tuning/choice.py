@@ -39,7 +39,7 @@ class Choice:
     segment_nbytes: int | None
     why: str
     source: Source = field(default=Source.DEFAULT, compare=False)
-    model: Model | None = field(default=None, compare=False)  # a table's model, for what `algorithm` leaves open
+    model: Model | None = field(default=None, compare=False)  # for what `algorithm` leaves open
 
 
 def format_nodes(number: int) -> str:

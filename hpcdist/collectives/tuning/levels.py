@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from hpcdist import algorithms
 from hpcdist.algorithms import multilevel, rooted
-from hpcdist.collectives.tuning.auto import MANY_RANKS, RING_MARGIN
+from hpcdist.collectives.tuning.auto import BETWEEN_NODES, MANY_RANKS, RING_MARGIN
 from hpcdist.schedule.hierarchy import Hierarchy, Levels, groups_of
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step
 from hpcdist.simulate.cost import DEFAULT, Model
@@ -178,19 +178,16 @@ def _between_nodes(collective: str, hierarchy: Hierarchy, outer: str) -> list[Sc
 
 
 def _algorithms_between_nodes(collective: str, nodes: int) -> list[str]:
-    """Return the candidates for an all-reduce, a reduce-scatter or an all-gather. The earlier one wins a tie."""
+    """Return the part of `BETWEEN_NODES` that defines the bits of a bare "shared". The earlier one wins a tie."""
     is_allreduce = collective == "allreduce"
-    is_power_of_two = nodes & (nodes - 1) == 0
-    names = []
-    if is_allreduce:
-        names.append("recursive_doubling")
-    if 2 < nodes <= MANY_RANKS:
-        names.append("ring")
-    if is_allreduce and is_power_of_two:
-        names.append("halving_doubling")
-    else:
-        names.append("circulant")
-    return names
+    has_pairs = is_allreduce and nodes.bit_count() == 1
+    applies = {
+        "recursive_doubling": is_allreduce,
+        "ring": 2 < nodes <= MANY_RANKS,
+        "halving_doubling": has_pairs,
+        "circulant": not has_pairs,
+    }
+    return [*filter(applies.get, BETWEEN_NODES)]
 
 
 def _with_slots(collective: str, hierarchy: Hierarchy, count: int, between: Schedule, root: int) -> Schedule:

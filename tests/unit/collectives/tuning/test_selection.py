@@ -122,7 +122,7 @@ def test_ring_wins_near_ties_between_nodes(size):
 
 def test_without_a_table_the_default_cost_model_decides():
     topology = (0, 0, 1, 1)
-    assert resolve(None, 4, topology, "float32", 64) == choose_by_cost_model(4, topology, 64, cost.DEFAULT)
+    assert choose_by_cost_model(4, topology, 64, cost.DEFAULT).why in resolve(None, 4, topology, "float32", 64).why
 
 
 def edited(change):

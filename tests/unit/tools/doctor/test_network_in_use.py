@@ -8,7 +8,7 @@ import pytest
 from mpi4py import MPI
 from support.rdma_ports import INFINIBAND, add_port, write_files
 
-from hpcdist.mpi.network import PROBE_NBYTES, Network, NodeReport, carriers, combine, count_ports
+from hpcdist.mpi.network import PROBE_NBYTES, Network, NodeReport, carriers, combine, port_rates
 from hpcdist.tools.doctor import network as doctor
 from hpcdist.tools.doctor import start
 from hpcdist.util.host import interfaces
@@ -56,7 +56,7 @@ def ports(tmp_path):
 )
 def test_auto_counts_the_fastest_ports_that_a_rank_may_use(ports, monkeypatch, requests, count):
     monkeypatch.setattr(interfaces, "active_ports", lambda: ports)
-    assert count_ports(SimpleNamespace(gather=lambda _: requests, bcast=lambda item: item)) == count
+    assert len(port_rates(SimpleNamespace(gather=lambda _: requests, bcast=lambda item: item))) == count
 
 
 def test_only_ports_with_traffic_in_both_directions_have_carried_the_probe(ports):
