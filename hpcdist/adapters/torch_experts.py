@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from copy import deepcopy
+from itertools import chain
 from typing import Any
 
 import torch
@@ -20,6 +22,8 @@ from hpcdist.mpi.world import guard
 from hpcdist.parallel.experts.dispatch import Batch, Dispatcher
 
 __all__ = ["ShardedExperts", "clip_grad_norm_", "exclude_from_ddp"]
+
+logger = logging.getLogger(__name__)
 
 
 class ShardedExperts(nn.Module):
@@ -44,22 +48,59 @@ class ShardedExperts(nn.Module):
         super().__init__()
         self._comm = comm = comm or MPI.COMM_WORLD
         guard(comm)
-        self._experts = [*experts]
-        count = len(self._experts)
+        for number, expert in enumerate(experts):
+            self.add_module(str(number), expert)  # the keys of an nn.ModuleList
+        self._count = count = len(self._modules)
         agree_on(comm, {"the number of experts": count}, ArgumentError)
         self.mine = range(count * comm.rank // comm.size, count * (comm.rank + 1) // comm.size)
         self._dispatchers: dict[tuple[int, torch.dtype], Dispatcher] = {}
-        for number, expert in enumerate(self._experts):
-            self.add_module(str(number), expert)  # the keys of an nn.ModuleList
+        self._checked: list[int] = []  # the IDs of the DDP wrapper and the parameters in the latest pass
+        self._shard(is_new=True)
+        self._distinct = self._count_distinct()
+
+    def _shard(self, is_new: bool = False) -> None:
+        """Leave each parameter that is not sharded yet only to the rank of its expert. Collective."""
+        agree_on(self._comm, {"the names of the experts' parameters": [*self.state_dict()]}, ArgumentError)
+        owners: dict[Tensor, int] = {}
+        for number in range(self._count):
+            expert = self.get_submodule(str(number))
             if not all(isinstance(entry, nn.Parameter) for entry in expert.state_dict(keep_vars=True).values()):
                 raise ArgumentError(f"expert {number} has buffers or extra state; only parameters can be sharded")
             for name, parameter in expert.named_parameters():
-                if hasattr(parameter, WHOLE_SHAPE):
+                if parameter in owners or (is_new and hasattr(parameter, WHOLE_SHAPE)):
                     raise ArgumentError(f"expert {number} shares {name} with another; apply shared layers outside")
-                setattr(parameter, WHOLE_SHAPE, tuple(parameter.shape))
+                owners[parameter] = number
+        shapes = self._comm.allgather([tuple(each.shape) for each, number in owners.items() if number in self.mine])
+        for (parameter, number), shape in zip(owners.items(), chain(*shapes), strict=True):
+            if number not in self.mine:
                 # Scripts choose the parameter groups by `ndim`, and those must be the same on all ranks.
-                empty = parameter.new_empty((0, *parameter.shape[1:]))
-                parameter.data = parameter.data.contiguous() if number in self.mine else empty
+                parameter.data = parameter.new_empty((0, *shape[1:]))
+            elif not hasattr(parameter, WHOLE_SHAPE):  # a slice would keep the other experts' memory alive
+                parameter.data = parameter.data.clone(memory_format=torch.contiguous_format)
+            setattr(parameter, WHOLE_SHAPE, shape)
+
+    def _count_distinct(self) -> int:
+        """Return the number of experts that differ in their first weights. Collective."""
+        own = (self.get_submodule(str(number)).parameters() for number in self.mine)
+        marks = [str([id(each) if each.is_meta else each.flatten()[:8].tolist() for each in expert]) for expert in own]
+        return len({*chain(*self._comm.allgather(marks))})
+
+    def _check(self, parameters: list[nn.Parameter]) -> None:
+        """Report changes to the model that would make training wrong. Collective in the first pass."""
+        if not self._dispatchers and self._count_distinct() < self._distinct and self._comm.rank == 0:
+            logger.warning("hpcdist: warning: some experts have become equal; initialize them before ShardedExperts")
+        ddp = getattr(nn.parallel.DistributedDataParallel, "_active_ddp_module", None)
+        checked = [*map(id, (ddp, *parameters))]
+        if self._comm.size == 1 or checked == self._checked:
+            return
+        remedy = "call exclude_from_ddp on the module that DDP wraps, after the last change to the model"
+        own = set(parameters)
+        names = {name for name, each in ddp.module.named_parameters() if each in own} if ddp else set()
+        if ddp and (mixed := names.difference(ddp.parameters_to_ignore)):
+            raise ArgumentError(f"DDP mixes {min(mixed)} with the other ranks' experts; {remedy}")
+        if not all(hasattr(each, WHOLE_SHAPE) for each in parameters):
+            logger.warning("hpcdist: warning: an expert has new parameters, which are not sharded; %s", remedy)
+        self._checked = checked
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ShardedExperts:
         """Return a copy, such as an EMA, on the same communicator. PyTorch's own would drop the parameters' marks."""
@@ -67,7 +108,7 @@ class ShardedExperts(nn.Module):
         memo.update({id(shared): shared for shared in (self._comm, self._dispatchers)})
         copied.__setstate__(deepcopy(vars(self), memo))
         for original, parameter in zip(self.parameters(), copied.parameters(), strict=True):
-            setattr(parameter, WHOLE_SHAPE, getattr(original, WHOLE_SHAPE))
+            vars(parameter).update({key: mark for key, mark in vars(original).items() if key == WHOLE_SHAPE})
         return copied
 
     def forward(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
@@ -78,18 +119,18 @@ class ShardedExperts(nn.Module):
             chosen: The experts of each token, [..., top_k].
             weights: Their weights, [..., top_k]. They are applied in float32.
         """
+        parameters = [*self.parameters()]
+        self._check(parameters)
         tokens = x.flatten(0, -2)
         weights = weights.flatten(0, -2).float()
         if (key := (x.shape[-1], x.dtype)) not in self._dispatchers:
-            self._dispatchers[key] = Dispatcher(self._comm, len(self._experts), x.shape[-1], _array(tokens).dtype)
+            self._dispatchers[key] = Dispatcher(self._comm, self._count, x.shape[-1], _array(tokens).dtype)
         batch = self._dispatchers[key].route(_array(chosen.flatten(0, -2)), _array(weights))
         inputs = _Dispatch.apply(batch, self._comm.size, tokens)
         parts = zip(self.mine, inputs.split([part.stop - part.start for _, part in batch.by_expert()]), strict=True)
-        outputs = [self._experts[number](rows.clone()).to(x.dtype) for number, rows in parts if len(rows)]
+        outputs = [self.get_submodule(str(number))(rows.clone()).to(x.dtype) for number, rows in parts if len(rows)]
         # The empty slice and the parameters keep every rank in the backward pass, even one without any token.
-        combined = _Combine.apply(
-            batch, self._comm.size, torch.cat([inputs[:0], *outputs]), weights, *self.parameters()
-        )
+        combined = _Combine.apply(batch, self._comm.size, torch.cat([inputs[:0], *outputs]), weights, *parameters)
         return combined.view(x.shape)
 
 
@@ -129,7 +170,13 @@ class _Combine(torch.autograd.Function):
 
 
 def exclude_from_ddp(model: nn.Module) -> nn.Module:
-    """Make DistributedDataParallel leave the sharded experts of `model` alone, and return `model` for wrapping."""
+    """Make DistributedDataParallel leave the sharded experts of `model` alone, and return `model` for wrapping.
+
+    Collective. It also shards the parameters that the experts have gained since their layer was built, such as LoRA's.
+    """
+    for layer in model.modules():
+        if isinstance(layer, ShardedExperts):
+            layer._shard()
     names = [
         name for name, parameter in model.named_parameters(remove_duplicate=False) if hasattr(parameter, WHOLE_SHAPE)
     ]

@@ -148,3 +148,52 @@ def test_experts_that_cannot_be_sharded_are_refused():
         ShardedExperts([nn.BatchNorm1d(2)])
     with pytest.raises(hpcdist.ArgumentError, match="expert 1 shares weight"):
         ShardedExperts([nn.Linear(2, 2)] * 2)
+
+
+def test_slices_of_one_tensor_do_not_keep_it_alive():
+    experts = ShardedExperts(nn.ParameterList([weight]) for weight in torch.ones(2 * SIZE, 9, 9))
+    assert sum(each.untyped_storage().nbytes() for each in experts.parameters()) == 2 * 81 * 4
+
+
+def add_layers(model):
+    for expert in model[1].experts.children():
+        expert.down = nn.Sequential(expert.down, nn.Linear(8, 8))
+
+
+def replace_an_expert(model):
+    setattr(model[1].experts, "4", nn.Linear(8, 8))
+
+
+def assign_weights(model):
+    model.load_state_dict(model.state_dict(), assign=True)
+
+
+@pytest.mark.parametrize("change", [add_layers, replace_an_expert, assign_weights])
+def test_a_change_after_the_constructor_keeps_the_gradients_of_one_process(change):
+    change(model := mixture(COMM))
+    change(whole := mixture(None))
+    ddp = DistributedDataParallel(exclude_from_ddp(model))
+    loss_of(ddp, 0, RANK, SIZE).backward()
+    loss_of(whole, 0).backward()
+    assert_own_are_close(*([each.grad for each in net.parameters()] for net in (model, whole)))
+    held, total = (sum(each.numel() for each in net[1].experts.parameters()) for net in (model, whole))
+    assert COMM.allreduce(held) == total
+
+
+@pytest.mark.mpi(min_size=2)
+def test_experts_that_ddp_would_mix_are_refused():
+    model = exclude_from_ddp(mixture(COMM))
+    replace_an_expert(model)
+    with pytest.raises(hpcdist.ArgumentError, match=r"DDP mixes 1.experts.4.bias"):
+        loss_of(DistributedDataParallel(model), 0)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_late_parameters_and_a_late_initialization_are_reported_in_the_first_pass(caplog):
+    model = mixture(COMM)
+    for parameter in model.parameters():
+        nn.init.normal_(parameter)
+    replace_an_expert(model)
+    loss_of(model, 0)
+    assert "have become equal" in COMM.bcast(caplog.text)
+    assert "has new parameters" in caplog.text
