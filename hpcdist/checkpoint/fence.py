@@ -20,7 +20,7 @@ import stat
 import struct
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
@@ -56,11 +56,16 @@ class Fence:
 
     Attributes:
         token: The random ID (fencing token) that this job wrote to the directory's OWNER file.
+        details: Further entries for that file.
+        spared: Another run's checkpoints, which pruning neither counts nor removes.
 
     Raises:
         TimeoutError: Another process held the directory's lock for 60 s.
         OSError: The directory cannot be written or locked.
     """
+
+    details: Mapping[str, str] = {}
+    spared: frozenset[Path] = frozenset()
 
     def __init__(self, directory: Path) -> None:
         self._open(directory)
@@ -110,7 +115,7 @@ class Fence:
             return {}
 
     def _sign(self) -> None:
-        owner = {"token": self.token, **identity(), "opened": self._opened}
+        owner = {"token": self.token, **identity(), "opened": self._opened, **self.details}
         try:
             write_text(self.directory / OWNER, json.dumps(owner) + "\n", parents=False)
         except OSError as error:

@@ -147,7 +147,7 @@ def prune(fence: Fence, keep: int) -> list[Path]:
 
     The caller must know that a kept checkpoint is intact, because it has just written or verified it.
     """
-    whole = committed(fence.directory)
+    whole = [path for path in committed(fence.directory) if path not in fence.spared]
     old = discard(fence, [path for path in whole[:-keep] if is_dir(path)])
     for stale in matching(fence.directory, f"step-*{draft_suffix(fence.token)}"):
         if whole and step_of(stale.name) <= step_of(whole[-1].name):  # later drafts are still being written

@@ -20,7 +20,7 @@ from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, Fence
 from hpcdist.checkpoint.history import note_start
 from hpcdist.checkpoint.store import put_aside
 from hpcdist.checkpoint.visibility import Visibility
-from hpcdist.checkpoint.writer import claim, make_room
+from hpcdist.checkpoint.writer import make_room, remove_leftovers
 from hpcdist.data.dataset import Dataset, as_note
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import Failure, agree, agree_on, on_all, on_root, plain_message
@@ -34,8 +34,9 @@ from hpcdist.train.output.progress import print_line
 from hpcdist.train.output.record import RecordWriter
 from hpcdist.train.reporter import Reporter
 from hpcdist.train.resuming import fit, recovery
-from hpcdist.train.resuming.begin import begin, identify, open_record, provenance_of
+from hpcdist.train.resuming.begin import begin, identify, open_record, provenance_of, spare_other_runs
 from hpcdist.train.resuming.identity import Identity, Saved
+from hpcdist.train.resuming.other_runs import RunFence, locking_owner_files
 from hpcdist.train.resuming.recovery import RecoveryState
 from hpcdist.train.resuming.situation import Start
 from hpcdist.train.settings.config import AUTO, launch_config
@@ -78,6 +79,7 @@ class Method(Protocol):
 MakeMethod = Callable[[MPI.Intracomm, Start, Dataset], Method]
 
 
+@locking_owner_files()
 def train(
     comm: MPI.Intracomm,
     settings: dict[str, Any],
@@ -225,7 +227,8 @@ class Launch:
         """Return the run, restored to its newest saved state and ready to train. Collective over `comm`."""
         command = self.command.with_settings(**memory.settings(self.command.settings))
         runs = [] if memory.lost else [preflight(comm, command, make_method)]
-        fence = on_root(comm, lambda: claim(launch_config(command.settings).checkpoints))
+        fence = on_root(comm, lambda: RunFence(launch_config(command.settings)))
+        on_root(comm, partial(remove_leftovers, fence))
         Visibility(comm, fence.directory)  # waits for the nodes that have cached its name, which are about to read
         notes = memory.notes
         while True:  # some damage shows only while a state is read, and the one before it is then tried
@@ -243,6 +246,7 @@ class Launch:
 
     def _connect(self, run: Run, fence: Fence, notes: list[str]) -> None:
         state = run.method.state
+        on_root(run.comm, partial(spare_other_runs, run.start, fence))
         takes_steps = state.samples_seen < state.config.total_samples(state.epoch_samples)
         if takes_steps:  # other data can lengthen a finished run
             run.start = replace(run.start, finished=None)

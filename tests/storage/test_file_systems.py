@@ -1,6 +1,7 @@
 """Training on MooseFS and GlusterFS, with a client on each host."""
 
 import time
+from dataclasses import replace
 
 import pytest
 from file_systems import LONG_CACHE, GlusterFS, MooseFS, missing
@@ -8,6 +9,9 @@ from storage_runs import STEPS, Training, digests, write_data
 
 from hpcdist.checkpoint.fence import Fence, FencedOut
 from hpcdist.checkpoint.reader import check_size, open_state
+from hpcdist.train.resuming.other_runs import RunFence, locking_owner_files
+from hpcdist.train.resuming.situation import ResumeError
+from hpcdist.train.settings.config import Config
 
 MISSING = missing()
 pytestmark = [pytest.mark.skipif(MISSING is not None, reason=str(MISSING)), pytest.mark.limit(900)]
@@ -156,3 +160,12 @@ def test_a_node_local_folder_for_sharded_state_is_refused_before_the_first_step(
         assert job.exit_code() != 0
         assert "choose a directory that all nodes share" in job.output()
         assert not storage.shell("n1", "find /dev/shm -name log.csv -exec tail -n +2 {} +")
+
+
+def test_another_host_sees_that_a_run_is_alive(storage):
+    first, second = (Config(out=host, checkpoint_dir=str(storage.seen_from(host) / "live")) for host in ("n1", "n2"))
+    with locking_owner_files():
+        RunFence(first)
+        with pytest.raises(ResumeError, match="holds its lock"):
+            RunFence(second)
+        RunFence(replace(second, out=first.out))

@@ -25,10 +25,11 @@ from hpcdist.train.resuming.apply import apply
 from hpcdist.train.resuming.decide import decide
 from hpcdist.train.resuming.derive import logged_rows
 from hpcdist.train.resuming.identity import Identity, Saved
+from hpcdist.train.resuming.other_runs import refuse_live_run, saved_by_others
 from hpcdist.train.resuming.situation import Refusal, Start
 from hpcdist.train.resuming.survey import file_digests, survey
 from hpcdist.train.saving.migration import was_trained_on
-from hpcdist.train.settings.config import CODE_SETTINGS, Config, ConfigError
+from hpcdist.train.settings.config import CODE_SETTINGS, Config, ConfigError, launch_config
 from hpcdist.util.launcher_variables import job_of, slurm_job_id
 from hpcdist.util.user_code import names_code
 
@@ -51,6 +52,8 @@ def begin(command: Identity, fence: Fence | None = None) -> Start:
         DamagedCheckpoint: The checkpoint given as `--resume PATH` is damaged.
         ConfigError: A setting is invalid.
     """
+    if fence is None:
+        refuse_live_run(launch_config(command.settings))
     situation = survey(command)
     decision = decide(situation)
     if isinstance(decision, Refusal):
@@ -110,6 +113,11 @@ def provenance_of(command: Identity, start: Start, fence: Fence, takes_steps: bo
         "trained_by": fence.token if takes_steps else stored.get("trained_by"),
         "code": start.finished.result.code if start.finished else file_digests(start.config.lasting()) | command.code,
     }
+
+
+def spare_other_runs(start: Start, fence: Fence) -> None:
+    """Exempt the checkpoints of runs with another `--out` from pruning. Call on rank 0, which prunes."""
+    fence.spared = saved_by_others(fence.directory, start.record or _record_with(start.run_id, Path(start.config.out)))
 
 
 def open_record(command: Identity, start: Start, state: RunState, fence: Fence) -> RecordWriter:

@@ -132,7 +132,7 @@ def _from_newest(situation: Situation) -> Start:
     if newest and not is_final(newest.saved) and (run is None or run.identity.is_other_run_than(newest.identity)):
         notes.append(
             f"warning: this launch continues the unfinished run in {directory.path}, of which {start.config.out} has "
-            "no record. If that run is still training, it will stop; to run both, give each its own --checkpoint-dir"
+            "no record. The checkpoints of that run are kept; to run both, give each its own --checkpoint-dir"
         )
     return _as_part_of(run, replace(start, damaged=tuple(directory.damaged), notes=notes + start.notes))
 
