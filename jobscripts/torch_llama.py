@@ -43,6 +43,15 @@ def as_sequential(llama):
 
     To use an export in Transformers, load it into `as_sequential(llama)`, and call `llama.save_pretrained`.
     """
+    config = llama.config
+    has_window = getattr(config, "sliding_window", None)
+    if config.model_type not in ("llama", "mistral", "qwen2", "qwen3") or has_window:
+        raise ValueError(
+            f"this recipe would change a {config.model_type} model{' with a sliding window' if has_window else ''}: it "
+            "knows only Llama's causal attention, without scaling around the layers; adapt Embed, Block and Head"
+        )
+    if config._attn_implementation not in ("eager", "sdpa"):
+        raise ValueError('Block passes an additive mask; load the model with attn_implementation="sdpa"')
     body = llama.model
     blocks = [Block({"layer": layer, "rotary": body.rotary_emb}) for layer in body.layers]
     head = Head({"norm": body.norm, "output": llama.lm_head})

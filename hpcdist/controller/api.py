@@ -64,7 +64,8 @@ class ArrayFuture(ABC):
             The whole array as a NumPy array.
 
         Raises:
-            HostError: A function that the array depends on failed, or a shard was lost with its host.
+            HostError: A function that the array depends on failed, a shard was lost with its host, or the copies of a
+                replicated array differ.
         """
         return self.client.get(self)
 

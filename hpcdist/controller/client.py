@@ -16,7 +16,7 @@ from hpcdist.controller.api import ArrayFuture, BaseClient
 from hpcdist.controller.call_sites import Line, stack
 from hpcdist.controller.dispatch import Dispatcher
 from hpcdist.controller.memory import Footprint, Reservation, bytes_of
-from hpcdist.controller.messages import FETCHED, MAX_RESULTS, RESULT_BITS, MessageKind
+from hpcdist.controller.messages import FETCHED, MAX_RESULTS, RESULT_BITS, MessageKind, digest_of
 from hpcdist.controller.resources import NOWHERE, Island, Slice
 from hpcdist.controller.runs import RegisteredProgram, Run, StoredArray
 from hpcdist.controller.trace import Program, Spec, spec_of, with_rows
@@ -307,15 +307,23 @@ class Client(BaseClient[ShardedArray]):
         if not all(map(mail.has, pieces)):
             return None
         whole = np.empty(array.shape, array.dtype)
+        digests = {mail.take(number).item() for number, piece in pieces.items() if piece is None}
         for number, piece in pieces.items():
-            whole[piece.start : piece.stop] = mail.take(number)
+            if piece is not None:
+                whole[piece.start : piece.stop] = mail.take(number)
         self.wait(array)  # the values are valid only if the run finished without a failure
+        if digests and digests != {digest_of(whole).item()}:
+            raise HostError(
+                f"the copies of a replicated array of shape {array.shape} differ between the devices. A function of "
+                "only replicated arrays must give the same result on each: pass it a seed, or a sharded argument."
+            )
         return whole
 
-    def _fetch(self, array: ShardedArray) -> dict[int, Piece]:
+    def _fetch(self, array: ShardedArray) -> dict[int, Piece | None]:
         """Ask the hosts to send an array's shards to the controller, without waiting for them.
 
-        The result maps the ID under which each shard will arrive to the range of rows that it contains.
+        The result maps the ID under which each shard will arrive to the range of rows that it contains. For the
+        further copies of a replicated array it has None, and only their digests arrive.
 
         Raises:
             HostError: A shard was lost with its host.
@@ -326,7 +334,9 @@ class Client(BaseClient[ShardedArray]):
         sources = dict(zip(layout.ranks, self._sources(array), strict=True))
         pieces = {sources[piece.rank]: piece for piece in layout.pieces[: 1 if array.spec.replicated else None]}
         self.dispatcher.fan_out.broadcast(pieces, MessageKind.FETCH, FETCHED.pack(array.held.number, first))
-        return {first + rank: piece for rank, piece in pieces.items()}
+        copies = {*sources.values()} - pieces.keys() if array.spec.replicated else set()
+        self.dispatcher.fan_out.broadcast(sorted(copies), MessageKind.DIGEST, FETCHED.pack(array.held.number, first))
+        return {first + rank: pieces.get(rank) for rank in (*pieces, *copies)}
 
     def _sources(self, array: ShardedArray) -> list[int]:
         """Return, for each of the array's devices, a live rank that stores the device's shard.

@@ -28,6 +28,7 @@ from hpcdist.controller.messages import (
     SLOT,
     Links,
     MessageKind,
+    digest_of,
     numbers,
 )
 from hpcdist.controller.running_function import RunningFunction
@@ -61,7 +62,7 @@ class Host:
         self._busy: dict[HostProgram, None] = {}  # programs with pending runs, as an ordered set
         self._expected: dict[int, Shard] = {}
         self._carried: set[int] = set()  # IDs of the expected arrays that are migrating from another host
-        self._wanted: list[tuple[Shard, int, int]] = []  # shards to send: (shard, mailbox ID, destination rank)
+        self._wanted: list[tuple[Shard, int, int, bool]] = []  # shards to send: (shard, mailbox ID, destination rank)
         self._slot = 0  # slot after the last one granted to this host
         self._reported = 0, 0  # this host's progress at its last report
         self._over = self._has_garbage = False
@@ -70,6 +71,7 @@ class Host:
             MessageKind.PROGRAM: self._register,
             MessageKind.EXPECT: self._expect,
             MessageKind.FETCH: self._fetch,
+            MessageKind.DIGEST: lambda content: self._fetch(content, as_digest=True),
             MessageKind.CARRY: self._carry,
             MessageKind.DROP: lambda content: self._drop([*numbers(content)]),
             MessageKind.GIVE_UP: self._give_up,
@@ -233,10 +235,10 @@ class Host:
         for number in numbers(content):
             self.shards[number] = self._expected[number] = Shard()
 
-    def _fetch(self, content: bytes) -> None:
+    def _fetch(self, content: bytes, as_digest: bool = False) -> None:
         number, name = FETCHED.unpack(content)
         if number in self.shards:  # missing if the run that would produce it was discarded
-            self._wanted.append((self.shards[number], name + self.links.rank, CONTROLLER))
+            self._wanted.append((self.shards[number], name + self.links.rank, CONTROLLER, as_digest))
 
     def _carry(self, content: bytes) -> None:
         """Handle the controller's command to move an array shard between two hosts, as its sender or its receiver."""
@@ -244,7 +246,7 @@ class Host:
         if self.links.others:
             self.links.others.meet(contacts)
         if self.links.rank == source:
-            self._wanted.append((self.shards[number], name, target))
+            self._wanted.append((self.shards[number], name, target, False))
         if self.links.rank == target:
             self.links.expect_from(source)
             self.shards[name] = self._expected[name] = Shard()
@@ -267,9 +269,10 @@ class Host:
         return array
 
     def _send_requested(self) -> None:
-        for shard, name, rank in self._wanted:
+        for shard, name, rank, as_digest in self._wanted:
             if shard.array is not None:
-                self.links.post(on_host(shard.array), rank, name)
+                array = on_host(shard.array)
+                self.links.post(digest_of(array) if as_digest else array, rank, name)
         self._wanted = [each for each in self._wanted if each[0].array is None]
 
     # --- for the watchdog ---

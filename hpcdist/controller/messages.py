@@ -16,6 +16,7 @@ from struct import Struct
 import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
+from xxhash import xxh3_64_intdigest
 
 from hpcdist.controller.tcp import JointTransport, TcpTransport
 from hpcdist.mpi.failures import acknowledge_failures, is_failure, survives
@@ -51,6 +52,7 @@ class MessageKind(IntEnum):
     CARRY = 16  # migrate a shard; pickled: old ID, new ID, source rank, target rank, their contacts
     CAME = 17  # a migrated shard has arrived; SLOT (array ID)
     SKIP = 18  # call no more functions of a program's cancelled runs; SKIPPED (program number, last such run)
+    DIGEST = 19  # like FETCH, but send only the array's `digest_of`
 
 
 # RUN header: program number, first node that may not execute yet, run number, slot after the last one granted.
@@ -79,6 +81,11 @@ def pack(numbers: Iterable[int]) -> bytes:
         else:
             found.append(number << RESULT_BITS | 1)
     return found.tobytes()
+
+
+def digest_of(array: NDArray) -> NDArray:
+    """Return a checksum of a host array, as an array."""
+    return np.array([xxh3_64_intdigest(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)], np.uint64)
 
 
 def numbers(content: bytes) -> Iterator[int]:

@@ -205,3 +205,9 @@ def llama():
 
 def bert():
     return _language_model("bert", "AutoModelForMaskedLM", intermediate_size=32)
+
+
+class WithPooler(Base):
+    def __init__(self):
+        super().__init__()
+        self.pooler = nn.Linear(WIDTH, WIDTH)  # no pass uses it

@@ -9,7 +9,9 @@ from mpi4py import MPI
 from support.delayed_gathers import compare_with_waiting, delayed_gathers
 from support.training import train
 
+from hpcdist.checkpoint import newest, read
 from hpcdist.errors import AgreedError
+from hpcdist.mpi.collective_errors import on_root
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
@@ -87,3 +89,23 @@ def test_gradient_of_a_weight_that_was_not_awaited_stops_the_run_before_the_upda
     ):
         train(shared_folder / "run", nodes, **settings)
     assert train(shared_folder / "run", nodes, overlap_gather=False, resume="auto", **settings) == expected
+
+
+LOADED_ONCE = f"""
+import runpy
+WithPooler = runpy.run_path({str(FILE)!r})["WithPooler"]
+LOADED = WithPooler().state_dict()
+
+def model():
+    module = WithPooler()
+    module.load_state_dict(LOADED, assign=True)
+    return module
+"""
+
+
+def test_the_trials_leave_alone_the_tensors_that_a_file_has_loaded_once(shared_folder, nodes):
+    file = shared_folder / "loaded_once.py"
+    on_root(nodes, lambda: file.write_text(LOADED_ONCE))
+    assert len(train(shared_folder / "run", nodes, split=True, **settings_of("") | {"model": f"{file}:model"})) == 9
+    stored = read(newest(shared_folder / "run/checkpoints")[0])
+    assert [array.item() for name, array in stored.items() if name.endswith("passes")] == [9]

@@ -69,3 +69,25 @@ def test_the_recipe_hides_later_tokens_from_padding_on_the_left():
     logits = recipe["as_sequential"](llama)(batch)
     torch.testing.assert_close(logits[0, :4], logits[1, :4])
     torch.testing.assert_close(logits[:, 2:], llama(**batch).logits[:, 2:])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("kind", "window", "is_alike"),
+    [
+        *((kind, None, True) for kind in ("mistral", "qwen2", "qwen3")),
+        *(("mistral", 2, False), ("gemma2", 2, False), ("granite", None, False), ("cohere", None, False)),
+    ],
+)
+def test_the_recipe_keeps_an_architecture_or_refuses_it(kind, window, is_alike):
+    transformers = pytest.importorskip("transformers")
+    as_sequential = runpy.run_path(str(ROOT / "jobscripts/torch_llama.py"))["as_sequential"]
+    sizes = {"hidden_size": 16, "intermediate_size": 8, "num_attention_heads": 2, "num_key_value_heads": 2}
+    config = transformers.AutoConfig.for_model(kind, vocab_size=9, num_hidden_layers=2, sliding_window=window, **sizes)
+    model = transformers.AutoModelForCausalLM.from_config(config)
+    batch = {"input_ids": torch.arange(9)[None], "attention_mask": torch.ones(1, 9)}
+    if is_alike:
+        torch.testing.assert_close(as_sequential(model)(batch), model(**batch).logits)
+    else:
+        with pytest.raises(ValueError, match=f"would change a {kind} model"):
+            as_sequential(model)

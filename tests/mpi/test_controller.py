@@ -432,3 +432,20 @@ def test_hosts_of_an_attached_job_work_with_the_original_hosts(comm, tmp_path):
     found = controller.run(program, comm=job, file=file) if comm.rank < comm.size - 1 else attach(file, job)
     assert comm.bcast(found)
     job.Free()
+
+
+@controller.sharded
+def noise(x, seed):
+    return np.random.default_rng(seed).random(x.shape)
+
+
+@pytest.mark.mpi(min_size=3)
+def test_get_refuses_copies_that_differ(comm):
+    def main(client):
+        devices = client.allocate(comm.size - 1)
+        x = client.replicate(np.zeros(3), devices)
+        with pytest.raises(HostError, match="differ between the devices"):
+            double.on(devices)(noise.on(devices)(x, None)).get()
+        return noise.on(devices)(x, 7).get()
+
+    np.testing.assert_array_equal(served(comm, main), np.random.default_rng(7).random(3))

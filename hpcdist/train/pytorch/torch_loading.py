@@ -18,7 +18,7 @@ from hpcdist.train.pytorch.losses import Criterion
 from hpcdist.train.pytorch.targets import TargetError
 from hpcdist.train.pytorch.torch_inputs import Feeder
 from hpcdist.train.pytorch.torch_model import TorchModel
-from hpcdist.train.pytorch.torch_parameters import USE_DDP, MemoryTies
+from hpcdist.train.pytorch.torch_parameters import USE_DDP, MemoryTies, tensors_in
 from hpcdist.train.pytorch.torch_trial import SAMPLES, Findings, Trial, parts_of, uncompiled
 
 if TYPE_CHECKING:
@@ -91,6 +91,7 @@ def load_model(
     for each in shared:
         if each not in _initial_values:
             _initial_values[each] = each.detach().clone()
+    _unshare(first, module)
     real = {each.dtype for each in _tensors(_reset(first)) if each.is_floating_point()}
     real |= {parameter.dtype.to_real() for parameter in first.parameters() if parameter.is_complex()}
     reason = _reason_to_convert(first, real, float32)
@@ -194,6 +195,22 @@ def _try(
 
 def _tensors(module: nn.Module) -> Iterator[Tensor]:
     return chain(module.parameters(), module.buffers())
+
+
+def _unshare(tried: nn.Module, real: nn.Module) -> None:
+    """Copy those tensors of `tried` that are views of the memory of `real`, as after `load_state_dict(assign=True)`."""
+    own, others = (
+        {
+            each
+            for _, each in tensors_in(module)
+            if type(each) in (Tensor, nn.Parameter) and each.layout is torch.strided
+        }
+        for module in (tried, real)
+    )
+    addresses = {each.data_ptr() for each in others}
+    for each in own - others:
+        if each.data_ptr() in addresses:
+            each.data = each.data.clone()
 
 
 def _reset(module: nn.Module) -> nn.Module:

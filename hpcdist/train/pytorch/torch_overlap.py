@@ -146,7 +146,9 @@ def find_obstacle(module: nn.Module, forward: Callable[[], object]) -> str:
         for name, buffer in _buffers(module).items():
             if name in initial and buffer.shape == initial[name].shape:  # otherwise it is a cache
                 buffer.data.copy_(initial[name])
-        memory = {name: parameter.data.fill_(math.nan) for name, parameter in trained.items()}
+        memory = {}
+        for name, parameter in trained.items():  # in new memory, because the present one may be a mapped file
+            memory[name] = parameter.data = torch.full_like(parameter, math.nan)
         with _on_first_use(trained, lambda name: memory[name].copy_(initial[name])):
             observed = _outcome(module, forward)
     except Exception as error:
