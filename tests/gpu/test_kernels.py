@@ -25,14 +25,17 @@ def test_kernel_matches_its_numpy_reference_bitwise(on, case, seed):
 
 
 def test_a_kernel_runs_in_cupys_current_stream(on):
-    cupy = cupy_with_gpu()
-    x = cupy.ones(1 << 24, np.float32)
+    from gpus import GPU, cupy, slow
+
+    x = cupy.ones(1000, np.float32)
+    combine("sum", x, [x, x], on=on)  # compiles the kernel
     cupy.cuda.Device().synchronize()
-    with cupy.cuda.Stream(non_blocking=True) as stream:
-        for _ in range(10):
-            combine("sum", x, [x, x], on=on)
-        stream.synchronize()
-    assert (x == 1024).all()
+    stream = GPU.stream()
+    with stream.made_current():
+        slow(stream)
+        x.fill(5)  # a kernel on any other stream would run before this
+        combine("sum", x, [x, x], on=on)
+        assert (x.get() == 10).all()
 
 
 def test_host_memory_is_refused(on):

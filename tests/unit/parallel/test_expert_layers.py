@@ -5,7 +5,7 @@ from collections import Counter
 
 import numpy as np
 import pytest
-from support.graph_cases import play_graph, programs_of
+from support.graph_cases import play_graph, programs_of, run_serially
 
 from hpcdist.graph.transition import transition
 from hpcdist.kernels.reduce import DTYPES
@@ -280,6 +280,10 @@ def test_weights_and_optimizer_state_migrate_together():
             inputs["weights", gpu] = np.tile(number[slots, :, None], (1, 2, 3))
             inputs["momentum", gpu] = np.tile(-number[slots], (1, 5))
         play_graph(graph, programs_of(graph), [seed], inputs)
+        moved = run_serially(graph, inputs)
+        for gpu, slots in enumerate(after.reshape(gpus, -1)):
+            assert np.array_equal(moved["new weights", gpu], np.tile(number[slots, :, None], (1, 2, 3)))
+            assert np.array_equal(moved["new momentum", gpu], np.tile(-number[slots], (1, 5)))
 
 
 def test_migration_rejects_two_replicas_on_one_gpu():
