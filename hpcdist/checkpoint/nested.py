@@ -13,9 +13,10 @@ import sys
 from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from collections.abc import Callable, Mapping
+from copy import deepcopy
 from functools import partial
 from importlib import import_module
-from typing import Any
+from typing import Any, cast
 
 import ml_dtypes
 import numpy as np
@@ -128,8 +129,17 @@ def rebuild(node: Node, items: dict[Any, Any], like: Any = None) -> Any:
     ):
         return like._make(values)
     if "fields" in node:
-        return namedtuple(node["type"], node["fields"], rename=True)(*values)
+        return _named_tuple(node["type"], node["fields"])(*values)
     return import_module("torch").Size(values) if node.get("type") == "Size" else tuple(values)
+
+
+def _named_tuple(name: str, fields: list[str]) -> Any:
+    """Return a stand-in for a program's class. It is pickled as a plain tuple, which loads without hpcdist."""
+    kind = cast("Any", namedtuple(name, fields, rename=True))
+    kind.__reduce__ = lambda self: (tuple, (tuple(self),))
+    kind.__copy__ = lambda self: self
+    kind.__deepcopy__ = lambda self, memo: kind(*deepcopy(tuple(self), memo))
+    return kind
 
 
 # --- values that are stored within the JSON ---

@@ -11,6 +11,7 @@ from __future__ import annotations
 import io
 import math
 import os
+import shlex
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -406,7 +407,8 @@ class Dataset:
         if not isinstance(found, h5py.Dataset) or found.shape is None:
             raise self._wrong(
                 f"there is no array {split}/{name}; a data set has train/x, train/y, test/x and test/y. "
-                f"For another HDF5 or NetCDF file, run `hpcdist data import {self.path} -o NEW.h5`, and use NEW.h5"
+                f"For another HDF5 or NetCDF file, run `hpcdist data import {shlex.quote(str(self.path))} -o NEW.h5`, "
+                "and use NEW.h5"
             )
         return found
 

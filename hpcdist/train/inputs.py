@@ -6,6 +6,7 @@ import inspect
 import logging
 import math
 import re
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
@@ -340,7 +341,8 @@ def _require_table(data: str) -> None:
 
     if data not in BUILTIN_DATASETS and importing.is_foreign_hdf5(Path(data)):
         raise DataSettingError(
-            f"--label chooses a column of a table; for an HDF5 or NetCDF file, run `hpcdist data import {data} "
+            f"--label chooses a column of a table; for an HDF5 or NetCDF file, run "
+            f"`hpcdist data import {shlex.quote(data)} "
             "--label NAME -o NEW.h5`, and train on NEW.h5"
         )
     if (data in BUILTIN_DATASETS or names_code(data) or exists(Path(data))) and not _is_table(data):

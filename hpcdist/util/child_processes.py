@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import threading
+import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -74,8 +76,20 @@ def _begin_spawned(rank: int, size: int, blocked: set[int]) -> None:
         import mpi4py
 
         mpi4py.rc(initialize=False, finalize=False)
-        after_import("mpi4py.MPI", lambda: setattr(sys.modules["mpi4py.MPI"], "COMM_WORLD", _RanksWorld(rank, size)))
+        after_import("mpi4py.MPI", lambda: _replace_local_calls(sys.modules["mpi4py.MPI"], rank, size))
         prepare_spawning(rank, size)
+
+
+def _replace_local_calls(mpi: Any, rank: int, size: int) -> None:
+    """Answer the calls that need no other rank. Before MPI_Init, the library would abort the process."""
+    mpi.COMM_WORLD = _RanksWorld(rank, size)
+    mpi.COMM_SELF = _RanksWorld(0, 1)
+    mpi.Get_processor_name = lambda: os.uname().nodename
+    mpi.Wtime = time.perf_counter
+    mpi.Wtick = lambda: time.get_clock_info("perf_counter").resolution
+    mpi.Query_thread = mpi.Init_thread = lambda required=None: mpi.THREAD_MULTIPLE
+    mpi.Is_thread_main = lambda: threading.current_thread() is threading.main_thread()
+    mpi.Init = mpi.Finalize = lambda: None
 
 
 class _RanksWorld:

@@ -181,3 +181,9 @@ def test_run_passes_on_redirected_input_but_not_that_of_a_loop(tmp_path, shell, 
     done = subprocess.run([shell, "-c", script], cwd=tmp_path, env=outside, capture_output=True, text=True, timeout=60)
     assert done.stdout.split() == printed.split(), done.stderr
     assert ("--stdin" in done.stderr) == warns
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("script", sorted(RELEASES.with_name("habits").glob("*.py")), ids=lambda path: path.stem)
+def test_scripts_for_0_6_0_pass_their_own_checks(script, tmp_path):
+    pages.run(f"{RUN} -- python {script}", tmp_path)

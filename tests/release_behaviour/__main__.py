@@ -39,7 +39,7 @@ def scenarios_by_part(venv, seeds):
     sessions = [generated.draw(seed, flags) for seed in seeds]
     return {
         "manual": list(documented.manual(venv / "source")),
-        "programs": list(documented.programs(venv / "source")),
+        "programs": [*documented.programs(venv / "source"), *documented.habits()],
         "generated": sessions,
         "continued": list(map(generated.continued, sessions)),
         "slurm": list(documented.batch_scripts(venv / "source")),

@@ -23,7 +23,7 @@ BATCH_ARGUMENTS = {
     "tune": SWEEP,
 }
 # These are no programs, but models for `hpcdist train` that need PyTorch, and mostly large data sets or downloads.
-MODELS = ("torch_llama", "torch_lora", "torch_resnet20", "torch_resnet50", "torch_unet")
+MODELS = ("torch_llama", "torch_lora", "torch_moe", "torch_resnet20", "torch_resnet50", "torch_unet")
 
 
 def manual(tree):
@@ -48,6 +48,13 @@ def programs(tree):
         commands = re.findall(r"^(?:hpcdist|python) .*", script.read_text(), re.MULTILINE)
         assert commands, f"{script} documents no command"
         yield Scenario(f"programs/{script.stem}", {}, commands)
+
+
+def habits():
+    """Yield the scripts that check themselves. A release may fail them, as 0.7.0 does."""
+    for script in sorted(pages.ROOT.glob("tests/compat/habits/*.py")):
+        commands = ["true", "hpcdist run -n 1 -- python mine.py"]
+        yield Scenario(f"programs/{script.stem}", {"mine.py": script.read_text()}, commands, may_fail=True)
 
 
 def batch_scripts(tree):

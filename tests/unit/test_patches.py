@@ -35,7 +35,7 @@ def test_each_listed_name_is_in_its_files():
 def test_each_name_that_those_files_replace_is_listed():
     listed = {name.rpartition(".")[2] for names, _ in rows() for name in names}
     text = "".join((SOURCE / file).read_text() for _, files in rows() for file in files)
-    assigned = re.findall(r"^\s*(?:c10d|kind)\.(\w+) = ", text, re.MULTILINE)
+    assigned = re.findall(r"^\s*(?:c10d|kind|mpi)\.(\w+) = ", text, re.MULTILINE)
     wrapped = re.findall(r'(?:_wrap\([^,()]+|\([A-Z]+, "\w+"), "(\w+)", \w+\)', text)
     overlap = ast.parse((SOURCE / "train/pytorch/torch_overlap.py").read_text())
     (table,) = (node.value for node in overlap.body if ast.unparse(node).startswith("UNREPORTED ="))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple, Protocol
@@ -79,12 +79,13 @@ class Layers:
 
     def __init__(
         self,
-        layers: Sequence[Layer],
+        layers: Iterable[Layer],
         weights: Arrays,
         first: bool = False,
         added: NameCallback = ignore_name,
         tied: Collection[str] = (),
     ) -> None:
+        layers = tuple(layers)
         self.layers, self.weights, self._first, self._added = Chain(*layers), weights, first, added
         shapes = {name: weights[name].shape for name in self.layers.shapes}
         arrays = [*weights.values()] or [np.empty(0, np.float32)]  # a stage may have only frozen parameters
