@@ -160,5 +160,7 @@ bench-scaling: $(STAMP) slurm
 	$(HPCDIST) cluster up --name scaling --hosts 7 --rate 1gbit --lossless --slurm
 	trap '$(HPCDIST) cluster down --name scaling' EXIT; \
 	    $(HPCDIST) cluster exec --name scaling -- env OUT=build/scaling HPCDIST_VENV=$(abspath $(BIN)/..) \
-	    sbatch --wait --nodes=7 --output=build/scaling/log jobscripts/sweep.sbatch --max-bytes 25MiB
+	    sbatch --wait --nodes=7 --output=build/scaling/log jobscripts/sweep.sbatch --max-bytes 25MiB \
+	    --algorithms ring,halving_doubling,binary_blocks,circulant,recursive_doubling
+	git rev-parse --short HEAD > results/scaling/commit.txt
 	cd build/scaling && cp scaling.png sweep.csv selection.json 7-nodes.json ../../results/scaling/
