@@ -184,7 +184,8 @@ def _fastest(
     ring_seconds = next((seconds for seconds, name in predictions if name == "ring"), math.inf)
     is_between_nodes = size > 2 and (places is None or len(set(places)) > 1)
     is_close = best_name != "ring" and ring_seconds <= RING_MARGIN * best_seconds
-    may_contend = model == cost.DEFAULT or (isinstance(model, Nominal) and nbytes > SHORT_BLOCK * size)
+    is_unmeasured = isinstance(model, Nominal) or (collective, best_name) == ("allreduce", "circulant")
+    may_contend = model == cost.DEFAULT or (is_unmeasured and nbytes > SHORT_BLOCK * size)
     if may_contend and is_between_nodes and is_close:
         return Choice("ring", None, f"{why}; ring is within {RING_MARGIN - 1:.0%} and causes the least contention")
     return Choice(best_name, None, why)
