@@ -10,7 +10,7 @@ from mpi4py import MPI
 from rich.console import Console
 
 from hpcdist.mpi.collective_errors import on_root
-from hpcdist.train.asynchronous.driver import Asynchronous
+from hpcdist.train.asynchrony.driver import Asynchronous
 from hpcdist.train.asynchrony.local_steps import Delays
 from hpcdist.train.method import RunState
 from hpcdist.train.output.progress import print_line

@@ -110,7 +110,7 @@ def train(
     config = on_root(comm, lambda: begin(command).config)
     launch = Launch(command, console or Console(quiet=True), explain, stop or StopRequest())
     if config.preset:  # the servers replace a failed worker themselves, so only the start is repeated after a failure
-        from hpcdist.train.asynchronous.driver import Asynchronous
+        from hpcdist.train.asynchrony.driver import Asynchronous
         from hpcdist.train.asynchrony.local_steps import Delays
 
         retry = recovery.retrying(comm)

@@ -18,7 +18,7 @@ from support.training import draw_nothing
 from hpcdist.checkpoint import committed
 from hpcdist.errors import AgreedError
 from hpcdist.train import run as life_cycle
-from hpcdist.train.asynchronous.passes import Passes
+from hpcdist.train.asynchrony.passes import Passes
 from hpcdist.train.asynchrony.presets import PRESETS
 from hpcdist.train.method import Outcome
 from hpcdist.transport.messenger import MpiMessenger

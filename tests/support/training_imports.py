@@ -6,7 +6,7 @@ from pathlib import Path
 
 SIDE_TOOLS = ("tools", "controller", "faults", "sweep", "checkpoint.tool")
 UNUSED_FEATURES = (
-    *("train.asynchrony", "train.asynchronous", "parallel", "graph", "codecs", "checkpoint.partner", "train.dry_run"),
+    *("train.asynchrony", "parallel", "graph", "codecs", "checkpoint.partner", "train.dry_run"),
     *(
         "collectives.executor.gpu",
         "collectives.executor.bind",

@@ -22,13 +22,12 @@ from hpcdist.models import Model
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.optimizer import Optimizer
-from hpcdist.train.asynchronous.passes import Passes, copy_buffers
-from hpcdist.train.asynchronous.steps import GuardedSteps, WorkerSteps
 from hpcdist.train.asynchrony.buffers import MergedBuffers
 from hpcdist.train.asynchrony.decisions import MergePolicy
 from hpcdist.train.asynchrony.local_steps import Delays
 from hpcdist.train.asynchrony.log import DecisionLog, Replay
 from hpcdist.train.asynchrony.messages import Buffers
+from hpcdist.train.asynchrony.passes import Passes, copy_buffers
 from hpcdist.train.asynchrony.presets import GRADIENTS
 from hpcdist.train.asynchrony.samples import (
     FederatedSamples,
@@ -39,6 +38,7 @@ from hpcdist.train.asynchrony.samples import (
 )
 from hpcdist.train.asynchrony.server import Recorder, Send, Server
 from hpcdist.train.asynchrony.shard import KNOWN, PARAMETERS, Shard
+from hpcdist.train.asynchrony.steps import GuardedSteps, WorkerSteps
 from hpcdist.train.asynchrony.worker import Worker
 from hpcdist.train.asynchrony.worker_pool import WorkerPool
 from hpcdist.train.saving.state import BUFFERS

@@ -17,11 +17,11 @@ from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.optimizer import clip, norm_of
 from hpcdist.optim.policy import Policy
 from hpcdist.sgd.weights import Weights
-from hpcdist.train.asynchronous.passes import Passes
 from hpcdist.train.asynchrony.buffers import changed
 from hpcdist.train.asynchrony.fragment import StepStats
 from hpcdist.train.asynchrony.local_steps import Delays, LocalSteps
 from hpcdist.train.asynchrony.messages import Buffers, Notice
+from hpcdist.train.asynchrony.passes import Passes
 from hpcdist.train.asynchrony.presets import GRADIENTS
 from hpcdist.train.asynchrony.server import Send
 from hpcdist.train.asynchrony.worker import Staging

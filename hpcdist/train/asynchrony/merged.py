@@ -21,9 +21,9 @@ from hpcdist.errors import DivergedError
 from hpcdist.models import Model
 from hpcdist.models.model import views
 from hpcdist.mpi.collective_errors import Failure
-from hpcdist.train.asynchronous.passes import copy_buffers, load_buffers
-from hpcdist.train.asynchronous.roles import stored_buffers, stored_name, whole
 from hpcdist.train.asynchrony.messages import Snapshot
+from hpcdist.train.asynchrony.passes import copy_buffers, load_buffers
+from hpcdist.train.asynchrony.roles import stored_buffers, stored_name, whole
 from hpcdist.train.asynchrony.shard import KNOWN, PARAMETERS
 from hpcdist.train.execution import Execution
 from hpcdist.train.output.log import Row, Scores

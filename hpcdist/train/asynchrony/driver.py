@@ -23,13 +23,13 @@ from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import Failure, agree, format_ranks, on_all, on_root
 from hpcdist.mpi.failures import survives
 from hpcdist.mpi.threads import threads_per_rank
-from hpcdist.train.asynchronous.merged import MERGES, MergedModel
-from hpcdist.train.asynchronous.recorder import RemoteRecorder, RunRecorder
-from hpcdist.train.asynchronous.roles import RoleAssignment, RoleFactory
 from hpcdist.train.asynchrony.event_loop import run_event_loop
 from hpcdist.train.asynchrony.local_steps import Delays
 from hpcdist.train.asynchrony.log import DecisionLog
+from hpcdist.train.asynchrony.merged import MERGES, MergedModel
 from hpcdist.train.asynchrony.messages import Stop
+from hpcdist.train.asynchrony.recorder import RemoteRecorder, RunRecorder
+from hpcdist.train.asynchrony.roles import RoleAssignment, RoleFactory
 from hpcdist.train.asynchrony.server import Server
 from hpcdist.train.asynchrony.worker_pool import WorkerPool
 from hpcdist.train.execution import Execution

@@ -17,7 +17,7 @@ import numpy as np
 
 from hpcdist.errors import AgreedError, DivergedError
 from hpcdist.mpi.collective_errors import Failure
-from hpcdist.train.asynchronous.merged import MergedModel
+from hpcdist.train.asynchrony.merged import MergedModel
 from hpcdist.train.asynchrony.messages import Line, Notice, Snapshot, Update
 from hpcdist.train.output import progress
 from hpcdist.train.output.log import Row
