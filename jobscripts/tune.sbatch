@@ -5,7 +5,7 @@
 #     HPCDIST_SELECTION=tune-$tune/selection.json \
 #         sbatch --dependency=afterok:$tune --kill-on-invalid-dep=yes train.sbatch
 #
-# Use the same --nodes and --ntasks-per-node for both jobs: the table applies only to the layout it was measured on.
+# Use the same --nodes and --ntasks-per-node for both jobs: on another layout, auto may take the nearest rule.
 # Options after the script name are passed to hpcdist sweep. The job succeeds only if the sweep completes and every
 # result is correct; otherwise the dependent training job is cancelled.
 

@@ -1,4 +1,4 @@
-"""The one walker of nested state, which describes it as JSON and builds it again. Nothing is pickled.
+"""Describe nested state as JSON, and build it again. Nothing is pickled.
 
 None, booleans, strings and ordinary numbers stand for themselves. Any other node is an object whose key names its kind,
 such as {"tuple": [1, 2]}. docs/checkpoint-format.md lists the nodes.

@@ -285,9 +285,12 @@ def _measure(call: ValidCall, given: Arguments, buffer: Any, out: Any, transport
         totals = [int(offsets[-1]) for offsets in call.starts]
         own = slice(int(starts[rank]), int(starts[rank + 1]))
     else:
-        whole = buffer if form.buffer is WHOLE else out if form.out is WHOLE else None
-        mine = buffer if form.buffer else out
-        totals = [0 if mine is None else mine.size * size if whole is None else whole.size] * 2
+        if form.buffer is WHOLE or form.out is WHOLE:
+            total = buffer.size if form.buffer is WHOLE else out.size
+        else:
+            own_part = buffer if form.buffer else out
+            total = 0 if own_part is None else own_part.size * size
+        totals = [total, total]
         own = part(totals[0], rank, size)
         if form.even and totals[0] % size:
             raise InvalidCallError(

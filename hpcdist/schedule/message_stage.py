@@ -60,8 +60,14 @@ def message_stage(program: Program, units: Units, contents: Contents, barrier: B
     instructions = translation.run()
     contents.written[:] = translation.written.reshape(-1, units.per_chunk).all(axis=1)
     uses_banks = any(instruction.action is Action.SIGNAL for instruction in instructions)
-    chunks = program.schedule.chunks
-    return Stage(instructions, chunks, 1, units.per_chunk, units.capacity, 0, uses_banks, units.repeats)
+    return Stage(
+        instructions,
+        program.schedule.chunks,
+        per_chunk=units.per_chunk,
+        capacity=units.capacity,
+        uses_banks=uses_banks,
+        repeats=units.repeats,
+    )
 
 
 def with_work_in_inbox(stage: Stage, first: int, results: NDArray[np.bool_]) -> Stage:

@@ -76,17 +76,27 @@ class Execution:
         """Return a copy that has the choices of the buckets' plans, and the topology of a plan over all ranks."""
         plans = tuple((plan.algorithm, plan.segment_nbytes) for plan in buckets)
         names = ", ".join(dict.fromkeys(algorithm for algorithm, _ in plans))
-        decided = replace(self, algorithm=names, plans=plans, topology=tuple(over_all_ranks.topology), device=device)
+        topology = tuple(over_all_ranks.topology)
         levels = over_all_ranks.collective.decision.hierarchy
-        # In a mesh, other ranks may have other plans.
+        shares_memory = any(is_shared(algorithm) for algorithm, _ in plans)
         is_mesh = any(plan is over_all_ranks or plan.schedule.size != self.ranks for plan in buckets)
-        if is_mesh or any(has_trait(algorithm, Trait.USES_RACKS) for algorithm, _ in plans):
-            decided = replace(decided, racks=self.racks if self.topology and is_mesh else levels.racks)
-        if decided.uses_shared_memory:
-            decided = replace(decided, domains=levels.domains, nics=levels.nics)
-        if is_mesh:
-            decided = replace(decided, nics=self.nics if decided.topology == self.topology else levels.nics)
-        return decided
+        if is_mesh:  # other ranks may have other plans, so all of the network counts, as the first launch found it
+            racks = self.racks if self.topology else levels.racks
+            nics = self.nics if topology == self.topology else levels.nics
+        else:
+            racks = levels.racks if any(has_trait(name, Trait.USES_RACKS) for name, _ in plans) else self.racks
+            nics = levels.nics if shares_memory else self.nics
+        domains = levels.domains if shares_memory else self.domains
+        return replace(
+            self,
+            algorithm=names,
+            plans=plans,
+            topology=topology,
+            device=device,
+            domains=domains,
+            nics=nics,
+            racks=racks,
+        )
 
     def plan_options(self, config: Config, partition: Partition) -> list[dict[str, Any]]:
         """Return the arguments of `hpcdist.plan` for each bucket, or one set for all."""

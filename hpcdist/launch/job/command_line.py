@@ -57,7 +57,7 @@ def _daemon_variables(job: BatchJob, shape: Shape, hosts: Sequence[str], is_open
     if job.gpus or job.gpus_per_task or job.tasks_per_gpu:
         variables += [f"--unset={name}" for name in os.environ if GPUS_OF_TASKS.fullmatch(name)]
         variables.append(f"SLURM_GPUS_PER_NODE={min(gpus_of(job))}")
-    if hosts and not is_open_mpi:  # Open MPI would let srun choose any as many hosts
+    if hosts and not is_open_mpi:  # Open MPI would then give srun only their number, not their names
         variables += [f"SLURM_{name}={','.join(hosts)}" for name in ("NODELIST", "JOB_NODELIST")]
         variables += [f"SLURM_{name}={len(hosts)}" for name in ("NNODES", "JOB_NUM_NODES")]
         variables.append(f"SLURM_TASKS_PER_NODE={shape.per_node}(x{len(hosts)})")

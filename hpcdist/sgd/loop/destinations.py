@@ -99,7 +99,13 @@ class ExactDestinations(Destinations):
         pending = self._array(path, bits, node)
         if kind.startswith(KEY):
             return lambda: import_module("jax.random").wrap_key_data(pending(), impl=kind.removeprefix(KEY))
-        return lambda: value if (stored := pending()) is bits else stored.view(np.dtype(kind))
+
+        def result() -> Any:
+            stored = pending()
+            was_filled_in_place = stored is bits
+            return value if was_filled_in_place else stored.view(np.dtype(kind))
+
+        return result
 
 
 def _members(value: Any) -> list[Any]:

@@ -155,20 +155,27 @@ class RunStore(Store):
         comm = self.comm
         contents = self._contents(comm)
         on_all(comm, lambda: self._check(contents))
-        first = comm.bcast(contents.whole)
-        differs = np.array([contents.whole.get(name) != checksum for name, checksum in first.items()], np.uint8)
-        comm.Allreduce(MPI.IN_PLACE, differs, MPI.BOR)
-        differing = [name for name, flag in zip(first, differs, strict=True) if flag]
+        of_rank_0 = comm.bcast(contents.whole)
+        differing = self._differing(contents, of_rank_0)
         self._warn_of_drift(differing)
-        arrays = {name: contents.arrays[name] for name, flag in zip(first, differs, strict=True) if not flag}
-        arrays = {name: _contiguous_on_gpu(array) for name, array in arrays.items()}
-        arrays |= {name: array for name, array in contents.arrays.items() if name not in contents.whole}
+        # All ranks write the equal arrays together. Of the rest, each writes those that differ from rank 0's.
+        equal = of_rank_0.keys() - differing
+        replicated = {name: _contiguous_on_gpu(contents.arrays[name]) for name in of_rank_0 if name in equal}
+        sharded = {name: array for name, array in contents.arrays.items() if name not in contents.whole}
         if comm.rank == 0:
-            arrays |= {name: Shard.whole(contents.to_write(name)) for name in differing}
-        elif names := [name for name, checksum in contents.whole.items() if checksum != first.get(name)]:
-            arrays |= self._own_arrays({name: contents.to_write(name) for name in names})
+            private = {name: Shard.whole(contents.to_write(name)) for name in differing}
+        else:
+            names = [name for name, checksum in contents.whole.items() if checksum != of_rank_0.get(name)]
+            private = self._own_arrays({name: contents.to_write(name) for name in names}) if names else {}
+        arrays = replicated | sharded | private
         ranks = comm.gather({**own, "parts": contents.digests})
         self.save(step, arrays, {LOOP: {"format": FORMAT, **shared, "differing": differing, "ranks": ranks}}, wait=wait)
+
+    def _differing(self, contents: _Contents, of_rank_0: Mapping[str, Any]) -> list[str]:
+        """Return the names of rank 0's arrays that have another checksum on any rank."""
+        differs = np.array([contents.whole.get(name) != checksum for name, checksum in of_rank_0.items()], np.uint8)
+        self.comm.Allreduce(MPI.IN_PLACE, differs, MPI.BOR)
+        return [name for name, flag in zip(of_rank_0, differs, strict=True) if flag]
 
     def _check(self, contents: _Contents) -> None:
         for name, array in self._guarded(contents).items():
