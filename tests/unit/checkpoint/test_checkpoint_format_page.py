@@ -40,7 +40,7 @@ def test_documented_short_script_reads_parameters(tmp_path: Path) -> None:
 
 def test_documented_checking_script_reads_arrays_and_detects_damage(tmp_path: Path) -> None:
     names: dict[str, Any] = {}
-    exec(blocks("python")[1], names)
+    exec(Path(__file__).with_name("verifying_reader.py").read_text(encoding="utf-8"), names)
     for writers in (1, 4):
         path = save(tmp_path / str(writers), 120, writers, compression=("none", "gzip")[writers == 1])
         found = names["read"](path)
