@@ -1,11 +1,11 @@
-"""The examples of docs/pytorch.md give the page's result on the backend, with and without MPI, and on Gloo."""
+"""The examples of frameworks.md give the page's result on the backend, with and without MPI, and on Gloo."""
 
 import re
 
 import pytest
 from support.pages import ROOT, commands, prepare, run
 
-PAGE = ROOT / "docs" / "pytorch.md"
+PAGE = ROOT / "tests" / "adapters" / "frameworks.md"
 RESULT = re.compile(r"^backend (\w+), loss (\S+)", re.MULTILINE)
 
 pytestmark = [pytest.mark.soak, pytest.mark.limit(1200)]

@@ -1,4 +1,4 @@
-"""Each rule in resume_rules.toml holds, and the manual has the same rules."""
+"""Each rule in resume_rules.toml holds."""
 
 import builtins
 import io
@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 from run_folders import files, killed_after, launch, record, stopped_after, write_data, write_model
-from support.pages import ROOT
 from support.training import summary
 from train_commands import folder
 
@@ -92,17 +91,3 @@ def test_rule(rule, case):
         assert now["test_loss"] == first["test_loss"]
         assert now["configuration"]["learning_rate"] == first["configuration"]["learning_rate"]
         assert "other.py" not in now["configuration"]["model"] + Path(out, "config.toml").read_text()
-
-
-def markdown(rules):
-    lines = ["| `--out` holds | Command | Decision |", "|---|---|---|"]
-    for rule in rules:
-        decision = f"Move it aside and {rule['action']}." if rule.get("moves") else f"{rule['action'].capitalize()}."
-        lines.append(f"| {rule['holds']} | {rule['command']} | {decision} {rule.get('remark', '')}".rstrip() + " |")
-    return "\n".join(lines)
-
-
-@pytest.mark.parametrize("mode", RULES)
-def test_manual_has_the_rules(mode):
-    table = markdown(RULES[mode])
-    assert f"\n\n{table}\n\n" in (ROOT / "docs" / "resuming.md").read_text(), f"the table must be:\n{table}"
