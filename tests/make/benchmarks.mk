@@ -27,7 +27,7 @@ $(CLIENT_PEERS): $(BENCH)/%/.installed:
 .PHONY: bench bench-peers bench-accuracy bench-dropin bench-backend bench-overlap bench-gpu bench-controller
 bench-peers: $(BENCH_PEERS) $(TORCH)/.installed
 
-# The figures of the README. Everything is installed first, so that the measurements have the machine to themselves.
+# The main figures of docs/results.md. Everything is installed first, so that the measurements have the machine to themselves.
 HEADLINE := bench-calls bench-algorithms bench-own-loop bench-step bench-checkpoints
 .PHONY: bench-headline $(HEADLINE) traffic-control
 bench-headline: $(STAMP) bench-peers $(TORCH)/.transformers $(FASHION) traffic-control

@@ -129,7 +129,7 @@ def centre(folder, nodes=2, settings=(), software=(), files=None):
         if not (home / cache.name).exists():
             shutil.copytree(cache, home / cache.name, copy_function=_copy_unless_gone)
     shutil.copytree(ROOT / "jobscripts", folder / "jobscripts")
-    _write_data(folder / "fashion.h5")
+    _write_data(folder / "data.h5")
     subprocess.run(["chown", "-R", f"{USER.pw_uid}:{USER.pw_gid}", folder, home], check=True)
 
     name = f"{NAME}c{next(NUMBERS)}"

@@ -1,4 +1,4 @@
-"""The README's sbatch lines, submitted by an ordinary user at several kinds of centres."""
+"""The README's lines for job.sbatch, a sweep and the trainer, submitted by an ordinary user at several kinds of centres."""
 
 import re
 import shlex
@@ -10,7 +10,11 @@ from support.pages import ROOT
 
 pytestmark = pytest.mark.limit(900)
 
-LINES = re.findall(r"^sbatch (.*)", (ROOT / "README.md").read_text(), re.MULTILINE)
+LINES = [
+    *re.findall(r"^sbatch (.*job\.sbatch .*)", (ROOT / "README.md").read_text(), re.MULTILINE),
+    "jobscripts/job.sbatch hpcdist sweep --max-bytes 1MiB --figure sweep",
+    "jobscripts/job.sbatch hpcdist train --data digits --model mlp --epochs 4",
+]
 PROFILES = (open_mpi_5, debian_open_mpi, mpich, reversed_gpus, container, apptainer)
 IN_CI = ("mpich-train", "container-sgd_explicit")
 GPUS_WITH_CORES = ["--gres=gpu:2", "--cpus-per-gpu=1"]

@@ -45,7 +45,7 @@ for epoch in run.epochs(2):
         {PAUSE}
         optimizer.step({{"centre": weights["centre"] - cupy.asarray(data[indices[0]])}})
 """
-TRAINER = "hpcdist train --model model.py:Softmax --data fashion.h5 --steps 60 --checkpoint-every 3"
+TRAINER = "hpcdist train --model model.py:Softmax --data data.h5 --steps 60 --checkpoint-every 3"
 
 
 @pytest.mark.parametrize("command", ["python loop.py", pytest.param(TRAINER, marks=pytest.mark.soak)])

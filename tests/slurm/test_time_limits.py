@@ -20,7 +20,7 @@ from hpcdist.checkpoint import committed, inspect, read
 pytestmark = pytest.mark.limit(1800)
 
 SCRIPT = "jobscripts/job.sbatch"
-EXPLICIT = ["jobscripts/sgd_explicit.py", "fashion.h5", "--algorithm", "binary_blocks"]
+EXPLICIT = ["jobscripts/sgd_explicit.py", "data.h5", "--algorithm", "binary_blocks"]
 TRAIN = ["hpcdist", "train", "--data", "digits", "--model", "mlp", "--algorithm", "binary_blocks"]
 ON_GPUS = ["--nodes=3", "--gpus-per-node=1", "--cpus-per-task=1"]
 # Runs a program. In the first starts of its job, the fifth step, or LONG_STEP, lasts until the signal arrives.

@@ -1,6 +1,6 @@
 """Choose between starting a run, continuing one, reporting a finished one and refusing. Nothing here uses the disk.
 
-docs/resuming.md has the rules as a table. The checks that need the data set or the model follow later, in `fit`.
+tests/unit/train/resume_rules.toml lists the rules. The checks that need the data or the model follow in `fit`.
 """
 
 from __future__ import annotations
