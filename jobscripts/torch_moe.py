@@ -21,20 +21,20 @@ comm = MPI.COMM_WORLD
 
 
 class Expert(nn.Module):
-    """One slice of a layer's 3-D parameters, as two linear layers that PEFT can adapt."""
+    """One slice of a layer's 3-D parameters, as three linear layers that PEFT can adapt."""
 
     def __init__(self, fused, number):
         super().__init__()
         self.activation = fused.act_fn
-        for name, weight in (("gate_up", fused.gate_up_proj[number]), ("down", fused.down_proj[number])):
+        gate, up = fused.gate_up_proj[number].chunk(2)
+        for name, weight in {"gate_proj": gate, "up_proj": up, "down_proj": fused.down_proj[number]}.items():
             linear = nn.Linear(*weight.T.shape, bias=False, device="meta")
             linear.weight = nn.Parameter(weight, weight.requires_grad)
             self.add_module(name, linear)
 
     def forward(self, x):
         """Apply the expert to some tokens."""
-        gate, up = self.gate_up(x).chunk(2, -1)
-        return self.down(self.activation(gate) * up)
+        return self.down_proj(self.activation(self.gate_proj(x)) * self.up_proj(x))
 
 
 def mixtures(model):
@@ -61,8 +61,9 @@ def save(model, folder):
     if comm.rank == 0:
         model = model.merge_and_unload() if hasattr(model, "merge_and_unload") else model
         for block in mixtures(model):
-            gate_up = torch.stack([expert.gate_up.weight for expert in block.experts.children()])
-            down = torch.stack([expert.down.weight for expert in block.experts.children()])
+            experts = [*block.experts.children()]
+            gate_up = torch.stack([torch.cat([each.gate_proj.weight, each.up_proj.weight]) for each in experts])
+            down = torch.stack([each.down_proj.weight for each in experts])
             block.experts = nn.ParameterDict({"gate_up_proj": gate_up, "down_proj": down})
         model.save_pretrained(folder)
 
@@ -72,7 +73,7 @@ def main(name, out, steps):
     dist.init_process_group("hpcdist")
     torch.manual_seed(0)
     model = shard(AutoModelForCausalLM.from_pretrained(name))
-    model = get_peft_model(model, LoraConfig(target_modules=["q_proj", "v_proj", "gate_up", "down"])).train()
+    model = get_peft_model(model, LoraConfig(target_modules=["q_proj", "gate_proj", "up_proj", "down_proj"])).train()
     ddp = nn.parallel.DistributedDataParallel(exclude_from_ddp(model))  # after the last change to the model
     optimizer = torch.optim.SGD([each for each in ddp.parameters() if each.requires_grad], 0.1, momentum=0.9)
     run = hpcdist.Run(out, model=ddp, optimizer=optimizer)

@@ -87,8 +87,6 @@ class ShardedExperts(nn.Module):
 
     def _check(self, parameters: list[nn.Parameter]) -> None:
         """Report changes to the model that would make training wrong. Collective in the first pass."""
-        if not self._dispatchers and self._count_distinct() < self._distinct and self._comm.rank == 0:
-            logger.warning("hpcdist: warning: some experts have become equal; initialize them before ShardedExperts")
         ddp = getattr(nn.parallel.DistributedDataParallel, "_active_ddp_module", None)
         checked = [*map(id, (ddp, *parameters))]
         if self._comm.size == 1 or checked == self._checked:
@@ -100,6 +98,8 @@ class ShardedExperts(nn.Module):
             raise ArgumentError(f"DDP mixes {min(mixed)} with the other ranks' experts; {remedy}")
         if not all(hasattr(each, WHOLE_SHAPE) for each in parameters):
             logger.warning("hpcdist: warning: an expert has new parameters, which are not sharded; %s", remedy)
+        if not self._dispatchers and self._count_distinct() < self._distinct and self._comm.rank == 0:
+            logger.warning("hpcdist: warning: some experts have become equal; initialize them before ShardedExperts")
         self._checked = checked
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ShardedExperts:

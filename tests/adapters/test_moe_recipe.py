@@ -37,8 +37,8 @@ def test_qwen_with_lora_on_two_and_then_three_ranks(transformers, tmp_path):
     load = transformers.AutoModelForCausalLM.from_pretrained
     base, alone, sharded = (load(tmp_path / name).state_dict() for name in ("base", "alone/model", "sharded/model"))
     torch.testing.assert_close(sharded, alone, rtol=0, atol=1e-6)
-    name = "model.layers.0.mlp.experts.down_proj"
-    assert ((sharded[name] - base[name]).abs().amax((1, 2)) > 1e-4).all()
+    for name in ("model.layers.0.mlp.experts.gate_up_proj", "model.layers.0.mlp.experts.down_proj"):
+        assert ((sharded[name] - base[name]).abs().amax((1, 2)) > 1e-4).all()
 
 
 @pytest.mark.parametrize("kind", ["qwen2_moe", "qwen3_moe", "mixtral", "olmoe"])

@@ -1,4 +1,4 @@
-"""The README's lines for job.sbatch, a sweep and the trainer, submitted by an ordinary user at several kinds of centres."""
+"""The README's lines for job.sbatch, a sweep and the trainer, submitted by an ordinary user at several centres."""
 
 import re
 import shlex

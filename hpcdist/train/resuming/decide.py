@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from hpcdist.checkpoint.layout import step_of
+from hpcdist.checkpoint.layout import PROVENANCE, step_of
 from hpcdist.train.resuming.continuation import asks_for_another_run, continue_from
 from hpcdist.train.resuming.identity import Identity, is_final
 from hpcdist.train.resuming.situation import (
@@ -175,10 +175,14 @@ def _check_belongs(situation: Situation, run: StoredRun, newest: Candidate) -> N
     """Raise `ResumeError` if `newest` is not a state of `run`, whose settings and log would be continued.
 
     In the run's own checkpoint directory, mutable settings may differ: a launch can change them and then be killed.
-    A checkpoint with another ID is accepted only if it is interchangeable.
+    A checkpoint with another ID, or from a launch with another `--out`, is accepted only if it is interchangeable.
     """
     own = run.directory
-    is_other = run.identity.is_other_run_than(newest.identity)
+    launches = [launch.id for launch in run.record.launches]
+    trained_by = newest.saved.metadata.get(PROVENANCE, {}).get("trained_by")
+    is_continued_elsewhere = trained_by and all(launches) and trained_by not in launches
+    is_source = any(launch.first_step == newest.saved.step for launch in run.record.launches)
+    is_other = run.identity.is_other_run_than(newest.identity) or (is_continued_elsewhere and not is_source)
     is_elsewhere = own.place != situation.directory.place
     has_own_too = is_elsewhere and own.newest and not run.identity.is_other_run_than(own.newest.identity)
     if is_other or has_own_too or (is_elsewhere and not run.wrote(newest)):
@@ -192,7 +196,7 @@ def _check_belongs(situation: Situation, run: StoredRun, newest: Candidate) -> N
     if reasons:
         raise ResumeError(
             f"{newest.saved.path} does not belong to the run in {run.out} ({'; '.join(reasons)}); give the --out and "
-            "--checkpoint-dir of one run, or a new --out"
+            "--checkpoint-dir of one run, or a new --out, or --resume its own checkpoint with a new --checkpoint-dir"
         )
 
 

@@ -75,3 +75,14 @@ def test_each_run_prunes_only_its_own_checkpoints():
         launch(f"{SHARED} --out trial --keep 1")
     assert launch(f"{SHARED} --out trial --keep 1").exit_code == 0
     assert [int(path.name[5:]) for path in committed(Path("saved"))] == [1, 2, 6]
+
+
+def test_a_run_does_not_continue_from_the_checkpoint_of_a_trial():
+    with stopped_after(2):
+        launch(SHARED)
+    with stopped_after(4):
+        launch(f"{SHARED} --out trial --learning-rate 0.001")
+    before = files("saved")
+    assert "does not belong to the run in run" in launch(SHARED).output
+    assert launch(f"{SHARED} --resume saved/step-00000002 --checkpoint-dir own").exit_code == 0
+    assert files("saved") == before
