@@ -135,7 +135,7 @@ def choose_by_cost_model(
         names.add(HIERARCHICAL)
     if is_layered and nodes.bit_count() > 1 and nics <= 1 and not keeps_order:  # its halving-doubling would send more
         names.add(f"{HIERARCHICAL}:ring+{choose_by_cost_model(nodes, None, nbytes, model).algorithm}")
-    if size.bit_count() == 1 and (nodes == size or size > MANY_RANKS):
+    if size.bit_count() == 1 and (1 < nodes == size or size > MANY_RANKS):
         names -= {"binary_blocks", "circulant"}  # one block is halving-doubling, and circulant has more messages
     if size > MANY_RANKS:
         names -= QUADRATIC
