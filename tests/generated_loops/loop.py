@@ -204,7 +204,8 @@ def train(case, folder, launch, save_every, after_step):
         run.values.total = 0.0
         for i, (x, y) in run.enumerate(in_pairs(loader) if case.pairs else loader):
             if case.zeroes == "before" and i % case.accumulation == 0:
-                optimizer.zero_grad()
+                # DDP itself fails if an unused layer has lost the gradient that it got under `no_sync`.
+                optimizer.zero_grad(set_to_none=case.wrapper != "unused")
             updates = (i + 1) % case.accumulation == 0
             with contextlib.nullcontext() if updates or is_sharded else model.no_sync():
                 loss = (model(x * random.uniform(0.9, 1) + run.values.noise) - y).square().mean()

@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 
-Kind = Literal["wrong result", "new default", "disputed guess", "format number", "lifted refusal"]
+Kind = Literal["wrong result", "new default", "disputed guess", "format number", "lifted refusal", "not repeatable"]
 
 
 class Correction(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

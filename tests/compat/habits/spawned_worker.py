@@ -8,9 +8,9 @@ from mpi4py import MPI
 
 import hpcdist
 
+HOST = MPI.Get_processor_name()
 if not MPI.Is_initialized():
     MPI.Init()
-HOST = MPI.Get_processor_name()
 BEGAN = MPI.Wtime()
 
 
