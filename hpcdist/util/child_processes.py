@@ -83,7 +83,6 @@ def _begin_spawned(rank: int, size: int, blocked: set[int]) -> None:
 def _replace_local_calls(mpi: Any, rank: int, size: int) -> None:
     """Answer the calls that need no other rank. Before MPI_Init, the library would abort the process."""
     mpi.COMM_WORLD = _RanksWorld(rank, size)
-    mpi.COMM_SELF = _RanksWorld(0, 1)
     mpi.Get_processor_name = lambda: os.uname().nodename
     mpi.Wtime = time.perf_counter
     mpi.Wtick = lambda: time.get_clock_info("perf_counter").resolution

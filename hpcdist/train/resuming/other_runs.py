@@ -62,7 +62,7 @@ def refuse_live_run(launch: Config) -> None:
 
 def _evidence_of_live_run(launch: Config) -> str:
     place = resolved(launch.checkpoints)
-    with (place / OWNER).open("rb") as file:
+    with (launch.checkpoints / OWNER).open("rb") as file:
         owner = json.load(file)
         if owner.get("out") == str(resolved(Path(launch.out))):
             return ""

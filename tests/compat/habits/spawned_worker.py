@@ -15,7 +15,7 @@ BEGAN = MPI.Wtime()
 
 
 def facts():
-    return HOST.partition(".")[0], MPI.Wtime() + MPI.Wtick() > BEGAN, MPI.COMM_SELF.size, MPI.Is_thread_main()
+    return HOST.partition(".")[0], MPI.Wtime() + MPI.Wtick() > BEGAN, MPI.Is_thread_main()
 
 
 if __name__ == "__main__":
