@@ -181,7 +181,8 @@ def test_a_missing_private_name_is_reported_before_the_loop(shared_folder, caplo
     assert "DDP lacks _post_forward" in COMM.bcast(caplog.text)
 
 
-def test_a_layer_that_was_used_only_under_no_sync_before_the_stop_is_reduced(shared_folder, monkeypatch):
+@pytest.mark.parametrize("factor", [1 + COMM.rank, (-1) ** COMM.rank, 1], ids=["unequal", "equal norms", "equal"])
+def test_a_layer_that_was_used_only_under_no_sync_before_the_stop_is_reduced(shared_folder, monkeypatch, factor):
     class Branches(nn.ModuleList):
         def forward(self, x, number):
             return self[number](x).sum()
@@ -195,7 +196,7 @@ def test_a_layer_that_was_used_only_under_no_sync_before_the_stop_is_reduced(sha
         run = hpcdist.Run(folder, model=model, optimizer=optimizer)
         for step, _ in run.enumerate(range(6)):
             with nullcontext() if step % 2 else model.no_sync():
-                model(torch.rand(2) + COMM.rank, step % 2).backward()
+                model(factor * torch.tensor([0.7 + step, 1.3]), step % 2).backward()
             if step % 2:
                 optimizer.step()
                 optimizer.zero_grad()

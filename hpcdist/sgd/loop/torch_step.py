@@ -307,16 +307,9 @@ def _final_buckets(ddp: DistributedDataParallel) -> list[list[int]] | None:
 
 
 def _mark_as_used(ddp: DistributedDataParallel, gradients: Mapping[torch.Tensor, Any]) -> None:
-    """Remind DDP of the parameters that `no_sync` has left unreduced, or it may skip them as unused. Collective."""
-    parameters = [*ddp.parameters()]
-    own = [
-        float(gradients[each].abs().sum(dtype=float)) if torch.is_tensor(gradients[each]) else 0.0
-        for each in parameters
-    ]
-    least = torch.tensor(own, dtype=torch.float64, device=ddp.device)
-    dist.all_reduce(least, dist.ReduceOp.MIN, ddp.process_group)
-    for parameter, norm, least_norm in zip(parameters, own, least.tolist(), strict=True):
-        if norm and norm != least_norm and parameter.requires_grad:  # a reduced gradient is the same on all ranks
+    """Remind DDP of the parameters that `no_sync` has left unreduced, or it may skip them as unused."""
+    for parameter in ddp.parameters():
+        if parameter.requires_grad and torch.is_tensor(gradients[parameter]):
             parameter.backward(torch.zeros_like(parameter))
 
 
