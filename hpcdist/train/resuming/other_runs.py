@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from hpcdist.checkpoint.fence import OWNER, WHOLE_FILE, Fence, acquired, identity
+from hpcdist.checkpoint.fence import INVALID_OWNER, OWNER, WHOLE_FILE, Fence, acquired, identity
 from hpcdist.checkpoint.reader import DamagedCheckpoint, committed, read_manifest
 from hpcdist.train.output.record import RunRecord, read_record
 from hpcdist.train.resuming.situation import ResumeError
@@ -51,7 +51,7 @@ def refuse_live_run(launch: Config) -> None:
     """Raise `ResumeError` if a live run with another `--out` owns the checkpoint directory of `launch`."""
     try:
         evidence = _evidence_of_live_run(launch)
-    except (OSError, ValueError, KeyError, TypeError):  # there is no valid OWNER
+    except (OSError, *INVALID_OWNER):
         return
     if evidence:
         raise ResumeError(
