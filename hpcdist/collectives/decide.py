@@ -19,7 +19,7 @@ from hpcdist.collectives.call_info import CallInfo, is_shared, warn_once
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.situation import Situation
 from hpcdist.collectives.tuning import levels, racks, reproducible
-from hpcdist.collectives.tuning.auto import Nominal, choose_by_cost_model, choose_messages
+from hpcdist.collectives.tuning.auto import choose_by_cost_model, choose_messages
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL, Choice, Source
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
@@ -163,13 +163,9 @@ def _link_model(situation: Situation) -> Choice:
     info = situation.info
     if situation.nodes == 1 or info.keeps_order:
         return _by_model(situation, None)
-    usual = levels.network_of(info.hierarchy)
-    beta = 1 / info.link_rate if info.link_rate else usual.beta
-    gamma = DEFAULT.gamma * usual.alpha / DEFAULT.alpha  # keeps the size from which two nodes halve their sums
-    gap = None if info.nics else levels.TCP_PACKET
-    model = Nominal(usual.alpha, beta, gamma, DEFAULT.alpha, min(beta, DEFAULT.beta), gap=gap)
+    model = levels.nominal_model(info.nics, info.link_rate)
     choice = _by_model(situation, model if info.nbytes > racks.SMALL else None)
-    rate = f"{8e-6 / beta:g} Mbit/s" if beta > 8e-9 else f"{8e-9 / beta:g} Gbit/s"
+    rate = f"{8e-6 / model.beta:g} Mbit/s" if model.beta > 8e-9 else f"{8e-9 / model.beta:g} Gbit/s"
     why = f"{choice.why}; the links {'have' if info.link_rate else 'are assumed to have'} {rate}"
     return replace(choice, why=why if choice.model else f"{why}, which counts only above {racks.SMALL >> 10} KiB")
 

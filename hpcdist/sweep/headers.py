@@ -25,6 +25,8 @@ class _Machine(msgspec.Struct):
     ranks: int
     ranks_per_node: list[int] = []
     network: _Network | None = None
+    nics: int = 0
+    link_rate: Annotated[float, msgspec.Meta(ge=1)] | None = None
     devices: dict[str, Any] = {}
 
 

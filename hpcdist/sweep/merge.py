@@ -96,7 +96,7 @@ class Outputs(NamedTuple):
             write_csv(self.csv, records)
         if not self.table:
             return ()
-        rules = tune.rules(_with_paths(heads, records, owners))
+        rules = tune.rules(_with_paths(heads, records, owners), tune.links_of(heads[-1]["machine"]))
         _write_table(self.table, heads, rules)
         return rules
 

@@ -108,10 +108,13 @@ class Sweep:
                 **machine.describe(comm, self.topology, accelerator),
                 "executor": executor,
                 "network": self._observation.network.to_json(),
+                "nics": transport_of(comm).nics,
+                "link_rate": transport_of(comm).link_rate,
             },
             config=options.as_json(),
             model=self.model.as_dict(),
         )
+        self._links = tune.links_of(self.report.machine)
 
     def _find_paths(self) -> dict[str, paths.Paths]:
         """Return the data paths of each collective."""
@@ -381,7 +384,7 @@ class Sweep:
         """End the output with the fastest algorithm at each size, the selection table's rules, and the files."""
         self._echo(report.fastest_summary(self.report.results))
         if self.options.tunes:
-            self._echo(report.format_rules(tune.rules(self.report.results)))
+            self._echo(report.format_rules(tune.rules(self.report.results, self._links)))
         options = self.options
         files = [*filter(None, (options.json, options.csv, options.tune))]
         for figure in filter(None, (options.figure, options.ratios)):
@@ -416,7 +419,7 @@ class Sweep:
             if collective == PINGPONG or options.everything:
                 continue
             for point, path in product(options.points(), self.paths[collective].taken.values()):
-                usual = tune.usual_algorithm(collective, self.comm.size, nodes, point.nbytes, path)
+                usual = tune.usual_algorithm(collective, self.comm.size, nodes, point.nbytes, path, self._links)
                 if usual not in options.names and self.paths[collective].of(usual):
                     missing.add(usual)
         return sorted(missing)
@@ -494,7 +497,7 @@ class Sweep:
             "date": self.report.start_time,
         }
         return Selection(
-            tune.rules(tune.with_paths(self.report.results, self.report.config)),
+            tune.rules(tune.with_paths(self.report.results, self.report.config), self._links),
             self.model,
             provenance,
             str(self.options.tune or "the study's table"),

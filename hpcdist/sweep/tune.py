@@ -17,11 +17,12 @@ from hpcdist.algorithms import SHARED
 from hpcdist.algorithms.table import ON_RAILS
 from hpcdist.collectives.decide import LEAST_ON_RAILS
 from hpcdist.collectives.size_classes import CHECK_PATTERN, MAX_RIDING, RIDING
+from hpcdist.collectives.tuning import levels, racks
 from hpcdist.collectives.tuning.auto import choose_by_cost_model, choose_messages
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.collectives.tuning.table import Bracket, Rule
 from hpcdist.device.paths import HOST, PEER
-from hpcdist.simulate.cost import DEFAULT
+from hpcdist.simulate.cost import DEFAULT, Model
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG, is_explicit
 from hpcdist.sweep.record import Record, by_route, grouped, of_library
 from hpcdist.util import typed_json
@@ -35,11 +36,16 @@ PATHS_KEY = "algorithm_paths"  # in a sweep's "config": each FILE.py:FUNCTION, w
 Case = tuple[str, int | None]  # (algorithm, segment size in bytes)
 
 
-def rules(records: Sequence[Record]) -> tuple[Rule, ...]:
+def links_of(machine: Mapping[str, Any]) -> Model:
+    """Return the model by which "auto" chooses between the nodes of a sweep's `machine`."""
+    return levels.nominal_model(machine["nics"], machine.get("link_rate")) if "nics" in machine else DEFAULT
+
+
+def rules(records: Sequence[Record], links: Model = DEFAULT) -> tuple[Rule, ...]:
     """Build the rules of a selection table, which name an algorithm for each range of sizes.
 
     There is one rule per collective, rank count, node count, dtype, memory kind and data path for which an hpcdist
-    algorithm was measured. Algorithms that produced a wrong result are excluded.
+    algorithm was measured. Algorithms that produced a wrong result are excluded. `links` comes from `links_of`.
     """
     usable = [r for r in correct_records(records) if r.collective != PINGPONG and not is_explicit(r.algorithm)]
     routes = by_route(usable, lambda r: (r.ranks, r.nodes, r.dtype, r.collective))
@@ -51,26 +57,29 @@ def rules(records: Sequence[Record]) -> tuple[Rule, ...]:
     found = []
     for key in sorted(groups, key=lambda key: ([*COLLECTIVES].index(key[5]), key[3] != HOST, key)):
         size, nodes, dtype, memory, path, collective = key
-        if choose := _rule_brackets(groups[key], with_library=collective not in faulty):
+        if choose := _rule_brackets(groups[key], links, with_library=collective not in faulty):
             found.append(Rule(size, nodes, dtype, choose, memory, path, collective))
     return tuple(found)
 
 
-def usual_algorithm(collective: str, ranks: int, nodes: int, nbytes: int, path: str = HOST) -> str:
+def usual_algorithm(
+    collective: str, ranks: int, nodes: int, nbytes: int, path: str = HOST, links: Model = DEFAULT
+) -> str:
     """Return the algorithm that a call runs without a table and without racks. Tuning should measure it."""
     is_on_rails = collective in ON_RAILS and nodes > 1 and nbytes >= LEAST_ON_RAILS * ranks
     can_share = path == HOST or collective == ALLREDUCE or is_on_rails
     if can_share and nodes < ranks and (nodes > 1 or path in (HOST, PEER)):
         return SHARED
     topology = [rank * nodes // ranks for rank in range(ranks)]
+    model = links if nodes > 1 and nbytes > racks.SMALL else DEFAULT
     if collective != ALLREDUCE:
-        return choose_messages(collective, topology, nbytes).algorithm
+        return choose_messages(collective, topology, nbytes, model).algorithm
     if path == HOST and nbytes <= RIDING:
         return CHECK_PATTERN
-    return choose_by_cost_model(ranks, topology, nbytes, DEFAULT).algorithm
+    return choose_by_cost_model(ranks, topology, nbytes, model).algorithm
 
 
-def _rule_brackets(records: Sequence[Record], with_library: bool) -> tuple[Bracket, ...]:
+def _rule_brackets(records: Sequence[Record], links: Model, with_library: bool) -> tuple[Bracket, ...]:
     """Return the size ranges of the rule for `records`, which have the same collective, ranks, dtype and path."""
     first = records[0]
     check_us = _check_us(records)
@@ -82,7 +91,7 @@ def _rule_brackets(records: Sequence[Record], with_library: bool) -> tuple[Brack
         candidates = _candidates(rows, with_library)
         if not candidates:
             continue
-        usual = usual_algorithm(first.collective, first.ranks, first.nodes, nbytes, first.path)
+        usual = usual_algorithm(first.collective, first.ranks, first.nodes, nbytes, first.path, links)
         times[nbytes] = eligible[nbytes] = candidates
         if usual in measured:
             handicap = check_us if usual == CHECK_PATTERN and nbytes <= MAX_RIDING else 0.0
@@ -94,19 +103,19 @@ def _rule_brackets(records: Sequence[Record], with_library: bool) -> tuple[Brack
     holds_for_larger = first.nodes == 1 and last.algorithm == SHARED  # as it would without a rule
     end = max(times) if is_compared and not holds_for_larger else None
     ranges = (*smaller, Bracket(end, last.algorithm, last.segment_nbytes))
-    unmeasured = _below(first, min(times)) if is_compared else []
+    unmeasured = _below(first, min(times), links) if is_compared else []
     if unmeasured and unmeasured[-1].algorithm == ranges[0].algorithm:
         del unmeasured[-1]
     return (*unmeasured, *ranges)
 
 
-def _below(row: Record, smallest: int) -> list[Bracket]:
+def _below(row: Record, smallest: int, links: Model) -> list[Bracket]:
     """Return the ranges that keep the usual algorithms up to half of the `smallest` size, for the ranks of `row`."""
     if smallest <= ONLY_LATENCY:
         return []
     ranges: list[Bracket] = []
     for power in range(ONLY_LATENCY.bit_length() - 1, smallest.bit_length() - 1):
-        usual = usual_algorithm(row.collective, row.ranks, row.nodes, 1 << power, row.path)
+        usual = usual_algorithm(row.collective, row.ranks, row.nodes, 1 << power, row.path, links)
         if ranges and ranges[-1].algorithm == usual:
             del ranges[-1]
         ranges.append(Bracket(1 << power, usual))

@@ -51,9 +51,9 @@ MANY_RANKS = 512
 # Not considered above `MANY_RANKS`: their number of messages grows with the square of the number of ranks.
 QUADRATIC = frozenset({"direct", "ring"})
 
-# Between nodes, ring is chosen if a model that was not fitted puts it within this factor of the best. That knows no
-# contention. Ring's one-way traffic to one peer reached the link rate over TCP, where others took up to 1.8
-# times as long.
+# Between nodes, ring is chosen if it is predicted within this factor of the best; under a fitted model, only of
+# circulant. The models know no contention. Ring's one-way traffic to one peer reached the link rate over TCP, where
+# others took up to 1.8 times as long.
 RING_MARGIN = 1.02
 
 

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from hpcdist import algorithms
 from hpcdist.algorithms import multilevel, rooted
-from hpcdist.collectives.tuning.auto import BETWEEN_NODES, MANY_RANKS, RING_MARGIN
+from hpcdist.collectives.tuning.auto import BETWEEN_NODES, MANY_RANKS, RING_MARGIN, Nominal
 from hpcdist.schedule.hierarchy import Hierarchy, Levels, groups_of
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step
 from hpcdist.simulate.cost import DEFAULT, Model
@@ -251,6 +251,14 @@ def _evaluated(collective: str, hierarchy: Hierarchy, has_counts: bool, outer: s
 def network_of(hierarchy: Hierarchy) -> Model:
     """Return the model of the network between the nodes."""
     return DEFAULT if hierarchy.nics else TCP
+
+
+def nominal_model(nics: int, link_rate: float | None) -> Nominal:
+    """Return the model of links with this rate in bytes/s, or with a usual one. Without `nics`, they carry TCP."""
+    usual = DEFAULT if nics else TCP
+    beta = 1 / link_rate if link_rate else usual.beta
+    gamma = DEFAULT.gamma * usual.alpha / DEFAULT.alpha  # keeps the size from which two nodes halve their sums
+    return Nominal(usual.alpha, beta, gamma, DEFAULT.alpha, min(beta, DEFAULT.beta), gap=None if nics else TCP_PACKET)
 
 
 class Prediction(NamedTuple):

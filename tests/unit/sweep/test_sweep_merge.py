@@ -7,9 +7,10 @@ from datetime import datetime, timedelta
 
 import pytest
 from click.testing import CliRunner
-from sweep_records import pair
+from sweep_records import pair, record
 
 from hpcdist.cli.main import main
+from hpcdist.collectives.preview import resolve
 from hpcdist.collectives.tuning.table import Selection
 from hpcdist.sweep.record import Report, read_json, write_json
 
@@ -136,3 +137,17 @@ def test_measurements_in_other_memory_or_on_another_path_are_all_kept(tmp_path):
     rules = Selection.load(tmp_path / "selection.json").rules
     assert [(rule.memory, rule.path) for rule in rules] == [("host", "host"), ("cuda", "peer"), ("cuda", "staged")]
     assert ">path peer<" in (tmp_path / "all.svg").read_text()
+
+
+@pytest.mark.parametrize("nodes", [3, 4, 5, 6, 12])
+@pytest.mark.parametrize(("nics", "link_rate"), [(0, 125e6), (0, None), (1, 25e9)])
+def test_a_table_keeps_the_choice_for_the_links_below_the_measured_sizes(tmp_path, nodes, nics, link_rate):
+    links = {"nics": nics, "link_rate": link_rate}
+    records = [record("ring", 1 << 28, ranks=nodes, nodes=nodes)]
+    model = {"alpha": 1e-6, "beta": 1e-9, "gamma": 1e-10}
+    write_json(tmp_path / "a.json", Report(NOON.isoformat(), [], {"ranks": nodes, **links}, {}, model, results=records))
+    assert merge(tmp_path / "a.json", "--tune", tmp_path / "table.json").exit_code == 0
+    table = Selection.load(tmp_path / "table.json")
+    for power in range(16, 28):
+        call = nodes, range(nodes), "float32", 1 << power
+        assert resolve(table, *call, **links).algorithm == resolve(None, *call, **links).algorithm
