@@ -7,13 +7,11 @@ from dataclasses import dataclass, replace
 from itertools import groupby
 
 import numpy as np
-from numpy.typing import NDArray
 
-from hpcdist.schedule.ir import Rows, Schedule, Step
+from hpcdist.schedule.ir import Ints, Rows, Schedule, Step
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.workload import NONE, Outcome, Workload
 
-Ints = NDArray[np.int64]
 MAX_TASKS = 5 * 10**6  # task limit; this many take about 2 GiB and 10 s to simulate
 WARMUP_STEPS = 24  # steps until a run of identical steps reaches steady state; more than the ranks per host
 MORE = 8  # additional steps simulated to measure the steady-state time per step

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from matplotlib import rc_context
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
 from hpcdist.simulate.timeline import COMPUTES, MESSAGES, WAITS, Event
@@ -24,7 +23,6 @@ def draw(events: Sequence[Event], path: Path, title: str = "") -> None:
     ranks = sorted({event.rank for event in events})
     end = max((event.end for event in events), default=1.0)
     figure = Figure(figsize=(9, 0.45 * len(ranks) + 1.3), layout="constrained")
-    FigureCanvasAgg(figure)
     axes = figure.add_subplot()
     families = list(dict.fromkeys(event.name.partition(".")[0] for event in computed))
     for event in computed:

@@ -112,8 +112,7 @@ class _RankState:
         ]
 
     def _is_next(self, number: int, op: Operation) -> bool:
-        queue = self.queues.get((op.kind, op.peer)) if op.kind.waits else None
-        return queue is None or queue[0] == number
+        return not op.kind.waits or self.queues[op.kind, op.peer][0] == number
 
     def act(self, act: ExecutorAction, number: int, states: Sequence[_RankState]) -> None:
         """Execute one action of this rank: start a message or a barrier, or perform a local operation.
@@ -264,9 +263,7 @@ def check_interleaving(
             reads_input=reads_input,
             at_once=at_once,
         )
-        contents = [values[rank]] * (2 if program.reads_input else 1)
-        if program.reads_input:
-            contents[0] = np.full(count, -1)
+        contents = [np.full(count, -1), values[rank]] if program.reads_input else [values[rank]]
         memories.append(np.concatenate([*contents, np.full(program.inbox + program.outbox, -1)]))
         programs.append(program)
     run_interleaved(programs, [Memory(memory) for memory in memories], random, driver)

@@ -106,7 +106,7 @@ class _Scripts:
         self.messages: dict[Number, int] = {}
         self.offers: dict[tuple[int, int], tuple[list[_Offer], list[_Offer]]] = defaultdict(lambda: ([], []))
         for rank, program in enumerate(programs):
-            self._read(rank, program, in_order(program.operations), runs)
+            self._read(rank, program, runs)
         for pair, (sends, receives) in self.offers.items():
             self._match(pair, sends, receives)
 
@@ -115,12 +115,10 @@ class _Scripts:
         self.tasks.append(task)
         return len(self.tasks) - 1
 
-    def _read(
-        self, rank: int, program: Program | GraphProgram, script: list[tuple[ExecutorAction, int]], runs: int
-    ) -> None:
-        """Convert one rank's program into simulator tasks, in the execution order `script`, repeated `runs` times."""
+    def _read(self, rank: int, program: Program | GraphProgram, runs: int) -> None:
+        """Convert one rank's program into simulator tasks, in execution order, repeated `runs` times."""
         done: list[int | Number] = [rank]
-        for run, (act, index) in product(range(runs), script):
+        for run, (act, index) in product(range(runs), in_order(program.operations)):
             op, this = program.operations[index], (rank, index + run * len(program.operations))
             if op.kind is OpKind.BARRIER:
                 raise ScheduleError(f"{program.name} uses shared memory, which the simulator does not model.")

@@ -7,7 +7,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import zip_longest
 from math import prod
 from typing import NamedTuple
 
@@ -17,11 +16,10 @@ from numpy.typing import ArrayLike, NDArray
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.errors import ScheduleError
 from hpcdist.simulate.flows import SHARES, TaskResults, Tasks
-from hpcdist.simulate.network import NANOSECONDS, Exchange, Network
+from hpcdist.simulate.network import NANOSECONDS, Exchange, Ints, Network
 from hpcdist.simulate.timeline import COMPUTES, SENDS, Event
 from hpcdist.transport.keyed import Key
 
-Ints = NDArray[np.int64]
 NONE = -1  # task index that means "no dependency"
 LATENCY = "latency"  # name of the pseudo-resource for time spent on latency
 SMALL_BATCH = 16
@@ -123,24 +121,21 @@ class Workload:
         dst: ArrayLike,
         nbytes: ArrayLike,
         after: Sequence[ArrayLike] = (),
-        far: ArrayLike = False,
-        times: int = 1,
         reduce: ArrayLike = False,
     ) -> Ints:
         """Add one task per message from rank `src` to rank `dst`, and return the task indices.
 
-        A message's latency is counted `times` times, so that one task can stand for all steps of a ring. If `far` is
-        true, a message is routed as if its receiver were under different switches at every tier. A message with
-        `reduce` also loads the receiver's memory and, if reductions are fused with transfers, its processor.
+        A message with `reduce` also loads the receiver's memory and, if reductions are fused with transfers, its
+        processor.
         """
         network = self.network
-        uses, latency = network.route(src, dst, far)
+        uses, latency = network.route(src, dst)
         weights = network.weights(uses, reduce)
         if network.topology.fused and network.topology.reducing and np.any(reduce):
             reduces = np.logical_and(reduce, np.less(dst, network.processors.count))  # switches have no processor
             uses = np.column_stack([uses, np.where(reduces, np.add(network.processors.first, dst), NONE)])
             weights = np.column_stack([weights, np.full(len(uses), network.topology.reducing * NANOSECONDS)])
-        return self.add(what, np.broadcast_to(src, len(uses)), nbytes, uses, latency * times, weights, after)
+        return self.add(what, np.broadcast_to(src, len(uses)), nbytes, uses, latency, weights, after)
 
     def exchange(self, what: str, rank: int, exchange: Exchange, after: Ints) -> int:
         """Add a set of concurrent messages, such as an all-to-all, as a single task, and return its index.
@@ -261,9 +256,9 @@ class Outcome:
     def events(self, most: int = 64) -> Iterator[Event]:
         """Yield the timeline events of the first `most` ranks, for a figure or a trace."""
         processors = self.workload.network.processors
-        for row, behind in zip_longest(self.workload.rows, self.workload.rows[1:]):
-            for task in range(row.first, behind.first if behind else self.workload.count):
-                rank, first = int(row.ranks[task - row.first]), self.tasks.first[task]
+        for row in self.workload.rows:
+            for task, rank in enumerate(row.ranks.tolist(), row.first):
+                first = self.tasks.first[task]
                 start, end = float(self.played.start[task]), float(self.played.end[task])
                 if rank < most and end > start:
                     computes = first < self.tasks.first[task + 1] and self.tasks.uses[first] in processors

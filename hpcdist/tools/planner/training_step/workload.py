@@ -11,16 +11,14 @@ from collections import deque
 from functools import cache
 
 import numpy as np
-from numpy.typing import NDArray
 
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, INPUT, WEIGHT, Action
 from hpcdist.simulate.network import Exchange, Network
-from hpcdist.simulate.workload import NONE, Outcome, Workload
+from hpcdist.simulate.workload import NONE, Ints, Outcome, Workload
 from hpcdist.tools.planner.training_step.compute import ComputeModel, KernelCosts
 from hpcdist.tools.planner.training_step.config import FULL, StepConfig
 from hpcdist.tools.planner.training_step.placement import RankGroups, expert_routing, grid_of, nic_crowding
 
-Ints = NDArray[np.int64]
 PASSES = {FORWARD: "forward", BACKWARD: "backward", INPUT: "backward", WEIGHT: "backward"}
 RECOMPUTATION, BETWEEN_STAGES, TENSOR = "recomputation", "between stages", "tensor parallelism"
 TENSOR_LAPS = 4  # per pass of a layer: an all-gather and a reduce-scatter around both attention and the MLP
