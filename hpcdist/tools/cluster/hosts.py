@@ -76,7 +76,7 @@ def _build(name: str, network: Network, equipment: NodeResources | None) -> Clus
     (folder / "tmp").mkdir(parents=True)
     (folder / "hosts").write_text(plan.hosts_file(network))
     switch, pipe = namespaces.start_switch(plan.HEAD, folder)
-    try:
+    with pipe:
         for command in plan.switch_commands(network):
             namespaces.call(switch, command)
         cluster = Cluster(name, network, switch, {}, equipment)
@@ -88,8 +88,6 @@ def _build(name: str, network: Network, equipment: NodeResources | None) -> Clus
             slurm.start(cluster, equipment)
         _save(cluster)
         pipe.write("stay\n")
-    finally:
-        pipe.close()
     return cluster
 
 

@@ -212,23 +212,21 @@ def switch_commands(plan: Network) -> list[Command]:
     Run them in the switch's network namespace. The head node uses the interface of the top-level (core) bridge. That
     bridge gets a fixed MAC address, because Linux would otherwise change the address as ports come and go.
     """
-    commands = [
-        ("ip", "link", "set", "lo", "up"),
-        ("ip", "link", "add", CORE, "mtu", str(MTU), "address", hardware_address(HEAD_ADDRESS), "type", "bridge"),
-        ("ip", "address", "add", f"{HEAD_ADDRESS}/{PREFIX}", "dev", CORE),
-        ("ip", "link", "set", CORE, "up"),
-    ]
+    commands: list[Command] = [("ip", "link", "set", "lo", "up"), *_head_bridge(CORE, HEAD_ADDRESS)]
     if plan.racks > 1 and plan.rack_rate:
         for rack in range(1, plan.racks + 1):
             commands += _rack(plan, rack, plan.rack_rate)
     if plan.front_rate:
-        address = on_front(HEAD_ADDRESS)
-        commands += [
-            ("ip", "link", "add", FRONT, "mtu", str(MTU), "address", hardware_address(address), "type", "bridge"),
-            ("ip", "address", "add", f"{address}/{PREFIX}", "dev", FRONT),
-            ("ip", "link", "set", FRONT, "up"),
-        ]
+        commands += _head_bridge(FRONT, on_front(HEAD_ADDRESS))
     return commands
+
+
+def _head_bridge(name: str, address: str) -> list[Command]:
+    return [
+        ("ip", "link", "add", name, "mtu", str(MTU), "address", hardware_address(address), "type", "bridge"),
+        ("ip", "address", "add", f"{address}/{PREFIX}", "dev", name),
+        ("ip", "link", "set", name, "up"),
+    ]
 
 
 def _rack(plan: Network, rack: int, rate: int) -> list[Command]:

@@ -109,7 +109,7 @@ def diagnose(hosts: Sequence[str], results: Sequence[Result], racks: Racks = ())
         racks: The hosts of each rack. Without it, groups of hosts are discovered from the tests of pairs.
     """
     shared = [result for result in results if len(result.hosts) > 1]
-    faults = [*_bad_alone(result for result in results if len(result.hosts) == 1)]
+    faults = [*_bad_parts(HOST, (result for result in results if len(result.hosts) == 1))]
     faults += _wrong_sums(shared, {fault.hosts[0] for fault in faults})
     faulty = {fault.hosts[0] for fault in faults}
     shared = [result for result in shared if faulty.isdisjoint(result.hosts)]
@@ -129,7 +129,7 @@ def diagnose(hosts: Sequence[str], results: Sequence[Result], racks: Racks = ())
     faults += _bad_with_others(shared, cleared, uplinks, racks)
     position = {host: number for number, host in enumerate(hosts)}
     diagnosis = Diagnosis(hosts, cleared, groups, sorted(faults, key=lambda fault: position[fault.hosts[0]]))
-    for fault in (*uplinks, *_links(result for result in among if result not in explained)):
+    for fault in (*uplinks, *_bad_parts(LINK, (result for result in among if result not in explained))):
         is_confirmed = fault.rounds > 1 or not fault.tests[0].round  # a log cannot be asked to repeat a test
         (diagnosis.faults if is_confirmed else diagnosis.unconfirmed).append(fault)
     return diagnosis
@@ -141,11 +141,11 @@ def _bad(results: Sequence[Result]) -> tuple[Result, ...]:
     return bad if 2 * len(bad) > len(results) else tuple(result for result in bad if result.problem == WRONG)
 
 
-def _bad_alone(results: Iterable[Result]) -> Iterator[Fault]:
-    """Yield the hosts that are bad in tests without another host."""
+def _bad_parts(part: str, results: Iterable[Result]) -> Iterator[Fault]:
+    """Yield a fault of `part` for each set of hosts whose tests are bad: a single host, or the ends of a link."""
     for hosts, tests in grouped(results, lambda result: result.hosts).items():
         if bad := _bad(tests):
-            yield Fault(HOST, (hosts,), bad)
+            yield Fault(part, tuple((host,) for host in hosts), bad)
 
 
 def _wrong_sums(results: Sequence[Result], faulty: set[str]) -> Iterator[Fault]:
@@ -204,9 +204,3 @@ def _uplinks(groups: Racks, results: Iterable[Result], smallest: int) -> Iterato
     for suspects, tests in blamed.items():
         if len({test.hosts for test in tests}) > 1:
             yield Fault(UPLINK, tuple(tuple(groups[group]) for group in suspects), tests)
-
-
-def _links(results: Iterable[Result]) -> Iterator[Fault]:
-    for hosts, tests in grouped(results, lambda result: result.hosts).items():
-        if bad := _bad(tests):
-            yield Fault(LINK, tuple((host,) for host in hosts), bad)

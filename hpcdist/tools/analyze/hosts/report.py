@@ -13,6 +13,7 @@ from hpcdist.sweep.record import grouped
 from hpcdist.tools.analyze.hosts.diagnosis import HOST, LINK, SLOW, UPLINK, Diagnosis, Fault
 from hpcdist.tools.analyze.hosts.results import FAILED, HUNG, WRONG, Baseline, Result
 from hpcdist.util.hostlist import compress
+from hpcdist.util.sizes import abridged, plural
 from hpcdist.util.text_files import printable
 
 MOST = 6  # entries of one list on the screen; the JSON has all of them
@@ -60,7 +61,7 @@ class Comparison:
         }
 
     def _summary(self) -> Iterator[str]:
-        yield f"Compared {len(self.diagnosis.hosts)} hosts in {_count(len(self.results), 'test')}."
+        yield f"Compared {len(self.diagnosis.hosts)} hosts in {plural(len(self.results), 'test')}."
         yield from _first([f"  {each.title}: healthy runs {_speed(each)}" for each in self.baselines], "benchmarks")
         yield from (f"  note: {note}" for note in self.notes)
         yield from _first([f"  skipped {why}" for why in self.skipped], "skipped")
@@ -126,9 +127,9 @@ def _describe(fault: Fault) -> list[str]:
     symptom = fault.symptom
     tests = [test for test in fault.tests if (test.problem or SLOW) == symptom]
     rate = f": {fault.share:.0%} of the healthy rate" if symptom == SLOW else ""
-    lines = [f"{fault.part.upper()}: {_name(fault)} {SYMPTOMS[symptom]}{rate} in {_count(len(tests), 'test')}"]
+    lines = [f"{fault.part.upper()}: {_name(fault)} {SYMPTOMS[symptom]}{rate} in {plural(len(tests), 'test')}"]
     if fault.part == UPLINK and len(fault.sides) == 2:
-        lines += [f"  group of {_count(len(side), 'host')}: {_names(side)}" for side in fault.sides]
+        lines += [f"  group of {plural(len(side), 'host')}: {_names(side)}" for side in fault.sides]
     for problem, same in grouped((test for test in fault.tests if test.problem), lambda test: test.problem).items():
         lines.append(f"  {problem}: {_tests(same)}" + f"; see {same[0].source}" * bool(same[0].source))
     return lines
@@ -140,15 +141,11 @@ def _names(hosts: Sequence[str]) -> str:
 
 def _tests(tests: Sequence[Result]) -> str:
     names = [*dict.fromkeys("+".join(test.hosts) if len(test.hosts) < 3 else compress(test.hosts) for test in tests)]
-    return ", ".join(names[:MOST]) + f" and {len(names) - MOST} more" * (len(names) > MOST)
+    return abridged(names, MOST)
 
 
 def _first(lines: list[str], what: str) -> list[str]:
     return lines[:MOST] + [f"  ... and {len(lines) - MOST} more {what}; see --json"] * (len(lines) > MOST)
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
 
 
 def _speed(baseline: Baseline) -> str:

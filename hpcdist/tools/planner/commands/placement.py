@@ -23,7 +23,7 @@ from hpcdist.tools.planner.traffic import traffic
 from hpcdist.util import hostlist
 from hpcdist.util.parameters import reported
 from hpcdist.util.sampling import digits
-from hpcdist.util.sizes import BYTES, format_bytes
+from hpcdist.util.sizes import BYTES, abridged, format_bytes
 from hpcdist.util.text_files import printable
 
 HOSTS, RANKFILE = "hosts", "rankfile"
@@ -183,10 +183,9 @@ def _topology_and_hosts(cluster: str | None, file: Path | None) -> tuple[Topolog
     variable, allocated = job
     index = {host: number for number, host in enumerate(topology.hosts)}
     if missing := [host for host in allocated if host not in index]:
-        more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
         raise ValueError(
-            f"{printable(source)} lacks the job's host {missing[0]}{more} (from {variable}); give a --topology that "
-            f"lists all of the job's hosts, or unset {' and '.join(hostlist.JOB_VARIABLES)}"
+            f"{printable(source)} lacks the job's host {abridged(missing, 1)} (from {variable}); give a --topology "
+            f"that lists all of the job's hosts, or unset {' and '.join(hostlist.JOB_VARIABLES)}"
         )
     return topology, np.sort(np.array([index[host] for host in allocated], np.int64))
 
