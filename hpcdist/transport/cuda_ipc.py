@@ -76,7 +76,7 @@ class IpcTransport:
         self._transport = transport
         self._accelerator = accelerator
         self._stream = shared_streams(accelerator).peer
-        self._queues: defaultdict[tuple[int, int], _ReceiveQueue] = defaultdict(_ReceiveQueue)  # by peer and tag
+        self._queues: defaultdict[tuple[int, int], deque[_Receive]] = defaultdict(deque)  # by peer and tag
 
     def send(self, memory: DeviceArray, peer: int, tag: int) -> Request:
         """Create a persistent send of `memory` to rank `peer`."""
@@ -148,13 +148,16 @@ class _Send(_PolledRequest):
 
 
 class _Receive(_PolledRequest):
-    """A receive that copies directly from the sender's GPU memory, once the sender's IPC handle has arrived."""
+    """A receive that copies directly from the sender's GPU memory, once the sender's IPC handle has arrived.
+
+    `queue` holds the pending receives with this sender and tag, which are copied and acknowledged in start order.
+    """
 
     def __init__(
         self,
         transport: MpiTransport,
         stream: Stream,
-        queue: _ReceiveQueue,
+        queue: deque[_Receive],
         source: PeerMemory,
         memory: DeviceArray,
         peer: int,
@@ -170,61 +173,35 @@ class _Receive(_PolledRequest):
         self._token = np.empty(TOKEN, np.uint8)
         self._expected_nbytes = np.array([memory.nbytes])
         self._token_request = transport.comm.Recv_init([self._token, MPI.BYTE], peer, tag)
-        self._event: Event
-        self._complete = True
+        self._copied: Event | None = None
 
     def start(self) -> None:
         """Post the receive for the sender's IPC handle, and queue this request behind earlier ones from that sender."""
-        self._complete = False
+        self._copied = None
         self._token_request.Start()
-        self._queue.posted.append(self)
+        self._queue.append(self)
 
     def test(self) -> bool:
         """Return whether the data has been copied. Raise TransferError if the sender's buffer has the wrong size."""
-        if not self._complete:
-            self._queue.advance()
-        return self._complete
+        for receive in self._queue:
+            if receive._copied is None:
+                if not receive._token_request.Test():
+                    break
+                receive._start_copy()
+        while self._queue and (copied := self._queue[0]._copied) and copied.done():
+            self._queue.popleft()
+            self._comm.Isend([self._expected_nbytes, 0, MPI.BYTE], self._peer, self._reply_tag).Free()
+        return self not in self._queue
 
-    def has_token(self) -> bool:
-        """Return whether the sender's IPC handle has arrived."""
-        return self._token_request.Test()
-
-    def start_copy(self) -> None:
-        """Enqueue the copy from the sender's GPU memory into the receive buffer."""
+    def _start_copy(self) -> None:
         try:
             source = self._source.at(self._token)
         except TransferError:  # the sender must raise too, or it would wait forever
             self._comm.Isend([self._expected_nbytes, MPI.BYTE], self._peer, self._reply_tag).Free()
             raise
         self._stream.copy(self._memory, source)
-        self._event = self._stream.record()
-
-    def is_copied(self) -> bool:
-        """Return whether the copy from the sender's GPU memory has finished."""
-        return self._event.done()
-
-    def acknowledge(self) -> None:
-        """Tell the sender that its data has been copied, so that it can reuse its buffer."""
-        self._comm.Isend([self._expected_nbytes, 0, MPI.BYTE], self._peer, self._reply_tag).Free()
-        self._complete = True
+        self._copied = self._stream.record()
 
     def free(self) -> None:
         """Release the MPI request."""
         self._token_request.Free()
-
-
-class _ReceiveQueue:
-    """The pending receives for one (sender, tag) pair, which are copied and acknowledged in start order."""
-
-    def __init__(self) -> None:
-        self.posted: deque[_Receive] = deque()
-        self.copying: deque[_Receive] = deque()
-
-    def advance(self) -> None:
-        """Start the GPU copies whose IPC handles have arrived and acknowledge finished ones, without blocking."""
-        while self.posted and self.posted[0].has_token():
-            receive = self.posted.popleft()
-            receive.start_copy()
-            self.copying.append(receive)
-        while self.copying and self.copying[0].is_copied():
-            self.copying.popleft().acknowledge()
