@@ -16,7 +16,7 @@ from hpcdist.tools.bench.allreduce.network import CALLS, CASE_SECONDS, LEAST_ROU
 from hpcdist.tools.bench.allreduce.node import here
 from hpcdist.tools.bench.allreduce.peer_report import PeerSelection
 from hpcdist.tools.bench.allreduce.record import ALGORITHMS, AllreducePart, part_of
-from hpcdist.tools.bench.allreduce.rounds import Rounds, RoundSettings
+from hpcdist.tools.bench.allreduce.rounds import RANKS_HELP, Rounds, RoundSettings
 from hpcdist.tools.bench.allreduce.task import AUTO, LIBRARY, NAMES, RAW, Link, Samples, Task
 from hpcdist.tools.bench.harness import options
 from hpcdist.tools.bench.harness.draft import Draft
@@ -62,31 +62,22 @@ def measure(
     for number in numbers:
         effort = RoundSettings(PART, number, rounds, rounds, seconds, _pairs(names))
         here(draft, part, found, effort, sizes, SAMPLES, lambda peer: (LIBRARY, *names))
+
+    def on_hosts(network: Network) -> None:
+        count = len(network.hosts)
+        usable = [each for each in names if each != SHARED and (network.racks > 1 or each != LAYERED)]
+        part, found = asked.begin(draft, part_of(PART, place_of(network), count), [OPEN_MPI])
+        effort = RoundSettings(PART, count, rounds, min(LEAST_ROUNDS, rounds), seconds, _pairs([*usable, AUTO]))
+        rack_of = tuple(host.rack for host in network.hosts) if network.racks > 1 else ()
+        link = Link(network.hosts[0].rate)
+        task = Task(sizes, (), "", CASE_SECONDS, 1, SAMPLES.most, CALLS, 0, 0, link, priced=True, racks=rack_of)
+        cases = (RAW, LIBRARY, *usable, AUTO)
+        draft.on_hosts(
+            part, network, name, lambda place: Rounds(draft, part, place, found, effort, task, lambda peer: cases).run()
+        )
+
     for network in networks:
-        _on_hosts(draft, asked, network, sizes, names, rounds, seconds, name)
-
-
-def _on_hosts(
-    draft: Draft[AllreducePart],
-    asked: PeerSelection,
-    network: Network,
-    sizes: tuple[int, ...],
-    algorithms: Sequence[str],
-    rounds: int,
-    seconds: float,
-    name: str,
-) -> None:
-    ranks = len(network.hosts)
-    names = [each for each in algorithms if each != SHARED and (network.racks > 1 or each != LAYERED)]
-    part, found = asked.begin(draft, part_of(PART, place_of(network), ranks), [OPEN_MPI])
-    effort = RoundSettings(PART, ranks, rounds, min(LEAST_ROUNDS, rounds), seconds, _pairs([*names, AUTO]))
-    racks = tuple(host.rack for host in network.hosts) if network.racks > 1 else ()
-    link = Link(network.hosts[0].rate)
-    task = Task(sizes, (), "", CASE_SECONDS, 1, SAMPLES.most, CALLS, 0, 0, link, priced=True, racks=racks)
-    cases = (RAW, LIBRARY, *names, AUTO)
-    draft.on_hosts(
-        part, network, name, lambda hosts: Rounds(draft, part, hosts, found, effort, task, lambda peer: cases).run()
-    )
+        on_hosts(network)
 
 
 def _pairs(names: Sequence[str]) -> tuple[tuple[str, str], ...]:
@@ -107,9 +98,7 @@ command = peer_report.peer_subcommand(
         help="Comma-separated algorithms to measure. On virtual hosts, the `shared` algorithm is never measured, and "
         "`hierarchical` only if --racks is above 1.",
     ),
-    options.numbers(
-        "--ranks", "2", "Comma-separated rank counts to run on this machine; 0 runs no local jobs.", none=True
-    ),
+    options.numbers("--ranks", "2", RANKS_HELP, none=True),
     options.numbers(
         "--hosts",
         "0",

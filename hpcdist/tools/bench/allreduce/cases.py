@@ -153,16 +153,12 @@ class SizeCases(InterleavedCases):
         if name == COPY:
             target = on_all(self.comm, lambda: np.ones_like(array))
             return Case(name, partial(np.copyto, target, array), numbers, array, target, copies=True)
-        variants: dict[str, Callable[[], object]] = {
+        if name == LIBRARY:
             # Pass the datatype explicitly; otherwise mpi4py infers it on every call.
-            LIBRARY: partial(self.comm.Allreduce, MPI.IN_PLACE, [array, MPI.FLOAT]),
-            CALL: partial(calls.allreduce, self.comm, array),
-        }
-        return (
-            Case(name, variants[name], numbers, array, array)
-            if name in variants
-            else self._plan(name, "float32", False, name)
-        )
+            return Case(name, partial(self.comm.Allreduce, MPI.IN_PLACE, [array, MPI.FLOAT]), numbers, array, array)
+        if name == CALL:
+            return Case(name, partial(calls.allreduce, self.comm, array), numbers, array, array)
+        return self._plan(name, "float32", False, name)
 
     def _call(self, name: str, side: str, variant: str) -> Case:
         """Set up a call pattern of all-reduce, or another collective, for hpcdist or the library."""

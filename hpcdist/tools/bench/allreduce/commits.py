@@ -19,7 +19,7 @@ from hpcdist.tools.bench.allreduce.compare import groups
 from hpcdist.tools.bench.allreduce.node import fitting
 from hpcdist.tools.bench.allreduce.peer_report import KIND, begin
 from hpcdist.tools.bench.allreduce.record import AGAIN, COMMITS, AllreducePart
-from hpcdist.tools.bench.allreduce.rounds import LEAST_ROUNDS, ROUNDS_HELP, Rounds, RoundSettings
+from hpcdist.tools.bench.allreduce.rounds import LEAST_ROUNDS, RANKS_HELP, ROUNDS_HELP, Rounds, RoundSettings
 from hpcdist.tools.bench.allreduce.task import AUTO, Link, Samples, Task
 from hpcdist.tools.bench.harness import options
 from hpcdist.tools.bench.harness.checkout import ROOT, git
@@ -122,9 +122,7 @@ command = options.subcommand(
     measure,
     click.option("--old", required=True, help="Baseline git commit to compare the working tree with."),
     options.sizes(SIZES),
-    options.numbers(
-        "--ranks", "2,4", "Comma-separated rank counts to run on this machine; 0 runs no local jobs.", none=True
-    ),
+    options.numbers("--ranks", "2,4", RANKS_HELP, none=True),
     options.numbers(
         "--hosts",
         "5,8",

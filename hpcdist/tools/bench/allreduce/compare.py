@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
+from hpcdist.sweep.record import grouped
 from hpcdist.tools.bench.allreduce.ratios import Side, best, link_bytes, medians, ratio, share
 from hpcdist.tools.bench.allreduce.record import AGAIN, COMMITS, WRONG, Report, Row
 from hpcdist.tools.bench.allreduce.task import AUTO, LIBRARY, RAW, addressed
@@ -225,11 +226,9 @@ def groups(rows: Sequence[Row], part: str) -> Iterator[Group]:
     The groups come in the order in which they were measured.
     """
     own = [row for row in rows if row.part == part]
-    for place, ranks in dict.fromkeys((row.place, row.ranks) for row in own):
-        matching = [row for row in own if (row.place, row.ranks) == (place, ranks)]
-        sizes = sorted({row.nbytes for row in matching})
-        points = (Point(tuple(row for row in matching if row.nbytes == nbytes)) for nbytes in sizes)
-        yield Group(part, place, ranks, tuple(points))
+    for (place, ranks), matching in grouped(own, lambda row: (row.place, row.ranks)).items():
+        by_size = grouped(matching, lambda row: row.nbytes)
+        yield Group(part, place, ranks, tuple(Point(tuple(by_size[nbytes])) for nbytes in sorted(by_size)))
 
 
 def slower(report: Report) -> bool:

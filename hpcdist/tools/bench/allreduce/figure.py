@@ -54,14 +54,14 @@ def node(group: Group) -> Figure:
 
 def network(group: Group) -> Figure:
     """Plot the link utilization of hpcdist, raw TCP and each library."""
-    libraries = {name: _share_of(Side(name, LIBRARY)) for name in group.libraries}
+    libraries = {name: methodcaller("share", Side(name, LIBRARY)) for name in group.libraries}
     return _shares(group, {"hpcdist": lambda p: p.share_on_fastest_mpi(AUTO), **libraries})
 
 
 def algorithms(group: Group) -> Figure:
     """Plot the link utilization of each hpcdist algorithm, `MPI_Allreduce` and raw TCP."""
     names = [name for name in by_algorithm.cases(group) if name != RAW]
-    return _shares(group, {case_label(name): _share_of(Side(OPEN_MPI, name)) for name in names})
+    return _shares(group, {case_label(name): methodcaller("share", Side(OPEN_MPI, name)) for name in names})
 
 
 def _shares(group: Group, values: Mapping[str, Value]) -> Figure:
@@ -77,7 +77,3 @@ def _shares(group: Group, values: Mapping[str, Value]) -> Figure:
 
 def _curves(points: Sequence[Point], values: Mapping[str, Value]) -> dict[str, charts.Curve]:
     return {name: [(point.nbytes, value(point)) for point in points] for name, value in values.items()}
-
-
-def _share_of(side: Side) -> Value:
-    return lambda point: point.share(side)

@@ -14,7 +14,7 @@ from hpcdist.tools.bench.allreduce import c_loop, peer_report
 from hpcdist.tools.bench.allreduce.node import here
 from hpcdist.tools.bench.allreduce.peer_report import PeerSelection
 from hpcdist.tools.bench.allreduce.record import CALLS, AllreducePart, part_of
-from hpcdist.tools.bench.allreduce.rounds import Rounds, RoundSettings
+from hpcdist.tools.bench.allreduce.rounds import RANKS_HELP, Rounds, RoundSettings
 from hpcdist.tools.bench.allreduce.task import (
     CALL,
     COLLECTIVES,
@@ -134,13 +134,7 @@ command = peer_report.peer_subcommand(
     "MPI_Allreduce called from C, the other collectives with mpi4py, and each plan with its blocking call.",
     measure,
     options.sizes(SIZES),
-    options.numbers(
-        "--ranks",
-        "2",
-        "Comma-separated rank counts to run on this machine; 0 runs no local jobs.",
-        none=True,
-        most=MOST_RANKS,
-    ),
+    options.numbers("--ranks", "2", RANKS_HELP, none=True, most=MOST_RANKS),
     click.option(
         "--launcher",
         metavar="COMMAND",

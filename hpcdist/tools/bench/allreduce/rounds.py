@@ -28,6 +28,7 @@ from hpcdist.util.sampling import order
 FAILURES = 2  # consecutive failed jobs after which a library is dropped
 STARTING = 4.0  # estimated start-up time of a job in seconds
 LEAST_ROUNDS = 5  # confidence bounds of the median need at least 5 rounds
+RANKS_HELP = "Comma-separated rank counts to run on this machine; 0 runs no local jobs."
 ROUNDS_HELP = (
     "Measurement rounds per buffer size. A size stops early if it exceeds its share of --seconds, "
     f"but not before round {LEAST_ROUNDS}."

@@ -112,13 +112,10 @@ def validate_table(
         RuntimeError: If the repeated measurement lacks one of the two algorithms.
     """
     selection = Selection.load(table)
-    behind = {nbytes: _behind(selection, nbytes, found, meet) for nbytes, found in _by_size(records).items()}
+    by_size = grouped(records, lambda record: record.nbytes)
+    behind = {nbytes: _behind(selection, nbytes, found, meet) for nbytes, found in by_size.items()}
     worse = {str(nbytes): ratio for nbytes, ratio in behind.items() if ratio > NEAR}
     return replace(judgement, sizes=len(behind), worse=worse)
-
-
-def _by_size(records: Sequence[Record]) -> dict[int, list[Record]]:
-    return grouped(records, lambda record: record.nbytes)
 
 
 def _behind(

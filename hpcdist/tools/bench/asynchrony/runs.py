@@ -7,6 +7,7 @@ import math
 import sys
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -136,17 +137,11 @@ def _run_with_kills(command: list[str], trial: Trial, out: Path, output: Any) ->
             if began and time.monotonic() - began >= due:
                 rank = trial.working(trial.victim(len(deaths)), len(deaths))
                 deaths.append(time.monotonic() - began)
-                _kill(job.pid, rank)
+                with suppress(KeyError, psutil.Error):  # the run has just ended
+                    ranks_of(job.pid)[rank].kill()
             if time.monotonic() - (began or time.monotonic()) > 20 * trial.seconds + 600:
                 break
     return deaths
-
-
-def _kill(job: int, rank: int) -> None:
-    try:
-        ranks_of(job)[rank].kill()
-    except (KeyError, psutil.Error):  # the run has just ended
-        return
 
 
 def _read(out: Path, trial: Trial, deaths: list[float], row: Callable[..., Row]) -> Row:

@@ -88,7 +88,9 @@ class Trials:
 
         def kill_island() -> None:
             failed_at.append(time.perf_counter())
-            _kill(processes)
+            for process in processes:
+                with suppress(psutil.NoSuchProcess):
+                    process.kill()
 
         if dies:
             Timer(draw.uniform(0, SOON), kill_island).start()
@@ -105,12 +107,6 @@ class Trials:
             if gone:
                 break
         self._seconds[FAIL_OVER if dies else DRAIN].append(time.perf_counter() - failed_at[0])
-
-
-def _kill(processes: list[psutil.Process]) -> None:
-    for each in processes:
-        with suppress(psutil.NoSuchProcess):
-            each.kill()
 
 
 def kill_islands(part: Part, kills: int) -> None:

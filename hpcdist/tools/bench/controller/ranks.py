@@ -57,6 +57,13 @@ NOTED: list[int] = []
 # --- dispatch rates ---
 
 
+def _iterate(function: Callable[[Any], Any], x: Any, count: int) -> Any:
+    """Apply `function` to `x` and then to each result, `count` times in all."""
+    for _ in range(count):
+        x = function(x)
+    return x
+
+
 def ours(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:
     """Measure hpcdist.controller's computations per second when they are submitted singly, chained or fused.
 
@@ -69,18 +76,10 @@ def ours(comm: MPI.Intracomm, seconds: float) -> dict[str, float] | None:
         start, one, summed = client.replicate(np.zeros(1), devices), add.on(devices), add_all.on(devices)
 
         def run(function: Callable[[Any], Any], count: int) -> None:
-            x = start
-            for _ in range(count):
-                x = function(x)
-            x.get()
+            _iterate(function, start, count).get()
 
         def chain(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
-            def chained(x: Any) -> Any:
-                for _ in range(LONG):
-                    x = function(x)
-                return x
-
-            return client.program(chained)
+            return client.program(lambda x: _iterate(function, x, LONG))
 
         variants = {
             tables.CALLS: (one, 1),
@@ -240,15 +239,8 @@ def parity(comm: MPI.Intracomm, seconds: float, rounds: int = 1) -> Iterator[Con
         hosts = comm.size - 1
         devices = client.allocate(hosts)
         start = client.replicate(np.zeros(1), devices)
-
-        def run(count: int) -> None:
-            x = start
-            for _ in range(count):
-                x = call(x)
-            x.get()
-
         call = client.program(lambda x: add_all.on(devices)(sleep.on(devices)(x, length), hosts))
-        return rate(run, 1, seconds)
+        return rate(lambda count: _iterate(call, start, count).get(), 1, seconds)
 
     def controlled(length: float) -> float:
         return comm.bcast(controller.run(partial(program, length), comm=comm))

@@ -100,7 +100,7 @@ class Attempt:
             time.sleep(choice.delay)
         else:
             goal = min(self.done + choice.steps, self.steps - 1)
-            self._until(lambda: _rows(self.out) >= goal)
+            self._until(lambda: job.logged_steps(self.out) >= goal)
 
     def _moment(self, choice: Choice) -> psutil.Process | None:
         """Wait for the event that triggers the kill, such as the start or the commit of a checkpoint.
@@ -146,12 +146,6 @@ class Attempt:
         for process in alive:
             process.kill()
         return alive
-
-
-def _rows(out: Path) -> int:
-    """Count the steps in the training log without parsing it."""
-    path = out / "log.csv"
-    return max(0, path.read_bytes().count(b"\n") - 1) if path.exists() else 0
 
 
 def examine(number: int, choice: Choice, attempt: Attempt, reference: Reference) -> Trial:

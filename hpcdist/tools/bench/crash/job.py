@@ -125,6 +125,14 @@ def log(out: Path) -> list[dict[str, str]]:
     return [{name: value for name, value in row.items() if name not in TIMES} for row in rows]
 
 
+def logged_steps(out: Path) -> int:
+    """Count the steps in the training log in directory `out` without parsing it."""
+    try:
+        return max(0, (out / "log.csv").read_bytes().count(b"\n") - 1)
+    except FileNotFoundError:
+        return 0
+
+
 def digests(checkpoint: Checkpoint) -> dict[str, str]:
     """Read and verify a checkpoint, and return a hash of each array for comparison with other runs.
 

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
-from typing import Any
+from functools import partial
 
 from hpcdist.tools.bench.harness import options, page, saved
-from hpcdist.tools.bench.harness.draft import Draft, ReportKind
-from hpcdist.tools.bench.harness.jobs import run_jobs
-from hpcdist.tools.bench.harness.peers import require_gloo
+from hpcdist.tools.bench.harness.draft import ReportKind
+from hpcdist.tools.bench.harness.jobs import run_jobs_with_torch
 from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes
 
@@ -70,21 +68,7 @@ def _lines(rows: Sequence[DdpResult]) -> Iterator[list[str]]:
 
 
 KIND = ReportKind("ddp", "ddp", DdpSection, text)
-
-
-def measure(
-    draft: Draft[DdpSection],
-    torch: Path,
-    ranks: tuple[int, ...],
-    hosts: tuple[int, ...],
-    rate: int,
-    name: str,
-    **asked: Any,
-) -> None:
-    """Run one benchmark job per local rank count in `ranks`, then one per virtual host count in `hosts`."""
-    peer = require_gloo(torch)
-    run_jobs(draft, "hpcdist.tools.bench.ddp.ranks", asked, ranks, hosts, rate, name, peer=peer)
-
+measure = partial(run_jobs_with_torch, "hpcdist.tools.bench.ddp.ranks")
 
 command = options.subcommand(
     KIND,

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
-from typing import Any
+from functools import partial
 
 from msgspec import field
 
 from hpcdist.tools.bench.harness import options, page, saved
-from hpcdist.tools.bench.harness.draft import Draft, ReportKind
-from hpcdist.tools.bench.harness.jobs import CURRENT_ENVIRONMENT, run_jobs
-from hpcdist.tools.bench.harness.peers import GLOO, require_gloo
+from hpcdist.tools.bench.harness.draft import ReportKind
+from hpcdist.tools.bench.harness.jobs import run_jobs_with_torch
+from hpcdist.tools.bench.harness.peers import GLOO
 from hpcdist.util.sampling import Spread
 
 # Dispatch methods and placement strategies, as stored in the JSON report.
@@ -153,21 +152,7 @@ def _placed(rows: Sequence[PlacementResult]) -> Iterator[list[str]]:
 
 
 KIND = ReportKind("experts", "experts", ExpertsSection, text)
-
-
-def measure(
-    draft: Draft[ExpertsSection],
-    torch: Path | None,
-    ranks: tuple[int, ...],
-    hosts: tuple[int, ...],
-    rate: int,
-    name: str,
-    **asked: Any,
-) -> None:
-    """Run one benchmark job per local rank count in `ranks`, then one per virtual host count in `hosts`."""
-    peer = require_gloo(torch) if torch else CURRENT_ENVIRONMENT
-    run_jobs(draft, "hpcdist.tools.bench.experts.ranks", asked, ranks, hosts, rate, name, peer=peer)
-
+measure = partial(run_jobs_with_torch, "hpcdist.tools.bench.experts.ranks")
 
 command = options.subcommand(
     KIND,

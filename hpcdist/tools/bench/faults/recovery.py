@@ -13,6 +13,7 @@ from pathlib import Path
 from subprocess import Popen
 
 from hpcdist.launch.processes import ranks_of
+from hpcdist.tools.bench.crash.job import logged_steps
 from hpcdist.tools.bench.harness.processes import HPCDIST, Process, ProcessError, output_tail, temporary_folder
 
 INTERVAL = 50  # steps between checkpoints
@@ -54,24 +55,17 @@ def seconds_lost(way: str) -> float:
         step_seconds = (_reaches(job, folder, KILL_AT) - began) / TIMED
         victim.kill()
         killed = time.monotonic()
-        goal = _steps(folder) + AFTER
+        goal = logged_steps(folder) + AFTER
         if way == RELAUNCH:
             job.wait(TIMEOUT)
             job = stack.enter_context(launch.running(output))
         return max(0.0, _reaches(job, folder, goal) - killed - AFTER * step_seconds)
 
 
-def _steps(folder: Path) -> int:
-    try:
-        return (folder / "log.csv").read_bytes().count(b"\n") - 1
-    except FileNotFoundError:
-        return 0
-
-
 def _reaches(job: Popen[bytes], folder: Path, step: int) -> float:
     """Wait until the job has logged `step` steps, and return the time."""
     deadline = time.monotonic() + TIMEOUT
-    while _steps(folder) < step:
+    while logged_steps(folder) < step:
         if job.poll() is not None or time.monotonic() > deadline:
             raise ProcessError(f"the job did not reach step {step}: {output_tail((folder / 'output').read_text())}")
         time.sleep(0.002)

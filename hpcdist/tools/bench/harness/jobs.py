@@ -17,7 +17,7 @@ import click
 from hpcdist.tools.bench.harness import options
 from hpcdist.tools.bench.harness.draft import Draft, ReportKind
 from hpcdist.tools.bench.harness.launch import Hosts, LocalMachine, Place, place_of, under_torchrun
-from hpcdist.tools.bench.harness.peers import Peer
+from hpcdist.tools.bench.harness.peers import Peer, require_gloo
 from hpcdist.tools.bench.harness.processes import call, temporary_folder
 from hpcdist.tools.bench.harness.saved import ReportPart, builtins
 from hpcdist.tools.cluster import plan
@@ -80,6 +80,21 @@ def run_jobs(
         laid_out = plan.network(count, rate, **network)
         part = draft.start(f"{count} hosts, {place_of(laid_out)}{suffix}")
         draft.on_hosts(part, laid_out, name, partial(launch, part, count))
+
+
+def run_jobs_with_torch(
+    module: str,
+    draft: Draft,
+    torch: Path | None,
+    ranks: tuple[int, ...],
+    hosts: tuple[int, ...],
+    rate: int,
+    name: str,
+    **asked: Any,
+) -> None:
+    """Run `module` once per count in `ranks` and in `hosts`, with the PyTorch interpreter `torch` if one is given."""
+    peer = require_gloo(torch) if torch else CURRENT_ENVIRONMENT
+    run_jobs(draft, module, asked, ranks, hosts, rate, name, peer=peer)
 
 
 def job_subcommand(kind: ReportKind, module: str, description: str, *given: Callable) -> click.Command:

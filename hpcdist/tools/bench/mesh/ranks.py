@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import time
-from functools import partial
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -47,28 +47,23 @@ class PaddedStage:
     def __init__(self, stage: Stage, device: Device, seconds: float) -> None:
         self.stage, self.device, self.seconds = stage, device, seconds
 
-    def _pass(self, began: float) -> None:
+    def _padded(self, run_pass: Callable[..., Any], *arguments: Any) -> Any:
+        began = time.perf_counter()
+        result = run_pass(*arguments)
         self.device.compute(began + self.seconds - time.perf_counter())
+        return result
 
     def forward(self, number: int, x: NDArray) -> NDArray:
         """Run the forward pass of micro-batch `number`, then wait until the pass has taken its minimum time."""
-        began = time.perf_counter()
-        y = self.stage.forward(number, x)
-        self._pass(began)
-        return y
+        return self._padded(self.stage.forward, number, x)
 
     def by_input(self, number: int, delta: NDArray) -> NDArray:
         """Compute the input gradient of micro-batch `number`, then wait until the pass has taken its minimum time."""
-        began = time.perf_counter()
-        found = self.stage.by_input(number, delta)
-        self._pass(began)
-        return found
+        return self._padded(self.stage.by_input, number, delta)
 
     def by_weights(self, number: int) -> None:
         """Compute the weight gradient of micro-batch `number`, then wait until the pass has taken its minimum time."""
-        began = time.perf_counter()
-        self.stage.by_weights(number)
-        self._pass(began)
+        self._padded(self.stage.by_weights, number)
 
     def forget(self, number: int) -> None:
         """Release the activations of micro-batch `number`."""
@@ -136,7 +131,7 @@ def _measure(
         spans.clear()
         comm.Barrier()
         zero = time.perf_counter()
-        times.append(together(comm, partial(_step, trainer, losses)))
+        times.append(together(comm, lambda: losses.append(trainer.step()[0].loss)))
     trainer.close()
     different = _different(config, data, losses) if comm.rank == 0 else None
     sleeping_barrier(comm)
@@ -148,18 +143,12 @@ def _measure(
     )
 
 
-def _step(trainer: Trainer, losses: list[float]) -> None:
-    losses.append(trainer.step()[0].loss)
-
-
 def _different(config: Config, data: Dataset, losses: list[float]) -> float:
     """Return the largest relative difference between `losses` and the losses of a single-rank run."""
     alone, comm = Config(**{**config.lasting(), "pp": 1, "ep": 1, "accumulate": 1}), MPI.COMM_SELF
     model = model_for(alone, data.sample_shape, data.classes)
     trainer = Trainer(comm, alone, model, data, reduction_order.execution(alone, 1, 1, None))
-    wanted: list[float] = []
-    for _ in losses:
-        _step(trainer, wanted)
+    wanted = [trainer.step()[0].loss for _ in losses]
     trainer.close()
     return max(abs(one / other - 1) for one, other in zip(losses, wanted, strict=True))
 

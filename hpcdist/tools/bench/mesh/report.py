@@ -89,18 +89,11 @@ def text(report: saved.Report[Part], figures: Mapping[str, str]) -> str:
     body = [EXPLANATION]
     for name, part in report.parts.items():
         body += [f"## {name}", "", *page.rows(HEAD, _lines(part))]
-        body += [
-            line
-            for file in sorted(figures)
-            if file.rsplit("-", 2)[0] == _slug(name)
-            for line in _picture(file, figures)
-        ]
+        for file in sorted(figures):
+            if file.rsplit("-", 2)[0] == _slug(name):
+                title = "Simulated timeline of a step" if file.endswith("foreseen") else "Measured timeline of a step"
+                body += page.picture(title, figures[file])
     return page.page("Combined data, pipeline and expert parallelism", report, body, "")
-
-
-def _picture(file: str, figures: Mapping[str, str]) -> list[str]:
-    title = "Simulated timeline of a step" if file.endswith("foreseen") else "Measured timeline of a step"
-    return page.picture(title, figures[file])
 
 
 def _slug(name: str) -> str:
