@@ -65,7 +65,6 @@ class Reservation:
 class Request(NamedTuple):
     """A request for memory that waits to be admitted, and the ranks that it needs memory on."""
 
-    wanted: Sequence[Bytes]
     ranks: frozenset[int]
 
 
@@ -81,7 +80,7 @@ class Ledger:
     @contextmanager
     def queued(self, wanted: Sequence[Bytes]) -> Iterator[Request]:
         """Keep a request for memory in the queue during the `with` block."""
-        request = Request(wanted, frozenset(+self._by_rank(wanted)))
+        request = Request(frozenset(+self._by_rank(wanted)))
         self._queue[id(request)] = request
         try:
             yield request

@@ -21,7 +21,6 @@ from hpcdist.controller.tcp import TcpTransport
 from hpcdist.controller.trace import Kernel
 from hpcdist.errors import HUNG
 from hpcdist.mpi.out_of_band import LIBRARY_PATHS
-from hpcdist.util.listener import JsonRequest
 from hpcdist.util.signals import handled
 from hpcdist.util.watchdog import WATCHDOG, current_frames
 
@@ -51,7 +50,7 @@ class RunningFunction:
         """During the `with` block, answer the watchdog, and the controller's requests through `others`."""
         ended, before = threading.Event(), WATCHDOG.busy
         if others:
-            others.answer = self._answer
+            others.answer = lambda request: self._handle(**request)
         if self._owns_process:
             WATCHDOG.busy = self.location
             if others:
@@ -76,9 +75,6 @@ class RunningFunction:
         with suppress(IndexError):
             return self._order[0].part.skips
         return False
-
-    def _answer(self, request: JsonRequest) -> tuple[str, bool]:
-        return self._handle(**request)
 
     def _handle(self, cancelled: Sequence[Sequence[int]] = (), exits: bool = False) -> tuple[str, bool]:
         """Return the location of the function that is executing, and whether its run is cancelled.

@@ -280,8 +280,6 @@ def _drain_on_signal(address: Address, links: Links) -> Iterator[None]:
         if links.rank == links.job.start and draining.acquire(blocking=False):
             threading.Thread(target=ask, daemon=True).start()
 
-    if threading.current_thread() is not threading.main_thread():  # only the main thread can handle signals
-        yield
-        return
-    with handled([signal.SIGUSR1], leave):
+    is_main = threading.current_thread() is threading.main_thread()  # only the main thread can handle signals
+    with handled([signal.SIGUSR1] if is_main else [], leave):
         yield

@@ -79,7 +79,7 @@ class TcpTransport:
 
     def _peer(self, rank: int) -> Peer:
         if rank not in self._peers:
-            self._peers[rank] = Peer(rank, partial(self._take, rank))
+            self._peers[rank] = Peer(rank, lambda kind, content: self.came.append((rank, kind, content)))
             if rank < self.rank:
                 threading.Thread(target=self._connect, args=(rank,), daemon=True).start()
         return self._peers[rank]
@@ -224,9 +224,6 @@ class TcpTransport:
             self.drop(peer.rank)
         (self._writing.add if peer.out else self._writing.discard)(peer)
 
-    def _take(self, rank: int, kind: int, content: bytearray) -> None:
-        self.came.append((rank, kind, content))
-
     def close(self) -> None:
         """Flush the queued data to all connected peers, then close all connections."""
         wait_until(self._has_written)
@@ -255,10 +252,11 @@ class _Message:
         self.transport, self.peer, self.tag, self.parts = transport, peer, tag, parts
         self.nbytes = sum(part.nbytes for part in parts)
         self.complete = True
+        self.wrong: int | None = None  # received size in bytes, if it was not the expected size
 
     def end(self, wrong: int | None = None) -> None:
-        """Mark the transfer as complete."""
-        self.complete = True
+        """Mark the transfer as complete. `wrong` is the received size in bytes if it was not the expected size."""
+        self.complete, self.wrong = True, wrong
 
     def test(self) -> bool:
         """Make progress and return whether the transfer has completed."""
@@ -289,18 +287,12 @@ class _Send(_Message):
 
 
 class _Receive(_Message):
-    wrong: int | None = None  # received size in bytes, if it was not the expected size
-
     def start(self) -> None:
         """Post the receive and request the message from the sender."""
         self.complete, self.wrong = False, None
         self.peer.receives[self.tag].append(self)
         self.peer.put(WANTED, self.tag, [])
         self.transport._write(self.peer)
-
-    def end(self, wrong: int | None = None) -> None:
-        """Mark the receive as complete. `wrong` is the received size in bytes if it was not the expected size."""
-        self.complete, self.wrong = True, wrong
 
     def test(self) -> bool:
         """Return whether the message has arrived. Raise TransferError if its size was wrong."""

@@ -51,7 +51,7 @@ class QueuedCollective(Work):
         if timeout == math.inf:
             self._engine.help_with(self)
         if not self.unfinished.acquire(timeout=min(timeout, threading.TIMEOUT_MAX)):
-            raise timed_out(timeout, self._engine.describe())
+            raise timed_out(timeout, self._engine.link.describe())
         self.unfinished.release()
 
     @untraced
@@ -200,12 +200,8 @@ class Engine(Generic[L]):
         if self.failure:
             self.check_usable()
         if self._wait is None:
-            self._wait = Wait(self.running_timeout, self._awake, self.describe, self.link.obstacle)
+            self._wait = Wait(self.running_timeout, self._awake, self.link.describe, self.link.obstacle)
         self._wait.rest(progress)
-
-    def describe(self) -> str:
-        """Return what the running collective is waiting for."""
-        return self.link.describe()
 
     # --- failing and closing ---
 
