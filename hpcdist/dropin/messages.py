@@ -26,13 +26,11 @@ class Message(NamedTuple):
 
     Attributes:
         datatype: The MPI datatype.
-        entries: Entries of the datatype per block.
         nbytes: Bytes of data per block.
         memory: All blocks, or None if hpcdist cannot use them.
     """
 
     datatype: MPI.Datatype
-    entries: int
     nbytes: int
     memory: Bytes | None
 
@@ -81,9 +79,9 @@ def _usable_memory(owner: Any, raw: Any, datatype: MPI.Datatype) -> Bytes | None
 
 def message(specification: Any, blocks: int = 1) -> Message:
     """Read the specification of `blocks` equal blocks. Raise one of `INVALID` if mpi4py would reject it too."""
-    owner, raw, datatype, offset, entries, nbytes = measure(specification, blocks)
+    owner, raw, datatype, offset, nbytes = measure(specification, blocks)
     memory, end = _usable_memory(owner, raw, datatype), offset + blocks * nbytes
-    return Message(datatype, entries, nbytes, None if memory is None or end > len(raw) else memory[offset:end])
+    return Message(datatype, nbytes, None if memory is None or end > len(raw) else memory[offset:end])
 
 
 def vector(specification: Any, blocks: int) -> Vector:

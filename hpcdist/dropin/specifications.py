@@ -36,7 +36,6 @@ class Measured(NamedTuple):
         raw: The whole buffer.
         datatype: The MPI datatype.
         offset: Byte offset of the first block.
-        entries: Entries of the datatype per block.
         nbytes: Bytes of data per block.
     """
 
@@ -44,7 +43,6 @@ class Measured(NamedTuple):
     raw: MPI.buffer
     datatype: MPI.Datatype
     offset: int
-    entries: int
     nbytes: int
 
 
@@ -119,4 +117,4 @@ def measure(specification: Any, blocks: int = 1) -> Measured:
     count = entries_in(entries_in(len(raw) - offset, extent), blocks) if count is None else operator.index(count)
     if min(count, offset) < 0:
         raise ValueError("counts and displacements must not be negative")
-    return Measured(buffer, raw, datatype, offset, count, count * datatype.size)
+    return Measured(buffer, raw, datatype, offset, count * datatype.size)

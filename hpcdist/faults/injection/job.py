@@ -6,7 +6,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -36,14 +36,8 @@ def _arm_fault(world: FaultTolerantGroup, plan: ResilientPlan, how: str, step: i
     inject = partial(os.kill, os.getpid(), SIGNALS[how])
     if step == RECOVERY:
         world.shrink = inject  # type: ignore[method-assign]
-    else:
-        _insert(plan, step, inject)
-
-
-def _insert(plan: ResilientPlan, step: int, function: Callable[[], object]) -> None:
-    """Insert a call to `function` before a step of the plan."""
-    if bound := _program(plan):
-        bound.insert(step, function)
+    elif bound := _program(plan):
+        bound.insert(step, inject)
 
 
 def _program(plan: ResilientPlan) -> HostRun | None:
@@ -101,7 +95,7 @@ def _slowed(
     if MPI.COMM_WORLD.rank == rank and (bound := _program(plan)):
         steps = len(bound.program.code.schedule.steps)
         for step in range(steps):
-            _insert(plan, step, partial(time.sleep, (factor - 1) * usual / steps))
+            bound.insert(step, partial(time.sleep, (factor - 1) * usual / steps))
     return usual, _seconds(plan)
 
 

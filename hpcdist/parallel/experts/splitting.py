@@ -30,10 +30,9 @@ def to_slots(experts: Ints, counts: Ints, rank: int, phy2log: Ints, gpus: int) -
     Returns:
         The slot of each choice, [tokens, top_k].
     """
-    share, by_expert = split(counts.sum(axis=0), phy2log, gpus), np.argsort(phy2log, kind="stable")
-    first = (
-        np.cumsum(counts.sum(axis=0)) - counts.sum(axis=0) + counts[:rank].sum(axis=0)
-    )  # this rank's offset per expert
+    totals = counts.sum(axis=0)
+    share, by_expert = split(totals, phy2log, gpus), np.argsort(phy2log, kind="stable")
+    first = np.cumsum(totals) - totals + counts[:rank].sum(axis=0)  # this rank's offset per expert
     flat = experts.reshape(-1)
     order = np.argsort(flat, kind="stable")
     own = np.cumsum(counts[rank]) - counts[rank]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch, Rectangle
 
@@ -28,15 +27,13 @@ def draw(order: Order, played: PipelineSimulation, path: Path, unit: str = "") -
     ranks = len(order.rows)
     inches = min(16, 5 + 0.16 * max(map(len, order.rows)))  # scale by box count: the time unit is arbitrary
     figure = Figure(figsize=(inches, 0.5 * ranks + 1.2), layout="constrained")
-    FigureCanvasAgg(figure)
     axes = figure.add_subplot()
     first = [min(action.stage for cell in row for action in cell) for row in order.rows]
-    kinds = {}
+    kinds = {action.kind for action in order.actions}
     for rank, cell, start, end in played.spans:
         height = 0.86 / len(cell)
         for place, (stage, kind, number) in enumerate(cell):
             colour = COLOURS[kind][stage != first[rank]]
-            kinds[kind] = COLOURS[kind][0]
             corner = start, rank - 0.43 + place * height
             axes.add_patch(Rectangle(corner, end - start, height, facecolor=colour, edgecolor="white", linewidth=0.6))
             if end - start > played.seconds / 150:
@@ -46,7 +43,7 @@ def draw(order: Order, played: PipelineSimulation, path: Path, unit: str = "") -
     axes.set_yticks(range(ranks), [str(rank) for rank in range(ranks)])
     axes.set_title(f"{order.name}, {order.micro_batches} micro-batches: {played.bubble:.1%} idle time", fontsize=10)
     axes.spines[["top", "right"]].set_visible(False)
-    handles = [Patch(facecolor=kinds[kind], label=KIND_LABELS[kind]) for kind in KIND_LABELS if kind in kinds]
+    handles = [Patch(facecolor=COLOURS[kind][0], label=KIND_LABELS[kind]) for kind in KIND_LABELS if kind in kinds]
     figure.legend(handles=handles, loc="outside lower center", ncols=len(handles), fontsize="small", frameon=False)
     charts.keep_text_literal(figure)
     with atomic_files.replacing(path) as draft:

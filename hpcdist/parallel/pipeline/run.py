@@ -217,8 +217,8 @@ class Pipeline:
     def _execute(self, action: Action, feed: Feed, loss: Loss, losses: dict[int, float]) -> None:
         """Run one forward or backward action, and send its result to the stage that needs it."""
         stage, kind, number = action
+        first, last = stage % self.order.depth == 0, (stage + 1) % self.order.depth == 0
         if kind == FORWARD:
-            first, last = stage % self.order.depth == 0, (stage + 1) % self.order.depth == 0
             y: Any = self.stages[stage].forward(
                 number, feed(number) if first else self._take(Action(stage - 1, kind, number))
             )
@@ -229,10 +229,9 @@ class Pipeline:
                 losses[number], y = loss(number, y)
             self._send(action, y, stage if last else stage + 1)
         if kind in (BACKWARD, INPUT):
-            last = (stage + 1) % self.order.depth == 0
             source = next(need for need in self._needs[action] if last or need.stage == stage + 1)
             delta = self.stages[stage].by_input(number, self._take(source))
-            if stage % self.order.depth:
+            if not first:
                 self._send(action, delta, stage - 1)
         if kind in (BACKWARD, WEIGHT):
             self.stages[stage].by_weights(number)
