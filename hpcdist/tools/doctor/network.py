@@ -9,6 +9,7 @@ import random
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from statistics import median
 
 import numpy as np
@@ -132,7 +133,7 @@ def sample(count: int, rounds: int, seed: int = 0) -> list[Round]:
 
     The ring takes two rounds, or three if `count` is odd. The random pairings exercise links between switches.
     """
-    ring = [(i, (i + 1) % count) for i in range(count)]
+    ring = [*pairwise(range(count)), (0, count - 1)]  # the lower host of a pair has the result
     even, odd = ring[0 : count - count % 2 : 2], ring[1 : count - count % 2 : 2]
     first = [tuple(each) for each in (even, odd, ring[count - 1 :] if count % 2 else ()) if each]
     draw = random.Random(seed)  # the same on all ranks

@@ -27,6 +27,7 @@ def test_large_clusters_measure_a_ring_and_random_pairs(count):
     assert all(len(set(sum(pairs, ()))) == 2 * len(pairs) for pairs in games)
     neighbours = {frozenset((i, (i + 1) % count)) for i in range(count)}
     assert neighbours <= {frozenset(pair) for pairs in games for pair in pairs}
+    assert all(a < b for pairs in games for a, b in pairs)  # the result is taken from the first host
     assert network.plan(count) == (games, words)  # the same on all ranks
 
 
