@@ -128,6 +128,7 @@ def _run_with_kills(command: list[str], trial: Trial, out: Path, output: Any) ->
     """
     deaths: list[float] = []
     with Process(command).running(output) as job:
+        launched = time.monotonic()
         began = None
         while job.poll() is None:
             time.sleep(0.05)
@@ -139,7 +140,7 @@ def _run_with_kills(command: list[str], trial: Trial, out: Path, output: Any) ->
                 deaths.append(time.monotonic() - began)
                 with suppress(KeyError, psutil.Error):  # the run has just ended
                     ranks_of(job.pid)[rank].kill()
-            if time.monotonic() - (began or time.monotonic()) > 20 * trial.seconds + 600:
+            if time.monotonic() - (began or launched) > 20 * trial.seconds + 600:
                 break
     return deaths
 

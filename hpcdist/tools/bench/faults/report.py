@@ -200,8 +200,9 @@ def _measure(
     ranks = partial(jobs.run_jobs, draft, "hpcdist.tools.bench.faults.ranks")
     if nbytes:
         ranks({"what": SHADOW, "nbytes": nbytes, **STEPS}, (), [count + 1 for count in hosts], rate, name)
-    for count in hosts if slow_nbytes else ():
-        ranks({"what": SLOW, "nbytes": slow_nbytes, **SUMS}, (), [count], FAST, name, slow={f"n{count}": HALF})
+    for count in hosts:
+        if slow_nbytes and count > 2:  # the baseline is a ring without the slow host
+            ranks({"what": SLOW, "nbytes": slow_nbytes, **SUMS}, (), [count], FAST, name, slow={f"n{count}": HALF})
     if watched:
         ranks({"what": SEEN, "nbytes": SMALL, **SMALL_SUMS}, [2])
     for count in hosts if seeds else ():
@@ -234,7 +235,7 @@ command = options.subcommand(
         "--hosts",
         "8",
         "Comma-separated virtual host counts, with one rank per host. The --nbytes benchmark adds a host for the "
-        "checkpoint writer.",
+        "checkpoint writer. The --slow-nbytes benchmark skips counts below 3.",
     ),
     options.rate("1gbit"),
     options.size(

@@ -11,7 +11,7 @@ import click
 
 from hpcdist.faults.injection.injector import ranks_of
 from hpcdist.tools.bench.harness.launch import Hosts
-from hpcdist.tools.bench.harness.processes import HPCDIST, Process, temporary_folder
+from hpcdist.tools.bench.harness.processes import HPCDIST, Process, ProcessError, temporary_folder
 from hpcdist.tools.cluster import hosts
 
 NOBODY, RANK, HOST = "nobody", "a rank, and the others go on", "a host, and the job is started again"
@@ -42,7 +42,7 @@ def _train(place: Hosts, seed: int, out: Path, period: float, lose: Callable[[Ho
     count, lost = len(place.network.hosts), 0
     train = [*HPCDIST, *TRAIN, "--checkpoint-every", "20", "--seed", str(seed), "--out", str(out), "--resume", "auto"]
     command = [*HPCDIST, "cluster", "run", "--name", place.cluster, "-n", str(count), "--survive", "--", *train]
-    while not (out / "summary.json").exists():
+    for _ in range(2 * count):  # more launches than failures are injected
         with Process(command).running() as job:
             due = time.monotonic() + period
             while job.poll() is None:
@@ -51,7 +51,9 @@ def _train(place: Hosts, seed: int, out: Path, period: float, lose: Callable[[Ho
                     lose(place, job.pid, lost)
                     due = time.monotonic() + period
                 time.sleep(0.1)
-    return lost
+        if (out / "summary.json").exists():
+            return lost
+    raise ProcessError(f"training did not complete in {2 * count} launches of: {' '.join(train)}")
 
 
 def _lose_rank(place: Hosts, job: int, number: int) -> None:

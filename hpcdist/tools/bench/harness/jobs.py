@@ -23,6 +23,7 @@ from hpcdist.tools.bench.harness.saved import ReportPart, builtins
 from hpcdist.tools.cluster import plan
 from hpcdist.util import typed_json
 from hpcdist.util.launcher_variables import started
+from hpcdist.util.parameters import reported
 
 CURRENT_ENVIRONMENT = Peer("this environment", Path(sys.executable), "")
 
@@ -77,7 +78,7 @@ def run_jobs(
     for count in filter(None, ranks):
         launch(draft.start(f"{count} rank{'s' if count > 1 else ''}{suffix}"), count, LocalMachine())
     for count in filter(None, hosts):
-        laid_out = plan.network(count, rate, **network)
+        laid_out = reported(ValueError)(plan.network)(count, rate, **network)
         part = draft.start(f"{count} hosts, {place_of(laid_out)}{suffix}")
         draft.on_hosts(part, laid_out, name, partial(launch, part, count))
 
