@@ -18,7 +18,7 @@ from hpcdist.data.reading_rules import CURRENT, RULE_SETS
 from hpcdist.data.source import ALL, Source, Stream, rows_per_block, split, standardised
 from hpcdist.data.tables.table_options import DATE_ORDERS, MISSING_LABELS, SKIP, TableOptions
 from hpcdist.util.host.cgroups import available_memory
-from hpcdist.util.parameters import Listed, Parsed, options, reported
+from hpcdist.util.parameters import Finite, Listed, Parsed, options, reported
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.storage import exists, patiently
 from hpcdist.util.text_files import printable
@@ -64,7 +64,7 @@ _output = options(
     click.option("--force", is_flag=True, help="Replace the output file if it exists."),
     click.option(
         "--test",
-        type=click.FloatRange(0, 1, min_open=True, max_open=True),
+        type=Finite(0, 1, min_open=True, max_open=True),
         default=importing.TEST,
         help="Fraction of the samples that are drawn at random as the test set.",
     ),
@@ -186,7 +186,7 @@ def import_(
 @click.option("--classes", type=click.IntRange(min=2), default=10, help="Number of classes.")
 @click.option(
     "--noise",
-    type=click.FloatRange(0, 1e30),
+    type=Finite(0, 1e30),
     default=1.0,
     help="Standard deviation of each generated feature around the mean of its class.",
 )

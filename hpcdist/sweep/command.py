@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -26,7 +25,7 @@ from hpcdist.sweep.collectives import (
     has_algorithm,
     is_explicit,
 )
-from hpcdist.util.parameters import GroupedCommand, Listed, reported
+from hpcdist.util.parameters import Finite, GroupedCommand, Listed, reported
 from hpcdist.util.sizes import BYTES, parse_bytes
 
 if TYPE_CHECKING:
@@ -85,13 +84,6 @@ def _node_count(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
         raise ValueError(f"a node count must be a whole number of at least 1, got {text!r}.")
     return int(text)
-
-
-def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
-    """Reject NaN and infinity as a number of seconds; `click.FloatRange` accepts both."""
-    if not math.isfinite(value):
-        raise click.BadParameter(f"must be a finite number of seconds, got {value}", ctx, param)
-    return value
 
 
 @click.command(cls=GroupedCommand, common=COMMON, topics=TOPICS, epilog=DETAILS)
@@ -181,10 +173,9 @@ def _finite(ctx: click.Context, param: click.Parameter, value: float) -> float:
 )
 @click.option(
     "--time-limit",
-    type=click.FloatRange(min=0, min_open=True),
+    type=Finite(min=0, min_open=True),
     default=0.05,
     metavar="SECONDS",
-    callback=_finite,
     help="Seconds to spend timing each variant of an algorithm at each size. A few calls are always needed; if they "
     "would exceed this limit by more than 10 s, the algorithm is skipped at that size.",
 )

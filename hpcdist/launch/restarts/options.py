@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from hpcdist.util.launcher_variables import BatchJob, slurm_job_id
-
-F = TypeVar("F", bound=Callable[..., Any])
+from hpcdist.util.parameters import Finite, options
 
 HOST_TIMEOUT = 10.0  # seconds
 COUNT = click.IntRange(min=1)
-SECONDS = click.FloatRange(min=2, max=86400)
-OPTIONS = (
+SECONDS = Finite(min=2, max=86400)
+restart_options = options(
     click.option(
         "--restarts", type=click.IntRange(min=0), help="Start the program again after up to this many failures."
     ),
@@ -74,13 +72,6 @@ class Settings:
         unit = math.lcm(self.ranks_per_host, self.replica_ranks) // self.ranks_per_host
         count = min(hosts - hosts % unit, self.hosts)
         return count if count * self.ranks_per_host >= self.min_ranks else 0
-
-
-def restart_options(command: F) -> F:
-    """Add the flags to a click command."""
-    for option in reversed(OPTIONS):
-        command = option(command)
-    return command
 
 
 def settings_from(ranks: int, job: BatchJob | None, **flags: Any) -> Settings:

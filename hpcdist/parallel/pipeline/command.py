@@ -17,7 +17,7 @@ from hpcdist.parallel.pipeline.schedules import NAMES, make, passes_of
 from hpcdist.parallel.pipeline.simulation import Costs, simulate
 from hpcdist.util.host.cgroups import require_memory
 from hpcdist.util.lazy_group import CONTEXT
-from hpcdist.util.parameters import options, reported
+from hpcdist.util.parameters import Finite, options, reported
 from hpcdist.util.sampling import digits
 from hpcdist.util.text_files import printable, read_text, suffix_of
 
@@ -32,7 +32,7 @@ _micro_batches = click.option(
 
 def _cost(name: str, text: str, default: float | None) -> Callable:
     """Return the click option `--name` for one of the simulated times, with the help text `text`."""
-    allowed = click.FloatRange(min=0, max=1e9)
+    allowed = Finite(min=0, max=1e9)
     return click.option(f"--{name}", type=allowed, default=default, help=text)
 
 

@@ -17,6 +17,7 @@ from hpcdist.tools.doctor.finding import FAIL, Finding, summary
 from hpcdist.tools.doctor.start import is_first, start
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import write_text
+from hpcdist.util.parameters import Finite
 from hpcdist.util.sampling import now
 
 if TYPE_CHECKING:
@@ -38,13 +39,13 @@ STDOUT = "-"
 @click.option("--network/--no-network", default=True, help="Measure latency and bandwidth within and between hosts.")
 @click.option(
     "--network-seconds",
-    type=click.FloatRange(min=1, max=3600),
+    type=Finite(min=1, max=3600),
     default=20.0,
     help="Time limit in seconds for the network measurement. Host pairs not measured by then are skipped.",
 )
 @click.option(
     "--timeout",
-    type=click.FloatRange(min=1, max=3600),
+    type=Finite(min=1, max=3600),
     default=lambda: min(check_timeout(), 3600),
     show_default=f"{CHECK_TIMEOUT}, or {DEFAULT_TIMEOUT}",
     help="Abort the job if MPI initialization or a single check takes longer than this many seconds.",

@@ -48,6 +48,22 @@ def test_an_oversized_request_is_refused_in_one_line(command, message, tmp_path,
     assert not [*tmp_path.iterdir()]
 
 
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("run -n 2 --restarts 1 --host-timeout nan -- true", "not a finite number"),
+        ("doctor --timeout nan", "not a finite number"),
+        ("pipeline predict --forward nan", "not a finite number"),
+        ("bench mesh --racks 2 --ranks 0", "--rack-rate is required"),
+    ],
+)
+def test_an_impossible_value_is_refused(command, message, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    result = CliRunner().invoke(main, command.split(), catch_exceptions=False)
+    assert result.exit_code
+    assert message in result.output
+
+
 @pytest.mark.parametrize(("name", "size"), [("ring", 3000), ("tree", 100000), ("halving_doubling", 4096)])
 def test_large_schedules_are_within_the_limits(name, size):
     build = partial(algorithms.allreduce, name)
