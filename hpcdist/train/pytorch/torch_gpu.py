@@ -6,7 +6,7 @@ The passes, hpcdist's kernels and the optimizer all run on the default stream. B
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any, TypeGuard
 
@@ -46,16 +46,12 @@ def visiting(parts: Iterable[nn.Module], device: torch.device) -> Iterator[None]
     def leave(part: nn.Module, *_: Any) -> None:
         part.cpu()
 
-    hooks = []
-    for part in dict.fromkeys(parts):
-        # A TorchScript module refuses these methods, but runs the hooks whenever Python calls it.
-        hooks.append(nn.Module.register_forward_pre_hook(part, arrive, prepend=True))
-        hooks.append(nn.Module.register_forward_hook(part, leave))
-    try:
+    with ExitStack() as hooks:
+        for part in dict.fromkeys(parts):
+            # A TorchScript module refuses these methods, but runs the hooks whenever Python calls it.
+            hooks.enter_context(nn.Module.register_forward_pre_hook(part, arrive, prepend=True))
+            hooks.enter_context(nn.Module.register_forward_hook(part, leave))
         yield
-    finally:
-        for hook in hooks:
-            hook.remove()
 
 
 @dataclass(frozen=True)

@@ -222,10 +222,8 @@ def _reset(module: nn.Module) -> nn.Module:
 
 def _reason_to_convert(module: nn.Module, real: set[torch.dtype], rules: Float32Rules) -> str:
     trained = {each.dtype.to_real() for each in module.parameters() if each.requires_grad}
-    if not (real if rules.widens_frozen else trained) <= FULL_PRECISION or not real <= {
-        *FULL_PRECISION,
-        *HALF_PRECISION,
-    }:
+    allowed = FULL_PRECISION if rules.widens_frozen else FULL_PRECISION | HALF_PRECISION
+    if not (trained <= FULL_PRECISION and real <= allowed):
         return "the optimizer needs full precision; --precision sets the dtype of the computation"
     if len(trained) > 1:
         return "its trained parameters must have one dtype"

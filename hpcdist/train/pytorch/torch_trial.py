@@ -122,16 +122,14 @@ class Trial:
         self._split = "train" if data.sizes["train"] else "test"
         self._indices = np.arange(min(samples, data.sizes[self._split]))
         self._training = [each for each in module.modules() if each.training]
-        self._feeder = Feeder(module, uploader, criterion.name == "auto")
-        self._passes_dict = False
-        self._differentiates = False
+        self._assume(Findings())
         self._output = torch.empty(0)  # has the shape that a built-in loss got in the latest pass
         module.eval()
 
     def _loss(self, indices: np.ndarray, draw: int = 0) -> Result:
         x, y = self._data.read(self._split, indices, draw)
         seed_generators(draw)
-        with torch.set_grad_enabled(self._differentiates):
+        with torch.set_grad_enabled(self._findings.differentiates):
             result, output = self._criterion.run(self._module, self._feeder(x, y))
         if self._criterion.chosen in BUILT_IN:
             self._output = output_of(output).detach().to("meta")
@@ -217,24 +215,21 @@ class Trial:
         return product((*kept, Conversion.USUAL, Conversion.REAL), targets)
 
     def _convert(self) -> tuple[Findings, Result]:
-        inputs, targets, whole = self._first_that_runs()
+        whole = self._first_that_runs()
         if self._criterion.one_class and whole.mean.item() == 0:
             raise self._criterion.one_class
         if self._reads_integers_as_real():
-            targets = Conversion.REAL  # also for --metric
-            self._feed(inputs, targets)
+            self._assume(replace(self._findings, targets=Conversion.REAL))  # also for --metric
         notes = [
             f"the {name} of {self._data.path} are converted, {each.value}, because their own dtypes fail"
-            for name, each in {"inputs": inputs, "targets": targets}.items()
+            for name, each in {"inputs": self._findings.inputs, "targets": self._findings.targets}.items()
             if each is not Conversion.NONE and self._data.nbytes is None
         ]
         per_sample = whole.weight / len(self._indices) or 1.0
-        return Findings(
-            inputs, targets, per_sample, passes_dict=self._passes_dict, differentiates=self._differentiates, notes=notes
-        ), whole
+        return replace(self._findings, targets_per_sample=per_sample, notes=notes), whole
 
-    def _first_that_runs(self) -> tuple[Conversion, Conversion, Result]:
-        """Return the first conversions with which the module and the loss run, if possible without autograd.
+    def _first_that_runs(self) -> Result:
+        """Adopt the first conversions with which the module and the loss run, if possible without autograd.
 
         These guesses are frozen. A module that needs another call takes --collate, --loss or `hpcdist.Run`.
         """
@@ -244,9 +239,7 @@ class Trial:
         ):
             if passes_dict and not self._feeder(*self._data.read(self._split, self._indices)).fields:
                 break
-            self._passes_dict = passes_dict
-            self._differentiates = differentiates
-            self._feed(inputs, targets)
+            self._assume(Findings(inputs, targets, passes_dict=passes_dict, differentiates=differentiates))
             try:
                 with warnings.catch_warnings(record=True, action="always") as caught:  # drop those of a failure
                     result = self._loss(self._indices)
@@ -261,13 +254,13 @@ class Trial:
             else:
                 for warning in caught:
                     warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
-                return inputs, targets, result
+                return result
         raise errors[True, Conversion.USUAL]
 
-    def _feed(self, inputs: Conversion, targets: Conversion) -> None:
-        self._feeder = Feeder(
-            self._module, self._uploader, self._criterion.name == "auto", inputs, targets, self._passes_dict
-        )
+    def _assume(self, findings: Findings) -> None:
+        """Call the module according to `findings` in the following passes."""
+        self._findings = findings
+        self._feeder = findings.feeder(self._module, self._criterion, self._uploader)
 
     def _reads_integers_as_real(self) -> bool:
         """Return whether `auto` or `cross_entropy` has found an integer target for each element of the output."""
@@ -327,7 +320,7 @@ class Trial:
         parts = parts_of(self._module)
         if len(parts) == 1:
             return "the module is not a plain nn.Sequential of several modules; jobscripts/torch_llama.py makes one"
-        if self._differentiates:
+        if self._findings.differentiates:
             return "it takes derivatives in its forward pass"
         call = self._feeder(*self._data.read(self._split, self._indices))
         (values,) = *call.args, *call.kwargs.values()
