@@ -152,12 +152,10 @@ def _read(path: Path) -> tuple[Checkpoint, dict[str, np.ndarray], dict[str, np.n
     if not layers or "configuration" not in found.metadata:
         raise ValueError(f"{found.path} does not contain a model saved by hpcdist train")
     with PieceReader(found) as contents:
-        arrays = Arrays(contents, layers, lambda nbytes: None)
-        untrained = Arrays(
-            contents, [name for name in contents.entries if name.startswith(BUFFERS)], lambda nbytes: None
-        )
-        weights = {current_name(name).removeprefix(LAYERS): values for name, values in arrays.items()}
-        return found, weights, {current_name(name): values for name, values in untrained.items()}
+        untrained = [name for name in contents.entries if name.startswith(BUFFERS)]
+        arrays = Arrays(contents, layers + untrained, lambda nbytes: None)
+        weights = {current_name(name).removeprefix(LAYERS): arrays[name] for name in layers}
+        return found, weights, {current_name(name): arrays[name] for name in untrained}
 
 
 def _model(

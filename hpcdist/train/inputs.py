@@ -89,7 +89,7 @@ def open_data(
         data = _open_code(comm, config, stored)
     else:
         data = _open_file(comm, config, on_root(comm, lambda: _file_of(config, stored)), before, stored)
-    with _closed_on_error(data):
+    with closed_on_error(data):
         on_all(comm, lambda: _check_task(config, data))
         if stored and not names_code(config.data):
             data.notes += on_all(comm, lambda: _match(data, stored, config.data, [*data.sizes]))
@@ -116,14 +116,14 @@ def open_for_evaluation(
     path = on_root(comm, lambda: _file_for_evaluation(config, metadata))
     is_imported = path != Path(config.data)
     data = _open_file(comm, config, path, None, metadata, test_only=is_imported)
-    with _closed_on_error(data):
+    with closed_on_error(data):
         notes = on_all(comm, lambda: _match(data, metadata, config.data, ["test"]))
     if on_root(comm, lambda: _is_table(config.data)) and ENCODING in metadata["data"]:
         notes = data.import_notes
     elif is_imported:
         notes += [note for note in data.import_notes if note.startswith(("warning", "skipped"))]
     if data.digest != metadata["data"]["digest"]:
-        with _closed_on_error(data):
+        with closed_on_error(data):
             notes = notes + on_root(comm, lambda: scale_warnings(data, config.data, _was_scale_checked(metadata)))
     return data, [printable(as_note(note)) for note in notes]
 
@@ -247,7 +247,7 @@ def _open_file(
     if config.back_end:
         on_all(comm, lambda: check_back_end_unused(config.back_end, {"data": path, "out": Path(config.out)}))
     data = on_all(comm, lambda: Dataset(path, test_only))
-    with _closed_on_error(data):
+    with closed_on_error(data):
         validate_dataset(comm, data, before)
         if config.validation > 0:
             on_all(comm, lambda: data.hold_out(config.validation))
@@ -292,10 +292,11 @@ def _may_be_tokens(x: np.ndarray) -> bool:
 
 
 @contextmanager
-def _closed_on_error(data: Dataset) -> Iterator[None]:
+def closed_on_error(data: Dataset) -> Iterator[None]:
+    """Close `data` if the block raises."""
     try:
         yield
-    except AgreedError:
+    except BaseException:
         data.close()
         raise
 

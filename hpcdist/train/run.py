@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -28,7 +28,7 @@ from hpcdist.mpi.network import Observation
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.optim.policy import NOISE_SCALE_POLICY
 from hpcdist.train import setup
-from hpcdist.train.inputs import explicit_task, open_data
+from hpcdist.train.inputs import closed_on_error, explicit_task, open_data
 from hpcdist.train.method import Outcome, RunState
 from hpcdist.train.output.progress import print_line
 from hpcdist.train.output.record import RecordWriter
@@ -146,7 +146,7 @@ class Run:
     @classmethod
     def build(cls, comm: MPI.Intracomm, start: Start, make_method: MakeMethod, data: Dataset) -> Run:
         """Build the model for the open data set, and check them against the checkpoint. This writes nothing."""
-        with _closed_on_error(data):
+        with closed_on_error(data):
             run = cls(comm, start, make_method(comm, start, data))
             run.check(start)
         return run
@@ -235,7 +235,7 @@ class Launch:
             start, copies = setup.newest_start(comm, command, fence, memory)  # the earlier job may have saved since
             run = _reused_or_rebuilt(comm, runs, start, make_method)
             run.copies = copies
-            with _closed_on_error(run.method.state.data), run.recording_failure():
+            with closed_on_error(run.method.state.data), run.recording_failure():
                 damage = _restore(run, fence)
                 if not damage:
                     self._connect(run, fence, notes)
@@ -287,7 +287,7 @@ def _reused_or_rebuilt(comm: MPI.Intracomm, runs: list[Run], start: Start, make_
     run = runs.pop()
     data = run.method.state.data
     if run.start.builds_the_same_run_as(start):
-        with _closed_on_error(data):
+        with closed_on_error(data):
             run.check(start)
         return run
     is_same_data = names_code(start.config.data) and run.start.config == start.config
@@ -314,11 +314,3 @@ def _restore(run: Run, fence: Fence) -> str:
         put_aside(run.comm, fence, error)
         return f"{error}; set aside"
     return ""
-
-
-@contextmanager
-def _closed_on_error(data: Dataset) -> Iterator[None]:
-    with ExitStack() as stack:
-        stack.enter_context(data)
-        yield
-        stack.pop_all()

@@ -23,7 +23,7 @@ from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.optimizer import Optimizer
 from hpcdist.train.asynchrony.buffers import MergedBuffers
-from hpcdist.train.asynchrony.decisions import MergePolicy
+from hpcdist.train.asynchrony.decisions import Decider, MergePolicy
 from hpcdist.train.asynchrony.local_steps import Delays
 from hpcdist.train.asynchrony.log import DecisionLog, Replay
 from hpcdist.train.asynchrony.messages import Buffers
@@ -181,39 +181,34 @@ class RoleFactory:
             merges: The checkpointed (version, merged samples) of each partition (slice) of the parameters. Empty for a
                 new run.
         """
-        values, shards = self.initial, []
+        shards: list[tuple[Shard, Decider]] = []
         for number in range(rank, len(self.parts), self.roles.servers):
             ends = self.parts[number]
             adjust = self.model.adjust if self.config.waits.sends == GRADIENTS else None  # else the workers do that
-            optimizer = self._server_optimizer(values, ends)
+            optimizer = self._server_optimizer(ends)
             optimizer.missed = self.missed
             shard = Shard(number, ends, optimizer, self.config.codec, adjust)
             if arrays:
                 self._restore(shard, arrays, merges)
             if number == 0 and not self.config.legacy_arithmetic:
                 shard.buffers = MergedBuffers(copy_buffers(self.model), stored_buffers(self.model, arrays))
-            decided = self.record.decisions.get(number, []) if self.record else None
-            workers = [*self.roles.ranks]
-            shards.append(
-                (
-                    shard,
-                    MergePolicy(self.config.waits, workers, time.monotonic()) if decided is None else Replay(decided),
-                )
-            )
+            if self.record:
+                shards.append((shard, Replay(self.record.decisions.get(number, []))))
+            else:
+                shards.append((shard, MergePolicy(self.config.waits, [*self.roles.ranks], time.monotonic())))
         known = {} if self.record else self.roles.ranks
         spares = () if rank or self.record else self.roles.others[len(self.roles.busy) :]
         return Server(shards, known, self.roles.others, spares, self.send, recorder, self._pace, self.marks)
 
-    def _server_optimizer(self, values: NDArray[np.float32], ends: slice) -> Optimizer:
+    def _server_optimizer(self, ends: slice) -> Optimizer:
         """Create a server's optimizer, which applies merged worker updates to the slice `ends` of the parameters."""
         config, rules = self.config, self.config.waits
+        layers = layers_of(self.model.shapes)
+        ranges = [(ends.start, ends.stop)]
         if rules.sends != GRADIENTS:
-            return self._optimizer(rules.outer, values, ranges=[(ends.start, ends.stop)], momentum=rules.momentum)
+            return OPTIMIZERS[rules.outer].make(self.initial, layers, ranges=ranges, momentum=rules.momentum)
         decay = {"weight_decay": config.weight_decay, **config.momentum_of_optimizer()}
-        return self._optimizer(config.optimizer, values, ranges=[(ends.start, ends.stop)], **decay)
-
-    def _optimizer(self, name: str, values: NDArray[np.float32], **how: Any) -> Optimizer:
-        return OPTIMIZERS[name].make(values, layers_of(self.model.shapes), **how)
+        return OPTIMIZERS[config.optimizer].make(self.initial, layers, ranges=ranges, **decay)
 
     def _pace(self, seen: int) -> tuple[float, float | None]:
         """Return the learning rate and momentum of a parameter server's optimizer after training on `seen` samples."""
@@ -249,17 +244,14 @@ class RoleFactory:
         steps = partial(GuardedSteps, self.data, self.send) if catches_errors(config, self.model) else WorkerSteps
 
         def make(number: int) -> Worker:
+            if number not in mine:
+                self.delays.join()
             learner = steps(number, passes, self.initial, config.policy_for(self.data.sizes["train"]), self.delays)
             return Worker(number, learner, config.waits, owners, self.send, config.batch, config.codec, self.record)
 
-        def join(number: int) -> Worker:
-            if number not in mine:
-                self.delays.join()
-            return make(number)
-
         numbers = self.record.ranks if self.record else self.roles.ranks
         mine = [number for number, its in numbers.items() if self._local_rank(its) == rank]
-        return WorkerPool(join, mine, [server for _, server in owners], self.send, bool(self.record))
+        return WorkerPool(make, mine, [server for _, server in owners], self.send, bool(self.record))
 
     def _local_rank(self, rank: int) -> int:
         """Map a worker's rank in a recorded run to a rank of the job that replays it, which may have another size."""

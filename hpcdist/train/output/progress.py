@@ -53,12 +53,9 @@ class Display:
             self._bar.update(self._task, completed=row.step, loss=f"{row.loss:.4f}")
         if row.test_loss is not None:
             scores = "  ".join(each.describe(split, "  ") for split, each in row.scores.items())
-            self._console.print(
-                f"epoch {row.epoch:3d}  step {row.step:6d}  loss {row.loss:.4f}  {scores}  "
-                f"{row.samples_per_second:.0f} samples/s  {clock(row.elapsed)} elapsed, {clock(row.left)} left",
-                highlight=False,
-                soft_wrap=True,
-            )
+            times = f"{row.samples_per_second:.0f} samples/s  {clock(row.elapsed)} elapsed, {clock(row.left)} left"
+            line = f"epoch {row.epoch:3d}  step {row.step:6d}  loss {row.loss:.4f}  {scores}  {times}"
+            print_line(self._console, line)
 
     def progress(self, details: str) -> None:
         """Print a line about the latest row, followed by `details`."""

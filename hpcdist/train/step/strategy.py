@@ -81,9 +81,6 @@ class DataParallel:
         self.earlier_sum: Any = None
         self._earlier_views: Arrays = {}  # the layers of `earlier_sum`
 
-    def __str__(self) -> str:
-        return ""
-
     @property
     def untrained(self) -> Collection[str]:
         """The names of the model's buffers, frozen parameters and extra state that this rank holds."""
