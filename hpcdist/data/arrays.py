@@ -22,7 +22,7 @@ from hpcdist.data import labels
 from hpcdist.data.dataset import LARGEST_FLOAT, SPLITS, VALIDATION, DataError, check_finite, check_size
 from hpcdist.data.files import below, raise_if_outage
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
-from hpcdist.data.source import ALL, Source, Stream, blocks_of
+from hpcdist.data.source import ALL, Source, Stream, blocks_of, converted
 from hpcdist.util import text_files
 from hpcdist.util.host.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
@@ -385,7 +385,7 @@ def _array_targets(what: str, y: NDArray, shape: tuple[int, ...], task: Task) ->
         if dtype.kind == "c" or not all(labels.is_class_number(block).all() for block in blocks_of(y)):
             raise DataError(f"{what} does not hold whole numbers, so it has no classes; give --task {REGRESSION}")
         dtype = np.dtype(np.int64)
-    return Stream(shape, dtype, lambda: (block.astype(dtype, copy=False) for block in blocks_of(y)))
+    return converted(y, dtype)
 
 
 def _labels(what: str, y: NDArray, x: NDArray, x_name: str) -> NDArray:

@@ -32,7 +32,7 @@ from hpcdist.errors import SettingError, StorageError
 from hpcdist.util.atomic_files import replacing
 from hpcdist.util.sizes import abridged
 from hpcdist.util.storage import exists, patiently
-from hpcdist.util.text_files import suffix_of, suggestion
+from hpcdist.util.text_files import parse_json, suffix_of, suggestion
 
 if TYPE_CHECKING:
     from hpcdist.data.encoding import Encoding
@@ -332,7 +332,8 @@ class Dataset:
         if ENCODING in self._file.attrs:
             from hpcdist.data.encoding import Encoding
 
-            self.encoding = Encoding.from_text(str(self._file.attrs[ENCODING]), f"{self.path}: {ENCODING}")
+            where = f"{self.path}: {ENCODING}"
+            self.encoding = Encoding.from_json(parse_json(str(self._file.attrs[ENCODING]), where), where)
         self.import_notes = self._texts(NOTES)
         self.notes += self.import_notes
         self._read_rules()

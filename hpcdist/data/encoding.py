@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from hpcdist.data import reading_rules
 from hpcdist.data.labels import Task
-from hpcdist.util import text_files, typed_json
+from hpcdist.util import typed_json
 
 Kind = Literal["number", "date", "category"]
 Unit = Literal["", "s", "ms", "us", "ns"]
@@ -154,11 +154,6 @@ class Encoding(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
         ):
             raise ValueError(f"{where} is inconsistent")
         return encoding
-
-    @classmethod
-    def from_text(cls, text: str, where: str) -> Encoding:
-        """Rebuild an encoding from its JSON text; see `from_json`."""
-        return cls.from_json(text_files.parse_json(text, where), where)
 
     def to_json(self) -> dict[str, Any]:
         """Return the encoding as dictionaries and lists."""

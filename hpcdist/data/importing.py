@@ -34,7 +34,7 @@ from hpcdist.data.dataset import (
 from hpcdist.data.encoding import Split
 from hpcdist.data.files import SourceFiles, close_file, is_hdf5, open_file
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
-from hpcdist.data.source import ALL, SEED, TEST, Source, Stream, blocks_of, joined, split, unsplit
+from hpcdist.data.source import ALL, SEED, TEST, Source, Stream, blocks_of, converted, joined, split, unsplit
 from hpcdist.data.tables.parquet_parts import parts_of
 from hpcdist.data.tables.table_options import TableOptions
 from hpcdist.util import text_files
@@ -181,10 +181,8 @@ def store(path: Path, source: Source) -> None:
         )
     content: dict[str, np.ndarray | Stream] = {}
     for part, (x, y) in source.parts.items():
-        content |= {
-            f"{part}/x": x,
-            f"{part}/y": y if has_arrays else _converted(y, np.float64 if is_regression else np.int64),
-        }
+        content[f"{part}/x"] = x
+        content[f"{part}/y"] = y if has_arrays else converted(y, np.float64 if is_regression else np.int64)
     is_encoded = source.encoding and not source.encoding.is_plain
     attributes = {
         "classes": classes,
@@ -211,10 +209,6 @@ def store(path: Path, source: Source) -> None:
                 for block in blocks_of(values):
                     file.write(np.ascontiguousarray(block).reshape(-1).view(np.uint8).data)
             file.truncate(layout.nbytes)
-
-
-def _converted(y: np.ndarray | Stream, dtype: type) -> Stream:
-    return Stream(y.shape, np.dtype(dtype), lambda: (block.astype(dtype) for block in blocks_of(y)))
 
 
 def nearest_folder(path: Path) -> Path:

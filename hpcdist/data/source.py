@@ -115,6 +115,11 @@ def blocks_of(x: NDArray | Stream) -> Iterator[NDArray]:
     return (x[first : first + rows] for first in range(0, len(x), rows))
 
 
+def converted(x: NDArray | Stream, dtype: Any) -> Stream:
+    """Return a stream that casts each block of `x` to `dtype`."""
+    return Stream(x.shape, np.dtype(dtype), lambda: (block.astype(dtype, copy=False) for block in blocks_of(x)))
+
+
 def split(source: Source, path: Path, test: float, seed: int) -> Source:
     """Split imported samples at random into a training and a test set. Return `source` unchanged if it has both.
 
