@@ -143,12 +143,13 @@ class QuorumServer:
 
         The notices are repeated at most once per heartbeat interval.
         """
-        silent = any(now - self._heard.get(rank, 0) >= self.rules.healthy for rank in self.last.ranks)
+        ranks = self.last.ranks or self._heard  # the first collective precedes the first quorum
+        silent = any(now - self._heard.get(rank, 0) >= self.rules.healthy for rank in ranks)
         if not (silent or self._against) or 0 <= self._warned > now - self.rules.heartbeat:
             return []
         self._warned = now
         notice = AbortRound(self.last.number)
-        return [(rank, notice) for rank in self.last.ranks]
+        return [(rank, notice) for rank in ranks]
 
     def _answer(self, rank: int, after: int, now: float) -> list[tuple[int, Any]]:
         """Handle a rank's request for a quorum (an agreed set of live ranks) newer than number `after`.

@@ -75,7 +75,8 @@ from hpcdist.faults import quorum, quorum_group
 rules = quorum.Rules(heartbeat=0.2, healthy=5, join=float("inf"), closed=True)
 world = hpcdist.Resilient(MPI.COMM_WORLD) if sys.argv[2] == "any" else quorum_group.QuorumGroup(MPI.COMM_WORLD, rules)
 total = world.plan(np.ones(10), algorithm="ring")
-total()
+for _ in range(int(sys.argv[3])):
+    total()
 MPI.COMM_WORLD.Barrier()
 if str(MPI.COMM_WORLD.rank) in sys.argv[1]:
     os.kill(os.getpid(), signal.SIGKILL)
@@ -84,13 +85,18 @@ raise SystemExit(3)
 """
 
 
-def ending(ranks, killed, group="any"):
-    command = [*HPCDIST, "run", "-n", str(ranks), "--survive", "--", sys.executable, "-c", ENDINGS, killed, group]
+def ending(ranks, killed, group="any", earlier_calls=1):
+    program = [sys.executable, "-c", ENDINGS, killed, group, str(earlier_calls)]
+    command = [*HPCDIST, "run", "-n", str(ranks), "--survive", "--", *program]
     return subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
 
 
 def test_the_exit_code_of_the_survivors_is_kept():
     assert ending(3, "2").returncode == 3
+
+
+def test_a_rank_may_die_before_the_first_all_reduce():
+    assert ending(3, "2", earlier_calls=0).returncode == 3
 
 
 def test_a_job_whose_ranks_are_all_killed_fails():
