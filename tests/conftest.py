@@ -33,11 +33,11 @@ FOLDER = pytest.StashKey[str]()
 
 
 def pytest_configure(config):
-    select_usual_tests(config)
     config.addinivalue_line("markers", "limit(seconds): time limit of the test; 0 disables it")
     config.stash[TERMINAL] = os.dup(2)  # while a test runs, file descriptor 2 belongs to pytest's capture
     config.stash[FOLDER] = os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="hpcdist-")
     os.environ.setdefault("HPCDIST_STORAGE_TIMEOUT", "0")  # injected errors last, unless a test says otherwise
+    select_usual_tests(config)  # last, because `pytest_unconfigure` also runs after its usage error
 
 
 def pytest_collection_finish():

@@ -65,5 +65,5 @@ def _settings(start: Start, given: Mapping[str, str]) -> Iterator[str]:
     default = Config().to_toml().splitlines()
     for line, usual in zip(start.config.to_toml().splitlines(), default, strict=True):
         name = line.partition(" = ")[0]
-        source = given.get(name) or ("default" if line == usual else "checkpoint")
+        source = given.get(name) or ("default" if line == usual or not start.checkpoint else "checkpoint")
         yield f"{line:<40}  # {source}"

@@ -122,6 +122,8 @@ def run(
             "WHEN in --kill and --stop must be a time such as 1.5s with a COMMAND, and a step number or "
             f"{RECOVERY!r} without one; got {wrong[0]!r}"
         )
+    if command and (slow or out):
+        click.echo("warning: --slow and --json have no effect with a COMMAND", err=True)
     if command:
         sys.exit(
             _run_command([Injector(rank, how, float(when[:-1])) for rank, how, when in events], ranks, command, timeout)

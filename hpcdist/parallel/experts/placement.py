@@ -42,7 +42,7 @@ def balance(
     if load.ndim != 2 or not (np.isfinite(load) & (load >= 0)).all():
         raise ValueError(f"weight must be a [layers, experts] array of finite, non-negative loads, got {load}.")
     layers, experts = load.shape
-    if groups % nodes:
+    if nodes and groups % nodes:
         groups = nodes = 1
     _check_divisibility(experts, replicas, groups, nodes, gpus)
     # Assign groups to nodes. From here on, each row is one (layer, node) pair.
