@@ -261,13 +261,17 @@ def write_blocks(path: Path, layout: Layout, blocks: Iterable[Block], rate: int 
         OSError: The file cannot be written. The error includes the path.
     """
     structures = ((offset, memoryview(raw)) for offset, raw in layout.structures.items())  # includes compressed data
-    with _named(path, layout.nbytes), _created(path) as descriptor:
-        window = _Window(descriptor)
-        for offset, raw in _paced(chain(blocks, structures), rate):
-            _write_at(descriptor, offset, raw)
-            window.add(offset, len(raw))
-        os.ftruncate(descriptor, layout.nbytes)
-        os.fsync(descriptor)
+    try:
+        with _created(path) as descriptor:
+            window = _Window(descriptor)
+            for offset, raw in _paced(chain(blocks, structures), rate):
+                _write_at(descriptor, offset, raw)
+                window.add(offset, len(raw))
+            os.ftruncate(descriptor, layout.nbytes)
+            os.fsync(descriptor)
+    except OSError as error:  # Python omits the path from write errors
+        why = f"{error.strerror}; {layout.nbytes} bytes could not be written; earlier checkpoints are unaffected"
+        raise OSError(error.errno or errno.EIO, why, str(path)) from error
 
 
 @contextmanager
@@ -336,13 +340,3 @@ SYNC_FILE_RANGE_WAIT_BEFORE, SYNC_FILE_RANGE_WRITE, SYNC_FILE_RANGE_WAIT_AFTER =
 DISK_ERRNOS = TRANSIENT  # real I/O errors; others mean sync_file_range is unavailable
 _sync_file_range = ctypes.CDLL(None, use_errno=True).sync_file_range
 _sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
-
-
-@contextmanager
-def _named(path: Path, nbytes: int) -> Iterator[None]:
-    """Add the file's path to an `OSError` raised in the block. Python omits it from write errors."""
-    try:
-        yield
-    except OSError as error:
-        why = f"{error.strerror}; {nbytes} bytes could not be written; earlier checkpoints are unaffected"
-        raise OSError(error.errno or errno.EIO, why, str(path)) from error

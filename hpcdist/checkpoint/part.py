@@ -280,15 +280,9 @@ def _add(file: h5py.File, name: str, entry: ArrayEntry) -> None:
     The entry is an external link if the array is stored contiguously in one shard, and a virtual dataset otherwise.
     """
     # The key is equal for pieces that are consecutive both in the array and in a file.
-    runs = groupby(entry.pieces, key=lambda piece: (piece.file, piece.at - piece.start))
-    spans = [_merged(list(pieces)) for _, pieces in runs]
+    runs = [list(run) for _, run in groupby(entry.pieces, key=lambda piece: (piece.file, piece.at - piece.start))]
+    spans = [replace(run[0], stop=run[-1].stop, digest="") for run in runs]
     if len(spans) == 1:
         file[name] = h5py.ExternalLink(spans[0].file, name)
     else:
         hdf5.add_virtual(file, name, hdf5.Virtual(name, entry.shape, entry.dtype, spans))
-
-
-def _merged(pieces: list[Piece]) -> Piece:
-    """Merge consecutive row ranges of one file into a single range without a checksum."""
-    first, last = pieces[0], pieces[-1]
-    return Piece(first.file, first.at, first.start, last.stop, digest="")

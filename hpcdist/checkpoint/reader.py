@@ -165,19 +165,13 @@ def newest(directory: Path | str) -> tuple[Checkpoint | None, list[DamagedCheckp
     Raises:
         NewerFormatError: The checkpoint was written by a newer hpcdist.
     """
-    return _newest(Path(directory), skips_unreadable=True)
+    return newest_to_resume(Path(directory), skips_unreadable=True)
 
 
 def newest_to_resume(
-    directory: Path, skipped: Container[Path] = ()
+    directory: Path, skipped: Container[Path] = (), skips_unreadable: bool = False
 ) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
-    """Do as `newest`, but raise `UnreadableCheckpoint` instead of passing over a checkpoint that may be intact."""
-    return _newest(directory, skips_unreadable=False, skipped=skipped)
-
-
-def _newest(
-    directory: Path, skips_unreadable: bool, skipped: Container[Path] = ()
-) -> tuple[Checkpoint | None, list[DamagedCheckpoint]]:
+    """Do as `newest`, but by default raise `UnreadableCheckpoint` instead of passing over one that may be intact."""
     damaged: list[DamagedCheckpoint] = []
     for path in reversed(committed(directory)):
         if path in skipped:
@@ -186,7 +180,7 @@ def _newest(
             return inspect(path), damaged
         except (DamagedCheckpoint, FileNotFoundError) as error:
             if path not in committed(directory):  # a running job pruned it, so newer checkpoints exist
-                return _newest(directory, skips_unreadable, skipped)
+                return newest_to_resume(directory, skipped, skips_unreadable)
             if isinstance(error, UnreadableCheckpoint) and not skips_unreadable:
                 raise
             damaged.append(error if isinstance(error, DamagedCheckpoint) else DamagedCheckpoint(path, str(error)))
@@ -296,6 +290,17 @@ def read_into(rows: NDArray, data: h5py.Dataset, start: int) -> None:
         data.read_direct(rows, np.s_[start : start + len(rows)])
 
 
+def read_at(descriptor: int, offset: int, memory: NDArray[np.uint8]) -> int:
+    """Fill `memory` from the file at `offset`. Return the number of bytes left unfilled if the file ends early."""
+    view = memory.data
+    while view:
+        got = os.preadv(descriptor, [view], offset)
+        if not got:
+            break
+        view, offset = view[got:], offset + got
+    return len(view)
+
+
 def named(name: str, entry: ArrayEntry, piece: Piece) -> str:
     """Describe a row range of the array `name` for an error message, such as "rows 0 to 99 of weights"."""
     return f"rows {piece.start} to {piece.stop - 1} of {name}" if entry.shape else name
@@ -348,13 +353,8 @@ class PieceReader(ExitStack):
             with suppress(OSError):
                 os.posix_fadvise(self._stream[piece.file], 0, 0, os.POSIX_FADV_SEQUENTIAL)
         offset += piece.at * layout.row_nbytes(self.entries[name])
-        remaining = np.asarray(rows).reshape(-1).view(np.uint8).data
-        while remaining:
-            count = os.preadv(self._stream[piece.file], [remaining], offset)
-            if not count:
-                raise _Mismatch("the file ends before its data")
-            offset += count
-            remaining = remaining[count:]
+        if read_at(self._stream[piece.file], offset, np.asarray(rows).reshape(-1).view(np.uint8)):
+            raise _Mismatch("the file ends before its data")
 
     def _close_stream(self) -> None:
         if self._stream:

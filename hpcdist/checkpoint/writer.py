@@ -61,7 +61,13 @@ def check_step(step: int, existing: Collection[Path]) -> None:
     for path in existing:
         if step_of(path.name) == step:
             _refuse_to_replace(path)
-    _refuse_later(step, existing)
+    # A checkpoint saved out of order would be pruned first, and a restart would never resume from it.
+    newest = max(existing, key=lambda path: step_of(path.name), default=None)
+    if newest and step_of(newest.name) > step:
+        raise FileExistsError(
+            f"{newest.parent} holds a checkpoint of step {step_of(newest.name)}, which is later than {step}; "
+            "resume from it, or save to another directory"
+        )
 
 
 def _unused(fence: Fence, name: str) -> Path:
@@ -123,23 +129,6 @@ def _refuse_to_replace(final: Path) -> None:
     if exists(final):
         advice = "to go back, move the later checkpoints away, or save to another directory"
         raise FileExistsError(f"{final} already exists; a committed checkpoint is never overwritten; {advice}")
-
-
-def refuse_to_go_back(directory: Path, step: int) -> None:
-    """Raise `FileExistsError` if the checkpoint directory holds a checkpoint later than `step`.
-
-    A checkpoint saved out of order would be pruned first, and a restart would never resume from it.
-    """
-    _refuse_later(step, committed(directory))
-
-
-def _refuse_later(step: int, existing: Collection[Path]) -> None:
-    newest = max(existing, key=lambda path: step_of(path.name), default=None)
-    if newest and step_of(newest.name) > step:
-        raise FileExistsError(
-            f"{newest.parent} holds a checkpoint of step {step_of(newest.name)}, which is later than {step}; "
-            "resume from it, or save to another directory"
-        )
 
 
 def prune(fence: Fence, keep: int) -> list[Path]:

@@ -15,7 +15,7 @@ from hpcdist.checkpoint.host import in_host, raw
 from hpcdist.checkpoint.layout import Manifest, Piece, Shapes, digest, piece_nbytes, row_nbytes, rows_of
 from hpcdist.checkpoint.part import WriterResult
 from hpcdist.checkpoint.partition import Share
-from hpcdist.checkpoint.reader import DamagedCheckpoint
+from hpcdist.checkpoint.reader import DamagedCheckpoint, read_at
 from hpcdist.util.atomic_files import opened
 
 Bytes = NDArray[np.uint8]
@@ -89,7 +89,7 @@ def read(path: Path, manifest: Manifest, share: str, memory_of: Callable[[str, P
                 raise DamagedCheckpoint(path, f"the file has {found} bytes, but {manifest.files[share]} were written")
             for name, piece, offset in _places(manifest, share):
                 memory = memory_of(name, piece)
-                if memory is not None and (_read_at(descriptor, offset, memory) or digest(memory) != piece.digest):
+                if memory is not None and (read_at(descriptor, offset, memory) or digest(memory) != piece.digest):
                     which = f"rows {piece.start} to {piece.stop - 1} of {name}"
                     raise DamagedCheckpoint(path, f"checksum mismatch in {which}, expected {piece.digest}")
     except OSError as error:
@@ -104,14 +104,3 @@ def _places(manifest: Manifest, share: str) -> Iterator[tuple[str, Piece, int]]:
             if piece.file == share:
                 yield name, piece, at
                 at += piece_nbytes(entry, piece)
-
-
-def _read_at(descriptor: int, offset: int, memory: Bytes) -> int:
-    """Fill `memory` from the file at `offset`. Return the number of bytes left unfilled if the file ends early."""
-    view = memory.data
-    while view:
-        got = os.preadv(descriptor, [view], offset)
-        if not got:
-            break
-        view, offset = view[got:], offset + got
-    return len(view)

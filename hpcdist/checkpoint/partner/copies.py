@@ -88,6 +88,7 @@ class PartnerCopies:
     ) -> None:
         guard(comm)
         self._transport = MpiTransport(comm)
+        self._comm = self._transport.comm
         nodes = self._transport.topology if topology is None else tuple(topology)
         self.token: str = self._transport.from_rank_0(token or uuid.uuid4().hex[:12], "receive the run's token")
         self._agree_on_arguments(key, nodes)
@@ -146,10 +147,6 @@ class PartnerCopies:
             files.clear()  # a stored traceback would otherwise keep the mapped memory alive
         self._step = step
         on_all(self._comm, lambda: self._remove_old(order))
-
-    @property
-    def _comm(self) -> MPI.Intracomm:
-        return self._transport.comm
 
     def _agree_on(self, step: int, arrays: Mapping[str, NDArray], metadata: dict[str, Any]) -> PartnerSaveSpec:
         problem = self._problem_of(step, arrays, metadata)

@@ -22,7 +22,7 @@ from hpcdist.checkpoint.tool.rows import state_nbytes
 from hpcdist.checkpoint.tool.verify import damages, metadata_differences, state_differences
 from hpcdist.compat.formats import NewerFormatError
 from hpcdist.util.parameters import reported
-from hpcdist.util.sizes import format_bytes
+from hpcdist.util.sizes import format_bytes, plural
 from hpcdist.util.text_files import printable
 
 DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
@@ -280,5 +280,4 @@ def _resolve(path: Path) -> Path:
 
 
 def _size(found: Checkpoint) -> str:
-    count = len(found.manifest.arrays)
-    return f"{count} array{'s' * (count != 1)}, {format_bytes(state_nbytes(found))}"
+    return f"{plural(len(found.manifest.arrays), 'array')}, {format_bytes(state_nbytes(found))}"

@@ -10,12 +10,12 @@ from hpcdist.checkpoint.fence import Fence
 from hpcdist.checkpoint.layout import STATE, ArraySpec, Manifest, Shapes, directory_name, shard_name
 from hpcdist.checkpoint.part import WriterResult, assemble, write_index, write_part
 from hpcdist.checkpoint.partition import LEAST, PER_NODE, Share, shares
-from hpcdist.checkpoint.reader import Checkpoint, PieceReader
+from hpcdist.checkpoint.reader import Checkpoint, PieceReader, committed
 from hpcdist.checkpoint.tool.owner import refuse_if_owned
 from hpcdist.checkpoint.tool.progress import Advance
 from hpcdist.checkpoint.tool.rows import read_rows, state_nbytes
 from hpcdist.checkpoint.tool.verify import damages
-from hpcdist.checkpoint.writer import begin, commit, refuse_to_go_back
+from hpcdist.checkpoint.writer import begin, check_step, commit
 
 
 def convert(source: Checkpoint, directory: Path, writers: int, compression: str, force: bool, advance: Advance) -> Path:
@@ -40,7 +40,7 @@ def convert(source: Checkpoint, directory: Path, writers: int, compression: str,
     final = directory / directory_name(source.step)
     if final.exists():
         raise FileExistsError(f"{final} already exists; a committed checkpoint is never overwritten")
-    refuse_to_go_back(directory, source.step)  # before the fence takes the directory from its owner
+    check_step(source.step, committed(directory))  # before the fence takes the directory from its owner
     if not force:
         refuse_if_owned(directory)
     parts = shares(_shapes(source), writers or max(1, min(PER_NODE, state_nbytes(source) // LEAST)))
