@@ -38,7 +38,8 @@ class Levels(Codec):
             raise ValueError(f"stochastic rounding needs an odd number of levels, got {base}")
         self.base, self.most, self.feedback = base, base // 2, not random
         self.digits = digits_in(base)  # values per word
-        self.block = math.ceil(block / self.digits) * self.digits
+        self._words = math.ceil(block / self.digits)  # 64-bit words per block
+        self.block = self._words * self.digits
         self.scale = np.dtype(np.uint16 if base <= 128 else np.uint32)  # storage type of a scale
         self._shift = 16 if base <= 128 else 8  # low float32 bits dropped from a scale
         self._random = np.random.default_rng(0) if random else None
@@ -47,11 +48,6 @@ class Levels(Codec):
         """Reseed the generator for stochastic rounding, if it is enabled."""
         if self._random:
             self._random = np.random.default_rng(seed)
-
-    @property
-    def _words(self) -> int:
-        """Number of 64-bit words per block."""
-        return self.block // self.digits
 
     def nbytes(self, count: int) -> int:
         """Return the encoded size of `count` values in bytes, including scales and padding to whole blocks."""

@@ -21,6 +21,7 @@ from hpcdist.device.kinds import Device
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.world import topology_of
+from hpcdist.util.host.placement import read_attribute
 
 
 def library_name() -> str:
@@ -89,10 +90,7 @@ def device_versions() -> dict[str, str]:
 
 def cpu_model() -> str:
     """Return the CPU model name from /proc/cpuinfo, or the architecture name if it is not listed there."""
-    try:
-        lines = Path("/proc/cpuinfo").read_text().splitlines()
-    except OSError:
-        lines = []
+    lines = read_attribute(Path("/proc/cpuinfo")).splitlines()
     names = (line.split(":", 1)[1].strip() for line in lines if line.startswith("model name"))
     return next(names, platform.machine())
 

@@ -369,13 +369,10 @@ class OutOfBand:
         firsts = [host_peers[0] for host_peers in hosts.values()][:MAX_COORDINATORS]
         others = sorted({*firsts, *lower[:MAX_COORDINATORS]})
 
-        def poll(peer: Peer) -> Any:
-            return self.ask(peer, "blame", evict=evict)[1]
-
         for candidates in (hosts.get(socket.gethostname(), [])[:1], others):
             alive = map_within(lambda peer: self.ask(peer, "state")[0] == WAITS, candidates, LIMIT, len(candidates))
             for peer in filter(alive.get, candidates):
-                while (text := poll(peer)) == PENDING:
+                while (text := self.ask(peer, "blame", evict=evict)[1]) == PENDING:
                     time.sleep(POLL_SECONDS)
                 if text:
                     return str(text)

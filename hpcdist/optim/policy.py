@@ -111,7 +111,7 @@ class Policy:
             noise: The gradient noise scale in samples, or NaN if unknown; see `hpcdist.optim.noise`.
         """
         if step < self.warmup:
-            return self._momentum(0.0, StepParams(self.rate * (step + 1) / self.warmup, self.batch, None))
+            return self._momentum(StepParams(self.rate * (step + 1) / self.warmup, self.batch, None))
         if self.name == "constant":
             return self._peak
         warm = self.warmup * self.batch
@@ -120,7 +120,7 @@ class Policy:
             return self._grown(GROWTHS[self.name](progress))
         if self.name == NOISE_SCALE_POLICY:
             return self._from_noise_scale(noise)
-        return self._momentum(progress, StepParams(self.rate * DECAYS[self.name](progress), self.batch, None))
+        return self._momentum(StepParams(self.rate * DECAYS[self.name](progress), self.batch, None))
 
     @cached_property
     def _peak(self) -> StepParams:
@@ -155,7 +155,7 @@ class Policy:
         doublings = int(math.log2(min(growth, self.most / self.batch)))
         return StepParams(self.rate * min(1.0, (2 << doublings) / growth), self.batch << doublings, None)
 
-    def _momentum(self, progress: float, params: StepParams) -> StepParams:
+    def _momentum(self, params: StepParams) -> StepParams:
         """Set the momentum in `params` for the one-cycle schedule, where it falls as the learning rate rises."""
         if self.name != "one-cycle":
             return params

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import struct
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -45,10 +46,7 @@ def _token_buckets() -> Iterator[tuple[str, int]]:
         if attributes.get(KIND) == b"tbf\0":
             options = _attributes(attributes[OPTIONS])
             rate = options.get(TBF_RATE64) or options[TBF_PARAMETERS][8:12]
-            yield (
-                socket.if_indextoname(QDISC.unpack_from(message)[0]),
-                struct.unpack("=Q" if rate[4:] else "=I", rate)[0],
-            )
+            yield socket.if_indextoname(QDISC.unpack_from(message)[0]), int.from_bytes(rate, sys.byteorder)
 
 
 def _queueing_disciplines() -> Iterator[bytes]:

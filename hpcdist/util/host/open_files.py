@@ -7,11 +7,8 @@ import resource
 
 def allow_open_files(wanted: int) -> int:
     """Raise the soft limit toward `wanted`, as far as the hard limit allows. Return how many of `wanted` fit."""
-    soft, hard = (wanted if each == resource.RLIM_INFINITY else each for each in _limits())
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    soft, hard = (wanted if each == resource.RLIM_INFINITY else each for each in limits)
     if soft < min(wanted, hard):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (min(wanted, hard), _limits()[1]))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(wanted, hard), limits[1]))
     return min(wanted, hard)
-
-
-def _limits() -> tuple[int, int]:
-    return resource.getrlimit(resource.RLIMIT_NOFILE)
