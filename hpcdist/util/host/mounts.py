@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -38,12 +39,12 @@ def mount_of(path: Path, table: str | None = None) -> Mount:
         path: Path to look up. It does not have to exist.
         table: Contents of /proc/self/mountinfo. By default, the file is read.
     """
-    text = Path("/proc/self/mountinfo").read_text(encoding="utf-8") if table is None else table
+    text = os.fsdecode(Path("/proc/self/mountinfo").read_bytes()) if table is None else table
     real = os.path.realpath(path)
     found = Mount("unknown", "/")
     for line in text.splitlines():
         before, _, after = line.partition(" - ")
-        point = before.split()[4].encode().decode("unicode_escape")  # mountinfo escapes spaces as \040
+        point = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), before.split()[4])  # a space is \040
         holds = point == "/" or real == point or real.startswith(f"{point}/")
         if holds and len(point) >= len(found.point):  # a later mount on the same point hides earlier ones
             kind, source, options = after.split()[:3]

@@ -36,6 +36,11 @@ def test_the_mount_of_a_path_is_the_innermost(path, expected):
     assert str(mounts.mount_of(Path(path), TABLE)) == expected
 
 
+def test_a_mount_point_may_have_any_letters():
+    table = r"40 9 0:41 / /données\040数据 rw - nfs4 nas:/home rw"
+    assert mounts.mount_of(Path("/données 数据/run"), table).kind == "nfs4"
+
+
 def test_the_mount_of_proc_is_proc():
     assert mounts.mount_of(Path("/proc/self")).kind == "proc"
 
