@@ -137,7 +137,7 @@ def manifest_text(path: Path, manifest: Manifest) -> Iterator[str]:
 def _array(name: str, entry: ArrayEntry) -> tuple[str, ...]:
     kind = np.dtype(entry.dtype)
     files = sorted({piece.file for piece in entry.pieces})
-    where = files[0] if len(files) == 1 else f"{files[0]} .. {files[-1]}"
+    where = "".join(files) if len(files) < 2 else f"{files[0]} .. {files[-1]}"
     size = format_bytes(entry_nbytes(entry))
     return (name, str(list(entry.shape)), f"{kind.name} {entry.dtype}", size, str(len(entry.pieces)), where)
 
