@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
@@ -56,6 +57,17 @@ class Request(Protocol):
     @property
     def free(self) -> Callable[[], None]:
         """A callable that releases the request."""
+
+
+class PolledRequest:
+    """Base class of the requests that wait by calling their `test`."""
+
+    test: Callable[[], bool]
+
+    def wait(self) -> None:
+        """Poll until the request completes, yielding the core between polls."""
+        while not self.test():
+            os.sched_yield()
 
 
 class Transport(Protocol):

@@ -1,4 +1,4 @@
-"""A non-blocking barrier over messages: start it, then test it until it is complete."""
+"""A non-blocking barrier over messages: start it, then test or wait for completion."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcdist.transport import Request, Transport
+from hpcdist.transport import PolledRequest, Request, Transport
 
 
-class MessageBarrier:
+class MessageBarrier(PolledRequest):
     """A dissemination barrier (Hensgen, Finkel and Manber).
 
     In round k, each rank sends an empty message to the rank 2**k places ahead and receives one from 2**k places behind.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -13,7 +12,7 @@ from numpy.typing import DTypeLike
 from hpcdist.codecs import Codec
 from hpcdist.device.accelerator import Accelerator, DeviceArray, Event
 from hpcdist.device.shared_streams import shared_streams
-from hpcdist.transport import Request, Transport
+from hpcdist.transport import PolledRequest, Request, Transport
 from hpcdist.transport.coded import CodedTransport
 
 
@@ -97,7 +96,7 @@ class DeviceCodedTransport(CodedTransport):
         self._in_flight = [message for message in self._in_flight if not message.is_transferred]
 
 
-class _Message:
+class _Message(PolledRequest):
     """A request that does device work before or after a transfer.
 
     Args:
@@ -133,7 +132,3 @@ class _Message:
             self._is_finished = True
             self._finish()
         return self._is_finished
-
-    def wait(self) -> None:
-        while not self.test():
-            os.sched_yield()

@@ -6,10 +6,8 @@ and then acknowledges. The send completes when the acknowledgement arrives.
 
 from __future__ import annotations
 
-import os
 import struct
 from collections import defaultdict, deque
-from collections.abc import Callable
 
 import numpy as np
 from mpi4py import MPI
@@ -17,7 +15,7 @@ from numpy.typing import NDArray
 
 from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, Share, Stream
 from hpcdist.device.shared_streams import shared_streams
-from hpcdist.transport import Request, TransferError
+from hpcdist.transport import PolledRequest, Request, TransferError
 from hpcdist.transport.mpi import MpiTransport
 
 TOKEN = 512  # size of a serialized `Share` in bytes
@@ -98,16 +96,7 @@ class IpcTransport:
         return self._transport.topology[peer] != self._transport.topology[self.rank]
 
 
-class _PolledRequest:
-    test: Callable[[], bool]
-
-    def wait(self) -> None:
-        """Poll until the request completes, yielding the core between polls."""
-        while not self.test():
-            os.sched_yield()
-
-
-class _Send(_PolledRequest):
+class _Send(PolledRequest):
     """A send that passes an IPC handle to the receiver, which copies the GPU data itself and then replies.
 
     An empty reply confirms the copy. A non-empty reply rejects the message and holds the expected size.
@@ -147,7 +136,7 @@ class _Send(_PolledRequest):
         self._reply_request.Free()
 
 
-class _Receive(_PolledRequest):
+class _Receive(PolledRequest):
     """A receive that copies directly from the sender's GPU memory, once the sender's IPC handle has arrived.
 
     `queue` holds the pending receives with this sender and tag, which are copied and acknowledged in start order.

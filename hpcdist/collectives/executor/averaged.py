@@ -7,14 +7,14 @@ other integers are summed in int64. An integer mean is rounded toward zero. Logi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.collectives.executor.lifecycle import Bound
+from hpcdist.collectives.executor.lifecycle import Bound, BoundWrapper
 from hpcdist.device.accelerator import Accelerator, DeviceArray
 from hpcdist.kernels.average import WIDENED_DTYPES, joined, split_up
 from hpcdist.kernels.float_mode import in_default_mode
@@ -156,7 +156,7 @@ def _device_conversions(accelerator: Accelerator, accumulator: Any, buffer: Any,
     return widen_without_kernel, narrow
 
 
-class Averaged(Bound):
+class Averaged(BoundWrapper):
     """A reduction computed in a separate accumulator array: convert the input, all-reduce, and convert back."""
 
     def __init__(
@@ -180,16 +180,11 @@ class Averaged(Bound):
         """
         self._conversions = partial(_device_conversions, accelerator) if accelerator else host_conversions
         arrays = accumulator, buffer.reshape(-1), out.reshape(-1)
-        self._inner: Bound = inner
         self._keep = [*arrays]
         self._size = size
         self._own = [self._conversions(*arrays, size)]
         self._current = self._own
-        self.executor = inner.executor
-        self.is_graph = inner.is_graph
-        self.requests = inner.requests
-        self.payload = inner.payload
-        super().__init__()
+        super().__init__(inner)
 
     def _widen(self) -> None:
         if self.loan:
@@ -231,10 +226,3 @@ class Averaged(Bound):
     def _forget(self) -> None:
         self._keep = []
         self._own.clear()
-
-    def _position(self) -> Hashable:
-        return self._inner.progress()
-
-    def describe(self) -> str:
-        """Describe what the wrapped all-reduce is waiting for."""
-        return self._inner.describe()

@@ -233,3 +233,22 @@ class Bound(ABC):
         if self._unusable:
             raise RuntimeError(f"this plan cannot run: {self._unusable}. Create a new plan.")
         raise RuntimeError("this plan is still running; call wait() before you run it again.")
+
+
+class BoundWrapper(Bound):
+    """Base class of the executors that add work before and after each run of the executor `inner`."""
+
+    def __init__(self, inner: Bound) -> None:
+        self._inner: Bound = inner
+        self.executor = inner.executor
+        self.is_graph = inner.is_graph
+        self.requests = inner.requests
+        self.payload = inner.payload
+        super().__init__()
+
+    def _position(self) -> Hashable:
+        return self._inner.progress()
+
+    def describe(self) -> str:
+        """Describe what the wrapped collective is waiting for."""
+        return self._inner.describe()

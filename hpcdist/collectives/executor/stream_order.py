@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
@@ -14,10 +13,10 @@ from hpcdist.collectives.executor.calls import Call
 from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, Stream, idle
 from hpcdist.device.shared_streams import shared_streams
 from hpcdist.schedule.order import ExecutorAction
-from hpcdist.transport import Request
+from hpcdist.transport import PolledRequest, Request
 
 
-class DeviceRequest:
+class DeviceRequest(PolledRequest):
     """A `Request` that completes when the work that `stream` holds at its start has finished."""
 
     def __init__(self, stream: Stream) -> None:
@@ -31,11 +30,6 @@ class DeviceRequest:
     def test(self) -> bool:
         """Return whether the work has completed."""
         return self._event.done()
-
-    def wait(self) -> None:
-        """Poll until the work completes, yielding the CPU between polls."""
-        while not self.test():
-            os.sched_yield()
 
     def free(self) -> None:
         """Do nothing: the request holds no resources."""

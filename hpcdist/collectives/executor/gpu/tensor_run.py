@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
 from typing import NamedTuple
 
-from hpcdist.collectives.executor.lifecycle import Bound
+from hpcdist.collectives.executor.lifecycle import Bound, BoundWrapper
 from hpcdist.device import Accelerator, DeviceArray, Event
 from hpcdist.device.cuda_tensors import on_torch_stream
 from hpcdist.device.shared_streams import shared_streams
@@ -25,7 +24,7 @@ class StandIns(NamedTuple):
     after: tuple[DeviceArray, DeviceArray]
 
 
-class TensorRun(Bound):
+class TensorRun(BoundWrapper):
     """Runs the executor `inner`, which follows CuPy's current stream, after the work on PyTorch's current stream.
 
     Args:
@@ -35,16 +34,11 @@ class TensorRun(Bound):
     """
 
     def __init__(self, inner: Bound, gpu: int, stand_ins: StandIns | None) -> None:
-        self._inner: Bound = inner
         self._gpu = gpu
         self._stand_ins = stand_ins
         self._stream = shared_streams(stand_ins.device).compute if stand_ins else None
         self._delivered: Event | None = None
-        self.executor = inner.executor
-        self.is_graph = inner.is_graph
-        self.requests = inner.requests
-        self.payload = inner.payload
-        super().__init__()
+        super().__init__(inner)
 
     def _copy_in(self) -> None:
         if self._stand_ins:
@@ -81,10 +75,3 @@ class TensorRun(Bound):
 
     def _forget(self) -> None:
         self._stand_ins = None
-
-    def _position(self) -> Hashable:
-        return self._inner.progress()
-
-    def describe(self) -> str:
-        """Describe what the wrapped collective is waiting for."""
-        return self._inner.describe()
