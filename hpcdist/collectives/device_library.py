@@ -30,6 +30,7 @@ from hpcdist.device.paths import HOST
 from hpcdist.device.shared_streams import shared_streams
 from hpcdist.mpi.collective_errors import format_rank_messages, on_root
 from hpcdist.mpi.library import libraries
+from hpcdist.schedule.layout import near_equal
 from hpcdist.transport.mpi import MpiTransport
 
 Step = Callable[[], object]
@@ -148,8 +149,7 @@ class DeviceLibraryPlans(PlanExecutor):
         if self.starts:
             input_starts, _ = self.starts
             return input_starts.tolist()
-        size = self.transport.size
-        return [count * rank // size for rank in range(size + 1)]
+        return near_equal(count, self.transport.size)
 
     def _allreduce(self, array: DeviceArray, device: Accelerator) -> list[Step]:
         return [partial(self._worker.comm.Allreduce, MPI.IN_PLACE, _typed(array), self._op)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,6 +20,7 @@ from hpcdist.collectives.executor.gpu.one_kernel import OneKernel, OneKernelProg
 from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.collectives.peer_access import neighbors
 from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
+from hpcdist.collectives.programs import sizes_for
 from hpcdist.device import Accelerator, accelerator_of
 from hpcdist.device.paths import HOST, STAGED
 from hpcdist.kernels.reduce import HOST_DTYPES
@@ -32,8 +32,6 @@ from hpcdist.transport import Transport
 from hpcdist.transport.coded import CodedTransport
 from hpcdist.transport.coded_device import DeviceCodedTransport
 from hpcdist.transport.cuda_ipc import IpcTransport
-
-T = TypeVar("T")
 
 # Between nodes, "shared" reduces and gathers a rank's share in pieces, so that the network works in the meantime.
 MOST_PIECES = 8
@@ -98,15 +96,11 @@ class LoweredPlans(PlanExecutor):
         share = self._format.each * self.decision.signature.count / node_size
         return max(math.ceil(share / MOST_PIECES), SMALLEST_PIECE // self._format.dtype.itemsize)
 
-    def _by_peer(self, within_node: T, between_nodes: T) -> list[T]:
-        """Return one of the two values for each rank, depending on whether it is on this rank's node."""
-        topology = self.transport.topology
-        own_node = topology[self.transport.rank]
-        return [within_node if node == own_node else between_nodes for node in topology]
-
     def _staged_peers(self) -> list[bool]:
         """Return for each rank whether messages to and from it pass through host memory."""
-        return self._by_peer(self.decision.node_path == STAGED, self.decision.path == STAGED)
+        decision = self.decision
+        node = neighbors(self.transport)
+        return [(decision.node_path if rank in node else decision.path) == STAGED for rank in range(self.schedule.size)]
 
     def bind(self, buffer: NDArray, out: NDArray | None) -> Bound:
         """See `PlanExecutor`."""
@@ -129,10 +123,7 @@ class LoweredPlans(PlanExecutor):
         """Return this rank's operations. With `reads_input`, they read a separate input instead of working in place."""
         decision = self.decision
         itemsize = self._format.dtype.itemsize
-        segments = self._by_peer(
-            within_node=max(1, decision.node_segment_nbytes // itemsize),
-            between_nodes=max(1, decision.segment_nbytes // itemsize),
-        )
+        segments = sizes_for(self.transport, decision, decision.signature.count, itemsize).segments
         staged = False if decision.signature.codec else self._staged_peers()  # a codec stages its own messages
         return lower(
             self.schedule,
@@ -187,7 +178,7 @@ class LoweredPlans(PlanExecutor):
         source = None if out is None else buffer
         inbox = self._array("messages", program.inbox + program.outbox, buffer.dtype, device, pinned=program.staged)
         op = self._format.op
-        if device is None or decision.signature.codec:
+        if device is None or decision.signature.codec:  # `HostPlans` takes host arrays without a codec
             transport = self._message_transport(program, device)
             return BoundProgram(
                 program, transport, result, copy_from=source, op=op, tag=self.tag, inbox=inbox, accelerator=device
@@ -200,13 +191,11 @@ class LoweredPlans(PlanExecutor):
         return interpreter(graph, self.transport, self.tag, device, op, regions)
 
     def _message_transport(self, program: Program, device: Accelerator | None) -> Transport:
-        """Return the MPI transport, wrapped for CUDA IPC and for the codec if the decision uses them."""
+        """Return the MPI transport, wrapped for the codec, and for CUDA IPC if the decision uses it."""
         transport: Transport = self.transport
         if device and self.decision.maps_peer_memory:
             exported = self.transport.exported.setdefault(self.tag, [])
             transport = IpcTransport(self.transport, device, exported)
-        if not self.decision.signature.codec:
-            return transport
         starts = [program.chunk_map.start(chunk) for chunk in range(self.schedule.chunks + 1)]
         codec = codec_of(self.decision.signature.codec)
         if device:

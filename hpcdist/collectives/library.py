@@ -171,12 +171,6 @@ class LibraryCall:
         return [array.view(np.uint8), (np.diff(starts).tolist(), starts[:-1].tolist()), self._datatype]
 
 
-def run(comm: MPI.Intracomm, call: ValidCall) -> None:
-    """Run a call that the library supports and all ranks have agreed on. Blocking and collective over `comm`."""
-    LibraryCall(comm, call)()
-    call.copy_back()
-
-
 class LibraryRun(Bound):
     """A plan's executor that runs the nonblocking collective, so that some ranks may block while others poll."""
 

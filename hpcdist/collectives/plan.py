@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Self, cast
 
 from mpi4py import MPI
 from numpy.typing import NDArray
@@ -34,6 +34,7 @@ from hpcdist.transport.shared_memory import memory_of
 from hpcdist.util.watchdog import Need
 
 if TYPE_CHECKING:
+    from hpcdist.collectives.executor.bind import BoundProgram
     from hpcdist.transport.coded import CodedTransport
 
 Wrapper = Callable[[Bound], Bound]
@@ -198,13 +199,8 @@ class Plan:
         """The transport that compresses the messages and holds the error-feedback state, or None without a codec."""
         if not self.collective.signature.codec:
             return None
-        from hpcdist.collectives.executor.bind import BoundProgram
-        from hpcdist.transport.coded import CodedTransport
-
-        if not isinstance(self._unwrapped, BoundProgram):
-            return None
-        transport = self._unwrapped.transport
-        return transport if isinstance(transport, CodedTransport) else None
+        program = cast("BoundProgram", self._unwrapped)  # no other executor takes a codec
+        return cast("CodedTransport", program.transport)
 
     def free(self) -> None:
         """Release this rank's requests and buffers without communicating. The plan cannot run again."""

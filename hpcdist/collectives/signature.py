@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, fields
-from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -118,8 +117,7 @@ def schedule_of(
 
 def problem_of(signature: Signature, transport: Members, buffer: Any, out: Any) -> str | None:
     """Return an error message for this rank's first invalid argument, or None if all are valid."""
-    problems = chain(_buffer_problems(signature.call, buffer, out), plan_problems(signature, transport))
-    if problem := next(problems, None):
+    if problem := problem_of_buffers(signature.call, buffer, out) or next(plan_problems(signature, transport), None):
         return problem
     return problem_of_options(signature, transport)
 
@@ -176,25 +174,17 @@ def problem_of_sharing(signature: Signature) -> str | None:
 
 def problem_of_buffers(call: str, buffer: Any, out: Any) -> str | None:
     """Validate only `buffer` and `out`, and return the first error message or None."""
-    return next(_buffer_problems(call, buffer, out), None)
-
-
-def _buffer_problems(call: str, buffer: Any, out: Any) -> Iterator[str]:
     if problem := problem_with("buffer", buffer, out is None, HOST_DTYPES):
-        yield problem
-    if out is not None:
-        if problem := problem_with("out", out, True, HOST_DTYPES):
-            yield problem
-        are_numpy = type(buffer) is type(out) is np.ndarray
-        if not are_numpy and (problem := problem_of_memories(buffer, out)):
-            yield problem
-        if out.shape != buffer.shape or out.dtype != buffer.dtype:
-            yield f"out is {out.dtype}{list(out.shape)}, but buffer is {buffer.dtype}{list(buffer.shape)}"
-        overlaps = np.may_share_memory(buffer, out) if are_numpy else _overlap(buffer, out)
-        if overlaps:
-            yield "out overlaps buffer; omit out to work in place"
-    elif call == "alltoall":
-        yield "an all-to-all needs out, an array with the shape and dtype of buffer"
+        return problem
+    if out is None:
+        return "an all-to-all needs out, an array with the shape and dtype of buffer" if call == "alltoall" else None
+    if problem := problem_with("out", out, True, HOST_DTYPES) or problem_of_memories(buffer, out):
+        return problem
+    if out.shape != buffer.shape or out.dtype != buffer.dtype:
+        return f"out is {out.dtype}{list(out.shape)}, but buffer is {buffer.dtype}{list(buffer.shape)}"
+    are_numpy = type(buffer) is type(out) is np.ndarray
+    overlaps = np.may_share_memory(buffer, out) if are_numpy else _overlap(buffer, out)
+    return "out overlaps buffer; omit out to work in place" if overlaps else None
 
 
 def problem_of_memories(buffer: Any, out: Any) -> str | None:

@@ -499,12 +499,8 @@ def _lay_out(counts: dict[T, int], buffer_starts: Iterator[int]) -> dict[T, int]
     """
     if not counts:
         return {}
-    offset = next(buffer_starts)
-    offsets = {}
-    for key, count in counts.items():
-        offsets[key] = offset
-        offset += count
-    return offsets
+    offsets = accumulate(counts.values(), initial=next(buffer_starts))
+    return dict(zip(counts, offsets, strict=False))
 
 
 def lower(

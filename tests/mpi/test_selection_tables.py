@@ -12,7 +12,6 @@ from support.blocking_cases import COLLECTIVES, Case
 import hpcdist
 from hpcdist.algorithms.custom import ALLOW_CODE
 from hpcdist.collectives import library, library_limits
-from hpcdist.collectives.arguments import Arguments, validated
 from hpcdist.collectives.blocking import calls_of
 from hpcdist.collectives.call_info import CallInfo
 from hpcdist.collectives.decide import decide
@@ -104,9 +103,10 @@ def test_a_bracket_ends_at_its_byte_in_repeated_calls(comm, library_calls):
     assert library_calls == ["Bcast"] * 2
 
 
-def test_the_library_runs_a_call_on_a_strided_array(comm):
+def test_the_library_runs_a_call_on_a_strided_array(comm, library_calls):
     values = np.ones(8)
-    library.run(comm, validated(Arguments("allreduce", values[::2], None), transport_of(comm)))
+    hpcdist.allreduce(comm, values[::2], algorithm="mpi")
+    assert library_calls == ["Allreduce"]
     assert values.tolist() == [comm.size, 1] * 4
 
 

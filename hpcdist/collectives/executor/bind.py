@@ -88,42 +88,35 @@ class BoundProgram(BoundCalls):
         self.tag = tag
         self.dtype = buffer.dtype if accelerator is None else accelerator.dtype_of(buffer)
         self.transport = transport
-        self.requests: list[Request] = []
         self.inbox = allocate_scratch(program, buffer.dtype, accelerator) if inbox is None else inbox
         self._memory = Memory(buffer, source, self.inbox)
         input_copy = None if copy_from is None else (buffer.reshape(-1), copy_from.reshape(-1))
         calls = [self._call(operation) for operation in program.operations]
-        self.requests = [call.request for call in calls if call.request]
+        self.requests: list[Request] = [call.request for call in calls if call.request]
         if isinstance(transport, CodedTransport):
             self.payload = transport.payload
         else:
             sent = sum(operation.count for operation in program.operations if operation.kind is OpKind.SEND)
             self.payload = sent * self.dtype.itemsize
-        if accelerator is None:
-            self._set_up_host_runner(calls, input_copy)
-        else:
-            self._set_up_device_runner(accelerator, calls, input_copy)
+        self._calls = self._ordered(calls)
+        if accelerator is not None:
+            self._calls = self._on_device(accelerator, self._calls, input_copy)
+        elif input_copy:
+            target, original = input_copy
+            self._calls.insert(0, Call(ExecutorAction.DO, targets=(target,), sources=(original,)))
+        self._runner = PythonRunner(self._calls)
         super().__init__()
 
-    def _set_up_host_runner(self, calls: Sequence[Call], input_copy: tuple[NDArray, NDArray] | None) -> None:
-        """Arrange to run `calls` in order, after the copy of `input_copy`, which is (target, source)."""
-        self._calls = self._ordered(calls)
-        if input_copy:
-            target, source = input_copy
-            self._calls.insert(0, Call(ExecutorAction.DO, targets=(target,), sources=(source,)))
-        self._runner = PythonRunner(self._calls)
-
-    def _set_up_device_runner(
+    def _on_device(
         self, accelerator: Accelerator, calls: Sequence[Call], input_copy: tuple[DeviceArray, DeviceArray] | None
-    ) -> None:
-        """Arrange to run `calls` in order on the codec's stream, after the caller's stream."""
+    ) -> list[Call]:
+        """Return `calls` on the codec's stream, after the caller's stream and the (target, source) `input_copy`."""
         if not isinstance(self.transport, DeviceCodedTransport):
             raise ValueError("device arrays without a codec run as a graph; create the plan with hpcdist.plan.")
         if any(call.op for call in calls):
             prepare(accelerator, self.op, self.dtype)
         input_ready = InputReady(accelerator, input_copy)
-        self._calls = start_and_wait(input_ready) + on_stream(self.transport.stream, self._ordered(calls))
-        self._runner = PythonRunner(self._calls)
+        return start_and_wait(input_ready) + on_stream(self.transport.stream, calls)
 
     def _call(self, operation: Operation) -> Call:
         """Bind one operation of the program to its arrays or request, and return it as an executable `Call`.
