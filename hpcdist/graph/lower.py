@@ -94,9 +94,10 @@ def lower(
     nodes, memory = _planned(graph, devices)
     if memory.nbytes > most_nbytes:
         place, largest = memory.peak(len(nodes))
+        where = nodes[place].name if nodes else "its inputs"
         raise GraphError(
             f"{graph.name} needs {format_bytes(memory.nbytes)} on rank {rank}, which may use "
-            f"{format_bytes(int(most_nbytes))}; the peak is at {nodes[place].name}. Largest buffers: {largest}."
+            f"{format_bytes(int(most_nbytes))}; the peak is at {where}. Largest buffers: {largest}."
         )
     linking = _DependencyLinker(graph)
     for node in nodes:
