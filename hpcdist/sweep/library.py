@@ -168,8 +168,7 @@ def find(comm: MPI.Intracomm) -> Library:
     """
     found, problem = _try(comm)
     agree(comm, found is not None, f"--library-algorithms: {problem}")
-    if found is None:
-        raise RuntimeError(problem)  # unreachable: agree() has raised on all ranks
+    assert found  # otherwise agree() has raised on all ranks
     alike = comm.size > 2 and len({_result(found.forced(name)) for name in found.names}) == 1
     agree(comm, not alike, "--library-algorithms: the MPI library ignores the forced all-reduce algorithm")
     return found

@@ -11,7 +11,7 @@ from hpcdist.mpi.collective_errors import agree
 from hpcdist.sweep.explicit_code import functions_of
 from hpcdist.sweep.memory import sample_program
 from hpcdist.sweep.options import Options
-from hpcdist.sweep.record import Record
+from hpcdist.sweep.record import Record, grouped
 from hpcdist.sweep.timing import SamplingBudget
 
 GRACE = 10.0  # seconds by which the minimum number of calls may exceed the time limit, so slow links get measured
@@ -41,9 +41,8 @@ def extrapolate_seconds(records: Iterable[Record], nbytes: int) -> float:
 
     Each size is represented by its fastest sample over all placements and segment sizes. Returns 0 without records.
     """
-    us: dict[int, float] = {}
-    for record in records:
-        us[record.nbytes] = min(us.get(record.nbytes, record.time_us_min), record.time_us_min)
+    by_size = grouped(records, lambda record: record.nbytes)
+    us = {size: min(record.time_us_min for record in rows) for size, rows in by_size.items()}
     if not us:
         return 0.0
     small, large = sorted(us)[-2:] if len(us) > 1 else 2 * [*us]

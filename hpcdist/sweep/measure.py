@@ -11,7 +11,6 @@ copies that it needs. All times are host wall-clock times from the call until th
 
 from __future__ import annotations
 
-import math
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -404,16 +403,11 @@ class Bench:
         """
         wrong = {case.algorithm for case in self.cases if case.bad}
         planned = [case for case in self.cases if case.plan and case.algorithm not in wrong]
-        medians = [float(np.median(self.seconds(case))) for case in planned]
-        fastest: dict[tuple, float] = {}
-        for case, median in zip(planned, medians, strict=True):
-            against = case.placement, case.path, case.node_path
-            fastest[against] = min(median, fastest.get(against, math.inf))
-        ahead = {
-            case.kind
-            for case, median in zip(planned, medians, strict=True)
-            if median <= within * fastest[case.placement, case.path, case.node_path]
-        }
+        ahead: set[tuple] = set()
+        for rivals in grouped(planned, lambda case: (case.placement, case.path, case.node_path)).values():
+            medians = [float(np.median(self.seconds(case))) for case in rivals]
+            limit = within * min(medians)
+            ahead |= {case.kind for case, median in zip(rivals, medians, strict=True) if median <= limit}
         return [case for case in planned if case.kind in ahead]
 
     def _clear(self) -> None:

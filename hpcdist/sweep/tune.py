@@ -10,6 +10,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import groupby
 from statistics import geometric_mean
 from typing import Any
 
@@ -111,15 +112,9 @@ def _rule_brackets(records: Sequence[Record], links: Model, with_library: bool) 
 
 def _below(row: Record, smallest: int, links: Model) -> list[Bracket]:
     """Return the ranges that keep the usual algorithms up to half of the `smallest` size, for the ranks of `row`."""
-    if smallest <= ONLY_LATENCY:
-        return []
-    ranges: list[Bracket] = []
-    for power in range(ONLY_LATENCY.bit_length() - 1, smallest.bit_length() - 1):
-        usual = usual_algorithm(row.collective, row.ranks, row.nodes, 1 << power, row.path, links)
-        if ranges and ranges[-1].algorithm == usual:
-            del ranges[-1]
-        ranges.append(Bracket(1 << power, usual))
-    return ranges
+    sizes = [1 << power for power in range(ONLY_LATENCY.bit_length() - 1, smallest.bit_length() - 1)]
+    usual = {nbytes: usual_algorithm(row.collective, row.ranks, row.nodes, nbytes, row.path, links) for nbytes in sizes}
+    return [Bracket(max(alike), algorithm) for algorithm, alike in groupby(sizes, usual.__getitem__)]
 
 
 def _check_us(records: Sequence[Record]) -> float:

@@ -82,8 +82,7 @@ def _by_ranks(table: Table, own: Tree) -> Tree:
 
 
 def _by_size(brackets: Sequence[Bracket], own: Tree) -> Tree:
-    sizes = ("any" if b.max_bytes is None else b.max_bytes for b in brackets)
-    conditions = (f"avg_msg_size={size}" if size == "any" else f"avg_msg_size<={size}" for size in sizes)
+    conditions = ("avg_msg_size=any" if b.max_bytes is None else f"avg_msg_size<={b.max_bytes}" for b in brackets)
     return {condition: _leaf(b.algorithm, own) for condition, b in zip(conditions, brackets, strict=True)}
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from hpcdist.collectives.tuning.table import Bracket
 from hpcdist.sweep import tune
-from hpcdist.sweep.record import FIXED, LIBRARY, Record
+from hpcdist.sweep.record import FIXED, LIBRARY, Record, grouped
 from hpcdist.util.sizes import format_bytes
 
 Table = dict[int, tuple[Bracket, ...]]  # rank count -> brackets; algorithm names lack the FIXED prefix
@@ -53,10 +53,8 @@ def table(records: Sequence[Record], form: Format, nodes: int | None = None) -> 
         ValueError: If no result is usable, or if one rank count was measured on several node counts.
     """
     fixed = named(records, form, nodes)
-    counts = sorted({record.ranks for record in fixed})
     found: Table = {}
-    for ranks in counts:
-        here = [record for record in fixed if record.ranks == ranks]
+    for ranks, here in sorted(grouped(fixed, lambda record: record.ranks).items()):
         if len(several := sorted({record.nodes for record in here})) > 1:
             raise ValueError(
                 f"{ranks} ranks were measured on {' and on '.join(map(str, several))} nodes, but a tuning file "
