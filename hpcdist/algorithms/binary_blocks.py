@@ -49,10 +49,9 @@ def scatter_reduce(size: int) -> Schedule:
     all_blocks = blocks(size)
     chunks = len(all_blocks[0])
     parts: list[tuple[Step, ...]] = [_halving(block, size, chunks) for block in all_blocks]
-    ready = 0  # first step at which the smaller block's sums are complete
+    ready = 0  # first step at which the smaller block has the sums of all blocks below it
     for small, large in zip(all_blocks[:0:-1], all_blocks[-2::-1], strict=True):
-        ready = max(len(small).bit_length() - 1, ready)
-        start = max(len(large).bit_length() - 1, ready)
+        start = max(len(large).bit_length() - 1, ready)  # the larger block's halving ends after the smaller one's
         parts.append((*[Step.of(NO_ROWS)] * start, _hand_up(small, large, chunks)))
         ready = start + 1
     owner = bit_reversed(chunks.bit_length() - 1)

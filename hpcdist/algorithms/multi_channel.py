@@ -9,7 +9,6 @@ Source: S. Jeaugey, "Massively Scale Your Deep Learning Training with NCCL 2.4",
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 import numpy as np
 
@@ -149,4 +148,4 @@ def chain_reduce(channels: Channels) -> Schedule:
 
 def chain_bcast(channels: Channels) -> Schedule:
     """Build a broadcast from rank 0 along the rings; see `chain_reduce`."""
-    return replace(mirror(chain_reduce(channels)), name="chain bcast")
+    return mirror(chain_reduce(channels), "chain bcast")

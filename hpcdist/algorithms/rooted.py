@@ -9,7 +9,7 @@ import numpy as np
 from hpcdist.algorithms import ring
 from hpcdist.algorithms.circulant import scatter_reduce as circulant_scatter_reduce
 from hpcdist.schedule.algebra import mirror, not_into, owned_in_order, relabel
-from hpcdist.schedule.ir import Contract, Ints, Rows, Schedule, Step, reduce_scatter_to
+from hpcdist.schedule.ir import Contract, Ints, Rows, Schedule, Step, allgather_from, reduce_scatter_to
 
 
 def _others(size: int, root: int) -> Ints:
@@ -97,6 +97,4 @@ def ring_bcast(size: int, root: int) -> Schedule:
     """
     second, is_root = owned_in_order(ring.all_gather(size)), np.arange(size) == root
     steps = (*scatter(size, root).steps, *(not_into(step, is_root) for step in second.steps))
-    return replace(
-        second, name="ring bcast", steps=steps, contract=Contract("allgather", np.full(size, root)), alike=False
-    )
+    return replace(second, name="ring bcast", steps=steps, contract=allgather_from([root] * size), alike=False)

@@ -6,6 +6,8 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Mu
 from operator import getitem, itemgetter
 from typing import Any
 
+from hpcdist.checkpoint.nested import path_of
+
 
 def is_branch(node: object) -> bool:
     """Return whether `node` is a dict, a list or a tuple."""
@@ -18,21 +20,21 @@ def leaves_of(node: Any, path: str = "", names: Container[str] = ()) -> Iterator
         yield path, node
         return
     for key, child in _children(node):
-        yield from leaves_of(child, _joined(path, key), names)
+        yield from leaves_of(child, path_of(path, key), names)
 
 
 def put_leaves(root: Any, leaves: Mapping[str, Any], path: str = "") -> None:
     """Put `leaves` in place of those with their names. A tuple is rebuilt if it is in a dict or a list."""
     for key, child in _children(root):
         if isinstance(root, MutableMapping | list):
-            root[key] = _replaced(child, leaves, _joined(path, key))
+            root[key] = _replaced(child, leaves, path_of(path, key))
         elif is_branch(child):
-            put_leaves(child, leaves, _joined(path, key))
+            put_leaves(child, leaves, path_of(path, key))
 
 
 def _replaced(node: Any, leaves: Mapping[str, Any], path: str) -> Any:
     if isinstance(node, tuple):
-        return _like(node, [_replaced(child, leaves, _joined(path, key)) for key, child in enumerate(node)])
+        return _like(node, [_replaced(child, leaves, path_of(path, key)) for key, child in enumerate(node)])
     if not is_branch(node):
         return leaves.get(path, node)
     put_leaves(node, leaves, path)
@@ -44,14 +46,14 @@ def irreplaceable(node: Any, path: str = "", can_be_replaced: bool = False) -> s
     if not is_branch(node):
         return set() if can_be_replaced else {path}
     can_change = isinstance(node, MutableMapping | list) or (can_be_replaced and isinstance(node, tuple))
-    return {name for key, child in _children(node) for name in irreplaceable(child, _joined(path, key), can_change)}
+    return {name for key, child in _children(node) for name in irreplaceable(child, path_of(path, key), can_change)}
 
 
 def copy_with(node: Any, leaves: Mapping[str, Any], path: str = "") -> Any:
     """Return new containers with the structure of `node`, and with `leaves` in place of those with their names."""
     if not is_branch(node):
         return leaves.get(path, node)
-    children = {key: copy_with(child, leaves, _joined(path, key)) for key, child in _children(node)}
+    children = {key: copy_with(child, leaves, path_of(path, key)) for key, child in _children(node)}
     return children if isinstance(node, Mapping) else _like(node, [*children.values()])
 
 
@@ -66,10 +68,6 @@ def _like(node: Any, children: list[Any]) -> Any:
 def _children(node: Any) -> Iterable[tuple[Any, Any]]:
     pairs = node.items() if isinstance(node, Mapping) else enumerate(node)
     return [*pairs]  # a copy, because `put_leaves` assigns while it iterates
-
-
-def _joined(path: str, key: object) -> str:
-    return f"{path}/{key}" if path else str(key)
 
 
 class Structure:
@@ -90,7 +88,7 @@ class Structure:
             self._levels.append((_picker(parents), keys))
             for parent, key, child in edges:
                 parent_path, _ = nodes[parent]
-                nodes.append((_joined(parent_path, key), child))
+                nodes.append((path_of(parent_path, key), child))
         branches = {number: len(node) for number, (_, node) in enumerate(nodes) if is_branch(node)}
         numbers = {name: number for number, (name, _) in enumerate(nodes) if number not in branches}
         self._branches = _picker([*branches])

@@ -35,8 +35,7 @@ def check(name: str) -> None:
     elif family != MAJORITY:
         from hpcdist.codecs import codec_of
 
-        codec_name = f"topk:{argument or PART}" if family == DEEP else name
-        codec_of(codec_name)  # raises if the argument is invalid
+        codec_of(hop_codec(name, ranks=1))  # raises if the argument is invalid
 
 
 def compression_ratio(name: str, ranks: int) -> float:

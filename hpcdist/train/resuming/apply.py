@@ -6,7 +6,6 @@ import os
 import shutil
 from contextlib import suppress
 from dataclasses import replace
-from itertools import count
 from pathlib import Path
 
 from hpcdist.checkpoint import Fence
@@ -103,9 +102,7 @@ def _move_checkpoints(directory: Path, folder: Path) -> None:
 
 def _numbered_folders(parent: Path) -> list[Path]:
     """Return the numbered folders in `parent`, up to and including the first one that does not exist."""
-    folders = []
-    for number in count(1):
-        folders.append(parent / f"{PREVIOUS}{number}")
-        if not exists(folders[-1]):
-            break
+    folders = [parent / f"{PREVIOUS}1"]
+    while exists(folders[-1]):
+        folders.append(parent / f"{PREVIOUS}{len(folders) + 1}")
     return folders

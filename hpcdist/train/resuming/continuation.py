@@ -45,15 +45,14 @@ def continue_from(command: Identity, candidate: Candidate) -> Start:
     notes += _changes(replace(command, settings=config.lasting()), candidate, config)
 
     finished = None if has_steps_left else _finished(command, candidate)
+    code = candidate.identity.code
     if finished:
         notes.append("the run is complete, so its stored scores are reported")
-        code = candidate.identity.code | finished.result.code
+        code = code | finished.result.code
         effect = f"the run ended; the scores are those of the old code. To train the new code, {new_run_advice(config)}"
     elif has_steps_left:
-        code = candidate.identity.code
         effect = f"step {saved.step}; the run continues with the new code"
     else:
-        code = candidate.identity.code
         effect = "the last step; the scores will be those of the old code's weights in the new code"
     if edited := command.edited_since(code):
         flags = " and ".join(f"{flag(name)} {command.settings[name]}" for name in edited)
