@@ -63,7 +63,8 @@ def survey(command: Identity) -> Situation:
     if launch.replay:
         from hpcdist.train.resuming import replay
 
-        return Situation(command, directory, run, replay=replay.open_record(launch, command.settings))
+        record = replay.open_record(launch, command.settings)
+        return Situation(command, directory, run, replay=record, notes=tuple(notes))
     requested = None if launch.resume in (AUTO, "never") else _read_requested(launch, run)
     return Situation(command, directory, run, requested, notes=tuple(notes))
 
