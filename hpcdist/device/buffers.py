@@ -74,3 +74,8 @@ def address_of(array: Any) -> int:
         return array.__array_interface__["data"][0]
     except AttributeError:
         return array.__cuda_array_interface__["data"][0]
+
+
+def flat_bytes(array: Any) -> Any:
+    """Return a flat uint8 view of a contiguous array."""
+    return array.reshape(-1).view(np.uint8)

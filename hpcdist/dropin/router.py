@@ -24,7 +24,7 @@ from hpcdist.dropin.sizes import Sizes, common, with_method
 from hpcdist.dropin.specifications import INVALID, is_in_place, measure
 from hpcdist.dropin.survey import IDLE, largest_of, survey
 from hpcdist.mpi import failures  # its own import of MPI may be what loads this module
-from hpcdist.mpi.comm_cache import CommCache
+from hpcdist.mpi.comm_cache import CommCache, ranks_in
 from hpcdist.util.signals import DeferredSignals
 
 if TYPE_CHECKING:
@@ -247,8 +247,4 @@ def _world_ranks(comm: MPI.Intracomm) -> Sequence[int]:
     """Return the number in MPI.COMM_WORLD of each rank of `comm`, which may be MPI.UNDEFINED."""
     if comm.Compare(MPI.COMM_WORLD) in (MPI.IDENT, MPI.CONGRUENT):
         return range(comm.size)
-    group, world = comm.Get_group(), MPI.COMM_WORLD.Get_group()
-    ranks = group.Translate_ranks(None, world)
-    group.Free()
-    world.Free()
-    return ranks
+    return ranks_in(MPI.COMM_WORLD, comm)

@@ -66,3 +66,12 @@ WORLD_RANKS: CommCache[Sequence[int]] = CommCache()  # filled by `world.guard`
 def world_ranks_of(comm: object) -> Sequence[int]:
     """Return the world rank of each rank of a guarded communicator, and nothing for any other object."""
     return WORLD_RANKS.get(getattr(comm, "handle", 0), ())
+
+
+def ranks_in(comm: MPI.Comm, other: MPI.Comm, ranks: list[int] | None = None) -> list[int]:
+    """Return the number in `comm`, or MPI.UNDEFINED, of each of the `ranks` of `other`; by default, of all."""
+    groups = other.Get_group(), comm.Get_group()
+    numbers = groups[0].Translate_ranks(ranks, groups[1])
+    for group in groups:
+        group.Free()
+    return numbers

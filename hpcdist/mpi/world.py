@@ -26,7 +26,7 @@ from mpi4py import MPI
 from hpcdist.errors import HUNG, AgreedError, LaunchError
 from hpcdist.launch.restarts.reports import AGENT, EXITED, send
 from hpcdist.mpi.collective_errors import agree_on
-from hpcdist.mpi.comm_cache import WORLD_RANKS, CommCache, world_ranks_of
+from hpcdist.mpi.comm_cache import WORLD_RANKS, CommCache, ranks_in, world_ranks_of
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.util import watchdog
@@ -58,10 +58,7 @@ def guard(comm: object) -> None:
     warn_of_wrong_launcher()
     _guard_spawned_workers()
     _AT_FINALIZE.store(MPI.COMM_SELF, OUT_OF_BAND.close)  # a call of MPI.Finalize frees this communicator first
-    groups = comm.Get_group(), MPI.COMM_WORLD.Get_group()
-    ranks = groups[0].Translate_ranks(None, groups[1])
-    for group in groups:
-        group.Free()
+    ranks = ranks_in(MPI.COMM_WORLD, comm)
     WORLD_RANKS.store(comm, () if MPI.UNDEFINED in ranks else ranks)
 
 
@@ -256,8 +253,4 @@ def node_of(comm: MPI.Intracomm) -> MPI.Intracomm:
 
 def leader_of(comm: MPI.Intracomm, node: MPI.Intracomm) -> int:
     """Return the rank in `comm` of the first member of the node communicator `node`."""
-    groups = node.Get_group(), comm.Get_group()
-    (leader,) = groups[0].Translate_ranks([0], groups[1])
-    for group in groups:
-        group.Free()
-    return leader
+    return ranks_in(comm, node, [0])[0]

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import numpy as np
 from matplotlib.axes import Axes
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.cm import ScalarMappable
 from matplotlib.colors import BoundaryNorm
 from matplotlib.figure import Figure
@@ -67,7 +66,6 @@ def draw(schedule: Schedule, path: Path, nodes: Sequence[int] | None = None) -> 
     steps = len(schedule.steps)
     size = (max(4.5, 1.3 * steps + 1.5), max(2.5, 0.6 * schedule.size + 1.4))
     figure = Figure(figsize=size, layout="constrained")
-    FigureCanvasAgg(figure)
     axes = figure.add_subplot()
     axes.set(xlim=(0, max(1, steps)), ylim=(schedule.size - 0.5, -0.5), xlabel="step", ylabel="rank")
     axes.set_title(f"{schedule.name}, {schedule.size} ranks: solid reduces, dashed overwrites", fontsize="medium")

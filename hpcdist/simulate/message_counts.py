@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from hpcdist.algorithms import multi_channel
 from hpcdist.algorithms.double_binary_trees import best_blocks
+from hpcdist.algorithms.halving import largest_power
 from hpcdist.algorithms.hierarchical import PIECES
 from hpcdist.algorithms.sparing import PARTS
 from hpcdist.algorithms.table import Algorithm, parse
@@ -44,7 +45,7 @@ def _fewest(algorithm: Algorithm, ranks: int, hosts: int, phases: int, longest_r
         return _fewest(parse("shared"), ranks, hosts, 2, None) * min(pieces, longest_run or pieces)
     if family in ("hierarchical", "shared"):
         per_host = ranks // hosts
-        owners = 1 if inner in ("tree", "double_binary_trees") else _power_of_two(per_host)
+        owners = 1 if inner in ("tree", "double_binary_trees") else largest_power(per_host)
         across = _fewest(algorithm.outer or parse("halving_doubling"), hosts, hosts, 2, longest_run)
         return 2 * hosts * _phase(inner, (), per_host, longest_run) + owners * across
     if family == "shadowed":  # the steps of its all-gather all differ, so none is extrapolated
@@ -65,7 +66,7 @@ def _phase(family: str, numbers: tuple[int, ...], ranks: int, longest_run: int |
         case "tree":
             return ranks - 1
         case "halving_doubling" | "binary_blocks" | "circulant" | "recursive_doubling":
-            return _power_of_two(ranks) * (ranks.bit_length() - 1)
+            return largest_power(ranks) * (ranks.bit_length() - 1)
         case "double_binary_trees":
             return 2 * (ranks - 1) * steps(pieces or best_blocks(ranks))
         case "ring":
@@ -77,7 +78,3 @@ def _phase(family: str, numbers: tuple[int, ...], ranks: int, longest_run: int |
             fast = max(0, ranks - slow)
             return fast * (fast - 1) * PARTS * (1 + 2 * slow)
     return 0
-
-
-def _power_of_two(number: int) -> int:
-    return 1 << (number.bit_length() - 1)

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from matplotlib.axes import Axes
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure, SubFigure
 from matplotlib.patches import Patch, Rectangle
 
@@ -59,7 +58,6 @@ def draw(records: Sequence[Record], head: Mapping[str, Any], styles: Mapping[str
     """Return the figure, with four panels for each collective, kind of memory and number of ranks per node."""
     series = [*_series(records)]
     figure = Figure(figsize=(11, 8.6 * len(series)), layout="constrained")
-    FigureCanvasAgg(figure)
     network = head["machine"].get("network") or {}
     gpus = gpus_of([head["machine"]])
     parts = figure.subfigures(len(series), squeeze=False)

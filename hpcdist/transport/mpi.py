@@ -13,9 +13,9 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.device.buffers import address_of, is_read_only
+from hpcdist.device.buffers import address_of, flat_bytes, is_read_only
 from hpcdist.mpi.collective_errors import raise_together, waiting_for_all
-from hpcdist.mpi.comm_cache import CommCache, world_ranks_of
+from hpcdist.mpi.comm_cache import CommCache, ranks_in, world_ranks_of
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.large_messages import as_bytes
 from hpcdist.mpi.network import port_rates, uses_tcp
@@ -146,13 +146,13 @@ class MpiTransport(Members):
     def send(self, memory: NDArray, peer: int, tag: int) -> Request:
         """Create a persistent send. `memory` may be a device array if MPI is CUDA-aware."""
         memory, fill = _sendable(memory)
-        with as_bytes(_flat(memory)) as content:
+        with as_bytes(flat_bytes(memory)) as content:
             request = self.comm.Send_init(content, peer, tag)
             return Send(request, self._open_sends[tag], fill)
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
         """Create a persistent receive that checks the size of the message."""
-        with as_bytes(_flat(memory)) as content:
+        with as_bytes(flat_bytes(memory)) as content:
             request = self.comm.Recv_init(content, peer, tag)
             return Receive(request, self._open_sends[tag], memory.nbytes, peer)
 
@@ -188,11 +188,7 @@ class MpiTransport(Members):
         """See `Members.ranks_of`."""
         if other is self or not isinstance(other, MpiTransport):
             return super().ranks_of(other)
-        other_group = other.comm.Get_group()
-        own_group = self.comm.Get_group()
-        ranks = other_group.Translate_ranks(None, own_group)
-        other_group.Free()
-        own_group.Free()
+        ranks = ranks_in(self.comm, other.comm)
         return None if MPI.UNDEFINED in ranks else ranks
 
     @property
@@ -297,7 +293,7 @@ def _sendable(memory: NDArray) -> tuple[NDArray, Callable[[], object] | None]:
     if not is_read_only(memory):
         return memory, None
     writable = np.empty(memory.nbytes, np.uint8)
-    return writable, partial(np.copyto, writable, _flat(memory))
+    return writable, partial(np.copyto, writable, flat_bytes(memory))
 
 
 @cache
@@ -313,10 +309,6 @@ def native_library() -> Library | None:
 def handle_word(mpi_object: Any) -> int:
     """Return an MPI object's handle as a signed word. MPICH's handles are C ints and can be negative."""
     return ctypes.c_ssize_t(MPI._handleof(mpi_object)).value
-
-
-def _flat(memory: NDArray) -> NDArray[np.uint8]:
-    return memory.reshape(-1).view(np.uint8)
 
 
 def _free_transport(transport: MpiTransport) -> None:

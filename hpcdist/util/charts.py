@@ -9,7 +9,6 @@ from typing import Any
 
 import matplotlib as mpl
 from matplotlib.axes import Axes
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.text import Text
@@ -77,7 +76,6 @@ def panels(count: int, panel: tuple[float, float], margin: tuple[float, float], 
     rows = -(-count // columns)
     size = margin[0] + panel[0] * columns, margin[1] + panel[1] * rows
     figure = Figure(figsize=size, layout="constrained")
-    FigureCanvasAgg(figure)
     grid = figure.subplots(rows, columns, squeeze=False, **sharing)
     for axes in grid.flat[count:]:
         axes.remove()

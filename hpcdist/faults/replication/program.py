@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from hpcdist.collectives.executor.averaged import Averaged, accumulator_format
 from hpcdist.collectives.executor.bind import BoundProgram
 from hpcdist.collectives.executor.lifecycle import IDLE, Bound
+from hpcdist.device.buffers import flat_bytes
 from hpcdist.faults.replication.replica import Bytes, Replica
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
@@ -32,11 +33,11 @@ class GroupTransport:
 
     def send(self, memory: NDArray, peer: int, tag: int) -> _Send:
         """Create a persistent send to the group `peer`."""
-        return _Send(self.replica, Key(0, 0, *next(self._keys), self.rank), _bytes_of(memory), peer)
+        return _Send(self.replica, Key(0, 0, *next(self._keys), self.rank), flat_bytes(memory), peer)
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> _Receive:
         """Create a persistent receive from the group `peer`."""
-        return _Receive(self.replica, Key(0, 0, *next(self._keys), peer), _bytes_of(memory))
+        return _Receive(self.replica, Key(0, 0, *next(self._keys), peer), flat_bytes(memory))
 
 
 class _Message:
@@ -69,10 +70,6 @@ class _Receive(_Message):
         return self.replica.taken(self.key._replace(run=self.replica.run), self.memory)
 
 
-def _bytes_of(memory: NDArray) -> Bytes:
-    return memory.reshape(-1).view(np.uint8)
-
-
 class ReplicatedProgram(Bound):
     """An in-place all-reduce to which each replica group contributes once. Create it with `Replicated.plan`."""
 
@@ -87,7 +84,7 @@ class ReplicatedProgram(Bound):
             buffer: Holds the group's input before each run and the result afterwards. C-contiguous, in host memory.
             op: Reduction operation.
         """
-        self.replica, self._buffer = replica, _bytes_of(buffer)
+        self.replica, self._buffer = replica, flat_bytes(buffer)
         self.name = f"{schedule.name} of {buffer.size} {buffer.dtype} ({op})"
         accumulator = accumulator_format(buffer.dtype, op, at_once=False)
         chunk_map = ChunkMap.near_equal(schedule, buffer.size)

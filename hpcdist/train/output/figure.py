@@ -7,7 +7,6 @@ from itertools import accumulate
 from pathlib import Path
 
 from matplotlib import rc_context
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
 from hpcdist.train.output.log import EVALUATED, Row
@@ -19,7 +18,6 @@ from hpcdist.util.storage import retried
 def draw(rows: Sequence[Row], path: Path, *, title: str, samples: int) -> None:
     """Plot the log `rows` to `path`, whose suffix selects the image format. `samples` is the size of one epoch."""
     figure = Figure(figsize=(8, 3.4), layout="constrained")
-    FigureCanvasAgg(figure)  # draws without a display
     figure.suptitle(title, parse_math=False)  # a path may hold a $
     losses, accuracies = figure.subplots(1, 2)
     epochs = [seen / samples for seen in accumulate(row.batch for row in rows)]

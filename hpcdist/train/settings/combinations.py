@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from hpcdist.algorithms import SCATTER_REDUCE
@@ -124,14 +124,3 @@ EXCLUSIONS = (
     Exclusion(Feature("checkpoint_compression"), _COLLECTIVE, "use the shards or single layout"),
     Exclusion(Feature("checkpoint_rate"), _COLLECTIVE, "use the shards or single layout"),
 )
-
-
-def markdown(flag: Callable[[str], str]) -> Iterator[str]:
-    """Yield the lines of the manual's table. `flag` returns the command-line flag of a setting."""
-
-    def shown(feature: Feature) -> str:
-        return f"`{flag(feature.setting)}`" + f" ({feature.values})" * bool(feature.values)
-
-    yield from ("| Setting | Cannot be combined with |", "|---|---|")
-    for feature, others, _ in EXCLUSIONS:
-        yield f"| {shown(feature)} | {', '.join(map(shown, others))} |"

@@ -4,14 +4,20 @@ from pathlib import Path
 
 import pytest
 
-from hpcdist.train.settings.combinations import markdown
+from hpcdist.train.settings.combinations import EXCLUSIONS
 from hpcdist.train.settings.config import Config, ConfigError, flag
 
 PAGE = Path(__file__).parents[3] / "docs" / "feature-combinations.md"
 
 
+def shown(feature):
+    values = f" ({feature.values})" if feature.values else ""
+    return f"`{flag(feature.setting)}`{values}"
+
+
 def test_page_has_the_generated_table():
-    table = "\n".join(markdown(flag))
+    rows = [f"| {shown(feature)} | {', '.join(map(shown, others))} |" for feature, others, _ in EXCLUSIONS]
+    table = "\n".join(["| Setting | Cannot be combined with |", "|---|---|", *rows])
     assert f"\n{table}\n\n" in PAGE.read_text(), f"replace the table in {PAGE.name} with:\n{table}"
 
 
