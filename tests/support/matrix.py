@@ -19,13 +19,13 @@ from support.sample import mark_other_samples
 MATRIX = os.environ.get("HPCDIST_TEST_MATRIX", "")
 LOCAL = ("tests/crash", "tests/jobs", "tests/compat", "tests/unit")
 ONCE = "tests/gpu/"  # cover each value only once here: the same cases run more often on host buffers
-# These count as `long`, so that `make test` stays short: the side tools, and a few slow files.
+# These count as `long`, so that `make test` stays short: the side tools, the trainer's inputs, and slow files.
 LONG = (
-    *(f"tests/unit/{name}/" for name in ("tools/analyze", "tools/bench", "tools/planner", "simulate")),
-    *(f"tests/unit/{name}/" for name in ("train/asynchrony", "controller", "faults", "graph", "parallel")),
+    *(f"tests/unit/{name}/" for name in ("data", "tools", "train", "simulate")),
+    *(f"tests/unit/{name}/" for name in ("controller", "faults", "graph", "parallel")),
     *(f"tests/unit/test_{name}" for name in ("full_nodes", "large_jobs")),
     *(f"tests/unit/{name}" for name in ("cli/test_size_limits", "collectives/test_gpu_programs")),
-    "tests/unit/train/test_resume_rules",
+    *(f"tests/compat/test_{name}" for name in ("fourth", "fifth", "sixth", "recorded_results", "released_programs")),
     *(f"tests/crash/test_{name}" for name in ("killed_replicas", "membership")),
     *(f"tests/jobs/test_{name}" for name in ("controller", "dropin", "islands")),
     *(f"tests/jobs/test_{name}" for name in ("endings", "faults", "first_steps", "guard", "job_outcomes")),
@@ -33,6 +33,9 @@ LONG = (
     *(f"tests/mpi/test_{name}" for name in ("asynchronous", "controller", "dropin", "experts", "graphs")),
     *(f"tests/mpi/test_{name}" for name in ("combined_features", "mesh", "pipeline")),
     *(f"tests/mpi/test_{name}" for name in ("sweep_runs", "train_reports", "validation")),
+    *(f"tests/mpi/test_{name}" for name in ("codecs", "partner", "reproducible", "selection_tables", "sweep_study")),
+    *(f"tests/mpi/test_{name}" for name in ("own_numpy_model", "train_datasets", "train_shared_memory")),
+    *(f"tests/mpi/test_{name}" for name in ("shared_array_lifetime", "what_runs")),
 )
 WHOLE = MATRIX == "full"
 SELECTED = MATRIX == "declared"
