@@ -173,9 +173,9 @@ def test_the_oldest_dependencies(tmp_path):
     installation.run(
         *PYTEST,
         "-m",
-        "not long and not soak",
+        "not soak",
         "-Wignore::pyparsing.warnings.PyparsingDeprecationWarning",  # from inside the old Matplotlib
-        *(ROOT / "tests/unit" / name for name in ("analyze", "checkpoint", "cli", "data", "sweep", "util")),
+        *(ROOT / "tests/unit" / name for name in ("tools/analyze", "checkpoint", "cli", "data", "sweep", "util")),
     )
 
 

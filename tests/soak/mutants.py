@@ -241,7 +241,7 @@ class Copy:
 
     def failure(self, ranks, *files):
         """Return the first failing test of a suite, or "" if all pass."""
-        command = ["python", "-m", "pytest", "-vx", "--color=no", "-m", "not long and not soak"]
+        command = ["python", "-m", "pytest", "-vx", "--color=no", "-m", "not soak"]
         if ranks:
             command = ["hpcdist", "run", "-n", str(ranks), "--", *command, "--with-mpi"]
         command = ["timeout", "--kill-after=10", str(LIMIT), *command, *(f"tests/{file}" for file in files)]
