@@ -12,6 +12,7 @@ import pytest
 import safetensors
 from support.released import (
     ALL,
+    EIGHTH,
     FIFTH,
     FOURTH,
     SEVENTH,
@@ -79,6 +80,12 @@ def seventh_release(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", sys.path.copy())
     yield
     sys.modules.pop("common", None)  # each test must import its own copy
+
+
+@pytest.fixture
+def eighth_release(tmp_path, monkeypatch):
+    copy_files(EIGHTH, tmp_path, monkeypatch)
+    monkeypatch.setenv("HPCDIST_INTERFACE", "lo")
 
 
 @old_names_allowed
@@ -262,3 +269,13 @@ def test_a_new_export_has_the_stored_classes_of_extra_state(seventh_release):
     assert state == {"sizes": Counter({32: 7}), "last": deque([32, 32]), "shape": torch.Size([32, 8])}
     assert [type(value) for value in state.values()] == [Counter, deque, torch.Size]
     assert state["last"].maxlen == 2
+
+
+@soak
+def test_loops_without_a_seed_and_with_adapters_continue(eighth_release):
+    check_loops_continue("torch", 2, ["unseeded", "adapters"])
+
+
+@soak
+def test_a_run_in_bfloat16_finishes(eighth_release):
+    check_finishes_on_its_own_nodes("reduced/torch-bfloat16", EIGHTH)

@@ -30,6 +30,7 @@ from hpcdist.train.synchronous import Synchronous
 from hpcdist.util.stop_request import StopRequest
 
 COMM = MPI.COMM_SELF
+RUNS = found("runs/*") + found("stopped/*") + found("reduced/*") + found("nodes/*")
 # test_recorded_results.py has the runs and stores of the third release, which come with their expected results.
 EARLY = FIRST, SECOND
 # The other runs need several ranks; releases/*/examples.md resumes them.
@@ -52,7 +53,7 @@ def rewrite_manifest(path, change):
     (path / "manifest.json").write_text(json.dumps(outer))
 
 
-@pytest.mark.parametrize(("release", "run"), found("runs/*") + found("stopped/*"))
+@pytest.mark.parametrize(("release", "run"), RUNS)
 def test_training_checkpoints_are_verified_exported_and_converted(stored, release, run):
     stored(release)
     before = contents(run)
@@ -65,6 +66,12 @@ def test_training_checkpoints_are_verified_exported_and_converted(stored, releas
     hpcdist("checkpoint", "convert", f"{run}/checkpoints", "converted")
     hpcdist("checkpoint", "compare", f"{run}/checkpoints", "converted")
     assert contents(run) == before
+
+
+@pytest.mark.parametrize(("release", "folder"), found("own-loops/*"))
+def test_the_checkpoints_of_loops_are_verified(stored, release, folder):
+    (saved,) = (stored(release) / folder).glob("step-*")
+    assert saved.name in hpcdist("checkpoint", "verify", "--all", folder)
 
 
 @pytest.mark.parametrize(("release", "run"), found("runs/*", EARLY))
@@ -155,7 +162,7 @@ def test_a_flat_run_recognises_its_data_by_content_or_by_attribute(stored):
     hpcdist("evaluate", "runs/own/checkpoints")
 
 
-@pytest.mark.parametrize(("release", "run"), found("runs/*") + found("stopped/*"))
+@pytest.mark.parametrize(("release", "run"), RUNS)
 def test_config_files_keep_their_settings(stored, release, run):
     text = (stored(release) / run / "config.toml").read_text()
     assert tomllib.loads(text).items() <= asdict(config.Config(**config_file.parse(text))).items()
@@ -204,7 +211,7 @@ def test_sweeps_are_merged_without_loss_and_compared(stored, monkeypatch, releas
     old, new = (read_json(Path(each))[1] for each in (file, "all.json"))
     assert len(old) == len(json.loads(Path(file).read_text())["results"])
     assert set(new) == set(old)
-    assert {rule.path for rule in Selection.load("table.json").rules} <= {"host", "staged", "peer"}
+    assert {rule.path for rule in Selection.load("table.json").rules} <= {"host", "staged", "aware", "peer"}
     hpcdist("compare", file, "all.json")
     hpcdist("predict", "-n", 6, "--model", file)
 

@@ -12,7 +12,6 @@ from support.released import (
     check_loops_continue,
     check_more_steps,
     check_same_weights,
-    found,
     hpcdist,
 )
 
@@ -33,12 +32,6 @@ def test_loops_continue_with_the_same_samples_and_random_numbers():
 @soak
 def test_loops_continue_on_three_ranks():
     check_loops_continue("numpy", 3, ["optimizer", "steps"])
-
-
-@pytest.mark.parametrize("folder", [folder for _, folder in found("own-loops/*", [SEVENTH])])
-def test_the_checkpoints_of_loops_are_verified(folder):
-    (saved,) = Path(folder).glob("step-*")
-    assert saved.name in hpcdist("checkpoint", "verify", "--all", folder)
 
 
 def test_a_superseded_checkpoint_is_listed_and_is_not_damaged():

@@ -24,8 +24,8 @@ from hpcdist.cli.main import main
 from support import pages
 
 RELEASES = Path(__file__).parents[1] / "compat" / "releases"
-ALL = ("ccea8a9", "89905e5", "1e1522c", "f32bfe4", "0b673a2", "0279a36", "b3a75ae")
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH = ALL
+ALL = ("ccea8a9", "89905e5", "1e1522c", "f32bfe4", "0b673a2", "0279a36", "b3a75ae", "d8a0e0f")
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH = ALL
 REMOVED = set((RELEASES / "removed.txt").read_text().split())
 OPTIONAL = ("torch", "numba", "simgrid", "harness", "google")  # what some modules need and may not find
 
@@ -298,9 +298,9 @@ def check_new_launch(run, action, output, release=SIXTH):
     assert not re.search("warning.*(changed|other data)", output)
 
 
-def check_finished(run, output):
+def check_finished(run, output, release=SIXTH):
     """Check that an unfinished run has continued from its checkpoint to the release's losses and final state."""
-    saved = max((RELEASES / SIXTH / run).glob("checkpoints/step-*"))
+    saved = max((RELEASES / release / run).glob("checkpoints/step-*"))
     new = summary(run)
     assert new["resumed_from"] == int(saved.name.removeprefix("step-"))
     stored = json.loads((saved / "manifest.json").read_text())["manifest"]["facts"]["execution"]
@@ -308,17 +308,18 @@ def check_finished(run, output):
     if used["ranks"] == stored["ranks"]:  # the bits depend on the reduction order
         assert [algorithm for algorithm, _ in used["plans"]] == [algorithm for algorithm, _ in stored["plans"]]
         assert used["topology"] == stored["topology"]
-    check_new_launch(run, "continue", output)
+    check_new_launch(run, "continue", output, release)
     losses = [float(row["loss"]) for row in log(run)]
-    check_recorded(run, 1e-4, losses=losses, test_loss=new["test_loss"], **newest_arrays(f"{run}/checkpoints"))
+    rel = 5e-3 if run.endswith("float16") else 1e-4
+    check_recorded(run, rel, losses=losses, test_loss=new["test_loss"], **newest_arrays(f"{run}/checkpoints"))
     assert list(Path(run).rglob("previous-*")) == []
 
 
-def check_finishes_on_its_own_nodes(run):
+def check_finishes_on_its_own_nodes(run, release=SIXTH):
     ranks, ranks_per_node = map(int, Path(run, "shape").read_text().split())
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HPCDIST_TOPOLOGY", f"node={ranks_per_node}")
-        check_finished(run, resume(run, ranks))
+        check_finished(run, resume(run, ranks), release)
 
 
 # --- loops under hpcdist.Run, and runs that ended in mid-epoch, which the seventh release added ---
@@ -326,7 +327,7 @@ def check_finishes_on_its_own_nodes(run):
 
 def check_loop_results(library, ranks, loops, output):
     """Compare the loops' samples and random numbers exactly with the release's, and their losses up to rounding."""
-    assert not re.search("not exact|starts over", output)
+    assert not re.search("not exact|starts over|another Subset|arrays differ", output)
     for loop in loops:
         name = f"{library}-{loop}"
         with np.load(f"new/{name}.npz") as results:
