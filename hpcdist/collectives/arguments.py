@@ -50,6 +50,8 @@ class Form(NamedTuple):
 
 
 NOTHING, WHOLE, PART = Holds
+SCALARS = (int, float, complex, np.generic)
+NO_SCALAR = "{0} must be a NumPy or CuPy array, not a scalar; pass numpy.array({0}), which can also receive a result"
 PER_RANK = "different on each rank"  # stands for the counts of an all-to-all in its signature
 
 
@@ -256,13 +258,14 @@ def check_array(name: str, array: Any, collective: str, written: bool) -> None:
         if device := accelerator_of(array):
             _refuse(device.problem_with(name, array if array.flags.c_contiguous else array[:0].ravel(), written))
             return
-        _refuse(problem_with_type(name, array))
+        _refuse(NO_SCALAR.format(name) if isinstance(array, SCALARS) else problem_with_type(name, array))
     if collective in REDUCING:
         _refuse(problem_with_dtype(name, array, HOST_DTYPES))
     elif array.dtype.hasobject or not array.itemsize:
         raise InvalidCallError(f"{name} has dtype {array.dtype}, whose elements cannot be sent as bytes")
     if written and not array.flags.writeable:
-        raise InvalidCallError(f"{name} is read-only")
+        is_scalar = isinstance(getattr(array.base, "obj", None), np.generic)  # `as_array` has taken a view of it
+        raise InvalidCallError(NO_SCALAR.format(name) if is_scalar else f"{name} is read-only")
 
 
 def _starts(name: str, counts: Any, size: int) -> NDArray[np.int64]:

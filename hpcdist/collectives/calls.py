@@ -17,7 +17,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import DTypeLike, NDArray
 
-from hpcdist.collectives.arguments import NOTHING, PART, WHOLE, Arguments
+from hpcdist.collectives.arguments import NOTHING, PART, SCALARS, WHOLE, Arguments
 from hpcdist.collectives.blocking import calls_of, existing_calls_of
 from hpcdist.collectives.call_info import Table
 from hpcdist.collectives.fusion import COLLECTIONS, allreduce_fused
@@ -222,7 +222,9 @@ def allreduce(
         buffer: Input array, with the same count and dtype on all ranks: a NumPy or CuPy array of any memory
             layout, a torch tensor, or any object with the buffer protocol, DLPack or the CUDA array interface. See
             `plan` for the dtypes. Elements are matched in C order. A list, tuple or dict of such arrays is fused: those
-            below 1 MiB are packed by dtype and reduced together.
+            below 1 MiB are packed by dtype and reduced together. A NumPy or Python scalar is reduced as
+            `numpy.array(buffer)`, so a rank with no data must pass a zero of the other ranks' type. As in arrays, the
+            average of ints is an int, and the sum of bools is a bool.
         op: "sum", "max", "min", "prod", "avg", or for integers and bools "band", "bor", "bxor", "land", "lor", "lxor".
             mpi4py's operators of these names, such as `MPI.SUM`, work too.
         algorithm: "auto", "reproducible", an algorithm name or a `Schedule`; see `plan`.
@@ -230,7 +232,7 @@ def allreduce(
             overwritten.
 
     Returns:
-        `out` if given, otherwise `buffer`.
+        `out` if given, otherwise `buffer`. For a scalar without `out`, the result as a new scalar of the same type.
 
     Raises:
         ArgumentError: On all ranks, if any rank's arguments are invalid or the ranks' arguments differ.
@@ -244,6 +246,10 @@ def allreduce(
             calls.resolve(arguments)
         elif isinstance(buffer, COLLECTIONS):
             allreduce_fused(calls, arguments)
+        elif isinstance(buffer, SCALARS):
+            array = np.array(buffer)
+            calls.run(arguments._replace(buffer=array))
+            buffer = array[()] if isinstance(buffer, np.generic) else array.item()
         else:
             calls.run(arguments.with_operands())
     return buffer if out is None else out

@@ -253,6 +253,8 @@ def compare(signatures: Sequence[Signature]) -> None:
     differing = [name for name in compared if len({getattr(signature, name) for signature in signatures}) > 1]
     calls = [", ".join(f"{name}={getattr(signature, name)!r}" for name in differing) for signature in signatures]
     text = format_rank_messages(calls)
+    if "dtype" in differing and all(signature.count == 1 for signature in signatures):
+        text += ". Give a scalar the same type on all ranks, as with float(value); an empty sum() is the int 0"
     raise ArgumentError(f"the ranks do not make the same call. {text}. All must agree before data can move.")
 
 

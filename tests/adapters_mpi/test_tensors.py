@@ -43,3 +43,8 @@ def test_tensors_without_plain_memory_are_refused():
     ):
         with pytest.raises(hpcdist.ArgumentError, match="rank 0: buffer is a Tensor that NumPy cannot view"):
             hpcdist.allreduce(comm, torch.ones(3) if comm.rank else unusable)
+
+
+def test_a_summed_loss_is_reduced():
+    losses = torch.full((2,), float(comm.rank), requires_grad=True)
+    assert hpcdist.allreduce(comm, losses.sum()).item() == 2 * ranks

@@ -241,3 +241,10 @@ def test_a_download_waits_for_a_late_stream():
         x.fill(value)
         gpus.slow(gpus.GPU.current())
         assert download().tolist() == [value] * 3
+
+
+def test_a_summed_loss_is_reduced(comm):
+    for _ in range(2):  # the second call takes the cached entry
+        loss = cupy.ones(3, np.float32).sum()
+        assert hpcdist.allreduce(comm, float(loss)) == 3 * SIZE
+        assert float(hpcdist.allreduce(comm, loss)) == 3 * SIZE
