@@ -4,7 +4,7 @@ hpcdist data import /usr/share/datasets/fashion-mnist -o fashion.h5
 hpcdist run -n 3 -- python jobscripts/torch_run.py fashion.h5 --algorithm binary_blocks
 sbatch --nodes=3 jobscripts/job.sbatch python jobscripts/torch_run.py fashion.h5 --algorithm binary_blocks
 
-Run the command again to resume. The script uses one GPU per rank if there are any.
+Run the command again to resume, or with another --out to start anew. The script uses one GPU per rank if there are any.
 """
 
 import argparse

@@ -166,8 +166,10 @@ def test_the_examples_with_their_own_loops_learn_and_resume(tmp_path, name):
     example = [ROOT / "jobscripts" / name, data, "--gpu", "--epochs", "3", "--checkpoints", tmp_path / "checkpoints"]
     is_aware = str(int(name == "sgd_explicit.py"))
     first, second = (
-        run(*HPCDIST, "run", "-n", "3", "--", sys.executable, *example, EMULATED_CUDA_AWARE_MPI=is_aware).stdout.split()
+        run(*HPCDIST, "run", "-n", "3", "--", sys.executable, *example, EMULATED_CUDA_AWARE_MPI=is_aware).stdout
         for _ in range(2)
     )
-    assert float(first[2]) == float(second[2]) > 90
-    assert int(first[-1]) == 0 < int(second[-1])
+    accuracy = first.split()[2]
+    assert float(accuracy) > 90
+    assert first.endswith("resumed from step 0\n")
+    assert f"a finished run, which had test accuracy {accuracy} %" in second

@@ -189,3 +189,20 @@ Store(comm, "saved").save(1, {{"x": PerRank(x)}}, {{}})
     _, output = run_program(tmp_path, 2, program)
     assert output.count(LOST) == 2
     assert reason in output
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("example", ["explicit", "optimizer"])
+def test_a_finished_example_reports_that_it_trains_nothing(tmp_path, data, example):
+    def train(*options):
+        code, output = launch(tmp_path, 2, ROOT / f"jobscripts/sgd_{example}.py", data, *options)
+        assert code == 0, output
+        return output
+
+    assert "resumed from step 0" in train("--epochs=1")
+    assert "resumed from step" in train("--epochs=2")
+    for epochs in (2, 1):
+        output = train(f"--epochs={epochs}", "--algorithm=binary_blocks")
+        assert output.count(f"nothing to train: checkpoints-{example} holds a finished run") == 1
+        assert "give --checkpoints another folder" in output
+        assert "resumed from step" not in output

@@ -114,9 +114,10 @@ def test_saves_follow_the_interval_and_the_end(shared, every, steps):
 
 
 @pytest.mark.parametrize(("first", "longer"), [({}, {"epochs": 3}), ({"epochs": 0}, {"epochs": 0, "loader": range(8)})])
-def test_a_completed_run_is_skipped_or_extended(shared, first, longer):
+def test_a_completed_run_is_skipped_or_extended(shared, first, longer, caplog):
     seen = finished(counting, shared / "a", **first)
     assert counting(shared / "a", pytest.fail, **first) == seen
+    assert warned(caplog, "to start anew, use another folder")
     assert finished(counting, shared / "a", **longer) == finished(counting, shared / "b", **longer)
 
 

@@ -190,7 +190,8 @@ class Driver:
         if resume and is_complete:
             longer = "run.enumerate() a longer loader" if self._epochs is None else "run.epochs() a larger count"
             self._notes.say(
-                f"the run ended with {resume.checkpoint.path}, so its loop is skipped; to continue, give {longer}"
+                f"the run ended with {resume.checkpoint.path}, so its loop is skipped; to continue, give {longer}; "
+                "to start anew, use another folder"
             )
         elif resume:
             position = self.position
