@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from statistics import median_low
 from time import monotonic
 
 # Launchers put a pipe between a rank and the terminal; this variable is "1" if the pipe ends at a terminal.
 TERMINAL = "HPCDIST_TERMINAL"
 EVERY = 30.0  # seconds between progress lines when stderr is not a terminal
+MAX_GROWTH = 2  # a measured duration is extrapolated by at most this factor
 
 
 class Progress:
@@ -28,7 +30,8 @@ class Progress:
         self.rank, self.weights = rank, weights
         self.before, self.after = ("\r\x1b[K", "") if direct else ("", "\n")
         self.every = 0.0 if direct or behind else EVERY
-        self.start = self.last_report = monotonic()
+        self.start = self.last_report = self._point_start = monotonic()
+        self._durations: dict[float, list[float]] = {}  # of the finished points, by weight
 
     def __enter__(self) -> Progress:
         return self
@@ -40,14 +43,27 @@ class Progress:
     def show(self, number: int, what: str) -> None:
         """Show that the benchmark is starting measurement `number` (counted from 0), described by `what`."""
         now = monotonic()
+        if number > 1 and self.weights[number - 1]:  # the first point also pays for imports and connections
+            self._durations.setdefault(self.weights[number - 1], []).append(now - self._point_start)
+        self._point_start = now
         if now - self.last_report >= self.every:
             self.last_report = now
             self._write(f"[{number + 1}/{len(self.weights)}] {what}, {self._times(number, now - self.start)}")
 
     def _times(self, number: int, seconds: float) -> str:
-        """Format the elapsed time and the estimated remaining time."""
-        done, left = sum(self.weights[:number]), sum(self.weights[number:])
-        return f"{seconds:.0f} s so far" + (f", about {seconds * left / done:.0f} s to go" if done else "")
+        """Format the elapsed time and the estimated remaining time.
+
+        Light points consist mostly of fixed costs, so each remaining point is judged by those of the nearest weight.
+        """
+        if not self._durations:
+            return f"{seconds:.0f} s so far"
+        limit = MAX_GROWTH * max(self._durations)
+        left = 0.0
+        for weight in self.weights[number:]:
+            _, nearest = min((abs(known - weight), known) for known in self._durations)
+            left += median_low(self._durations[nearest]) * min(weight / nearest, MAX_GROWTH)
+        more = " or more" if max(self.weights[number:]) > limit else ""
+        return f"{seconds:.0f} s so far, about {left:.0f} s{more} to go"
 
     def _write(self, text: str) -> None:
         if self.rank == 0:

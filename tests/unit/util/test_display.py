@@ -1,6 +1,7 @@
 """The progress display, on a terminal and in a job's output file."""
 
 import io
+import re
 import sys
 
 import pytest
@@ -47,6 +48,38 @@ def test_a_file_gets_periodic_lines_with_the_remaining_time(monkeypatch):
         for number in range(1, 5):
             progress.show(number, f"{number} B")
     assert sys.stderr.getvalue().splitlines() == [
-        "[3/5] 2 B, 30 s so far, about 195 s to go",
-        "[5/5] 4 B, 90 s so far, about 180 s to go",
+        "[3/5] 2 B, 30 s so far, about 100 s or more to go",
+        "[5/5] 4 B, 90 s so far, about 62 s or more to go",
     ]
+
+
+def estimates(monkeypatch, weights, durations):
+    """Return (announced seconds, whether they are open-ended, true seconds) from the third point on."""
+    now = 0.0
+    monkeypatch.setattr(sys, "stderr", Stream(terminal=True))
+    monkeypatch.setattr("hpcdist.util.display.monotonic", lambda: now)
+    with Progress(0, weights) as progress:
+        for number, duration in enumerate(durations):
+            progress.show(number, "a point")
+            now += duration
+    shown = re.findall(r"about (\d+) s( or more)? to go", sys.stderr.getvalue())
+    assert len(shown) == len(weights) - 2
+    return [(int(left), bool(more), sum(durations[number:])) for number, (left, more) in enumerate(shown, 2)]
+
+
+@pytest.mark.parametrize(("once", "fixed"), [(0, 0), (30, 0), (0, 3), (30, 3)])
+@pytest.mark.parametrize("repeats", [1, 3])
+def test_one_time_and_fixed_costs_are_not_extrapolated_to_heavy_points(monkeypatch, once, fixed, repeats):
+    weights = repeats * [max(0.05, 2.0**power) for power in range(-14, 5)]
+    durations = [fixed + 4 * weight for weight in weights]
+    durations[0] += once
+    results = estimates(monkeypatch, weights, durations)
+    for announced, is_open, true in results:
+        assert announced <= true if is_open else announced == pytest.approx(true, rel=0.1)
+    assert not any(is_open for _, is_open, _ in results[16:])
+
+
+@pytest.mark.parametrize("skipped_weight", [0, 100])
+def test_a_pause_and_skipped_points_do_not_distort_the_estimate(monkeypatch, skipped_weight):
+    results = estimates(monkeypatch, 2 * [1, 1, 1, skipped_weight], [5, 5, 60, 0, 5, 5, 5, 0])
+    assert results[2:] == [(left, False, left) for left in (15, 10, 5, 0)]
