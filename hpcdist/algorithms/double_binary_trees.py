@@ -59,14 +59,12 @@ def _reduce(size: int, blocks: int) -> Schedule:
     """
     parents = _parents(size)
     delay = height(size) - _depths(parents)  # step in which each node sends its first block
-    nodes = np.flatnonzero(parents)
-    last = delay[nodes].max(initial=0)  # first step in which all nodes are sending
+    last = delay[parents > 0].max(initial=0)  # first step in which all nodes are sending
 
     def pass_up(number: int) -> Step:
         def make(rank: int | None) -> Rows:
-            block = number - delay
-            src = nodes[(block[nodes] >= 0) & (block[nodes] < blocks)]
-            return Rows.of(src - 1, parents[src] - 1, block[src], reduce=True)
+            src = np.flatnonzero((parents > 0) & (delay <= number) & (delay > number - blocks))
+            return Rows.of(src - 1, parents[src] - 1, number - delay[src], reduce=True)
 
         return Step(make, pattern=size if last <= number < blocks else None)
 

@@ -30,9 +30,8 @@ def halving_step(power: int, distance: int) -> Step:
     """
     rank = np.arange(power)
     half = power // (2 * distance)
-    first = np.zeros(power, np.int64)
-    for k in range(distance.bit_length() - 1):  # start of the range that earlier steps left to each rank
-        first += np.where(rank & (1 << k), power >> (k + 1), 0)
+    # the start of the range that earlier steps left to each rank
+    first = np.tile(2 * half * bit_reversed(distance.bit_length() - 1), 2 * half)
     gives_lower = (rank & distance) != 0
     return Step.of(Rows.of(rank, rank ^ distance, np.where(gives_lower, first, first + half), count=half, reduce=True))
 

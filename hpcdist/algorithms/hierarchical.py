@@ -110,7 +110,7 @@ def hierarchical(
         return on_groups(place(across, cuts, chunks), [ranks], size)
 
     scatter_reduce = merge_steps(reduces)
-    between_nodes = merge_steps([all_reduce(*run) for run in _runs(np.concatenate(owners))])
+    between_nodes = merge_steps([all_reduce(*run) for run in _runs(np.concatenate(owners))]) if across.steps else ()
     return Schedule("hierarchical", size, chunks, (*scatter_reduce, *between_nodes, *backwards(scatter_reduce)))
 
 

@@ -80,7 +80,7 @@ def check_verify(build: Builder, sizes: Sequence[int], max_transfers: int) -> No
 
 def check_predict(build: Builder, size: int) -> None:
     """Raise `ValueError` if the schedule for `size` ranks and the cost model's arrays would not fit in memory."""
-    if len(probes := _probes(build, size)) == 2:
+    if len(probes := _probes(build, size, PROBE_RANKS // 8)) == 2:  # enough to see whether the steps grow linearly
         small, large = probes
         steps = size * (len(large.steps) - len(small.steps)) / (large.size - small.size)
         require_memory(450 * steps + 150 * size, f"predicting {large.name} on {size} ranks", "use fewer ranks")
@@ -98,14 +98,14 @@ def _estimates(build: Builder, size: int) -> Iterator[tuple[Schedule, float]]:
     yield schedule, estimate_transfers(schedule)
 
 
-def _probes(build: Builder, size: int) -> list[Schedule]:
+def _probes(build: Builder, size: int, ranks: int = PROBE_RANKS) -> list[Schedule]:
     """Return the algorithm's schedules for two smaller rank counts, from which to extrapolate to `size` ranks.
 
     The list is empty if `size` is small enough to build quickly, or if the algorithm does not support those counts.
     """
     if size > QUICK_RANKS:
         with suppress(ValueError):  # some algorithms exist only for certain sizes
-            return [build(PROBE_RANKS // 2), build(PROBE_RANKS)]
+            return [build(ranks // 2), build(ranks)]
     return []
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 
 from hpcdist.schedule.algebra import Phases, then
@@ -10,12 +12,12 @@ from hpcdist.schedule.ir import Rows, Schedule, Step, allgather_from, reduce_sca
 
 def _to_the_right(size: int, chunk_of_rank_0: int, reduce: bool) -> Step:
     """Return the step in which rank i sends chunk i + chunk_of_rank_0 to rank i + 1 (both modulo `size`)."""
+    return Step(partial(_transfers, size, chunk_of_rank_0, reduce), pattern=(size, reduce))  # lighter than a closure
 
-    def make(rank: int | None) -> Rows:
-        src = np.arange(size) if rank is None else np.array([rank - 1, rank]) % size
-        return Rows.of(src, (src + 1) % size, (src + chunk_of_rank_0) % size, reduce=reduce)
 
-    return Step(make, pattern=(size, reduce))
+def _transfers(size: int, chunk_of_rank_0: int, reduce: bool, rank: int | None) -> Rows:
+    src = np.arange(size) if rank is None else np.array([rank - 1, rank]) % size
+    return Rows.of(src, (src + 1) % size, (src + chunk_of_rank_0) % size, reduce=reduce)
 
 
 def scatter_reduce(size: int) -> Schedule:

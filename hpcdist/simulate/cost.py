@@ -61,10 +61,12 @@ class Model:
             alpha: Latency of the first message in a step [s].
             begun: Number of steps in which each rank has a message. None if `messages` covers a single step.
         """
+        if begun is None and messages.max() <= 1:
+            return alpha * messages
         first = np.minimum(messages, 1) if begun is None else begun
         further = messages - first
-        # the share of the latency that comes from shared cores depends on the messages of all ranks
-        further = further + (1 - self.lone_part) * (further.mean() - further) * (messages > 0)
+        if self.lone_part < 1:  # the latency that comes from shared cores depends on the messages of all ranks
+            further = further + (1 - self.lone_part) * (further.mean() - further) * (messages > 0)
         return alpha * first + min(alpha, alpha if self.gap is None else self.gap) * further
 
     def alpha_beside(self, others: float) -> float:
@@ -148,9 +150,10 @@ def count(schedule: Schedule) -> Counts:
         messages = np.bincount(rows.src, minlength=size)
         columns[0] += times * messages
         columns[1] += times * (messages > 0)
-        columns[2] += times * _total(rows.src, rows.count, size)
-        columns[3] += times * _total(rows.dst, rows.count, size)
-        columns[4] += times * _total(rows.dst, rows.count * rows.reduce, size)
+        chunks = times * rows.count
+        np.add.at(columns[2], rows.src, chunks)
+        np.add.at(columns[3], rows.dst, chunks)
+        np.add.at(columns[4], rows.dst[rows.reduce], chunks[rows.reduce])
     return Counts(len(schedule.steps), *columns)
 
 
@@ -273,7 +276,7 @@ def predict(
     per_rank = sum(times * len(step.rows_of(0)) for step, times in _by_pattern(schedule)) if schedule.alike else 0
     _check_size(schedule, per_rank or len(schedule.steps))
     node = np.unique(node, return_inverse=True)[1]
-    link = _link_of_each_rank(node, max(1, nics))
+    link = _link_of_each_rank(node, max(1, nics)) if nodes < schedule.size else np.arange(nodes)
     clock, links_by_direction = np.zeros(schedule.size), [_Links(model, int(link.max()) + 1) for _ in ("out", "in")]
     known: dict[Hashable, _StepCost] = {}
     for step in schedule.steps:
@@ -360,15 +363,20 @@ class _Direction:
     def __init__(
         self, rank: Ints, nbytes: NDArray, inside: NDArray[np.bool_], mutual: NDArray, step: _StepCost
     ) -> None:
-        model, node, nodes = step.model, step.node, step.nodes
-        in_node, crossing = model.inside(), np.where(inside, 0.0, nbytes)
-        alpha_in_parallel = model.alpha_beside((np.count_nonzero(~inside) - 1) / max(1, nodes - 1))
-        messages = np.bincount(rank[~inside], minlength=len(node))
-        self.alone = np.bincount(rank, np.where(inside, in_node.alpha + in_node.beta * nbytes, 0.0), len(node))
-        self.alone = self.alone + model.start(messages, alpha_in_parallel)
+        model, size = step.model, len(step.node)
+        within_node: NDArray | float = 0.0
+        if inside.any():
+            in_node = model.inside()
+            within_node = np.bincount(rank[inside], in_node.alpha + in_node.beta * nbytes[inside], size)
+            rank, nbytes, mutual = rank[~inside], nbytes[~inside], mutual[~inside]
+        alpha_in_parallel = model.alpha_beside((len(rank) - 1) / max(1, step.nodes - 1))
+        messages = np.bincount(rank, minlength=size)
+        self.alone = within_node + model.start(messages, alpha_in_parallel)
         self.crosses, self.link, links = messages > 0, step.link, int(step.link.max()) + 1
-        self.nbytes = np.bincount(self.link[rank], crossing, links)
-        self.surcharge = np.bincount(self.link[rank], model.pair_surcharge * crossing * mutual, links)
+        self.shares_links = step.nodes < size  # otherwise rank i has link i
+        used = self.link[rank] if self.shares_links else rank
+        self.nbytes = np.bincount(used, nbytes, links)
+        self.surcharge = np.bincount(used, model.pair_surcharge * nbytes * mutual, links) if mutual.any() else 0.0
 
     def seconds(self, ready: NDArray, links: _Links) -> NDArray:
         """Return the seconds that each rank is busy, given that several ranks share a link."""
@@ -376,7 +384,7 @@ class _Direction:
         if links.bursts:
             np.maximum.at(start, self.link[self.crosses], (ready + self.alone)[self.crosses])
         shared = links.carry(start, self.nbytes) + self.surcharge
-        return self.alone + np.where(self.crosses, shared[self.link], 0.0)
+        return self.alone + (np.where(self.crosses, shared[self.link], 0.0) if self.shares_links else shared)
 
 
 class _StepCost:
@@ -386,9 +394,11 @@ class _StepCost:
         self.rows, self.model, self.node, self.nodes, self.link = rows, model, node, int(node.max()) + 1, link
         if not len(rows):
             return
-        nbytes, inside = rows.count * per_chunk, node[rows.src] == node[rows.dst]
+        nbytes = rows.count * per_chunk
+        inside = node[rows.src] == node[rows.dst] if self.nodes < len(node) else np.zeros(len(rows), bool)
         mutual = _mutual(rows) if model.pair_surcharge else np.zeros(len(rows), bool)
         self.out, self.into = (_Direction(rank, nbytes, inside, mutual, self) for rank in (rows.src, rows.dst))
+        self.busy: NDArray | None = None
         self.reducing = np.bincount(rows.dst, model.gamma * nbytes * rows.reduce, len(node))
 
     def advance(self, clock: NDArray, links_by_direction: list[_Links]) -> NDArray:
@@ -400,8 +410,9 @@ class _StepCost:
             return clock
         ready = clock.copy()
         np.maximum.at(ready, self.rows.dst, clock[self.rows.src])
-        busy = (
-            direction.seconds(ready, links)
-            for direction, links in zip((self.out, self.into), links_by_direction, strict=True)
-        )
-        return ready + np.maximum(*busy) + self.reducing
+        outgoing, incoming = links_by_direction
+        if self.busy is None or outgoing.bursts:  # only token buckets make it depend on the clock
+            self.busy = np.maximum(self.out.seconds(ready, outgoing), self.into.seconds(ready, incoming))
+        ready += self.busy
+        ready += self.reducing
+        return ready
