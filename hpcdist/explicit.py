@@ -17,19 +17,15 @@ Example, with flat arrays:
 
 from __future__ import annotations
 
-import logging
-import os
 import sys
-from functools import cache
 from typing import Any
 
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.device import cuda_aware
 from hpcdist.device.transfers import on_gpu_of
 from hpcdist.errors import ArgumentError
-from hpcdist.mpi.library import libraries, query
+from hpcdist.mpi.library import problem_with_device_memory
 from hpcdist.mpi.partners import watched
 from hpcdist.mpi.world import guard
 
@@ -43,8 +39,6 @@ __all__ = [
     "ring_all_gather",
     "ring_scatter_reduce",
 ]
-
-logger = logging.getLogger(__name__)
 
 Array = Any  # a NumPy or CuPy array
 TAG = 32767  # of all messages; the largest tag that every MPI library accepts
@@ -287,19 +281,4 @@ def _problem(comm: MPI.Intracomm, buffer: Array) -> str:
         return ""
     runtime = sys.modules["cupy"].cuda.runtime
     is_host_readable = runtime.pointerGetAttributes(buffer.data.ptr).type != runtime.memoryTypeDevice
-    return "" if is_host_readable else _problem_with_device_memory()
-
-
-@cache
-def _problem_with_device_memory() -> str:
-    """Return an error message if MPI is not CUDA-aware, and warn if that cannot be determined."""
-    library = next(iter(libraries()), "")
-    awareness = cuda_aware.known(library, os.environ)
-    advice = f"hpcdist.allreduce takes CuPy arrays under any MPI, and {cuda_aware.ENVIRONMENT}=1 skips this check"
-    if awareness.aware is None and not query(library, "MPIX_Query_cuda_support"):
-        awareness = cuda_aware.probe()  # Open MPI also denies the support that it has through UCX
-        if awareness.aware is None:
-            logger.warning("this MPI may crash on CuPy buffers (%s); %s", awareness.source, advice)
-    if awareness.aware is False:
-        return f"a CuPy buffer needs a CUDA-aware MPI, and this one is not ({awareness.source}); {advice}"
-    return ""
+    return "" if is_host_readable else problem_with_device_memory()

@@ -10,10 +10,10 @@
 #
 # The job measures node counts up to its own, and sizes up to 256 MiB. With --array=2,4%1, each task measures only the
 # count of its index. Output in OUT or sweep-gpu-JOBID/, also after a time limit:
-#   scaling.png, .svg                            bandwidth and latency over nodes, and the winner by size and nodes
+#   scaling.png, .svg                            bandwidth and latency over ranks, and the winner by size and ranks
 #   selection.json                               table for algorithm="auto": export HPCDIST_SELECTION=.../selection.json
 #   sweep.json, sweep.csv, busbw.png, busbw.svg  all results; the figure has the default path
-#   N-nodes.json, .png, .svg                     results of each node count, on all paths
+#   N-nodes.json, .png, .svg                     results of each node count; N-ranks.* has up to four more rank counts, on all paths
 # The job succeeds only if it has finished, and every element of every result was correct.
 
 #SBATCH --account=YOUR_ACCOUNT

@@ -27,6 +27,10 @@ if TYPE_CHECKING:
 
 ScheduleFactory = Callable[..., Schedule]
 FILE = ".py:"  # separator in FILE.py:FUNCTION
+EXPLICIT = "explicit:"  # precedes code that calls MPI itself: that of `hpcdist.explicit`, or a user's FILE.py:FUNCTION
+MAIN = ("ring", "halving_doubling", "binary_blocks")
+EXPLICIT_MAIN = tuple(EXPLICIT + name for name in MAIN)
+ONLY_WHERE = "runs only in hpcdist sweep, hpcdist train and DistributedOptimizer; elsewhere, call the function itself"
 ALLOW_CODE = "HPCDIST_ALLOW_CODE"  # comma-separated FILE.py:FUNCTION names that selection tables may use
 KEPT = 256  # maximum number of cached schedules
 SUPPORTS = "hpcdist_supports"  # the attribute in which `supports` stores a function's rank counts
@@ -104,6 +108,19 @@ def is_custom(name: str) -> bool:
     return name in _registered or FILE in name or "@" in name
 
 
+def is_explicit(name: object) -> bool:
+    """Return whether the algorithm `name` is code that calls MPI itself, and not a schedule."""
+    return isinstance(name, str) and name.startswith(EXPLICIT)
+
+
+def check_explicit(name: str) -> str:
+    """Return the name of explicit code, or raise `ValueError` if it is malformed. No file is opened."""
+    if not (name in EXPLICIT_MAIN or names_code(name)):
+        choices = f"{', '.join(EXPLICIT_MAIN)}, {EXPLICIT}FILE.py:FUNCTION"
+        raise ValueError(f"unknown algorithm {name!r}; choose from {choices}.")
+    return name
+
+
 def without_digest(name: str) -> str:
     """Return an algorithm name without its "@digest" suffix, the hash of its schedule. An "@" in a path is kept."""
     return re.sub(r"@\w*\Z", "", name)
@@ -158,6 +175,8 @@ def function_of(name: str) -> ScheduleFactory:
     """
     if name in _registered:
         return _registered[name]
+    if is_explicit(name):
+        raise ValueError(f"{name} {ONLY_WHERE}")
     if not names_code(name):
         raise ValueError(f"{name!r} is neither a registered algorithm nor of the form FILE.py:FUNCTION")
     allow(name)
@@ -192,7 +211,12 @@ def make(name: str, size: int, topology: Sequence[int] | None) -> Schedule:
         raise source.error(f"the algorithm does not support this number of ranks{declared}")
     with source.running():
         takes = len(inspect.signature(function).parameters)
-        schedule = function(size) if takes < 2 else function(size, topology)
+        try:
+            schedule = function(size) if takes < 2 else function(size, topology)
+        except AttributeError as error:
+            if takes >= 2 and (error.obj is size or error.obj is topology):
+                error.args = (f"{error}; name a function of (comm, buffer) as {EXPLICIT}{base}",)
+            raise
     schedule = replace(guarded(schedule, size, source), name=base)
     if digest and digest != digest_of(schedule):
         raise ValueError(

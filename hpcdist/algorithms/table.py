@@ -167,7 +167,7 @@ def names(trait: Trait) -> tuple[str, ...]:
 def canonical_name(name: str) -> str:
     """Return the name of a built-in algorithm with underscores in place of hyphens, and any other name as it is."""
     underscored = name.replace("-", "_")
-    return name if family_of(underscored) is OTHER else underscored
+    return name if family_of(underscored.removeprefix(custom.EXPLICIT)) is OTHER else underscored
 
 
 def family_of(name: object) -> Family:
@@ -183,6 +183,8 @@ def parse(name: str) -> Algorithm:
     Raises:
         ValueError: If there is no such algorithm, or a parameter is invalid.
     """
+    if custom.is_explicit(name):
+        raise ValueError(f"{name} {custom.ONLY_WHERE}")
     family, (_, colon, text) = family_of(name), name.partition(":")
     if family is OTHER or (colon and not family.read):
         offered = ", ".join(each.name for each in FAMILIES.values() if Trait.INTERNAL not in each.traits)

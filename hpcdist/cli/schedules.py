@@ -21,8 +21,7 @@ from hpcdist.algorithms.mistakes import verify_guarded
 from hpcdist.algorithms.reproducible import REPRODUCIBLE, VARIANTS
 from hpcdist.algorithms.table import canonical_name
 from hpcdist.collectives.executor.host.interleavings import MESSAGES, check_host_programs, check_program
-from hpcdist.collectives.tuning.auto import ENVIRONMENT, choose_by_cost_model, load_selection
-from hpcdist.collectives.tuning.choice import Source
+from hpcdist.collectives.tuning.auto import ENVIRONMENT
 from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.ir import Schedule
@@ -383,7 +382,7 @@ def predict(
         click.echo(printable(line))
     click.echo(f"{ranks} ranks, {format_bytes(nbytes)}; messages and bytes are the maximum over all ranks")
     if explain:
-        _explain(ranks, nbytes, nodes or tuple(range(ranks)), table, fitted)
+        _explain(ranks, nbytes, nodes or tuple(range(ranks)), table, fitted if given else None)
 
 
 def _warn_about_bandwidths(parameters: dict[str, float | None]) -> None:
@@ -407,16 +406,15 @@ def _describe_model(model: cost.Model) -> str:
     )
 
 
-def _explain(ranks: int, nbytes: int, nodes: tuple[int, ...], table: Selection | None, model: cost.Model) -> None:
-    """Print the algorithm that "auto" would choose, from the selection table if given and otherwise from `model`."""
-    if table is None:
-        choice = choose_by_cost_model(ranks, nodes, nbytes, model)
-    else:
-        from hpcdist.collectives.preview import resolve
+def _explain(
+    ranks: int, nbytes: int, nodes: tuple[int, ...], table: Selection | None, model: cost.Model | None
+) -> None:
+    """Print the algorithm that "auto" chooses for a plan. The user's `model` counts as a table that has only that."""
+    from hpcdist.collectives.preview import resolve
 
-        choice = resolve(load_selection(table), ranks, nodes, "float32", nbytes, bounced=len(set(nodes)) < ranks)
-    ignored = table is None and ENVIRONMENT in os.environ
-    asked = table.path if table else "ignored, because cost parameters were given" if ignored else "none"
+    asked = table.path if table else "none"
+    if model:
+        table = Selection((), model, path="the given cost model")
+        asked = "ignored, because cost parameters were given" if ENVIRONMENT in os.environ else asked
+    choice = resolve(table, ranks, nodes, "float32", nbytes, bounced=len(set(nodes)) < ranks)
     click.echo(printable(f"auto: {choice.algorithm}, because {choice.why} (table: {asked})"))
-    if len(set(nodes)) < ranks and choice.source not in Source.RULES:
-        click.echo("ranks share a node, so auto uses shared if the C extension loads")

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist import algorithms
+from hpcdist.algorithms.custom import is_explicit
 from hpcdist.collectives.arguments import ValidCall
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decision import Decision
@@ -49,7 +50,7 @@ class HostPlans(PlanExecutor):
     @staticmethod
     def takes(decision: Decision) -> bool:
         """See `PlanExecutor`."""
-        return decision.path == HOST and not decision.signature.codec
+        return decision.path == HOST and not (decision.signature.codec or is_explicit(decision.signature.algorithm))
 
     @cached_property
     def _reach(self) -> Reach:

@@ -11,6 +11,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.algorithms import ONE_KERNEL
+from hpcdist.algorithms.custom import is_explicit
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.executor.lifecycle import Bound
@@ -42,8 +43,11 @@ CACHED_BUFFERS = 4  # arrays that stay bound for each cached collective
 
 
 def executors() -> Iterator[type[PlanExecutor]]:
-    """Yield the ways to run a plan, in order of preference. Those for GPUs and codecs are imported when reached."""
+    """Yield the ways to run a plan, in order of preference. The less common ones are imported when reached."""
     yield from (LibraryPlans, HostPlans)
+    from hpcdist.collectives.explicit_code import ExplicitPlans
+
+    yield ExplicitPlans
     from hpcdist.collectives.device_library import DeviceLibraryPlans
     from hpcdist.collectives.device_plans import LoweredPlans, OneKernelPlans
     from hpcdist.collectives.nccl import NcclPlans
@@ -308,7 +312,7 @@ class Collective:
         self.signature = decision.signature
         algorithm = self.signature.algorithm
         self.shared = is_shared(algorithm)
-        if algorithm in LIBRARIES:
+        if algorithm in LIBRARIES or is_explicit(algorithm):
             self.schedule = Schedule(algorithm, transport.size, chunks=1, steps=())
         else:
             self.schedule = chosen_schedule(decision)

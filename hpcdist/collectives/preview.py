@@ -28,8 +28,9 @@ def resolve(
     bounced: bool = False,
     nics: int = 1,
     link_rate: float | None = None,
+    collective: str = "allreduce",
 ) -> Choice:
-    """Choose the all-reduce algorithm for "auto". Ranks with the same table and arguments get the same result.
+    """Choose a plan's algorithm for "auto". Ranks with the same table and arguments get the same result.
 
     Args:
         selection: The selection table, or None to use the default cost model.
@@ -42,6 +43,7 @@ def resolve(
         bounced: Whether the algorithm "shared" is available for the buffer.
         nics: The number of NICs of a node.
         link_rate: The rate of the links between nodes in bytes/s, if it is known.
+        collective: The name of the collective.
 
     Returns:
         The algorithm, the segment size and the reason for the choice.
@@ -51,7 +53,7 @@ def resolve(
             algorithm that fails its verification.
     """
     count = -(-nbytes // HOST_DTYPES[dtype].itemsize)
-    signature = Signature("allreduce", count, dtype, "sum", AUTO, memory=memory)
+    signature = Signature(collective, count, dtype, "sum", AUTO, memory=memory)
     device = None
     if path != HOST:
         device = PathSupport(

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import ctypes
+import logging
+import os
 import re
+from functools import cache
 from pathlib import Path
 
 # Matches each vendor's name for the C library, but not the Fortran or C++ bindings.
@@ -26,3 +29,22 @@ def query(path: str, function: str) -> int | None:
     except (OSError, AttributeError):
         return None
     return call()
+
+
+@cache
+def problem_with_device_memory() -> str:
+    """Return an error message if MPI is not CUDA-aware, and warn if that cannot be determined."""
+    from hpcdist.device import cuda_aware
+
+    library = next(iter(libraries()), "")
+    awareness = cuda_aware.known(library, os.environ)
+    advice = f"hpcdist.allreduce takes CuPy arrays under any MPI, and {cuda_aware.ENVIRONMENT}=1 skips this check"
+    if awareness.aware is None and not query(library, "MPIX_Query_cuda_support"):
+        awareness = cuda_aware.probe()  # Open MPI also denies the support that it has through UCX
+        if awareness.aware is None:
+            logging.getLogger("hpcdist.explicit").warning(
+                "this MPI may crash on CuPy buffers (%s); %s", awareness.source, advice
+            )
+    if awareness.aware is False:
+        return f"a CuPy buffer needs a CUDA-aware MPI, and this one is not ({awareness.source}); {advice}"
+    return ""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from hpcdist.algorithms.custom import is_explicit
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives import calls
 from hpcdist.collectives.plan import Plan
@@ -18,7 +20,7 @@ from hpcdist.optim.optimizer import Array
 from hpcdist.sgd.entries import Entries
 from hpcdist.sgd.partition import Partition, Range
 from hpcdist.sgd.reduction import codec_state
-from hpcdist.sgd.reduction.bucket_reducers import BucketReducer, BucketTask, uncompressed_reducer
+from hpcdist.sgd.reduction.bucket_reducers import BucketReducer, BucketTask, explicit_reducer, uncompressed_reducer
 from hpcdist.sgd.reduction.queue import Watch
 from hpcdist.sgd.reduction.reducer import Reducer
 from hpcdist.sgd.weights import Weights
@@ -64,6 +66,8 @@ class Gradients:
         self._layers = {layer.name: layer for layer in partition.layers}
         self._measures_norm = False
         reduced, layout, method = self._reduction()
+        if plans and is_explicit(algorithm := plans[0].get("algorithm", "")):
+            method = partial(explicit_reducer, algorithm)
         comms = [group.comm for group in partition.groups]
         self.reducer = Reducer(partition.comm, reduced, layout.buckets, plans, sharded, watch, comms, method)
         self.reducer.shifts = layout.shifts

@@ -85,7 +85,8 @@ class DistributedOptimizer:
         loss_scale: A static loss scale for half precision, or 0 for a dynamic one.
         codec: The gradient compression, as for `hpcdist train --codec`.
         shard: Whether each rank keeps the optimizer state of only a part of the parameters (ZeRO stage 1).
-        algorithm: The all-reduce algorithm; see `hpcdist.plan`.
+        algorithm: The all-reduce algorithm; see `hpcdist.plan`. "explicit:ring", its two siblings and
+            "explicit:FILE.py:FUNCTION" run plain mpi4py code on each bucket, in `step` and so without overlap.
         bucket_bytes: The least size of a bucket, or 0 for a single one. Default: 1 MiB, or on GPUs without a codec
             25 MiB.
         **hyperparameters: Those of the optimizer: `momentum` (0.9), `betas` (0.9, 0.999), `epsilon`, `smoothing` of

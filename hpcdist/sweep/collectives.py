@@ -10,18 +10,18 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from hpcdist import algorithms
+from hpcdist.algorithms.custom import EXPLICIT_MAIN, is_explicit
 from hpcdist.algorithms.table import Trait, names
 from hpcdist.collectives.tuning.choice import NCCL
+from hpcdist.device.paths import AUTO
 
 ALLREDUCE, PINGPONG = "allreduce", "pingpong"
 IN_PLACE, OUT_OF_PLACE = "in_place", "out_of_place"
 NCCL_CALL = "ncclAllReduce"
 NCCL_CALLS = {ALLREDUCE: NCCL_CALL, "reduce_scatter": "ncclReduceScatter", "allgather": "ncclAllGather"}  # baselines
 OF_NCCL = (*NCCL_CALLS.values(), NCCL)  # the last is a plan that calls ncclAllReduce
-MAIN = ("ring", "halving_doubling", "binary_blocks")
 WITH_PHASES = (ALLREDUCE, "reduce_scatter", "allgather")
-EXPLICIT = "explicit:"  # precedes one of `MAIN`, for `hpcdist.explicit`, or a user's FILE.py:FUNCTION
-EXPLICIT_MAIN = tuple(EXPLICIT + name for name in MAIN)
+BLOCKING = "call:"  # precedes an algorithm that is timed through `hpcdist.allreduce`, and not as a plan
 
 
 @dataclass(frozen=True)
@@ -92,12 +92,14 @@ def has_algorithm(collective: str, name: str) -> bool:
 
     All-reduce names have parameters or are the user's own, so any name counts that is not just another collective's.
     """
+    if name == AUTO:
+        return collective != PINGPONG
     owners = [
         each for each, what in COLLECTIVES.items() if name in (*what.algorithms, what.library, NCCL_CALLS.get(each))
     ]
     return collective in (WITH_PHASES if name in EXPLICIT_MAIN else owners or [ALLREDUCE])
 
 
-def is_explicit(name: str) -> bool:
-    """Return whether the algorithm `name` is code that calls MPI itself, and not a schedule."""
-    return name.startswith(EXPLICIT)
+def is_selectable(name: str) -> bool:
+    """Return whether a selection table may draw on the results of the algorithm `name`."""
+    return not (is_explicit(name) or name == AUTO or name.startswith(BLOCKING))

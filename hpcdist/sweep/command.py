@@ -10,22 +10,14 @@ import click
 from click.core import ParameterSource
 
 from hpcdist.algorithms import check, names_code
+from hpcdist.algorithms.custom import EXPLICIT_MAIN, check_explicit, is_explicit
 from hpcdist.algorithms.table import canonical_name
 from hpcdist.device import Accelerator, kinds
 from hpcdist.device.host import CPU, Host
 from hpcdist.device.paths import AUTO, SELECTABLE_PATHS, current_name
 from hpcdist.kernels.reduce import DTYPES, OPS
-from hpcdist.sweep.collectives import (
-    ALLREDUCE,
-    COLLECTIVES,
-    EXPLICIT,
-    EXPLICIT_MAIN,
-    OF_NCCL,
-    PINGPONG,
-    has_algorithm,
-    is_explicit,
-)
-from hpcdist.util.parameters import Finite, GroupedCommand, Listed, reported
+from hpcdist.sweep.collectives import ALLREDUCE, BLOCKING, COLLECTIVES, OF_NCCL, PINGPONG, has_algorithm
+from hpcdist.util.parameters import Finite, GroupedCommand, Listed, reported, study_counts
 from hpcdist.util.sizes import BYTES, parse_bytes
 
 if TYPE_CHECKING:
@@ -38,7 +30,7 @@ COMMON = "min_bytes max_bytes step_factor algorithms dtype collective device fig
 TOPICS = {
     "What to measure": (
         "collective algorithms min_bytes max_bytes step_factor dtype op segment_bytes device path library "
-        "library_algorithms study nodes"
+        "library_algorithms study nodes ranks"
     ),
     "Measurement": "timing time_limit samples iterations warmup repeat check seed",
     "Output": "format json csv figure ratios tune explain",
@@ -70,20 +62,10 @@ def _one_of(what: str, names: Collection[str], renamed: Callable[[str], str] = s
 
 
 def _algorithm(text: str) -> str:
-    if not is_explicit(text):
-        return canonical_name(text)
-    name = EXPLICIT + canonical_name(text.removeprefix(EXPLICIT))
-    if not (name in EXPLICIT_MAIN or names_code(name)):
-        raise ValueError(
-            f"unknown algorithm {text!r}; choose from {', '.join(EXPLICIT_MAIN)}, {EXPLICIT}FILE.py:FUNCTION."
-        )
-    return name
-
-
-def _node_count(text: str) -> int:
-    if not text.isdecimal() or int(text) < 1:
-        raise ValueError(f"a node count must be a whole number of at least 1, got {text!r}.")
-    return int(text)
+    if text.startswith(BLOCKING):
+        return BLOCKING + canonical_name(text.removeprefix(BLOCKING))
+    name = canonical_name(text)
+    return check_explicit(name) if is_explicit(name) else name
 
 
 @click.command(cls=GroupedCommand, common=COMMON, topics=TOPICS, epilog=DETAILS)
@@ -102,7 +84,8 @@ def _node_count(text: str) -> int:
     metavar="LIST",
     help="Comma-separated algorithms to measure, such as ring,hierarchical:tree+ring. explicit:ring runs the plain "
     "mpi4py code of hpcdist.explicit, and explicit:FILE.py:FUNCTION your own function of (comm, buffer), which sums in "
-    "place.  [default: all applicable]",
+    "place. The others run as plans, auto too; call:auto or call:ring times hpcdist.allreduce.  "
+    "[default: all applicable]",
 )
 @click.option(
     "--device",
@@ -214,35 +197,27 @@ def _node_count(text: str) -> int:
 @click.option(
     "--figure",
     type=FILE,
-    help="Plot bus bandwidth against size to this .png or .svg file. Without either suffix, both are written.",
+    help="Plot bus bandwidth against size to this .png, .svg or .pdf file. Without a suffix, .png and .svg.",
 )
 @click.option(
     "--ratios",
     type=FILE,
-    help="Plot the speed-up of hpcdist over the MPI library to this .png or .svg file. Without either suffix, "
-    "both are written.",
+    help="Plot the speed-up of hpcdist over the MPI library to this file, as for --figure.",
 )
 @click.option(
     "--tune",
     type=FILE,
     help="Write the fastest algorithm for each collective and size to this JSON file, as a selection table for "
-    'algorithm="auto". The MPI library or NCCL is selected where it is clearly faster. '
-    "Algorithms that are close to the fastest get extra timing samples.",
+    'algorithm="auto". The MPI library or NCCL is selected where it is clearly faster.',
 )
 @click.option(
     "--study",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Run a scaling study: sweep several node counts of this job, and write the merged results, the selection "
+    help="Run a scaling study: sweep several rank counts of this job, and write the merged results, the selection "
     "table and the figures into this folder. The defaults become --min-bytes 4 --max-bytes 256MiB --step-factor 4 "
     "--warmup 1.",
 )
-@click.option(
-    "--nodes",
-    type=Listed("counts", _node_count),
-    default=(),
-    metavar="LIST",
-    help="Comma-separated node counts of --study.  [default: up to 8, then 12, 16, 24, 32, 48, ..., and all]",
-)
+@study_counts
 @click.option(
     "--explain",
     is_flag=True,
@@ -288,8 +263,8 @@ def sweep(**options: Any) -> None:
 @reported()
 def _validate(options: dict[str, Any]) -> None:
     """Reject invalid combinations of `hpcdist sweep` options, and fill in default values in `options`."""
-    if options["nodes"] and not options["study"]:
-        raise ValueError("--nodes selects the node counts of a scaling study: add --study FOLDER")
+    if (options["nodes"] or options["ranks"]) and not options["study"]:
+        raise ValueError("--nodes and --ranks select the counts of a scaling study: add --study FOLDER")
     if options["sizes"]:
         options["min_bytes"], options["max_bytes"] = min(options["sizes"]), max(options["sizes"])
     if options["min_bytes"] > options["max_bytes"] or options["min_bytes"] < 1:
@@ -311,7 +286,7 @@ def _validate(options: dict[str, Any]) -> None:
     if name != ALLREDUCE and options["library_algorithms"]:
         raise ValueError(f"--library-algorithms requires --collective allreduce, got {name}")
     own = [*dict.fromkeys(algorithm for each in names for algorithm in COLLECTIVES[each].algorithms)]
-    special = (*EXPLICIT_MAIN, *(() if on_host else OF_NCCL))
+    special = (AUTO, BLOCKING + AUTO, *EXPLICIT_MAIN, *(() if on_host else OF_NCCL))
     known = [
         *own,
         *(COLLECTIVES[each].library for each in names),
@@ -324,7 +299,7 @@ def _validate(options: dict[str, Any]) -> None:
         if ALLREDUCE not in names or not has_algorithm(ALLREDUCE, algorithm):
             raise ValueError(f"unknown {name} algorithm {algorithm!r}; choose from {', '.join(known)}")
         if not names_code(algorithm):  # the ranks load a file together, to report a mistake in it once
-            check(algorithm)
+            check(algorithm.removeprefix(BLOCKING))
 
 
 def device_or_error(name: str) -> tuple[Accelerator | None, str | None]:

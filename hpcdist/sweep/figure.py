@@ -13,17 +13,36 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
 
+from hpcdist.algorithms.custom import MAIN, is_explicit
 from hpcdist.device.paths import AWARE, HOST, STAGED
 from hpcdist.sweep import tune
-from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, MAIN, OF_NCCL, is_explicit
-from hpcdist.sweep.record import CALL, FIXED, Record, by_route, figure_paths, grouped, is_schedule, labels, of_library
-from hpcdist.sweep.styles import Style, is_baseline, named, styles_of
+from hpcdist.sweep.collectives import COLLECTIVES, OF_NCCL
+from hpcdist.sweep.record import (
+    CALL,
+    FIXED,
+    Record,
+    by_route,
+    compared,
+    figure_paths,
+    grouped,
+    is_paired,
+    is_schedule,
+    labels,
+    leaders,
+    named,
+    of_library,
+    ranked,
+    short_names,
+)
+from hpcdist.sweep.styles import Style, is_baseline, styles_of
 from hpcdist.util import charts
 from hpcdist.util.sampling import Spread
 
 MODEL = "predicted"  # label of the dotted lines, each in the colour of its algorithm
 OTHERS = "others"  # label of the thin grey lines
-FASTEST = "fastest of hpcdist"  # label of the rings around the best time of an hpcdist algorithm
+FASTEST = "clearly fastest of hpcdist"  # label of the rings around the best time of an hpcdist algorithm
+UNPAIRED = "not known to be from the same rounds"
+BANDS = "Bands show the spread of the samples"
 FEW = 3  # curves of hpcdist, up to which the predictions are drawn too
 MOST_COLOURED = 6
 BACKGROUND: dict[str, Any] = {"color": "0.78", "linewidth": 0.8, "zorder": 1}
@@ -53,35 +72,26 @@ def write(
     Returns:
         A comment line for each requested plot that has no data and was skipped.
     """
-    shown = plotted(records)
+    shown = compared(records)
     notes = []
     for path, draw, found, lacking in (
         (over_links, busbw, [record for record in shown if record.busbw], "the bus bandwidth of a single rank is 0"),
         (over_library, ratios, leading(shown), "it needs results of both hpcdist and the MPI library"),
     ):
         if path and found:
-            charts.save(draw(found, gpus, styles_of(records)), figure_paths(path), bbox_inches="tight")
+            charts.save(
+                draw(found, gpus, styles_of(row.algorithm for row in records)), figure_paths(path), bbox_inches="tight"
+            )
         elif path:
             notes.append(f"# note: {path} was not written because {lacking}")
     return notes
-
-
-def plotted(records: Sequence[Record]) -> list[Record]:
-    """Return the results that figures show: in place if the collective has any, and no nonblocking call of MPI."""
-    in_place = {record.collective for record in records if record.placement == IN_PLACE}
-    return [
-        record
-        for record in records
-        if (record.placement == IN_PLACE or record.collective not in in_place)
-        and record.algorithm != COLLECTIVES[record.collective].nonblocking
-    ]
 
 
 def busbw(records: Sequence[Record], gpus: Sequence[str] = (), styles: Mapping[str, Style] | None = None) -> Figure:
     """Plot bus bandwidth beside latency, with one row per combination of ranks, dtype, operation and data path."""
     cases = by_route(records, _case)
     grid = charts.panels(2 * len(cases), (4.6, 3.6), (3.4 if gpus else 2.4, 0.6), sharey="col")
-    styles = styles or styles_of(records)
+    styles = styles or styles_of(row.algorithm for row in records)
     coloured = _coloured(records)
     order = {OTHERS: len(coloured), FASTEST: len(coloured) + 1, MODEL: len(coloured) + 2}
     for (bandwidth, latency), panel in zip(grid, cases, strict=True):
@@ -113,7 +123,7 @@ def ratios(records: Sequence[Record], gpus: Sequence[str] = (), styles: Mapping[
     cases = by_route(records, _case)
     grid = charts.panels(len(cases), (5.2, 4.0), (2.8, 0.6), sharey=True)
     for axes, panel in zip(grid.flat, cases, strict=False):
-        baseline = _ratios(axes, panel, styles or styles_of(records))
+        baseline = _ratios(axes, panel, styles or styles_of(row.algorithm for row in records))
         _set_title(
             axes, panel, records, f"against {label_of(baseline.algorithm, baseline)}" * (baseline.memory != HOST)
         )
@@ -138,11 +148,11 @@ def leading(records: Sequence[Record]) -> list[Record]:
     ]
 
 
-def _winners(records: Sequence[Record]) -> list[Record]:
+def _winners(records: Sequence[Record], only_clear: bool = False) -> list[Record]:
     """Return the fastest correct result of an hpcdist algorithm for each panel and size."""
-    ours = [record for record in tune.correct_records(records) if is_schedule(record.algorithm)]
-    points = grouped(ours, lambda record: (_case(record), record.route, record.nbytes)).values()
-    return [min(found, key=lambda record: record.time_us_p50) for found in points]
+    ours = [record for record in tune.correct_records(records) if not of_library(record.algorithm)]
+    rankings = map(ranked, by_route(ours, lambda record: (_case(record), record.nbytes)))
+    return [rows[0] for rows in rankings if not only_clear or (is_paired(rows) and len(leaders(rows)) == 1)]
 
 
 def _is_one_place(records: Sequence[Record]) -> bool:
@@ -155,7 +165,11 @@ def _set_title(axes: Axes, panel: Sequence[Record], records: Sequence[Record], r
     parts = [COLLECTIVES[first.collective].words] * (len({other.collective for other in records}) > 1)
     parts += [_ranks(first)] * (not _is_one_place(records))
     parts += [first.dtype, *[first.op] * (first.op != "none")]
+    if len({other.timing for other in records}) > 1:
+        parts.append(first.timing)
     lines = [", ".join(parts), *(f"path {route}" for route in routes_of(panel)), remark]
+    if not all(map(is_paired, grouped(panel, attrgetter("nbytes")).values())):
+        lines.append(UNPAIRED)
     axes.set_title("\n".join(filter(None, lines)), fontsize="medium", loc="left")
 
 
@@ -165,7 +179,7 @@ def routes_of(records: Sequence[Record]) -> list[str]:
 
 
 def _case(record: Record) -> tuple:
-    return record.ranks, record.nodes, record.dtype, record.op, record.memory, record.collective
+    return record.ranks, record.nodes, record.dtype, record.op, record.memory, record.collective, record.timing
 
 
 def _title(records: Sequence[Record], gpus: Sequence[str]) -> str:
@@ -174,7 +188,8 @@ def _title(records: Sequence[Record], gpus: Sequence[str]) -> str:
     what = ", ".join(names).capitalize() if len(names) <= 3 else "Collectives"
     placement = "in place where possible" if len({each.placement for each in records}) > 1 else records[0].placement
     where = f" on {_ranks(records[0])}" if _is_one_place(records) else ""
-    title = f"{' and '.join(what.rsplit(', ', 1))}{where}, {placement.replace('_', ' ')} ({records[0].library})"
+    libraries = "; ".join(dict.fromkeys(record.library for record in records))
+    title = f"{' and '.join(what.rsplit(', ', 1))}{where}, {placement.replace('_', ' ')} ({libraries})\n{BANDS}"
     if not (on_gpus := [record for record in records if record.memory != HOST]):
         return title
     whose = " of hpcdist's algorithms" if routes_of(on_gpus) else ""
@@ -202,9 +217,9 @@ def _ratios(axes: Axes, records: Sequence[Record], styles: Mapping[str, Style]) 
 
 
 def _speedup(baseline: Record, record: Record) -> Spread:
-    """Return the speed-up of hpcdist over the MPI library, with its range over the runs of --repeat."""
-    (low, high), (least, most) = baseline.range, record.range
-    return Spread(baseline.time_us_p50 / record.time_us_p50, low / most, high / least, record.runs)
+    """Return the speed-up of hpcdist over the MPI library, with the range that their spreads allow."""
+    theirs, ours = baseline.spread, record.spread
+    return Spread(theirs.median / ours.median, theirs.low / ours.high, theirs.high / ours.low, ours.count)
 
 
 def _coloured(records: Sequence[Record]) -> list[str]:
@@ -215,11 +230,11 @@ def _coloured(records: Sequence[Record]) -> list[str]:
     winners = sorted(_winners(records), key=lambda record: record.nbytes)
     names = [*dict.fromkeys(record.algorithm for record in records)]
     others = [name for name in names if not (is_baseline(name) or is_explicit(name))]
-    ranked = [record.algorithm for record in winners[-1:]] + [name for name in MAIN if name in others]
-    ranked += [name for name, _ in Counter(record.algorithm for record in winners).most_common()]
-    ranked += others * (len(others) <= MOST_COLOURED)
+    best = [record.algorithm for record in winners[-1:]] + [name for name in MAIN if name in others]
+    best += [name for name, _ in Counter(record.algorithm for record in winners).most_common()]
+    best += others * (len(others) <= MOST_COLOURED)
     wanted = [name for name in named(records) if not (is_baseline(name) or name.startswith(FIXED))]
-    chosen = dict.fromkeys([*dict.fromkeys(ranked)][:MOST_COLOURED] + wanted)
+    chosen = dict.fromkeys([*dict.fromkeys(best)][:MOST_COLOURED] + wanted)
     return [
         *sorted(chosen, key=lambda name: (is_explicit(name), name not in MAIN, names.index(name))),
         *filter(is_baseline, names),
@@ -239,13 +254,19 @@ def _curves(panel: Sequence[Record], styles: Mapping[str, Style]) -> dict[str, C
     names = labels(panel)
     segments = sorted({record.segment_nbytes or 0 for record in panel})
     curves = {}
-    for (algorithm, segment, path), points in grouped(panel, attrgetter("algorithm", "segment_nbytes", "path")).items():
+    short = short_names(names.values())
+    for (name, path), points in grouped(
+        panel, lambda row: (names[row.algorithm, row.segment_nbytes], row.path)
+    ).items():
+        algorithm = points[0].algorithm
         style = styles[algorithm]
-        if names[algorithm, segment] != algorithm:
-            style = style | {"marker": charts.MARKERS[segments.index(segment or 0) % len(charts.MARKERS)]}
+        if name != algorithm:
+            style = style | {
+                "marker": charts.MARKERS[segments.index(points[0].segment_nbytes or 0) % len(charts.MARKERS)]
+            }
         if algorithm.startswith(CALL) and path == STAGED:
             style = style | STAGED_CALL
-        label = label_of(names[algorithm, segment], points[0]) + " (WRONG)" * any(each.wrong for each in points)
+        label = label_of(short[name], points[0]) + " (WRONG)" * any(each.wrong for each in points)
         curves[label] = Curve(algorithm, sorted(points, key=lambda record: record.nbytes), style)
     return curves
 
@@ -255,10 +276,12 @@ def _draw_row(bandwidth: Axes, latency: Axes, curves: Mapping[str, Curve], colou
     for label, (algorithm, points, own_style) in curves.items():
         sizes = [record.nbytes for record in points]
         style: Style = own_style | {"label": label} if algorithm in coloured else BACKGROUND | {"label": OTHERS}
-        bandwidth.plot(sizes, [record.busbw for record in points], **style)
-        latency.plot(sizes, [record.time_us_p50 for record in points], **style)
+        charts.with_band(bandwidth, sizes, [record.busbw_spread for record in points], **style)
+        charts.with_band(latency, sizes, [record.spread for record in points], **style)
         if is_few and all(record.predicted_us for record in points):
             predicted = [record.predicted_us or 0.0 for record in points]
             latency.plot(sizes, predicted, label=MODEL, color=style["color"], linestyle=":", linewidth=0.9)
-    if not is_few and (winners := _winners([record for curve in curves.values() for record in curve.points])):
+    if not is_few and (
+        winners := _winners([record for curve in curves.values() for record in curve.points], only_clear=True)
+    ):
         latency.plot([record.nbytes for record in winners], [record.time_us_p50 for record in winners], **RING)

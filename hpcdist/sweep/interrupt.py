@@ -54,10 +54,10 @@ class Interrupt(ExitStack):
             self.number = number
             self.seen()
 
-    def poll(self) -> None:
-        """Raise `StoppedError` if any rank has received a signal. Collective over `comm`."""
+    def poll(self, team: MPI.Intracomm | None = None) -> None:
+        """Raise `StoppedError` if any rank has received a signal. Collective over `team`, or else `comm`."""
         number = np.array(self.number)
-        self.comm.Allreduce(MPI.IN_PLACE, number, MPI.MAX)
+        (team or self.comm).Allreduce(MPI.IN_PLACE, number, MPI.MAX)
         if number:
             self.number = int(number)
             raise StoppedError

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from mpi4py import MPI
 
 from hpcdist.algorithms import custom
+from hpcdist.collectives.explicit_code import functions_of
 from hpcdist.mpi.collective_errors import agree
-from hpcdist.sweep.explicit_code import functions_of
 from hpcdist.sweep.memory import sample_program
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.record import Record, grouped

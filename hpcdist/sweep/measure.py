@@ -1,9 +1,9 @@
 """Check and time all algorithms of a collective at one size, dtype and operation.
 
 A benchmark case is one algorithm with one segment size and data path, either in place or out of place. All cases use
-the same two buffers. Each case is first checked on fresh inputs and warmed up. The cases are then timed in rounds, with
-one sample per case and round, so that drift in machine speed affects all of them equally. An open plan holds scratch
-memory, so the cases of a large size go through these steps in batches.
+the same two buffers. Each case is first checked on fresh inputs and warmed up. The cases are then timed in rounds, over
+which each case's samples are spread evenly, so that drift in machine speed affects all of them equally. An open plan
+holds scratch memory, so the cases of a large size are opened in batches, which alternate in several passes.
 
 With device buffers, each algorithm is measured on each data path, and the MPI library's time includes the staging
 copies that it needs. All times are host wall-clock times from the call until the result is ready.
@@ -24,8 +24,10 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.algorithms import ONE_KERNEL
+from hpcdist.algorithms.custom import is_explicit
 from hpcdist.collectives import calls
 from hpcdist.collectives.arguments import Arguments, validated_for_plan
+from hpcdist.collectives.explicit_code import ExplicitRun, functions_of
 from hpcdist.collectives.library import LibraryRun
 from hpcdist.collectives.library_limits import supports, why_unsupported_by_nccl
 from hpcdist.collectives.plan import Plan
@@ -37,17 +39,17 @@ from hpcdist.errors import AgreedError
 from hpcdist.kernels.allreduce import why_unsupported
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.world import sleeping_barrier
-from hpcdist.sweep import baselines, explicit_code, pingpong
+from hpcdist.sweep import baselines, pingpong
 from hpcdist.sweep.baselines import MPI_OPS
 from hpcdist.sweep.buffers import Buffers, DeviceBuffers
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, IN_PLACE, NCCL_CALLS, OF_NCCL, PINGPONG, is_explicit
+from hpcdist.sweep.collectives import ALLREDUCE, BLOCKING, COLLECTIVES, IN_PLACE, NCCL_CALLS, OF_NCCL, PINGPONG
 from hpcdist.sweep.contents import POISON, Point, ReferenceData
 from hpcdist.sweep.interrupt import StoppedError
 from hpcdist.sweep.library import ForcedAlgorithm, Library
 from hpcdist.sweep.paths import ON_HOST, Paths
 from hpcdist.sweep.pingpong import Pair, pair_of
 from hpcdist.sweep.record import CALL, FIXED, grouped, is_schedule, of_library
-from hpcdist.sweep.timing import LONG_CALL, SamplingBudget, collector_paused, sample
+from hpcdist.sweep.timing import LEAST_SAMPLES, LONG_CALL, SamplingBudget, collector_paused, sample
 from hpcdist.sweep.validation import Expected, Mismatch, bits, expected_result, gather_mismatches, load
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util.sampling import order
@@ -198,7 +200,8 @@ class Bench:
     def _segments(self, algorithm: str, asked: Sequence[int | None]) -> Sequence[int | None]:
         if self.library and algorithm.startswith(FIXED):
             return self.library.segments(algorithm, asked)
-        return asked if is_schedule(algorithm) and not self._lacks_plans else (None,)
+        is_call = self._lacks_plans or algorithm.startswith(BLOCKING)
+        return asked if is_schedule(algorithm) and not is_call else (None,)
 
     def _add(self, create: Callable[[], Case]) -> None:
         """Add a benchmark case unless it is a duplicate, as when the data path "auto" equals another requested path."""
@@ -241,22 +244,22 @@ class Bench:
             call = validated_for_plan(given, transport_of(self.comm))
             return Case(algorithm, placement, LibraryRun(self.comm, call), result=result)
         if is_explicit(algorithm):
-            return self._explicit_case(algorithm)
+            return self._explicit_case(algorithm, path)
         if algorithm in NCCL_CALLS.values():
             return self._nccl_case(algorithm, placement, given.buffer)
         if of_library(algorithm) and algorithm != NCCL:
             return self._library_case(algorithm, placement, segment_nbytes, path)
         node_path = self._paths.node_path if path == AUTO else None
-        if self._lacks_plans:
-            once = partial(getattr(calls, given.collective), self.comm, given.buffer, given.out, algorithm=algorithm)
+        if self._lacks_plans or algorithm.startswith(BLOCKING):
             taken = self._paths.taken[path]
             return Case(
                 algorithm,
                 placement,
-                once,
+                self._blocking_call(algorithm.removeprefix(BLOCKING), given),
                 chosen=partial(_on_path, path),
                 path=taken,
                 result=result,
+                finish=self._synchronize if self.accelerator else None,
                 node_path=node_path,
             )
         plan = calls.plan(
@@ -270,30 +273,40 @@ class Bench:
             path=path,
             collective=self.point.collective,
         )
-        run = partial(_start_and_wait, plan) if algorithm == ONE_KERNEL else plan  # calling it would not wait
+        run = partial(_start_and_wait, plan) if plan.algorithm == ONE_KERNEL else plan  # calling it would not wait
         if algorithm == NCCL:
             return Case(algorithm, placement, run, plan, path=NCCL)
         return Case(
             algorithm, placement, run, plan, plan.segment_nbytes, path=plan.path, result=result, node_path=node_path
         )
 
-    def _explicit_case(self, algorithm: str) -> Case:
+    def _blocking_call(self, algorithm: str, given: Arguments) -> Callable[[], object]:
+        if given.collective == ALLREDUCE:
+            out = {} if given.out is None else {"out": given.out}
+            return partial(calls.allreduce, self.comm, given.buffer, given.op, algorithm, **out)
+        return partial(getattr(calls, given.collective), self.comm, given.buffer, given.out, algorithm=algorithm)
+
+    def _synchronize(self) -> None:
+        assert self.accelerator
+        self.accelerator.current().record().wait()
+
+    def _explicit_case(self, algorithm: str, path: str) -> Case:
         collective = self.point.collective
         comm = self.comm.Dup()
-        call = explicit_code.call(algorithm, collective, comm, self.target, self.accelerator)
-        case = Case(algorithm, IN_PLACE, call, path=AWARE if self.accelerator else HOST, own_comm=comm)
+        call = ExplicitRun(algorithm, comm, self.target, collective)
+        case = Case(algorithm, IN_PLACE, call, path=path if self.accelerator else HOST, own_comm=comm)
         if collective != ALLREDUCE:
             self.buffers.fill(self.target, 0)
-            case.own_part = explicit_code.own_part(algorithm, comm, self.target)
+            (scatter_reduce,) = functions_of(algorithm, "reduce_scatter")
+            case.own_part = scatter_reduce(comm, self.target)
         return case
 
     def _nccl_case(self, algorithm: str, placement: str, source: Any) -> Case:
         """Return NCCL's call as nccl-tests times it: a sample enqueues all of its calls, and then waits once."""
         assert self.accelerator
-        stream = self.accelerator.current()
         call = baselines.nccl_call(self.comm, self.contents, self.accelerator, source, self.target)
         result = self.contents.result(self.comm.rank)
-        return Case(algorithm, placement, call, path=NCCL, result=result, finish=lambda: stream.record().wait())
+        return Case(algorithm, placement, call, path=NCCL, result=result, finish=self._synchronize)
 
     def _arguments(self, placement: str) -> Arguments:
         """Return the arguments of an hpcdist plan on this object's buffers."""
@@ -373,42 +386,36 @@ class Bench:
             case.samples, case.iterations = effort.divide(operation)
             case.is_long = operation >= LONG_CALL
 
-    def rounds(self, cases: Sequence[Case] | None = None, times: int = 1) -> Iterator[int]:
-        """Time the benchmark cases in rounds of one sample per case, and yield the round number after each round.
+    def rounds(self, cases: Sequence[Case] | None = None, part: int = 0, parts: int = 1) -> Iterator[int]:
+        """Time `cases`, by default all, in rounds, and yield the round number after each round.
 
-        Args:
-            cases: Cases to time. Default: all.
-            times: Multiplier for each case's number of samples.
+        This takes one of several equal `parts` of their samples. A slow case, which has fewer, leaves out some rounds.
         """
-        cases = self.cases if cases is None else cases
+        shares = [(case, len(range(part, case.samples, parts))) for case in (self.cases if cases is None else cases)]
+        count = max((samples for _, samples in shares), default=0)
         self._clear()
-        for number in range(times * max((case.samples for case in cases), default=0)):
+        for number in range(count):
             with collector_paused():
-                for case in order(cases, number):
-                    if number < times * case.samples:
+                for case, samples in order(shares, number):
+                    if (number * samples + count // 2) % count + samples >= count:  # at even intervals
                         case.times.append(self.sample(case, case.iterations, warm=not case.is_long))
             yield number
 
-    def time(self, cases: Sequence[Case], effort: SamplingBudget, times: int = 1) -> None:
-        """Warm up `cases`, and take `times` the samples that `effort` allows."""
-        self.warm_up(effort, cases)
-        for _ in self.rounds(cases, times):
+    @property
+    def passes(self) -> int:
+        """How often `time` must be called for each batch."""
+        return LEAST_SAMPLES if self._is_batched else 1
+
+    def time(self, cases: Sequence[Case], effort: SamplingBudget, number: int = 0) -> None:
+        """Warm up `cases`, and take the samples that `effort` allows for pass `number`."""
+        if number == 0:
+            self.warm_up(effort, cases)
+        else:
+            self._clear()
+            for case in cases:
+                self.sample(case, 1)  # its plan is new
+        for _ in self.rounds(cases, number, self.passes):
             pass
-
-    def leaders(self, within: float) -> list[Case]:
-        """Return the hpcdist benchmark cases that take at most `within` times as long as the fastest. Collective.
-
-        If an algorithm qualifies either in place or out of place, both variants are returned. Algorithms that produced
-        a wrong result are excluded.
-        """
-        wrong = {case.algorithm for case in self.cases if case.bad}
-        planned = [case for case in self.cases if case.plan and case.algorithm not in wrong]
-        ahead: set[tuple] = set()
-        for rivals in grouped(planned, lambda case: (case.placement, case.path, case.node_path)).values():
-            medians = [float(np.median(self.seconds(case))) for case in rivals]
-            limit = within * min(medians)
-            ahead |= {case.kind for case, median in zip(rivals, medians, strict=True) if median <= limit}
-        return [case for case in planned if case.kind in ahead]
 
     def _clear(self) -> None:
         """Make sure that in-place cases reduce zeros, which cannot overflow however often they are repeated."""
@@ -471,7 +478,7 @@ def _start_and_wait(plan: Plan) -> None:
 
 def skip_reason(algorithm: str, point: Point) -> str | None:
     """Return why `algorithm` cannot be measured with the dtype and operation of `point`, or None if it can."""
-    if algorithm == ONE_KERNEL:
+    if algorithm.removeprefix(BLOCKING) == ONE_KERNEL:
         return why_unsupported(point.op, point.dtype.name, 1)
     if is_explicit(algorithm):
         return None if point.op in ("sum", "none") else "explicit code only sums"

@@ -20,7 +20,7 @@ from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.program import Program
 from hpcdist.schedule.segments import SEGMENT, segments_per_round
-from hpcdist.sweep.collectives import ALLREDUCE, IN_PLACE, PINGPONG
+from hpcdist.sweep.collectives import ALLREDUCE, BLOCKING, IN_PLACE, PINGPONG
 from hpcdist.sweep.contents import Point
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.record import WHOLE, is_schedule
@@ -57,9 +57,10 @@ class Footprint:
         self._paths = [*paths]
         self._overhead = OVERHEAD + (PLOTTING if rank == 0 and (options.figure or options.ratios) else 0)
         self._is_layered = layered(topology)
+        stand_ins = options.candidates_of_auto(topology)
         self._programs = [
             sample_program(options.schedule(name, topology), rank, staged)
-            for name in options.with_messages
+            for name in (*options.with_messages, *stand_ins)
             for staged in {path == STAGED for path in paths}
         ]
 
@@ -77,7 +78,9 @@ class Footprint:
         if (options.library or options.library_algorithms) and point.collective != PINGPONG:
             staging = 0 if HOST in self._paths else point.nbytes
             host = max(host, host - scratch.host + staging + LIBRARY_BUFFERS * point.nbytes)
-        buffers = (BUFFERS + bool(options.explicit)) * point.nbytes  # explicit code allocates what it receives
+        # Explicit code allocates what it receives, and blocking calls keep their workspace.
+        workspaces = sum(name.startswith(BLOCKING) for name in options.names)
+        buffers = (BUFFERS + bool(options.explicit) + workspaces) * point.nbytes
         if HOST in self._paths:
             return Memory(self._overhead + host + buffers)
         return Memory(self._overhead + host, DEVICE_OVERHEAD + open_cases * scratch.device + buffers)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from datetime import datetime
 from pathlib import Path
@@ -16,13 +16,26 @@ from hpcdist.collectives.tuning.table import Rule, Selection
 from hpcdist.simulate import cost
 from hpcdist.sweep import report, tune
 from hpcdist.sweep.headers import check_header
-from hpcdist.sweep.record import INVALID_FILE, VERSION, Record, gpus_of, on_default_route, point, read_json, write_csv
+from hpcdist.sweep.record import (
+    INVALID_FILE,
+    VERSION,
+    Record,
+    gpus_of,
+    grouped,
+    named,
+    on_default_route,
+    point,
+    read_json,
+    write_csv,
+)
 from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.parameters import reported
+from hpcdist.util.sizes import plural
 from hpcdist.util.text_files import printable
 
 FILE = click.Path(dir_okay=False, path_type=Path)
 REPORT = click.Path(exists=True, dir_okay=False, path_type=Path)
+ONLY_WHOLE_NODES = "note: the table has rules only for whole nodes, and none from a study's other rank counts"
 
 
 @click.command()
@@ -33,20 +46,19 @@ REPORT = click.Path(exists=True, dir_okay=False, path_type=Path)
     "--figure",
     "figure_",
     type=FILE,
-    help="Plot bus bandwidth against size, one panel per rank count, to this .png or .svg file. Without either "
-    "suffix, both are written.",
+    help="Plot bus bandwidth against size, one panel per rank count, to this .png, .svg or .pdf file. "
+    "Without a suffix, .png and .svg.",
 )
 @click.option(
     "--ratios",
     type=FILE,
-    help="Plot the speed-up of hpcdist over the MPI library to this .png or .svg file. Without either suffix, "
-    "both are written.",
+    help="Plot the speed-up of hpcdist over the MPI library to this file, as for --figure.",
 )
 @click.option(
     "--scaling",
     type=FILE,
-    help="Plot bandwidth and latency against nodes, and the fastest algorithm by size and node count, to this .png or "
-    ".svg file. Without either suffix, both are written.",
+    help="Plot bandwidth and latency against ranks, and the fastest algorithm by size and rank count, to this file, "
+    "as for --figure.",
 )
 @click.option("--tune", "table", type=FILE, help='Write a selection table for algorithm="auto" to this file.')
 @reported(OSError, ValueError)
@@ -72,7 +84,13 @@ def merge(
         click.echo(printable(f"{head['file']}: {head['machine']['ranks']} ranks, {head['start_time']}{remark}"))
     outputs = Outputs(json_, csv, table, figure_, ratios, scaling)
     rules = outputs.write_tables(heads, records, owners)
-    for line in (*report.fastest_summary(records), *report.format_rules(rules), *outputs.draw(heads, records)):
+    if table and any(map(_splits_node, heads)):
+        click.echo(ONLY_WHOLE_NODES)
+    for line in (
+        *report.fastest_summary(records, named(records)),
+        *report.format_rules(rules),
+        *outputs.draw(heads, records),
+    ):
         click.echo(printable(line))
     sys.exit(int(any(record.wrong for record in records)))
 
@@ -96,8 +114,10 @@ class Outputs(NamedTuple):
             write_csv(self.csv, records)
         if not self.table:
             return ()
-        rules = tune.rules(_with_paths(heads, records, owners), tune.links_of(heads[-1]["machine"]))
-        _write_table(self.table, heads, rules)
+        # A rule from part of a node would also apply to jobs that have as many ranks in another layout.
+        whole = [head for head in heads if not _splits_node(head)] or heads
+        rules = tune.rules(_for_table(heads, records, owners), tune.links_of(whole[-1]["machine"]))
+        _write_table(self.table, whole, rules)
         return rules
 
     def draw(self, heads: list[dict[str, Any]], records: list[Record]) -> list[str]:
@@ -111,12 +131,19 @@ class Outputs(NamedTuple):
         )
 
 
-def collect(paths: tuple[Path, ...]) -> tuple[list[dict[str, Any]], list[Record], list[int]]:
+def _print_note(note: str) -> None:
+    click.echo(printable(note), err=True)
+
+
+def collect(
+    paths: tuple[Path, ...], note: Callable[[str], object] = _print_note
+) -> tuple[list[dict[str, Any]], list[Record], list[int]]:
     """Read the JSON result files of sweeps, and return (headers, records, index of each record's header).
 
     A header describes one sweep, and a record is one measurement.
 
     The headers are sorted by rank count and then by start time. Of duplicate measurements, only the latest is kept.
+    `note` is told of that, and of results that are hard to compare.
 
     Raises:
         OSError: If a file cannot be read.
@@ -125,7 +152,27 @@ def collect(paths: tuple[Path, ...]) -> tuple[list[dict[str, Any]], list[Record]
     reports = [report for path in paths for report in _reports(path)]
     reports.sort(key=lambda report: _merge_order(report[0]))
     latest = {point(record): (record, number) for number, (_, records) in enumerate(reports) for record in records}
-    return [head for head, _ in reports], [record for record, _ in latest.values()], [own for _, own in latest.values()]
+    records = [record for record, _ in latest.values()]
+    for head, own in reports:
+        if replaced := sum(latest[point(record)][0] != record for record in own):
+            note(
+                f"note: {replaced} of the {len(own)} results of {head['file']} are left out, for those of a later sweep"
+            )
+    for key, what in (("mpi", "MPI libraries"), ("cpu", "processors"), ("link_rate", "link rates in bytes/s")):
+        if len(kinds := {str(head["machine"][key]) for head, _ in reports if head["machine"].get(key)}) > 1:
+            note(f"warning: the sweeps have different {what}: {'; '.join(sorted(kinds))}")
+    rivals = grouped(latest.values(), lambda pair: _comparison(pair[0])).values()
+    if mixed := sum(len({owner for _, owner in pairs}) > 1 for pairs in rivals):
+        note(f"warning: at {plural(mixed, 'size')}, the algorithms are from different sweeps, so drift may decide")
+    return [head for head, _ in reports], records, [owner for _, owner in latest.values()]
+
+
+def _comparison(record: Record) -> tuple:
+    return record.collective, record.ranks, record.nodes, record.memory, record.dtype, record.op, record.nbytes
+
+
+def _splits_node(head: dict[str, Any]) -> bool:
+    return bool(head.get("config", {}).get("splits_node"))
 
 
 def _merge_order(head: dict[str, Any]) -> tuple[int, float]:
@@ -179,11 +226,12 @@ def _write_json(path: Path, heads: list[dict[str, Any]], records: list[Record], 
     atomic_files.write_text(path, typed_json.text(document))
 
 
-def _with_paths(heads: list[dict[str, Any]], records: list[Record], owners: list[int]) -> list[Record]:
-    """Return the records with the path that each one's sweep has stored for a FILE.py:FUNCTION."""
+def _for_table(heads: list[dict[str, Any]], records: list[Record], owners: list[int]) -> list[Record]:
+    """Return the records of whole nodes, with the path that each one's sweep has stored for a FILE.py:FUNCTION."""
     return [
         tune.with_paths([record], heads[owner].get("config", {}), f"{heads[owner]['file']}: config")[0]
         for record, owner in zip(records, owners, strict=True)
+        if not _splits_node(heads[owner])
     ]
 
 

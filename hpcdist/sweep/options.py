@@ -12,9 +12,10 @@ from typing import Any
 import numpy as np
 
 from hpcdist.algorithms import ONE_KERNEL, SHARED, SPARING, layered, names_code
-from hpcdist.algorithms.custom import absolute
+from hpcdist.algorithms.custom import EXPLICIT_MAIN, absolute, is_explicit
 from hpcdist.algorithms.table import family_of
 from hpcdist.collectives.signature import Signature, schedule_of
+from hpcdist.collectives.tuning.auto import BETWEEN_NODES
 from hpcdist.collectives.tuning.choice import NCCL
 from hpcdist.collectives.tuning.racks import COLLECTIVES as RACK_COLLECTIVES
 from hpcdist.device.host import CPU
@@ -23,15 +24,15 @@ from hpcdist.kernels.reduce import DTYPES
 from hpcdist.schedule.ir import Schedule
 from hpcdist.sweep.collectives import (
     ALLREDUCE,
+    BLOCKING,
     COLLECTIVES,
-    EXPLICIT_MAIN,
     NCCL_CALLS,
     OF_NCCL,
     PINGPONG,
     WITH_PHASES,
     Collective,
     has_algorithm,
-    is_explicit,
+    is_selectable,
 )
 from hpcdist.sweep.contents import Point
 from hpcdist.sweep.measure import skip_reason
@@ -78,6 +79,9 @@ class Options:
     parts: int = 1  # number of equal-length shards in a buffer
     study: Path | None = None
     nodes: tuple[int, ...] = ()  # the node counts of a study, if the user has named them
+    ranks: tuple[int, ...] = ()  # its rank counts, likewise
+    splits_node: bool = False  # whether a study has left out some ranks of a node; such a sweep makes no rules
+    skipped: tuple[str, ...] = ()  # the named algorithms that a study cannot run on these ranks
     caps_sizes: bool = False  # whether sizes that do not fit in memory are skipped, because the user has named none
 
     def by_collective(self) -> list[Options]:
@@ -155,12 +159,20 @@ class Options:
     @property
     def tunes(self) -> bool:
         """Whether a selection table is built from the results."""
-        return bool(self.tune or self.study)
+        return bool(self.tune or self.study) and not self.splits_node
 
     @property
     def with_messages(self) -> list[str]:
         """The schedules to measure that send all their data as messages."""
-        return [name for name in self.names if is_schedule(name) and family_of(name).name != SHARED]
+        names = (name.removeprefix(BLOCKING) for name in self.names if is_schedule(name))
+        return [name for name in names if name != AUTO and family_of(name).name != SHARED]
+
+    def candidates_of_auto(self, topology: Sequence[int]) -> list[str]:
+        """Return the schedules whose memory "auto" may need, if it is to be measured."""
+        if not {AUTO, BLOCKING + AUTO} & {*self.algorithms}:
+            return []
+        names = BETWEEN_NODES if self.collective == ALLREDUCE else self.what.algorithms
+        return [name for name in names if name != SHARED and self._fits(name, topology)]
 
     @property
     def explicit(self) -> list[str]:
@@ -230,6 +242,6 @@ class Options:
 
     def as_json(self) -> dict[str, Any]:
         """Return the options as a JSON-serializable dictionary, with the absolute path of each FILE.py:FUNCTION."""
-        paths = {name: absolute(name) for name in self.algorithms if names_code(name) and not is_explicit(name)}
+        paths = {name: absolute(name) for name in self.algorithms if names_code(name) and is_selectable(name)}
         options = {name: str(value) if isinstance(value, Path) else value for name, value in asdict(self).items()}
         return {**options, PATHS_KEY: paths} if paths else options

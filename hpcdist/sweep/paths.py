@@ -14,17 +14,19 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.algorithms import ONE_KERNEL, SHARED, layered
+from hpcdist.algorithms import ONE_KERNEL, SHARED, layered, names_code
+from hpcdist.algorithms.custom import is_explicit
 from hpcdist.algorithms.table import family_of
 from hpcdist.collectives import calls
 from hpcdist.collectives.device_library import why_not_on_device
+from hpcdist.collectives.explicit_code import HOW_TO_STAGE, stages
 from hpcdist.collectives.tuning.choice import NCCL
 from hpcdist.device import Accelerator, cuda_aware
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import agree, on_root
 from hpcdist.mpi.library import libraries
-from hpcdist.sweep.collectives import ALLREDUCE, OF_NCCL, PINGPONG, WITH_PHASES, is_explicit
+from hpcdist.sweep.collectives import ALLREDUCE, BLOCKING, OF_NCCL, PINGPONG, WITH_PHASES
 from hpcdist.sweep.record import of_library
 from hpcdist.transport.mpi import transport_of
 
@@ -61,7 +63,10 @@ class Paths:
         """
         if algorithm in OF_NCCL:  # it takes no path of hpcdist's
             return () if self.not_nccl else tuple(self.taken)[:1]
+        algorithm = algorithm.removeprefix(BLOCKING)
         if HOST not in self.taken.values() and is_explicit(algorithm):
+            if stages(algorithm):
+                return (STAGED,)
             return () if self.not_aware else (AWARE,)
         if HOST not in self.taken.values() and of_library(algorithm):
             return (STAGED,) if self.not_library else (STAGED, AWARE)
@@ -78,8 +83,9 @@ class Paths:
             return self.not_nccl
         if is_explicit(algorithm):
             reason, _, _advice_for_plans = self.not_aware.partition(". ")
-            return f"it passes GPU buffers to MPI, but {reason}"
-        return self.not_one_kernel if algorithm == ONE_KERNEL else self.not_shared
+            advice = f"; {HOW_TO_STAGE}" if names_code(algorithm) else ""
+            return f"it passes GPU buffers to MPI, but {reason}{advice}"
+        return self.not_one_kernel if algorithm.removeprefix(BLOCKING) == ONE_KERNEL else self.not_shared
 
 
 ON_HOST = Paths({AUTO: HOST}, not_shared="shared memory support was not checked")

@@ -5,6 +5,7 @@ Because people read these files, times are in microseconds and bandwidths in dec
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
@@ -14,13 +15,15 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.algorithms.custom import is_explicit
 from hpcdist.collectives.tuning.choice import NCCL
 from hpcdist.collectives.tuning.table import PATHS
 from hpcdist.compat.formats import refuse_newer
 from hpcdist.device.paths import AWARE, HOST, PEER, STAGED, current_name
 from hpcdist.kernels.reduce import DTYPES
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, OF_NCCL, is_explicit
+from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, IN_PLACE, NCCL_CALL, OF_NCCL
 from hpcdist.util import atomic_files, typed_json
+from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import parse_json, read_text, suggestion
 
@@ -35,8 +38,9 @@ FIGURES = (".png", ".svg")
 
 
 TIMES = tuple(f"time_us_{what}" for what in ("min", "p50", "mean", "p95", "p99", "max"))
+SPREAD = "time_us_low", "time_us_high"
 # Lower bounds of the fields that are divided by or plotted on a logarithmic axis.
-_LEAST = dict.fromkeys(TIMES, 1e-9) | dict.fromkeys(("nbytes", "ranks", "nodes", "runs"), 1)
+_LEAST = dict.fromkeys((*TIMES, *SPREAD), 1e-9) | dict.fromkeys(("nbytes", "ranks", "nodes", "runs"), 1)
 
 
 def statistics(seconds: NDArray[np.float64]) -> dict[str, Any]:
@@ -46,7 +50,9 @@ def statistics(seconds: NDArray[np.float64]) -> dict[str, Any]:
     """
     us = seconds * 1e6
     p50, p95, p99 = np.percentile(us, (50, 95, 99), method="inverted_cdf").tolist()
-    return dict(zip(TIMES, (us.min().item(), p50, us.mean().item(), p95, p99, us.max().item()), strict=True))
+    spread = Spread.central(us)
+    times = us.min().item(), p50, us.mean().item(), p95, p99, us.max().item(), spread.low, spread.high
+    return dict(zip((*TIMES, *SPREAD), times, strict=True))
 
 
 @dataclass(frozen=True)
@@ -75,6 +81,9 @@ class Record:
         node_path: The data path within a node, if the default was measured and that differs from `path`.
         through_host: For the MPI library's call on device memory, whether the data passes through host memory, even
             on the path "aware". None if that is unknown.
+        time_us_low: The lower end of the samples' spread [us]; see `Spread.central`. None in files up to 0.8.0.
+        time_us_high: Its upper end. With several runs, the spread includes the median of each.
+        rounds: The start of the sweep. The results of one size that share it were timed in the same rounds.
     """
 
     algorithm: str
@@ -114,6 +123,9 @@ class Record:
     check_us: float | None = None
     node_path: str | None = None
     through_host: bool | None = None
+    time_us_low: float | None = None
+    time_us_high: float | None = None
+    rounds: str | None = None
 
     @classmethod
     def of_runs(cls, runs: Sequence[Record]) -> Record:
@@ -130,6 +142,8 @@ class Record:
             busbw=busbw,
             samples=sum(run.samples for run in runs),
             wrong=None if last.wrong is None else sum(run.wrong or 0 for run in runs),
+            time_us_low=min(*medians, float(np.median([run.spread.low for run in runs]))),
+            time_us_high=max(*medians, float(np.median([run.spread.high for run in runs]))),
             runs=len(runs),
             run_us_min=min(medians),
             run_us_max=max(medians),
@@ -154,6 +168,18 @@ class Record:
     def route(self) -> str:
         """The data paths in words."""
         return f"{self.node_path} within nodes and {self.path} between them" if self.node_path else self.path
+
+    @property
+    def spread(self) -> Spread:
+        """The median time [us] and its spread. That of an older file is from the minimum to the 95th percentile."""
+        low = min(self.time_us_low or self.time_us_min, self.time_us_p50, self.range[0])
+        high = max(self.time_us_high or self.time_us_p95, self.time_us_p50, self.range[1])
+        return Spread(self.time_us_p50, low, high, self.samples)
+
+    @property
+    def busbw_spread(self) -> Spread:
+        """The bus bandwidth [GB/s] and its spread."""
+        return self.spread.rate(self.busbw * self.time_us_p50)
 
     @property
     def scatter(self) -> float:
@@ -213,6 +239,47 @@ def on_default_route(records: Sequence[Record]) -> list[Record]:
     return [record for groups in rivals.values() for record in max(groups, key=directness)]
 
 
+def named(records: Iterable[Record]) -> list[str]:
+    """Return the algorithms that are always shown: explicit code, and those that the user has named."""
+    return [
+        *dict.fromkeys(
+            each.algorithm for each in records if is_explicit(each.algorithm) or " --algorithm" in each.command
+        )
+    ]
+
+
+def compared(records: Sequence[Record]) -> list[Record]:
+    """Return the results that figures and summaries compare: in place if the collective has any.
+
+    This leaves out the second way of calling a library, which only a selection table needs.
+    """
+    in_place = {record.collective for record in records if record.placement == IN_PLACE}
+    has_nccl_call = any(record.algorithm == NCCL_CALL for record in records)
+    return [
+        record
+        for record in records
+        if (record.placement == IN_PLACE or record.collective not in in_place)
+        and record.algorithm != COLLECTIVES[record.collective].nonblocking
+        and not (record.algorithm == NCCL and has_nccl_call)
+    ]
+
+
+def ranked(records: Iterable[Record]) -> list[Record]:
+    """Return each algorithm's best result among those of one size, fastest first."""
+    by_time = sorted(records, key=lambda record: record.time_us_p50)
+    return [rows[0] for rows in grouped(by_time, lambda record: record.algorithm).values()]
+
+
+def leaders(ranking: Sequence[Record]) -> list[Record]:
+    """Return the first result of a `ranking`, and those that tie with it."""
+    return [record for record in ranking if not ranking[0].spread.beats(record.spread)]
+
+
+def is_paired(records: Sequence[Record]) -> bool:
+    """Return whether results of one size are known to be from the same rounds, so that drift cannot decide."""
+    return all(record.rounds and record.rounds == records[0].rounds for record in records[1:])
+
+
 def point(record: Record) -> tuple:
     """Return a key for what `record` measured (algorithm, size, dtype, ranks and so on), to match repetitions."""
     return (
@@ -233,15 +300,22 @@ def grouped(records: Iterable[T], key: Callable[[T], Any]) -> dict[Any, list[T]]
 def labels(records: Iterable[Record]) -> dict[tuple[str, int | None], str]:
     """Return a display label for each (algorithm, segment size) in `records`.
 
-    The label is the algorithm's name, plus a suffix like "/64KiB" if it has several segment sizes on one path.
+    The label is the algorithm's name, plus a suffix like "/64KiB" if several segment sizes were measured at one size.
     """
-    cases = dict.fromkeys((record.algorithm, record.segment_nbytes, record.route) for record in records)
-    counts = Counter((algorithm, route) for algorithm, _, route in cases)
-    several = {algorithm for (algorithm, _), count in counts.items() if count > 1}
+    rows = [*records]
+    rivals = grouped(rows, lambda r: (r.algorithm, r.route, r.nbytes, r.ranks, r.nodes, r.dtype, r.op, r.collective))
+    several = {alike[0].algorithm for alike in rivals.values() if len({row.segment_nbytes for row in alike}) > 1}
     return {
-        (algorithm, segment): f"{algorithm}/{segment_name(segment)}" if algorithm in several else algorithm
-        for algorithm, segment, _ in cases
+        (name, segment): f"{name}/{segment_name(segment)}" if name in several else name
+        for name, segment in ((row.algorithm, row.segment_nbytes) for row in rows)
     }
+
+
+def short_names(names: Iterable[str]) -> dict[str, str]:
+    """Map each name to itself without the folder of a FILE.py:FUNCTION, unless that tells two of them apart."""
+    short = {name: re.sub(r"[^:]*/(?=[^/]*\.py:)", "", name) for name in names}
+    counts = Counter(short.values())
+    return {name: text if counts[text] == 1 else name for name, text in short.items()}
 
 
 def segment_name(segment_nbytes: int | None) -> str:
@@ -281,8 +355,8 @@ def gpus_of(machines: Iterable[Mapping[str, Any]]) -> list[str]:
 
 
 def figure_paths(path: Path) -> list[Path]:
-    """Return the files for `--figure path`: `path` if it ends in .png or .svg, otherwise one file of each type."""
-    return [path] if path.suffix in FIGURES else [path.with_name(path.name + suffix) for suffix in FIGURES]
+    """Return the files for `--figure path`: `path` if it ends in .png, .svg or .pdf, else a PNG and an SVG file."""
+    return [path] if path.suffix in (*FIGURES, ".pdf") else [path.with_name(path.name + suffix) for suffix in FIGURES]
 
 
 def write_json(path: Path, report: Report) -> None:

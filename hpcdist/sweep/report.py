@@ -4,14 +4,28 @@ from __future__ import annotations
 
 import math
 import textwrap
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+from hpcdist.algorithms.custom import is_explicit
 from hpcdist.collectives.tuning.table import Rule
 from hpcdist.device.paths import AWARE, HOST
 from hpcdist.sweep import deviation, tune
-from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, NCCL_CALLS, OUT_OF_PLACE, PINGPONG, is_explicit
-from hpcdist.sweep.record import CALL, Record, Report, by_route, grouped, labels, of_library, segment_name
+from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, NCCL_CALLS, OUT_OF_PLACE, PINGPONG, has_algorithm
+from hpcdist.sweep.record import (
+    CALL,
+    Record,
+    Report,
+    by_route,
+    compared,
+    grouped,
+    is_paired,
+    labels,
+    leaders,
+    of_library,
+    ranked,
+    segment_name,
+)
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import format_bytes
 
@@ -107,44 +121,77 @@ def foot(records: Sequence[Record]) -> Iterator[str]:
     ]
 
 
-def fastest_summary(records: Sequence[Record]) -> Iterator[str]:
+def fastest_summary(records: Sequence[Record], named: Sequence[str] = ()) -> Iterator[str]:
     """Yield the summary that ends a sweep's output: the fastest hpcdist algorithm per size, and the libraries' times.
 
-    Each time is a geometric mean over the reduction operations and the in-place and out-of-place variants that the
-    algorithms have in common.
+    A second line has the algorithms that tie, explicit code, and those that the user has `named`.
     """
-    results = [record for record in tune.correct_records(records) if not is_explicit(record.algorithm)]
-    for block in by_route(results, lambda r: (r.collective, r.ranks, r.nodes, r.dtype)):
+    wrong = {(record.collective, record.algorithm) for record in records if record.wrong}
+    results = compared(tune.correct_records(records))
+    remarks = set()
+    for block in by_route(results, lambda r: (r.collective, r.ranks, r.nodes, r.dtype, r.op, r.timing)):
         first = block[0]
         has_nccl = any(record.algorithm in NCCL_CALLS.values() for record in block)
-        rows = [_best(nbytes, found, has_nccl) for nbytes, found in grouped(block, lambda r: r.nbytes).items()]
-        if any(rows):
-            where = _where(first.ranks, first.nodes, first.dtype, first.memory, first.route)
-            yield "#"
-            yield f"# Fastest hpcdist algorithm: {COLLECTIVES[first.collective].words}, {where}"
-            yield from {f"#   MPI: {_path(r)}" for r in block if r.memory != HOST and r.algorithm.startswith(CALL)}
-            header = ANSWER.format("size", "algorithm", "segment", "hpcdist (us)", "MPI (us)", "hpcdist / MPI")
-            yield header + WITH_NCCL.format("NCCL (us)", "hpcdist / NCCL") if has_nccl else header
-            yield from filter(None, rows)
+        if all(of_library(record.algorithm) for record in block):
+            continue
+        where = [_where(first.ranks, first.nodes, first.dtype, first.memory, first.route)]
+        where += [word for word in (first.op, first.timing) if word not in ("sum", "none", "pipelined")]
+        yield "#"
+        yield f"# Fastest hpcdist algorithm: {COLLECTIVES[first.collective].words}, {', '.join(where)}"
+        yield from {f"#   MPI: {_path(r)}" for r in block if r.memory != HOST and r.algorithm.startswith(CALL)}
+        header = ANSWER.format("size", "algorithm", "segment", "hpcdist (us)", "MPI (us)", "hpcdist / MPI")
+        yield header + WITH_NCCL.format("NCCL (us)", "hpcdist / NCCL") if has_nccl else header
+        wanted = [name for name in named if has_algorithm(first.collective, name) and not of_library(name)]
+        absent = {name: "WRONG" if (first.collective, name) in wrong else "skipped" for name in wanted}
+        for _, rows in sorted(grouped(block, lambda r: r.nbytes).items()):
+            yield from _best(ranked(rows), has_nccl, absent)
+            remarks |= {KEY} if is_paired(rows) else {KEY, UNPAIRED_KEY}
+    for remark in sorted(remarks, reverse=True):
+        yield from comment(remark)
+    measured = {record.algorithm for record in records}
+    if skipped := [name for name in named if name not in measured]:
+        yield from comment(f"Skipped, for the reasons in the notes above: {', '.join(skipped)}")
+    if wrong:
+        yield from comment(f"Not compared, because of WRONG results: {', '.join(sorted({name for _, name in wrong}))}")
 
 
 ANSWER = "# {:>10}  {:<28}  {:>9}  {:>12}  {:>12}  {:>13}"
 WITH_NCCL = "  {:>12}  {:>14}"
+KEY = "Times are in place, if possible. x: time over the fastest; =: a tie, within the spread or 5 %"
+UNPAIRED_KEY = "?: not known to be timed in the same rounds, so drift may have decided; sweep them together"
 
 
-def _best(nbytes: int, records: Sequence[Record], has_nccl: bool) -> str:
-    """Format the fastest hpcdist algorithm at size `nbytes` and the baselines as one line, or "" if there is none."""
-    times = tune.times_of(records)
-    ours = {case: us for case, us in times.items() if not of_library(case[0])}
+def _best(ranking: Sequence[Record], has_nccl: bool, absent: Mapping[str, str]) -> Iterator[str]:
+    """Yield the lines of one size. `absent` has what to say of each named algorithm if it has no result."""
+    ours = [row for row in ranking if not of_library(row.algorithm)]
     if not ours:
-        return ""
-    name, segment = min(ours, key=ours.__getitem__)
-    us, library = ours[name, segment], times.get((COLLECTIVES[records[0].collective].library, None))
-    baseline = ("-", "-") if library is None else (digits(library), f"{us / library:.2f}")
-    line = ANSWER.format(format_bytes(nbytes), name, segment_name(segment), digits(us), *baseline)
-    nccl_us = times.get((NCCL_CALLS.get(records[0].collective, ""), None))
-    against_nccl = ("-", "-") if nccl_us is None else (digits(nccl_us), f"{us / nccl_us:.2f}")
-    return line + WITH_NCCL.format(*against_nccl) if has_nccl else line
+        return
+    best = ours[0]
+    tied = leaders(ours) if is_paired(ours) else []
+
+    def against(library: str | None) -> tuple[str, str]:
+        for row in ranking:
+            if row.algorithm == library:
+                mark = "=" if len(leaders(ranked([best, row]))) > 1 else ""
+                return digits(
+                    row.time_us_p50
+                ), f"{mark if is_paired([best, row]) else '?'}{best.time_us_p50 / row.time_us_p50:.2f}"
+        return "-", "-"
+
+    winner = {0: "?", 1: best.algorithm}.get(len(tied), "tie")
+    columns = format_bytes(best.nbytes), winner, segment_name(best.segment_nbytes), digits(best.time_us_p50)
+    line = ANSWER.format(*columns, *against(COLLECTIVES[best.collective].library))
+    yield line + WITH_NCCL.format(*against(NCCL_CALLS.get(best.collective))) if has_nccl else line
+    entries = [
+        f"{row.algorithm}\N{NO-BREAK SPACE}{'=' if row in tied else 'x'}{row.time_us_p50 / best.time_us_p50:.2f}"
+        for row in ours
+        if row.algorithm != winner
+        and (row in tied or not tied or row.algorithm in absent or is_explicit(row.algorithm))
+    ]
+    present = {row.algorithm for row in ours}
+    entries += [f"{name}\N{NO-BREAK SPACE}{why}" for name, why in absent.items() if name not in present]
+    for line in textwrap.wrap(", ".join(entries), WIDTH - 16, break_long_words=False, break_on_hyphens=False):
+        yield f"#{'':15}{line}".replace("\N{NO-BREAK SPACE}", " ")
 
 
 def _where(ranks: int, nodes: int, dtype: str, memory: str, path: str) -> str:
@@ -185,9 +232,13 @@ def live_rows(records: Sequence[Record], with_collective: bool) -> Iterator[str]
 
 def nccl(records: Sequence[Record]) -> Iterator[str]:
     """Yield one nccl-tests table for each algorithm, segment size, data path, dtype and operation."""
-    blocks = grouped(records, lambda r: (r.algorithm, r.segment_nbytes, r.memory, r.route, r.dtype, r.op, r.collective))
-    for (algorithm, *_), block in blocks.items():
-        yield from ["#", f"# Algorithm: {', '.join([algorithm, *_how(block[0])])}", "#", *NCCL_HEADER]
+    names = labels(records)
+    blocks = grouped(
+        records, lambda r: (names[r.algorithm, r.segment_nbytes], r.memory, r.route, r.dtype, r.op, r.collective)
+    )
+    for block in blocks.values():
+        details = [detail for detail in _how(block[0]) if all(detail in _how(record) for record in block)]
+        yield from ["#", f"# Algorithm: {', '.join([block[0].algorithm, *details])}", "#", *NCCL_HEADER]
         yield from map(_nccl_row, grouped(block, lambda record: record.nbytes).values())
 
 

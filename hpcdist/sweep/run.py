@@ -7,6 +7,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, nullcontext, suppress
+from datetime import datetime
 from itertools import chain, groupby, product
 from pathlib import Path
 from time import monotonic
@@ -17,11 +18,14 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.algorithms import SPARING
+from hpcdist.algorithms.custom import is_explicit
 from hpcdist.collectives import nccl
 from hpcdist.collectives.call_info import agreed_on_engine, engine_here, is_shared
 from hpcdist.collectives.executor.gpu.device_run import DeviceRun
 from hpcdist.collectives.executor.python import PythonRunner
+from hpcdist.collectives.explicit_code import MUST_SUM_IN_PLACE
 from hpcdist.collectives.preview import resolve
+from hpcdist.collectives.tuning.choice import LIBRARIES
 from hpcdist.collectives.tuning.table import Choice, Selection
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import HOST, STAGED
@@ -45,9 +49,6 @@ from hpcdist.util.display import Progress
 from hpcdist.util.sampling import now
 from hpcdist.util.sizes import format_bytes
 
-CONTENDER_FACTOR = 1.3  # with --tune, cases within this factor of the fastest time get extra samples
-EXTRA_SAMPLES_FACTOR = 3  # the extra samples, as a multiple of the regular number
-LONG_CALL = 0.1  # seconds; calls that take longer than this and than --time-limit get no extra samples
 REDRAW = 15.0  # the least seconds between two versions of the figures
 LIVE_AFTER = 20.0  # seconds after which a sweep also prints each result as it is measured, as a study always does
 DRAWING_SHARE = 0.1  # the most of its time that a sweep spends on figures that it will replace
@@ -68,12 +69,14 @@ class Sweep:
     ):
         self.comm, self.accelerator = comm, accelerator
         self._on_save = on_save
+        self._rounds = comm.bcast(datetime.now().astimezone().isoformat())
         self._next_drawing = monotonic() + REDRAW
         self._live_from = monotonic() + (0 if options.study else LIVE_AFTER)
         self._live_lines: list[str] = []  # not printed yet; a short sweep prints only its tables
         racks = tuple(rank * min(options.racks, comm.size) // comm.size for rank in range(comm.size))
         self.topology = racks if options.racks > 1 else transport_of(comm).topology
         asked = {each.collective: each for each in options.by_collective()}
+        self._named = () if all(each.everything for each in asked.values()) else options.algorithms + options.skipped
         slow = slow_ranks(comm, self.topology) if ALLREDUCE in asked and asked[ALLREDUCE].everything else []
         has_racks = options.racks == 1 and transport_of(comm).racks is not None
         self.by_collective = {
@@ -251,16 +254,13 @@ class Sweep:
             most_open=self.comm.allreduce(self._footprints[point.collective].most_open(point), MPI.MIN),
             poll=interrupt.poll,
         ) as bench:
-            for batch in bench.batches(bench.cases):
-                if self.options.check:
-                    bench.check(batch)
-                    self._report_wrong(bench, batch)
-                bench.time(batch, effort)
-                yield [self._record(point, case, bench.seconds(case)) for case in batch]
-            if leaders := self._run_off(bench):
-                for batch in bench.batches(leaders):
-                    bench.time(batch, effort, EXTRA_SAMPLES_FACTOR)
-                yield [self._record(point, case, bench.seconds(case)) for case in leaders]
+            for number in range(bench.passes):
+                for batch in bench.batches([case for case in bench.cases if number == 0 or number < case.samples]):
+                    if self.options.check and number == 0:
+                        bench.check(batch)
+                        self._report_wrong(bench, batch)
+                    bench.time(batch, effort, number)
+                    yield [self._record(point, case, bench.seconds(case)) for case in batch]
 
     def _least(self, point: Point) -> float:
         """Return a lower bound on the seconds per call at the size of `point`, from the fitted link bandwidth alone."""
@@ -268,6 +268,8 @@ class Sweep:
 
     def _seconds(self, point: Point) -> float:
         """Estimate the seconds needed to measure one algorithm at the buffer size of `point`."""
+        if limits.problem(self._least(point), self.options.effort):
+            return 0.0  # it will be skipped
         return max(self.options.time_limit, self.options.effort.fewest * self._least(point))
 
     def _in_time(self, name: str, point: Point) -> bool:
@@ -285,14 +287,6 @@ class Sweep:
             self.report.left_out.append(note)
             self._echo(report.comment(f"note: {note}"))
         return problem is None
-
-    def _run_off(self, bench: Bench) -> list[Case]:
-        """Return the cases that get extra samples, so that noise does not decide the winner of a selection table."""
-        if not self.options.tunes:
-            return []
-        leaders = bench.leaders(CONTENDER_FACTOR)
-        fastest = min((bench.seconds(case).min() for case in leaders), default=0.0)
-        return leaders if fastest <= max(LONG_CALL, self.options.time_limit) else []
 
     def _record(self, point: Point, case: Case, seconds: np.ndarray) -> record.Record:
         times, ranks = record.statistics(seconds), case.pair or range(self.comm.size)
@@ -324,6 +318,7 @@ class Sweep:
             check_us=self.check_us if case.algorithm == COLLECTIVES[point.collective].library else None,
             node_path=case.node_path,
             through_host=_through_host(point, case),
+            rounds=self._rounds,
         )
 
     def _schedule_fields(self, point: Point, case: Case) -> dict[str, Any]:
@@ -332,13 +327,13 @@ class Sweep:
         The libraries and explicit code have no schedule. The cost model covers only messages in host memory, so
         device buffers and shared-memory algorithms get no prediction.
         """
-        if not (case.plan and record.is_schedule(case.algorithm)):
+        if not case.plan or case.plan.algorithm in LIBRARIES:
             unknown = dict.fromkeys(("sent_bytes", "sent_bytes_max", "predicted_us"))
             return {"segment_nbytes": case.segment_nbytes, **unknown}
         schedule = case.plan.schedule
         counts = cost.count(schedule)
         sent = counts.sent_bytes(point.nbytes, schedule.chunks)
-        by_messages = not self.accelerator and not is_shared(case.algorithm)
+        by_messages = not self.accelerator and not is_shared(case.plan.algorithm)
         seconds = cost.predict(schedule, point.nbytes, self.model, self.topology, counts) if by_messages else None
         return {
             "segment_nbytes": case.plan.segment_nbytes,
@@ -362,7 +357,8 @@ class Sweep:
             if case.bad:
                 path = f", path {case.path}" if self.accelerator else ""
                 name = self._qualified(bench.point.collective, case.algorithm)
-                self._echo([f"{name}, {bench.point}, {case.placement}{path}: {case.bad}"], err=True)
+                advice = f"; {MUST_SUM_IN_PLACE}" if is_explicit(case.algorithm) else ""
+                self._echo([f"{name}, {bench.point}, {case.placement}{path}: {case.bad}{advice}"], err=True)
 
     def _print(self) -> None:
         for collective, results in record.grouped(self.report.results, lambda row: row.collective).items():
@@ -382,7 +378,7 @@ class Sweep:
 
     def _print_summary(self, figure_notes: list[str]) -> None:
         """End the output with the fastest algorithm at each size, the selection table's rules, and the files."""
-        self._echo(report.fastest_summary(self.report.results))
+        self._echo(report.fastest_summary(self.report.results, self._named))
         if self.options.tunes:
             self._echo(report.format_rules(tune.rules(self.report.results, self._links)))
         options = self.options

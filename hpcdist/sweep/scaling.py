@@ -1,4 +1,4 @@
-"""Plot a scaling study: bandwidth and latency over nodes, and the fastest algorithm by size and node count."""
+"""Plot a scaling study: bandwidth and latency over ranks, and the fastest algorithm by size and rank count."""
 
 from __future__ import annotations
 
@@ -12,26 +12,40 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure, SubFigure
 from matplotlib.patches import Patch, Rectangle
 
-from hpcdist.collectives.tuning.choice import NCCL
+from hpcdist.algorithms.custom import MAIN, is_explicit
 from hpcdist.device.paths import HOST
 from hpcdist.sweep import tune
-from hpcdist.sweep.collectives import COLLECTIVES, MAIN, WITH_PHASES, is_explicit
-from hpcdist.sweep.figure import label_of, logarithmic, plotted, routes_of
-from hpcdist.sweep.record import CALL, FIXED, Record, figure_paths, gpus_of, grouped, on_default_route
-from hpcdist.sweep.styles import Style, is_baseline, named, styles_of
+from hpcdist.sweep.collectives import COLLECTIVES, WITH_PHASES
+from hpcdist.sweep.figure import BANDS, UNPAIRED, label_of, logarithmic, routes_of
+from hpcdist.sweep.record import (
+    CALL,
+    FIXED,
+    Record,
+    compared,
+    figure_paths,
+    gpus_of,
+    grouped,
+    is_paired,
+    leaders,
+    named,
+    on_default_route,
+    ranked,
+    short_names,
+)
+from hpcdist.sweep.styles import Style, is_baseline, styles_of
 from hpcdist.util import charts
+from hpcdist.util.sampling import Spread
 from hpcdist.util.sizes import format_bytes, plural
 
 BEST_OTHER = "fastest other algorithm"
 MPI_CELL = "0.55"  # the black of its curves would hide the numbers
-CLOSE = 1.05  # a lead below this factor is within the noise
+MOST_STRIPES = 4  # algorithms that a tied cell shows
 HATCH = "//"
 OPACITY = 0.65
 WIDE_RANGE = 5  # bandwidths this far above the link's rate, as within a node, need a logarithmic axis
-MOST_LINEAR = 8  # nodes
 
 Results = Mapping[str, Record]  # by algorithm, fastest first
-Cells = Mapping[tuple[int, int], Results]  # by (nodes, bytes)
+Cells = Mapping[tuple[int, int], Results]  # by (ranks, bytes)
 
 
 class Link(NamedTuple):
@@ -42,48 +56,50 @@ class Link(NamedTuple):
 
 
 def write(records: Sequence[Record], head: Mapping[str, Any], path: Path) -> list[str]:
-    """Write the figure, or return a comment line that says why not. `head` is the header of the largest sweep."""
-    shown = [
-        record
-        for record in plotted(on_default_route(tune.correct_records(records)))
-        if record.ranks > 1 and record.algorithm != NCCL and not record.algorithm.startswith(FIXED)
-    ]
-    if not shown:
+    """Write the figure, and return comment lines on what it leaves out. `head` is the header of the largest sweep.
+
+    Each collective after the first gets a file of its own, whose name ends in that of the collective.
+    """
+    rows = compared(on_default_route(tune.correct_records(records)))
+    rows = [row for row in rows if row.ranks > 1 and not row.algorithm.startswith(FIXED)]
+    if not rows:
         return [f"# note: {path} was not written because it needs correct results of at least 2 ranks"]
-    charts.save(draw(shown, head, styles_of(records)), figure_paths(path))
-    return []
+    notes = []
+    styles = styles_of(row.algorithm for row in records)
+    by_collective = grouped(rows, attrgetter("collective"))
+    for number, collective in enumerate(sorted(by_collective, key=[*COLLECTIVES].index)):
+        files = [file.with_stem(f"{file.stem}-{collective}") if number else file for file in figure_paths(path)]
+        (_, shown), *others = grouped(by_collective[collective], attrgetter("dtype", "op", "timing")).items()
+        charts.save(draw(shown, head, styles), files)
+        if number:
+            notes.append(f"# note: {files[0]} shows the {COLLECTIVES[collective].words}")
+        notes += [f"# note: {files[0]} leaves out the results for {', '.join(conditions)}" for conditions, _ in others]
+    return notes
 
 
 def draw(records: Sequence[Record], head: Mapping[str, Any], styles: Mapping[str, Style] | None = None) -> Figure:
-    """Return the figure, with four panels for each collective, kind of memory and number of ranks per node."""
+    """Return the figure of one collective, dtype, operation and timing mode, with four panels for each series."""
     series = [*_series(records)]
     figure = Figure(figsize=(11, 8.6 * len(series)), layout="constrained")
     network = head["machine"].get("network") or {}
     gpus = gpus_of([head["machine"]])
+    styles = styles or styles_of(row.algorithm for row in records)
     parts = figure.subfigures(len(series), squeeze=False)
     for part, rows in zip(parts.flat, series, strict=True):
-        _draw_series(
-            part,
-            rows,
-            styles or styles_of(records),
-            _link(head),
-            "virtual hosts" if network.get("virtual") else "nodes",
-        )
+        link = _link(head) if any(row.nodes > 1 for row in rows) else None
+        _draw_series(part, rows, styles, link, "virtual hosts" if network.get("virtual") else "nodes")
         part.suptitle(_title(rows, network, gpus), x=0.01, ha="left", parse_math=False)
     return figure
 
 
 def _series(records: Sequence[Record]) -> Iterator[list[Record]]:
-    """Yield the results that share an axis of nodes. Each has only its first dtype, operation and timing mode."""
-    conditions = attrgetter("dtype", "op", "timing")
-    for rows in grouped(records, attrgetter("collective", "memory", "library")).values():
-        alike = [row for row in rows if conditions(row) == conditions(rows[0])]
-        shapes = {(row.nodes, row.ranks) for row in alike}
-        is_one_uneven_job = len(shapes) == len(dict(shapes)) and any(ranks % nodes for nodes, ranks in shapes)
-        if is_one_uneven_job:
-            yield alike
+    """Yield the results that share an axis: those of one growing job, or else those with as many ranks per node."""
+    for rows in grouped(records, attrgetter("memory", "library")).values():
+        ranks, nodes = zip(*sorted({(row.ranks, row.nodes) for row in rows}), strict=True)
+        if len(set(ranks)) == len(ranks) and [*nodes] == sorted(nodes):
+            yield rows
         else:
-            yield from grouped(alike, lambda row: row.ranks / row.nodes).values()
+            yield from grouped(rows, lambda row: row.ranks / row.nodes).values()
 
 
 def _link(head: Mapping[str, Any]) -> Link | None:
@@ -102,11 +118,12 @@ def _title(rows: Sequence[Record], network: Mapping[str, Any], gpus: Iterable[st
         what += f", {first.op}"
     if first.memory != HOST:
         what += f", on {', '.join(gpus) or first.memory}"
+    what += f". {BANDS}"
     for place, is_one in (("on one node", True), ("on several nodes", False)):
         if routes := routes_of([row for row in rows if (row.nodes == 1) == is_one]):
             what += f"\nPath {place}: {'; '.join(routes)}"
     where = [first.library]
-    if len({row.ranks / row.nodes for row in rows}) == 1:
+    if len({row.ranks / row.nodes for row in rows}) == 1 and first.ranks % first.nodes == 0:
         where.append(f"{plural(first.ranks // first.nodes, 'rank')} per node")
     if network and any(row.nodes > 1 for row in rows):
         where.append(f"transport: {network.get('transport')}")
@@ -116,15 +133,12 @@ def _title(rows: Sequence[Record], network: Mapping[str, Any], gpus: Iterable[st
 
 
 def cells_of(rows: Sequence[Record]) -> Cells:
-    """Return each algorithm's best result over its segment sizes, by node count and size."""
-    by_place = grouped(rows, attrgetter("nodes", "nbytes"))
-    cells: dict[tuple[int, int], dict[str, Record]] = {}
-    for (nodes, _), results in sorted(by_place.items()):
-        best: dict[str, Record] = {}
-        for row in sorted(results, key=attrgetter("time_us_p50")):
-            best.setdefault(row.algorithm, row)
-        cells[nodes, _nominal_size(results[0])] = best
-    return cells
+    """Return each algorithm's best result over its segment sizes, by rank count and size."""
+    by_place = grouped(sorted(rows, key=attrgetter("ranks", "nbytes")), attrgetter("ranks", "nbytes")).values()
+    return {
+        (results[0].ranks, _nominal_size(results[0])): {row.algorithm: row for row in ranked(results)}
+        for results in by_place
+    }
 
 
 def _nominal_size(row: Record) -> int:
@@ -147,7 +161,7 @@ def _draw_series(
     styles = {name: all_styles[name] for name in (*main, *wanted, *libraries)}
 
     smallest, largest = _sizes_of_curves(cells, [*styles])
-    _curves(bandwidth, cells, largest, "busbw", styles)
+    _curves(bandwidth, cells, largest, "busbw_spread", styles)
     bandwidth.set_title(f"Bandwidth at {format_bytes(largest)} (higher is better)", loc="left", fontsize="medium")
     if link:
         bandwidth.axhline(link.rate, color="black", linestyle=":", label=link.label)
@@ -155,61 +169,55 @@ def _draw_series(
         logarithmic(bandwidth, "bus bandwidth [GB/s]")
     else:
         bandwidth.set(ylabel="bus bandwidth [GB/s]", ylim=(0, 1.08 * bandwidth.dataLim.ymax))
-    bandwidth.legend(frameon=False, fontsize="small", ncols=2, loc="upper left", bbox_to_anchor=(0, -0.17))
-    _curves(latency, cells, smallest, "time_us_p50", styles)
+    bandwidth.legend(frameon=False, fontsize="small", ncols=2, loc="upper left", bbox_to_anchor=(0, -0.25))
+    _curves(latency, cells, smallest, "spread", styles)
     latency.set_title(f"Latency at {format_bytes(smallest)} (lower is better)", loc="left", fontsize="medium")
     latency.set(ylabel="time [us]", ylim=(0, None))
 
     colours = {name: all_styles[name]["color"] for name in (*styles, *names)}
     colours |= {name: MPI_CELL for name in libraries if name.startswith(CALL)}
-    _winners(among_main, cells, main, main, colours)
+    _winners(among_main, cells, main, (), colours)
     title = f"Fastest of these {plural(len(main), 'algorithm')}, and its speed-up over the slowest"
     among_main.set_title(title, loc="left", fontsize="medium")
-    baseline = libraries[-1:] or names
-    _winners(among_all, cells, names, baseline, colours)
-    title = f"Fastest of all, and its speed-up over {baseline[0] if libraries else 'the slowest'}"
-    among_all.set_title(title, loc="left", fontsize="medium")
+    _winners(among_all, cells, names, libraries if own else (), colours)
+    baseline = libraries[0] if len(libraries) == 1 else "the faster library"
+    title = f"hpcdist's best speed-up over {baseline}" if libraries and own else "its speed-up over the slowest"
+    among_all.set_title(f"Fastest of all, and {title}", loc="left", fontsize="medium")
     for axes in part.axes:
-        axes.set_xlabel(unit)
+        charts.over_ranks(axes, {row.ranks: row.nodes for row in rows}, unit, axes in (among_main, among_all))
 
 
 def _sizes_of_curves(cells: Cells, names: Sequence[str]) -> tuple[int, int]:
     """Return a small and a large size at which the curves of `names` have the most points.
 
     The small one has an element for every rank, if possible, so that no chunk is empty. The large one disregards the
-    node count that ends soonest, which a time limit may have cut short.
+    rank count that ends soonest, which a time limit may have cut short.
     """
-    ends = dict(sorted(cells))  # the largest size of each node count
+    ends = dict(sorted(cells))  # the largest size of each rank count
     shortest = min(ends, key=ends.__getitem__) if len(ends) > 1 else None
     points: Counter[int] = Counter()
     without_shortest: Counter[int] = Counter()
-    for (nodes, nbytes), results in cells.items():
+    for (ranks, nbytes), results in cells.items():
         count = len(results.keys() & set(names))
         points[nbytes] += count
-        without_shortest[nbytes] += count if nodes != shortest else 0
+        without_shortest[nbytes] += count if ranks != shortest else 0
     too_short = {nbytes for (_, nbytes), results in cells.items() for row in results.values() if row.count < row.ranks}
     smallest = max(points, key=lambda nbytes: (points[nbytes], nbytes not in too_short, -nbytes))
     return smallest, max(points, key=lambda nbytes: (without_shortest[nbytes], nbytes))
 
 
 def _curves(axes: Axes, cells: Cells, nbytes: int, field: str, styles: Mapping[str, Style]) -> None:
-    curves: dict[str, dict[int, float]] = {name: {} for name in (*styles, BEST_OTHER)}
-    counts = sorted({nodes for nodes, _ in cells})
+    curves: dict[str, dict[int, Spread]] = {name: {} for name in (*styles, BEST_OTHER)}
+    short = short_names(styles)
     labels = {}
-    for nodes in counts:
-        for name, row in cells.get((nodes, nbytes), {}).items():
-            labels[name] = label_of(name, row)
-            curves[name if name in styles else BEST_OTHER].setdefault(nodes, getattr(row, field))
+    for ranks in sorted({ranks for ranks, _ in cells}):
+        for name, row in cells.get((ranks, nbytes), {}).items():
+            labels[name] = label_of(short.get(name, name), row)
+            curves[name if name in styles else BEST_OTHER].setdefault(ranks, getattr(row, field))
     for name, points in curves.items():
         if points:
             style = styles.get(name, {"color": "0.7", "marker": ".", "zorder": 1})
-            axes.plot([*points], [*points.values()], label=labels.get(name, name), **style)
-    if counts[-1] > MOST_LINEAR:
-        axes.set_xscale("log", base=2)
-    axes.set_xticks(counts, [*map(str, counts)], fontsize="small")
-    axes.minorticks_off()
-    axes.grid(visible=True, color="0.9")
-    axes.spines[["top", "right"]].set_visible(False)
+            charts.with_band(axes, [*points], [*points.values()], label=labels.get(name, name), **style)
 
 
 def ranking(results: Results, names: Sequence[str]) -> list[Record]:
@@ -220,33 +228,53 @@ def ranking(results: Results, names: Sequence[str]) -> list[Record]:
     return rows
 
 
+def _speedup(rows: Sequence[Record], libraries: Sequence[str]) -> str:
+    """Return a cell's text: hpcdist's best speed-up over the best of `libraries`, or without any over the slowest."""
+    ours = [row for row in rows if row.algorithm not in libraries]
+    rivals = [row for row in rows if row.algorithm in libraries] if libraries else rows[:0:-1]
+    if not (ours and rivals):
+        return ""
+    pair = ours[0], rivals[0]
+    speedup = rivals[0].time_us_p50 / ours[0].time_us_p50
+    text = f"{speedup:.1f}" if speedup >= 1 else f"{speedup:.2g}"
+    if not is_paired(pair):
+        return f"{text}?"
+    if len(leaders(ranked(pair))) == 1:
+        return text
+    return f"({text})" if libraries else "tie"
+
+
 def _winners(
-    axes: Axes, cells: Cells, names: Sequence[str], baseline: Sequence[str], colours: Mapping[str, str]
+    axes: Axes, cells: Cells, names: Sequence[str], libraries: Sequence[str], colours: Mapping[str, str]
 ) -> None:
-    """Colour each cell by the fastest of `names`, and label it with the speed-up over the slowest of `baseline`."""
-    counts = sorted({nodes for nodes, _ in cells})
+    """Colour each cell by the fastest of `names`, or in hatched stripes by those that tie."""
+    counts = sorted({ranks for ranks, _ in cells})
     sizes = sorted({nbytes for _, nbytes in cells})
-    winners = set()
-    for (nodes, nbytes), results in cells.items():
+    short = short_names(colours)
+    shown = set()
+    remarks = {"or (ratio): a tie, within the spread or 5 %": Patch(facecolor="0.7", edgecolor="white", hatch=HATCH)}
+    for (ranks, nbytes), results in cells.items():
         rows = ranking(results, names)
-        if not rows:
-            continue
-        best = rows[0]
-        winners.add(best.algorithm)
-        is_close = len(rows) > 1 and rows[1].time_us_p50 < CLOSE * best.time_us_p50
-        x = counts.index(nodes)
+        x = counts.index(ranks)
         y = sizes.index(nbytes)
-        colour = colours[best.algorithm], OPACITY
-        hatch = HATCH if is_close else None
-        axes.add_patch(Rectangle((x - 0.5, y - 0.5), 1, 1, facecolor=colour, edgecolor="white", hatch=hatch))
-        if rivals := ranking(results, baseline):
-            speedup = rivals[-1].time_us_p50 / best.time_us_p50
-            axes.text(x, y, f"{speedup:.1f}", ha="center", va="center_baseline", fontsize="small")
-    axes.set_xticks(range(len(counts)), [*map(str, counts)], fontsize="small")
+        axes.text(x, y, _speedup(rows, libraries), ha="center", va="center_baseline", fontsize="small")
+        if not is_paired(rows):
+            remarks[f"?: {UNPAIRED}"] = Patch(facecolor="white", edgecolor="0.7")
+            continue
+        tied = sorted((row.algorithm for row in leaders(rows)), key=[*colours].index)
+        stripes = [colours[name] for name in tied] if len(tied) <= MOST_STRIPES else ["0.8"]
+        shown.update(stripes)
+        for number, colour in enumerate(stripes):
+            corner = x - 0.48 + 0.96 * number / len(stripes), y - 0.47
+            stripe = Rectangle(corner, 0.96 / len(stripes), 0.94, facecolor=(colour, OPACITY), linewidth=0)
+            stripe.set(edgecolor="white", hatch=HATCH if len(tied) > 1 else None)
+            axes.add_patch(stripe)
     axes.set_yticks(range(len(sizes)), [*map(format_bytes, sizes)], fontsize="small")
     axes.set(xlim=(-0.5, len(counts) - 0.5), ylim=(-0.5, len(sizes) - 0.5))
     axes.spines[:].set_visible(False)
     axes.tick_params(length=0)
-    keys = [Patch(facecolor=(colour, OPACITY), label=name) for name, colour in colours.items() if name in winners]
-    keys.append(Patch(facecolor="0.7", edgecolor="white", hatch=HATCH, label=f"a lead below {100 * (CLOSE - 1):.0f} %"))
-    axes.legend(handles=keys, frameon=False, fontsize="small", ncols=2, loc="upper left", bbox_to_anchor=(0, -0.13))
+    keys = {short[name]: Patch(facecolor=(colour, OPACITY)) for name, colour in colours.items() if colour in shown}
+    keys |= remarks
+    axes.legend(
+        keys.values(), keys, frameon=False, fontsize="small", ncols=2, loc="upper left", bbox_to_anchor=(0, -0.19)
+    )

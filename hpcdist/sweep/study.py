@@ -1,9 +1,10 @@
-"""A scaling study: one sweep for each of several node counts of a job, merged into one report."""
+"""A scaling study: one sweep for each of several rank counts of a job, merged into one report."""
 
 from __future__ import annotations
 
 import shlex
 from dataclasses import replace
+from functools import partial
 from itertools import count, filterfalse
 from pathlib import Path
 
@@ -11,39 +12,26 @@ import click
 from mpi4py import MPI
 
 from hpcdist.device import Accelerator
-from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import agree
 from hpcdist.mpi.machine import library_name
-from hpcdist.mpi.world import sleeping_barrier
+from hpcdist.sweep.collectives import BLOCKING
 from hpcdist.sweep.interrupt import Interrupt
-from hpcdist.sweep.merge import Outputs, collect
+from hpcdist.sweep.merge import ONLY_WHOLE_NODES, Outputs, collect
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.report import comment
 from hpcdist.sweep.run import Sweep
+from hpcdist.sweep.shapes import Shape, as_options, run_on, shapes_of
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util import atomic_files
-from hpcdist.util.sizes import plural
 from hpcdist.util.storage import exists, matching, patiently
 
-EVERY_COUNT_UP_TO = 8
-IDLE_PAUSE = 0.1  # seconds between the polls of a rank that takes no part; virtual hosts share their cores
 BY_SIGNAL = 128  # exit codes above this
 TABLE = "selection.json"
 MAIN_FILES = "scaling.png", "busbw.png", "sweep.csv", "sweep.json", TABLE
 
 
-def node_counts(nodes: int, least: int) -> list[int]:
-    """Return the default node counts from `least` to `nodes`. Halfway between two powers of two lies one more."""
-    counts = {nodes, *range(least, EVERY_COUNT_UP_TO)}
-    power = EVERY_COUNT_UP_TO
-    while power < nodes:
-        counts |= {power, power + power // 2}
-        power *= 2
-    return sorted(number for number in counts if number <= nodes)
-
-
 class Study:
-    """One run of `hpcdist sweep --study`. Each sweep runs on the first nodes, while the other ranks sleep.
+    """One run of `hpcdist sweep --study`. Each sweep runs on the first ranks, while the others sleep.
 
     The most nodes come first: after a time limit, a smaller job can add the other counts to the same folder.
     """
@@ -55,8 +43,7 @@ class Study:
         self.accelerator = accelerator
         self.folder = folder = options.study
         self.topology = transport_of(comm).topology
-        least = 1 if accelerator or self.topology.count(0) > 1 else 2
-        self.counts = sorted(set(options.nodes or node_counts(max(self.topology) + 1, least)), reverse=True)
+        self.shapes = shapes_of(self.topology, options.nodes, options.ranks, 1 if accelerator else 2)
         self.outputs = Outputs(
             json=folder / "sweep.json",
             csv=folder / "sweep.csv",
@@ -67,6 +54,7 @@ class Study:
         )
         self.named_outputs = Outputs(options.json, options.csv, options.tune, options.figure, options.ratios)
         self._figure_notes: list[str] = []
+        self._merge_notes: list[str] = []
         self._has_results = False
 
     def run(self) -> int:
@@ -77,20 +65,22 @@ class Study:
         """
         problem = self._problem() if self.comm.rank == 0 else None
         agree(self.comm, problem is None, problem or "")
-        self._echo(f"Scaling study, node counts: {', '.join(map(str, self.counts))} (override: --nodes)")
+        self._echo(f"Scaling study of {as_options(self.shapes)}")
         code = 0
-        left = [*self.counts]
+        left = [*self.shapes]
         with Interrupt(self.comm) as interrupt:
             while left and code < BY_SIGNAL:
-                sweep_code, is_complete = self._sweep(left[0], interrupt)
-                code = max(code, sweep_code)
+                sweep_code, is_complete = run_on(self.comm, left[0], partial(self._sweep, left[0], interrupt))
+                code = self.comm.allreduce(max(code, sweep_code, interrupt.exit_code), MPI.MAX)
                 if is_complete:
                     del left[0]
         if not self.comm.bcast(self._has_results):
             self._echo("Nothing was measured: " + ("raise the job's time limit" if left else "see the notes above"))
             return code or 1
         if left:
-            self._echo(f"To finish the study, run it again with the same folder and --nodes {','.join(map(str, left))}")
+            self._echo(f"To finish the study, run it again with the same folder and {as_options(left)}")
+        for note in self._merge_notes:
+            self._echo(note)
         if self._figure_notes:
             click.echo("\n".join(self._figure_notes))
         if self.comm.rank == 0:
@@ -101,16 +91,15 @@ class Study:
         names = [name for name in MAIN_FILES if exists(self.folder / name)]
         self._echo(f"The results are in {self.folder}: {', '.join(names)}")
         if TABLE in names:
+            if not all(shape.is_whole for shape in self.shapes):
+                self._echo(ONLY_WHOLE_NODES)
             click.echo(f"# To use the table: export HPCDIST_SELECTION={shlex.quote(str(self.folder / TABLE))}")
 
     def _problem(self) -> str | None:
-        nodes = max(self.topology) + 1
-        if self.counts[0] > nodes:
-            return f"--nodes must be at most the job's {plural(nodes, 'node')}, got {self.counts[0]}"
-        if problem := self.options.problem_with_files() or self._options_for(nodes).problem_with_files():
+        if problem := self.options.problem_with_files() or self._options_for(self.shapes[0]).problem_with_files():
             return problem
         try:
-            heads, _, _ = collect(self._sweep_files())
+            heads, _, _ = collect(self._sweep_files(), lambda note: None)
         except (OSError, ValueError) as error:
             return f"{error}; the study merges all sweeps in its folder, so move that file away"
         if heads:
@@ -119,66 +108,55 @@ class Study:
             self._echo(f"warning: some of them are from {other}; give each MPI library a folder of its own")
         return None
 
-    def _sweep(self, nodes: int, interrupt: Interrupt) -> tuple[int, bool]:
-        """Sweep the first `nodes` nodes. Return the exit code, and whether the sweep has reached its end."""
-        takes_part = self.topology[self.comm.rank] < nodes
-        comm = MPI.Intracomm(self.comm.Split(int(takes_part), self.comm.rank))
-        code = 0
-        is_complete = True
-        problem = None
-        if takes_part and (options := self._runnable(self._options_for(nodes), nodes)):
-            try:
-                sweep = Sweep(comm, options, self.accelerator, self._merge)
-                if comm.rank == 0:
-                    self._set_aside(nodes)
-                code = sweep.run(interrupt)
-                self._has_results |= bool(sweep.report.results)
-                is_complete = not sweep.report.interrupted
-            except AgreedError as error:
-                problem = f"on {plural(nodes, 'node')}: {error}"
-        comm.Free()
-        sleeping_barrier(self.comm, IDLE_PAUSE)
-        problem, is_complete = self.comm.bcast((problem, is_complete))
-        if problem:
-            raise AgreedError(problem)
-        return self.comm.allreduce(max(code, interrupt.exit_code), MPI.MAX), is_complete
+    def _sweep(self, shape: Shape, interrupt: Interrupt, comm: MPI.Intracomm) -> tuple[int, bool]:
+        """Sweep the ranks `comm` of `shape`. Return the exit code, and whether the sweep has reached its end."""
+        options = self._runnable(self._options_for(shape), shape)
+        if not options:
+            return 0, True
+        sweep = Sweep(comm, options, self.accelerator, self._merge)
+        if comm.rank == 0 and options.json and exists(options.json):
+            self._set_aside(options.json)
+        code = sweep.run(interrupt)
+        self._has_results |= bool(sweep.report.results)
+        return code, not sweep.report.interrupted
 
-    def _set_aside(self, nodes: int) -> None:
-        """Copy an earlier sweep of `nodes` nodes to another name, under which it is still merged."""
-        path = self.folder / f"{nodes}-nodes.json"
-        if exists(path):
-            names = (self.folder / f"{nodes}-earlier-{number}-nodes.json" for number in count(1))
-            atomic_files.write_text(next(filterfalse(exists, names)), patiently(path.read_text))
+    def _set_aside(self, path: Path) -> None:
+        """Copy an earlier sweep to another name, under which it is still merged."""
+        names = (path.with_name(path.name.replace("-", f"-earlier-{number}-")) for number in count(1))
+        atomic_files.write_text(next(filterfalse(exists, names)), patiently(path.read_text))
 
-    def _options_for(self, nodes: int) -> Options:
-        stem = self.folder / f"{nodes}-nodes"
-        return replace(self.options, json=stem.with_suffix(".json"), figure=stem, csv=None, tune=None, ratios=None)
+    def _options_for(self, shape: Shape) -> Options:
+        stem = self.folder / (f"{shape.nodes}-nodes" if shape.is_whole else f"{shape.ranks}-ranks")
+        options = replace(self.options, json=stem.with_suffix(".json"), figure=stem, csv=None, tune=None, ratios=None)
+        return replace(options, splits_node=not shape.is_whole)
 
-    def _runnable(self, options: Options, nodes: int) -> Options | None:
-        """Leave out the named algorithms that have run on the most nodes, but do not exist for this many."""
-        if nodes == self.counts[0]:
+    def _runnable(self, options: Options, shape: Shape) -> Options | None:
+        """Leave out the named algorithms that have run on the first shape, but do not exist for this one."""
+        if shape == self.shapes[0]:
             return options
-        topology = [node for node in self.topology if node < nodes]
+        topology = [self.topology[rank] for rank in shape.members(self.topology)]
         missing = set()
         for single in options.by_collective():
             for name in () if single.everything else single.with_messages:
                 try:
                     single.schedule(name, topology)
                 except ValueError as error:
-                    self._echo(f"note: {name} is skipped on {plural(nodes, 'node')}: {error}")
-                    missing.add(name)
-        options = replace(options, algorithms=tuple(name for name in options.algorithms if name not in missing))
+                    self._echo(f"note: {name} is skipped on {shape}: {error}")
+                    missing |= {name, BLOCKING + name}
+        kept = tuple(name for name in options.algorithms if name not in missing)
+        options = replace(options, algorithms=kept, skipped=tuple(sorted({*options.algorithms} & missing)))
         return None if all(single.nothing_to_measure for single in options.by_collective()) else options
 
     def _sweep_files(self) -> tuple[Path, ...]:
-        return tuple(matching(self.folder, "*-nodes.json"))
+        return (*matching(self.folder, "*-nodes.json"), *matching(self.folder, "*-ranks.json"))
 
     def _merge(self, figures: bool) -> None:
         """Write the figures, or else the tables, for all sweeps in the folder."""
         files = self._sweep_files()
         if not files:
             return
-        heads, records, owners = collect(files)
+        self._merge_notes.clear()
+        heads, records, owners = collect(files, self._merge_notes.append)
         if figures:
             self._figure_notes = self.outputs.draw(heads, records) + self.named_outputs.draw(heads, records)
         else:

@@ -9,9 +9,10 @@ from zlib import crc32
 from matplotlib.colors import to_hex, to_rgb
 
 from hpcdist.algorithms import ONE_KERNEL, SHARED
-from hpcdist.collectives.tuning.choice import NCCL
-from hpcdist.sweep.collectives import COLLECTIVES, EXPLICIT, EXPLICIT_MAIN, MAIN, OF_NCCL, is_explicit
-from hpcdist.sweep.record import CALL, Record
+from hpcdist.algorithms.custom import EXPLICIT, EXPLICIT_MAIN, MAIN
+from hpcdist.collectives.tuning.choice import LIBRARIES, NCCL
+from hpcdist.sweep.collectives import COLLECTIVES, OF_NCCL
+from hpcdist.sweep.record import CALL
 from hpcdist.util import charts
 
 Style = dict[str, Any]  # options of `Axes.plot`
@@ -28,27 +29,18 @@ NCCL_COLOUR = "#76B900"
 TINT = 0.4  # the share of white in the colour of a built-in algorithm's explicit version
 
 
-def named(records: Iterable[Record]) -> list[str]:
-    """Return the algorithms that always get a curve of their own: explicit code, and those that the user has named."""
-    return [
-        *dict.fromkeys(
-            each.algorithm for each in records if is_explicit(each.algorithm) or " --algorithm" in each.command
-        )
-    ]
-
-
 def is_baseline(name: str) -> bool:
     """Return whether `name` is the call of the MPI library or of NCCL."""
     return name.startswith(CALL) or (name in OF_NCCL and name != NCCL)
 
 
-def styles_of(records: Iterable[Record]) -> dict[str, Style]:
+def styles_of(algorithms: Iterable[str]) -> dict[str, Style]:
     """Return the style of each algorithm. A built-in one's is fixed, and another's follows from its name."""
     numbers = {name: number for number, name in enumerate(BUILT_IN)}
     styles = {}
-    names = sorted({record.algorithm for record in records})
+    names = sorted(set(algorithms))
     for name in names:
-        if is_baseline(name):
+        if is_baseline(name) or name in LIBRARIES:
             same_library = [other for other in names if other.split()[0] == name.split()[0]]  # the pairs of a ping-pong
             marker = "x+"[same_library.index(name) % 2]
             styles[name] = charts.LIMIT | {"marker": marker, "markersize": 5}

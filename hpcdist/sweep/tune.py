@@ -10,21 +10,19 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from itertools import groupby
 from statistics import geometric_mean
-from typing import Any
+from typing import Any, NamedTuple
 
 from hpcdist.algorithms import SHARED
-from hpcdist.algorithms.table import ON_RAILS
-from hpcdist.collectives.decide import LEAST_ON_RAILS
+from hpcdist.collectives.call_info import is_shared
+from hpcdist.collectives.preview import resolve
 from hpcdist.collectives.size_classes import CHECK_PATTERN, MAX_RIDING, RIDING
-from hpcdist.collectives.tuning import levels, racks
-from hpcdist.collectives.tuning.auto import choose_by_cost_model, choose_messages
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.collectives.tuning.table import Bracket, Rule
-from hpcdist.device.paths import HOST, PEER
-from hpcdist.simulate.cost import DEFAULT, Model
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG, is_explicit
+from hpcdist.device.paths import HOST
+from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG, is_selectable
 from hpcdist.sweep.record import Record, by_route, grouped, of_library
 from hpcdist.util import typed_json
 
@@ -37,18 +35,28 @@ PATHS_KEY = "algorithm_paths"  # in a sweep's "config": each FILE.py:FUNCTION, w
 Case = tuple[str, int | None]  # (algorithm, segment size in bytes)
 
 
-def links_of(machine: Mapping[str, Any]) -> Model:
-    """Return the model by which "auto" chooses between the nodes of a sweep's `machine`."""
-    return levels.nominal_model(machine["nics"], machine.get("link_rate")) if "nics" in machine else DEFAULT
+class Links(NamedTuple):
+    """What "auto" knows of the network: a node's number of RDMA NICs, and their rate in bytes/s."""
+
+    nics: int = 1
+    rate: float | None = None
 
 
-def rules(records: Sequence[Record], links: Model = DEFAULT) -> tuple[Rule, ...]:
+USUAL_LINKS = Links()
+
+
+def links_of(machine: Mapping[str, Any]) -> Links:
+    """Return the links of a sweep's `machine`."""
+    return Links(machine.get("nics", 1), machine.get("link_rate"))
+
+
+def rules(records: Sequence[Record], links: Links = USUAL_LINKS) -> tuple[Rule, ...]:
     """Build the rules of a selection table, which name an algorithm for each range of sizes.
 
     There is one rule per collective, rank count, node count, dtype, memory kind and data path for which an hpcdist
     algorithm was measured. Algorithms that produced a wrong result are excluded. `links` comes from `links_of`.
     """
-    usable = [r for r in correct_records(records) if r.collective != PINGPONG and not is_explicit(r.algorithm)]
+    usable = [r for r in correct_records(records) if r.collective != PINGPONG and is_selectable(r.algorithm)]
     routes = by_route(usable, lambda r: (r.ranks, r.nodes, r.dtype, r.collective))
     groups = {}
     for rows in sorted(routes, key=lambda rows: bool(rows[0].node_path)):  # the default path wins over a forced one
@@ -63,24 +71,21 @@ def rules(records: Sequence[Record], links: Model = DEFAULT) -> tuple[Rule, ...]
     return tuple(found)
 
 
+@cache
 def usual_algorithm(
-    collective: str, ranks: int, nodes: int, nbytes: int, path: str = HOST, links: Model = DEFAULT
+    collective: str, ranks: int, nodes: int, nbytes: int, path: str = HOST, links: Links = USUAL_LINKS
 ) -> str:
     """Return the algorithm that a call runs without a table and without racks. Tuning should measure it."""
-    is_on_rails = collective in ON_RAILS and nodes > 1 and nbytes >= LEAST_ON_RAILS * ranks
-    can_share = path == HOST or collective == ALLREDUCE or is_on_rails
-    if can_share and nodes < ranks and (nodes > 1 or path in (HOST, PEER)):
-        return SHARED
-    topology = [rank * nodes // ranks for rank in range(ranks)]
-    model = links if nodes > 1 and nbytes > racks.SMALL else DEFAULT
-    if collective != ALLREDUCE:
-        return choose_messages(collective, topology, nbytes, model).algorithm
-    if path == HOST and nbytes <= RIDING:
-        return CHECK_PATTERN
-    return choose_by_cost_model(ranks, topology, nbytes, model).algorithm
+    if collective == ALLREDUCE and path == HOST and nodes == ranks and nbytes <= RIDING:
+        return CHECK_PATTERN  # a blocking call sends so little with its same-call check
+    topology = tuple(rank * nodes // ranks for rank in range(ranks))
+    memory = HOST if path == HOST else "cuda"
+    can_share = nodes < ranks and (nodes > 1 or path == HOST)
+    name = resolve(None, ranks, topology, "float32", nbytes, memory, path, can_share, *links, collective).algorithm
+    return SHARED if is_shared(name) else name
 
 
-def _rule_brackets(records: Sequence[Record], links: Model, with_library: bool) -> tuple[Bracket, ...]:
+def _rule_brackets(records: Sequence[Record], links: Links, with_library: bool) -> tuple[Bracket, ...]:
     """Return the size ranges of the rule for `records`, which have the same collective, ranks, dtype and path."""
     first = records[0]
     check_us = _check_us(records)
@@ -110,7 +115,7 @@ def _rule_brackets(records: Sequence[Record], links: Model, with_library: bool) 
     return (*unmeasured, *ranges)
 
 
-def _below(row: Record, smallest: int, links: Model) -> list[Bracket]:
+def _below(row: Record, smallest: int, links: Links) -> list[Bracket]:
     """Return the ranges that keep the usual algorithms up to half of the `smallest` size, for the ranks of `row`."""
     sizes = [1 << power for power in range(ONLY_LATENCY.bit_length() - 1, smallest.bit_length() - 1)]
     usual = {nbytes: usual_algorithm(row.collective, row.ranks, row.nodes, nbytes, row.path, links) for nbytes in sizes}

@@ -27,6 +27,7 @@ MARKERS = "osD^vP*X"
 DASHES = ("-", "-.", (0, (6, 1.5)))
 LIMIT: dict[str, Any] = {"color": "black", "linestyle": "--", "linewidth": 1.6}
 MOST_PIXELS = 60_000  # of a figure's height; Matplotlib refuses 2**16
+MOST_LINEAR = 12  # ranks on an axis that is not logarithmic
 LABELS = 6  # maximum number of tick labels on the size axis
 
 Curve = Sequence[tuple[int, Spread | None]]  # (buffer size in bytes, measurement)
@@ -115,11 +116,34 @@ def draw(axes: Axes, curves: Mapping[str, Curve], limit: str = "", styles: Mappi
         line_style = styles[label] if styles else LIMIT if label == limit else style(number)
         measured = [(nbytes, spread) for nbytes, spread in points if spread]
         if measured:
-            sizes = [nbytes for nbytes, _ in measured]
-            axes.plot(sizes, [spread.median for _, spread in measured], label=label, **line_style)
-            low, high = [spread.low for _, spread in measured], [spread.high for _, spread in measured]
-            axes.fill_between(sizes, low, high, color=line_style["color"], alpha=0.15, linewidth=0)
+            sizes, spreads = zip(*measured, strict=True)
+            with_band(axes, sizes, spreads, label=label, **line_style)
     over_sizes(axes, sorted({nbytes for points in curves.values() for nbytes, _ in points}))
+
+
+def with_band(axes: Axes, places: Sequence[int], spreads: Sequence[Spread], **style: Any) -> None:
+    """Plot a line through the medians of `spreads`, in a band of their ranges. A lone point gets a bar."""
+    axes.plot(places, [spread.median for spread in spreads], **style)
+    low, high = [spread.low for spread in spreads], [spread.high for spread in spreads]
+    axes.fill_between(places, low, high, color=style["color"], alpha=0.15, linewidth=6 if len(places) == 1 else 0)
+
+
+def over_ranks(axes: Axes, nodes: Mapping[int, int], unit: str, as_columns: bool = False) -> None:
+    """Set up an x axis of rank counts, given the number of `nodes` of each. `unit` is the plural of a node's name."""
+    counts = sorted(nodes)
+    has_one_each = all(ranks == nodes[ranks] for ranks in counts)
+    if counts[-1] > MOST_LINEAR and not as_columns:
+        axes.set_xscale("log", base=2)
+    labels = [str(ranks) if has_one_each else f"{ranks}\n({nodes[ranks]})" for ranks in counts]
+    axes.set_xticks(
+        range(len(counts)) if as_columns else counts, labels, fontsize="small" if len(counts) < 11 else "xx-small"
+    )
+    axes.set_xlabel(f"ranks, on as many {unit}" if has_one_each else f"ranks ({unit})")
+    axes.minorticks_off()
+    axes.spines[["top", "right"]].set_visible(False)
+    if not as_columns:
+        axes.grid(visible=True, color="0.9")
+        axes.set_axisbelow(True)
 
 
 def ratios(axes: Axes) -> None:

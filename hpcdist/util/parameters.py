@@ -39,6 +39,25 @@ class Listed(Parsed):
         super().__init__(name, lambda text: tuple(dict.fromkeys(read(item.strip()) for item in text.split(","))))
 
 
+def _count(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise ValueError(f"a count must be a whole number of at least 1, got {text!r}.")
+    return int(text)
+
+
+def study_counts(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options --nodes and --ranks of a study to a click command."""
+    for name, default in (
+        ("rank", "without --nodes, up to four within one node and off the powers of two"),
+        ("node", "without --ranks, up to 8, then 12, 16, 24, 32, 48, ..., and all"),
+    ):
+        text = f"Comma-separated {name} counts of --study.  [default: {default}]"
+        command = click.option(f"--{name}s", type=Listed("counts", _count), default=(), metavar="LIST", help=text)(
+            command
+        )
+    return command
+
+
 class Chosen(Listed):
     """Click parameter type for a comma-separated list of names, each of which must be one of the choices `there`.
 

@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 T = TypeVar("T")
+CLEAR_LEAD = 1.05  # the placement of memory alone can give a smaller lead
 # One-sided 95% quantiles of Student's t distribution, by degrees of freedom.
 STUDENT = {1: 6.314, 2: 2.920, 3: 2.353, 4: 2.132, 5: 2.015, 6: 1.943, 7: 1.895, 8: 1.860, 9: 1.833}
 
@@ -42,6 +43,26 @@ class Spread:
         """Summarize one or more samples by their median and their 10th and 90th percentiles."""
         low, median, high = np.percentile(values, (10, 50, 90)).tolist()
         return cls(median, low, high, len(values))
+
+    @classmethod
+    def central(cls, values: Sequence[float] | NDArray[np.float64]) -> Spread:
+        """Summarize times by their median and a range that holds a little over half of them, or all of up to six.
+
+        Two series of the same work seldom have such ranges apart: one time in ten with three samples, and otherwise
+        at most one in thirty.
+        """
+        ordered = sorted(map(float, values))
+        outer = max(0, (len(ordered) - 3) // 4)
+        return cls(float(np.median(ordered)), ordered[outer], ordered[-1 - outer], len(ordered))
+
+    def rate(self, work: float) -> Spread:
+        """Return `work` divided by these times."""
+        return Spread(work / self.median, work / self.high, work / self.low, self.count)
+
+    def beats(self, other: Spread) -> bool:
+        """Return whether these times are clearly lower than `other`, which are from the same rounds."""
+        is_apart = self.high < other.low and CLEAR_LEAD * self.median < other.median
+        return is_apart and min(self.count, other.count) >= 3
 
     @classmethod
     def paired(cls, limit: Sequence[float], ours: Sequence[float]) -> Spread:

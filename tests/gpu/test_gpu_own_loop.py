@@ -6,12 +6,15 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 from support import explicit_cases, run_cases
+from support.own_allreduce import OWN
 from support.own_loop import MODES, Problem, assert_resumes
 from support.train_folders import shared
 
 import hpcdist
 from hpcdist import explicit
 from hpcdist.device import cuda_aware
+from hpcdist.mpi import library
+from hpcdist.sweep.paths import Paths
 
 __all__ = ["shared"]
 
@@ -33,10 +36,10 @@ def unprobed(monkeypatch, tmp_path):
     """Forget whether MPI is CUDA-aware, and let the library deny it."""
     monkeypatch.delenv(cuda_aware.ENVIRONMENT, raising=False)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setattr(explicit, "query", lambda *_: 0)
-    explicit._problem_with_device_memory.cache_clear()
+    monkeypatch.setattr(library, "query", lambda *_: 0)
+    library.problem_with_device_memory.cache_clear()
     yield
-    explicit._problem_with_device_memory.cache_clear()
+    library.problem_with_device_memory.cache_clear()
 
 
 @pytest.mark.gpu_sample
@@ -89,3 +92,26 @@ def test_an_own_loop_matches_the_host_and_resumes(comm, gpu, memory, shared, mod
 @pytest.mark.gpu_sample
 def test_a_loop_under_run_resumes_exactly(comm, gpu, shared):
     run_cases.assert_exact(run_cases.regression(comm, gpus.cupy, algorithm="binary_blocks"), shared, comm)
+
+
+@pytest.mark.gpu_sample
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param("explicit:binary_blocks", marks=needs_aware_mpi), OWN + "through_host"],
+    ids=["aware", "staged"],
+)
+def test_explicit_code_drives_the_optimizer(comm, gpu, shared, known_awareness, name):
+    settings = {"optimizer": "momentum", "bucket_bytes": 16}
+    with gpus.new_stream():
+        weights = assert_resumes(Problem(gpu), comm, shared, settings | {"algorithm": name})
+        assert weights.tobytes() == Problem(gpu).train(comm, algorithm="binary_blocks", **settings).tobytes()
+
+
+@pytest.mark.gpu_sample
+@pytest.mark.mpi(min_size=2)
+def test_without_an_aware_mpi_only_a_function_that_stages_runs(comm, gpu, unprobed, monkeypatch):
+    monkeypatch.setenv(cuda_aware.ENVIRONMENT, "0")
+    with pytest.raises(hpcdist.ArgumentError, match=r"needs a CUDA-aware MPI.*stages = True"):
+        Problem(gpu).train(comm, "sgd", algorithm=OWN + "right")
+    paths = Paths({"auto": "staged"}, not_aware="it is not")
+    assert (paths.of(OWN + "right"), paths.of(OWN + "through_host")) == ((), ("staged",))

@@ -13,10 +13,11 @@ from support import sweep_cases
 from support.sweep_ranks import folder
 
 import hpcdist
+from hpcdist.algorithms.custom import EXPLICIT_MAIN, MAIN
 from hpcdist.collectives import nccl
 from hpcdist.collectives.tuning.levels import nominal_model
 from hpcdist.sweep import tune
-from hpcdist.sweep.collectives import COLLECTIVES, EXPLICIT_MAIN, MAIN, NCCL_CALLS, WITH_PHASES
+from hpcdist.sweep.collectives import COLLECTIVES, NCCL_CALLS, WITH_PHASES
 from hpcdist.sweep.run import Sweep
 from hpcdist.transport.mpi import transport_of
 

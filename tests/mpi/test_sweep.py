@@ -200,50 +200,6 @@ def test_sample_times_are_identical_on_all_ranks():
             assert WORLD.allgather(seconds.tolist()) == [seconds.tolist()] * WORLD.size
 
 
-def timed(bench, seconds):
-    """Set the sample times of the cases. The last rank is the slowest, so its times count."""
-    for case in bench.cases:
-        each = seconds.get((case.algorithm, case.placement), seconds.get(case.algorithm))
-        case.times = [each if WORLD.rank == WORLD.size - 1 else each / 2] * 3
-
-
-def test_near_fastest_algorithm_in_one_placement_is_a_leader_in_all():
-    with Bench(WORLD, Point(4, np.dtype("float32"), "sum"), ["ring", "tree", "circulant", LIBRARY]) as bench:
-        timed(
-            bench,
-            {"ring": 1.0, ("tree", "in_place"): 1.3, ("tree", "out_of_place"): 2.0, "circulant": 1.31, LIBRARY: 0.1},
-        )
-        assert [case.kind for case in bench.leaders(1.3)] == [
-            c.kind for c in bench.cases if c.algorithm in ("ring", "tree")
-        ]
-        assert {case.placement for case in bench.leaders(1.3) if case.algorithm == "tree"} == {
-            "in_place",
-            "out_of_place",
-        }
-
-
-def test_incorrect_algorithm_is_not_a_leader():
-    with Bench(WORLD, Point(4, np.dtype("float32"), "sum"), ["ring", "tree"]) as bench:
-        timed(bench, {"ring": 1.0, "tree": 2.0})
-        for case in bench.cases:
-            if case.algorithm == "ring":
-                case.call = lambda: None
-        bench.source.fill(0)
-        bench.check()
-        wrong = {case.algorithm for case in bench.cases if case.bad}
-        assert {case.algorithm for case in bench.leaders(1.0)} == {"ring", "tree"} - wrong
-        assert wrong == ({"ring"} if WORLD.size > 1 else wrong)
-
-
-def test_selected_cases_can_get_extra_samples():
-    with Bench(WORLD, Point(4, np.dtype("float32"), "sum"), ["ring", LIBRARY]) as bench:
-        bench.warm_up(SamplingBudget(samples=5, iterations=2, seconds=1e6))
-        assert sum(1 for _ in bench.rounds()) == 5
-        ring = [case for case in bench.cases if case.algorithm == "ring"]
-        assert sum(1 for _ in bench.rounds(ring, 3)) == 15
-        assert {case.algorithm: len(case.times) for case in bench.cases} == {"ring": 20, LIBRARY: 5}
-
-
 @pytest.mark.parametrize("ranks_per_node", [1, 2, 99])
 @pytest.mark.long
 def test_fitted_cost_model_is_identical_on_all_ranks(ranks_per_node):

@@ -8,8 +8,10 @@ from support.sweep_cases import options
 from support.sweep_ranks import folder
 
 from hpcdist import explicit
+from hpcdist.algorithms.custom import EXPLICIT_MAIN
+from hpcdist.collectives import calls
 from hpcdist.errors import AgreedError
-from hpcdist.sweep.collectives import EXPLICIT_MAIN, WITH_PHASES
+from hpcdist.sweep.collectives import WITH_PHASES
 from hpcdist.sweep.run import Sweep
 
 __all__ = ["folder"]  # fixtures
@@ -27,6 +29,11 @@ def drops_a_chunk(comm, buffer):
 
 def returns_a_copy(comm, buffer):
     return comm.allreduce(buffer)
+
+def is_watched(comm, buffer):
+    from hpcdist.util.watchdog import WATCHDOG
+    assert "mine.py:is_watched on 2 elements" in "".join(WATCHDOG.waits())
+    right(comm, buffer)
 
 def schedule(size):
     pass
@@ -77,3 +84,24 @@ def test_a_users_function_is_checked_and_never_enters_the_table(comm, folder, ow
 def test_an_unsuitable_function_is_refused_on_all_ranks(comm, own, function, said):
     with pytest.raises(AgreedError, match=said):
         Sweep(comm, options(algorithms=(own + function,)))
+
+
+def test_a_function_without_its_prefix_is_told_to_add_it(comm, own):
+    with pytest.raises(AgreedError, match=f"as {own}right"):
+        Sweep(comm, options(algorithms=(own.removeprefix("explicit:") + "right",)))
+
+
+def test_the_watchdog_knows_of_a_running_function(comm, folder, own):
+    assert swept(comm, folder, algorithms=(own + "is_watched",), library=False, sizes=(8,))
+
+
+def test_auto_and_blocking_calls_are_timed_and_never_enter_the_table(comm, folder, monkeypatch):
+    called = set()
+    real = calls.allreduce
+    monkeypatch.setattr(calls, "allreduce", lambda *given, **more: called.add(given[3]) or real(*given, **more))
+    names = "auto", "call:auto", "call:binary_blocks", "ring"
+    rows = swept(comm, folder, algorithms=names, library=False, tune=folder / "t.json")
+    assert {(row["algorithm"], row["wrong"]) for row in rows} == {(name, 0) for name in names}
+    assert called == {"auto", "binary_blocks"}
+    (rule,) = json.loads((folder / "t.json").read_text())["rules"]
+    assert [bracket["algorithm"] for bracket in rule["choose"]] == ["ring"]

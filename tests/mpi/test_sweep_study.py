@@ -1,5 +1,6 @@
 """Scaling studies, with each rank as a node: their outputs, and what remains after a stop or an error."""
 
+import itertools
 import json
 import os
 import signal
@@ -8,11 +9,14 @@ import pytest
 from support.sweep_cases import options
 from support.sweep_ranks import WORLD, folder
 
+from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import AgreedError
 from hpcdist.simulate import cost
 from hpcdist.sweep import figure, memory, model, run, scaling
+from hpcdist.sweep.measure import Bench
 from hpcdist.sweep.run import Sweep
-from hpcdist.sweep.study import Study, node_counts
+from hpcdist.sweep.shapes import node_counts
+from hpcdist.sweep.study import Study
 
 __all__ = ["folder"]  # fixtures
 
@@ -144,3 +148,23 @@ def test_bad_node_counts_and_foreign_files_are_refused_before_measuring(comm, fo
         (folder / "9-nodes.json").write_text("{}")
     with pytest.raises(AgreedError, match=r"9-nodes\.json: .* move that file away"):
         Study(comm, options(study=folder)).run()
+
+
+def test_counts_within_a_node_have_files_of_their_own_and_make_no_rules(folder, monkeypatch):
+    monkeypatch.setattr(model, "fit", lambda *_: cost.DEFAULT)
+    assert Study(WORLD, options(study=folder, max_bytes=8, ranks=(2, WORLD.size))).run() == 0
+    for name, counts in (("1-nodes", {WORLD.size}), ("2-ranks", {2}), ("sweep", {2, WORLD.size})):
+        assert {row["ranks"] for row in json.loads((folder / f"{name}.json").read_text())["results"]} == counts
+    assert [rule.size for rule in Selection.load(folder / "selection.json").rules] == [WORLD.size]
+
+
+@pytest.mark.parametrize("scratch", [1, memory.OPEN_SCRATCH], ids=["in batches", "together"])
+def test_a_machine_that_slows_down_does_not_make_the_slowest_algorithm_win(comm, folder, monkeypatch, scratch):
+    loads = itertools.count(1e-5, 1e-6)
+    monkeypatch.setattr(memory, "OPEN_SCRATCH", scratch)
+    monkeypatch.setattr(
+        Bench, "sample", lambda _, case, *__, **___: next(loads) * (1.5 if case.algorithm == "ring" else 1)
+    )
+    asked = options(algorithms=("ring", "tree"), library=False, max_bytes=8, samples=9, tune=folder / "t.json")
+    assert Sweep(comm, asked).run() == 0
+    assert [bracket.algorithm for bracket in Selection.load(folder / "t.json").rules[0].choose] == ["tree"]

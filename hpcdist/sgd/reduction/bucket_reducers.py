@@ -182,6 +182,17 @@ def uncompressed_reducer(task: BucketTask) -> BucketReducer:
     return BucketReducer(task, task.plan(task.values))
 
 
+def explicit_reducer(name: str, task: BucketTask) -> BucketReducer:
+    """Create a bucket reducer that runs the explicit code `name`, such as "explicit:ring"."""
+    from hpcdist.collectives.explicit_code import decision_for  # these start MPI
+    from hpcdist.collectives.plan import Collective
+    from hpcdist.transport.mpi import transport_of
+
+    transport = transport_of(task.comm)
+    collective = Collective(transport, decision_for(transport, name, task.values))
+    return BucketReducer(task, collective.bind_together(task.values, None))
+
+
 class CodecReducer(BucketReducer):
     """Sums a gradient bucket with an all-reduce that compresses every message, with error feedback if applicable."""
 

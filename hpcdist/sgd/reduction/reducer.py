@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 from numpy.typing import NDArray
 
 from hpcdist.algorithms import is_reproducible
+from hpcdist.algorithms.custom import is_explicit
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.device.accelerator import ScratchMemory, accelerator_of
 from hpcdist.optim.layers import Layer
@@ -113,6 +114,9 @@ class Reducer:
         # Nothing overlaps with the last bucket, and a blocking run of a plan takes less Python.
         last_is_blocking = self._waits_in_order and watch is None
         self._overlapped = len(buckets) - 1 if last_is_blocking else len(buckets)  # the buckets that are queued
+        if any(is_explicit(plan.algorithm) for plan in plans):  # it blocks, and `ready` must not wait for other ranks
+            self._overlapped = 0
+        self._watch = watch
         self._order = BucketOrder(comm, buckets, self.calls.allreduce)
         self._bucket_of = {layer.name: number for number, bucket in enumerate(buckets) for layer in bucket.layers}
         self._missing: list[dict[str, Layer]] = []  # for each bucket, the layers that are not ready yet
@@ -235,8 +239,14 @@ class Reducer:
                 self._warned.add(layer.name)
             self.ready(layer.name)
         self._queue.wait()
-        if self._communicates and self._started < len(self.buckets):
-            self.bucket_reducers[self._order.reductions[-1]].plan()
+        if self._communicates:
+            for number in self._order.reductions[self._started :]:
+                plan = self.bucket_reducers[number].plan
+                if self._watch:
+                    self._watch(plan, False)
+                plan()
+                if self._watch:
+                    self._watch(plan, True)
         self._order.end_step()
         self._reset()
 

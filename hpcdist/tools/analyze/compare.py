@@ -68,7 +68,7 @@ def _pairs(old: Sequence[Record], new: Sequence[Record]) -> list[tuple[Record, R
 
 def _compare_logs(before: Path, after: Path) -> int:
     """Print the differences between two benchmark logs, and return the exit code."""
-    if not (pairs := comparison.changes(logs.read(before), logs.read(after))):
+    if not (pairs := comparison.changes(logs.read(before), logs.read(after), lambda note: click.echo(printable(note)))):
         raise click.ClickException(
             f"{before} and {after} have no case in common; compare logs with the same collective, ranks and sizes"
         )

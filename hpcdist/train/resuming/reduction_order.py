@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, replace
 
 from hpcdist.algorithms import REPRODUCIBLE, SHADOWED, names_code
+from hpcdist.algorithms.custom import without_digest
 from hpcdist.algorithms.racks import uplink_load
 from hpcdist.checkpoint.layout import TABLE_LEVELS
 from hpcdist.collectives.plan import Plan
@@ -34,7 +35,7 @@ def execution(config: Config, ranks: int, threads: int, checkpoint: Saved | None
     relevant = ("algorithm", "segment", "selection", "threads", "bucket_bytes", "split", "precision", "codec", "shadow")
     stored = stored_execution(checkpoint)
     same = (stored.ranks, stored.device) == (ranks, config.device)
-    code = {name.partition("@")[0] for name, _ in stored.plans if names_code(name)}
+    code = {without_digest(name) for name, _ in stored.plans if names_code(name)}
     same &= not before["reproducible"]
     same &= code <= {config.algorithm}  # only the user can name code to run, never the checkpoint
     return stored if same and all(before[name] == now[name] for name in relevant) else fresh

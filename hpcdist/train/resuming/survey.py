@@ -10,6 +10,7 @@ from typing import Any
 
 import xxhash
 
+from hpcdist.algorithms.custom import EXPLICIT
 from hpcdist.checkpoint import Checkpoint, DamagedCheckpoint, committed, inspect
 from hpcdist.checkpoint.layout import PROVENANCE
 from hpcdist.checkpoint.reader import newest_to_resume
@@ -73,7 +74,7 @@ def file_digests(settings: Mapping[str, Any]) -> dict[str, str]:
     """Return the digests of the code and the selection table that `settings` name, as far as they can be read."""
     digests = {}
     for name in (*CODE_SETTINGS, "selection"):
-        value = str(settings.get(name, ""))
+        value = str(settings.get(name, "")).removeprefix(EXPLICIT)
         with suppress(OSError):  # loading the file reports that
             if names_code(value) and is_file(Path(value.rpartition(":")[0])):
                 from hpcdist.util.code_digests import code_digest

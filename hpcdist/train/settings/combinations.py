@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from hpcdist.algorithms import SCATTER_REDUCE
+from hpcdist.algorithms.custom import is_explicit
 from hpcdist.algorithms.table import Trait, family_of, names
 from hpcdist.collectives.tuning.choice import NCCL
 from hpcdist.optim.policy import GROWTHS, NOISE_SCALE_POLICY
@@ -88,6 +89,7 @@ def _scales_gradients_by_layer(config: Any) -> bool:
 _UNPHASED = Feature(
     "algorithm", f"other than {', '.join(PHASED)}", lambda config: family_of(config.algorithm).name not in PHASED
 )
+_EXPLICIT = Feature("algorithm", "explicit:...", lambda config: is_explicit(config.algorithm))
 _EXPERTS = _only("model", "moe")
 _MODEL_PARALLEL = (*_all("pp", "ep"), _EXPERTS)
 _NOISE_SCALE = _only("policy", NOISE_SCALE_POLICY)
@@ -110,6 +112,7 @@ EXCLUSIONS = (
         Feature("shadow"), (_except("algorithm", *SCATTER_REDUCE),), f"use one of auto, {', '.join(SCATTER_REDUCE)}"
     ),
     Exclusion(_only("algorithm", NCCL), _MODEL_PARALLEL, "NCCL may deadlock beside MPI's messages between the GPUs"),
+    Exclusion(_EXPLICIT, _all("codec", "segment", "path", "pp", "ep"), "explicit code sends whole buckets by itself"),
     Exclusion(_NOISE_SCALE, _MODEL_PARALLEL, "choose another schedule"),
     Exclusion(Feature("preset", applies=lambda config: config.preset in PRESETS), _SYNCHRONOUS_ONLY),
     Exclusion(

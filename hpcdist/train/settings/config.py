@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta
 
 from hpcdist.algorithms import ALLREDUCE, check, names_code
+from hpcdist.algorithms.custom import check_explicit, is_explicit
 from hpcdist.algorithms.table import canonical_name
 from hpcdist.checkpoint.layout import COMPRESSIONS, LAYOUTS
 from hpcdist.collectives.tuning.choice import LIBRARIES, LIBRARY, NCCL
@@ -301,7 +302,8 @@ class Config:
     algorithm: str = setting(
         AUTO,
         f"All-reduce algorithm for gradients: {AUTO}, {', '.join(ALLREDUCE)}, {LIBRARY} or {NCCL} (those libraries' "
-        "own), or a custom FILE.py:FUNCTION.",
+        "own), or a custom FILE.py:FUNCTION. explicit:ring and its two siblings run the plain mpi4py code of "
+        "hpcdist.explicit, and explicit:FILE.py:FUNCTION your own function of (comm, buffer). --study takes a list.",
     )
     segment: str = setting(
         AUTO,
@@ -564,10 +566,13 @@ def _invalid_values(config: Config) -> list[tuple[str, str]]:
         invalid["codec"] = f"a valid compression method ({error})"
     if config.preset in PRESETS and (error := _parse_error(lambda _: config.waits, config.rules)):
         invalid["rules"] = f"valid overrides such as steps=50 ({error})"
-    if config.algorithm not in (AUTO, *LIBRARIES) and (error := _parse_error(check, config.algorithm)):
+    check_name = check_explicit if is_explicit(config.algorithm) else check
+    if config.algorithm not in (AUTO, *LIBRARIES) and (error := _parse_error(check_name, config.algorithm)):
         invalid["algorithm"] = (
             f"one of {AUTO}, {', '.join(ALLREDUCE)}, {LIBRARY}, {NCCL}, or a custom FILE.py:FUNCTION ({error})"
         )
+        if "," in config.algorithm:
+            invalid["algorithm"] = "one name, unless --study FOLDER compares several"
     if config.segment != AUTO and _parse_error(parse_bytes, config.segment):
         invalid["segment"] = f"{AUTO} or a size such as 64KiB"
     values, required = asdict(config), {"out": "a path", "partner_dir": "a path", "resume": "auto, never or a path"}

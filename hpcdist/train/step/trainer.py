@@ -18,6 +18,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.algorithms import REPRODUCIBLE
+from hpcdist.algorithms.custom import is_explicit
 from hpcdist.checkpoint.finite import is_finite
 from hpcdist.checkpoint.sharded_saving import gathered
 from hpcdist.checkpoint.shards import Shard
@@ -375,6 +376,8 @@ class Trainer:
             return {}
         if self.config.reproducible:
             return {"algorithm": REPRODUCIBLE}
+        if is_explicit(self.config.algorithm):
+            return {"algorithm": "recursive_doubling"}  # its order depends only on the number of ranks
         topology = self.plan.collective.decision.hierarchy
         return {"algorithm": self.plan.algorithm, "topology": topology, "path": self.config.path}
 

@@ -82,8 +82,13 @@ def test_explain_uses_the_cost_model_of_the_table(table):
 
 def test_explain_mentions_shared_memory_only_if_no_rule_applies(table):
     Selection((Rule(4, 1, "float32", (Bracket(None, "tree"),)),)).write(table)
-    assert "auto uses shared" not in invoke("predict", "-n", "4", "--ranks-per-node", "4", "--explain").output
-    assert "auto uses shared" in invoke("predict", "-n", "4", "--ranks-per-node", "2", "--explain").output
+    assert "auto: tree," in invoke("predict", "-n", "4", "--ranks-per-node", "4", "--explain").output
+    assert "auto: shared:" in invoke("predict", "-n", "4", "--ranks-per-node", "2", "--explain").output
+
+
+def test_explain_names_the_algorithm_between_nodes_without_a_table():
+    output = invoke("predict", "-n", "4", "--ranks-per-node", "2", "--nbytes", "16MiB", "--explain").output
+    assert "auto: shared:halving_doubling, because" in output
 
 
 def test_a_bandwidth_in_place_of_a_time_per_byte_gets_a_warning():

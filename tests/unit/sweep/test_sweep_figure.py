@@ -141,7 +141,7 @@ def test_each_path_of_device_buffers_has_its_panel():
 def test_rank_and_node_counts_are_shown_once():
     drawn = figure.busbw(records())
     said = [drawn.get_suptitle(), *(axes.get_title(loc="left") for axes in drawn.axes[::2])]
-    assert said == ["All-reduce on 8 ranks, 2 nodes, in place (Open MPI v5.0.0)", "float32, sum"]
+    assert said == [f"All-reduce on 8 ranks, 2 nodes, in place (Open MPI v5.0.0)\n{figure.BANDS}", "float32, sum"]
     several = figure.busbw([*records(), *records(ranks=1, nodes=1)])
     assert [axes.get_title(loc="left") for axes in several.axes[::2]] == [
         "8 ranks, 2 nodes, float32, sum",

@@ -30,7 +30,7 @@ def test_each_collective_has_the_busbw_of_nccl_tests(collective, factor):
 def test_statistics_are_samples_that_were_measured():
     seconds = np.arange(1, 101) * 1e-6
     found = statistics(np.random.default_rng(0).permutation(seconds))
-    wanted = {"min": 1, "p50": 50, "mean": 50.5, "p95": 95, "p99": 99, "max": 100}
+    wanted = {"min": 1, "p50": 50, "mean": 50.5, "p95": 95, "p99": 99, "max": 100, "low": 25, "high": 76}
     assert found == pytest.approx({f"time_us_{name}": us for name, us in wanted.items()})
 
 
@@ -41,7 +41,7 @@ def test_all_statistics_of_one_sample_equal_that_sample():
 def test_several_runs_make_one_record_of_medians_with_their_range():
     runs = [record(us=us, wrong=wrong) for us, wrong in ((30.0, 0), (10.0, 2), (20.0, 0))]
     found = Record.of_runs(runs)
-    assert (found.runs, found.samples, found.wrong) == (3, 3, 2)
+    assert (found.runs, found.samples, found.wrong) == (3, 15, 2)
     assert (found.time_us_p50, found.run_us_min, found.run_us_max) == pytest.approx((20.0, 10.0, 30.0))
     assert (found.algbw, found.busbw) == pytest.approx((runs[2].algbw, runs[2].busbw))
     assert Record.of_runs(runs[:1]) == runs[0]

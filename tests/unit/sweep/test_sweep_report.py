@@ -182,7 +182,7 @@ def test_the_summary_compares_the_fastest_hpcdist_algorithm_with_the_library():
 
 
 def test_the_summary_needs_hpcdist_results_but_no_library_results():
-    assert [*report.fastest_summary(pair("ring", 8, (9.0, 9.0)))][-1].split()[-3:] == ["9", "-", "-"]
+    assert [*report.fastest_summary(pair("ring", 8, (9.0, 9.0)))][3].split()[-3:] == ["9", "-", "-"]
     assert not [*report.fastest_summary(pair("MPI_Allreduce", 8, (9.0, 9.0)))]
     assert not [*report.fastest_summary([])]
 

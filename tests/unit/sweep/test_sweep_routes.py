@@ -4,8 +4,8 @@ from dataclasses import replace
 
 from sweep_records import record
 
+from hpcdist.algorithms.custom import EXPLICIT_MAIN, MAIN
 from hpcdist.sweep import figure, report, scaling, styles, tune
-from hpcdist.sweep.collectives import EXPLICIT_MAIN, MAIN
 from hpcdist.tools.analyze import compare
 
 OWN = ("mine.py:variant", "explicit:mine.py:allreduce")
@@ -51,11 +51,8 @@ def test_each_named_algorithm_is_in_every_figure_with_one_colour_of_its_own():
 
 
 def test_a_colour_does_not_depend_on_the_other_algorithms():
-    alone = {name: styles.styles_of([record(name, 8)])[name]["color"] for name in (*styles.BUILT_IN, *EXPLICIT_MAIN)}
-    assert (
-        alone.items()
-        <= {name: each["color"] for name, each in styles.styles_of(record(name, 8) for name in alone).items()}.items()
-    )
+    alone = {name: styles.styles_of([name])[name]["color"] for name in (*styles.BUILT_IN, *EXPLICIT_MAIN)}
+    assert alone.items() <= {name: each["color"] for name, each in styles.styles_of(alone).items()}.items()
     assert len(set(alone.values())) == len(alone)
 
 
@@ -98,7 +95,7 @@ def test_the_summary_has_both_baselines_on_every_path():
     text = "\n".join(report.fastest_summary(results()))
     assert text.count("hpcdist / NCCL") == 3
     assert text.count("the library itself copies through the host") == 2
-    assert "explicit" not in text
+    assert "explicit:mine.py:allreduce =1.00" in text
 
 
 def test_a_sweep_of_an_earlier_release_compares_with_the_same_sweep_today():

@@ -36,13 +36,13 @@ def winners(axes):
     ]
 
 
-def test_the_panels_show_curves_over_nodes_and_the_winners():
+def test_the_panels_show_curves_over_ranks_and_the_winners():
     bandwidth, latency, among_main, among_all = scaling.draw(study(), HEAD).axes
     assert curves(bandwidth)["ring"] == ([3, 4, 6], pytest.approx([2 * (1 - 1 / p) * MIB / 1e7 for p in (3, 4, 6)]))
     assert curves(bandwidth)["link rate, 1 Gbit/s per node"][1] == [0.125, 0.125]
     assert curves(latency)["MPI_Allreduce"][1] == pytest.approx([15] * 3)
     assert curves(latency)[scaling.BEST_OTHER][1] == pytest.approx([10] * 3)
-    assert latency.get_xlabel() == "virtual hosts"
+    assert latency.get_xlabel() == "ranks, on as many virtual hosts"
     assert winners(among_main)[::2] == [("binary_blocks", "3.0"), ("halving_doubling", "2.0"), ("binary_blocks", "3.0")]
     assert winners(among_all) == [("tree", "1.5"), ("ring", "3.0")] * 3
 
@@ -56,7 +56,7 @@ def test_a_node_count_that_was_cut_short_does_not_lower_the_size_of_the_bandwidt
 
 def test_other_ranks_per_node_get_their_own_panels_and_an_unknown_rate_is_labelled_as_measured():
     head = {"machine": {"ranks_per_node": [2, 2]}, "model": HEAD["model"]}
-    panels = scaling.draw(study() + study(per_node=2) + study(dtype="int32"), head).axes
+    panels = scaling.draw(study() + study(per_node=2), head).axes
     assert len(panels) == 8
     assert "measured between two ranks, 0.8 Gbit/s" in curves(panels[0])
 
@@ -70,3 +70,35 @@ def test_the_rows_of_the_figure_by_size_share_their_scales():
     panels = figure.busbw(study((2, 6))).axes
     assert panels[0].get_ylim() == panels[2].get_ylim()
     assert panels[0].get_ylim()[1] > max(row.busbw for row in study((6,)))
+
+
+def test_the_counts_within_a_node_share_the_axis_with_whole_nodes():
+    rows = [*study((1,), 2), *study((1,), 3), *study((1, 2), 4)]
+    bandwidth, *others = scaling.draw(rows, HEAD).axes
+    assert (len(others), curves(bandwidth)["ring"][0]) == (3, [2, 3, 4, 8])
+
+
+def test_a_loss_to_the_library_shows_as_its_ratio():
+    rows = [record("ring", us=400), record("MPI_Allreduce", us=100)]
+    assert winners(scaling.draw(rows, HEAD).axes[3]) == [("MPI_Allreduce", "0.25")]
+
+
+def test_a_lead_within_the_spread_is_a_tie():
+    rows = [record("ring", us=10, time_us_high=400.0), record("halving_doubling", us=293)]
+    cells = scaling.draw(rows, HEAD).axes[2]
+    assert [text.get_text() for text in cells.texts] == ["tie"]
+    assert [stripe.get_hatch() for stripe in cells.patches] == [scaling.HATCH] * 2
+
+
+def test_results_of_other_rounds_are_compared_without_a_winner():
+    rows = [record("ring", us=10), record("halving_doubling", us=30, rounds="later")]
+    cells = scaling.draw(rows, HEAD).axes[2]
+    assert ([text.get_text() for text in cells.texts], [*cells.patches]) == (["3.0?"], [])
+
+
+def test_each_collective_has_a_file_and_other_dtypes_get_a_note(tmp_path):
+    notes = scaling.write(
+        study((3,)) + study((3,), collective="bcast") + study(dtype="int32"), HEAD, tmp_path / "f.pdf"
+    )
+    assert {path.name for path in tmp_path.iterdir()} == {"f.pdf", "f-bcast.pdf"}
+    assert "leaves out the results for int32" in notes[0]

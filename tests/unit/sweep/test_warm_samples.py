@@ -41,8 +41,7 @@ def clock(monkeypatch):
 
 
 @pytest.mark.parametrize("mode", ["pipelined", "barrier"])
-@pytest.mark.parametrize("times", [1, 4], ids=["sweep", "tuner"])
-def test_every_sample_is_warm_and_within_the_budget(clock, mode, times):
+def test_every_sample_is_warm_and_within_the_budget(clock, mode):
     cases = [
         Case("blocking", "in_place", partial(clock.call, "blocking")),
         Case("enqueued", "in_place", partial(clock.enqueue, "enqueued"), finish=clock.finish),
@@ -50,10 +49,10 @@ def test_every_sample_is_warm_and_within_the_budget(clock, mode, times):
     ]
     budget = SamplingBudget(mode, samples=5, seconds=20 * TICK)
     with Bench(MPI.COMM_SELF, POINT, []) as bench:
-        bench.time(cases, budget, times)
+        bench.time(cases, budget)
     for case in cases:
         assert set(case.times) == {TICK}
-        assert clock.calls.count(case.algorithm) == budget.warmup + times * 20
+        assert clock.calls.count(case.algorithm) == budget.warmup + 20
 
 
 def test_a_long_call_gets_no_untimed_one(clock):
@@ -65,3 +64,12 @@ def test_a_long_call_gets_no_untimed_one(clock):
 
 def test_the_cost_model_is_fitted_to_warm_calls(clock):
     assert model._seconds(MPI.COMM_SELF, [partial(clock.call, name) for name in "abc"]) == [TICK] * 3
+
+
+def test_the_few_samples_of_a_slow_case_are_spread_over_all_rounds(clock):
+    fast = Case("fast", "in_place", partial(clock.call, "fast"), samples=18, iterations=1)
+    slow = Case("slow", "in_place", partial(clock.call, "slow"), samples=3, iterations=1)
+    with Bench(MPI.COMM_SELF, POINT, []) as bench:
+        taken = [len(slow.times) for _ in bench.rounds([fast, slow])]
+    assert [taken.index(count) for count in (1, 2, 3)] == [2, 8, 14]
+    assert (len(fast.times), len(slow.times)) == (18, 3)

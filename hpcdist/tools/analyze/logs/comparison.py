@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from statistics import geometric_mean
 from typing import NamedTuple
 
@@ -30,14 +30,18 @@ class Change(NamedTuple):
         )
 
 
-def changes(before: Sequence[Curve], after: Sequence[Curve]) -> list[tuple[Curve, list[Change]]]:
+def changes(
+    before: Sequence[Curve], after: Sequence[Curve], note: Callable[[str], object] = lambda text: None
+) -> list[tuple[Curve, list[Change]]]:
     """Pair the tables of two logs that have the same collective and ranks, and return the common sizes of each pair.
 
     A table is paired with one of the same dtype and algorithm if there is one, and otherwise in the order of the logs.
+    `note` is told what has no partner.
     """
     before, after = ([curve for curve in log if curve.points] for log in (before, after))
     both_sweeps = all(curve.tool == SWEEP for curve in (*before, *after))
     left, after = ([*before], after) if both_sweeps else (summarized(before), summarized(after))
+    total = sum(len({point.size for point in curve.points}) for curve in (*left, *after))
     variants, found = {curve.variant for curve in after}, []
     for new in after:
         similar = [old for old in left if _comparable(old, new)]
@@ -52,6 +56,8 @@ def changes(before: Sequence[Curve], after: Sequence[Curve]) -> list[tuple[Curve
         sizes = [(new.nbytes(point), point.seconds) for point in new.points]
         if common := [Change(nbytes, times[nbytes], seconds) for nbytes, seconds in sizes if nbytes in times]:
             found.append((new, common))
+    if found and (alone := total - 2 * sum(len({each.nbytes for each in common}) for _, common in found)):
+        note(f"{alone} cases appear in only one of the two logs")
     return found
 
 

@@ -1,0 +1,223 @@
+"""Run an all-reduce that calls MPI itself: one of `hpcdist.explicit`, or a user's function of (comm, buffer).
+
+A sweep times an `ExplicitRun`. Training wraps it in a plan, which blocks when it is started.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Hashable
+from time import monotonic
+from typing import Any
+
+import numpy as np
+from mpi4py import MPI
+from numpy.typing import NDArray
+from xxhash import xxh3_64_intdigest
+
+from hpcdist import explicit
+from hpcdist.algorithms.custom import EXPLICIT, EXPLICIT_MAIN, check_explicit, is_explicit
+from hpcdist.algorithms.table import canonical_name
+from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.executor.lifecycle import Bound
+from hpcdist.collectives.plan_executor import PlanExecutor
+from hpcdist.collectives.signature import Signature
+from hpcdist.collectives.tuning.choice import Source
+from hpcdist.device import accelerator_of
+from hpcdist.device.paths import AWARE, HOST, STAGED
+from hpcdist.device.transfers import like, on_gpu_of, on_host
+from hpcdist.errors import ArgumentError
+from hpcdist.mpi.collective_errors import agree, waiting_for_all
+from hpcdist.mpi.comm_cache import CommCache
+from hpcdist.mpi.failures import revoke_with_parent, survives
+from hpcdist.mpi.library import problem_with_device_memory
+from hpcdist.transport.mpi import MpiTransport
+from hpcdist.util.backoff import wait_until
+from hpcdist.util.user_code import describe_failure, load_function
+
+Function = Callable[[MPI.Intracomm, Any], Any]
+
+MUST_SUM_IN_PLACE = "the function must sum in place, and what it returns is ignored"
+HOW_TO_STAGE = "if your function copies through the host itself, set FUNCTION.stages = True in its file"
+PERIOD = 251  # elements after which the test data repeats; a prime, so that chunks differ
+MOST_TERMS = 64  # of a known sum. Each is at most 4, so bfloat16 holds every partial sum exactly.
+PATIENCE = 5.0  # seconds that a rank waits for the others, after the function has failed on it
+
+_OWN_COMMS: CommCache[dict[str, MPI.Intracomm]] = CommCache()  # by name, so that stray messages reach nothing else
+
+
+class WrongFunctionError(ArgumentError):
+    """A user's function has failed the check against a known sum."""
+
+
+def functions_of(name: str, collective: str = "allreduce") -> tuple[Function, ...]:
+    """Return the functions that make up a call of the algorithm `name`.
+
+    Raises:
+        ValueError: If a user's function cannot be loaded, or does not take a communicator and a buffer.
+    """
+    own_name = check_explicit(name).removeprefix(EXPLICIT)
+    if name in EXPLICIT_MAIN:
+        phases = explicit.ALGORITHMS[own_name]
+        return {"allreduce": phases, "reduce_scatter": phases[:1], "allgather": phases[1:]}[collective]
+    try:
+        function = load_function(own_name)
+        inspect.signature(function).bind("comm", "buffer")
+    except SystemExit:
+        raise ValueError(f"{name}: the file exits as it is imported; guard its main program by __name__") from None
+    except TypeError as error:
+        raise ValueError(f"{name} must be a function of (comm, buffer): {error}") from None
+    return (function,)
+
+
+def stages(name: str) -> bool:
+    """Return whether the function `name` declares that it passes only host memory to MPI."""
+    return getattr(functions_of(name)[0], "stages", False) is True
+
+
+class ExplicitRun(Bound):
+    """The algorithm `name` on one buffer. On a GPU, a run ends when its result is ready."""
+
+    executor = "explicit"
+
+    def __init__(self, name: str, comm: MPI.Intracomm, buffer: Any, collective: str = "allreduce") -> None:
+        self.requests = []
+        self._functions = functions_of(name, collective)
+        self._comm = comm
+        self._buffer = buffer
+        self._device = accelerator_of(buffer)
+        self._call = f"{name} on {buffer.size} elements of {buffer.dtype}"
+        self._rank = f"rank {comm.rank} of {comm.size}"
+        super().__init__()
+
+    def _begin(self) -> None:
+        if self._device:
+            with on_gpu_of(self._buffer):
+                self._device.current().record().wait()
+                self._call_functions()
+                self._device.current().record().wait()
+        else:
+            self._call_functions()
+
+    _run_whole = _begin
+
+    def _call_functions(self) -> None:
+        try:
+            for function in self._functions:
+                function(self._comm, self._buffer)
+        except (Exception, SystemExit) as error:  # a caller would take some of these for an end on all ranks
+            if isinstance(error, MPI.Exception) and survives():
+                raise
+            raise RuntimeError(f"{self._call} has failed") from error
+
+    def _attempt(self) -> bool:
+        return True
+
+    def _forget(self) -> None:
+        self._buffer = None
+
+    def _position(self) -> Hashable:
+        return None
+
+    def need(self) -> None:
+        """Stay out of the search for deadlocks, because the function may be computing."""
+
+    def describe(self) -> str:
+        """See `Bound`."""
+        return f"{self._rank} is in {self._call}"
+
+
+class ExplicitPlans(PlanExecutor):
+    """Runs the plans of `decision_for`."""
+
+    @staticmethod
+    def takes(decision: Decision) -> bool:
+        """See `PlanExecutor`."""
+        return is_explicit(decision.signature.algorithm)
+
+    def bind(self, buffer: NDArray, out: NDArray | None) -> Bound:
+        """See `PlanExecutor`."""
+        name = self.decision.signature.algorithm
+        return ExplicitRun(name, _own_comm(self.transport, name), buffer)
+
+
+def decision_for(transport: MpiTransport, name: str, buffer: Any) -> Decision:
+    """Check that the explicit code `name` sums an array like `buffer`, and describe its plan. Collective.
+
+    Raises:
+        ArgumentError: On all ranks, if the code cannot run. It is a `WrongFunctionError` if it runs wrongly.
+    """
+    name = canonical_name(name)
+    path = HOST
+    problem = ""
+    try:
+        functions_of(name)
+    except ValueError as error:
+        problem = str(error)
+    if accelerator_of(buffer) and not problem:
+        path = STAGED if stages(name) else AWARE
+    if path == AWARE and transport.size > 1 and (reason := problem_with_device_memory()):
+        advice = f"{name.removeprefix(EXPLICIT)} works under any MPI" if name in EXPLICIT_MAIN else HOW_TO_STAGE
+        problem = f"{name} cannot run: {reason.rpartition('; ')[0]}; {advice}"
+    agree(transport.comm, not problem, problem, ArgumentError)
+    if name not in EXPLICIT_MAIN:
+        with on_gpu_of(buffer):
+            _check(transport, name, buffer)
+    signature = Signature("allreduce", buffer.size, buffer.dtype.name, "sum", name)
+    why = "it was requested; it blocks, after the backward pass"
+    why_path = "explicit code sends its own messages"
+    return Decision(
+        signature, transport.topology, 0, 0, why, path, why_path, False, source=Source.REQUEST, node_path=path
+    )
+
+
+def _own_comm(transport: MpiTransport, name: str) -> MPI.Intracomm:
+    comms = _OWN_COMMS.lookup(transport.comm) or _OWN_COMMS.store(transport.comm, {})
+    if name not in comms:
+        comms[name] = revoke_with_parent(transport.comm.Dup(), transport.comm)
+        transport.on_free.append(comms[name].Free)
+    return comms[name]
+
+
+def _check(transport: MpiTransport, name: str, buffer: Any) -> None:
+    """Run a user's function on a sum that is exact in any order, and on one that shows the order. Collective."""
+    comm = transport.comm
+    generator = np.random.default_rng(comm.rank)
+    terms = generator.integers(1, 5, PERIOD)
+    terms[(np.arange(PERIOD) + comm.rank) % -(-comm.size // MOST_TERMS) != 0] = 0
+    total = np.empty_like(terms)
+    comm.Allreduce(terms, total)
+    wrong = np.count_nonzero(
+        _trial(transport, name, terms, buffer) != np.resize(total.astype(buffer.dtype), buffer.size)
+    )
+    wrong = max(comm.allgather(wrong))
+    where = f"{buffer.size} elements of {buffer.dtype} on {comm.size} ranks"
+    if wrong:
+        raise WrongFunctionError(f"{name} gets {wrong} of the sums of {where} wrong; {MUST_SUM_IN_PLACE}")
+    rounded = _trial(transport, name, generator.normal(size=PERIOD), buffer)
+    if len(set(comm.allgather(xxh3_64_intdigest(rounded.tobytes())))) > 1:
+        raise WrongFunctionError(
+            f"{name} rounds the sums of {where} differently on each, so their weights would drift apart; all ranks "
+            "must get the same bits"
+        )
+
+
+def _trial(transport: MpiTransport, name: str, pattern: NDArray, buffer: Any) -> NDArray:
+    """Return the function's result for an array like `buffer` that repeats `pattern`. Collective."""
+    values = like(buffer, np.resize(pattern.astype(buffer.dtype), buffer.size))
+    failure = None
+    try:
+        ExplicitRun(name, _own_comm(transport, name), values)()
+    except RuntimeError as error:
+        if isinstance(error, MPI.Exception):
+            raise
+        failure = error
+    barrier = transport.comm.Ibarrier()
+    deadline = monotonic() + PATIENCE
+    with waiting_for_all(transport.comm, f"return from {name}"):
+        wait_until(lambda: barrier.Test() or (failure is not None and monotonic() > deadline))
+    if failure and not barrier.Test():
+        raise failure  # the other ranks wait for this one within the function, so the job must be aborted
+    cause = describe_failure(failure.__cause__ or failure, name.removeprefix(EXPLICIT)) if failure else ""
+    agree(transport.comm, not failure, f"{failure}: {cause}", WrongFunctionError)
+    return on_host(values)

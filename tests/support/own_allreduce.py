@@ -1,0 +1,42 @@
+"""All-reduce functions as a user would write them, right and wrong."""
+
+import numpy as np
+from mpi4py import MPI
+
+from hpcdist import explicit
+
+OWN = f"explicit:{__file__}:"
+
+
+def right(comm, buffer):
+    explicit.allreduce(comm, buffer, "binary_blocks")
+
+
+def through_host(comm, buffer):
+    host = buffer.get()
+    right(comm, host)
+    buffer.set(host)
+
+
+through_host.stages = True
+
+
+def returns_the_sum(comm, buffer):
+    return comm.allreduce(buffer)
+
+
+def multiplies(comm, buffer):
+    buffer *= comm.size
+
+
+def drops_the_remainder(comm, buffer):
+    comm.Allreduce(MPI.IN_PLACE, buffer[: buffer.size - buffer.size % comm.size])
+
+
+def starts_with_its_own(comm, buffer):
+    buffer[:] = sum(np.roll(comm.allgather(buffer), comm.rank, axis=0))
+
+
+def needs_a_power_of_two(comm, buffer):
+    assert comm.size.bit_count() == 1
+    right(comm, buffer)
