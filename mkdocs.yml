@@ -49,6 +49,7 @@ nav:
       - collectives.md
       - gpu.md
       - tuning.md
+      - training-study.md
   - Training:
       - run.md
       - training.md

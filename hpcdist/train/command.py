@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from rich.console import Console
 
+from hpcdist.algorithms.custom import EXPLICIT
 from hpcdist.data import reading_rules
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
@@ -31,7 +32,7 @@ from hpcdist.train.settings.config import (
 )
 from hpcdist.train.settings.options import COMMON, TOPICS, options, without_old_flags
 from hpcdist.util.caches import substitute_cache
-from hpcdist.util.parameters import GroupedCommand
+from hpcdist.util.parameters import GroupedCommand, study_counts
 from hpcdist.util.stop_request import STOPPED, StopRequest
 from hpcdist.util.storage import TRANSIENT, exists
 from hpcdist.util.text_files import printable
@@ -71,6 +72,13 @@ after Ctrl-C or SIGTERM, and srun -K may return the exit code of a rank that it 
 )
 @click.option("--explain", is_flag=True, help="Print why the all-reduce algorithm was chosen.")
 @click.option("--dry-run", is_flag=True, help="Validate and print the settings, data set and model without training.")
+@click.option(
+    "--study",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="Compare the algorithms of --algorithm A,B,C in training steps, on one rank and on several rank counts of "
+    "this job. Write training.csv and training.png into this folder, and no checkpoint. --batch is then per rank.",
+)
+@study_counts
 def train(file: Path | None, fallbacks: tuple[str, ...], explain: bool, dry_run: bool, **flags: Any) -> None:
     """Train a model on all ranks, with data parallelism and checkpoints.
 
@@ -79,10 +87,13 @@ def train(file: Path | None, fallbacks: tuple[str, ...], explain: bool, dry_run:
 
     mpirun and srun work too; without a launcher it trains on one rank. Give the same command again to resume.
     """  # noqa: D301 - click reads \b
+    study = flags.pop("study"), flags.pop("nodes"), flags.pop("ranks")
+    if any(study) and not study[0]:
+        raise click.UsageError("--nodes and --ranks select the counts of a study: add --study FOLDER")
     flags = without_old_flags(flags)
     with StopRequest() as stop:  # installed first, because a signal may arrive during MPI initialization
         choose_device(file, flags)
-        run_on_all_ranks(partial(_train, file, fallbacks, explain, dry_run, stop, flags))
+        run_on_all_ranks(partial(_train, file, fallbacks, explain, dry_run, study, stop, flags))
 
 
 def _train(
@@ -90,6 +101,7 @@ def _train(
     fallbacks: tuple[str, ...],
     explain: bool,
     dry_run: bool,
+    study: tuple[Path | None, Sequence[int], Sequence[int]],
     stop: StopRequest,
     flags: dict[str, Any],
     comm: MPI.Intracomm,
@@ -108,6 +120,14 @@ def _train(
     settings = in_file | given
     defaults = config_file.parse("\n".join(fallbacks), "--fallback")
     agree_on(comm, settings_of_all(comm, defaults | settings))
+    folder, nodes, ranks = study
+    if folder:
+        from hpcdist.train.study import TrainingStudy
+
+        on_root(comm, lambda: _check_files({**settings, "algorithm": AUTO}))
+        planned = TrainingStudy(comm, without_replaced(defaults, settings) | settings, folder, nodes, ranks)
+        with substitute_cache(folder / CACHE):
+            return (0, "nothing was started") if dry_run else planned.run(stop)
     settings |= on_root(comm, lambda: missing_settings(defaults, settings))
     if comm.rank == 0 and settings.get("resume") == AUTO and file and "out" in in_file:
         _note_other_out(file, in_file["out"], given.get("out"))
@@ -164,7 +184,7 @@ def _check_files(settings: dict[str, Any]) -> None:
     from hpcdist.train.inputs import BUILTIN_DATASETS
 
     for name in sorted(settings.keys() & {*CODE_SETTINGS, "selection", "replay"}):
-        value = settings[name]
+        value = settings[name].removeprefix(EXPLICIT)
         is_path = name in ("selection", "replay") or (name == "data" and value not in BUILTIN_DATASETS)
         file = value.rpartition(":")[0] if names_code(value) else value if is_path else ""
         if file and not exists(Path(file)):

@@ -164,3 +164,16 @@ bench-scaling: $(STAMP) slurm
 	    --algorithms ring,halving_doubling,binary_blocks,circulant,recursive_doubling
 	git rev-parse --short HEAD > results/scaling/commit.txt
 	cd build/scaling && cp scaling.png sweep.csv selection.json 7-nodes.json ../../results/scaling/
+
+.PHONY: bench-training-study planted-study
+STUDY_HOSTS = $(HPCDIST) cluster up --name study --hosts 6 --lossless --rate $(1) && \
+    trap '$(HPCDIST) cluster down --name study' EXIT
+bench-training-study: $(STAMP) traffic-control
+	rm -rf results/training
+	$(call STUDY_HOSTS,200mbit) && $(HPCDIST) cluster run --name study -n 6 -- env PARAMETERS=2097152 LAYERS=8 \
+	    COMPUTE_SECONDS=0.6 $(abspath $(HPCDIST)) train --study results/training --data teacher \
+	    --model jobscripts/synthetic_model.py:make
+
+# Whether a study finds the known times of a model without overlap, and no difference between two copies of the ring.
+planted-study: $(STAMP) traffic-control
+	$(call STUDY_HOSTS,50mbit) && $(BIN)/python tests/soak/planted_study.py

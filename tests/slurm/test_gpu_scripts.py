@@ -1,5 +1,6 @@
 """Tests that submit the GPU job scripts to a real Slurm, with CuPy on the CUDA emulation instead of GPUs."""
 
+import csv
 import json
 import os
 from contextlib import suppress
@@ -9,11 +10,13 @@ import numpy as np
 import psutil
 import pytest
 from cuda_emulation import aware_library
+from support.own_allreduce import OWN
 from support.waiting import eventually
 from virtual_slurm import NAME, Slurm, hpcdist, up
 
 from hpcdist import checkpoint
-from hpcdist.sweep.collectives import COLLECTIVES, EXPLICIT_MAIN, MAIN, NCCL_CALLS, WITH_PHASES
+from hpcdist.algorithms.custom import EXPLICIT_MAIN, MAIN
+from hpcdist.sweep.collectives import COLLECTIVES, NCCL_CALLS, WITH_PHASES
 from hpcdist.train.output.log import read
 
 SCRIPTS = Path(__file__).parents[2] / "jobscripts"
@@ -21,8 +24,9 @@ CUPY_VENV = os.environ.get("HPCDIST_CUPY_VENV", "")
 DONE = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL")
 SMALL = ["--algorithms", "ring", "--min-bytes", "4KiB", "--max-bytes", "16KiB", "--time-limit", "0.01"]
 TRAIN = ["--model", "softmax", "--epochs", "1"]
+FASHION = "/usr/share/datasets/fashion-mnist"
 RESNET = [
-    *("--model", f"{SCRIPTS}/torch_resnet20.py:model", "--data", "/usr/share/datasets/fashion-mnist"),
+    *("--model", f"{SCRIPTS}/torch_resnet20.py:model", "--data", FASHION),
     *("--steps", "20", "--batch", "128", "--warmup", "5", "--checkpoint-every", "5", "--bucket-bytes", "256KiB"),
 ]
 SRUN = "srun -K --mpi=pmix --cpu-bind=cores"
@@ -67,7 +71,10 @@ def test_gpu_sweep_covers_every_available_path_and_merges_one_report(cluster, gp
     rows = json.loads((out / "sweep.json").read_text())["results"]
     assert not any(row["wrong"] for row in rows)
     ours = {(row["ranks"], row["nodes"], row["path"]) for row in rows if row["algorithm"] == "ring"}
-    assert ours == {(gpus, 1, "staged"), (gpus, 1, "peer"), (2 * gpus, 2, "staged")}
+    within, between = {2: ((2,), (3, 4)), 4: ((2, 3, 4), (5, 6, 8))}[gpus]
+    assert ours == {(ranks, 1, path) for ranks in within for path in ("staged", "peer")} | {
+        (ranks, 2, "staged") for ranks in between
+    }
     rules = json.loads((out / "selection.json").read_text())["rules"]
     assert {(rule["nodes"], rule["path"]) for rule in rules} == {(1, "staged"), (1, "peer"), (2, "staged")}
     assert "path peer is skipped: " in (cluster.folder / f"sweep-gpu-{job}.out").read_text()
@@ -117,8 +124,44 @@ def test_one_line_compares_the_three_algorithms_with_everything_on_a_cuda_aware_
         assert routes >= {(name, "aware", None) for name in (*EXPLICIT_MAIN, COLLECTIVES[collective].library)}
         assert (NCCL_CALLS[collective], "nccl", None) in routes
     for name in ("busbw", "scaling", "3-nodes"):
-        drawing = (out / f"{name}.svg").read_text()
+        drawing = "".join(path.read_text() for path in out.glob(f"{name}*.svg"))
         assert all(f">{label}" in drawing for label in (*MAIN, *EXPLICIT_MAIN, "MPI_Allreduce", *NCCL_CALLS.values()))
+
+
+@soak
+def test_one_job_compares_the_algorithms_in_training_with_a_cuda_aware_mpi(slurm):
+    env = emulated(slurm, 2) | aware_library() | {"PARAMETERS": "1e5", "COMPUTE_SECONDS": "0.2"}
+    names = *MAIN, OWN + "right", "mpi", "nccl"
+    arguments = (
+        f"hpcdist train --study out --model {SCRIPTS}/synthetic_model.py:make --data teacher --algorithm".split()
+    )
+    job = slurm.submit(SCRIPTS / "job.sbatch", *flags_for(2, 3), arguments=[*arguments, ",".join(names)], env=env)
+    completed(slurm, job)
+    rows = csv.DictReader((slurm.folder / "out" / "training.csv").read_text().splitlines())
+    wanted = {(ranks, (ranks + 1) // 2, name) for ranks in range(1, 7) for name in names}
+    assert {(int(row["ranks"]), int(row["nodes"]), row["algorithm"]) for row in rows} == wanted, slurm.story(job)
+
+
+@soak
+def test_explicit_code_trains_across_a_time_limit_with_a_cuda_aware_mpi(slurm):
+    def submit(out, *flags):
+        arguments = f"hpcdist train --data {FASHION} --steps 400 --batch 192 --algorithm explicit:binary_blocks"
+        env = emulated(slurm, 2) | aware_library() | {"OUT": str(out)}
+        return slurm.submit(SCRIPTS / "job.sbatch", *flags_for(2, 3), *flags, arguments=arguments.split(), env=env)
+
+    whole, cut = slurm.folder / "whole", slurm.folder / "cut"
+    completed(slurm, submit(whole))
+    job = submit(cut)
+    eventually(lambda: (cut / "log.csv").exists() and read(cut / "log.csv"), 300, lambda: slurm.story(job))
+    slurm.exec("scontrol", "update", f"JobId={job}", "TimeLimit=2")  # Slurm's warning of the limit is then due
+    eventually(
+        lambda: slurm.show(job)["Restarts"] == "1" and slurm.job_state(job) == "PENDING", 200, lambda: slurm.story(job)
+    )
+    slurm.exec("scontrol", "update", f"JobId={job}", "TimeLimit=60")
+    slurm.start_now(job)
+    completed(slurm, job)
+    assert 0 < json.loads((cut / "summary.json").read_text())["resumed_from"] < 400
+    np.testing.assert_equal(*(checkpoint.read(checkpoint.newest(out / "checkpoints")[0]) for out in (cut, whole)))
 
 
 def submit_resnet(slurm, name, *arguments):

@@ -72,7 +72,7 @@ def judge(request: Request, ending: Ending, has_lost_node: Callable[[], bool]) -
         log("a cancelled job is not requeued; nor is one at its time limit, unless it has --signal=B:USR1@120")
     if verdict.requeues and may_requeue:
         verdict = _unless_idle(request, ending, verdict)
-    elif verdict.code and request.is_trainer:
+    elif verdict.code and request.is_trainer and not request.study:
         out = shlex.quote(str(request.out))
         advice = f"to continue from a checkpoint, if there is one, submit again with OUT={out}"
         verdict = Verdict(verdict.code, f"{verdict.message}; {advice}")

@@ -56,11 +56,16 @@ class Request:
         return self._options_begin > 0
 
     @property
+    def study(self) -> str | None:
+        """The folder of `hpcdist train --study`, which has no checkpoints."""
+        return _last_value(self.command, "--study") if self.is_trainer else None
+
+    @property
     def out(self) -> Path:
         """The output folder. A program without one has the working directory."""
         given = _last_value(self.command, "--out") if self.is_trainer else None
         default = f"job-{self.job.id}" if self.is_trainer else os.curdir
-        return Path(given or os.environ.get("OUT") or self.name or default)
+        return Path(self.study or given or os.environ.get("OUT") or self.name or default)
 
     @property
     def state(self) -> State:

@@ -26,6 +26,7 @@ TOPICS = {
     "Precision and memory": "precision loss_scale accumulate split overlap_gather",
     "Pipeline and expert parallelism": "dp pp ep schedule rebalance_every",
     "Gradient all-reduce": "algorithm segment selection bucket_bytes codec",
+    "Comparing algorithms": "study nodes ranks",
     "Reproducibility": "reproducible micro_batches legacy_arithmetic",
     "Asynchronous training": "preset rules servers replay",
     "Hardware": "device path threads back_end",
@@ -36,7 +37,7 @@ TOPICS = {
     ),
     "Fault tolerance": "spares shadow partner_every partner_dir",
 }
-COMMON = "model data epochs batch optimizer learning_rate device precision algorithm out checkpoint_every resume"
+COMMON = "model data epochs batch optimizer learning_rate device precision algorithm study out checkpoint_every resume"
 OLD = "old_"  # prefix of the parameters that receive the deprecated flags
 
 
