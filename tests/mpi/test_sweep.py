@@ -98,7 +98,6 @@ def test_allgather_sweep_is_reported_like_an_allreduce_sweep(folder, capsys):
 @pytest.mark.parametrize("form", ["nccl", pytest.param("wide", marks=pytest.mark.long)])
 def test_one_sweep_tunes_every_collective(form, folder, capsys, monkeypatch):
     monkeypatch.setattr(model, "fit", lambda *_: cost.DEFAULT)
-    monkeypatch.setattr(Sweep, "_run_off", lambda *_: ())
     names = ["allreduce", *OTHERS]
     files = {"json": folder / "s.json", "tune": folder / "t.json"}
     asked = options(collective=",".join(names), algorithms=("direct", "shared"), max_bytes=8, format=form, **files)

@@ -72,6 +72,8 @@ def test_batches_check_and_time_every_case_block_by_block(collective, monkeypatc
             assert sum(not case.plan._closed for case in bench.cases if case.plan) == bool(batch[0].plan)
             bench.check(batch)
             bench.time(batch, SamplingBudget(samples=2, iterations=1, warmup=1))
+        for batch in bench.batches(bench.cases):
+            bench.time(batch, SamplingBudget(), 1)
         assert [(case.bad, len(case.times)) for case in bench.cases] == [(None, 2)] * 2 * len(what.placements)
 
 

@@ -71,8 +71,9 @@ def test_sweep_writes_json_csv_selection_table_and_figure(folder, capsys):
         verdict, _, files = text.partition("# Fastest hpcdist algorithm")[2].partition("#\n# Wrote ")
         _, *summary = verdict.splitlines()
         assert {str(path) for path in folder.rglob("*.*")} == set(files.replace(",", "").replace("#", "").split())
-        assert summary[4].startswith("# Selection table: "), "after the headings and three sizes"
-        assert all("segments: " in line for line in summary[5:]), "only the rules follow"
+        sizes, rules = verdict.split("# Selection table: ")
+        assert (sizes.count(" ring "), sizes.count(" recursive_doubling ")) == (3, 3), "at each of three sizes"
+        assert all("segments: " in line for line in rules.splitlines()[1:]), "only the rules follow"
         assert max(map(len, summary)) <= 100
 
 
