@@ -18,16 +18,17 @@ Example, with flat arrays:
 from __future__ import annotations
 
 import sys
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache, lru_cache
 from typing import Any
 
 import numpy as np
 from mpi4py import MPI
+from xxhash import xxh3_128_digest
 
-from hpcdist.device.transfers import on_gpu_of
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.library import problem_with_device_memory
-from hpcdist.mpi.partners import watched
-from hpcdist.mpi.world import guard
+from hpcdist.mpi.partners import Partners, partners_of
 
 __all__ = [
     "ALGORITHMS",
@@ -43,6 +44,10 @@ __all__ = [
 Array = Any  # a NumPy or CuPy array
 TAG = 32767  # of all messages; the largest tag that every MPI library accepts
 NOTHING = slice(0, 0)
+EVERYTHING = slice(None)
+_MISMATCH = bytes(16)
+_ON_HOST = nullcontext()
+_PLAIN_DTYPES = frozenset(map(np.dtype, "fdiq"))  # the usual ones, which need neither further checks nor a view
 
 
 # --- ring: p - 1 steps per phase, each with 1/p of the buffer ---
@@ -58,25 +63,30 @@ def ring_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice:
     Returns:
         The part of the flattened buffer that now holds sums. The rest is undefined.
     """
-    flat = _flat(comm, buffer)
+    phase = _Phase(comm, buffer)
     rank, size = comm.rank, comm.size
-    parts = [_elements(flat, range(number, number + 1), size) for number in range(size)]
+    parts = _parts(phase.count, size)
     for step in range(size - 1):
         outgoing = parts[(rank - step) % size]
         incoming = parts[(rank - step - 1) % size]
-        _send_and_add(comm, flat[outgoing], (rank + 1) % size, flat[incoming], (rank - 1) % size)
+        phase.send_and_add(outgoing, (rank + 1) % size, incoming, (rank - 1) % size)
     return parts[(rank + 1) % size]
 
 
 def ring_all_gather(comm: MPI.Intracomm, buffer: Array) -> None:
     """Pass the part that `ring_scatter_reduce` gave each rank around the ring. Collective over `comm`."""
-    flat = _flat(comm, buffer)
+    phase = _Phase(comm, buffer)
     rank, size = comm.rank, comm.size
-    parts = [_elements(flat, range(number, number + 1), size) for number in range(size)]
+    parts = _parts(phase.count, size)
     for step in range(size - 1):
         outgoing = parts[(rank + 1 - step) % size]
         incoming = parts[(rank - step) % size]
-        _send_and_receive(comm, flat[outgoing], (rank + 1) % size, flat[incoming], (rank - 1) % size)
+        phase.send_and_receive(outgoing, (rank + 1) % size, incoming, (rank - 1) % size)
+
+
+@lru_cache(256)
+def _parts(count: int, size: int) -> list[slice]:
+    return [_elements(count, range(number, number + 1), size) for number in range(size)]
 
 
 # --- halving-doubling: log2(p) steps per phase, with 1/2, 1/4, ... of the buffer ---
@@ -88,62 +98,64 @@ def halving_doubling_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice
     Halving needs a power of two of ranks. Each surplus rank first hands its whole buffer to a neighbour, and then
     gets an empty part. The arguments and the result are those of `ring_scatter_reduce`.
     """
-    flat = _flat(comm, buffer)
+    phase = _Phase(comm, buffer)
     group = _power_of_two_group(comm.size)
     if comm.rank not in group:
-        _send_and_add(comm, flat, comm.rank + 1, flat[NOTHING], MPI.PROC_NULL)
+        phase.send_and_add(EVERYTHING, comm.rank + 1, NOTHING, MPI.PROC_NULL)
         return NOTHING
     if comm.rank < 2 * (comm.size - len(group)):
-        _send_and_add(comm, flat[NOTHING], MPI.PROC_NULL, flat, comm.rank - 1)
-    return _halve(comm, flat, group, len(group))
+        phase.send_and_add(NOTHING, MPI.PROC_NULL, EVERYTHING, comm.rank - 1)
+    return _halve(phase, comm.rank, group, len(group))
 
 
 def halving_doubling_all_gather(comm: MPI.Intracomm, buffer: Array) -> None:
     """Gather the parts of `halving_doubling_scatter_reduce` by recursive doubling. Collective over `comm`."""
-    flat = _flat(comm, buffer)
+    phase = _Phase(comm, buffer)
     group = _power_of_two_group(comm.size)
     if comm.rank not in group:
-        _send_and_receive(comm, flat[NOTHING], MPI.PROC_NULL, flat, comm.rank + 1)
+        phase.send_and_receive(NOTHING, MPI.PROC_NULL, EVERYTHING, comm.rank + 1)
         return
-    _double(comm, flat, group, len(group))
+    _double(phase, comm.rank, group, len(group))
     if comm.rank < 2 * (comm.size - len(group)):
-        _send_and_receive(comm, flat, comm.rank - 1, flat[NOTHING], MPI.PROC_NULL)
+        phase.send_and_receive(EVERYTHING, comm.rank - 1, NOTHING, MPI.PROC_NULL)
 
 
+@cache
 def _power_of_two_group(size: int) -> list[int]:
     """Return all ranks but the surplus ones, which are 0, 2, 4, ..."""
     surplus = size - (1 << (size.bit_length() - 1))
     return [*range(1, 2 * surplus, 2), *range(2 * surplus, size)]
 
 
-def _halve(comm: MPI.Intracomm, flat: Array, group: list[int], chunks: int) -> slice:
+def _halve(phase: _Phase, rank: int, group: list[int], chunks: int) -> slice:
     """Swap halves with the partners at distance 1, 2, 4, ... in `group`, adding up the half that this rank keeps."""
-    index = group.index(comm.rank)
+    index = group.index(rank)
     for step in range(len(group).bit_length() - 1):
         partner = index ^ (1 << step)
-        outgoing = _kept(flat, partner, step + 1, chunks)
-        incoming = _kept(flat, index, step + 1, chunks)
-        _send_and_add(comm, flat[outgoing], group[partner], flat[incoming], group[partner])
-    return _kept(flat, index, len(group).bit_length() - 1, chunks)
+        outgoing = _kept(phase.count, partner, step + 1, chunks)
+        incoming = _kept(phase.count, index, step + 1, chunks)
+        phase.send_and_add(outgoing, group[partner], incoming, group[partner])
+    return _kept(phase.count, index, len(group).bit_length() - 1, chunks)
 
 
-def _double(comm: MPI.Intracomm, flat: Array, group: list[int], chunks: int) -> None:
+def _double(phase: _Phase, rank: int, group: list[int], chunks: int) -> None:
     """Undo `_halve`: swap finished parts with the same partners in reverse order."""
-    index = group.index(comm.rank)
+    index = group.index(rank)
     for step in reversed(range(len(group).bit_length() - 1)):
         partner = index ^ (1 << step)
-        outgoing = _kept(flat, index, step + 1, chunks)
-        incoming = _kept(flat, partner, step + 1, chunks)
-        _send_and_receive(comm, flat[outgoing], group[partner], flat[incoming], group[partner])
+        outgoing = _kept(phase.count, index, step + 1, chunks)
+        incoming = _kept(phase.count, partner, step + 1, chunks)
+        phase.send_and_receive(outgoing, group[partner], incoming, group[partner])
 
 
-def _kept(flat: Array, index: int, halvings: int, chunks: int) -> slice:
+@lru_cache(4096)
+def _kept(count: int, index: int, halvings: int, chunks: int) -> slice:
     """Return what a rank keeps after some halvings. Bit k of its `index` selects the upper half in step k."""
     kept = range(chunks)
     for step in range(halvings):
         middle = len(kept) // 2
         kept = kept[middle:] if index >> step & 1 else kept[:middle]
-    return _elements(flat, kept, chunks)
+    return _elements(count, kept, chunks)
 
 
 # --- binary blocks: halving-doubling without surplus ranks; 13 ranks form blocks of 8, 4 and 1 ---
@@ -154,44 +166,45 @@ def binary_blocks_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice:
 
     Only the ranks of the largest block get a part. The arguments and the result are those of `ring_scatter_reduce`.
     """
-    flat = _flat(comm, buffer)
-    smaller, block, larger = _blocks(comm)
+    phase = _Phase(comm, buffer)
+    smaller, block, larger = _blocks(comm.rank, comm.size)
     chunks = 1 << (comm.size.bit_length() - 1)  # one for each rank of the largest block
     index = block.index(comm.rank)
-    part = _halve(comm, flat, block, chunks)
+    part = _halve(phase, comm.rank, block, chunks)
     if smaller:
-        _send_and_add(comm, flat[NOTHING], MPI.PROC_NULL, flat[part], smaller[index % len(smaller)])
+        phase.send_and_add(NOTHING, MPI.PROC_NULL, part, smaller[index % len(smaller)])
     for partner in range(index, len(larger), len(block)):  # their parts make up this rank's
-        outgoing = _kept(flat, partner, len(larger).bit_length() - 1, chunks)
-        _send_and_add(comm, flat[outgoing], larger[partner], flat[NOTHING], MPI.PROC_NULL)
+        outgoing = _kept(phase.count, partner, len(larger).bit_length() - 1, chunks)
+        phase.send_and_add(outgoing, larger[partner], NOTHING, MPI.PROC_NULL)
     return NOTHING if larger else part
 
 
 def binary_blocks_all_gather(comm: MPI.Intracomm, buffer: Array) -> None:
     """Hand the parts of `binary_blocks_scatter_reduce` down to smaller blocks, then double. Collective over `comm`."""
-    flat = _flat(comm, buffer)
-    smaller, block, larger = _blocks(comm)
+    phase = _Phase(comm, buffer)
+    smaller, block, larger = _blocks(comm.rank, comm.size)
     chunks = 1 << (comm.size.bit_length() - 1)  # one for each rank of the largest block
     index = block.index(comm.rank)
     for partner in range(index, len(larger), len(block)):
-        incoming = _kept(flat, partner, len(larger).bit_length() - 1, chunks)
-        _send_and_receive(comm, flat[NOTHING], MPI.PROC_NULL, flat[incoming], larger[partner])
+        incoming = _kept(phase.count, partner, len(larger).bit_length() - 1, chunks)
+        phase.send_and_receive(NOTHING, MPI.PROC_NULL, incoming, larger[partner])
     if smaller:
-        part = _kept(flat, index, len(block).bit_length() - 1, chunks)
-        _send_and_receive(comm, flat[part], smaller[index % len(smaller)], flat[NOTHING], MPI.PROC_NULL)
-    _double(comm, flat, block, chunks)
+        part = _kept(phase.count, index, len(block).bit_length() - 1, chunks)
+        phase.send_and_receive(part, smaller[index % len(smaller)], NOTHING, MPI.PROC_NULL)
+    _double(phase, comm.rank, block, chunks)
 
 
-def _blocks(comm: MPI.Intracomm) -> tuple[list[int], list[int], list[int]]:
+@cache
+def _blocks(rank: int, size: int) -> tuple[list[int], list[int], list[int]]:
     """Return the ranks of the next smaller block, of this rank's block and of the next larger one, if there are any."""
     blocks: list[list[int]] = [[]]
-    remaining = list(range(comm.size))
+    remaining = list(range(size))
     while remaining:
         length = 1 << (len(remaining).bit_length() - 1)
         blocks.append(remaining[:length])
         remaining = remaining[length:]
     blocks.append([])
-    own = next(number for number, block in enumerate(blocks) if comm.rank in block)
+    own = next(number for number, block in enumerate(blocks) if rank in block)
     return blocks[own + 1], blocks[own], blocks[own - 1]
 
 
@@ -216,56 +229,104 @@ def allreduce(comm: MPI.Intracomm, buffer: Array, algorithm: str = "ring") -> Ar
         ArgumentError: On all ranks, if an argument is invalid or differs between them. The phases themselves do not
             compare their arguments.
     """
-    guard(comm)
     problem = _problem(comm, buffer)
     if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
         problem = f"the algorithm must be one of {', '.join(ALGORITHMS)}, got {algorithm!r:.40}"
-    calls = {problem or f"{algorithm} on {buffer.size} elements of {buffer.dtype}"}
-    for step in range((comm.size - 1).bit_length()):  # each rank hears of twice as many calls in each step
-        following, preceding = (comm.rank + (1 << step)) % comm.size, (comm.rank - (1 << step)) % comm.size
-        with watched(comm, following, preceding, TAG, 0):
-            calls |= comm.sendrecv(calls, following, TAG, None, preceding, TAG)
-    if problem or len(calls) > 1:
-        raise ArgumentError(f"all ranks must make the same valid call, got: {'; '.join(sorted(calls))}")
+    _require_same_call(comm, problem or _call(algorithm, buffer.size, buffer.dtype), is_valid=not problem)
     scatter_reduce, all_gather = ALGORITHMS[algorithm]
     scatter_reduce(comm, buffer)
     all_gather(comm, buffer)
     return buffer
 
 
+@lru_cache(256)  # NumPy takes longer to name a dtype than MPI to send a message
+def _call(algorithm: str, count: int, dtype: np.dtype) -> str:
+    return f"{algorithm} on {count} elements of {dtype}"
+
+
+def _require_same_call(comm: MPI.Intracomm, call: str, is_valid: bool) -> None:
+    """Compare a digest of `call`. In each step, a rank hears of twice as many others."""
+    partners = partners_of(comm)
+    rank, size = comm.rank, comm.size
+    digest = xxh3_128_digest(call.encode()) if is_valid else _MISMATCH
+    other = bytearray(digest)
+    for step in range((size - 1).bit_length()):
+        _sendrecv(comm, partners, digest, (rank + (1 << step)) % size, other, (rank - (1 << step)) % size, 0)
+        if other != digest:
+            digest = _MISMATCH
+    if digest == _MISMATCH:  # all ranks know by now
+        calls = sorted({*comm.allgather(call)})
+        raise ArgumentError(f"all ranks must make the same valid call, got: {'; '.join(calls)}")
+
+
 # --- messages and buffers ---
 
 
-def _send_and_add(comm: MPI.Intracomm, outgoing: Array, destination: int, total: Array, source: int) -> None:
-    with on_gpu_of(total):
-        incoming = np.empty_like(total)  # a CuPy array if `total` is one
-        _send_and_receive(comm, outgoing, destination, incoming, source)
-        total += incoming
+class _Phase:
+    """Sends and adds parts of one flattened buffer. MPI.PROC_NULL as a rank leaves out that half of an exchange."""
+
+    def __init__(self, comm: MPI.Intracomm, buffer: Array) -> None:
+        self._comm = comm
+        self._partners = partners_of(comm)
+        self._is_plain = type(buffer) is np.ndarray and buffer.flags.carray and buffer.dtype in _PLAIN_DTYPES
+        if not self._is_plain and (problem := _problem(comm, buffer)):
+            raise ArgumentError(problem)
+        self._flat = buffer if buffer.ndim == 1 else buffer.reshape(-1)
+        self.count = buffer.size
+
+    def send_and_add(self, outgoing: slice, destination: int, incoming: slice, source: int) -> None:
+        """Send one part, and add what arrives to another."""
+        total = self._flat[incoming]
+        with _on_device_of(total):
+            arrived = np.empty_like(total)  # a CuPy array if `total` is one
+            self._exchange(self._flat[outgoing], destination, arrived, source)
+            total += arrived
+
+    def send_and_receive(self, outgoing: slice, destination: int, incoming: slice, source: int) -> None:
+        """Send one part, and overwrite another with what arrives."""
+        self._exchange(self._flat[outgoing], destination, self._flat[incoming], source)
+
+    def _exchange(self, outgoing: Array, destination: int, incoming: Array, source: int) -> None:
+        if self._is_plain:
+            _sendrecv(self._comm, self._partners, outgoing, destination, incoming, source, self._flat.nbytes)
+            return
+        if outgoing.itemsize == 2:  # MPI has no datatype for float16 or bfloat16
+            outgoing, incoming = outgoing.view(np.uint16), incoming.view(np.uint16)
+        with _on_device_of(outgoing):
+            if not isinstance(outgoing, np.ndarray):  # MPI knows nothing of CUDA streams, so the additions must finish
+                sys.modules["cupy"].cuda.get_current_stream().synchronize()
+            elif not (outgoing.flags.aligned and incoming.flags.aligned):  # mpi4py finds no datatype for these
+                outgoing, incoming = outgoing.view(np.uint8), incoming.view(np.uint8)
+            _sendrecv(self._comm, self._partners, outgoing, destination, incoming, source, self._flat.nbytes)
 
 
-def _send_and_receive(comm: MPI.Intracomm, outgoing: Array, destination: int, incoming: Array, source: int) -> None:
-    """Send one array while receiving another. MPI.PROC_NULL as a rank leaves out that half."""
-    if outgoing.itemsize == 2:  # MPI has no datatype for float16 or bfloat16
-        outgoing, incoming = outgoing.view(np.uint16), incoming.view(np.uint16)
-    if isinstance(outgoing, np.ndarray) and not (outgoing.flags.aligned and incoming.flags.aligned):
-        outgoing, incoming = outgoing.view(np.uint8), incoming.view(np.uint8)  # mpi4py finds no datatype for these
-    with on_gpu_of(outgoing):
-        if not isinstance(outgoing, np.ndarray):  # MPI knows nothing of CUDA streams, so the additions must finish
-            sys.modules["cupy"].cuda.get_current_stream().synchronize()
-        with watched(comm, destination, source, TAG, outgoing.nbytes + incoming.nbytes):  # notices a rank that has left
-            comm.Sendrecv(outgoing, destination, TAG, incoming, source, TAG)
+def _sendrecv(
+    comm: MPI.Intracomm,
+    partners: Partners,
+    outgoing: Array,
+    destination: int,
+    incoming: Array,
+    source: int,
+    nbytes: int,
+) -> None:
+    """Send one array while receiving another, and let the watchdog notice a partner that has left."""
+    partners.awaited = destination, source, nbytes
+    try:
+        if destination not in partners.met or source not in partners.met:
+            partners.meet(comm, {destination, source}, TAG)
+        comm.Sendrecv(outgoing, destination, TAG, incoming, source, TAG)
+    finally:
+        partners.awaited = None
+        partners.completed += 1
 
 
-def _elements(flat: Array, numbers: range, chunks: int) -> slice:
+def _on_device_of(array: Array) -> AbstractContextManager[object]:
+    return _ON_HOST if isinstance(array, np.ndarray) else array.device
+
+
+def _elements(count: int, numbers: range, chunks: int) -> slice:
     """Return the elements of some of the `chunks` near-equal chunks. With few elements, chunks may be empty."""
-    return slice(flat.size * numbers.start // chunks, flat.size * numbers.stop // chunks)
-
-
-def _flat(comm: MPI.Intracomm, buffer: Array) -> Array:
-    guard(comm)  # an exception on one rank then ends the job
-    if problem := _problem(comm, buffer):
-        raise ArgumentError(problem)
-    return buffer.reshape(-1)
+    return slice(count * numbers.start // chunks, count * numbers.stop // chunks)
 
 
 def _problem(comm: MPI.Intracomm, buffer: Array) -> str:

@@ -2,38 +2,66 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Hashable
 
 from mpi4py import MPI
 
 from hpcdist.mpi.comm_cache import CommCache, world_ranks_of
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
-from hpcdist.util import watchdog
+from hpcdist.mpi.world import guard
+from hpcdist.util.watchdog import WATCHDOG, Need
 
-_PARTNERS: CommCache[set[int]] = CommCache()  # the ranks that have this rank's contact information
 
+class Partners:
+    """The ranks of a communicator with which this one exchanges messages. The watchdog notices one that has left.
 
-def watched(comm: MPI.Intracomm, destination: int, source: int, tag: int, nbytes: int) -> AbstractContextManager[None]:
-    """Return a context for one `Sendrecv`, in which the watchdog notices a partner that has left.
-
-    Before their first message, two ranks send each other their contact information, also with `tag`.
+    Attributes:
+        met: The ranks that have this rank's contact information.
+        awaited: During a `Sendrecv`, its destination, its source and the size of the whole buffer. Otherwise None.
+        completed: The number of such calls so far. The caller sets both, which costs less than a `with` block.
     """
-    world_ranks = world_ranks_of(comm)
-    if not (world_ranks and isinstance(comm, MPI.Intracomm)):
-        return nullcontext()
-    partners = {destination, source} - {MPI.PROC_NULL}
-    need = watchdog.Need("explicit", [world_ranks[partner] for partner in partners], nbytes)
 
-    def describe(rank: int = comm.rank) -> str:
-        return f"rank {rank} of {len(world_ranks)} waits in hpcdist.explicit for the ranks {sorted(partners)}"
+    def __init__(self, comm: MPI.Intracomm) -> None:
+        guard(comm)  # an exception on one rank then ends the job
+        self._rank = comm.rank
+        self._world_ranks = world_ranks_of(comm) if isinstance(comm, MPI.Intracomm) else ()
+        self.met = {MPI.PROC_NULL}
+        self.awaited: tuple[int, int, int] | None = None
+        self.completed = 0
 
-    met = _PARTNERS.lookup(comm) or _PARTNERS.store(comm, set())
-    if strangers := partners - met:
-        own = OUT_OF_BAND.peer_or_warning(MPI.COMM_WORLD.rank)
-        OUT_OF_BAND.meet([own])
-        with watchdog.waiting(describe, need):
+    def meet(self, comm: MPI.Intracomm, ranks: set[int], tag: int) -> None:
+        """Exchange contact information with those of `ranks` that are new, in messages with `tag`."""
+        strangers = ranks - self.met
+        if self._world_ranks:
+            WATCHDOG.watch(self)
+            own = OUT_OF_BAND.peer_or_warning(MPI.COMM_WORLD.rank)
+            OUT_OF_BAND.meet([own])
             sends = [comm.isend(own, stranger, tag) for stranger in strangers]
             OUT_OF_BAND.meet([comm.recv(None, stranger, tag) for stranger in strangers])
             MPI.Request.waitall(sends)
-        met.update(strangers)
-    return watchdog.waiting(describe, need)
+        self.met |= strangers
+
+    def progress(self) -> Hashable | None:
+        """See `Watched`."""
+        return self.completed if self.awaited else None
+
+    def need(self) -> Need | None:
+        """See `Watchdog.watch`."""
+        *ranks, nbytes = self.awaited or (0,)
+        world_ranks = [self._world_ranks[rank] for rank in {*ranks} - {MPI.PROC_NULL}]
+        return Need("explicit", world_ranks, nbytes, self.completed) if ranks else None
+
+    def describe(self) -> str:
+        """See `Watched`."""
+        ranks = sorted({*(self.awaited or ())[:2]} - {MPI.PROC_NULL})
+        return f"rank {self._rank} of {len(self._world_ranks)} waits in hpcdist.explicit for the ranks {ranks}"
+
+
+_PARTNERS: CommCache[Partners] = CommCache()
+
+
+def partners_of(comm: MPI.Intracomm) -> Partners:
+    """Return the partners on `comm`. An object that only imitates a communicator is not watched."""
+    if not isinstance(comm, MPI.Intracomm):
+        return Partners(comm)  # type: ignore[unreachable]
+    return _PARTNERS.lookup(comm) or _PARTNERS.store(comm, Partners(comm))

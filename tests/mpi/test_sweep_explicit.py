@@ -66,7 +66,7 @@ def test_the_three_algorithms_and_their_phases_are_right(comm, folder):
 @pytest.mark.parametrize("collective", WITH_PHASES[1:])
 def test_a_phase_that_sends_nothing_is_wrong(comm, folder, monkeypatch, collective):
     monkeypatch.setattr(
-        explicit, "_send_and_add" if collective == "reduce_scatter" else "_send_and_receive", lambda *_: None
+        explicit._Phase, "send_and_add" if collective == "reduce_scatter" else "send_and_receive", lambda *_: None
     )
     rows = swept(comm, folder, 1, collective=collective, algorithms=EXPLICIT_MAIN, library=False, sizes=(1000,))
     assert all(row["wrong"] for row in rows)
