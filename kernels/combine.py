@@ -25,6 +25,7 @@ MOST = 64  # maximum number of sources, and of targets, per launch; must match o
 
 # Those that the source defines when it is compiled as a whole. Any other dtype and operator is compiled on request.
 KERNELS = tuple(f"{op}_{form}_{dtype}" for dtype in DTYPES for op in OPS for form in ("two", "rows"))
+KERNELS += tuple(f"avg_{form}_{dtype}" for dtype in ("float32", "float64") for form in ("two", "rows"))
 
 
 def combined(op: str, sources: Sequence[NDArray]) -> NDArray:
@@ -70,7 +71,15 @@ def combine(op: str, out: Any, sources: Sequence[Any], *, on: Device = CUDA) -> 
 
 
 def combine_at(
-    op: str, kind: str, targets: Sequence[int], sources: Sequence[int], count: int, *, on: Device = CUDA
+    op: str,
+    kind: str,
+    targets: Sequence[int],
+    sources: Sequence[int],
+    count: int,
+    factors: Sequence[float] = (),
+    divisor: float = 1,
+    *,
+    on: Device = CUDA,
 ) -> None:
     """Launch a kernel that reduces arrays element-wise, given raw addresses that it does not validate.
 
@@ -82,6 +91,8 @@ def combine_at(
         targets: Addresses of the output arrays, which must not overlap each other.
         sources: Addresses of the input arrays. Each must be identical to a target or overlap no target.
         count: Number of elements in each array.
+        factors: For a sum of float32 or float64, what each source is multiplied by: 1, or one common smaller number.
+        divisor: What such a sum is divided by.
         on: Device that runs the kernel.
 
     Raises:
@@ -92,12 +103,17 @@ def combine_at(
     if count == 0:
         return
     blocks = blocks_for(count * HOST_DTYPES[kind].itemsize // 16)
+    scales: tuple[Any, ...] = ()
+    if factors or divisor != 1:
+        op = "avg"
+        mask = sum(1 << row for row, factor in enumerate(factors) if factor != 1)
+        scales = np.uint64(mask), np.float64(min(factors, default=1)), np.float64(divisor)
     if len(targets) == 1 and len(sources) == 2:
         pair = (np.uint64(at) for at in (*targets, *sources))
-        on.launch("combine", f"{op}_two_{kind}", blocks, (*pair, count))
+        on.launch("combine", f"{op}_two_{kind}", blocks, (*pair, count, *scales))
     else:
         rows = _table(targets), np.int32(len(targets)), _table(sources), np.int32(len(sources))
-        on.launch("combine", f"{op}_rows_{kind}", blocks, (*rows, count))
+        on.launch("combine", f"{op}_rows_{kind}", blocks, (*rows, count, *scales))
 
 
 def _check_array_counts(targets: int, sources: int) -> None:

@@ -172,7 +172,7 @@ def cupy_with_gpu() -> Any:
 @cache
 def _module(source: str, only: str = "") -> Any:
     """Compile `<source>.cu`, or its kernel named `only`, into a CuPy module. CuPy also caches the result on disk."""
-    selection = f"#define ONLY {only.replace('_', ', ')}\n" if only else ""
+    selection = f"#define ONLY {only.replace('_', ', ')}\n#define ONLY_{only.partition('_')[0]}\n" if only else ""
     code = selection + (FOLDER / f"{source}.cu").read_text()
     return cupy_with_gpu().RawModule(code=code, options=compiler_options())
 

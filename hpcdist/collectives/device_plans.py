@@ -24,6 +24,7 @@ from hpcdist.collectives.programs import sizes_for
 from hpcdist.device import Accelerator, accelerator_of
 from hpcdist.device.paths import HOST, STAGED
 from hpcdist.kernels.reduce import HOST_DTYPES
+from hpcdist.schedule.averages import Scaling
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.program import Program
@@ -136,7 +137,14 @@ class LoweredPlans(PlanExecutor):
             reads_input=reads_input,
             piece=self._piece(),
             alignment=max(1, VECTOR // itemsize),
+            scaling=self._scaling(),
         )
+
+    def _scaling(self) -> Scaling:
+        signature = self.decision.signature
+        if signature.codec or signature.memory != "cuda":  # other backends' streams take no factors
+            return Scaling.SEPARATE
+        return Scaling.IN_SUMS if self._is_shared else Scaling.AT_RECEIVERS
 
     def _chunk_map(self) -> ChunkMap:
         """Return the offsets of the chunks, in elements of the accumulator's dtype."""

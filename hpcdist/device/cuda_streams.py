@@ -146,23 +146,25 @@ class CudaStream:
             _LAUNCHES[key] = launch
         return launch
 
-    def combine(self, op: str, targets: Sequence[Any], sources: Sequence[Any]) -> None:
+    def combine(self, op: str, targets: Sequence[Any], sources: Sequence[Any], *scales: Any) -> None:
         """Enqueue an elementwise reduction of `sources`, from left to right, into every array in `targets`.
 
-        See `hpcdist.kernels.combine`.
+        See `hpcdist.kernels.combine.combine_at`, whose `factors` and `divisor` the `scales` are.
 
         Raises:
             ValueError: If the arrays differ in dtype or size, there are too many of them, one is not contiguous, or a
                 host array is not pinned.
         """
-        key = self._number, op, len(targets), self._layouts(len(targets), (*targets, *sources))
+        key = self._number, op, scales, len(targets), self._layouts(len(targets), (*targets, *sources))
         launch = _LAUNCHES.get(key)
         if launch is None:
-            launch = self._bind_combine(key, op, targets, sources)
+            launch = self._bind_combine(key, op, targets, sources, scales)
         if launch is not None:
             self._on_gpu(launch, self._handle)
 
-    def _bind_combine(self, key: Hashable, op: str, targets: Sequence[Any], sources: Sequence[Any]) -> Launch | None:
+    def _bind_combine(
+        self, key: Hashable, op: str, targets: Sequence[Any], sources: Sequence[Any], scales: tuple
+    ) -> Launch | None:
         formats = {(array.size, array.dtype.name) for array in (*targets, *sources)}
         if len(formats) != 1:
             raise ValueError(f"arrays to reduce must have the same size and dtype, got {sorted(formats)}")
@@ -170,7 +172,7 @@ class CudaStream:
         target_ptrs = [self._address(f"targets[{row}]", array) for row, array in enumerate(targets)]
         source_ptrs = [self._address(f"sources[{row}]", array) for row, array in enumerate(sources)]
         kernel_op = "sum" if op == "avg" else op
-        return self._bind(key, combine_at, kernel_op, dtype_name, target_ptrs, source_ptrs, count)
+        return self._bind(key, combine_at, kernel_op, dtype_name, target_ptrs, source_ptrs, count, *scales)
 
     def average(self, out: Any, total: Any, size: float) -> None:
         """Enqueue `out = total / size` for float arrays; see `hpcdist.kernels.average`."""

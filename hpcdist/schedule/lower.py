@@ -2,10 +2,6 @@
 
 Dependencies are derived from the ranges that each operation reads and writes. Reducing one segment, receiving the next
 and forwarding the previous one can therefore overlap, even across steps, without changing the result.
-
-To average, each rank pre-divides its contribution by the smallest power of two >= the number of ranks, and the final
-sum is divided by the remaining factor. The average of finite floats is thus finite in any reduction order. It is
-bitwise equal to sum / size, except for values so small that the pre-division rounds them.
 """
 
 from __future__ import annotations
@@ -14,12 +10,13 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from itertools import accumulate, cycle
 from typing import Any, TypeVar
 
 import numpy as np
-from numpy.typing import NDArray
 
+from hpcdist.schedule.averages import FirstUses, Scaling, completed_sums, prescale_for
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import NO_ROWS, Rows, Schedule, Transfer
 from hpcdist.schedule.program import HERE, Location, Operation, OpKind, Program
@@ -52,15 +49,17 @@ class Hazards:
 
     def read(self, operation: int, start: int, stop: int) -> set[int]:
         """Record that `operation` reads elements `start` to `stop - 1`; return the last operations that wrote them."""
-        parts = self._parts(start, stop)
-        for part in parts:
+        for part in self._parts(start, stop):
             self.readers[part].add(operation)
-        writers = (self.writer[part] for part in parts)
-        return {writer for writer in writers if writer is not None}
+        return self.writers(start, stop)
+
+    def writers(self, start: int, stop: int) -> set[int]:
+        """Return the last operations that wrote the elements `start` to `stop - 1`."""
+        return {writer for part in self._parts(start, stop) if (writer := self.writer[part]) is not None}
 
     def is_written(self, start: int, stop: int) -> bool:
         """Return whether any recorded operation has written any of the elements `start` to `stop - 1`."""
-        return any(self.writer[part] is not None for part in self._parts(start, stop))
+        return bool(self.writers(start, stop))
 
     def unwritten(self, start: int, stop: int) -> list[tuple[int, int]]:
         """Return the subranges of `start` to `stop` that no recorded operation has written, as (start, stop) pairs."""
@@ -116,6 +115,7 @@ class _Lowering:
         steps: Sequence[int],
         piece: int,
         alignment: int,
+        scaling: Scaling,
     ) -> None:
         self.schedule = schedule
         self.rank = rank
@@ -142,6 +142,9 @@ class _Lowering:
         self._prescale = prescale_for(schedule.size) if average and not at_once else 1
         needs_final_division = schedule.size % self._prescale != 0
         self.sums = completed_sums(schedule, rank) if needs_final_division else {}
+        self._scaling = scaling if self._prescale > 1 else Scaling.SEPARATE
+        self._scales_in_reach = bool(self._scaling) and reach.adds_inputs
+        self._first_uses = cache(partial(FirstUses, schedule))  # by sender
 
     def _own_steps(self, numbers: Sequence[int]) -> list[tuple[int, list[_Message]]]:
         """Return (step number, messages) for the steps in which this rank has a transfer or a barrier."""
@@ -259,7 +262,8 @@ class _Lowering:
         sent = [message for message in messages if self._sends(message)]
         first_staged: dict[tuple[int, int], _Message] = {}  # by range; one copy serves all messages from a range
         for message in sent:
-            self._predivide(step, message.src_start, message.count)
+            if not self._is_sent_unscaled(step, message):
+                self._predivide(step, message.src_start, message.count)
             if self.staged[message.row.dst]:
                 first_staged.setdefault((message.src_start, message.count), message)
         for source_range, offset in offsets.items():
@@ -300,10 +304,12 @@ class _Lowering:
         if not row.reduce:
             self._add_segments(OpKind.COPY, step, message, target, [operand], row.src)
             return
-        self._predivide(step, message.dst_start, message.count)
-        own_operand = self._own_operand(step, message)
-        in_rank_order = [operand, own_operand] if row.src < row.dst else [own_operand, operand]
-        self._add_segments(OpKind.REDUCE, step, message, target, in_rank_order, row.src)
+        own_is_unscaled = self._is_unscaled(step, self.rank, message)
+        if not own_is_unscaled:
+            self._predivide(step, message.dst_start, message.count)
+        terms = [(self._own_operand(step, message), own_is_unscaled), (operand, self._is_sent_unscaled(step, message))]
+        operands, unscaled = zip(*(terms[::-1] if row.src < row.dst else terms), strict=True)
+        self._add_segments(OpKind.REDUCE, step, message, target, operands, row.src, unscaled=unscaled)
 
     # --- direct access to the memory of other ranks ---
 
@@ -353,12 +359,14 @@ class _Lowering:
     def _reduce_directly(self, step: int, terms: list[_Message]) -> None:
         """Add one reduction of this rank's operand and the sources of `terms`, which all have the same target range."""
         first = terms[0]
-        operands_with_ranks = [(self.rank, self._own_operand(step, first))]
-        operands_with_ranks += [(message.row.src, self._source(step, message)) for message in terms]
-        operands = [operand for _, operand in sorted(operands_with_ranks)]
+        with_ranks = [(self.rank, self._own_operand(step, first), self._is_unscaled(step, self.rank, first))]
+        for message in terms:
+            sender = message.row.src
+            with_ranks.append((sender, self._source(step, message), self._is_unscaled(step, sender, message)))
+        _, operands, unscaled = zip(*sorted(with_ranks), strict=True)
         divisor = len(operands) if self.at_once else 1
         target = Location(HERE, first.dst_start)
-        self._add_segments(OpKind.REDUCE, step, first, target, operands, first.row.src, divisor=divisor)
+        self._add_segments(OpKind.REDUCE, step, first, target, operands, first.row.src, divisor, unscaled)
 
     def _fetch(self, step: int, messages: list[_Message], offsets: dict[int, int]) -> None:
         """Add copies from the peers' memory into the receive staging buffer, followed by a barrier.
@@ -393,12 +401,29 @@ class _Lowering:
 
     # --- averages ---
 
+    def _is_sent_unscaled(self, step: int, message: _Message) -> bool:
+        """Return whether the receiver scales `message`, as it adds it."""
+        row = message.row
+        return self._scaling is Scaling.AT_RECEIVERS and row.reduce and self._first_uses(row.src).is_first(step, row)
+
+    def _is_unscaled(self, step: int, rank: int, message: _Message) -> bool:
+        """Return whether the reduction of `message` must scale the operand that it reads in the memory of `rank`."""
+        is_own = rank == self.rank
+        if not self._scaling or (
+            is_own and self.hazards[HERE].is_written(message.dst_start, message.dst_start + message.count)
+        ):
+            return False
+        if not self.reach.ranks:
+            return True
+        chunk = message.row.dst_chunk if is_own else message.row.src_chunk
+        return self._scales_in_reach and self.reach.first_write[self.reach.ranks.index(rank), chunk] >= step
+
     def _predivide(self, step: int, start: int, count: int) -> None:
         """Scale down a range of this rank's data before it is summed for an average, so the sum cannot overflow.
 
         Elements that have already been scaled or overwritten are skipped.
         """
-        if self._prescale > 1:
+        if self._prescale > 1 and not self._scales_in_reach:
             for begin, end in self.hazards[HERE].unwritten(start, start + count):
                 self._divide(step, begin, end, self._prescale)
 
@@ -411,7 +436,23 @@ class _Lowering:
         for first_chunk, stop_chunk in edges.reshape(-1, 2).tolist():
             start = self.chunk_map.start(first_chunk)
             stop = self.chunk_map.start(stop_chunk)
-            self._divide(step, start, stop, self.schedule.size / self._prescale, self._piece)
+            divisor = self.schedule.size / self._prescale
+            if self._scaling and (sums := self._last_sums(step, start, stop)):
+                for number in sums:
+                    self.operations[number] = replace(self.operations[number], divisor=divisor)
+            else:
+                self._divide(step, start, stop, divisor, self._piece)
+
+    def _last_sums(self, step: int, start: int, stop: int) -> set[int]:
+        """Return the reductions of `step` whose results make up exactly this range, or nothing."""
+        writers = self.hazards[HERE].writers(start, stop)
+        operations = sorted((self.operations[number] for number in writers), key=lambda operation: operation.start)
+        are_sums = all(operation.kind is OpKind.REDUCE and operation.step == step for operation in operations)
+        tile = [start, *(operation.stop for operation in operations)] == [
+            *(operation.start for operation in operations),
+            stop,
+        ]
+        return writers if are_sums and tile else set()
 
     def _divide(self, step: int, start: int, stop: int, divisor: float, piece: int = 0) -> None:
         """Add a division of a range, segment by segment, so that each send waits only for its own segment."""
@@ -443,8 +484,10 @@ class _Lowering:
         operands: Sequence[Location],
         peer: int,
         divisor: float = 1,
+        unscaled: Sequence[bool] = (),
     ) -> None:
         """Add one REDUCE or COPY operation per segment, reading `operands` and writing `target`."""
+        factors = tuple(1 / self._prescale if is_input else 1.0 for is_input in unscaled) if any(unscaled) else ()
         for offset, count in self._cut(message):
             number = len(self.operations)
             before: set[int] = set()
@@ -454,7 +497,7 @@ class _Lowering:
             start = target.start + offset
             before |= self.hazards[target.rank].write(number, start, start + count)
             fields = {"operands": sources, "owner": target.rank, "element": message.dst_start + offset}
-            self._add(kind, step, start, count, before, peer=peer, divisor=divisor, **fields)
+            self._add(kind, step, start, count, before, peer=peer, divisor=divisor, factors=factors, **fields)
 
     def _add(self, kind: OpKind, step: int, start: int, count: int, before: set[int], **fields: Any) -> None:
         """Append an operation that waits for the operations in `before`, and for the most recent barrier."""
@@ -462,28 +505,6 @@ class _Lowering:
             before.add(self.barrier)
         after = tuple(sorted(before))
         self.operations.append(Operation(kind, step, start, start + count, after=after, **fields))
-
-
-def prescale_for(size: int) -> int:
-    """Return the power of two by which each of `size` contributions to an average is divided before it is added."""
-    return 1 << (size - 1).bit_length()
-
-
-def completed_sums(schedule: Schedule, rank: int) -> dict[int, NDArray[np.bool_]]:
-    """Return {step: chunk mask} for the chunks whose final sum `rank` completes in each step."""
-    last_write = np.full(schedule.chunks, -1)
-    completes_sum = np.zeros(schedule.chunks, bool)
-    for number, rows in schedule.rows_of(rank):
-        for row in rows:
-            if row.dst == rank:
-                written = slice(row.dst_chunk, row.dst_chunk + row.count)
-                last_write[written] = number
-                completes_sum[written] = row.reduce
-    owner = schedule.contract.owner
-    if owner is not None:  # the owner divides, even if it receives a sum that another rank completed
-        completes_sum = (last_write >= 0) & (np.asarray(owner) == rank)
-    steps = set(last_write[completes_sum].tolist())
-    return {number: completes_sum & (last_write == number) for number in steps}
 
 
 def _double_buffer_sizes(counts_by_step: Sequence[dict[Any, int]]) -> tuple[int, int]:
@@ -517,6 +538,7 @@ def lower(
     steps: Sequence[int] | None = None,
     piece: int = 0,
     alignment: int = 1,
+    scaling: Scaling = Scaling.SEPARATE,
 ) -> Program:
     """Translate a schedule into one rank's program: its sends, receives and local operations, with dependencies.
 
@@ -538,6 +560,7 @@ def lower(
         piece: The most elements of an operation on other ranks' memory, or 0 for no limit. With pieces, a message
             waits only for the data that it carries.
         alignment: A message's offsets in the inbox and in the buffer are equal modulo this number of elements.
+        scaling: How an average divides.
 
     Returns:
         The program of `rank`.
@@ -552,14 +575,18 @@ def lower(
         raise ValueError(f"a segment needs at least 1 element, not {min(segments)}.")
     divides = average and schedule.size > 1
     at_once = at_once and reachable.at_once and len(reachable.ranks) == schedule.size
-    reads_input = reads_input and reachable.input_is_read and (at_once or not divides)
+    reads_input = (
+        reads_input
+        and reachable.input_is_read
+        and (at_once or not divides or (bool(scaling) and reachable.adds_inputs))
+    )
     if reads_input:
         chunk_map = replace(chunk_map, input_chunks=chunk_map.chunks, input_count=chunk_map.count)
     if steps is None:
         steps = range(len(schedule.steps))
     is_staged = staged if isinstance(staged, Sequence) else [staged] * schedule.size
     lowering = _Lowering(
-        schedule, rank, chunk_map, segments, is_staged, reachable, divides, at_once, steps, piece, alignment
+        schedule, rank, chunk_map, segments, is_staged, reachable, divides, at_once, steps, piece, alignment, scaling
     )
     return Program(
         schedule,

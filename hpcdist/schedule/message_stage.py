@@ -136,7 +136,8 @@ class _Translation:
             written[:] = True
             return
         places = op.operands or (Location(HERE, op.start),)
-        operands = tuple(self._read(op, place)._replace(factor=factor) for place in places)
+        factors = op.factors or (factor,) * len(places)
+        operands = tuple(self._read(op, place, own) for place, own in zip(places, factors, strict=True))
         target = self._write(op)
         if op.kind is OpKind.COPY and self._continues_direct_sum(operands[0], op.count):
             last = self._instructions.pop()
@@ -163,17 +164,20 @@ class _Translation:
         self.written[op.start : op.stop] = True
         return Place(self._region, op.start, self._neighbor(op.owner))
 
-    def _read(self, op: Operation, at: Location) -> Place:
-        """Return where the current data of a range is. A partly overwritten range is first completed from the input."""
+    def _read(self, op: Operation, at: Location, factor: float = 1.0) -> Place:
+        """Return where the current data of a range is. A partly overwritten range is first completed from the input.
+
+        `factor` scales a contribution, unless an earlier stage has done that as it wrote the range.
+        """
         start, neighbor = at.start, self._neighbor(at.rank)
         if start >= self._program.inbox_start:
-            return Place(Region.INBOX, start - self._program.inbox_start)
+            return Place(Region.INBOX, start - self._program.inbox_start, factor=factor)
         if start >= len(self.written):
-            return Place(Region.SOURCE, start - len(self.written), neighbor)
+            return Place(Region.SOURCE, start - len(self.written), neighbor, factor)
         written = self.written[start : start + op.count]
         if not written.any():
-            return Place(Region.SOURCE, start)
+            return Place(Region.SOURCE, start, factor=factor)
         if not written.all():
-            self._instructions += copies(op.step, ~written, Region.SOURCE, self._region, start)
+            self._instructions += copies(op.step, ~written, Region.SOURCE, self._region, start, factor)
             written[:] = True
-        return Place(self._region, start, neighbor)
+        return Place(self._region, start, neighbor, factor if self._barrier else 1.0)

@@ -101,9 +101,9 @@ class Operation:
 
     It acts on elements `start` to `stop - 1` of the rank's own memory, or of the memory of rank `owner`.
 
-    REDUCE combines its operands in rank order, so all ranks that compute a sum get the same bits. It can also divide
-    the result by `divisor`. DIVIDE divides the range in place. COPY has one operand. WAIT_COUNT checks that the range
-    holds integers from 0 to `most`.
+    REDUCE combines its operands in rank order, so all ranks that compute a sum get the same bits. It can also multiply
+    them by `factors`, and divide the result by `divisor`. DIVIDE divides the range in place. COPY has one operand.
+    WAIT_COUNT checks that the range holds integers from 0 to `most`.
 
     A message is identified by its graph node (if any), its step, the first chunk that it writes (`row`) and its
     segment. `element` is the offset in the buffer to which the operation's data belongs, wherever it is staged.
@@ -125,6 +125,7 @@ class Operation:
     most: int = 0
     divisor: float = 1
     element: int = 0
+    factors: tuple[float, ...] = ()
 
     @property
     def count(self) -> int:

@@ -32,6 +32,7 @@ class Reach:
         input_is_read: Whether every transferred range is either entirely unmodified or entirely written by earlier
             steps. If so, contributions can be read from a separate input array.
         at_once: Whether every sum combines the contributions of all ranks in one step, without partial sums.
+        adds_inputs: Whether, beyond `input_is_read`, only direct reductions read the contributions.
     """
 
     ranks: tuple[int, ...] = ()
@@ -40,6 +41,7 @@ class Reach:
     first_write: Ints = field(default_factory=lambda: np.empty((0, 0), np.int64))
     input_is_read: bool = False
     at_once: bool = False
+    adds_inputs: bool = False
 
     def inside(self, src: int, dst: int) -> bool:
         """Return whether both ranks are in the group, so that a transfer between them needs no message."""
@@ -77,6 +79,7 @@ class _Analysis:
         self.first_write = np.full_like(self.owner, NEVER)
         self.input_is_read = True
         self.at_once = True
+        self.adds_inputs = True
         self.barriers: set[int] = set()
         self.boxed: set[int] = set()
 
@@ -100,6 +103,7 @@ class _Analysis:
             first_write,
             self.input_is_read,
             self.at_once,
+            self.adds_inputs and self.input_is_read,
         )
 
     def _step(self, number: int, rows: Rows) -> None:
@@ -118,6 +122,10 @@ class _Analysis:
         is_boxed = bool(inside.any() and np.isin(source_cells, target_cells).any())
         if is_reduced.any():
             self.at_once &= not is_boxed and self._are_complete_sums(reduced_cells, rows.src[reduced_rows])
+
+        is_direct_sum = inside & rows.reduce & (src != dst) & (not is_boxed)
+        for reading, cells in ((source_rows, source_cells), (reduced_rows, reduced_cells)):
+            self.adds_inputs &= bool(is_direct_sum[reading[self.first_write[cells] == NEVER]].all())
 
         # Outside the group a transfer is a message, for which each side accesses only its own memory.
         is_pulled = inside & (rows.reduce | is_boxed)

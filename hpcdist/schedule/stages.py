@@ -9,11 +9,12 @@ from typing import NamedTuple
 
 import numpy as np
 
+from hpcdist.schedule.averages import Scaling, completed_sums, prescale_for
 from hpcdist.schedule.barriers import barrier_phases, flag_barrier, message_barrier
 from hpcdist.schedule.bounce import Transfers, bounce_stage
 from hpcdist.schedule.hierarchy import groups_of
 from hpcdist.schedule.ir import Rows, Schedule
-from hpcdist.schedule.lower import completed_sums, lower, prescale_for
+from hpcdist.schedule.lower import lower
 from hpcdist.schedule.message_stage import Units, message_stage, with_work_in_inbox
 from hpcdist.schedule.reach import Reach
 from hpcdist.schedule.segments import segments_per_round
@@ -79,6 +80,7 @@ def lower_unbound(
         return direct
     delivered, stages, inbox = schedule.delivered_to(rank), list[Stage](), 0
     contents = Contents(np.zeros(schedule.chunks, bool), _written_region(schedule, rank, average))
+    scaling = Scaling.IN_SUMS if any(step.is_local for step in schedule.steps) else Scaling.AT_RECEIVERS
     for steps, local in _phases(schedule, node):
         stage = None
         if local and node:
@@ -90,7 +92,9 @@ def lower_unbound(
             stage = bounce_stage(transfers, node, contents, sizes.length, sizes.itemsize, Action.VERDICT)
         if stage is None:
             units = sizes.units(schedule)
-            program = lower(schedule, rank, units.chunk_map, units.segments, average=average, steps=steps)
+            program = lower(
+                schedule, rank, units.chunk_map, units.segments, average=average, steps=steps, scaling=scaling
+            )
             stage, used = message_stage(program, units, contents), program.inbox
             if units.repeats and contents.region is Region.WORK and len(steps) == len(schedule.steps):
                 stage = with_work_in_inbox(stage, used, delivered & contents.written)
@@ -186,7 +190,16 @@ def lower_zero_copy(
         sizes = sizes._replace(per_round=max(1, sizes.length))
     units, everything = sizes.units(schedule), np.ones(schedule.chunks, bool)
     chunks = units.chunk_map, units.segments
-    program = lower(schedule, rank, *chunks, reachable=reach, average=average, reads_input=reads_input, at_once=True)
+    program = lower(
+        schedule,
+        rank,
+        *chunks,
+        reachable=reach,
+        average=average,
+        reads_input=reads_input,
+        at_once=True,
+        scaling=Scaling.IN_SUMS,
+    )
     stages = [message_stage(program, units, Contents(everything, Region.TARGET), instructions)]
     if not program.reads_input:
         stages.insert(0, Stage(tuple(copies(0, everything, Region.SOURCE, Region.TARGET)), schedule.chunks))

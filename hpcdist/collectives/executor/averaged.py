@@ -20,7 +20,7 @@ from hpcdist.kernels.average import WIDENED_DTYPES, joined, split_up
 from hpcdist.kernels.float_mode import in_default_mode
 from hpcdist.kernels.host_loops import loops_for
 from hpcdist.kernels.reduce import HALF_FLOATS, LOGICAL, combine_in_order
-from hpcdist.schedule.lower import prescale_for
+from hpcdist.schedule.averages import prescale_for
 
 
 class AccumulatorFormat(NamedTuple):

@@ -25,6 +25,7 @@ class Call:
         targets: For DO, the arrays that receive the result.
         divisor: For DO, the number to divide the result by; see `kernels.reduce.combine_in_order`.
         function: A function to call instead of the action that the other fields describe.
+        factors: For a sum on a GPU, those of `Operation`.
     """
 
     act: ExecutorAction
@@ -35,6 +36,7 @@ class Call:
     targets: tuple[NDArray, ...] = ()
     divisor: float = 1
     function: Callable[[], object] | None = None
+    factors: tuple[float, ...] = ()
 
     @property
     def arrays(self) -> tuple[NDArray, ...]:

@@ -90,7 +90,10 @@ class CompiledRun(DeviceRun):
             if call.op:
                 targets, sources = ([*map(address_of, views)] for views in (call.targets, call.sources))
                 op = "sum" if call.op == "avg" else call.op
-                launch = recorded(combine_at, op, call.targets[0].dtype.name, targets, sources, call.targets[0].size)
+                result = call.targets[0]
+                launch = recorded(
+                    combine_at, op, result.dtype.name, targets, sources, result.size, call.factors, call.divisor
+                )
             else:
                 launch = recorded(average, *arrays, call.divisor)
             assert launch

@@ -98,15 +98,24 @@ class DeviceRun(Bound):
         """Return the GPU work of a node, given the arrays at its places."""
         op = ""
         divisor: float = 1
+        factors: tuple[float, ...] = ()
         if node.kind is NodeKind.LAUNCH and node.operation:
             divisor = node.operation.divisor
+            factors = node.operation.factors
             if node.operation.kind is OpKind.REDUCE:
                 op = self._op
             elif node.operation.kind is OpKind.COPY:  # to several targets: the sum of one array of integers is its bits
                 op = "sum"
                 arrays = [array.view(self._integers) for array in arrays]
         targets = tuple(arrays[: node.target_count])
-        return Call(ExecutorAction.DO, op=op, sources=(*arrays[node.target_count :],), targets=targets, divisor=divisor)
+        return Call(
+            ExecutorAction.DO,
+            op=op,
+            sources=(*arrays[node.target_count :],),
+            targets=targets,
+            divisor=divisor,
+            factors=factors,
+        )
 
     def _forget(self) -> None:
         self._regions = []
