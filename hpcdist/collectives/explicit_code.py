@@ -62,11 +62,13 @@ def functions_of(name: str, collective: str = "allreduce") -> tuple[Function, ..
         return {"allreduce": phases, "reduce_scatter": phases[:1], "allgather": phases[1:]}[collective]
     try:
         function = load_function(own_name)
-        inspect.signature(function).bind("comm", "buffer")
     except SystemExit:
         raise ValueError(f"{name}: the file exits as it is imported; guard its main program by __name__") from None
-    except TypeError as error:
-        raise ValueError(f"{name} must be a function of (comm, buffer): {error}") from None
+    signature = inspect.signature(function)
+    try:
+        signature.bind("comm", "buffer")
+    except TypeError:
+        raise ValueError(f"{name} must be a function of (comm, buffer), not of {signature}") from None
     return (function,)
 
 
@@ -219,5 +221,7 @@ def _trial(transport: MpiTransport, name: str, pattern: NDArray, buffer: Any) ->
     if failure and not barrier.Test():
         raise failure  # the other ranks wait for this one within the function, so the job must be aborted
     cause = describe_failure(failure.__cause__ or failure, name.removeprefix(EXPLICIT)) if failure else ""
+    if buffer.itemsize == 2:
+        cause += "; MPI has no 16-bit floats, so send and receive array.view(numpy.uint16)"
     agree(transport.comm, not failure, f"{failure}: {cause}", WrongFunctionError)
     return on_host(values)

@@ -22,7 +22,6 @@ from hpcdist.sweep.record import (
     Record,
     gpus_of,
     grouped,
-    named,
     on_default_route,
     point,
     read_json,
@@ -87,7 +86,7 @@ def merge(
     if table and any(map(_splits_node, heads)):
         click.echo(ONLY_WHOLE_NODES)
     for line in (
-        *report.fastest_summary(records, named(records)),
+        *report.fastest_summary(records),
         *report.format_rules(rules),
         *outputs.draw(heads, records),
     ):

@@ -22,6 +22,7 @@ from hpcdist.sweep.record import (
     is_paired,
     labels,
     leaders,
+    named,
     of_library,
     ranked,
     segment_name,
@@ -121,10 +122,10 @@ def foot(records: Sequence[Record]) -> Iterator[str]:
     ]
 
 
-def fastest_summary(records: Sequence[Record], named: Sequence[str] = ()) -> Iterator[str]:
+def fastest_summary(records: Sequence[Record], asked: Sequence[str] = ()) -> Iterator[str]:
     """Yield the summary that ends a sweep's output: the fastest hpcdist algorithm per size, and the libraries' times.
 
-    A second line has the algorithms that tie, explicit code, and those that the user has `named`.
+    A second line has the algorithms that tie, explicit code, and those that the user has `asked` for.
     """
     wrong = {(record.collective, record.algorithm) for record in records if record.wrong}
     results = compared(tune.correct_records(records))
@@ -141,7 +142,9 @@ def fastest_summary(records: Sequence[Record], named: Sequence[str] = ()) -> Ite
         yield from {f"#   MPI: {_path(r)}" for r in block if r.memory != HOST and r.algorithm.startswith(CALL)}
         header = ANSWER.format("size", "algorithm", "segment", "hpcdist (us)", "MPI (us)", "hpcdist / MPI")
         yield header + WITH_NCCL.format("NCCL (us)", "hpcdist / NCCL") if has_nccl else header
-        wanted = [name for name in named if has_algorithm(first.collective, name) and not of_library(name)]
+        wanted = [
+            name for name in asked or named(block) if has_algorithm(first.collective, name) and not of_library(name)
+        ]
         absent = {name: "WRONG" if (first.collective, name) in wrong else "skipped" for name in wanted}
         for _, rows in sorted(grouped(block, lambda r: r.nbytes).items()):
             yield from _best(ranked(rows), has_nccl, absent)
@@ -149,7 +152,7 @@ def fastest_summary(records: Sequence[Record], named: Sequence[str] = ()) -> Ite
     for remark in sorted(remarks, reverse=True):
         yield from comment(remark)
     measured = {record.algorithm for record in records}
-    if skipped := [name for name in named if name not in measured]:
+    if skipped := [name for name in asked if name not in measured]:
         yield from comment(f"Skipped, for the reasons in the notes above: {', '.join(skipped)}")
     if wrong:
         yield from comment(f"Not compared, because of WRONG results: {', '.join(sorted({name for _, name in wrong}))}")

@@ -64,7 +64,9 @@ def write(records: Sequence[Record], head: Mapping[str, Any], path: Path) -> lis
     rows = [row for row in rows if row.ranks > 1 and not row.algorithm.startswith(FIXED)]
     if not rows:
         return [f"# note: {path} was not written because it needs correct results of at least 2 ranks"]
-    notes = []
+    notes = [
+        f"# note: {path} leaves out {name}, which is WRONG" for name in {row.algorithm for row in records if row.wrong}
+    ]
     styles = styles_of(row.algorithm for row in records)
     by_collective = grouped(rows, attrgetter("collective"))
     for number, collective in enumerate(sorted(by_collective, key=[*COLLECTIVES].index)):
@@ -156,7 +158,9 @@ def _draw_series(
     names = [*dict.fromkeys(row.algorithm for row in rows)]
     libraries = sorted(filter(is_baseline, names))
     own = [name for name in names if name not in libraries]
-    main = [name for name in MAIN if name in own and rows[0].collective in WITH_PHASES] or own[: len(MAIN)]
+    main = [name for name in MAIN if name in own and rows[0].collective in WITH_PHASES]
+    if len(main) < 2:
+        main = [*dict.fromkeys(main + own)][: len(MAIN)]
     wanted = sorted((name for name in named(rows) if name in own), key=is_explicit)
     styles = {name: all_styles[name] for name in (*main, *wanted, *libraries)}
 
@@ -177,12 +181,12 @@ def _draw_series(
     colours = {name: all_styles[name]["color"] for name in (*styles, *names)}
     colours |= {name: MPI_CELL for name in libraries if name.startswith(CALL)}
     _winners(among_main, cells, main, (), colours)
-    title = f"Fastest of these {plural(len(main), 'algorithm')}, and its speed-up over the slowest"
+    title = f"Fastest of {', '.join(short_names(main).values())},\nand its speed-up over the slowest"
     among_main.set_title(title, loc="left", fontsize="medium")
     _winners(among_all, cells, names, libraries if own else (), colours)
     baseline = libraries[0] if len(libraries) == 1 else "the faster library"
     title = f"hpcdist's best speed-up over {baseline}" if libraries and own else "its speed-up over the slowest"
-    among_all.set_title(f"Fastest of all, and {title}", loc="left", fontsize="medium")
+    among_all.set_title(f"Fastest of all,\nand {title}", loc="left", fontsize="medium")
     for axes in part.axes:
         charts.over_ranks(axes, {row.ranks: row.nodes for row in rows}, unit, axes in (among_main, among_all))
 

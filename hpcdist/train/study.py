@@ -31,7 +31,7 @@ from hpcdist.mpi.collective_errors import on_all, on_root, plain_message
 from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.sweep.interrupt import Interrupt, StoppedError
 from hpcdist.sweep.paths import probe_if_unknown
-from hpcdist.sweep.shapes import Shape, as_options, run_on, shapes_of
+from hpcdist.sweep.shapes import Shape, run_on, shapes_of
 from hpcdist.sweep.timing import LONG_CALL, SamplingBudget, sample
 from hpcdist.train.inputs import open_data
 from hpcdist.train.output.study_results import Point, StudyResults
@@ -78,6 +78,10 @@ def configs_of(settings: dict[str, Any]) -> dict[str, Config]:
     return configs
 
 
+def _as_option(shapes: Sequence[Shape]) -> str:
+    return f"--ranks {','.join(str(shape.ranks) for shape in shapes)}"
+
+
 class TrainingStudy:
     """One run of `hpcdist train --study`. The constructor and `run` are collective, and only rank 0 prints."""
 
@@ -97,14 +101,18 @@ class TrainingStudy:
         topology = transport_of(comm).topology
         self._shapes = shapes_of(topology, (), [1])
         self._shapes += [shape for shape in shapes_of(topology, nodes, ranks) if shape.ranks > 1]
-        self._results = StudyResults(folder, config.batch)
+        given = {name: value for name, value in settings.items() if name not in (*FIXED, "algorithm", "out", "resume")}
+        self._results = StudyResults(
+            folder, config.batch, ", ".join(f"{name}={value}" for name, value in given.items())
+        )
         self._has_wrong_function = False
         self._printed: set[str] = set()
-        counts = ",".join(str(shape.ranks) for shape in self._shapes)
         self._echo(
-            f"training study of {', '.join(self._configs)} on --ranks {counts}: "
+            f"training study of {', '.join(self._configs)} on {_as_option(self._shapes)}: "
             f"{BUDGET.samples} rounds after {BUDGET.warmup} steps of warm-up, whatever --steps and --epochs say"
         )
+        if transport_of(comm).any_oversubscribed:
+            self._echo("note: the ranks share cores, which lowers the efficiency")
 
     def run(self, stop: StopRequest) -> tuple[int, str]:
         """Measure all rank counts, or stop at a signal. Return the exit code and the closing summary."""
@@ -124,7 +132,7 @@ class TrainingStudy:
                         del left[0]
         lines = on_root(comm, lambda: [*self._results.summary()])
         if left:
-            lines.append(f"stopped on request; not finished: {as_options(left)}")
+            lines.append(f"stopped on request; not finished: {_as_option(left)}")
         has_failed = self._has_wrong_function or (len(self._shapes) > 1 and not self._results.has_comparison)
         return comm.bcast(interrupt.exit_code if left else int(has_failed)), "\n".join(lines)
 
@@ -182,6 +190,8 @@ class TrainingStudy:
                 f"{Path(config.model).name} on {Path(config.data).name}: {gradients} of gradients in "
                 f"{plural(len(trainer.gradients.plans), 'bucket')}; each rank has {config.batch} samples and {device}"
             )
+            if config.codec or config.split:
+                self._results.title += f"; --codec {config.codec}" if config.codec else "; --shard-optimizer"
             self._echo(self._results.title)
         else:
             point.runs = trainer.execution.algorithm

@@ -47,6 +47,9 @@ def compare(before: Path, after: Path) -> None:
         )
     for line in text(pairs):
         click.echo(printable(line))
+    for path, records in ((before, old), (after, new)):
+        if wrong := sorted({_name(record) for record in records if record.wrong}):
+            click.echo(printable(f"warning: {path} has WRONG results of {', '.join(wrong)}"))
     alone = len(old) + len(new) - 2 * len(pairs)
     if alone:
         click.echo(f"{alone} cases appear in only one of the two sweeps")

@@ -21,7 +21,7 @@ TABLE = "training.csv"
 FIGURE = "training.png"
 COLUMNS = (
     *("ranks", "nodes", "algorithm", "step_s", "step_s_low", "step_s_high", "samples_per_s", "efficiency"),
-    *("over_fastest", "verdict", "rounds", "batch_per_rank", "runs"),
+    *("over_fastest", "verdict", "rounds", "batch_per_rank", "runs", "settings"),
 )
 EFFICIENCY = "Efficiency is against one rank, which was timed in other rounds"
 ROW = "{:>5}  {:>5}  {:<{width}}  {:>24}  {:>10}  {:>10}  {}"
@@ -46,10 +46,11 @@ class Point:
 
 @dataclass
 class StudyResults:
-    """The points of a study with `batch` samples per rank. The first is that of one rank."""
+    """The points of a study with `batch` samples per rank, and the user's `settings`. The first is that of one rank."""
 
     folder: Path
     batch: int
+    settings: str
     title: str = ""
     points: list[Point] = field(default_factory=list)
 
@@ -92,7 +93,7 @@ class StudyResults:
     def _row(self, point: Point) -> dict[str, Any]:
         step = point.spread
         leaders = self._leaders(point.ranks)
-        if step.count < LEAST_SAMPLES or len(self._ranking(point.ranks)) == 1:
+        if point.ranks == 1 or step.count < LEAST_SAMPLES or len(self._ranking(point.ranks)) == 1:
             verdict = "undecided"
         elif point in leaders:
             verdict = "fastest" if len(leaders) == 1 else "tie"
@@ -112,6 +113,7 @@ class StudyResults:
             "rounds": step.count,
             "batch_per_rank": self.batch,
             "runs": point.runs,
+            "settings": self.settings,
         }
 
     def save(self) -> None:
@@ -160,6 +162,8 @@ class StudyResults:
                 rates = digits(row["samples_per_s"]), f"{row['efficiency']:.0%}"
                 yield ROW.format(point.ranks, point.nodes, name, step, *rates, result, width=width).rstrip()
         yield f"A tie is a lead within the spread or 5 %. {EFFICIENCY}."
+        if not self.has_comparison:
+            yield "Nothing was compared, because nothing was timed on several ranks."
         if self._measured:
             yield f"The results are in {self.folder}: {TABLE}, {FIGURE}"
 
