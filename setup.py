@@ -18,7 +18,7 @@ KERNELS = "hpcdist/kernels"  # a symbolic link in a checkout, and a directory in
 MATH_FLAGS = ["-fno-fast-math", "-ffp-contract=off", "-fno-trapping-math", "-fopenmp-simd"]
 if platform.machine() == "x86_64":
     MATH_FLAGS.append("-mfpmath=sse")
-FLAGS = ["-std=c11", "-O3", *MATH_FLAGS, "-fvisibility=hidden", "-Wall", "-Wextra"]
+FLAGS = ["-std=c11", "-O3", "-funroll-loops", *MATH_FLAGS, "-fvisibility=hidden", "-Wall", "-Wextra"]
 # Linking with -Ofast or fast math adds crtfastmath.o, which makes the importing process flush subnormals to zero.
 LINK_FLAGS = ["-O3", "-fno-fast-math", "-fno-unsafe-math-optimizations"]
 # These also change results or the mode of the process, but have no negation that every compiler accepts.
@@ -93,7 +93,7 @@ setup(
     long_description=description(),
     ext_modules=[
         extension("_engine", "engine"),
-        extension("_loops", "array_loops", "-funroll-loops", "-fno-math-errno"),
+        extension("_loops", "array_loops", "-fno-math-errno"),
     ],
     cmdclass={"build_ext": BuildChanged, "build_py": BuildWithStartupFile},
 )

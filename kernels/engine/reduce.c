@@ -28,8 +28,29 @@ typedef struct {
     }
 
 /* The compiler may swap the operands of + and *, which decides between two NaNs. All ranks must keep the same one. */
-#define ADD(a, b) ((a) + ((a) != (a) ? (a) : (b)))
+#define ADD(a, b) ((a) + ((a) != (a) ? 0 : (b)))
 #define MULTIPLY(a, b) ((a) * ((a) != (a) ? (a) : (b)))
+
+/* The step of every all-reduce: two operands into one target, between two byte offsets. */
+#define DEFINE_PAIR_SUM(name, Type)                                                                                    \
+    INLINE void name(const Reduction *r, size_t from, size_t to) {                                                     \
+        Type left = (Type)r->operands[0].factor;                                                                       \
+        Type right = (Type)r->operands[1].factor;                                                                      \
+        Type divisor = (Type)r->divisor;                                                                               \
+        char *out = r->targets[0] + from;                                                                              \
+        Pass pass = {{r->operands[0].address + from, 1},                                                               \
+                     {r->operands[1].address + from, 1},                                                               \
+                     out,                                                                                              \
+                     out,                                                                                              \
+                     (to - from) / sizeof(Type)};                                                                      \
+        if (divisor != 1) {                                                                                            \
+            FOR_EACH(Type, ADD(left * a, right * b) / divisor)                                                         \
+        } else if (left != 1 || right != 1) {                                                                          \
+            FOR_EACH(Type, ADD(left * a, right * b))                                                                   \
+        } else {                                                                                                       \
+            FOR_EACH(Type, ADD(a, b))                                                                                  \
+        }                                                                                                              \
+    }
 
 #define DEFINE_FLOAT_PASS(name, Type)                                                                                  \
     INLINE void name(Operator op, Pass pass) {                                                                         \
@@ -90,6 +111,8 @@ typedef struct {
         }                                                                                                              \
     }
 
+DEFINE_PAIR_SUM(add_float32, float)
+DEFINE_PAIR_SUM(add_float64, double)
 DEFINE_FLOAT_PASS(pass_float32, float)
 DEFINE_FLOAT_PASS(pass_float64, double)
 DEFINE_INTEGER_PASS(pass_8_bits, uint8_t, int8_t)
@@ -223,6 +246,18 @@ INLINE void reduce_tiles(const Reduction *r, NumberType type, bool is_direct) {
     }
 }
 
+/* NumPy's arrays start 16 bytes into a cache line, and a vector that straddles two lines costs twice as much. */
+INLINE void add_pair(const Reduction *r, NumberType type) {
+    size_t head = r->nbytes < TILE ? 0 : -(uintptr_t)r->targets[0] % CACHE_LINE & -NUMBER_SIZES[type];
+    if (type == FLOAT32) {
+        add_float32(r, 0, head);
+        add_float32(r, head, r->nbytes);
+    } else {
+        add_float64(r, 0, head);
+        add_float64(r, head, r->nbytes);
+    }
+}
+
 INLINE void copy_to_all(const Reduction *r) {
     for (int i = 0; i < r->target_count; i++) {
         if (r->targets[i] != r->operands[0].address) {
@@ -239,6 +274,10 @@ INLINE void reduce_inline(const Reduction *r) {
     NumberType type = r->type;
     if (r->op == SUM && (type == COMPLEX64 || type == COMPLEX128)) {
         type = type == COMPLEX64 ? FLOAT32 : FLOAT64;
+    }
+    if (r->op == SUM && (type == FLOAT32 || type == FLOAT64) && r->operand_count == 2 && r->target_count == 1) {
+        add_pair(r, type);
+        return;
     }
     bool rounds_once = !is_half(type) || (type == BFLOAT16 && r->op == SUM && r->operand_count == 2);
     reduce_tiles(r, type, rounds_once && r->operand_count > 1 && r->target_count <= 2 && r->divisor == 1);
