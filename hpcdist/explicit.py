@@ -18,7 +18,6 @@ Example, with flat arrays:
 from __future__ import annotations
 
 import sys
-from contextlib import AbstractContextManager, nullcontext
 from functools import cache, lru_cache
 from typing import Any
 
@@ -28,7 +27,7 @@ from xxhash import xxh3_128_digest
 
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.library import problem_with_device_memory
-from hpcdist.mpi.partners import Partners, partners_of
+from hpcdist.mpi.partners import partners_of
 
 __all__ = [
     "ALGORITHMS",
@@ -46,8 +45,8 @@ TAG = 32767  # of all messages; the largest tag that every MPI library accepts
 NOTHING = slice(0, 0)
 EVERYTHING = slice(None)
 _MISMATCH = bytes(16)
-_ON_HOST = nullcontext()
-_PLAIN_DTYPES = frozenset(map(np.dtype, "fdiq"))  # the usual ones, which need neither further checks nor a view
+_NO_BUFFER = np.empty(0)
+_USUAL_DTYPES = frozenset(map(np.dtype, "fdiq"))
 
 
 # --- ring: p - 1 steps per phase, each with 1/p of the buffer ---
@@ -63,7 +62,7 @@ def ring_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice:
     Returns:
         The part of the flattened buffer that now holds sums. The rest is undefined.
     """
-    phase = _Phase(comm, buffer)
+    phase = _begin(comm, buffer)
     rank, size = comm.rank, comm.size
     parts = _parts(phase.count, size)
     for step in range(size - 1):
@@ -75,7 +74,7 @@ def ring_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice:
 
 def ring_all_gather(comm: MPI.Intracomm, buffer: Array) -> None:
     """Pass the part that `ring_scatter_reduce` gave each rank around the ring. Collective over `comm`."""
-    phase = _Phase(comm, buffer)
+    phase = _begin(comm, buffer)
     rank, size = comm.rank, comm.size
     parts = _parts(phase.count, size)
     for step in range(size - 1):
@@ -98,7 +97,7 @@ def halving_doubling_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice
     Halving needs a power of two of ranks. Each surplus rank first hands its whole buffer to a neighbour, and then
     gets an empty part. The arguments and the result are those of `ring_scatter_reduce`.
     """
-    phase = _Phase(comm, buffer)
+    phase = _begin(comm, buffer)
     group = _power_of_two_group(comm.size)
     if comm.rank not in group:
         phase.send_and_add(EVERYTHING, comm.rank + 1, NOTHING, MPI.PROC_NULL)
@@ -110,7 +109,7 @@ def halving_doubling_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice
 
 def halving_doubling_all_gather(comm: MPI.Intracomm, buffer: Array) -> None:
     """Gather the parts of `halving_doubling_scatter_reduce` by recursive doubling. Collective over `comm`."""
-    phase = _Phase(comm, buffer)
+    phase = _begin(comm, buffer)
     group = _power_of_two_group(comm.size)
     if comm.rank not in group:
         phase.send_and_receive(NOTHING, MPI.PROC_NULL, EVERYTHING, comm.rank + 1)
@@ -166,7 +165,7 @@ def binary_blocks_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice:
 
     Only the ranks of the largest block get a part. The arguments and the result are those of `ring_scatter_reduce`.
     """
-    phase = _Phase(comm, buffer)
+    phase = _begin(comm, buffer)
     smaller, block, larger = _blocks(comm.rank, comm.size)
     chunks = 1 << (comm.size.bit_length() - 1)  # one for each rank of the largest block
     index = block.index(comm.rank)
@@ -181,7 +180,7 @@ def binary_blocks_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice:
 
 def binary_blocks_all_gather(comm: MPI.Intracomm, buffer: Array) -> None:
     """Hand the parts of `binary_blocks_scatter_reduce` down to smaller blocks, then double. Collective over `comm`."""
-    phase = _Phase(comm, buffer)
+    phase = _begin(comm, buffer)
     smaller, block, larger = _blocks(comm.rank, comm.size)
     chunks = 1 << (comm.size.bit_length() - 1)  # one for each rank of the largest block
     index = block.index(comm.rank)
@@ -246,12 +245,12 @@ def _call(algorithm: str, count: int, dtype: np.dtype) -> str:
 
 def _require_same_call(comm: MPI.Intracomm, call: str, is_valid: bool) -> None:
     """Compare a digest of `call`. In each step, a rank hears of twice as many others."""
-    partners = partners_of(comm)
+    phase = _Phase(comm, _NO_BUFFER)
     rank, size = comm.rank, comm.size
     digest = xxh3_128_digest(call.encode()) if is_valid else _MISMATCH
     other = bytearray(digest)
     for step in range((size - 1).bit_length()):
-        _sendrecv(comm, partners, digest, (rank + (1 << step)) % size, other, (rank - (1 << step)) % size, 0)
+        phase.exchange(digest, (rank + (1 << step)) % size, other, (rank - (1 << step)) % size)
         if other != digest:
             digest = _MISMATCH
     if digest == _MISMATCH:  # all ranks know by now
@@ -268,60 +267,66 @@ class _Phase:
     def __init__(self, comm: MPI.Intracomm, buffer: Array) -> None:
         self._comm = comm
         self._partners = partners_of(comm)
-        self._is_plain = type(buffer) is np.ndarray and buffer.flags.carray and buffer.dtype in _PLAIN_DTYPES
-        if not self._is_plain and (problem := _problem(comm, buffer)):
-            raise ArgumentError(problem)
         self._flat = buffer if buffer.ndim == 1 else buffer.reshape(-1)
         self.count = buffer.size
 
     def send_and_add(self, outgoing: slice, destination: int, incoming: slice, source: int) -> None:
         """Send one part, and add what arrives to another."""
         total = self._flat[incoming]
-        with _on_device_of(total):
-            arrived = np.empty_like(total)  # a CuPy array if `total` is one
-            self._exchange(self._flat[outgoing], destination, arrived, source)
-            total += arrived
+        arrived = np.empty_like(total)  # a CuPy array if `total` is one
+        self.exchange(self._flat[outgoing], destination, arrived, source)
+        total += arrived
 
     def send_and_receive(self, outgoing: slice, destination: int, incoming: slice, source: int) -> None:
         """Send one part, and overwrite another with what arrives."""
-        self._exchange(self._flat[outgoing], destination, self._flat[incoming], source)
+        self.exchange(self._flat[outgoing], destination, self._flat[incoming], source)
 
-    def _exchange(self, outgoing: Array, destination: int, incoming: Array, source: int) -> None:
-        if self._is_plain:
-            _sendrecv(self._comm, self._partners, outgoing, destination, incoming, source, self._flat.nbytes)
-            return
-        if outgoing.itemsize == 2:  # MPI has no datatype for float16 or bfloat16
+    def exchange(self, outgoing: Array, destination: int, incoming: Array, source: int) -> None:
+        """Send one array while receiving another, and let the watchdog notice a partner that has left."""
+        partners = self._partners
+        partners.awaited = destination, source, self._flat.nbytes
+        try:
+            if destination not in partners.met or source not in partners.met:
+                partners.meet(self._comm, {destination, source}, TAG)
+            self._comm.Sendrecv(outgoing, destination, TAG, incoming, source, TAG)
+        finally:
+            partners.awaited = None
+            partners.completed += 1
+
+
+class _BytePhase(_Phase):
+    """For arrays for which mpi4py finds no datatype: float16, bfloat16 and unaligned ones."""
+
+    def exchange(self, outgoing: Array, destination: int, incoming: Array, source: int) -> None:
+        unit = np.uint16 if self._flat.flags.aligned else np.uint8
+        super().exchange(outgoing.view(unit), destination, incoming.view(unit), source)
+
+
+class _GpuPhase(_Phase):
+    """For CuPy arrays, which need not be on the current GPU."""
+
+    def send_and_add(self, outgoing: slice, destination: int, incoming: slice, source: int) -> None:
+        with self._flat.device:
+            super().send_and_add(outgoing, destination, incoming, source)
+
+    def exchange(self, outgoing: Array, destination: int, incoming: Array, source: int) -> None:
+        if outgoing.itemsize == 2:
             outgoing, incoming = outgoing.view(np.uint16), incoming.view(np.uint16)
-        with _on_device_of(outgoing):
-            if not isinstance(outgoing, np.ndarray):  # MPI knows nothing of CUDA streams, so the additions must finish
-                sys.modules["cupy"].cuda.get_current_stream().synchronize()
-            elif not (outgoing.flags.aligned and incoming.flags.aligned):  # mpi4py finds no datatype for these
-                outgoing, incoming = outgoing.view(np.uint8), incoming.view(np.uint8)
-            _sendrecv(self._comm, self._partners, outgoing, destination, incoming, source, self._flat.nbytes)
+        with self._flat.device:  # MPI knows nothing of CUDA streams, so the additions must finish first
+            sys.modules["cupy"].cuda.get_current_stream().synchronize()
+            super().exchange(outgoing, destination, incoming, source)
 
 
-def _sendrecv(
-    comm: MPI.Intracomm,
-    partners: Partners,
-    outgoing: Array,
-    destination: int,
-    incoming: Array,
-    source: int,
-    nbytes: int,
-) -> None:
-    """Send one array while receiving another, and let the watchdog notice a partner that has left."""
-    partners.awaited = destination, source, nbytes
-    try:
-        if destination not in partners.met or source not in partners.met:
-            partners.meet(comm, {destination, source}, TAG)
-        comm.Sendrecv(outgoing, destination, TAG, incoming, source, TAG)
-    finally:
-        partners.awaited = None
-        partners.completed += 1
-
-
-def _on_device_of(array: Array) -> AbstractContextManager[object]:
-    return _ON_HOST if isinstance(array, np.ndarray) else array.device
+def _begin(comm: MPI.Intracomm, buffer: Array) -> _Phase:
+    """Check `buffer`, and return a phase for its kind of array."""
+    if type(buffer) is np.ndarray and buffer.dtype in _USUAL_DTYPES and buffer.flags.carray:
+        return _Phase(comm, buffer)
+    partners_of(comm)  # from here on, an exception on one rank ends the job
+    if problem := _problem(comm, buffer):
+        raise ArgumentError(problem)
+    if not isinstance(buffer, np.ndarray):
+        return _GpuPhase(comm, buffer)
+    return _Phase(comm, buffer) if buffer.flags.aligned and buffer.itemsize != 2 else _BytePhase(comm, buffer)
 
 
 def _elements(count: int, numbers: range, chunks: int) -> slice:
