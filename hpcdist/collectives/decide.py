@@ -17,6 +17,7 @@ from hpcdist.algorithms import SHARED, multilevel
 from hpcdist.algorithms.table import HIERARCHICAL, ON_RAILS, Trait, family_of, has_trait, parse
 from hpcdist.collectives.call_info import CallInfo, is_shared, warn_once
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.signature import REDUCING
 from hpcdist.collectives.situation import Situation
 from hpcdist.collectives.tuning import levels, racks, reproducible
 from hpcdist.collectives.tuning.auto import choose_by_cost_model, choose_messages
@@ -24,7 +25,15 @@ from hpcdist.collectives.tuning.choice import LIBRARY, NCCL, Choice, Source
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.kernels.float_mode import in_default_mode
-from hpcdist.schedule.segments import SEGMENT, segment_between_hosts
+from hpcdist.schedule.segments import (
+    CACHED,
+    CACHED_PER_CHUNK,
+    MESSAGE_ON_CORE,
+    MESSAGE_ON_GPU,
+    SEGMENT,
+    segment_between_hosts,
+    segment_for_sums,
+)
 from hpcdist.simulate.cost import DEFAULT, Model
 
 if TYPE_CHECKING:
@@ -259,7 +268,7 @@ def _completed(situation: Situation, choice: Choice) -> Decision:
         why_path = f"this MPI is CUDA-aware ({info.device.source})"
 
     requested = info.signature.segment_nbytes
-    segment, node_segment = _segments(info, path, choice.segment_nbytes if requested is None else requested)
+    segment, node_segment = _segments(info, name, path, choice.segment_nbytes if requested is None else requested)
     return Decision(
         signature=replace(info.signature, algorithm=name),
         topology=info.topology,
@@ -277,6 +286,7 @@ def _completed(situation: Situation, choice: Choice) -> Decision:
         source=choice.source,
         node_path=_node_path(info, name),
         model=choice.model,
+        per_round=CACHED_PER_CHUNK if path == HOST and _overlaps_sums(info, path) and segment == CACHED else 0,
     )
 
 
@@ -331,7 +341,13 @@ def _node_path(info: CallInfo, algorithm: str) -> str:
     return PEER if is_shared(algorithm) else paths.within_nodes(info.signature.path, info.device)
 
 
-def _segments(info: CallInfo, path: str, requested: int | None) -> tuple[int, int]:
+def _overlaps_sums(info: CallInfo, path: str) -> bool:
+    """Return whether the call adds what RDMA or a CUDA-aware MPI delivers from other nodes without its help."""
+    is_rdma = path == HOST and info.nics > 0 and not info.eager_limit
+    return (is_rdma or path == AWARE) and info.signature.call in REDUCING and len(set(info.hosts)) > 1
+
+
+def _segments(info: CallInfo, algorithm: str, path: str, requested: int | None) -> tuple[int, int]:
     """Return the segment sizes in bytes for inter-node and intra-node messages.
 
     `requested` is the segment size: 0 for whole messages, or None for the default. With several nodes, intra-node
@@ -343,6 +359,12 @@ def _segments(info: CallInfo, path: str, requested: int | None) -> tuple[int, in
     if requested is not None:
         between = min(requested or LARGEST_MESSAGE, LARGEST_MESSAGE)
         return between, between if len(set(info.hosts)) == 1 else max(between, within)
+    if _overlaps_sums(info, path):
+        if path == AWARE:
+            segment = segment_for_sums(info.nbytes // len(info.hosts), MESSAGE_ON_GPU)
+            return min(max(segment, _shortest(info.nbytes)), _default_segment(info.nbytes, path)), within
+        chunks = len(set(info.hosts)) if is_shared(algorithm) else len(info.hosts)
+        return min(segment_for_sums(info.nbytes // chunks, MESSAGE_ON_CORE), CACHED), within
     if path == HOST:
         return segment_between_hosts(info.nbytes, info.eager_limit, info.link_rate), within
     return _default_segment(info.nbytes, path), within
@@ -351,5 +373,8 @@ def _segments(info: CallInfo, path: str, requested: int | None) -> tuple[int, in
 def _default_segment(nbytes: int, path: str) -> int:
     if path == HOST:
         return SEGMENTS[HOST]
-    shortest = 1 << (nbytes // MOST_DEVICE_SEGMENTS - 1).bit_length()
-    return min(max(SEGMENTS[path], shortest), LARGEST_MESSAGE)
+    return min(max(SEGMENTS[path], _shortest(nbytes)), LARGEST_MESSAGE)
+
+
+def _shortest(nbytes: int) -> int:
+    return 1 << (nbytes // MOST_DEVICE_SEGMENTS - 1).bit_length()

@@ -38,6 +38,7 @@ class Decision:
         node_path: Data path between the ranks of a node.
         model: The cost model of a selection table or of the links, if the choice has used one.
         unused: The parts of `why` about a request or a rule that was passed over, or about a table without a rule.
+        per_round: As in `Sizes`.
     """
 
     signature: Signature
@@ -58,6 +59,7 @@ class Decision:
     node_path: str = HOST
     model: Model | None = None
     unused: tuple[str, ...] = ()
+    per_round: int = 0
 
     @property
     def is_explicit(self) -> bool:

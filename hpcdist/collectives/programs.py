@@ -116,7 +116,7 @@ def sizes_for(transport: Members, decision: Decision, count: int, itemsize: int)
     intra_node = max(1, decision.node_segment_nbytes // itemsize)
     own_node = transport.topology[transport.rank]
     segment_by_peer = [intra_node if node == own_node else inter_node for node in transport.topology]
-    return Sizes(count, itemsize, segment_by_peer)
+    return Sizes(count, itemsize, segment_by_peer, decision.per_round)
 
 
 def wants_single_copy(decision: Decision) -> bool:

@@ -1,4 +1,4 @@
-"""The sizes into which messages in host memory are cut. They never change the bits of a result."""
+"""The sizes into which messages are cut. They never change the bits of a result."""
 
 from __future__ import annotations
 
@@ -9,6 +9,14 @@ SEGMENT = 4 << 20  # bytes; the default
 FAST_LINK = 10e9 / 8  # bytes/s
 EAGER_ON_FAST_LINK = 1 << 18  # bytes; the largest array that is sent eagerly there
 MAX_EAGER_BUFFER = 1 << 24  # the same for a link whose rate is unknown
+
+# Where a NIC moves the data, a rank can add one segment while the next arrives. A message costs about as much time as
+# adding this many bytes: with its rendezvous 7 us at 9 GB/s on a core, and with its launch and event 10 us at 100 GB/s
+# on a GPU.
+MESSAGE_ON_CORE = 1 << 16
+MESSAGE_ON_GPU = 1 << 20
+CACHED = 1 << 19  # bytes; the largest segment of a core, whose sum is then sent from its cache
+CACHED_PER_CHUNK = 2  # such segments per round
 
 # A stage that would have more segments, or more bytes, repeats in rounds. Links idle for one latency between rounds.
 ROUND_SEGMENTS = 32
@@ -29,6 +37,15 @@ def segment_between_hosts(nbytes: int, eager: int | None, link_rate: float | Non
     if link_rate and link_rate < FAST_LINK:
         return min(SEGMENT, eager)
     return min(SEGMENT, eager) if nbytes <= (EAGER_ON_FAST_LINK if link_rate else MAX_EAGER_BUFFER) else SEGMENT
+
+
+def segment_for_sums(chunk_nbytes: int, message_nbytes: int) -> int:
+    """Return the segment size with which the sums of a chunk overlap its messages, each worth `message_nbytes` of sums.
+
+    Two segments per chunk keep a link busy, and more only add messages. The size is the power of two that comes closest
+    to that, unless its sum would hide less than its message costs.
+    """
+    return 1 << (max(chunk_nbytes * 2 // 3, message_nbytes).bit_length() - 1)
 
 
 def segments_per_round(chunks: int, segment_nbytes: int) -> int:

@@ -16,15 +16,16 @@ KIB, MIB = 1 << 10, 1 << 20
 ONE, TWO = (0, 0, 0), (0, 0, 1)
 
 
-def chosen(topology=TWO, path=HOST, nbytes=MIB, asked=None, eager_limit=60 * KIB, gbit=0):
+def chosen(topology=TWO, path=HOST, nbytes=MIB, asked=None, eager_limit=60 * KIB, gbit=0, nics=0, call="allreduce"):
     """Return the (inter-node, intra-node) segment sizes for this configuration."""
-    signature = Signature("allreduce", nbytes // 4, "float32", "sum", "ring")
-    return _segments(CallInfo(signature, topology, topology, eager_limit, link_rate=gbit * 1e9 / 8), path, asked)
+    signature = Signature(call, nbytes // 4, "float32", "sum", "ring")
+    info = CallInfo(signature, topology, topology, eager_limit, nics=nics, link_rate=gbit * 1e9 / 8)
+    return _segments(info, "ring", path, asked)
 
 
 @pytest.mark.parametrize("path", [HOST, STAGED, AWARE, PEER])
 def test_default_segments_are_used_when_the_eager_limit_is_unknown(path):
-    assert chosen(path=path, eager_limit=None) == (SEGMENTS[path],) * 2
+    assert chosen(path=path, nbytes=64 * MIB, eager_limit=None) == (SEGMENTS[path],) * 2
     assert chosen(ONE, path=path, eager_limit=None) == (SEGMENTS[path],) * 2
 
 
@@ -58,6 +59,28 @@ def test_eager_limit_applies_to_slow_links_and_small_buffers(case, expected):
 def test_requested_segment_size_applies_between_nodes_if_there_are_several(asked, expected):
     assert chosen(asked=asked) == expected
     assert chosen(ONE, asked=asked) == (expected[0],) * 2
+
+
+@pytest.mark.parametrize("ranks", [2, 3, 6, 8, 13])
+@pytest.mark.parametrize(("path", "nbytes"), [(HOST, 2 * MIB), (HOST, 25 * MIB), (AWARE, 25 * MIB)])
+def test_a_usual_bucket_has_several_segments_per_chunk_on_rdma(ranks, path, nbytes):
+    segment, _ = chosen(tuple(range(ranks)), path, nbytes, eager_limit=None, nics=1)
+    assert 64 * KIB <= segment <= nbytes / ranks / 1.5
+
+
+@pytest.mark.parametrize(
+    ("case", "expected"),
+    [
+        ({"nbytes": 4 * KIB}, 64 * KIB),
+        ({"nbytes": 1 << 30}, 512 * KIB),
+        ({"nbytes": 4 * KIB, "path": AWARE}, MIB),
+        ({"topology": ONE}, 4 * MIB),
+        ({"call": "allgather"}, 4 * MIB),
+        ({"asked": 4 * MIB}, 4 * MIB),
+    ],
+)
+def test_limits_of_the_segments_on_rdma(case, expected):
+    assert chosen(eager_limit=None, nics=1, **case)[0] == expected
 
 
 def test_default_segment_sizes_match_the_docs():
