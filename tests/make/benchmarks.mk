@@ -53,6 +53,12 @@ bench-own-loop: $(STAMP) build/fashion.h5
 	mkdir -p results/own-loop
 	OMP_NUM_THREADS=1 PYTHONPATH=tests $(HPCDIST) run -n 2 -- python -m soak.own_loop_speed build/fashion.h5 results/own-loop/step.md
 
+.PHONY: bench-fast-links
+bench-fast-links: $(STAMP)
+	PYTHONPATH=tests $(HPCDIST) run -n 2 -- env HPCDIST_TOPOLOGY=node=1,nics=1 OMPI_MCA_coll_tuned_priority=100 \
+	    OMPI_MCA_coll_tuned_use_dynamic_rules=1 OMPI_MCA_coll_tuned_allreduce_algorithm_segmentsize=1048576 \
+	    python -m soak.fast_link_speed results/algorithms/fast-links.md
+
 .PHONY: bench-run
 bench-run: $(TORCH)/.installed
 	PYTHONPATH=tests $(TORCH)/bin/hpcdist run -n 2 -- python -m soak.run_overhead results/own-loop/run.md
