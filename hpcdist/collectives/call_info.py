@@ -67,6 +67,7 @@ class CallInfo:
         link_rate: The rate of the links between hosts in bytes/s, or None.
         tolerates_failures: Whether the job continues after a rank has failed.
         has_shared_arrays: Whether any rank's result buffer comes from `hpcdist.empty`.
+        serves_smaller: Whether the decision also holds for arrays of down to half the size.
         keeps_order: Whether "auto" must choose alike in every release and on any link, because a checkpoint omits the
             choice. It then ignores the link's rate, and the candidates that have been added since 0.7.0.
     """
@@ -87,6 +88,7 @@ class CallInfo:
     link_rate: float | None = None
     tolerates_failures: bool = False
     has_shared_arrays: bool = False
+    serves_smaller: bool = False
     keeps_order: bool = False
 
     @property

@@ -27,7 +27,6 @@ from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.kernels.float_mode import in_default_mode
 from hpcdist.schedule.segments import (
     CACHED,
-    CACHED_PER_CHUNK,
     MESSAGE_ON_CORE,
     MESSAGE_ON_GPU,
     SEGMENT,
@@ -268,7 +267,8 @@ def _completed(situation: Situation, choice: Choice) -> Decision:
         why_path = f"this MPI is CUDA-aware ({info.device.source})"
 
     requested = info.signature.segment_nbytes
-    segment, node_segment = _segments(info, name, path, choice.segment_nbytes if requested is None else requested)
+    requested = choice.segment_nbytes if requested is None else requested
+    segment, node_segment, per_round = _segments(info, name, path, requested)
     return Decision(
         signature=replace(info.signature, algorithm=name),
         topology=info.topology,
@@ -286,7 +286,7 @@ def _completed(situation: Situation, choice: Choice) -> Decision:
         source=choice.source,
         node_path=_node_path(info, name),
         model=choice.model,
-        per_round=CACHED_PER_CHUNK if path == HOST and _overlaps_sums(info, path) and segment == CACHED else 0,
+        per_round=per_round,
     )
 
 
@@ -347,8 +347,8 @@ def _overlaps_sums(info: CallInfo, path: str) -> bool:
     return (is_rdma or path == AWARE) and info.signature.call in REDUCING and len(set(info.hosts)) > 1
 
 
-def _segments(info: CallInfo, algorithm: str, path: str, requested: int | None) -> tuple[int, int]:
-    """Return the segment sizes in bytes for inter-node and intra-node messages.
+def _segments(info: CallInfo, algorithm: str, path: str, requested: int | None) -> tuple[int, int, int]:
+    """Return the segment sizes in bytes for inter-node and intra-node messages, and `Sizes.per_round`.
 
     `requested` is the segment size: 0 for whole messages, or None for the default. With several nodes, intra-node
     segments are never smaller than the default, because memory copies are faster in larger blocks.
@@ -358,16 +358,24 @@ def _segments(info: CallInfo, algorithm: str, path: str, requested: int | None) 
     within = _default_segment(info.nbytes, _node_path(info, AUTO) if info.device else path)
     if requested is not None:
         between = min(requested or LARGEST_MESSAGE, LARGEST_MESSAGE)
-        return between, between if len(set(info.hosts)) == 1 else max(between, within)
+        return between, between if len(set(info.hosts)) == 1 else max(between, within), 0
     if _overlaps_sums(info, path):
-        if path == AWARE:
-            segment = segment_for_sums(info.nbytes // len(info.hosts), MESSAGE_ON_GPU)
-            return min(max(segment, _shortest(info.nbytes)), _default_segment(info.nbytes, path)), within
-        chunks = len(set(info.hosts)) if is_shared(algorithm) else len(info.hosts)
-        return min(segment_for_sums(info.nbytes // chunks, MESSAGE_ON_CORE), CACHED), within
+        segment, per_round = _overlapping_segments(info, algorithm, path)
+        return segment, within, per_round
     if path == HOST:
-        return segment_between_hosts(info.nbytes, info.eager_limit, info.link_rate), within
-    return _default_segment(info.nbytes, path), within
+        return segment_between_hosts(info.nbytes, info.eager_limit, info.link_rate), within, 0
+    return _default_segment(info.nbytes, path), within, 0
+
+
+def _overlapping_segments(info: CallInfo, algorithm: str, path: str) -> tuple[int, int]:
+    """Two equal segments per chunk keep a link busy, and more only add messages. Three leave a smaller array two."""
+    parts = 3 if info.serves_smaller else 2
+    if path == AWARE:
+        segment = segment_for_sums(-(-info.nbytes // len(info.hosts)), parts, MESSAGE_ON_GPU)
+        return min(max(segment, _shortest(info.nbytes)), _default_segment(info.nbytes, path)), 0
+    chunk = -(-info.nbytes // len(set(info.hosts) if is_shared(algorithm) else info.hosts))
+    rounds = max(1, -(-chunk // CACHED))
+    return segment_for_sums(chunk, rounds * parts, MESSAGE_ON_CORE), parts if rounds > 1 else 0
 
 
 def _default_segment(nbytes: int, path: str) -> int:

@@ -229,6 +229,7 @@ class SizeClasses:
             racks=transport.racks,
             link_rate=transport.link_rate,
             tolerates_failures=transport.tolerates_failures,
+            serves_smaller=True,
         )
         if not (self.table and kind.uses_table):
             return decide(info, None)

@@ -15,8 +15,8 @@ MAX_EAGER_BUFFER = 1 << 24  # the same for a link whose rate is unknown
 # on a GPU.
 MESSAGE_ON_CORE = 1 << 16
 MESSAGE_ON_GPU = 1 << 20
-CACHED = 1 << 19  # bytes; the largest segment of a core, whose sum is then sent from its cache
-CACHED_PER_CHUNK = 2  # such segments per round
+CACHED = 1 << 20  # bytes of a chunk that a core adds in one round, so that it sends the sums from its cache
+PAGE = 4096
 
 # A stage that would have more segments, or more bytes, repeats in rounds. Links idle for one latency between rounds.
 ROUND_SEGMENTS = 32
@@ -39,13 +39,9 @@ def segment_between_hosts(nbytes: int, eager: int | None, link_rate: float | Non
     return min(SEGMENT, eager) if nbytes <= (EAGER_ON_FAST_LINK if link_rate else MAX_EAGER_BUFFER) else SEGMENT
 
 
-def segment_for_sums(chunk_nbytes: int, message_nbytes: int) -> int:
-    """Return the segment size with which the sums of a chunk overlap its messages, each worth `message_nbytes` of sums.
-
-    Two segments per chunk keep a link busy, and more only add messages. The size is the power of two that comes closest
-    to that, unless its sum would hide less than its message costs.
-    """
-    return 1 << (max(chunk_nbytes * 2 // 3, message_nbytes).bit_length() - 1)
+def segment_for_sums(chunk_nbytes: int, parts: int, message_nbytes: int) -> int:
+    """Return the segment size for equal `parts` of a chunk, unless their sums would hide less than a message costs."""
+    return max(-(-chunk_nbytes // (parts * PAGE)) * PAGE, message_nbytes)
 
 
 def segments_per_round(chunks: int, segment_nbytes: int) -> int:

@@ -20,7 +20,7 @@ def chosen(topology=TWO, path=HOST, nbytes=MIB, asked=None, eager_limit=60 * KIB
     """Return the (inter-node, intra-node) segment sizes for this configuration."""
     signature = Signature(call, nbytes // 4, "float32", "sum", "ring")
     info = CallInfo(signature, topology, topology, eager_limit, nics=nics, link_rate=gbit * 1e9 / 8)
-    return _segments(info, "ring", path, asked)
+    return _segments(info, "ring", path, asked)[:2]
 
 
 @pytest.mark.parametrize("path", [HOST, STAGED, AWARE, PEER])
