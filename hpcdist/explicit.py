@@ -250,7 +250,8 @@ def _require_same_call(comm: MPI.Intracomm, call: str, is_valid: bool) -> None:
     digest = xxh3_128_digest(call.encode()) if is_valid else _MISMATCH
     other = bytearray(digest)
     for step in range((size - 1).bit_length()):
-        phase.exchange(digest, (rank + (1 << step)) % size, other, (rank - (1 << step)) % size)
+        distance = 1 << step
+        phase.exchange((digest, MPI.BYTE), (rank + distance) % size, (other, MPI.BYTE), (rank - distance) % size)
         if other != digest:
             digest = _MISMATCH
     if digest == _MISMATCH:  # all ranks know by now
