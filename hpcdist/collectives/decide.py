@@ -354,7 +354,7 @@ def _segments(info: CallInfo, algorithm: str, path: str, requested: int | None) 
     segments are never smaller than the default, because memory copies are faster in larger blocks.
     """
     if info.signature.codec:  # codecs encode whole chunks
-        return LARGEST_MESSAGE, LARGEST_MESSAGE
+        return LARGEST_MESSAGE, LARGEST_MESSAGE, 0
     within = _default_segment(info.nbytes, _node_path(info, AUTO) if info.device else path)
     if requested is not None:
         between = min(requested or LARGEST_MESSAGE, LARGEST_MESSAGE)
