@@ -27,7 +27,8 @@ from xxhash import xxh3_128_digest
 
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.library import problem_with_device_memory
-from hpcdist.mpi.partners import partners_of
+from hpcdist.mpi.partners import RecordedPhase, partners_of
+from hpcdist.util.recorder import RECORDER, Phase
 
 __all__ = [
     "ALGORITHMS",
@@ -44,6 +45,7 @@ Array = Any  # a NumPy or CuPy array
 TAG = 32767  # of all messages; the largest tag that every MPI library accepts
 NOTHING = slice(0, 0)
 EVERYTHING = slice(None)
+SCATTER_REDUCE, ALL_GATHER = Phase.SCATTER_REDUCE, Phase.ALL_GATHER
 _MISMATCH = bytes(16)
 _NO_BUFFER = np.empty(0)
 _USUAL_DTYPES = frozenset(map(np.dtype, "fdiq"))
@@ -62,7 +64,7 @@ def ring_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice:
     Returns:
         The part of the flattened buffer that now holds sums. The rest is undefined.
     """
-    phase = _begin(comm, buffer)
+    phase = _begin(comm, buffer, "ring", SCATTER_REDUCE)
     rank, size = comm.rank, comm.size
     parts = _parts(phase.count, size)
     for step in range(size - 1):
@@ -74,7 +76,7 @@ def ring_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice:
 
 def ring_all_gather(comm: MPI.Intracomm, buffer: Array) -> None:
     """Pass the part that `ring_scatter_reduce` gave each rank around the ring. Collective over `comm`."""
-    phase = _begin(comm, buffer)
+    phase = _begin(comm, buffer, "ring", ALL_GATHER)
     rank, size = comm.rank, comm.size
     parts = _parts(phase.count, size)
     for step in range(size - 1):
@@ -97,7 +99,7 @@ def halving_doubling_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice
     Halving needs a power of two of ranks. Each surplus rank first hands its whole buffer to a neighbour, and then
     gets an empty part. The arguments and the result are those of `ring_scatter_reduce`.
     """
-    phase = _begin(comm, buffer)
+    phase = _begin(comm, buffer, "halving_doubling", SCATTER_REDUCE)
     group = _power_of_two_group(comm.size)
     if comm.rank not in group:
         phase.send_and_add(EVERYTHING, comm.rank + 1, NOTHING, MPI.PROC_NULL)
@@ -109,7 +111,7 @@ def halving_doubling_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice
 
 def halving_doubling_all_gather(comm: MPI.Intracomm, buffer: Array) -> None:
     """Gather the parts of `halving_doubling_scatter_reduce` by recursive doubling. Collective over `comm`."""
-    phase = _begin(comm, buffer)
+    phase = _begin(comm, buffer, "halving_doubling", ALL_GATHER)
     group = _power_of_two_group(comm.size)
     if comm.rank not in group:
         phase.send_and_receive(NOTHING, MPI.PROC_NULL, EVERYTHING, comm.rank + 1)
@@ -165,7 +167,7 @@ def binary_blocks_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice:
 
     Only the ranks of the largest block get a part. The arguments and the result are those of `ring_scatter_reduce`.
     """
-    phase = _begin(comm, buffer)
+    phase = _begin(comm, buffer, "binary_blocks", SCATTER_REDUCE)
     smaller, block, larger = _blocks(comm.rank, comm.size)
     chunks = 1 << (comm.size.bit_length() - 1)  # one for each rank of the largest block
     index = block.index(comm.rank)
@@ -180,7 +182,7 @@ def binary_blocks_scatter_reduce(comm: MPI.Intracomm, buffer: Array) -> slice:
 
 def binary_blocks_all_gather(comm: MPI.Intracomm, buffer: Array) -> None:
     """Hand the parts of `binary_blocks_scatter_reduce` down to smaller blocks, then double. Collective over `comm`."""
-    phase = _begin(comm, buffer)
+    phase = _begin(comm, buffer, "binary_blocks", ALL_GATHER)
     smaller, block, larger = _blocks(comm.rank, comm.size)
     chunks = 1 << (comm.size.bit_length() - 1)  # one for each rank of the largest block
     index = block.index(comm.rank)
@@ -245,7 +247,7 @@ def _call(algorithm: str, count: int, dtype: np.dtype) -> str:
 
 def _require_same_call(comm: MPI.Intracomm, call: str, is_valid: bool) -> None:
     """Compare a digest of `call`. In each step, a rank hears of twice as many others."""
-    phase = _Phase(comm, _NO_BUFFER)
+    phase = _Phase(comm, _NO_BUFFER, "", Phase.CHECK)
     rank, size = comm.rank, comm.size
     digest = xxh3_128_digest(call.encode()) if is_valid else _MISMATCH
     other = bytearray(digest)
@@ -265,11 +267,15 @@ def _require_same_call(comm: MPI.Intracomm, call: str, is_valid: bool) -> None:
 class _Phase:
     """Sends and adds parts of one flattened buffer. MPI.PROC_NULL as a rank leaves out that half of an exchange."""
 
-    def __init__(self, comm: MPI.Intracomm, buffer: Array) -> None:
+    _recorded: RecordedPhase | None = None
+
+    def __init__(self, comm: MPI.Intracomm, buffer: Array, algorithm: str, kind: Phase) -> None:
         self._comm = comm
         self._partners = partners_of(comm)
         self._flat = buffer if buffer.ndim == 1 else buffer.reshape(-1)
         self.count = buffer.size
+        if RECORDER.is_on and self._partners.track:
+            self._recorded = RecordedPhase(comm, self._partners, algorithm, kind, buffer.nbytes)
 
     def send_and_add(self, outgoing: slice, destination: int, incoming: slice, source: int) -> None:
         """Send one part, and add what arrives to another."""
@@ -277,6 +283,8 @@ class _Phase:
         arrived = np.empty_like(total)  # a CuPy array if `total` is one
         self.exchange(self._flat[outgoing], destination, arrived, source)
         total += arrived
+        if self._recorded:
+            self._recorded.note_sum(total.nbytes)
 
     def send_and_receive(self, outgoing: slice, destination: int, incoming: slice, source: int) -> None:
         """Send one part, and overwrite another with what arrives."""
@@ -289,7 +297,8 @@ class _Phase:
         try:
             if destination not in partners.met or source not in partners.met:
                 partners.meet(self._comm, {destination, source}, TAG)
-            self._comm.Sendrecv(outgoing, destination, TAG, incoming, source, TAG)
+            sendrecv = self._recorded.sendrecv if self._recorded else self._comm.Sendrecv
+            sendrecv(outgoing, destination, TAG, incoming, source, TAG)
         finally:
             partners.awaited = None
             partners.completed += 1
@@ -318,16 +327,17 @@ class _GpuPhase(_Phase):
             super().exchange(outgoing, destination, incoming, source)
 
 
-def _begin(comm: MPI.Intracomm, buffer: Array) -> _Phase:
-    """Check `buffer`, and return a phase for its kind of array."""
+def _begin(comm: MPI.Intracomm, buffer: Array, algorithm: str, kind: Phase) -> _Phase:
+    """Check `buffer`, and return a phase for its type of array. `algorithm` and `kind` name it in a timeline."""
     if type(buffer) is np.ndarray and buffer.dtype in _USUAL_DTYPES and buffer.flags.carray:
-        return _Phase(comm, buffer)
+        return _Phase(comm, buffer, algorithm, kind)
     partners_of(comm)  # from here on, an exception on one rank ends the job
     if problem := _problem(comm, buffer):
         raise ArgumentError(problem)
     if not isinstance(buffer, np.ndarray):
-        return _GpuPhase(comm, buffer)
-    return _Phase(comm, buffer) if buffer.flags.aligned and buffer.itemsize != 2 else _BytePhase(comm, buffer)
+        return _GpuPhase(comm, buffer, algorithm, kind)
+    has_datatype = buffer.flags.aligned and buffer.itemsize != 2
+    return (_Phase if has_datatype else _BytePhase)(comm, buffer, algorithm, kind)
 
 
 def _elements(count: int, numbers: range, chunks: int) -> slice:

@@ -34,6 +34,7 @@ from hpcdist.checkpoint.regular import Regular, links_to, write_regular, writers
 from hpcdist.checkpoint.writer import commit, prune
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import replacing, write_text
+from hpcdist.util.recorder import RECORDER, Kind
 from hpcdist.util.storage import NO_SPACE, patiently, poll_intervals
 
 FAILED = "failed.txt"  # the marker file of a rank whose thread has failed
@@ -112,6 +113,7 @@ class BackgroundSave:
         self._rows = rows
         self._thread.start()
 
+    @RECORDER.spanning("writing a checkpoint", Kind.BACKGROUND)
     def _run(self) -> None:
         try:
             own = self._write()

@@ -48,6 +48,7 @@ from hpcdist.schedule.hierarchy import hierarchy_of
 from hpcdist.transport.cross_memory import Probe, can_read, own_probe
 from hpcdist.transport.members import Members
 from hpcdist.transport.shared_memory import Memory, SharedMemoryError, memory_of, pool_of
+from hpcdist.util.recorder import RECORDER, CallSpans
 from hpcdist.util.shutdown import restore_imports
 from hpcdist.util.watchdog import WATCHDOG
 
@@ -330,12 +331,17 @@ class BlockingCalls:
             self._setup_error = error  # `_agree` reports it to all ranks after the check has failed
             return self.same_call()
         needs_python = call.starts or size_class.accumulator or size_class.uses_library or scratch is not None
-        if self.executor.compiled and not needs_python:
+        if self.executor.compiled and not (needs_python or RECORDER.nvtx):
             self._add_entry(call, arguments, size_class)
-        if not self.executor.run(size_class.loaded, run_arguments, (call, finish_output), scratch):
-            return False
-        if finish_output is not None:
-            finish_output()
+        marked = RECORDER.nvtx and RECORDER.begin_range(size_class.program.title)
+        try:
+            if not self.executor.run(size_class.loaded, run_arguments, (call, finish_output), scratch):
+                return False
+            if finish_output is not None:
+                finish_output()
+        finally:
+            if marked is not None:
+                RECORDER.end_range(marked)
         call.copy_back()
         return True
 
@@ -375,7 +381,11 @@ class BlockingCalls:
         if size_class.uses_library:
             from hpcdist.collectives.library import LibraryCall
 
-            return RunArguments(key=counts.key), LibraryCall(self._mpi.comm, call)
+            library_call: Callable[[], object] = LibraryCall(self._mpi.comm, call)
+            if track := self.executor.track:
+                title = f"{call.collective} by mpi"
+                library_call = partial(CallSpans(track, title, call.count * call.dtype.itemsize).around, library_call)
+            return RunArguments(key=counts.key), library_call
         may_send_input = size_class.accumulator is None
         if may_send_input and is_read_only(call.source) and size_class.program.sends_input(call.target is not None):
             call.source = call.source.view(np.uint8).copy().view(call.source.dtype)  # with any padding bytes

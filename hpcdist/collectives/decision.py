@@ -62,6 +62,11 @@ class Decision:
     per_round: int = 0
 
     @property
+    def title(self) -> str:
+        """The name of a call in a timeline."""
+        return f"{self.signature.call} by {self.signature.algorithm}"
+
+    @property
     def is_explicit(self) -> bool:
         """Whether the caller has named the algorithm."""
         return self.source is Source.REQUEST

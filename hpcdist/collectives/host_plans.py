@@ -79,7 +79,9 @@ class HostPlans(PlanExecutor):
         reads_input = self._is_zero_copy and source is not target and memory_of(source) is not None
         if reads_input not in self._programs:
             self._programs[reads_input] = self._lowered(capacity, data_format, reads_input)
-        program = TypedProgram(self._programs[reads_input], data_format.elements, f"{call.op}, {call.dtype}")
+        program = TypedProgram(
+            self._programs[reads_input], data_format.elements, f"{call.op}, {call.dtype}", title=decision.title
+        )
         if is_read_only(source) and not reads_input and program.sends_input(target is not None):
             # UCX cannot send from read-only pages over RDMA, so each run sends a copy.
             call.source = np.empty_like(source)

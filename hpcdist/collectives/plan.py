@@ -32,6 +32,7 @@ from hpcdist.schedule.ir import Schedule
 from hpcdist.transport import Request
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import memory_of
+from hpcdist.util.recorder import CallSpans
 from hpcdist.util.watchdog import Need
 
 if TYPE_CHECKING:
@@ -105,6 +106,10 @@ class Plan:
         nbytes = max(array.nbytes for array in (buffer, out) if array is not None)
         ranks = collective.transport.watched_ranks
         self.bound.needed = Need(f"plan {collective.tag}", ranks, nbytes, on_device=bool(self.accelerator))
+        if track := collective.transport.track(collective.tag):
+            ends_with_result = self.bound.is_graph or not self.accelerator
+            synchronizes = ends_with_result and decision.signature.call == "allreduce"
+            self.bound.record_with(CallSpans(track, decision.title, nbytes, synchronizes))
         self._shortcut = self.bound.shortcut()
         self._background = BackgroundRun(
             self.bound, self.topology, self.accelerator, len(self.schedule.steps), self.payload

@@ -138,7 +138,8 @@ class SizeClasses:
     def bare_check(self, name: str, identity: int) -> TypedProgram:
         """Return a program that only checks that all ranks make the same call."""
         nothing = UnboundProgram(Schedule(name, self._transport.size, 1, ()), ())
-        return TypedProgram(with_check(nothing, self._check, self._transport.rank), Elements.moved(1), name, identity)
+        code = with_check(nothing, self._check, self._transport.rank)
+        return TypedProgram(code, Elements.moved(1), name, identity, name if name == "barrier" else "same-call check")
 
     def get(self, kind: CallKind, count: int) -> SizeClass:
         """Return the size class of a call of `count` elements, building its program if this is the first such call.
@@ -211,7 +212,7 @@ class SizeClasses:
         description = code.schedule.name
         if kind.collective in REDUCING:
             description = f"{kind.collective} by {code.schedule.name}, {kind.op} of {kind.dtype}"
-        return TypedProgram(code, elements, description, identity), accumulator
+        return TypedProgram(code, elements, description, identity, decision.title), accumulator
 
     def _decide(self, kind: CallKind, signature: Signature) -> Decision:
         """Choose the algorithm of a call on private host arrays, without communicating."""

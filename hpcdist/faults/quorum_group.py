@@ -37,6 +37,7 @@ from hpcdist.mpi.failures import survives
 from hpcdist.transport.mpi import MpiTransport, transport_of
 from hpcdist.util import watchdog
 from hpcdist.util.host.placement import numbered
+from hpcdist.util.recorder import Track
 
 logger = logging.getLogger(__name__)
 
@@ -172,9 +173,14 @@ class _SubsetTransport(MpiTransport):
     def __init__(self, whole: MpiTransport, ranks: Sequence[int], tag: int, check_aborted: Callable[[], None]) -> None:
         # Copy the parent's state: the base constructor is collective and would wait for the dead ranks.
         vars(self).update(vars(whole))
+        self._whole = whole
         self.rank, self.size = ranks.index(whole.rank), len(ranks)
         self.topology = numbered([whole.topology[rank] for rank in ranks])
         self.peers, self._tag, self.check_aborted = ranks, 1 + tag % (self._last_tag - 1), check_aborted
+
+    def track(self, tag: int) -> Track | None:
+        """See `Members.track`."""
+        return self._whole.track(tag)
 
     def take_tag(self) -> int:
         """Return the MPI tag for this transport's messages. It is always the same, because one all-reduce owns it."""

@@ -30,6 +30,7 @@ from hpcdist.mpi.collective_errors import format_ranks, on_all
 from hpcdist.util.deadlines import map_within
 from hpcdist.util.launcher_variables import from_launcher
 from hpcdist.util.listener import Contact, JsonRequest, Listener, PeerUnresponsive, ask, connect, write
+from hpcdist.util.recorder import RECORDER
 from hpcdist.util.shutdown import finish_work
 from hpcdist.util.watchdog import PACKAGE, WATCHDOG, action, current_frames, timeout
 
@@ -182,6 +183,7 @@ class OutOfBand:
                 return deadlock.own_standstill([*self.known])
             case "finish":
                 finish_work()
+                RECORDER.write_in_time()
             case "states":
                 peers = [self.known[rank] for rank in about["ranks"] if rank in self.known]
                 return {peer.rank: state for peer, state in self._states(peers, 2 * LIMIT).items()}

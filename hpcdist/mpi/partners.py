@@ -1,14 +1,18 @@
-"""Put the point-to-point messages of `hpcdist.explicit` under the watchdog, without a collective."""
+"""Put the messages of `hpcdist.explicit` under the watchdog and in the timeline, without a collective."""
 
 from __future__ import annotations
 
 from collections.abc import Hashable
+from functools import cached_property
+from time import monotonic_ns
+from typing import Any
 
 from mpi4py import MPI
 
 from hpcdist.mpi.comm_cache import CommCache, world_ranks_of
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.mpi.world import guard
+from hpcdist.util.recorder import NOBODY, RECORDER, CallSpans, Kind, Phase, Track, Tracks, note_of
 from hpcdist.util.watchdog import WATCHDOG, Need
 
 
@@ -19,6 +23,7 @@ class Partners:
         met: The ranks that have this rank's contact information.
         awaited: During a `Sendrecv`, its destination, its source and the size of the whole buffer. Otherwise None.
         completed: The number of such calls so far. The caller sets both, which costs less than a `with` block.
+        last_phase: That of the last `RecordedPhase`. `step` counts the exchanges of its all-reduce.
     """
 
     def __init__(self, comm: MPI.Intracomm) -> None:
@@ -28,6 +33,13 @@ class Partners:
         self.met = {MPI.PROC_NULL}
         self.awaited: tuple[int, int, int] | None = None
         self.completed = 0
+        self.last_phase = Phase.ALL_GATHER
+        self.step = 0
+
+    @cached_property
+    def track(self) -> Track | None:
+        """What records the phases, or None if the ranks are unknown."""
+        return Tracks(self._world_ranks)[0] if self._world_ranks else None
 
     def meet(self, comm: MPI.Intracomm, ranks: set[int], tag: int) -> None:
         """Exchange contact information with those of `ranks` that are new, in messages with `tag`."""
@@ -55,6 +67,50 @@ class Partners:
         """See `Watched`."""
         ranks = sorted({*(self.awaited or ())[:2]} - {MPI.PROC_NULL})
         return f"rank {self._rank} of {len(self._world_ranks)} waits in hpcdist.explicit for the ranks {ranks}"
+
+
+class RecordedPhase:
+    """Stands in for the communicator during one phase, whose span lasts as long as this object.
+
+    A phase that follows an earlier one of an all-reduce belongs to the same call.
+    """
+
+    def __init__(self, comm: MPI.Intracomm, partners: Partners, algorithm: str, phase: Phase, nbytes: int) -> None:
+        assert partners.track
+        self._comm = comm
+        self._partners = partners
+        self._track = partners.track
+        self._phase = phase
+        is_new = phase != Phase.ALL_GATHER or partners.last_phase != Phase.SCATTER_REDUCE
+        partners.last_phase = phase
+        partners.step = 0 if is_new else partners.step
+        title = "same-call check" if phase == Phase.CHECK else f"allreduce by explicit:{algorithm}"
+        self._span = CallSpans(self._track, title, nbytes)
+        self._span.begin(is_new=is_new)
+
+    def __del__(self) -> None:
+        self._span.end()
+
+    def sendrecv(self, outgoing: Any, destination: int, tag: int, incoming: Any, source: int, source_tag: int) -> None:
+        """Call `Sendrecv`, and record both messages."""
+        events = self._message(Kind.SEND, outgoing, destination), self._message(Kind.RECEIVE, incoming, source)
+        self._comm.Sendrecv(outgoing, destination, tag, incoming, source, source_tag)
+        for event in events:
+            RECORDER.details.end(event)
+        self._partners.step += 1
+        self._arrival = monotonic_ns()
+
+    def _message(self, kind: Kind, array: Any, peer: int) -> int:
+        if peer == MPI.PROC_NULL:
+            return 0
+        note = note_of(kind, self._track.ranks[peer], self._phase, self._partners.step)
+        return self._track.begin_detail(note, 0 if self._phase == Phase.CHECK else array.nbytes)
+
+    def note_sum(self, nbytes: int) -> None:
+        """Record that the last message has been added since its arrival."""
+        if nbytes:
+            note = note_of(Kind.SUM, NOBODY, self._phase, self._partners.step - 1)
+            RECORDER.details.end(self._track.begin_detail(note, nbytes, self._arrival))
 
 
 _PARTNERS: CommCache[Partners] = CommCache()

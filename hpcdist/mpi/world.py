@@ -32,6 +32,7 @@ from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.util import watchdog
 from hpcdist.util.host.placement import numbered
 from hpcdist.util.import_hooks import after_import
+from hpcdist.util.recorder import RECORDER
 from hpcdist.util.shutdown import finish_work
 
 logger = logging.getLogger(__name__)
@@ -181,6 +182,7 @@ def _abort(kind: type[BaseException], error: BaseException, trace: TracebackType
 def _finish_saves() -> None:
     with contextlib.suppress(KeyboardInterrupt, SystemExit):  # a signal ends the wait, but must not prevent the abort
         finish_work()
+        RECORDER.write_in_time()
         OUT_OF_BAND.finish_work_of_others()
 
 

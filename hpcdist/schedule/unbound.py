@@ -98,6 +98,7 @@ class Instruction(NamedTuple):
         peer: The other rank of a message, or the neighbor whose flag is awaited.
         number: The phase of a flag, or the index of a message among those of its stage.
         divisor: The number by which COMBINE divides its result.
+        note: That of its event in a timeline, or 0 if it is not recorded.
     """
 
     action: Action
@@ -109,6 +110,7 @@ class Instruction(NamedTuple):
     peer: int = -1
     number: int = 0
     divisor: float = 1.0
+    note: int = 0
 
 
 class Stage(NamedTuple):

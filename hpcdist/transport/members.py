@@ -16,6 +16,7 @@ from hpcdist.transport import Library
 from hpcdist.util import watchdog
 from hpcdist.util.host.cgroups import quota
 from hpcdist.util.host.placement import Placement, placement
+from hpcdist.util.recorder import RECORDER, Track, Tracks
 
 AllGather = Callable[[Any], list[Any]]
 
@@ -54,6 +55,8 @@ class Members(ABC):
     on_free: list[Callable[[], object]]
     shared_pool: Any = None
     has_messages = False
+    _world_ranks: Sequence[int] = ()
+    _tracks: Tracks | None = None
 
     @abstractmethod
     def allgather(self, item: Any) -> list[Any]:
@@ -94,6 +97,17 @@ class Members(ABC):
     def tolerates_failures(self) -> bool:
         """Whether the job continues after the loss of a rank."""
         return False
+
+    def track(self, tag: int) -> Track | None:
+        """Return what records the calls with `tag`, or None while recording is off."""
+        if not RECORDER.is_on:
+            return None
+        if self._tracks is None:
+            self._tracks = Tracks(self._recorded_ranks())
+        return self._tracks[tag]
+
+    def _recorded_ranks(self) -> Sequence[int]:
+        return self._world_ranks
 
     def free(self) -> None:
         """Release everything that is built on the group, without waiting for other ranks."""
@@ -143,8 +157,9 @@ class NodeMembers(Members):
             where = placement(rank)
         except ValueError as error:
             problem = str(error)
-        me = os.sched_getaffinity(0), where.domains, problem
-        affinities, self.domains, problems = zip(*self.exchange(me, "exchange their topology"), strict=True)
+        me = os.sched_getaffinity(0), where.domains, RECORDER.rank, problem
+        everyone = self.exchange(me, "exchange their topology")
+        affinities, self.domains, self._world_ranks, problems = zip(*everyone, strict=True)
         raise_together(problems)
         self.topology, self.nics = (0,) * size, 1
         self.oversubscribed = is_oversubscribed(affinities, size)

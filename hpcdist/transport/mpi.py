@@ -70,7 +70,6 @@ class MpiTransport(Members):
     has_messages = True
     peers: Sequence[int] | None = None
     check_aborted: Callable[[], object] | None = None
-    _world_ranks: Sequence[int] = ()
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         comm = getattr(comm, "unwrapped", comm)  # set-up must not run through `hpcdist.wrap`
@@ -190,6 +189,9 @@ class MpiTransport(Members):
             return super().ranks_of(other)
         ranks = ranks_in(self.comm, other.comm)
         return None if MPI.UNDEFINED in ranks else ranks
+
+    def _recorded_ranks(self) -> Sequence[int]:
+        return self._world_ranks or ranks_in(MPI.COMM_WORLD, self.comm)
 
     @property
     def watched_ranks(self) -> Sequence[int]:

@@ -9,6 +9,7 @@ from types import FrameType
 from typing import Self
 
 from hpcdist.errors import STOPPED
+from hpcdist.util.recorder import RECORDER
 from hpcdist.util.signals import handled
 
 __all__ = ["ENDED_WAIT", "SIGNALS", "STOPPED", "StopRequest", "is_stop_requested"]
@@ -44,8 +45,9 @@ class StopRequest(ExitStack):
         if number == signal.SIGINT and self.requested:
             raise KeyboardInterrupt
         if not self.requested:
+            self.requested = True
             atexit.register(_ignore_further_requests)
-        self.requested = True
+            RECORDER.write_in_time()
 
 
 def _ignore_further_requests() -> None:

@@ -30,6 +30,7 @@ from typing import NamedTuple, Protocol
 
 from hpcdist.errors import HUNG
 from hpcdist.util.deadlines import map_within
+from hpcdist.util.recorder import RECORDER
 
 logger = logging.getLogger(__name__)
 
@@ -290,6 +291,7 @@ class Watchdog:
         if not warnings:
             return
         _report("\n".join(warnings))
+        RECORDER.write_in_time()
         evicts = self._action == "evict"
         diagnosis = map_within(self.blame, [evicts], DIAGNOSIS_SECONDS, 1)
         if cause := diagnosis.get(evicts, f"the cause was not found within {DIAGNOSIS_SECONDS:g} s"):

@@ -117,7 +117,7 @@ static inline void combine_range(Engine *engine, const Stage *stage, const Instr
     });
 }
 
-static inline void combine(Engine *engine, const Stage *stage, const Instruction *instruction) {
+INLINE void combine(Engine *engine, const Stage *stage, const Instruction *instruction) {
     const Place *extent = &instruction->extent;
     int64_t units = instruction->units;
     if (!(stage->cells || stage->repeats) || engine->is_packed) {
@@ -178,7 +178,7 @@ static Result execute_message(Engine *engine, const Stage *stage, const Instruct
                   : DONE;
 }
 
-static inline Result execute(Engine *engine, const Stage *stage, const Instruction *instruction, Patience patience) {
+INLINE Result execute(Engine *engine, const Stage *stage, const Instruction *instruction, Patience patience) {
     switch (instruction->action) {
     case COMBINE:
         combine(engine, stage, instruction);
@@ -218,6 +218,42 @@ static inline Result execute(Engine *engine, const Stage *stage, const Instructi
     default:
         return engine->stamp == MISMATCH ? DIFFERENT : DONE;
     }
+}
+
+/* --- recording --- */
+
+__attribute__((noinline)) static void begin_recorded_run(Engine *engine) {
+    Track *track = engine->track;
+    int64_t nbytes = engine->call.count * engine->program->itemsize;
+    engine->event = begin_event(track->spans, engine->program->note | track->kind, ++track->call, nbytes);
+}
+
+static int64_t recorded_nbytes(const Engine *engine, const Stage *stage, const Instruction *instruction) {
+    if (instruction->action != COMBINE || !(stage->cells || stage->repeats)) {
+        return extent_nbytes(engine, stage, instruction);
+    }
+    int64_t nbytes = 0;
+    for (int64_t skip = 0; skip < instruction->units; skip++) {
+        nbytes += parts_nbytes(engine, stage, instruction->extent.region, instruction->extent.unit + skip, 1);
+    }
+    return nbytes;
+}
+
+/* The event of a message lasts until its WAIT has ended. Of empty ranges, only checks have an event. */
+__attribute__((noinline)) static Result execute_recorded(Engine *engine, const Stage *stage,
+                                                         const Instruction *instruction, Patience patience) {
+    Ring *details = engine->track->details;
+    Action action = instruction->action;
+    bool is_check = action == SEND_CHECK || action == RECEIVE_CHECK;
+    int64_t nbytes = instruction->note ? recorded_nbytes(engine, stage, instruction) : 0;
+    int64_t event = nbytes || is_check ? begin_event(details, instruction->note, engine->track->call, nbytes) : 0;
+    Result result = execute(engine, stage, instruction, patience);
+    if (is_check || action == SEND || action == RECEIVE) {
+        engine->messages[instruction->number].event = event;
+    } else if (result == DONE) {
+        end_event(details, action == WAIT ? engine->messages[instruction->number].event : event);
+    }
+    return result;
 }
 
 /* --- stages and rounds --- */
@@ -288,16 +324,21 @@ void engine_start(Engine *engine, const Program *program, const Call *call) {
     if (program->length) {
         begin_stage(engine, program->stages);
     }
+    if (engine->track) {
+        begin_recorded_run(engine);
+    }
 }
 
-Result engine_advance(Engine *engine, Patience patience) {
+INLINE Result advance(Engine *engine, Patience patience, bool records) {
     const Program *program = engine->program;
     engine->pacing.deadline = 0;
     while (engine->stage < program->length) {
         const Stage *stage = &program->stages[engine->stage];
         Result result = DONE;
         for (; engine->position < stage->length; engine->position++) {
-            result = execute(engine, stage, &stage->instructions[engine->position], patience);
+            const Instruction *instruction = &stage->instructions[engine->position];
+            result = records ? execute_recorded(engine, stage, instruction, patience)
+                             : execute(engine, stage, instruction, patience);
             if (result != DONE) {
                 break;
             }
@@ -315,4 +356,13 @@ Result engine_advance(Engine *engine, Patience patience) {
         }
     }
     return DONE;
+}
+
+Result engine_advance(Engine *engine, Patience patience) {
+    if (__builtin_expect(!engine->track, 1)) {
+        return advance(engine, patience, false);
+    }
+    Result result = advance(engine, patience, true);
+    end_event(engine->track->spans, result == PENDING ? 0 : engine->event);
+    return result;
 }

@@ -9,6 +9,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "recording.h"
 #include "reduce.h"
 
 /* --- programs --- */
@@ -63,6 +64,7 @@ typedef struct {
     double divisor;
     Place extent;
     Place *places; /* the operands, then the targets */
+    int64_t note;  /* of its event, or 0 if it has none */
 } Instruction;
 
 typedef struct {
@@ -87,6 +89,7 @@ typedef struct {
     int64_t itemsize;
     int64_t inbox_offset; /* bytes from the WORK region to the INBOX region */
     uint64_t identity;
+    int64_t note; /* of the event of a run */
 } Program;
 
 /* --- what a rank runs them with --- */
@@ -142,6 +145,7 @@ typedef struct {
     int arrived;      /* its real size, once its request has completed */
     bool is_open;     /* whether its request has not completed */
     bool is_exact;    /* whether it is a receive that must have this size */
+    int64_t event;    /* its number in the timeline, or 0 */
 } Message;
 
 /* The arguments of one run. */
@@ -243,6 +247,9 @@ typedef struct {
     SharedWhereabouts last_wait;
     int runs_without_progress; /* since MPI was last driven */
     int64_t progress_tick;     /* the coarse clock at that time */
+
+    Track *track;  /* NULL unless the runs are recorded */
+    int64_t event; /* of the current run */
 } Engine;
 
 void engine_start(Engine *engine, const Program *program, const Call *call);
@@ -282,7 +289,5 @@ void announce_wait(Engine *engine);
 
 /* Return where the run last had to wait. Any thread may ask; the fields agree unless the run is moving on. */
 Whereabouts last_wait(const Engine *engine);
-
-int64_t now_ns(void);
 
 #endif

@@ -132,6 +132,7 @@ static Field layout_fields[] = {
     FIELD_AS("outgoing", Engine, checks[0]),
     FIELD_AS("incoming", Engine, checks[1]),
     FIELD(Engine, check_nbytes),
+    FIELD(Engine, track),
     NO_MORE_FIELDS,
 };
 

@@ -108,6 +108,10 @@ static int post(const Graph *graph, const Node *node, Message *message, int64_t 
 static void start_node(Graph *graph, int number) {
     const Node *node = &graph->nodes[number];
     int64_t count = count_of(graph, node);
+    if (node->note && (count || node->announced)) {
+        int64_t nbytes = (count + node->announced) * graph->itemsize;
+        graph->states[number].event = begin_event(graph->track->details, node->note, graph->track->call, nbytes);
+    }
     if (node->kind <= RECEIVE_NODE) {
         succeeds(graph, post(graph, node, &graph->messages[number], count), MPI_FAILED);
     } else {
@@ -136,6 +140,12 @@ static bool has_ended(Graph *graph, int number) {
            succeeds(graph, message->arrived == message->nbytes ? 0 : number, WRONG_LENGTH);
 }
 
+static void end_events(const Graph *graph, const Word *witnessed) {
+    for (; graph->track && *witnessed; witnessed++) {
+        end_event(graph->track->details, graph->states[*witnessed].event);
+    }
+}
+
 /* Start the nodes that are ready, and poll every lane. Return whether a node has ended. */
 static bool sweep(Graph *graph) {
     while (graph->ready_count && graph->result == PENDING) {
@@ -146,6 +156,7 @@ static bool sweep(Graph *graph) {
     bool awaits_message = false;
     for (Lane *lane = graph->lanes; lane < graph->lanes + graph->lane_count; lane++) {
         while (lane->head != NOWHERE && graph->result == PENDING && has_ended(graph, lane->head)) {
+            end_events(graph, graph->nodes[lane->head].witnessed);
             release(graph, graph->nodes[lane->head].on_done);
             graph->unfinished--;
             lane->head = graph->states[lane->head].next;

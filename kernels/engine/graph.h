@@ -58,7 +58,10 @@ typedef struct {
     Word event; /* to record after it, or 0 */
     Word kernel;
     unsigned blocks;
-    Word **arguments; /* the kernel's: first its places, and in the fourth position its count */
+    Word **arguments;      /* the kernel's: first its places, and in the fourth position its count */
+    int64_t note;          /* of its event in the timeline, or 0 */
+    int64_t announced;     /* the elements that an empty message stands for there */
+    const Word *witnessed; /* the nodes whose events end with it */
 } Node;
 
 typedef struct {
@@ -74,8 +77,9 @@ typedef struct {
 } RunArrays;
 
 typedef struct {
-    int unmet; /* dependencies */
-    int next;  /* in its lane */
+    int unmet;     /* dependencies */
+    int next;      /* in its lane */
+    int64_t event; /* its number in the timeline, or 0 */
 } NodeState;
 
 /* The started nodes of a stream, or of one direction, peer and tag. They end in order. */
@@ -93,6 +97,7 @@ typedef struct Graph {
     Node *nodes; /* by priority */
     int length;
     int lane_count;
+    const Track *track;      /* NULL unless the runs are recorded */
     int64_t thread_awake_ns; /* the `Pacing.awake_ns` of the thread while it has this graph */
     _Atomic int position;    /* the first node that was in flight after the last sweep */
 

@@ -102,9 +102,10 @@ static Field driver_fields[] = {
 };
 
 static Field graph_fields[] = {
-    FIELD(Graph, context),    FIELD(Graph, threads),         FIELD(Graph, itemsize),
-    FIELD(Graph, lane_count), FIELD(Graph, thread_awake_ns), FIELD_AS("shares_core", Graph, pacing.shares_core),
-    NO_MORE_FIELDS,
+    FIELD(Graph, context),         FIELD(Graph, threads),
+    FIELD(Graph, itemsize),        FIELD(Graph, lane_count),
+    FIELD(Graph, thread_awake_ns), FIELD_AS("shares_core", Graph, pacing.shares_core),
+    FIELD(Graph, track),           NO_MORE_FIELDS,
 };
 
 static Field node_fields[] = {
@@ -112,7 +113,8 @@ static Field node_fields[] = {
     FIELD(Node, on_start),  FIELD(Node, on_done), FIELD(Node, places),       FIELD(Node, place_count),
     FIELD(Node, count),     FIELD(Node, first),   FIELD(Node, peer),         FIELD(Node, tag),
     FIELD(Node, stream),    FIELD(Node, event),   FIELD(Node, kernel),       FIELD(Node, blocks),
-    FIELD(Node, arguments), NO_MORE_FIELDS,
+    FIELD(Node, arguments), FIELD(Node, note),    FIELD(Node, announced),    FIELD(Node, witnessed),
+    NO_MORE_FIELDS,
 };
 
 static Ok read_nodes(Graph *graph, PyObject *nodes) {

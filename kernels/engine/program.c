@@ -59,8 +59,13 @@ static Ok read_places(PyObject *record, Instruction *instruction, ProgramObject 
 }
 
 static Ok read_instruction(PyObject *record, Instruction *instruction, ProgramObject *self) {
-    static Field fields[] = {FIELD(Instruction, action), FIELD(Instruction, units),   FIELD(Instruction, peer),
-                             FIELD(Instruction, number), FIELD(Instruction, divisor), NO_MORE_FIELDS};
+    static Field fields[] = {FIELD(Instruction, action),
+                             FIELD(Instruction, units),
+                             FIELD(Instruction, peer),
+                             FIELD(Instruction, number),
+                             FIELD(Instruction, divisor),
+                             FIELD(Instruction, note),
+                             NO_MORE_FIELDS};
     if (!read_fields(record, fields, instruction) || !read_places(record, instruction, self)) {
         return false;
     }
@@ -116,18 +121,15 @@ typedef struct {
     int64_t inbox_offset;
     int64_t scratch_nbytes;
     uint64_t identity;
+    int64_t note;
 } Source;
 
 static Ok read_program(PyObject *record, ProgramObject *self) {
-    static Field fields[] = {FIELD(Source, description),
-                             FIELD(Source, stages),
-                             FIELD(Source, dtype),
-                             FIELD(Source, op),
-                             FIELD(Source, itemsize),
-                             FIELD(Source, inbox_offset),
-                             FIELD(Source, scratch_nbytes),
-                             FIELD(Source, identity),
-                             NO_MORE_FIELDS};
+    static Field fields[] = {FIELD(Source, description),    FIELD(Source, stages),
+                             FIELD(Source, dtype),          FIELD(Source, op),
+                             FIELD(Source, itemsize),       FIELD(Source, inbox_offset),
+                             FIELD(Source, scratch_nbytes), FIELD(Source, identity),
+                             FIELD(Source, note),           NO_MORE_FIELDS};
     Source source;
     int type = 0;
     int op = 0;
@@ -142,6 +144,7 @@ static Ok read_program(PyObject *record, ProgramObject *self) {
         .itemsize = source.itemsize,
         .inbox_offset = source.inbox_offset,
         .identity = source.identity,
+        .note = source.note,
     };
     self->description = Py_NewRef(source.description);
     self->scratch_nbytes = source.scratch_nbytes;

@@ -102,6 +102,7 @@ static void read_place(Place *place) {
 
 static void read_instruction(Instruction *instruction) {
     instruction->action = (Action)read_int();
+    instruction->note = instruction->action <= RECEIVE;
     instruction->units = read_word();
     instruction->peer = read_int();
     instruction->number = read_int();
@@ -267,10 +268,13 @@ static void make_call(Engine *engine, const Rank *rank, int call) {
     }
 }
 
+static Ring *ring; /* small and common to all ranks, so that they overwrite each other's events */
+
 static void *run_rank(void *argument) {
     const Rank *rank = argument;
     const Job *job = rank->job;
     Turns turns = {0, 0};
+    Track track = {.spans = ring, .details = ring};
     Engine engine = {
         .mpi = fake_mpi(rank->rank, job->has_int_handles),
         .neighbors = allocate(rank->neighbor_count, sizeof(Neighbor)),
@@ -278,6 +282,7 @@ static void *run_rank(void *argument) {
         .me = rank->me,
         .bank_nbytes = job->bank_nbytes,
         .turns = &turns,
+        .track = rank->rank % 3 ? NULL : &track,
         .pacing = {.shares_core = job->shares_core, .patience_ns = 20000},
         .checks = {allocate(job->check_nbytes, 1), allocate(job->check_nbytes, 1)},
         .check_nbytes = job->check_nbytes,
@@ -329,6 +334,8 @@ static void free_job(Job *job) {
 
 int main(void) {
     int calls = 0;
+    ring = allocate(1, sizeof(Ring) + 8 * sizeof(Event));
+    ring->capacity = 8;
     for (int number = 0, jobs = read_int(); number < jobs; number++) {
         Job job = {.number = number};
         read_job(&job);

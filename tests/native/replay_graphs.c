@@ -21,6 +21,7 @@ static int size;
 static int count;
 static int64_t memory[PLANS][MOST_RANKS][REGIONS_PER_RANK][REGION_LENGTH];
 static Graph graphs[PLANS][MOST_RANKS];
+static Track track; /* of plan 0 on all ranks */
 
 static void require(bool holds, const char *what) {
     if (!holds) {
@@ -150,6 +151,8 @@ static void read_node(Node *node, int plan, int rank, int *events, int number) {
     node->follows = read_list((Word)events, sizeof(int));
     node->on_start = read_list(0, 1);
     node->on_done = read_list(0, 1);
+    node->note = plan == 0;
+    node->witnessed = node->on_start;
     node->place_count = (int)read_word();
     NodePlace *places = calloc(3, sizeof(NodePlace));
     for (int i = 0; i < node->place_count; i++) {
@@ -173,6 +176,7 @@ static void read_graph(int plan, int rank) {
     graph->driver = (Driver){launch, copy, record, query, follow, get_context, set_context, exchange_mode};
     graph->context = CONTEXT;
     graph->threads = 1;
+    graph->track = plan == 0 ? &track : NULL;
     graph->itemsize = sizeof(int64_t);
     graph->thread_awake_ns = 1;
     graph->pacing.shares_core = true;
@@ -261,6 +265,8 @@ static void fork_and_exit(void) {
 }
 
 int main(void) {
+    track.details = calloc(1, sizeof(Ring) + 8 * sizeof(Event));
+    track.details->capacity = 8;
     size = (int)read_word();
     count = (int)read_word();
     for (int i = 0; i < PLANS * size; i++) {

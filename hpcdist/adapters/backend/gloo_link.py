@@ -33,6 +33,7 @@ from hpcdist.errors import AgreedError
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.transport.members import NodeMembers
 from hpcdist.util import watchdog
+from hpcdist.util.recorder import RECORDER, CallSpans, Tracks
 
 logger = logging.getLogger(__name__)
 
@@ -54,6 +55,8 @@ class GlooLink:
 
     def __init__(self, request: Any) -> None:
         self.rank, self.size = rank, size = request.group_rank, request.group_size
+        if not request.global_ranks_in_group:
+            RECORDER.rank, RECORDER.size = rank, size
         store, names = meet(request, node_name())
         self._everyone = everyone = Gloo(dist.PrefixStore("everyone", store), rank, size, request.timeout)
         self._neighbors = [other for other in range(size) if names[other] == names[rank]]
@@ -72,6 +75,7 @@ class GlooLink:
         if self._node and len(self._neighbors) == size:
             self.run: Callable[[Arguments], None] = self._node.run
             return
+        self._track = Tracks(request.global_ranks_in_group or range(size))[0] if RECORDER.is_on else None
         leaders = sorted(set(firsts))
         if len(leaders) == size:
             self._leaders = everyone
@@ -113,7 +117,11 @@ class GlooLink:
         self._current = given, monotonic()
         try:
             with watchdog.waiting(self.describe):
-                calls.run(given)
+                if self._track:
+                    spans = CallSpans(self._track, f"{given.collective} by gloo", getattr(given.buffer, "nbytes", 0))
+                    spans.around(partial(calls.run, given))
+                else:
+                    calls.run(given)
         except (AgreedError, dist.DistBackendError):
             raise
         except RuntimeError as error:  # Gloo's

@@ -11,6 +11,7 @@ from collections.abc import Callable, Hashable, Sequence
 from hpcdist.device.accelerator import DeviceArray
 from hpcdist.transport import Request
 from hpcdist.util.backoff import wait_until
+from hpcdist.util.recorder import RECORDER, CallSpans, Kind
 from hpcdist.util.watchdog import WATCHDOG, Need
 
 IDLE, STARTED, BLOCKED, FAILED, CLOSED = range(5)  # states
@@ -38,6 +39,7 @@ class Bound(ABC):
         spins: Whether a wait that polls does so without sleeping.
         is_graph: Whether it runs a device graph. Unless that maps peer memory, it then takes a `loan`.
         loan: The arrays for the next run, or None for its own.
+        has_own_span: Whether its interpreter records each run, besides the details.
     """
 
     executor: str
@@ -47,6 +49,8 @@ class Bound(ABC):
     spins = False
     is_graph = False
     loan: Loan | None = None
+    has_own_span = False
+    _spans: CallSpans | None = None
     _inner: Bound | None = None  # the executor that this one wraps
 
     def __init__(self) -> None:
@@ -95,7 +99,10 @@ class Bound(ABC):
         self._run += 1
         self._state = BLOCKED
         try:
-            self._run_whole()
+            if self._spans:
+                self._spans.around(self._run_whole)
+            else:
+                self._run_whole()
         except BaseException as error:
             self._fail(error)
             raise
@@ -112,8 +119,9 @@ class Bound(ABC):
             return
         self._state = BLOCKED
         try:
-            while not self._attempt():
-                rest((self._run, self._position()))
+            with RECORDER.span("waiting for a plan", Kind.WAIT):
+                while not self._attempt():
+                    rest((self._run, self._position()))
         except BaseException as error:
             self._fail(error)
             raise
@@ -130,12 +138,23 @@ class Bound(ABC):
         self._run += 1
         self._state = STARTED
         _IN_FLIGHT.add(self)
+        if self._spans:
+            self._spans.begin(Kind.STARTED)
         try:
             self._begin()
         except BaseException as error:
             self._fail(error)
             raise
         self.test()
+
+    def record_with(self, spans: CallSpans) -> None:
+        """Record the runs in the timeline. Call this before `connect`."""
+        if self._inner:
+            self._inner.record_with(spans)
+            return
+        self._spans = spans
+        spans.has_event = not self.has_own_span
+        spans.payload = 0 if self.has_own_span or self.is_graph else self.payload
 
     def connect(self) -> None:
         """Finish the set-up of a device graph, once all ranks have bound theirs. Collective."""
@@ -174,7 +193,11 @@ class Bound(ABC):
             return
         self._state = BLOCKED
         try:
-            self._complete()
+            if self._spans:
+                with RECORDER.span("waiting for a plan", Kind.WAIT):
+                    self._complete()
+            else:
+                self._complete()
         except BaseException as error:
             self._fail(error)
             raise
@@ -220,6 +243,8 @@ class Bound(ABC):
         return self.needed._replace(position=(self._run, self._position()), blocks=self._state == BLOCKED)
 
     def _end(self) -> None:
+        if self._spans:
+            self._spans.end()
         self._state = IDLE
         _IN_FLIGHT.discard(self)
 

@@ -20,6 +20,7 @@ from hpcdist.device.accelerator import Event, use_in_background
 from hpcdist.sgd.reduction.bucket_reducers import BucketReducer
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import Backoff, Pace
+from hpcdist.util.recorder import RECORDER, Kind
 
 if TYPE_CHECKING:
     from hpcdist.collectives.plan import Plan
@@ -118,7 +119,7 @@ class BucketQueue:
 
     def _poll_until(self, is_complete: Callable[[], bool]) -> None:
         backoff = Backoff.spinning() if self._spins else Backoff()
-        with watchdog.waiting(self._describe):
+        with watchdog.waiting(self._describe), RECORDER.span("waiting for a plan", Kind.WAIT):
             while not is_complete():
                 if self._poll(in_background=False):
                     backoff.renew()

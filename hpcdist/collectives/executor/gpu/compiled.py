@@ -50,6 +50,7 @@ class CompiledRun(DeviceRun):
                 itemsize=self._dtype.itemsize,
                 lane_count=self.graph.lane_count,
                 shares_core=shares_core,
+                track=self._spans.track.address if self._spans else 0,
                 thread_awake_ns=1 if shares_core or len(os.sched_getaffinity(0)) == 1 else THREAD_AWAKE_NS,
             )
             rows = [self._described(node) for node in nodes]
@@ -84,6 +85,9 @@ class CompiledRun(DeviceRun):
             kernel=0,
             blocks=0,
             arguments=0,
+            note=node.note,
+            announced=node.announced,
+            witnessed=self._words(earlier.number for earlier in node.witnessed) if self._spans else 0,
         )
         if node.kind is NodeKind.LAUNCH:
             call = self._call(node, arrays)

@@ -12,7 +12,7 @@ from mpi4py import MPI
 
 from hpcdist.collectives.executor.bind import describe_operation
 from hpcdist.collectives.executor.calls import Call
-from hpcdist.collectives.executor.gpu.graph import BUFFER, INPUT, DeviceGraph, Node, NodeKind, Place
+from hpcdist.collectives.executor.gpu.graph import BUFFER, INPUT, NOWHERE, DeviceGraph, Node, NodeKind, Place
 from hpcdist.collectives.executor.gpu.peer_memory import READY, WRITTEN
 from hpcdist.collectives.executor.lifecycle import Bound, Loan
 from hpcdist.collectives.executor.stream_order import prepare
@@ -22,6 +22,7 @@ from hpcdist.schedule.order import ExecutorAction
 from hpcdist.schedule.program import OpKind
 from hpcdist.transport.cuda_ipc import TOKEN, PeerMemory, packed
 from hpcdist.transport.mpi import MpiTransport
+from hpcdist.util.recorder import CallSpans, Kind
 
 
 class DeviceRun(Bound):
@@ -70,6 +71,25 @@ class DeviceRun(Bound):
         self.requests = []
         self.payload = self._dtype.itemsize * sum(each.count for each in program.operations if each.kind is OpKind.SEND)
         super().__init__()
+
+    def record_with(self, spans: CallSpans) -> None:
+        """See `Bound`. On the path "peer", the announcement of a message stands for its data."""
+        from hpcdist.collectives.executor.notes import Notes
+
+        super().record_with(spans)
+        program = self.graph.program
+        notes = Notes(program.schedule, program.rank, spans.track.ranks)
+        for node in self.graph.nodes:
+            operation = node.operation
+            if not operation or operation.kind is OpKind.BARRIER or node.is_acknowledgement:
+                continue
+            work = Kind.SUM if operation.kind is OpKind.REDUCE else Kind.COPY
+            kind = Kind[node.kind.name] if node.is_message else work
+            node.note = notes.note(kind, operation.step, operation.row, node.peer)
+            witness = node
+            while witness.lane == NOWHERE:
+                witness = witness.on_start[0]
+            witness.witnessed += (node,)
 
     def connect(self) -> None:
         """Exchange IPC handles, and map the peers' memory. Raise TransferError if a range has another size."""

@@ -65,6 +65,8 @@ class Node:
         dependencies: The number of nodes that it waits for.
         lane: If the host polls it, the queue in which it ends in order: its stream, or its direction, peer and tag.
         number: Its index in the graph.
+        note: That of its event in a timeline, or 0 if it is not recorded.
+        witnessed: The recorded nodes whose end the host sees with this one's.
     """
 
     kind: NodeKind
@@ -84,6 +86,13 @@ class Node:
     has_event: bool = False
     lane: int = NOWHERE
     number: int = 0
+    note: int = 0
+    witnessed: tuple[Node, ...] = ()
+
+    @property
+    def announced(self) -> int:
+        """The elements that an empty message stands for in a timeline."""
+        return self.operation.count if self.operation and not self.places else 0
 
     @property
     def is_message(self) -> bool:

@@ -16,6 +16,7 @@ from hpcdist.collectives.executor.stream_order import device_work
 from hpcdist.device.accelerator import Event
 from hpcdist.transport import Request
 from hpcdist.transport.mpi import progress_mpi
+from hpcdist.util.recorder import RECORDER
 
 EMPTY = np.empty(0, np.uint8)
 
@@ -27,6 +28,7 @@ class PythonRun(DeviceRun):
         """See `DeviceRun`."""
         super().connect()
         self._events: dict[Node, Event] = {}
+        self._recorded: dict[Node, int] = {}  # their numbers in the timeline
         self._lanes: list[deque[Node]] = [deque() for _ in range(self.graph.lane_count)]
         self._unbind()
 
@@ -37,6 +39,8 @@ class PythonRun(DeviceRun):
             if loan and node.first != NOWHERE:
                 count = self._view(Place(BUFFER, node.first), count, loan).size
             arrays = [self._view(place, count, loan) for place in node.places] if count else [EMPTY]
+            if node.note and (count or node.announced):
+                self._recorded_nbytes[node] = (count + node.announced) * self._dtype.itemsize
             if node.is_message:
                 create = self._transport.send if node.kind is NodeKind.SEND else self._transport.receive
                 self._messages[node] = create(arrays[0], node.peer, self._tag_of(node))
@@ -48,6 +52,7 @@ class PythonRun(DeviceRun):
         while self.requests:
             self.requests.pop().free()
         self._messages: dict[Node, Request] = {}
+        self._recorded_nbytes: dict[Node, int] = {}
         self._work: dict[Node, Callable[[], object]] = {}
 
     def _begin(self) -> None:
@@ -75,6 +80,8 @@ class PythonRun(DeviceRun):
     def _start_ready(self) -> None:
         while self._ready:
             node = self.graph.nodes[heapq.heappop(self._ready)]
+            if self._spans and node in self._recorded_nbytes:
+                self._recorded[node] = self._spans.track.begin_detail(node.note, self._recorded_nbytes[node])
             if node in self._messages:
                 self._messages[node].start()
             else:
@@ -97,6 +104,8 @@ class PythonRun(DeviceRun):
         has_ended = False
         for lane in self._lanes:
             while lane and (self._events[lane[0]].done() if lane[0].has_event else self._messages[lane[0]].test()):
+                for node in lane[0].witnessed:
+                    RECORDER.details.end(self._recorded.pop(node, 0))
                 self._release(lane.popleft().on_done)
                 has_ended = True
         return has_ended

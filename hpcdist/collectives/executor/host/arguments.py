@@ -53,12 +53,16 @@ class TypedProgram(NamedTuple):
         elements: The data.
         name: Description of the collective, for hang reports.
         identity: A non-negative hash of the call's arguments, which the ranks compare.
+        title: The collective and its algorithm, for timelines. Default: `name`.
+        note: That of a recorded run.
     """
 
     code: UnboundProgram
     elements: Elements
     name: str
     identity: int = 0
+    title: str = ""
+    note: int = 0
 
     @property
     def inbox_offset(self) -> int:
@@ -77,7 +81,7 @@ class TypedProgram(NamedTuple):
         itemsize, dtype, op = self.elements
         op = "sum" if op == "avg" else op
         sizes = itemsize, self.inbox_offset, self.scratch_nbytes
-        return Program(ProgramSource(self, self.code.stages, dtype.name, op, *sizes, self.identity))
+        return Program(ProgramSource(self, self.code.stages, dtype.name, op, *sizes, self.identity, self.note))
 
     def sends_input(self, has_output: bool) -> bool:
         """Return whether a message is sent straight from the input. Without an output, TARGET is the input too."""
@@ -112,6 +116,7 @@ class ProgramSource(NamedTuple):
     inbox_offset: int
     scratch_nbytes: int
     identity: int
+    note: int
 
 
 class Entry(NamedTuple):
@@ -170,6 +175,7 @@ class Layout(NamedTuple):
         outgoing: Address of the outgoing check message.
         incoming: Address of the incoming one.
         check_nbytes: The size of each.
+        track: Address of the `Track` that records the runs, or 0.
     """
 
     neighbors: tuple[Neighbor, ...]
@@ -180,6 +186,7 @@ class Layout(NamedTuple):
     outgoing: int
     incoming: int
     check_nbytes: int
+    track: int = 0
 
 
 class RunArguments(NamedTuple):

@@ -9,6 +9,7 @@ from hpcdist.collectives.executor.averaged import Conversions
 from hpcdist.collectives.executor.host.arguments import DONE, PENDING, REFUSED, RunArguments, TypedProgram
 from hpcdist.collectives.executor.host.executor import Executor
 from hpcdist.collectives.executor.lifecycle import BLOCKED, IDLE, Bound
+from hpcdist.util.recorder import RECORDER
 
 
 class HostRun(Bound):
@@ -18,6 +19,8 @@ class HostRun(Bound):
         program: The program.
         executor: "python" or "compiled", or "bounce_buffers" if the data passes through shared memory.
     """
+
+    has_own_span = True
 
     def __init__(
         self,
@@ -38,7 +41,7 @@ class HostRun(Bound):
         executor.engine.bind(executor.load(program), arguments)
         self.executor = "bounce_buffers" if is_bounced else "compiled" if executor.compiled else "python"
         self.requests = []
-        self._is_direct = executor.compiled and not conversions
+        self._is_direct = executor.compiled and not conversions and not RECORDER.nvtx
         super().__init__()
 
     def shortcut(self) -> Callable[[], object]:
@@ -69,7 +72,7 @@ class HostRun(Bound):
             raise ValueError("faults can be inserted only into plans that send messages")
         if executor.compiled:
             executor.interpret()
-            executor.engine.bind(self.program, self._arguments)
+            executor.engine.bind(executor.load(self.program), self._arguments)
         late = (
             (i, j)
             for i, stage in enumerate(stages)

@@ -28,6 +28,7 @@ from hpcdist.kernels.extension import ENGINE, Loaded, load
 from hpcdist.schedule.unbound import CHECK_HEADER, Action
 from hpcdist.transport import TransferError
 from hpcdist.transport.members import Members
+from hpcdist.util.recorder import RECORDER, Track, note_of
 from hpcdist.util.watchdog import Need
 
 if TYPE_CHECKING:
@@ -63,6 +64,7 @@ class Executor:
         compiled: Whether the engine is the C extension.
         banks: The shared memory of this node, or None if the ranks only exchange messages.
         engine: The interpreter.
+        track: Records the runs, or is None.
         rest: The function of `wait_with`, or None.
     """
 
@@ -90,6 +92,7 @@ class Executor:
         self.banks = banks
         self._checks = np.zeros((2, CHECK_HEADER + payload_nbytes), np.uint8)
         self._tag = tag
+        self.track = transport.track(tag)
         self._layout = self._make_layout(arrays)
         self.engine: Any = self._compiled_engine() if compiled else self._reference_engine()
         self.engine.patience_ns = PATIENCE_NS
@@ -108,6 +111,7 @@ class Executor:
             outgoing=address_of(outgoing),
             incoming=address_of(incoming),
             check_nbytes=outgoing.nbytes,
+            track=self.track.address if self.track else 0,
         )
         banks = self.banks
         if banks is None:
@@ -134,7 +138,7 @@ class Executor:
         from hpcdist.collectives.executor.host.reference import ReferenceEngine
 
         comm, tag, status = self.transport.reference_arguments(self._tag)
-        return ReferenceEngine(comm, tag, status, self._layout)
+        return ReferenceEngine(comm, tag, status, self._layout, self.track)
 
     def interpret(self) -> None:
         """Replace the C engine with the Python interpreter, for the same memory and messages."""
@@ -171,7 +175,17 @@ class Executor:
             raise ArgumentError(f"{program.name} sends messages, which needs an MPI launcher")
         if keeps_scratch and program.scratch_nbytes > self.engine.scratch.nbytes:
             self.engine.scratch = np.empty(program.scratch_nbytes, np.uint8)
+        if self.track:
+            program = self._with_notes(program, self.track)
         return program.compiled() if self.compiled else program
+
+    def _with_notes(self, program: TypedProgram, track: Track) -> TypedProgram:
+        from hpcdist.collectives.executor.notes import Notes
+
+        code = Notes(program.code.schedule, self.transport.rank, track.ranks).on_program(program.code)
+        synchronizes = bool(program.identity) or program.title.startswith("allreduce")
+        note = note_of(0, RECORDER.name(program.title or program.name), step=synchronizes)
+        return program._replace(code=code, note=note)
 
     def drop_scratch(self) -> None:
         """Free the scratch buffer. The caller must have dropped all programs."""

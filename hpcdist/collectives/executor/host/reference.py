@@ -48,6 +48,7 @@ from hpcdist.schedule.unbound import (
     Stage,
 )
 from hpcdist.util.backoff import NAP
+from hpcdist.util.recorder import RECORDER, Track
 
 TEST_OF_ALL_NS = 50_000_000  # between two tests of all open requests
 _ENTRY_TURNS = 0  # indices of the two counters at `Layout.turns`
@@ -87,12 +88,14 @@ class ReferenceEngine:
         hooks: Functions to call before instructions, by (stage, instruction). Fault injection uses them.
     """
 
-    def __init__(self, comm: Any, tag: int, status: Any, layout: Layout) -> None:
+    def __init__(self, comm: Any, tag: int, status: Any, layout: Layout, track: Track | None = None) -> None:
         """Send on the mpi4py communicator `comm` with `tag`. `status` is an `MPI.Status` for the engine's own use."""
         self._comm = comm
         self._tag = tag
         self._status = status
         self._layout = layout
+        self._track = track
+        self._events: dict[int, int] = {}  # of the messages, by index
         self.runs = 0
         self.patience_ns = 0
         self.awake_ns = 0
@@ -125,6 +128,9 @@ class ReferenceEngine:
         self._scratch = address_of(self.scratch)
         self.running = True
         self._waits = self._execute()
+        if self._track:
+            nbytes = self._arguments.length * self._program.elements.itemsize
+            self._event = self._track.begin_call(self._program.note, nbytes)
         return PENDING
 
     def run(self, finish: Callable[[int], object]) -> object:
@@ -157,6 +163,8 @@ class ReferenceEngine:
                         os.sched_yield()
         except StopIteration as end:
             self.running = end.value not in (DONE, DIFFERENT)
+            if self._track:
+                RECORDER.spans.end(self._event)
             return int(end.value)
         return DONE
 
@@ -194,6 +202,7 @@ class ReferenceEngine:
     def _execute_stage(self, stage_index: int, stage: Stage) -> Generator[bool, None, int]:
         """Run the rounds of a stage. Return DONE to continue with the next stage, or else the result of the run."""
         rounds = self._begin_stage(stage)
+        execute = self._recorded_instruction if self._track else self._instruction
         for round_index in range(rounds):
             self._round = round_index
             if round_index and stage.cells:
@@ -206,7 +215,7 @@ class ReferenceEngine:
                     hook()
                 if instruction.action >= Action.LEAVE and self._stamp == MISMATCH:
                     return DIFFERENT if instruction.action is Action.VERDICT else DONE
-                if code := (yield from self._instruction(instruction)):
+                if code := (yield from execute(instruction)):
                     return code
                 yield False
         return DONE
@@ -295,6 +304,19 @@ class ReferenceEngine:
         return np.frombuffer(_view_at(address, nbytes, _WRITABLE), np.uint8)
 
     # --- instructions ---
+
+    def _recorded_instruction(self, instruction: Instruction) -> Generator[bool, None, int]:
+        assert self._track
+        action = instruction.action
+        is_check = action in (Action.SEND_CHECK, Action.RECEIVE_CHECK)
+        nbytes = sum(part for _, part in self._ranges(instruction)) if instruction.note else 0
+        event = self._track.begin_detail(instruction.note, nbytes) if nbytes or is_check else 0
+        code = yield from self._instruction(instruction)
+        if is_check or action in (Action.SEND, Action.RECEIVE):
+            self._events[instruction.number] = event
+        elif code == DONE:
+            RECORDER.details.end(self._events[instruction.number] if action is Action.WAIT else event)
+        return code
 
     def _instruction(self, instruction: Instruction) -> Generator[bool, None, int]:
         action = instruction.action

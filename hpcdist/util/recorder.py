@@ -1,0 +1,345 @@
+"""Record what this rank does, for `HPCDIST_TIMELINE` and `hpcdist train --profile`. `hpcdist.timeline` reads it.
+
+An event is five int64: its start and end in nanoseconds of the monotonic clock, the ID of its collective, its bytes
+and its *note*. It is stored at its start with the end 0, so that a hang shows what is open. C and Python each write
+two rings of events: one for spans, and one for the much more numerous details of the collectives.
+"""
+
+from __future__ import annotations
+
+import atexit
+import itertools
+import json
+import logging
+import os
+import signal
+import struct
+import sys
+import threading
+import time
+from array import array
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from enum import IntEnum
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar, cast
+
+from hpcdist.util.deadlines import map_within
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+VARIABLE = "HPCDIST_TIMELINE"
+FORMAT_VERSION = 1
+MOST_SPANS = 1 << 16  # per ring; powers of two
+MOST_DETAILS = 1 << 17
+WRITE_SECONDS = 10  # for which a failing job waits for its file, because the file system may be what hangs
+NOBODY = -1  # in place of an unknown peer
+HANDING_OVER = "handing over gradients"  # the name of hpcdist's spans within a backward pass
+UNRECORDED = nullcontext()
+
+_EVENT = struct.Struct("5q")
+_HEADER = 2  # words before a ring's events: their number so far, and the capacity
+
+
+class Kind(IntEnum):
+    """The kind of an event. The details begin with SEND."""
+
+    CALL = 1  # a collective that blocks its thread
+    STARTED = 2  # one that runs beside the program
+    WAIT = 3
+    WORK = 4  # other time inside hpcdist
+    COMPUTE = 5  # a pass of the trainer's model
+    STEP = 6
+    BACKGROUND = 7  # work in another thread
+    SEND = 8
+    RECEIVE = 9
+    SUM = 10
+    COPY = 11
+
+
+class Phase(IntEnum):
+    """The part of a collective to which a detail belongs."""
+
+    OTHER = 0
+    CHECK = 1  # that all ranks make the same call; a small call's data rides with it
+    SCATTER_REDUCE = 2
+    ALL_GATHER = 3
+
+
+def note_of(kind: int, subject: int = NOBODY, phase: int = Phase.OTHER, step: int = 0) -> int:
+    """Pack a note. Its `subject` is the world rank of a message's peer, or the index of a span's name.
+
+    A collective has the `step` 1 if no rank can end it before all have started it.
+    """
+    return kind | phase << 4 | step % (1 << 24) << 8 | subject << 32
+
+
+class Ring:
+    """The latest events, laid out as in `kernels/engine/recording.h`. Any thread may add to it."""
+
+    def __init__(self, capacity: int) -> None:
+        self.words = array("q", [0]) * (_HEADER + 5 * capacity)
+        self.words[1] = self._capacity = capacity
+        self._numbers = itertools.count(1)
+
+    def begin(self, note: int, call: int = 0, nbytes: int = 0, start: int = 0) -> int:
+        """Store an event that starts now or at `start`, and return its number."""
+        self.words[0] = number = next(self._numbers)
+        offset = 8 * (_HEADER + 5 * (number % self._capacity))
+        _EVENT.pack_into(self.words, offset, start or time.monotonic_ns(), 0, call, nbytes, note)
+        return number
+
+    def end(self, number: int) -> None:
+        """End an event, unless it has been overwritten, or `number` is 0."""
+        if number and self.words[0] - number < self._capacity:
+            self.words[_HEADER + 5 * (number % self._capacity) + 1] = time.monotonic_ns()
+
+
+class Track:
+    """The calls of a group of ranks with one tag. They run one at a time, so all ranks count the same IDs.
+
+    Attributes:
+        ranks: The world rank of each peer.
+        address: That of its C struct.
+    """
+
+    def __init__(self, ranks: Sequence[int], first_call: int) -> None:
+        self.ranks = ranks
+        self._words = array("q", [first_call, Kind.CALL, *(ring.words.buffer_info()[0] for ring in RECORDER.compiled)])
+        self.address = self._words.buffer_info()[0]
+
+    def expect(self, kind: Kind) -> None:
+        """Set the kind of the following calls."""
+        self._words[1] = kind
+
+    def begin_call(self, note: int, nbytes: int, is_new: bool = True) -> int:
+        """Begin the event of a call, or of a further part of the last one."""
+        self._words[0] += is_new
+        return RECORDER.spans.begin(note | self._words[1], self._words[0], nbytes)
+
+    def begin_detail(self, note: int, nbytes: int, start: int = 0) -> int:
+        """Begin an event within the current call."""
+        return RECORDER.details.begin(note, self._words[0], nbytes, start)
+
+
+class CallSpans:
+    """Records each run of a collective as a span, and as an NVTX range.
+
+    Attributes:
+        has_event: False if the interpreter stores the span itself.
+        payload: The bytes that a run sends without recording its messages.
+    """
+
+    has_event = True
+    payload = 0
+
+    def __init__(self, track: Track, title: str, nbytes: int, synchronizes: bool = False) -> None:
+        self.track = track
+        self._title = title
+        self._nbytes = nbytes
+        self._note = note_of(0, RECORDER.name(title), step=synchronizes)
+        self._event = 0
+        self._range: object = None
+
+    def begin(self, kind: Kind = Kind.CALL, is_new: bool = True) -> None:
+        """Begin a run, or a further part of the track's last one."""
+        self.track.expect(kind)
+        self._range = RECORDER.begin_range(self._title)
+        if self.has_event:
+            self._event = self.track.begin_call(self._note, self._nbytes, is_new)
+        if self.payload:
+            RECORDER.details.end(self.track.begin_detail(note_of(Kind.SEND), self.payload))
+
+    def end(self) -> None:
+        """End the run."""
+        RECORDER.spans.end(self._event)
+        RECORDER.end_range(self._range)
+        self._range = None
+        self.track.expect(Kind.CALL)
+
+    def around(self, run: Callable[[], object]) -> None:
+        """Call the blocking `run`."""
+        self.begin()
+        try:
+            run()
+        finally:
+            self.end()
+
+
+class Tracks(dict[int, Track]):
+    """The tracks of a communicator, by tag. Its world `ranks` must create those of their communicators in one order."""
+
+    def __init__(self, ranks: Sequence[int]) -> None:
+        RECORDER.open()
+        self._ranks = ranks
+        group = hash(tuple(ranks))
+        RECORDER.groups[group] += 1
+        self._key = group, RECORDER.groups[group]
+
+    def __missing__(self, tag: int) -> Track:
+        return self.setdefault(tag, Track(self._ranks, hash((*self._key, tag)) % (1 << 62)))
+
+
+class RankRecord(NamedTuple):
+    """The contents of a rank's file.
+
+    Attributes:
+        names: The names of the spans.
+        now: The monotonic clock when the record was taken. `wall` is the wall clock then.
+        spans_since: The time from which no span is lacking, or 0 if none is. `details_since` is the same for details.
+        events: An int64 array with a row for each event, in the order of their starts.
+    """
+
+    rank: int
+    size: int
+    host: str
+    names: list[str]
+    now: int
+    wall: int
+    spans_since: int
+    details_since: int
+    events: Any
+
+
+class Recorder:
+    """The events of this process. Nothing is allocated before the first of them.
+
+    Attributes:
+        folder: Where the rank writes its file, or None.
+        is_on: Whether spans, and the collectives that are set up from now on, are recorded.
+        rank: This process's number in the job, which has `size` of them.
+        nvtx: That package, if it is installed.
+    """
+
+    def __init__(self) -> None:
+        folder = os.environ.get(VARIABLE)
+        self.folder = Path(folder).absolute() if folder else None
+        self.is_on = bool(folder)
+        self.rank = 0
+        self.size = 1
+        self.nvtx: Any = None
+        self.groups: Counter[int] = Counter()
+        self._names: dict[str, int] = {}
+        self._naming = threading.RLock()
+        self._process = 0
+        self._has_warned = False
+
+    # --- recording ---
+
+    def open(self) -> None:
+        """Allocate the rings, and arrange for the file, unless that has been done."""
+        if self._process:
+            return
+        self.spans = Ring(MOST_SPANS)
+        self.details = Ring(MOST_DETAILS)
+        self.compiled = Ring(MOST_SPANS), Ring(MOST_DETAILS)
+        self._process = os.getpid()
+        mpi = sys.modules.get("mpi4py.MPI")
+        if mpi and mpi.Is_initialized() and mpi.COMM_WORLD.size > 1:
+            self.rank, self.size = mpi.COMM_WORLD.rank, mpi.COMM_WORLD.size
+        if self.folder:
+            with suppress(ImportError):
+                import nvtx
+
+                self.nvtx = nvtx
+            self._arrange_writes(self.folder)
+
+    def name(self, text: str) -> int:
+        """Return the index of a span's name."""
+        if text not in self._names:
+            with self._naming:
+                self._names.setdefault(text, len(self._names))
+        return self._names[text]
+
+    def span(self, name: str, kind: Kind = Kind.WORK) -> AbstractContextManager[None]:
+        """Return a context manager that records its block."""
+        return self._span(name, kind) if self.is_on else UNRECORDED
+
+    @contextmanager
+    def _span(self, name: str, kind: Kind) -> Iterator[None]:
+        self.open()
+        event = self.spans.begin(note_of(kind, self.name(name)))
+        try:
+            yield
+        finally:
+            self.spans.end(event)
+
+    def spanning(self, name: str, kind: Kind = Kind.WORK) -> Callable[[F], F]:
+        """Return a decorator that records each call. While recording is off, it returns the function itself."""
+        return cast("Callable[[F], F]", self._span(name, kind)) if self.is_on else lambda function: function
+
+    def begin_range(self, name: str) -> object:
+        """Start an NVTX range, if the package is installed."""
+        return self.nvtx and self.nvtx.start_range(name, domain="hpcdist")
+
+    def end_range(self, started: object) -> None:
+        """End the result of `begin_range`."""
+        if started is not None:
+            self.nvtx.end_range(started)
+
+    def record(self) -> RankRecord:
+        """Return the events so far."""
+        import numpy as np
+
+        tables = []
+        since = []
+        for ring in (self.spans, self.compiled[0], self.details, self.compiled[1]):
+            rows = np.frombuffer(ring.words, np.int64)[_HEADER:].reshape(-1, 5)
+            tables.append(rows[rows[:, 4] != 0])
+            since.append(int(rows[:, 0].min()) if ring.words[0] > len(rows) else 0)
+        events = np.concatenate(tables)
+        events = events[np.argsort(events[:, 0], kind="stable")]
+        times = time.monotonic_ns(), time.time_ns(), max(since[:2]), max(since)
+        return RankRecord(self.rank, self.size, os.uname().nodename, [*self._names], *times, events)
+
+    # --- the file ---
+
+    def _arrange_writes(self, folder: Path) -> None:
+        with self._warning_once():
+            folder.mkdir(parents=True, exist_ok=True)
+            (folder / f"rank-{self.rank}.npz").unlink(missing_ok=True)  # it must not stand in for this rank's
+        atexit.register(self.write)
+        if (processes := sys.modules.get("multiprocessing")) and processes.parent_process():
+            processes.util.Finalize(None, self.write, exitpriority=0)  # a forked rank skips `atexit`
+        if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            with suppress(ValueError):  # only the main thread may set a handler
+                signal.signal(signal.SIGTERM, self._write_and_terminate)
+
+    def _write_and_terminate(self, number: int, frame: object) -> None:
+        if signal.getsignal(number) == self._write_and_terminate:  # else the program's own handler has called this
+            self.write_in_time()
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+
+    def write(self) -> None:
+        """Write this rank's file, if it has one."""
+        if not self.folder or self._process != os.getpid():
+            return
+        import numpy as np
+
+        from hpcdist.util.atomic_files import replacing
+
+        header = {"version": FORMAT_VERSION, **self.record()._asdict()}
+        events = header.pop("events")
+        path = self.folder / f"rank-{self.rank}.npz"
+        with self._warning_once(), replacing(path) as draft, draft.open("wb") as file:
+            np.savez(file, header=json.dumps(header), events=events)
+
+    def write_in_time(self) -> None:
+        """Like `write`, but return after `WRITE_SECONDS` at the latest."""
+        if self.folder and self._process:
+            with suppress(RuntimeError):  # no thread starts once Python is exiting, which writes the file too
+                map_within(Recorder.write, [self], WRITE_SECONDS, 1)
+
+    @contextmanager
+    def _warning_once(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            if self.rank == 0 and not self._has_warned:  # `hpcdist timeline` names any other rank without a file
+                logging.getLogger("hpcdist").warning("hpcdist: %s cannot be written: %s", VARIABLE, error)
+            self._has_warned = True
+
+
+RECORDER = Recorder()
