@@ -48,6 +48,7 @@ TOPICS = {
     "Study and tune algorithms": {
         "verify": ("hpcdist.cli.schedules:verify_", "Verify that algorithms are correct for given numbers of ranks."),
         "predict": ("hpcdist.cli.schedules:predict", "Predict all-reduce times with the cost model."),
+        "timeline": ("hpcdist.timeline.command:timeline", "Explain a run that HPCDIST_TIMELINE has recorded."),
         "merge": ("hpcdist.sweep.merge:merge", "Merge the sweep results of several jobs."),
         "export": (
             "hpcdist.sweep.export.command:export",

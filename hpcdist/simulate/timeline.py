@@ -74,5 +74,10 @@ def chrome_trace(events: Iterable[Event]) -> list[dict[str, Any]]:
 
 def write_chrome_trace(events: Iterable[Event], path: Path) -> None:
     """Write timeline events to a JSON file for chrome://tracing or Perfetto."""
+    write_records(chrome_trace(events), path)
+
+
+def write_records(records: list[dict[str, Any]], path: Path) -> None:
+    """Write the records of a Chrome trace."""
     with atomic_files.replacing(path) as draft:
-        draft.write_text(json.dumps({"traceEvents": chrome_trace(events)}, allow_nan=False))
+        draft.write_text(json.dumps({"traceEvents": records}, allow_nan=False))

@@ -1,0 +1,176 @@
+"""Where each rank's time has gone, and which rank the others wait for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import reduce
+from typing import Any
+
+import numpy as np
+
+from hpcdist.timeline.events import (
+    BLOCKING,
+    CALLS,
+    PHASES,
+    Events,
+    Ints,
+    Timeline,
+    covered_seconds,
+    covered_until,
+    is_kind,
+    of_kind,
+)
+from hpcdist.util.recorder import Kind
+from hpcdist.util.sampling import digits
+from hpcdist.util.sizes import abridged, format_bytes, plural
+
+KEYS = {phase: f"{name.replace('-', '_')}_seconds" for phase, name in PHASES.items()}
+SHOWN_COLLECTIVES = 4
+
+# A late rank works longer than all others before some calls: by a clear lead, often, and in much of its time.
+LEAST_LEAD_NS = 2_000_000
+LEAST_LEAD_SHARE = 0.02
+LEAST_TIMES = 4
+LEAST_TIME_SHARE = 0.25
+LEAST_T = 3.0  # the sum of its leads over their root of squares; below that, it must hardly ever trail
+
+
+def summarize(timeline: Timeline) -> dict[str, Any]:
+    """Return the contents of summary.json. The sums cover the time in which no rank lacks an event."""
+    events = timeline.events
+    since = _common_start(timeline)
+    cut_calls = np.unique(events["call"][is_kind(events, *CALLS) & (events["start"] < since)])
+    ranks = []
+    for rank, own in timeline:
+        kept = own.compress((own["start"] >= since) & ~np.isin(own["call"], cut_calls))
+        ranks.append({"rank": rank, "host": timeline.records[rank].host, **_totals(kept), **_open(timeline, own)})
+    size = max(record.size for record in timeline.records.values())
+    return {
+        "seconds": int(events["end"].max() - since) / 1e9,
+        "is_whole_run": not any(record.details_since for record in timeline.records.values()),
+        "missing_ranks": sorted({*range(size)} - {*timeline.records}),
+        "late_rank": late_rank(timeline),
+        "collectives": _collectives(timeline, of_kind(events, *CALLS), cut_calls),
+        "ranks": ranks,
+    }
+
+
+def _common_start(timeline: Timeline) -> int:
+    starts = [0]
+    for rank, own in timeline:
+        if timeline.records[rank].details_since:
+            is_detailed = np.isin(own["call"], own["call"][own["kind"] >= Kind.SEND])
+            starts += own["start"][is_detailed][:1].tolist() or own["start"][:1].tolist()
+    return max(starts)
+
+
+def _totals(events: Events) -> dict[str, float]:
+    """Sum up a rank's events. The time up to the end of a detail, since that of the last, belongs to its phase."""
+    calls = of_kind(events, *CALLS)
+    details = events.compress(events["kind"] >= Kind.SEND)
+    details = details.take(np.argsort(details["end"], kind="stable"))
+    lengths = np.diff(covered_until(calls, details["end"]), prepend=0)
+    if len(details):  # an earlier call may have no details
+        ids, firsts = np.unique(calls["call"], return_index=True)
+        lengths = np.minimum(lengths, details["end"] - calls["start"][firsts[np.searchsorted(ids, details["call"])]])
+    phases = np.bincount(details["phase"], lengths, len(KEYS)) / 1e9
+    phases[0] = max(0.0, covered_seconds(calls) - phases[1:].sum())
+    working = covered_seconds(of_kind(events, Kind.SUM, Kind.COPY))
+    return {
+        "bytes_sent": int(of_kind(details, Kind.SEND)["nbytes"].sum()),
+        **{key: float(phases[phase]) for phase, key in KEYS.items()},
+        "summing_seconds": working,
+        "waiting_seconds": covered_seconds(of_kind(events, *BLOCKING, Kind.SUM, Kind.COPY)) - working,
+    }
+
+
+def _open(timeline: Timeline, events: Events) -> dict[str, str | None]:
+    unfinished = events.compress(events["is_open"])
+    parts = [*of_kind(unfinished, *CALLS)[:1], *of_kind(unfinished, Kind.RECEIVE)[:1]]
+    return {"unfinished": ", ".join(map(timeline.name_of, parts)) or None}
+
+
+def _collectives(timeline: Timeline, calls: Events, cut_calls: Ints) -> list[dict[str, Any]]:
+    """Describe each kind of call, the costliest first. A call lasts from its last rank's start to the last end."""
+    calls = calls.compress(~calls["is_open"] & ~np.isin(calls["call"], cut_calls))
+    calls = calls.take(np.lexsort((calls["call"], calls["subject"])))
+    begins_call = (np.diff(calls["call"], prepend=-1) != 0) | (np.diff(calls["subject"], prepend=-1) != 0)
+    begins_rank = begins_call | (np.diff(calls["rank"], prepend=-1) != 0)
+    firsts = np.flatnonzero(begins_call)
+    starts = np.maximum.reduceat(np.where(begins_rank, calls["start"], 0), firsts)
+    seconds = (np.maximum.reduceat(calls["end"], firsts) - starts) / 1e9
+    kinds, kind_of = np.unique(calls[["subject", "nbytes"]][firsts], return_inverse=True)
+    groups = np.split(seconds[np.argsort(kind_of)], np.cumsum(np.bincount(kind_of)))
+    rows = [
+        {"name": timeline.names[name], "nbytes": nbytes, "calls": len(own), "median_seconds": float(np.median(own))}
+        for (name, nbytes), own in zip(kinds.tolist(), groups, strict=False)
+    ]
+    return sorted(rows, key=lambda row: -row["calls"] * row["median_seconds"])
+
+
+def late_rank(timeline: Timeline) -> int | None:
+    """Return the rank that regularly works longest between two collectives, or None.
+
+    Arrival times would also blame a rank that the previous all-reduce has released last, and need exact clocks.
+    """
+    busy = _busy_times(timeline)
+    if len(busy) < 2 or busy.shape[1] < LEAST_TIMES:
+        return None
+    second, longest = np.sort(busy, axis=0)[-2:]
+    is_clear = longest - second >= np.maximum(LEAST_LEAD_NS, LEAST_LEAD_SHARE * longest)
+    wins = (busy == longest) & is_clear
+    suspect = int(_without_outliers(wins * (longest - second)).sum(axis=1).argmax())
+    lengths = _without_outliers(longest)
+    if wins[suspect].sum() < LEAST_TIMES or lengths[wins[suspect]].sum() < LEAST_TIME_SHARE * lengths.sum():
+        return None
+    leads = _without_outliers(busy[suspect] - np.delete(busy, suspect, axis=0)).astype(float)
+    needed = np.minimum(LEAST_T * np.sqrt((leads**2).sum(axis=1)), 0.8 * abs(leads).sum(axis=1))
+    return [*timeline.records][suspect] if (leads.sum(axis=1) >= needed).all() else None
+
+
+def _without_outliers(values: Ints) -> Ints:
+    """Zero the two largest values of each row if they stand out, so that a set-up or a checkpoint decides nothing."""
+    limits = np.sort(abs(values))[..., -3, None]
+    return np.where(abs(values) > 2 * limits, 0, values)
+
+
+def _busy_times(timeline: Timeline) -> Ints:
+    """Return how long each rank has not been blocked, between those calls of all ranks that follow a wait."""
+    calls = [of_kind(own, *CALLS) for _, own in timeline]
+    common = reduce(np.intersect1d, (own["call"] for own in calls))
+    starts = np.array([own["start"][np.intersect1d(own["call"], common, return_indices=True)[1]] for own in calls])
+    starts = starts[:, np.argsort(starts[0])]
+    blocked = np.array(
+        [covered_until(of_kind(own, *BLOCKING), at) for (_, own), at in zip(timeline, starts, strict=True)]
+    )
+    follows_wait = (np.diff(blocked, prepend=-1) > 0).any(axis=0)
+    return np.diff((starts - blocked)[:, follows_wait])
+
+
+def in_words(summary: dict[str, Any]) -> Iterator[str]:
+    """Yield a few lines about a summary."""
+    ranks = summary["ranks"]
+    extent = "the whole run of" if summary["is_whole_run"] else "the last"
+    yield f"{plural(len(ranks), 'rank')}, {extent} {digits(summary['seconds'])} s"
+    if summary["missing_ranks"]:
+        yield f"Missing ranks: {abridged(summary['missing_ranks'], 16)}. They were killed, or could not write here."
+    for row in summary["collectives"][:SHOWN_COLLECTIVES]:
+        call = f"{row['name']}, {format_bytes(row['nbytes'])}"
+        yield f"  {call}: {plural(row['calls'], 'call')}, median {digits(row['median_seconds'] * 1e3)} ms"
+    means = {key: float(np.mean([row[key] for row in ranks])) for key in ranks[0] if key.endswith("_seconds")}
+    phases = ", ".join(f"{PHASES[phase]} {digits(means[key])} s" for phase, key in KEYS.items() if means[key])
+    yield f"A rank's mean time in collectives: {phases or 'none'}"
+    summing, waiting = digits(means["summing_seconds"]), digits(means["waiting_seconds"])
+    yield f"It adds and copies for {summing} s, and waits for {waiting} s."
+    least, most = (choose(ranks, key=lambda row: row["bytes_sent"]) for choose in (min, max))
+    if most["bytes_sent"]:
+        amounts = (f"{format_bytes(row['bytes_sent'])} (rank {row['rank']})" for row in (least, most))
+        yield f"Sent: {' to '.join(dict.fromkeys(amounts))}"
+    else:
+        yield "No data was sent in recorded messages. Shared memory has none, and a library's are not seen."
+    if unfinished := [row for row in ranks if row["unfinished"]]:
+        yield f"Rank {unfinished[0]['rank']} was still in {unfinished[0]['unfinished']}."
+        if outside := [row["rank"] for row in ranks if not row["unfinished"]]:
+            yield f"Ranks that were in no collective: {abridged(outside)}"
+    late = summary["late_rank"]
+    yield "No single rank is regularly late." if late is None else f"The others regularly wait for rank {late}."
