@@ -13,6 +13,7 @@ from hpcdist.errors import SettingError
 from hpcdist.kernels.bucket import Bucket
 from hpcdist.models.layers import Arrays, NameCallback
 from hpcdist.models.model import Model, Number, ignore_name, views
+from hpcdist.util.recorder import HANDING_OVER, RECORDER
 
 
 class ArrayModel(Protocol):
@@ -83,12 +84,13 @@ class CustomModel(Model):
         if found is not None and (shapes := {name: each.shape for name, each in found.items()}) != self.shapes:
             raise ValueError(f"loss_and_gradients returned gradients {shapes}, but the parameters are {self.shapes}")
         is_packed = found is not None and not isinstance(gradient, np.ndarray)
-        if found is not None and is_packed:
-            _pack(gradient, places, found, scale * len(x))
-        for name, place in reversed(places.items()):
-            if not is_packed:
-                place[...] = 0 if found is None else found[name].astype(np.float32, copy=False) * (scale * len(x))
-            ready(name)
+        with RECORDER.span(HANDING_OVER):
+            if found is not None and is_packed:
+                _pack(gradient, places, found, scale * len(x))
+            for name, place in reversed(places.items()):
+                if not is_packed:
+                    place[...] = 0 if found is None else found[name].astype(np.float32, copy=False) * (scale * len(x))
+                ready(name)
         return float(loss) * len(x), math.nan
 
 

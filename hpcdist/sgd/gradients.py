@@ -21,7 +21,6 @@ from hpcdist.sgd.entries import Entries
 from hpcdist.sgd.partition import Partition, Range
 from hpcdist.sgd.reduction import codec_state
 from hpcdist.sgd.reduction.bucket_reducers import BucketReducer, BucketTask, explicit_reducer, uncompressed_reducer
-from hpcdist.sgd.reduction.queue import Watch
 from hpcdist.sgd.reduction.reducer import Reducer
 from hpcdist.sgd.weights import Weights
 
@@ -44,7 +43,6 @@ class Gradients:
         local: The flat buffer for this rank's gradient, in the dtype of the passes.
         plans: How the buckets are reduced.
         sharded: The flat parameters if the optimizer is sharded. Each rank then gets the sum of only its shard.
-        watch: Is told when the reduction of a bucket starts and ends.
 
     Attributes:
         applies_momentum: Whether the reduced gradient already includes momentum and clipping.
@@ -57,9 +55,7 @@ class Gradients:
     corrects_norms = False
     node: NodeShards | None = None
 
-    def __init__(
-        self, partition: Partition, local: Array, plans: PlanOptions, sharded: Array = None, watch: Watch | None = None
-    ) -> None:
+    def __init__(self, partition: Partition, local: Array, plans: PlanOptions, sharded: Array = None) -> None:
         self.partition = partition
         self.local = local
         self.local_squares: Any = 0.0
@@ -69,7 +65,7 @@ class Gradients:
         if plans and is_explicit(algorithm := plans[0].get("algorithm", "")):
             method = partial(explicit_reducer, algorithm)
         comms = [group.comm for group in partition.groups]
-        self.reducer = Reducer(partition.comm, reduced, layout.buckets, plans, sharded, watch, comms, method)
+        self.reducer = Reducer(partition.comm, reduced, layout.buckets, plans, sharded, comms=comms, method=method)
         self.reducer.shifts = layout.shifts
         self.reducer.model_size = partition.model_size
 
@@ -224,7 +220,6 @@ class CompressedGradients(Gradients):
         local: The flat buffer for this rank's gradient.
         plans: How the buckets are reduced.
         method: The result of `reduction.methods.method_of`.
-        watch: Is told when the reduction of a bucket starts and ends.
     """
 
     def __init__(
@@ -233,7 +228,6 @@ class CompressedGradients(Gradients):
         local: Array,
         plans: PlanOptions,
         method: Callable[[BucketTask], BucketReducer],
-        watch: Watch | None = None,
     ) -> None:
         self._method = method
         self._deferred: list[str] | None = None  # the ready layers, until `set_factor` has been called
@@ -247,7 +241,7 @@ class CompressedGradients(Gradients):
 
             self._codec_buffer = np.zeros_like(self._mean, shape=count)
             self._padder = packing.Bucket([self._mean[layer.start : layer.stop] for layer in partition.layers])
-        super().__init__(partition, local, plans, None, watch)
+        super().__init__(partition, local, plans)
         self.applies_momentum = any(bucket.applies_momentum for bucket in self.reducer.bucket_reducers)
         if not partition.holds_all:  # a rank with only frozen layers has no buckets
             self.applies_momentum = any(partition.comm.allgather(self.applies_momentum))

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from itertools import chain
-from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from mpi4py import MPI
@@ -177,8 +176,8 @@ class Synchronous:
                     reporter.progress(self._report_times())
             self._report_warnings()
             self._report_times()
-            if trainer.profile:
-                reporter.note(trainer.profile.write(Path(trainer.config.out)))
+            if trainer.config.profile:
+                reporter.note(trainer.write_profile())
             outcome = reporter.finish()
         except UserCodeError as error:
             self._report_warnings()

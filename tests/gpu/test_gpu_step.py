@@ -145,7 +145,7 @@ def test_kernels_that_outlast_the_hosts_passes_count_as_computing(shared, monkey
 
     def one_step(trainer, stop, step=Trainer.step):
         result = step(trainer, stop)
-        steps.append((trainer.stragglers._times[-1], [*trainer.profile._events()]))
+        steps.append((trainer.stragglers._times[-1], trainer.profile._record()[1]))
         return result
 
     monkeypatch.setattr(MLP, "loss_and_gradient", slow_passes)

@@ -22,8 +22,10 @@ from hpcdist.device import local
 from hpcdist.device.host import Host
 from hpcdist.errors import AgreedError
 from hpcdist.mpi import machine
+from hpcdist.simulate.timeline import ADDS, COMPUTES, MESSAGES, WAITS, Event
 from hpcdist.train import dry_run, evaluate
 from hpcdist.train.settings.config import Config
+from hpcdist.train.step.profile import summarize_events
 
 __all__ = ["cache", "data", "whole"]  # fixtures
 
@@ -46,6 +48,14 @@ def test_only_rank_0_reports_and_only_to_the_given_console(shared: Path, capsys:
     assert ("test accuracy" in said.getvalue()) == (COMM.rank == 0)
 
 
+@pytest.mark.parametrize(("call", "overlap"), [((1, 5), "100%"), ((4, 8), "50%"), ((6, 10), "0%")])
+def test_time_inside_hpcdist_is_neither_computation_nor_overlap(call, overlap):
+    spans = [("passes", COMPUTES, 0, 9), ("packing", ADDS, 6, 9), ("waiting", WAITS, 9, 10), ("ring", MESSAGES, *call)]
+    line = summarize_events([[Event(0, name, lane, None, *times) for name, lane, *times in spans]], 1)
+    assert "passes 60%, hpcdist within the passes 30%, waiting 10%" in line
+    assert f" {overlap} of it overlapped" in line
+
+
 def test_profile_reports_the_time_breakdown(shared: Path) -> None:
     said = io.StringIO()
     train(shared, console=Console(file=said, width=500), epochs=1, profile=True)
@@ -55,6 +65,8 @@ def test_profile_reports_the_time_breakdown(shared: Path) -> None:
         events = [event for event in json.loads((shared / "profile.json").read_text())["traceEvents"] if "dur" in event]
         assert {event["pid"] for event in events} == {*range(COMM.size)}
         assert min(event["dur"] for event in events) >= 0
+        numbers = json.loads((shared / "summary.json").read_text())["profile"]
+        assert (sum(numbers["shares"].values()), numbers["overlap"]) == pytest.approx((1, 0))
         assert (shared / "profile.png").stat().st_size > 10_000
         (shared / "next" / "profile.json").mkdir(parents=True)
     COMM.Barrier()

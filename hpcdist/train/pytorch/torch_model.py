@@ -32,6 +32,7 @@ from hpcdist.train.pytorch.losses import Criterion, Number, Result, output_of, p
 from hpcdist.train.pytorch.torch_inputs import Call
 from hpcdist.train.pytorch.torch_parameters import ParameterCheck, memory_format_of
 from hpcdist.train.pytorch.torch_trial import Findings, parts_of, uncompiled
+from hpcdist.util.recorder import HANDING_OVER, RECORDER
 
 if TYPE_CHECKING:
     from hpcdist.train.pytorch.torch_gpu import Uploader
@@ -436,6 +437,7 @@ class TorchModel(Model):
         """Run the forward and backward passes; see `Model.loss_and_gradient`. Unused parameters get zeros."""
         places, pending = self.views_of(gradient), dict(self._whole.trained)
 
+        @RECORDER.spanning(HANDING_OVER)
         def hand_over(name: str) -> None:
             parameter = pending.pop(name)
             if self._gate and parameter.grad is not None:

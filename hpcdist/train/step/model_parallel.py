@@ -30,7 +30,6 @@ from hpcdist.parallel.pipeline.schedules import make
 from hpcdist.parallel.pipeline.stage import parts_of, stages_of
 from hpcdist.sgd.partition import Group
 from hpcdist.sgd.reduction.buckets import buckets_of
-from hpcdist.simulate.timeline import COMPUTES
 from hpcdist.train.execution import Execution
 from hpcdist.train.models import model_of
 from hpcdist.train.settings.config import Config, ConfigError, blaming
@@ -133,9 +132,7 @@ class ModelParallel(DataParallel):
 
         def watch(cell: Cell, began: float) -> None:
             assert profile
-            profile.note(
-                " and ".join(f"{KIND_LABELS[kind]}, stage {stage}" for stage, kind, _ in cell), COMPUTES, began
-            )
+            profile.note_pass(" and ".join(f"{KIND_LABELS[kind]}, stage {stage}" for stage, kind, _ in cell), began)
 
         stages = stages_of(
             self.model, parameters, self._order, self.mesh.stage, self._added, self.config.legacy_arithmetic

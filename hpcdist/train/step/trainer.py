@@ -10,8 +10,9 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from functools import cached_property, partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
@@ -23,6 +24,7 @@ from hpcdist.checkpoint.finite import is_finite
 from hpcdist.checkpoint.sharded_saving import gathered
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives import calls
+from hpcdist.collectives.executor.progress_thread import THREAD, resolve_progress_mode
 from hpcdist.collectives.plan import Plan
 from hpcdist.compat.deprecation import Renamed, renamed_arguments
 from hpcdist.data.dataset import Dataset
@@ -56,6 +58,7 @@ from hpcdist.train.step.replicas import Replicas
 from hpcdist.train.step.skipping import SkippedSamples
 from hpcdist.train.step.stragglers import StepTime, StragglerDetector
 from hpcdist.train.step.strategy import DataParallel, StepBuffers
+from hpcdist.util.recorder import HANDING_OVER, RECORDER, UNRECORDED, Kind
 
 if TYPE_CHECKING:
     from hpcdist.train.step.profile import Profile
@@ -67,7 +70,6 @@ WRITTEN = "written_parameters"  # the checkpoint metadata with the parameters th
 SKIPPED = "skipped_samples"  # the checkpoint metadata with the samples of --skip-unreadable
 FORWARD = "forward and backward"
 LOADING = "loading samples"
-UNTIMED = nullcontext()
 
 
 class Trainer:
@@ -133,7 +135,9 @@ class Trainer:
         place = strategy.test_place or strategy.place
         self.evaluator = Evaluator(comm, config, model, data, place, strategy.pass_width, self.device, self.loader)
         self._clock = clock_of(self.device)
-        self.profile = _profile(comm, self._clock) if config.profile else None
+        self.profile = (
+            _profile(comm, self._clock if config.profile else None) if config.profile or RECORDER.folder else None
+        )
         self.stragglers = StragglerDetector(comm)
 
         measures_noise = config.profile and strategy.holds_all and not config.reproducible
@@ -195,6 +199,8 @@ class Trainer:
         self.completed_steps += 1
         self.samples_seen += len(batch)
         self._rebalance()
+        if self.profile:
+            self.profile.end()
         seconds = time.perf_counter() - began
         computing = seconds - self._loading - waited
         self.stragglers.add(StepTime(self._loading, computing, waited, self._own_samples))
@@ -213,7 +219,13 @@ class Trainer:
         self.replicas.watch(self.updater.wait_for_master, everything=has_idle_rank)
         if not self._defers_codec:
             self.gradients.set_factor(1 / (len(batch) * scale))
-        buffers = StepBuffers(self.weights.compute, self.gradients.local, self._await_weights(), self.gradients.ready)
+        ready: NameCallback = self.gradients.ready
+        with self._span("preparing weights") if self.updater.defers_layers else UNRECORDED:
+            need = self._await_weights()
+        if self.profile:
+            need = need if need is ignore_name else RECORDER.spanning("preparing weights")(need)
+            ready = RECORDER.spanning(HANDING_OVER)(ready)
+        buffers = StepBuffers(self.weights.compute, self.gradients.local, need, ready)
         micro_batches = self._micro_batches(batch)
         try:
             tally = self.strategy.train(buffers, micro_batches, scale)
@@ -251,8 +263,7 @@ class Trainer:
         self.control.start(tally, self.gradients.local_squares, flags, self.model.used or ())
         if self.model.used:
             self.model.used.clear()
-        span = self.profile.waiting("waiting for gradients") if self.profile else UNTIMED
-        with span:
+        with self._span("waiting for gradients", Kind.WAIT):
             self.gradients.wait()
             return self.control.wait()
 
@@ -289,8 +300,8 @@ class Trainer:
             if self.config.codec and number == self.batches.parts - 1:
                 self._protect_codec()
             self.model.begin(self.config.seed, self.completed_steps, *self.batches.key(number))
-            span = self._span(FORWARD) if self.strategy.holds_all else UNTIMED  # a pipeline times its own passes
-            with span:
+            # A pipeline records its own passes.
+            with self._span(FORWARD, Kind.COMPUTE) if self.strategy.holds_all else UNRECORDED:
                 yield inputs
 
     def _protect_codec(self) -> None:
@@ -322,8 +333,14 @@ class Trainer:
             batch = self.sampler.indices(seen, self.schedule.at(step, seen).batch)
             first = 0
 
-    def _span(self, name: str) -> AbstractContextManager[None]:
-        return self.profile.span(name) if self.profile else UNTIMED
+    def _span(self, name: str, kind: Kind = Kind.WORK) -> AbstractContextManager[None]:
+        return self.profile.span(name, kind) if self.profile else UNRECORDED
+
+    def write_profile(self) -> str:
+        """Write the files of --profile, and return its summary on rank 0. Collective."""
+        assert self.profile
+        modes = (resolve_progress_mode("auto", plan.topology, bool(plan.accelerator)) for plan in self.gradients.plans)
+        return self.profile.write(Path(self.config.out), THREAD in modes)
 
     # --- building the parts ---
 
@@ -339,15 +356,14 @@ class Trainer:
         """Create `gradients` and `updater` for the layers that the strategy gives this rank. Collective."""
         config = self.config
         partition = self.strategy.partition([*self.weights.layers.values()], local.itemsize)
-        watch = self.profile.watch if self.profile else None
 
         def gradients_for(execution: Execution) -> Gradients:
             plans = execution.plan_options(config, partition)
             if config.codec:
                 method = method_of(config.codec, config.warmup, config.clip)
-                return CompressedGradients(partition, local, plans, method, watch)
+                return CompressedGradients(partition, local, plans, method)
             sharded = self.weights.master if config.split else None
-            return Gradients(partition, local, plans, sharded, watch)
+            return Gradients(partition, local, plans, sharded)
 
         try:
             self.gradients = gradients_for(execution)
@@ -417,6 +433,8 @@ class Trainer:
 
     def close(self) -> None:
         """Stop prefetching, and free the all-reduce plans, the model's resources and shared memory. Collective."""
+        if self.profile:
+            self.profile.close()
         self.loader.close()
         self.model.keep_views()
         is_in_shared_memory = self.gradients.in_shared_memory
@@ -489,7 +507,8 @@ class Trainer:
                 f"the gradient noise scale was {noise:.3g} samples in the last steps: much larger batches give "
                 "diminishing returns"
             )
-        return notes, {"payload_bytes": self.gradients.payload}
+        profile = {"profile": self.profile.numbers} if self.profile and self.profile.numbers else {}
+        return notes, {"payload_bytes": self.gradients.payload, **profile}
 
     # --- evaluation ---
 
@@ -650,7 +669,7 @@ def _data_parallel(comm: MPI.Intracomm, config: Config, model: Model) -> DataPar
     return ReproducibleDataParallel(comm, config, model)
 
 
-def _profile(comm: MPI.Intracomm, clock: Clock) -> Profile:
+def _profile(comm: MPI.Intracomm, clock: Clock | None) -> Profile:
     from hpcdist.train.step.profile import Profile
 
     return Profile(comm, clock)
