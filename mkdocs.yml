@@ -50,6 +50,7 @@ nav:
       - gpu.md
       - tuning.md
       - training-study.md
+      - timeline.md
   - Training:
       - run.md
       - training.md

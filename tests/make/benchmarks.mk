@@ -183,3 +183,13 @@ bench-training-study: $(STAMP) traffic-control
 # Whether a study finds the known times of a model without overlap, and no difference between two copies of the ring.
 planted-study: $(STAMP) traffic-control
 	$(call STUDY_HOSTS,50mbit) && $(BIN)/python tests/soak/planted_study.py
+
+.PHONY: bench-timeline
+TIMELINE_TRIAL = env PYTHONPATH=$(CURDIR)/tests $(abspath $(BIN))/python -m soak.timeline_trials
+bench-timeline: $(STAMP) traffic-control
+	mkdir -p results/timeline
+	$(HPCDIST) run -n 2 -- $(TIMELINE_TRIAL) cost results/timeline/cost.md
+	$(call STUDY_HOSTS,50mbit) && $(HPCDIST) cluster run --name study -n 6 -- env HPCDIST_TIMELINE=build/timeline \
+	    $(TIMELINE_TRIAL) run
+	$(HPCDIST) timeline build/timeline
+	$(TIMELINE_TRIAL) draw build/timeline results/timeline/6-hosts.png
