@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.util.recorder import FORMAT_VERSION, Kind, Phase, RankRecord
+from hpcdist.util.recorder import FORMAT_VERSION, LAST_ROUND, ROUND_SHIFT, Kind, Phase, RankRecord
 
 Events = NDArray[np.void]
 Ints = NDArray[np.int64]
@@ -22,6 +22,7 @@ EVENT = np.dtype(
         *((name, np.int32) for name in ("rank", "subject", "step")),
         ("kind", np.uint8),
         ("phase", np.uint8),
+        ("round", np.uint8),
         ("is_open", np.bool_),  # it had not ended when the record was taken
     ],
     align=True,
@@ -151,7 +152,8 @@ def _decoded(record: RankRecord, names: dict[str, int]) -> Events:
     events["rank"] = record.rank
     events["kind"] = note & 15
     events["phase"] = note >> 4 & 15
-    events["step"] = note >> 8 & 0xFFFFFF
+    events["step"] = note >> 8 & 0xFFFF
+    events["round"] = note >> ROUND_SHIFT & LAST_ROUND
     events["subject"] = note >> 32
     is_span = events["kind"] < Kind.SEND
     indices = np.array([names.setdefault(name, len(names)) for name in record.names], np.int32)

@@ -104,19 +104,24 @@ def _rows(axes: Axes, events: Events, ranks: list[int], start: int, end: int) ->
 
 
 def draw_call(axes: Axes, timeline: Timeline, call: Events, ranks: list[int]) -> None:
-    """Draw the events of one call from shortly before its last rank joins. A transfer's segments are one arrow."""
-    end = call["end"].max()
+    """Draw the events of one call from shortly before its last rank joins.
+
+    A transfer's segments are one arrow. If a large array repeats the schedule in rounds, only the first is drawn.
+    """
+    arrivals = of_kind(call, Kind.RECEIVE)
+    has_rounds = arrivals["round"].any()
+    end = (arrivals[arrivals["round"] == 0] if has_rounds else call)["end"].max()
     last_start = call["start"][np.unique(call["rank"], return_index=True)[1]].max()
     start = max(call["start"].min(), last_start - (end - last_start) // 4)
     _rows(axes, call, ranks, start, end + (end - start) // 100)
     is_own = timeline.events["call"][timeline.sends] == call["call"][0]
+    is_own &= timeline.events["round"][timeline.sends] == 0
     sends, receives = timeline.events[timeline.sends[is_own]], timeline.events[timeline.receives[is_own]]
     transfers = defaultdict(list)
     for number, send in enumerate(sends):
         if send["nbytes"] and send["rank"] in ranks and send["subject"] in ranks:
-            transfers[send["step"], send["phase"], ranks.index(send["rank"]), ranks.index(send["subject"])].append(
-                number
-            )
+            rows = ranks.index(send["rank"]), ranks.index(send["subject"])
+            transfers[send["step"], send["phase"], *rows].append(number)
     for (step, phase, source, target), segments in sorted(transfers.items())[:MOST_ARROWS]:
         tail = np.array([max(sends["start"][segments].min() - start, 0) / 1e6, source])
         head = np.array([max(receives["end"][segments].max() - start, 0) / 1e6, target])
@@ -126,9 +131,16 @@ def draw_call(axes: Axes, timeline: Timeline, call: Events, ranks: list[int]) ->
             label = f"{step}: {format_bytes(sends['nbytes'][segments].sum())}"
             box = {"boxstyle": "square,pad=0.1", "facecolor": "white", "edgecolor": "none"}
             axes.annotate(
-                label, (*(0.7 * tail + 0.3 * head),), fontsize=7, ha="center", va="center", bbox=box, zorder=4
+                label,
+                (*(tail + (0.3 + 0.25 * (source > target)) * (head - tail)),),
+                fontsize=7,
+                ha="center",
+                va="center",
+                bbox=box,
+                zorder=4,
             )
-    axes.set_title(f"One {timeline.name_of(call[0])}, {format_bytes(call['nbytes'][0])}")
+    extent = "The first round of one" if has_rounds else "One"
+    axes.set_title(f"{extent} {timeline.name_of(call[0])}, {format_bytes(call['nbytes'][0])}")
 
 
 def add_legend(figure: Figure, events: Events) -> None:

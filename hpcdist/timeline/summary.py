@@ -158,7 +158,10 @@ def in_words(summary: dict[str, Any]) -> Iterator[str]:
         call = f"{row['name']}, {format_bytes(row['nbytes'])}"
         yield f"  {call}: {plural(row['calls'], 'call')}, median {digits(row['median_seconds'] * 1e3)} ms"
     means = {key: float(np.mean([row[key] for row in ranks])) for key in ranks[0] if key.endswith("_seconds")}
-    phases = ", ".join(f"{PHASES[phase]} {digits(means[key])} s" for phase, key in KEYS.items() if means[key])
+    noticeable = 1e-3 * sum(means[key] for key in KEYS.values())
+    phases = ", ".join(
+        f"{PHASES[phase]} {digits(means[key])} s" for phase, key in KEYS.items() if means[key] > noticeable
+    )
     yield f"A rank's mean time in collectives: {phases or 'none'}"
     summing, waiting = digits(means["summing_seconds"]), digits(means["waiting_seconds"])
     yield f"It adds and copies for {summing} s, and waits for {waiting} s."

@@ -64,7 +64,7 @@ def _records(timeline: Timeline, events: np.ndarray) -> list[dict[str, Any]]:
     converted = []
     extras = []
     for row in events.tolist():
-        start, end, call, nbytes, rank, subject, step, kind, phase, is_open = row
+        start, end, call, nbytes, rank, subject, step, kind, phase, _, is_open = row
         steps[rank] += kind == Kind.STEP
         extra: dict[str, Any] = {"unfinished": True} if is_open else {}
         if call:

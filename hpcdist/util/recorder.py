@@ -34,6 +34,7 @@ FORMAT_VERSION = 1
 MOST_SPANS = 1 << 16  # per ring; powers of two
 MOST_DETAILS = 1 << 17
 WRITE_SECONDS = 10  # for which a failing job waits for its file, because the file system may be what hangs
+ROUND_SHIFT, LAST_ROUND = 24, 255
 NOBODY = -1  # in place of an unknown peer
 HANDING_OVER = "handing over gradients"  # the name of hpcdist's spans within a backward pass
 UNRECORDED = nullcontext()
@@ -70,9 +71,10 @@ class Phase(IntEnum):
 def note_of(kind: int, subject: int = NOBODY, phase: int = Phase.OTHER, step: int = 0) -> int:
     """Pack a note. Its `subject` is the world rank of a message's peer, or the index of a span's name.
 
-    A collective has the `step` 1 if no rank can end it before all have started it.
+    A collective has the `step` 1 if no rank can end it before all have started it. The host interpreters add the
+    round of a detail, up to `LAST_ROUND`, from the bit `ROUND_SHIFT`.
     """
-    return kind | phase << 4 | step % (1 << 24) << 8 | subject << 32
+    return kind | phase << 4 | step % (1 << 16) << 8 | subject << 32
 
 
 class Ring:

@@ -246,7 +246,8 @@ __attribute__((noinline)) static Result execute_recorded(Engine *engine, const S
     Action action = instruction->action;
     bool is_check = action == SEND_CHECK || action == RECEIVE_CHECK;
     int64_t nbytes = instruction->note ? recorded_nbytes(engine, stage, instruction) : 0;
-    int64_t event = nbytes || is_check ? begin_event(details, instruction->note, engine->track->call, nbytes) : 0;
+    int64_t note = instruction->note | least(engine->round, LAST_ROUND) << ROUND_SHIFT;
+    int64_t event = nbytes || is_check ? begin_event(details, note, engine->track->call, nbytes) : 0;
     Result result = execute(engine, stage, instruction, patience);
     if (is_check || action == SEND || action == RECEIVE) {
         engine->messages[instruction->number].event = event;

@@ -7,6 +7,8 @@
 #include <stdatomic.h>
 #include <stdint.h>
 
+enum { ROUND_SHIFT = 24, LAST_ROUND = 255 }; /* of a note */
+
 typedef struct {
     _Atomic int64_t start;
     _Atomic int64_t end;

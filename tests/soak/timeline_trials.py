@@ -1,7 +1,6 @@
 """Measure what recording costs, and draw halving-doubling above binary blocks. `make bench-timeline` runs the parts."""
 
 import sys
-import time
 import timeit
 from functools import partial
 from pathlib import Path
@@ -54,9 +53,8 @@ def cost(report):
 def run():
     from mpi4py import MPI
 
-    array = np.zeros(1 << 20, np.float32)
+    array = np.zeros(1 << 18, np.float32)
     for name in COMPARED * 5:
-        time.sleep(0.05)
         MPI.COMM_WORLD.Barrier()
         hpcdist.allreduce(MPI.COMM_WORLD, array, algorithm=name)
 

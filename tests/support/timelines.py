@@ -49,4 +49,6 @@ def assert_messages_of_schedule(timeline, name, count, itemsize=4, has_steps=Tru
 
 
 def without_times(timeline):
-    return sorted((event["rank"], timeline.name_of(event), event["kind"], event["nbytes"]) for event in timeline.events)
+    return sorted(
+        (event["rank"], timeline.name_of(event), *event[["kind", "nbytes", "round"]]) for event in timeline.events
+    )

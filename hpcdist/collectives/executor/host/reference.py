@@ -48,7 +48,7 @@ from hpcdist.schedule.unbound import (
     Stage,
 )
 from hpcdist.util.backoff import NAP
-from hpcdist.util.recorder import RECORDER, Track
+from hpcdist.util.recorder import LAST_ROUND, RECORDER, ROUND_SHIFT, Track
 
 TEST_OF_ALL_NS = 50_000_000  # between two tests of all open requests
 _ENTRY_TURNS = 0  # indices of the two counters at `Layout.turns`
@@ -310,7 +310,8 @@ class ReferenceEngine:
         action = instruction.action
         is_check = action in (Action.SEND_CHECK, Action.RECEIVE_CHECK)
         nbytes = sum(part for _, part in self._ranges(instruction)) if instruction.note else 0
-        event = self._track.begin_detail(instruction.note, nbytes) if nbytes or is_check else 0
+        note = instruction.note | min(self._round, LAST_ROUND) << ROUND_SHIFT
+        event = self._track.begin_detail(note, nbytes) if nbytes or is_check else 0
         code = yield from self._instruction(instruction)
         if is_check or action in (Action.SEND, Action.RECEIVE):
             self._events[instruction.number] = event
