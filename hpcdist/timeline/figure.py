@@ -20,7 +20,7 @@ from hpcdist.util.sizes import format_bytes
 SHOWN = 3  # steps
 MOST_RANKS = 16
 MOST_BARS = 2000  # of one kind in a row
-MOST_LABELS = 40
+MOST_LABELS = 120
 MOST_ARROWS = 600
 STEP_OF_A_LOOP = "DistributedOptimizer.step"
 BARS = {  # from the back to the front: label, colour, top and height
@@ -125,20 +125,16 @@ def draw_call(axes: Axes, timeline: Timeline, call: Events, ranks: list[int]) ->
     for (step, phase, source, target), segments in sorted(transfers.items())[:MOST_ARROWS]:
         tail = np.array([max(sends["start"][segments].min() - start, 0) / 1e6, source])
         head = np.array([max(receives["end"][segments].max() - start, 0) / 1e6, target])
-        style = {"arrowstyle": "-|>", "shrinkA": 0, "shrinkB": 0, **ARROWS[phase]}
+        width = 0.5 + 3 * sends["nbytes"][segments].sum() / max(1, call["nbytes"][0])
+        style = {"arrowstyle": "-|>", "shrinkA": 0, "shrinkB": 0, "linewidth": width, **ARROWS[phase]}
         axes.annotate("", (*head,), (*tail,), arrowprops=style)
         if len(transfers) <= MOST_LABELS:
-            label = f"{step}: {format_bytes(sends['nbytes'][segments].sum())}"
+            x, y = 0.7 * tail + 0.3 * head
             box = {"boxstyle": "square,pad=0.1", "facecolor": "white", "edgecolor": "none"}
-            axes.annotate(
-                label,
-                (*(tail + (0.3 + 0.25 * (source > target)) * (head - tail)),),
-                fontsize=7,
-                ha="center",
-                va="center",
-                bbox=box,
-                zorder=4,
-            )
+            axes.text(x, y, str(step), fontsize=7, ha="center", va="center", bbox=box, zorder=4)
+    if len(posted := of_kind(call, Kind.SEND)):
+        totals = [format_bytes(posted["nbytes"][posted["rank"] == rank].sum()) for rank in ranks]
+        axes.secondary_yaxis("right", ylabel="sent in the call").set_ticks(range(len(ranks)), totals)
     extent = "The first round of one" if has_rounds else "One"
     axes.set_title(f"{extent} {timeline.name_of(call[0])}, {format_bytes(call['nbytes'][0])}")
 
@@ -148,6 +144,8 @@ def add_legend(figure: Figure, events: Events) -> None:
     bars = {label: colour for kind, (label, colour, *_) in BARS.items() if kind in events["kind"]}
     sends = of_kind(events, Kind.SEND)
     phases = np.unique(sends["phase"][(sends["nbytes"] > 0) & (sends["subject"] >= 0)])
-    arrows = [Line2D([], [], label=f"{PHASES[phase]} (step: size)", **ARROWS[phase]) for phase in phases]
+    arrows = [
+        Line2D([], [], label=f"{PHASES[phase]} (number: step, width: bytes)", **ARROWS[phase]) for phase in phases
+    ]
     handles = [*(Patch(color=colour, label=label) for label, colour in bars.items()), *arrows]
     figure.legend(handles=handles, loc="outside lower center", ncols=4, fontsize="small", frameon=False)
