@@ -168,7 +168,7 @@ def in_words(summary: dict[str, Any]) -> Iterator[str]:
     least, most = (choose(ranks, key=lambda row: row["bytes_sent"]) for choose in (min, max))
     if most["bytes_sent"]:
         amounts = (f"{format_bytes(row['bytes_sent'])} (rank {row['rank']})" for row in (least, most))
-        yield f"Sent: {' to '.join(dict.fromkeys(amounts))}"
+        yield "Sent: " + (f"{format_bytes(most['bytes_sent'])} by each rank" if least is most else " to ".join(amounts))
     else:
         yield "No data was sent in recorded messages. Shared memory has none, and a library's are not seen."
     if unfinished := [row for row in ranks if row["unfinished"]]:

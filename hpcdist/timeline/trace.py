@@ -26,7 +26,7 @@ from hpcdist.timeline.events import CALLS, PHASES, Timeline, of_kind
 from hpcdist.transport.keyed import Key
 from hpcdist.util.recorder import Kind
 
-MOST_EVENTS = 150_000  # spans, and as many details; a browser takes up to about 1 KB for each
+MOST_EVENTS = 80_000  # spans, and as many details; a browser takes up to about 1 KB for each
 LANE = {
     **dict.fromkeys((Kind.STEP, Kind.COMPUTE, Kind.WORK, Kind.BACKGROUND), COMPUTES),
     **dict.fromkeys(CALLS, MESSAGES),

@@ -90,12 +90,14 @@ class Profile:
         offset = time.monotonic_ns() - time.perf_counter_ns()
         events = []
         steps = step_end = pass_end = device_end = 0
+        remainder = 0  # of the steps, such as the bubbles of a pipeline
         for index in np.flatnonzero(record.events[:, 4] & 15 < Kind.BACKGROUND):
             start, end, _, _, note = record.events[index].tolist()
             kind = note & 15
             lanes = [MESSAGES] if kind in CALLS else []
             if kind == Kind.STEP:
                 steps, step_end = steps + 1, end
+                remainder += max(0, end - start)
             if start > step_end:  # an evaluation or a checkpoint
                 continue
             if start in marks:
@@ -104,12 +106,16 @@ class Profile:
                 start, end = max(start, device_end), max(end, device_end, int(marks[start]() * 1e9) + offset)
                 record.events[index, :2] = start, end
                 device_end = end
+                remainder -= end - start
             elif start < pass_end and kind != Kind.STARTED:
                 lanes.append(ADDS)
             key = Key(0, steps, 0, 0, 0, 0, record.rank)
             events += [
                 Event(record.rank, record.names[note >> 32], lane, key, start / 1e9, end / 1e9) for lane in lanes
             ]
+        events += [
+            event._replace(name="other", lane=WAITS, start=0, end=max(0, remainder) / 1e9) for event in events[:1]
+        ]
         return record, events, max(steps, 1)
 
     def write(self, folder: Path, has_thread: bool = True) -> str:
