@@ -13,7 +13,6 @@ import numpy as np
 from hpcdist.simulate.timeline import (
     ADDS,
     COMPUTES,
-    LANES,
     MESSAGES,
     RECEIVES,
     SENDS,
@@ -27,6 +26,7 @@ from hpcdist.transport.keyed import Key
 from hpcdist.util.recorder import Kind
 
 MOST_EVENTS = 80_000  # spans, and as many details; a browser takes up to about 1 KB for each
+THREADS_PER_LANE = 100_000  # Perfetto lists threads by their IDs, and takes 0 for the ID of the process
 LANE = {
     **dict.fromkeys((Kind.STEP, Kind.COMPUTE, Kind.WORK, Kind.BACKGROUND), COMPUTES),
     **dict.fromkeys(CALLS, MESSAGES),
@@ -56,7 +56,7 @@ def write_trace(timeline: Timeline, path: Path) -> bool:
 
 
 def _records(timeline: Timeline, events: np.ndarray) -> list[dict[str, Any]]:
-    """Return a slice for each of `events`, followed by the names of the processes and threads."""
+    """Return a slice for each of `events`, followed by the names of the processes."""
     calls = of_kind(events, *CALLS)
     titles = dict(calls[["call", "subject"]][np.argsort(calls["start"])].tolist())
     numbers = {call: number for number, call in enumerate(titles, 1)}
@@ -76,7 +76,7 @@ def _records(timeline: Timeline, events: np.ndarray) -> list[dict[str, Any]]:
         name = timeline.name_of({"kind": kind, "subject": subject, "phase": phase, "step": step})
         converted.append(Event(rank, name, LANE[kind], key, start / 1e9, end / 1e9))
         extras.append(extra)
-    records = chrome_trace(converted)
+    records = [record for record in chrome_trace(converted) if record["name"] != "thread_name"]
     for record, extra in zip(records, extras, strict=False):
         record.update(ts=round(record["ts"], 3), dur=round(record["dur"], 3), args=record["args"] | extra)
     return records
@@ -89,8 +89,8 @@ def _spread_over_threads(slices: list[dict[str, Any]]) -> Iterator[dict[str, Any
         own = threads[record["pid"], record["tid"]]
         if own and own[0][0] < record["ts"]:
             record["tid"] = heapq.heappop(own)[1]
-        elif own:
-            record["tid"] += len(own) * len(LANES)
+        else:
+            record["tid"] = (1 + record["tid"]) * THREADS_PER_LANE + len(own)
             place = {"pid": record["pid"], "tid": record["tid"]}
             yield {"name": "thread_name", "ph": "M", **place, "args": {"name": record["cat"]}}
         heapq.heappush(own, (record["ts"] + record["dur"], record["tid"]))

@@ -193,3 +193,8 @@ bench-timeline: $(STAMP) traffic-control
 	    $(TIMELINE_TRIAL) run
 	$(HPCDIST) timeline build/timeline
 	$(TIMELINE_TRIAL) draw build/timeline results/timeline/6-hosts.png
+
+.PHONY: planted-timelines
+planted-timelines: $(CUPY)/.emulated
+	set -e; for library in numpy cupy; do for n in 3 4 5 6 7; do \
+	    PYTHONPATH=tests $(CUPY)/bin/hpcdist run -n $$n -- python -m soak.planted_timelines $$library; done; done
