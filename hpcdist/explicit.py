@@ -46,7 +46,7 @@ TAG = 32767  # of all messages; the largest tag that every MPI library accepts
 NOTHING = slice(0, 0)
 EVERYTHING = slice(None)
 SCATTER_REDUCE, ALL_GATHER = Phase.SCATTER_REDUCE, Phase.ALL_GATHER
-_MISMATCH = bytes(16)
+_MISMATCH = np.zeros(4, np.uint32)
 _NO_BUFFER = np.empty(0)
 _USUAL_DTYPES = frozenset(map(np.dtype, "fdiq"))
 
@@ -245,18 +245,23 @@ def _call(algorithm: str, count: int, dtype: np.dtype) -> str:
     return f"{algorithm} on {count} elements of {dtype}"
 
 
+@lru_cache(256)
+def _digest(call: str) -> np.ndarray:
+    return np.frombuffer(xxh3_128_digest(call.encode()), np.uint32)
+
+
 def _require_same_call(comm: MPI.Intracomm, call: str, is_valid: bool) -> None:
     """Compare a digest of `call`. In each step, a rank hears of twice as many others."""
     phase = _Phase(comm, _NO_BUFFER, "", Phase.CHECK)
     rank, size = comm.rank, comm.size
-    digest = xxh3_128_digest(call.encode()) if is_valid else _MISMATCH
-    other = bytearray(digest)
+    digest = _digest(call) if is_valid else _MISMATCH
+    other = digest.copy()
     for step in range((size - 1).bit_length()):
         distance = 1 << step
-        phase.exchange((digest, MPI.BYTE), (rank + distance) % size, (other, MPI.BYTE), (rank - distance) % size)
-        if other != digest:
+        phase.exchange(digest, (rank + distance) % size, other, (rank - distance) % size)
+        if other.tobytes() != digest.tobytes():
             digest = _MISMATCH
-    if digest == _MISMATCH:  # all ranks know by now
+    if digest is _MISMATCH:  # all ranks know by now
         calls = sorted({*comm.allgather(call)})
         raise ArgumentError(f"all ranks must make the same valid call, got: {'; '.join(calls)}")
 
