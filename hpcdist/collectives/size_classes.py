@@ -29,6 +29,7 @@ from hpcdist.schedule.stages import CheckPattern, riding_with_check, with_check
 from hpcdist.schedule.summation_order import has_canonical_order
 from hpcdist.schedule.unbound import UnboundProgram
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
+from hpcdist.util.recorder import SAME_CALL
 
 if TYPE_CHECKING:
     from hpcdist.collectives.tuning.table import Selection
@@ -139,7 +140,7 @@ class SizeClasses:
         """Return a program that only checks that all ranks make the same call."""
         nothing = UnboundProgram(Schedule(name, self._transport.size, 1, ()), ())
         code = with_check(nothing, self._check, self._transport.rank)
-        return TypedProgram(code, Elements.moved(1), name, identity, name if name == "barrier" else "same-call check")
+        return TypedProgram(code, Elements.moved(1), name, identity, name if name == "barrier" else SAME_CALL)
 
     def get(self, kind: CallKind, count: int) -> SizeClass:
         """Return the size class of a call of `count` elements, building its program if this is the first such call.

@@ -12,7 +12,7 @@ from mpi4py import MPI
 from hpcdist.mpi.comm_cache import CommCache, world_ranks_of
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.mpi.world import guard
-from hpcdist.util.recorder import NOBODY, RECORDER, CallSpans, Kind, Phase, Track, Tracks, note_of
+from hpcdist.util.recorder import NOBODY, RECORDER, SAME_CALL, CallSpans, Kind, Phase, Track, Tracks, note_of
 from hpcdist.util.watchdog import WATCHDOG, Need
 
 
@@ -84,7 +84,7 @@ class RecordedPhase:
         is_new = phase != Phase.ALL_GATHER or partners.last_phase != Phase.SCATTER_REDUCE
         partners.last_phase = phase
         partners.step = 0 if is_new else partners.step
-        title = "same-call check" if phase == Phase.CHECK else f"allreduce by explicit:{algorithm}"
+        title = SAME_CALL if phase == Phase.CHECK else f"allreduce by explicit:{algorithm}"
         self._span = CallSpans(self._track, title, nbytes)
         self._span.begin(is_new=is_new)
 

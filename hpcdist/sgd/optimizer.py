@@ -42,7 +42,7 @@ from hpcdist.sgd.sampler import DistributedSampler, Position, problem_with_order
 from hpcdist.sgd.schedule import LearningSchedule
 from hpcdist.sgd.update import Updater
 from hpcdist.sgd.weights import Weights
-from hpcdist.util.recorder import RECORDER
+from hpcdist.util.recorder import HANDING_OVER, RECORDER, STEP_OF_A_LOOP
 
 logger = logging.getLogger(__name__)
 
@@ -270,7 +270,7 @@ class DistributedOptimizer:
         if self._position.samples_before != self._seen:
             self._prepare(self._position.samples_before)
 
-    @RECORDER.spanning("DistributedOptimizer.ready")
+    @RECORDER.spanning(HANDING_OVER)
     def ready(self, name: str, gradient: Tree) -> None:
         """Hand over the gradient of one parameter, so that its bucket can be reduced while the backward pass goes on.
 
@@ -299,7 +299,7 @@ class DistributedOptimizer:
         sizes = self._sampler.sizes
         return sizes[self._comm.rank] / sum(sizes)
 
-    @RECORDER.spanning("DistributedOptimizer.step")
+    @RECORDER.spanning(STEP_OF_A_LOOP)
     def step(self, gradients: Tree = None) -> bool:
         """Wait for the gradients of all ranks, and update the parameters.
 

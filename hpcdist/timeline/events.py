@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.util.recorder import FORMAT_VERSION, LAST_ROUND, ROUND_SHIFT, Kind, Phase, RankRecord
+from hpcdist.util.recorder import FORMAT_VERSION, LAST_ROUND, ROUND_SHIFT, STEP_OF_A_LOOP, Kind, Phase, RankRecord
 
 Events = NDArray[np.void]
 Ints = NDArray[np.int64]
@@ -128,6 +128,16 @@ class Timeline:
         order = np.argsort(keys, kind="stable")
         keys = keys[order]
         return indices[order], keys * _MIXER + (np.arange(len(keys)) - np.searchsorted(keys, keys))
+
+    def named(self, events: Events, name: str) -> Events:
+        """Return the spans among `events` that have `name`."""
+        index = self.names.index(name) if name in self.names else -1
+        return events.compress((events["kind"] < Kind.SEND) & (events["subject"] == index))
+
+    def step_ends(self, events: Events) -> Ints:
+        """Return when the steps of a rank's `events` end, if it runs the trainer or a `DistributedOptimizer`."""
+        steps = of_kind(events, Kind.STEP)
+        return (steps if len(steps) else self.named(events, STEP_OF_A_LOOP))["end"]
 
     def name_of(self, event: np.void | Mapping[str, Any]) -> str:
         """Return the name of a span, or the description of a detail."""

@@ -22,7 +22,6 @@ MOST_RANKS = 16
 MOST_BARS = 2000  # of one kind in a row
 MOST_LABELS = 120
 MOST_ARROWS = 600
-STEP_OF_A_LOOP = "DistributedOptimizer.step"
 BARS = {  # from the back to the front: label, colour, top and height
     Kind.COMPUTE: ("computation", COLOURS[2], -0.35, 0.55),
     Kind.WORK: ("other work of hpcdist", COLOURS[4], -0.35, 0.55),
@@ -61,11 +60,11 @@ def draw(timeline: Timeline, path: Path, late_rank: int | None = None) -> None:
 
 
 def _candidates(timeline: Timeline, events: Events) -> list[int]:
-    """Return the IDs of the largest all-reduces, or else collectives, in their order. Prefer those with details."""
+    """Return the IDs of the largest reductions, or else collectives, in their order. Prefer those with details."""
     calls = of_kind(events, *CALLS)
-    is_allreduce = np.array([name.startswith("allreduce") for name in timeline.names])[calls["subject"]]
-    sizes = calls["nbytes"] * np.where(is_allreduce, 1, 1 / 64)  # in sharded training, only the loss is all-reduced
-    calls = calls.compress(sizes == sizes.max(initial=0))
+    reduces = np.array(["reduce" in name for name in timeline.names])[calls["subject"]]
+    calls = calls.compress(reduces | ~reduces.any())
+    calls = calls.compress(calls["nbytes"] == calls["nbytes"].max(initial=0))
     has_details = np.isin(calls["call"], events["call"][events["kind"] >= Kind.SEND])
     calls = calls.compress(has_details | ~has_details.any())
     return [*dict.fromkeys(calls["call"][np.argsort(calls["start"])].tolist())]
@@ -83,8 +82,7 @@ def _window(timeline: Timeline, events: Events, candidates: list[int]) -> tuple[
     first = events.compress(events["rank"] == events["rank"][0])
     if len(steps := of_kind(first, Kind.STEP)[-SHOWN:]):
         return steps["start"][0], steps["end"][-1], "The last steps"
-    steps = of_kind(first, Kind.WORK)
-    ends = steps["end"][np.array(timeline.names)[steps["subject"]] == STEP_OF_A_LOOP][-SHOWN - 1 :]
+    ends = timeline.step_ends(first)[-SHOWN - 1 :]
     if len(ends) > 1:
         return ends[0], ends[-1], "The last steps"
     last = events.compress(np.isin(events["call"], candidates[-SHOWN - 1 :] or [0]))
@@ -114,6 +112,8 @@ def draw_call(axes: Axes, timeline: Timeline, call: Events, ranks: list[int]) ->
     last_start = call["start"][np.unique(call["rank"], return_index=True)[1]].max()
     start = max(call["start"].min(), last_start - (end - last_start) // 4)
     _rows(axes, call, ranks, start, end + (end - start) // 100)
+    if start > call["start"].min():
+        axes.set_xlabel(f"time (ms), from {(start - call['start'].min()) / 1e6:.3g} ms after the first rank has joined")
     is_own = timeline.events["call"][timeline.sends] == call["call"][0]
     is_own &= timeline.events["round"][timeline.sends] == 0
     sends, receives = timeline.events[timeline.sends[is_own]], timeline.events[timeline.receives[is_own]]

@@ -20,7 +20,7 @@ from hpcdist.timeline.events import (
     is_kind,
     of_kind,
 )
-from hpcdist.util.recorder import Kind
+from hpcdist.util.recorder import HANDING_OVER, SAME_CALL, STEP_OF_A_LOOP, Kind, Phase
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import abridged, format_bytes, plural
 
@@ -31,7 +31,7 @@ SHOWN_COLLECTIVES = 4
 LEAST_LEAD_NS = 2_000_000
 LEAST_LEAD_SHARE = 0.02
 LEAST_TIMES = 4
-LEAST_TIME_SHARE = 0.25
+LEAST_TIME_SHARE = 0.1
 LEAST_T = 3.0  # the sum of its leads over their root of squares; below that, it must hardly ever trail
 
 
@@ -43,7 +43,9 @@ def summarize(timeline: Timeline) -> dict[str, Any]:
     ranks = []
     for rank, own in timeline:
         kept = own.compress((own["start"] >= since) & ~np.isin(own["call"], cut_calls))
-        ranks.append({"rank": rank, "host": timeline.records[rank].host, **_totals(kept), **_open(timeline, own)})
+        ranks.append(
+            {"rank": rank, "host": timeline.records[rank].host, **_totals(timeline, kept), **_open(timeline, own)}
+        )
     size = max(record.size for record in timeline.records.values())
     return {
         "seconds": int(events["end"].max() - since) / 1e9,
@@ -64,7 +66,7 @@ def _common_start(timeline: Timeline) -> int:
     return max(starts)
 
 
-def _totals(events: Events) -> dict[str, float]:
+def _totals(timeline: Timeline, events: Events) -> dict[str, float]:
     """Sum up a rank's events. The time up to the end of a detail, since that of the last, belongs to its phase."""
     calls = of_kind(events, *CALLS)
     details = events.compress(events["kind"] >= Kind.SEND)
@@ -74,7 +76,9 @@ def _totals(events: Events) -> dict[str, float]:
         ids, firsts = np.unique(calls["call"], return_index=True)
         lengths = np.minimum(lengths, details["end"] - calls["start"][firsts[np.searchsorted(ids, details["call"])]])
     phases = np.bincount(details["phase"], lengths, len(KEYS)) / 1e9
-    phases[0] = max(0.0, covered_seconds(calls) - phases[1:].sum())
+    checks = timeline.named(calls, SAME_CALL)
+    phases[Phase.CHECK] += covered_seconds(checks.compress(~np.isin(checks["call"], details["call"])))
+    phases[Phase.OTHER] = max(0.0, covered_seconds(calls) - phases[1:].sum())
     working = covered_seconds(of_kind(events, Kind.SUM, Kind.COPY))
     return {
         "bytes_sent": int(of_kind(details, Kind.SEND)["nbytes"].sum()),
@@ -109,11 +113,15 @@ def _collectives(timeline: Timeline, calls: Events, cut_calls: Ints) -> list[dic
 
 
 def late_rank(timeline: Timeline) -> int | None:
-    """Return the rank that regularly works longest between two collectives, or None.
+    """Return the rank that regularly works longest in a step, or else between two collectives, or None.
 
     Arrival times would also blame a rank that the previous all-reduce has released last, and need exact clocks.
     """
-    busy = _busy_times(timeline)
+    suspects = (_slowest(busy) for busy in _busy_times(timeline))
+    return next(([*timeline.records][row] for row in suspects if row is not None), None)
+
+
+def _slowest(busy: Ints) -> int | None:
     if len(busy) < 2 or busy.shape[1] < LEAST_TIMES:
         return None
     second, longest = np.sort(busy, axis=0)[-2:]
@@ -125,7 +133,7 @@ def late_rank(timeline: Timeline) -> int | None:
         return None
     leads = _without_outliers(busy[suspect] - np.delete(busy, suspect, axis=0)).astype(float)
     needed = np.minimum(LEAST_T * np.sqrt((leads**2).sum(axis=1)), 0.8 * abs(leads).sum(axis=1))
-    return [*timeline.records][suspect] if (leads.sum(axis=1) >= needed).all() else None
+    return suspect if (leads.sum(axis=1) >= needed).all() else None
 
 
 def _without_outliers(values: Ints) -> Ints:
@@ -134,17 +142,23 @@ def _without_outliers(values: Ints) -> Ints:
     return np.where(abs(values) > 2 * limits, 0, values)
 
 
-def _busy_times(timeline: Timeline) -> Ints:
-    """Return how long each rank has not been blocked, between those calls of all ranks that follow a wait."""
+def _busy_times(timeline: Timeline) -> tuple[Ints, Ints]:
+    """Return how long each rank has worked by itself: in each step, and between the common calls that follow a wait."""
     calls = [of_kind(own, *CALLS) for _, own in timeline]
     common = reduce(np.intersect1d, (own["call"] for own in calls))
     starts = np.array([own["start"][np.intersect1d(own["call"], common, return_indices=True)[1]] for own in calls])
     starts = starts[:, np.argsort(starts[0])]
-    blocked = np.array(
-        [covered_until(of_kind(own, *BLOCKING), at) for (_, own), at in zip(timeline, starts, strict=True)]
-    )
+    # These spans poll started collectives, in which an algorithm may give some ranks more to add.
+    polling = [number for number, name in enumerate(timeline.names) if name in (HANDING_OVER, STEP_OF_A_LOOP)]
+    blocked, inside = np.zeros((2, *starts.shape), np.int64)
+    for row, (_, own) in enumerate(timeline):
+        is_polling = is_kind(own, Kind.WORK) & np.isin(own["subject"], polling)
+        blocked[row] = covered_until(of_kind(own, *BLOCKING), starts[row])
+        inside[row] = covered_until(own.compress(is_kind(own, *BLOCKING) | is_polling), starts[row])
     follows_wait = (np.diff(blocked, prepend=-1) > 0).any(axis=0)
-    return np.diff((starts - blocked)[:, follows_wait])
+    _, first = next(iter(timeline))
+    begins_step = np.diff(np.searchsorted(timeline.step_ends(first), starts[0]), prepend=0) > 0
+    return np.diff((starts - inside)[:, begins_step]), np.diff((starts - inside)[:, follows_wait])
 
 
 def in_words(summary: dict[str, Any]) -> Iterator[str]:
@@ -162,18 +176,22 @@ def in_words(summary: dict[str, Any]) -> Iterator[str]:
     phases = ", ".join(
         f"{PHASES[phase]} {digits(means[key])} s" for phase, key in KEYS.items() if means[key] > noticeable
     )
-    yield f"A rank's mean time in collectives: {phases or 'none'}"
+    yield f"A rank's mean time with collectives in flight: {phases or 'none'}"
     summing, waiting = digits(means["summing_seconds"]), digits(means["waiting_seconds"])
     yield f"It adds and copies for {summing} s, and waits for {waiting} s."
     least, most = (choose(ranks, key=lambda row: row["bytes_sent"]) for choose in (min, max))
     if most["bytes_sent"]:
-        amounts = (f"{format_bytes(row['bytes_sent'])} (rank {row['rank']})" for row in (least, most))
-        yield "Sent: " + (f"{format_bytes(most['bytes_sent'])} by each rank" if least is most else " to ".join(amounts))
+        low, high = format_bytes(least["bytes_sent"]), format_bytes(most["bytes_sent"])
+        spread = f"{low} (rank {least['rank']}) to {high} (rank {most['rank']})"
+        yield f"Sent: {high} by each rank" if low == high else f"Sent: {spread}"
     else:
         yield "No data was sent in recorded messages. Shared memory has none, and a library's are not seen."
     if unfinished := [row for row in ranks if row["unfinished"]]:
-        yield f"Rank {unfinished[0]['rank']} was still in {unfinished[0]['unfinished']}."
+        inside = abridged([row["rank"] for row in unfinished])
+        yield f"Ranks that were still in a collective: {inside}; the first in {unfinished[0]['unfinished']}"
         if outside := [row["rank"] for row in ranks if not row["unfinished"]]:
             yield f"Ranks that were in no collective: {abridged(outside)}"
-    late = summary["late_rank"]
-    yield "No single rank is regularly late." if late is None else f"The others regularly wait for rank {late}."
+    if summary["late_rank"] is not None:
+        yield f"The others regularly wait for rank {summary['late_rank']}."
+    elif len(ranks) > 1:
+        yield "No single one of these ranks is regularly late."

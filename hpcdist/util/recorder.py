@@ -34,8 +34,11 @@ FORMAT_VERSION = 1
 MOST_SPANS = 1 << 16  # per ring; powers of two
 MOST_DETAILS = 1 << 17
 WRITE_SECONDS = 10  # for which a failing job waits for its file, because the file system may be what hangs
+LINGER_SECONDS = 0.7  # after SIGTERM; mpirun kills the ranks that are still writing as soon as one has ended
 ROUND_SHIFT, LAST_ROUND = 24, 255
 NOBODY = -1  # in place of an unknown peer
+SAME_CALL = "same-call check"  # the name of a call that only compares arguments
+STEP_OF_A_LOOP = "DistributedOptimizer.step"
 HANDING_OVER = "handing over gradients"  # the name of hpcdist's spans within a backward pass
 UNRECORDED = nullcontext()
 
@@ -312,6 +315,8 @@ class Recorder:
         if signal.getsignal(number) == self._write_and_terminate:  # else the program's own handler has called this
             self.write_in_time()
             signal.signal(number, signal.SIG_DFL)
+            if self._process == os.getpid():
+                time.sleep(LINGER_SECONDS)
             signal.raise_signal(number)
 
     def write(self) -> None:

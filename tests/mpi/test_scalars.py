@@ -40,7 +40,7 @@ def test_the_global_loss_is_the_mean_over_the_batch_also_with_empty_shares():
     assert sum(sampler.sizes) == 1
 
 
-@pytest.mark.skipif(COMM.size == 1, reason="needs several ranks")
+@pytest.mark.mpi(min_size=2)
 def test_an_int_among_floats_is_refused_on_all_ranks():
     assert hpcdist.allreduce(COMM, 1) == COMM.size
     assert hpcdist.allreduce(COMM, 0.0 if IS_LAST else np.float64(1)) == COMM.size - 1

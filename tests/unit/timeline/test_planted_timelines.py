@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from support.commands import cli_output
 
-from hpcdist.timeline import command
+from hpcdist.timeline import command, figure
 from hpcdist.timeline.clocks import align
 from hpcdist.timeline.events import Timeline, shortened
 from hpcdist.timeline.summary import summarize
@@ -131,3 +131,12 @@ def test_the_summary_of_a_training_run_is_not_replaced(tmp_path):
     (tmp_path / "summary.json").write_text("{}")
     assert "timeline-summary.json" in cli_output(command.timeline, tmp_path)
     assert (tmp_path / "summary.json").read_text() == "{}"
+
+
+def test_the_figure_enlarges_an_allreduce_instead_of_a_larger_broadcast():
+    records = ring_records(np.ones((3, 2)))
+    for record in records:
+        record.names.append("bcast by chain")
+        record.events[0, 3:] = 1 << 30, note_of(Kind.CALL, 1)
+    timeline = aligned(records)
+    assert figure._candidates(timeline, timeline.events) == [2, 3]
