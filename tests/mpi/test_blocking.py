@@ -483,6 +483,8 @@ def test_closing_frees_the_requests_of_an_interrupted_call(comm, medium, monkeyp
             hpcdist.allreduce(comm, np.zeros(4))
         executor.close()
         assert freed
+        executor.rest = None
+        assert executor.need() is None  # otherwise a later pause of this rank would count as a deadlock
         for handle in freed:
             type(executor.transport).free_request(executor.transport, handle)
     comm.Barrier()

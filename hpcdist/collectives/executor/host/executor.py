@@ -98,6 +98,7 @@ class Executor:
         self.engine.patience_ns = PATIENCE_NS
         self.drop_scratch()
         self.rest: Callable[[Hashable], object] | None = None
+        self._abandoned = False  # the engine stays in an interrupted run, but this rank no longer waits for it
 
     def _make_layout(self, arrays: Sequence[tuple[int, int]]) -> Layout:
         """Collect the addresses that the engine needs: of the neighbors' memory, and of the check messages."""
@@ -193,6 +194,7 @@ class Executor:
 
     def close(self) -> None:
         """Free the requests of an interrupted run, and let go of the shared memory. No run may follow."""
+        self._abandoned = True
         self.engine.unbind()
         for handle in self.engine.abandon():
             self.transport.free_request(handle)
@@ -236,6 +238,7 @@ class Executor:
             if code not in (DONE, DIFFERENT):
                 raise self.error(code)
         except BaseException:
+            self._abandoned = True
             _IN_FLIGHT.append((self, owners))
             raise
         return code == DONE
@@ -270,7 +273,7 @@ class Executor:
 
     def need(self) -> Need | None:
         """Describe the running blocking call for the watchdog's search for deadlocks."""
-        if self.rest:  # it has its own timeout, which a program may catch
+        if self.rest or self._abandoned:  # `rest` has its own timeout, which a program may catch
             return None
         position = self.position()
         if position is None:
