@@ -21,11 +21,12 @@ from hpcdist.kernels.device import CUDA, Device, addresses, blocks_for, element
 from hpcdist.kernels.reduce import BITWISE, DTYPES, HALF_FLOATS, HOST_DTYPES, binary, ops_for
 
 OPS = ("sum", "prod", "max", "min")
+FLOATS = ("float64", "float32", "float16", "bfloat16")
 MOST = 64  # maximum number of sources, and of targets, per launch; must match operators.cuh
 
 # Those that the source defines when it is compiled as a whole. Any other dtype and operator is compiled on request.
 KERNELS = tuple(f"{op}_{form}_{dtype}" for dtype in DTYPES for op in OPS for form in ("two", "rows"))
-KERNELS += tuple(f"avg_{form}_{dtype}" for dtype in ("float32", "float64") for form in ("two", "rows"))
+KERNELS += tuple(f"avg_{form}_{dtype}" for dtype in FLOATS for form in ("two", "rows"))
 
 
 def combined(op: str, sources: Sequence[NDArray]) -> NDArray:
@@ -78,6 +79,7 @@ def combine_at(
     count: int,
     factors: Sequence[float] = (),
     divisor: float = 1,
+    most_blocks: int = 0,
     *,
     on: Device = CUDA,
 ) -> None:
@@ -91,8 +93,9 @@ def combine_at(
         targets: Addresses of the output arrays, which must not overlap each other.
         sources: Addresses of the input arrays. Each must be identical to a target or overlap no target.
         count: Number of elements in each array.
-        factors: For a sum of float32 or float64, what each source is multiplied by: 1, or one common smaller number.
+        factors: For a sum of floats, what each source is multiplied by: 1, or one common smaller number.
         divisor: What such a sum is divided by.
+        most_blocks: The largest grid, or 0 for a thread per vector.
         on: Device that runs the kernel.
 
     Raises:
@@ -103,6 +106,7 @@ def combine_at(
     if count == 0:
         return
     blocks = blocks_for(count * HOST_DTYPES[kind].itemsize // 16)
+    blocks = min(blocks, most_blocks or blocks)
     scales: tuple[Any, ...] = ()
     if factors or divisor != 1:
         op = "avg"
