@@ -49,7 +49,10 @@ static int64_t count_of(const Graph *graph, const Node *node) {
 
 static void make_ready(Graph *graph, int number) {
     graph->ready[number / BITS] |= UINT64_C(1) << number % BITS;
-    graph->first_ready = graph->ready_count++ && graph->first_ready < number ? graph->first_ready : number;
+    if (graph->ready_count == 0 || number < graph->first_ready) {
+        graph->first_ready = number;
+    }
+    graph->ready_count++;
 }
 
 static int take_first_ready(Graph *graph) {
@@ -123,7 +126,11 @@ static void start_node(Graph *graph, int number) {
         return;
     }
     Lane *lane = &graph->lanes[node->lane];
-    *(lane->head == NOWHERE ? &lane->head : &graph->states[lane->tail].next) = number;
+    if (lane->head == NOWHERE) {
+        lane->head = number;
+    } else {
+        graph->states[lane->tail].next = number;
+    }
     lane->tail = number;
 }
 

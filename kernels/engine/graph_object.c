@@ -43,7 +43,8 @@ static PyObject *graph_resume(GraphObject *self, PyObject *arguments) {
     }
     PyThreadState *thread = PyEval_SaveThread();
     Result result = PENDING;
-    if ((needs_graph ? pthread_mutex_lock : pthread_mutex_trylock)(&graph->lock) == 0) {
+    int is_busy = needs_graph ? pthread_mutex_lock(&graph->lock) : pthread_mutex_trylock(&graph->lock);
+    if (!is_busy) {
         if (arrays) {
             graph_start(graph, (const RunArrays *)arrays->ob_sval, (Word)stream);
         }
