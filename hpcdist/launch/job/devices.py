@@ -45,6 +45,8 @@ def variables_for(mapping: str, gpu_notes: State | None, step: str, planned_core
     cores = os.sched_getaffinity(0)
     variables = cupy_cache(os.environ) if gpu_notes else {}
     gpu = None
+    usable_gpus: list[PciDevice] = []  # a script takes HPCDIST_GPU or LOCAL_RANK, and needs the NIC next to either
+    nic_numbers = [rank]
     if gpu_notes and (verdict := gpu_notes.read(notes.CUDA_AWARE)):
         variables["HPCDIST_CUDA_AWARE"] = verdict
     if mapping == NEAREST and gpu_notes and "HPCDIST_GPU" not in os.environ:
@@ -52,13 +54,15 @@ def variables_for(mapping: str, gpu_notes: State | None, step: str, planned_core
         if gpus := _visible_gpus():
             index = locality.assign_gpus(affinities, gpus)[rank]
             gpu = gpus[index]
-            rank = index if len(gpus) > 1 else rank
+            usable_gpus = [gpu, gpus[rank % len(gpus)]]
+            if len(gpus) > 1:
+                nic_numbers = [index, rank % len(gpus)]
             variables["HPCDIST_GPU"] = str(index)
     if mapping == NEAREST:
         variables |= {name: value for name, value in from_launcher(os.environ).items() if name not in os.environ}
-        variables |= _nearest_nics(cores, gpu)
+        variables |= _nearest_nics(cores, usable_gpus)
     if mapping != UNCHANGED:
-        variables |= _listed_nic(rank)
+        variables |= _listed_nics(nic_numbers)
     if mapping == FIRST:
         variables |= {"CUDA_VISIBLE_DEVICES": ",".join(_rotated_gpus(rank)), "HPCDIST_GPU": "0"}
     if planned_cores:
@@ -96,9 +100,11 @@ def _log_devices(variables: dict[str, str], cores: set[int], gpu: PciDevice | No
         log(f"warning: {rank} has {len(cores)} of its {planned_cores} cores, and the rest are idle; check its binding")
 
 
-def _listed_nic(number: int) -> dict[str, str]:
+def _listed_nics(numbers: list[int]) -> dict[str, str]:
     nics = os.environ.get("NICS", "").split()
-    return {"UCX_NET_DEVICES": nics[number % len(nics)]} if nics else {}
+    if not nics:
+        return {}
+    return {"UCX_NET_DEVICES": ",".join(dict.fromkeys(nics[number % len(nics)] for number in numbers))}
 
 
 def _visible_gpus() -> list[PciDevice]:
@@ -117,9 +123,10 @@ def _rotated_gpus(rank: int) -> list[str]:
     return gpus[rank:] + gpus[:rank]
 
 
-def _nearest_nics(cores: set[int], gpu: PciDevice | None) -> dict[str, str]:
+def _nearest_nics(cores: set[int], gpus: list[PciDevice]) -> dict[str, str]:
     ports = locality.fastest_ports()
-    nearest = locality.nearest_ports(ports, cores, gpu)
-    if nearest == ports or "UCX_NET_DEVICES" in os.environ:
+    nearest = [port for gpu in gpus for port in locality.nearest_ports(ports, cores, gpu)]
+    names = dict.fromkeys(port.name for port in nearest or locality.nearest_ports(ports, cores, None))
+    if len(names) == len(ports) or "UCX_NET_DEVICES" in os.environ:
         return {}
-    return {"UCX_NET_DEVICES": ",".join(port.name for port in nearest)}
+    return {"UCX_NET_DEVICES": ",".join(names)}
