@@ -36,6 +36,7 @@ from hpcdist.checkpoint.state_dicts import (
     zeroed_if_absent,
 )
 from hpcdist.device import accelerator_of
+from hpcdist.device.accelerator import use_rank_gpu
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all
 from hpcdist.mpi.world import guard
@@ -100,7 +101,7 @@ def restore_arrays(comm: MPI.Intracomm, checkpoint: Checkpoint, arrays: Mapping[
     with PieceReader(checkpoint) as contents:
         reader = _Reader(contents, landing)
         own = [[block for block in blocks if block.reader == comm.rank] for blocks in rounds]
-        thread = ThreadPoolExecutor(1, "hpcdist restore")  # reads and hashes while this one broadcasts
+        thread = ThreadPoolExecutor(1, "hpcdist restore", use_rank_gpu)  # reads and hashes while this one broadcasts
         overlaps = len(rounds) > 1 and threading.main_thread().is_alive()  # at exit, a pool takes no more work
         try:
             reads = [thread.submit(reader.read, blocks) for blocks in own] if overlaps else []

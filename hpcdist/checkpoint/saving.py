@@ -32,6 +32,7 @@ from hpcdist.checkpoint.partition import Share, Writer
 from hpcdist.checkpoint.reader import committed
 from hpcdist.checkpoint.regular import Regular, links_to, write_regular, writers_of_regular
 from hpcdist.checkpoint.writer import commit, prune
+from hpcdist.device.accelerator import use_rank_gpu
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import replacing, write_text
 from hpcdist.util.recorder import RECORDER, Kind
@@ -116,6 +117,7 @@ class BackgroundSave:
     @RECORDER.spanning("writing a checkpoint", Kind.BACKGROUND)
     def _run(self) -> None:
         try:
+            use_rank_gpu()  # its arrays may be pinned memory
             own = self._write()
             self._written.set()
             if self.rank == 0:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 import sys
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import partial
@@ -50,6 +51,7 @@ class Form(NamedTuple):
 
 
 NOTHING, WHOLE, PART = Holds
+COLLECTIONS = (list, tuple, Mapping)
 SCALARS = (int, float, complex, np.generic)
 NO_SCALAR = "{0} must be a NumPy or CuPy array, not a scalar; pass numpy.array({0}), which can also receive a result"
 PER_RANK = "different on each rank"  # stands for the counts of an all-to-all in its signature

@@ -194,7 +194,7 @@ class BlockingCalls:
         from hpcdist.collectives.device_calls import DeviceCalls
         from hpcdist.collectives.device_entry import Entries
 
-        entries = Entries(partial(self.executor.run, self.bare_check))
+        entries = Entries(partial(self.executor.run, self.bare_check), self.transport.rank, self.transport.size)
         calls = DeviceCalls(self._mpi, self.same_call, entries)
         calls.plans.rest = self._rest_on_device if self.executor.rest else None
         self.enter_on_device = entries.enter
@@ -257,12 +257,19 @@ class BlockingCalls:
         if not self.attempt(given):
             self.resolve(given)
 
+    def repeat_on_device(self, collective: str, buffer: Any, out: Any, op: Any, algorithm: Any) -> bool:
+        """Run a call through the short entry for GPUs. Return False, without communicating, if that cannot take it."""
+        ran = self.enter_on_device and self.enter_on_device(collective, buffer, out, op, algorithm)
+        if ran is False:
+            self.resolve(Arguments(collective, buffer, out, op, algorithm))
+        return ran is not None
+
     def attempt(self, given: Arguments) -> bool:
         """Run a call if it is valid, the same on all ranks and needs no new plan. Return whether it ran. Collective."""
         restore_imports()
         self.executor.require_idle()
-        if self.enter_on_device and given.collective == "allreduce":
-            ran = self.enter_on_device(given.buffer, given.out, given.op, given.algorithm)
+        if self.enter_on_device and given.counts is None:
+            ran = self.enter_on_device(given.collective, given.buffer, given.out, given.op, given.algorithm)
             if ran is not None:
                 return ran
         ran = self._attempt_compiled(given)

@@ -21,6 +21,7 @@ from hpcdist.collectives.signature import Signature, compare, signature_of
 from hpcdist.collectives.tuning.auto import load_selection
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.device import Accelerator, accelerator_of, current_gpu, paths
+from hpcdist.device.accelerator import gpu_of_program
 from hpcdist.device.paths import AUTO, PEER
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import Failure, format_rank_messages, on_all, raise_together
@@ -116,6 +117,7 @@ class _RankInfo:
     table_error: str | None = None
     dropped: frozenset[int] = frozenset()  # the tags that this rank no longer uses
     gpu: GpuAssignment | None = None
+    copies_before_sums: bool = False
 
     @property
     def has_shared_result(self) -> bool:
@@ -240,7 +242,10 @@ def _local_info(
         except (OSError, TypeError, ValueError) as error:
             table_error = Failure.of(error, f"the selection table cannot be used: {error}")
     gpu = _gpu_of(device) if device else None
-    return _RankInfo(signature, problem, compiled, places, unshareable, aware, selection, table_error, dropped, gpu)
+    copies = os.environ.get(paths.PEER_SUM) == "copy"
+    return _RankInfo(
+        signature, problem, compiled, places, unshareable, aware, selection, table_error, dropped, gpu, copies
+    )
 
 
 def _exchange(transport: MpiTransport, own_info: _RankInfo) -> list[_RankInfo]:
@@ -361,12 +366,24 @@ def _awareness(transport: MpiTransport) -> cuda_aware.Awareness | None:
     return cuda_aware.known(next(iter(libraries()), ""), os.environ)
 
 
+def _common_awareness(
+    transport: MpiTransport, by_rank: Sequence[cuda_aware.Awareness | None], is_needed: bool
+) -> cuda_aware.Awareness:
+    """Combine the results of `_awareness`. If the answer `is_needed` and unknown, one rank probes. Collective."""
+    from hpcdist.device import cuda_aware
+    from hpcdist.mpi.library import probed_awareness
+
+    awareness = cuda_aware.least(filter(None, by_rank))
+    if awareness.aware is None and is_needed and transport.size > 1:
+        return probed_awareness(transport.comm, root=by_rank.index(awareness))
+    return awareness
+
+
 def _path_support(
     transport: MpiTransport, device: Accelerator, buffer: NDArray, out: NDArray | None, rank_infos: Sequence[_RankInfo]
 ) -> paths.PathSupport:
     """Determine which GPU transfer methods all ranks can use, such as peer access or CUDA-aware MPI. Collective."""
     from hpcdist.collectives.peer_access import Obstacles, find_obstacles
-    from hpcdist.device import cuda_aware
     from hpcdist.device.local import needlessly_shared
 
     nodes = len(set(transport.topology))
@@ -383,7 +400,10 @@ def _path_support(
     gpus = [rank_info.gpu for rank_info in rank_infos if rank_info.gpu]
     if transport.rank == 0 and gpus and (warning := needlessly_shared(transport.topology, gpus)):
         warn_once(warning)
-    awareness = cuda_aware.least(rank_info.aware for rank_info in rank_infos if rank_info.aware)
+    needs_mpi = nodes > 1 or obstacles.no_peer_access or _may_choose(LIBRARY, signature, rank_infos[0].table)
+    wants_aware = signature.path == paths.AWARE or (signature.path == AUTO and needs_mpi)
+    is_needed = bool(gpus and wants_aware and not unshareable)
+    awareness = _common_awareness(transport, [rank_info.aware for rank_info in rank_infos], is_needed)
     return paths.PathSupport(
         nodes,
         unshareable,
@@ -394,6 +414,7 @@ def _path_support(
         is_tested=may_use_peers,
         shared_gpu=obstacles.shared_gpu,
         loses_data=obstacles.loses_data,
+        copies_before_sums=any(rank_info.copies_before_sums for rank_info in rank_infos),
     )
 
 
@@ -409,11 +430,10 @@ def gpu_for_messages(comm: MPI.Intracomm, path: str = AUTO) -> Accelerator | Non
     if not all(comm.allgather(is_possible_here)):
         return None
     transport = transport_of(comm)
-    from hpcdist.device import cuda_aware
-
     own_awareness = on_all(transport.comm, partial(_awareness, transport))
-    awarenesses = transport.exchange(own_awareness, "ask whether MPI is CUDA-aware")
-    if not cuda_aware.least(filter(None, awarenesses)).aware:
+    answers = transport.exchange((own_awareness, gpu_of_program() is not None), "ask whether MPI is CUDA-aware")
+    awarenesses, have_gpus = zip(*answers, strict=True)
+    if not _common_awareness(transport, awarenesses, is_needed=any(have_gpus)).aware:
         return None
     trial = on_all(transport.comm, lambda: current_gpu().empty(1, np.float32))
     signature = signature_of("bcast", trial, "sum", "tree", path=path)

@@ -17,12 +17,12 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import DTypeLike, NDArray
 
-from hpcdist.collectives.arguments import NOTHING, PART, SCALARS, WHOLE, Arguments
+from hpcdist.collectives.arguments import COLLECTIONS, NOTHING, PART, SCALARS, WHOLE, Arguments
 from hpcdist.collectives.blocking import calls_of, existing_calls_of
 from hpcdist.collectives.call_info import Table
-from hpcdist.collectives.fusion import COLLECTIONS, allreduce_fused
 from hpcdist.collectives.shortcut import with_shortcut
 from hpcdist.collectives.signature import Signature, agree_on, operator_name
+from hpcdist.device.cuda_tensors import cupy_view, is_cuda_tensor
 from hpcdist.device.foreign import as_array
 from hpcdist.device.paths import AUTO
 from hpcdist.kernels.reduce import HOST_DTYPES
@@ -239,12 +239,11 @@ def allreduce(
         AgreedError: On all ranks, if any rank cannot set the call up, for example because it is out of memory.
     """
     calls = calls_of(comm)
-    ran = calls.enter_on_device(buffer, out, op, algorithm) if calls.enter_on_device else None
-    if not ran:
+    if not calls.repeat_on_device("allreduce", buffer, out, op, algorithm):
         arguments = Arguments("allreduce", buffer, out, operator_name(op), algorithm)
-        if ran is not None:  # the ranks make different calls
-            calls.resolve(arguments)
-        elif isinstance(buffer, COLLECTIONS):
+        if isinstance(buffer, COLLECTIONS):
+            from hpcdist.collectives.fusion import allreduce_fused
+
             allreduce_fused(calls, arguments)
         elif isinstance(buffer, SCALARS):
             array = np.array(buffer)
@@ -297,8 +296,11 @@ def reduce_scatter(
     Returns:
         `out` if given, otherwise this rank's part of `buffer` as a flat array.
     """
-    arguments = Arguments("reduce_scatter", buffer, out, operator_name(op), algorithm, counts=counts)
-    calls_of(comm).run(arguments.with_operands())
+    calls = calls_of(comm)
+    if counts is not None or not calls.repeat_on_device("reduce_scatter", buffer, out, op, algorithm):
+        calls.run(Arguments("reduce_scatter", buffer, out, operator_name(op), algorithm, counts=counts).with_operands())
+    elif out is None and is_cuda_tensor(buffer):
+        buffer = cupy_view(buffer.detach())
     if out is not None:
         return out
     if counts is None:
@@ -326,7 +328,9 @@ def allgather(
     Returns:
         `out` if given, otherwise `buffer`.
     """
-    calls_of(comm).run(Arguments("allgather", buffer, out, algorithm=algorithm, counts=counts))
+    calls = calls_of(comm)
+    if counts is not None or not calls.repeat_on_device("allgather", buffer, out, "sum", algorithm):
+        calls.run(Arguments("allgather", buffer, out, algorithm=algorithm, counts=counts))
     return buffer if out is None else out
 
 

@@ -194,6 +194,10 @@ def _with_outer(situation: Situation, why: str, model: Model | None) -> Choice:
 def _peer_memory(situation: Situation, model: Model | None) -> Choice | None:
     """Propose that the GPUs of each node reduce in each other's memory, and all send their shares between nodes."""
     info = situation.info
+    if info.device and situation.is_one_node and situation.path == PEER and info.signature.call in ON_RAILS:
+        keeps_messages = info.signature.call in REDUCING and (info.keeps_order or info.device.copies_before_sums)
+        if not (keeps_messages or situation.sharing.hindrance):
+            return Choice(SHARED, None, "the GPUs can map each other's memory, and so use all their links at once")
     if not (info.device and situation.shares_within_nodes):
         return None
     why = "the ranks of each node can map each other's device memory"

@@ -39,6 +39,7 @@ class Decision:
         model: The cost model of a selection table or of the links, if the choice has used one.
         unused: The parts of `why` about a request or a rule that was passed over, or about a table without a rule.
         per_round: As in `Sizes`.
+        is_blocking: Whether the plans serve blocking calls on GPUs, whose kernels need not leave room for other work.
     """
 
     signature: Signature
@@ -60,6 +61,7 @@ class Decision:
     model: Model | None = None
     unused: tuple[str, ...] = ()
     per_round: int = 0
+    is_blocking: bool = False
 
     @property
     def title(self) -> str:

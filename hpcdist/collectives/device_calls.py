@@ -23,7 +23,17 @@ from hpcdist.collectives.arguments import WHOLE, DeviceCall, PlannedCall
 from hpcdist.collectives.call_info import CallInfo, gather
 from hpcdist.collectives.decide import decide, decide_together
 from hpcdist.collectives.decision import Decision
-from hpcdist.collectives.device_entry import PADDED, Entries, Repeat, borrowing_test, repeater, size_class, takes_loans
+from hpcdist.collectives.device_entry import (
+    COLLECTIVES,
+    PADDED,
+    Entries,
+    Repeat,
+    borrowing_test,
+    call_key,
+    repeater,
+    size_class,
+    takes_loans,
+)
 from hpcdist.collectives.executor.gpu.one_kernel import OneKernel
 from hpcdist.collectives.executor.lifecycle import Loan
 from hpcdist.collectives.peer_access import neighbors
@@ -134,7 +144,8 @@ class DeviceCalls:
             self._entries.clear()  # they do not check for interrupted plans
             raise
         if repeat and not is_large and call.dtype != np.uint16:  # in a CuPy array, uint16 may stand for bfloat16
-            self._entries.add(call, _identity(call, signature), repeat)
+            has_plan = (signature, 1) in self.plans.collectives  # "one_kernel" returns before its result is complete
+            self._entries.add(call, identity_of(signature), repeat, takes_tensors=has_plan)
         if call.staged:
             call.copy_back()
             call.device.current().record().wait()
@@ -157,7 +168,7 @@ class DeviceCalls:
             yield replace(call.signature, count=width * chunks), windows
 
     def _run_piece(self, call: DeviceCall, signature: Signature, windows: list[slice]) -> Repeat | None:
-        """Run `call` on `windows` of its array. Return the function that repeats an all-reduce. Collective."""
+        """Run `call` on `windows` of its array. Return the function that repeats it, if any. Collective."""
         key = signature, len(windows)
         planned = self._on_workspace(call, signature)
         if collective := self.plans.collectives.get(key):
@@ -172,7 +183,7 @@ class DeviceCalls:
             execute = partial(self.plans.keep, key)
 
         _run_plan(plan, execute, call, planned, windows)
-        if call.collective != "allreduce" or call.device.kind != "cuda":
+        if call.collective not in COLLECTIVES or call.starts or call.device.kind != "cuda":
             return None
         return repeater(plan, planned.buffer, self.plans.execute)
 
@@ -180,7 +191,7 @@ class DeviceCalls:
         """Create a plan on all ranks or on none. Collective."""
         assert self._workspace
         cached_before = len(self.plans.collectives)
-        collective = self.plans.collective_for(key, decision, planned.starts)
+        collective = self.plans.collective_for(key, replace(decision, is_blocking=True), planned.starts)
         if len(self.plans.collectives) < cached_before:
             self._entries.clear()  # an entry may belong to the evicted plan
         if not self._workspace.peers and decision.maps_peer_memory:
@@ -211,7 +222,7 @@ class DeviceCalls:
         source, target = (array[window] for array in (call.source, call.target) if array is not None)
         kernel.enqueue(launch, source, target)
         kernel.wait()
-        return partial(kernel.enqueue, launch)
+        return lambda buffer, out, *_: kernel.enqueue(launch, buffer, out)
 
     def release(self) -> None:
         """Free the plans, and return the workspace to the device. Collective."""
@@ -257,8 +268,7 @@ class DeviceCalls:
 
 
 def _identity(call: DeviceCall, signature: Signature) -> int:
-    """Return what the ranks compare. The signature may hold only the size class."""
-    return identity_of(signature) ^ (0 if call.has_own_counts else call.count)
+    return call_key(identity_of(signature), 0 if call.has_own_counts else call.count)
 
 
 def _run_plan(

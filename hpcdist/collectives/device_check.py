@@ -21,6 +21,7 @@ from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.signature import Signature
 from hpcdist.device import Accelerator
 from hpcdist.device.cuda import CudaAccelerator
+from hpcdist.device.paths import PEER_SUM
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.extension import cause, remedy
 from hpcdist.mpi.collective_errors import on_all, raise_together
@@ -28,7 +29,7 @@ from hpcdist.transport.mpi import MpiTransport
 from hpcdist.util import watchdog
 
 EXECUTOR = "HPCDIST_GPU_EXECUTOR"
-PEER_SUM = "HPCDIST_PEER_SUM"
+PEER_BLOCKS = "HPCDIST_PEER_BLOCKS"
 CHOICES = {EXECUTOR: ("compiled", "python"), PEER_SUM: ("read", "copy")}
 COUNT = 256  # elements of the check
 POLL_SECONDS = 0.001
@@ -40,6 +41,14 @@ def setting(name: str) -> str:
     if value not in ("", *CHOICES[name]):
         raise ValueError(f"{name} must be {' or '.join(CHOICES[name])}, not {value!r}")
     return value
+
+
+def peer_blocks() -> int | None:
+    """Return HPCDIST_PEER_BLOCKS, or None if it is not set. Raise ValueError if it is invalid."""
+    value = os.environ.get(PEER_BLOCKS, "")
+    if value and not value.isdecimal():
+        raise ValueError(f"{PEER_BLOCKS} must be a number of thread blocks, or 0 for no bound, not {value!r}")
+    return int(value) if value else None
 
 
 def interpreter_class(transport: MpiTransport, decision: Decision, device: Accelerator) -> type[DeviceRun]:
@@ -61,7 +70,7 @@ def check_once(plans: PlanExecutor, device: Accelerator) -> None:
     paths = plans.decision.path, plans.decision.node_path
     if paths in transport.compiles_graphs:
         return
-    forced, _ = on_all(transport.comm, lambda: (setting(EXECUTOR), setting(PEER_SUM)))
+    forced, *_ = on_all(transport.comm, lambda: (setting(EXECUTOR), setting(PEER_SUM), peer_blocks()))
     wants_check = isinstance(device, CudaAccelerator) and not forced
     answers = transport.exchange((engine_here(transport), wants_check), "choose the executor for their GPUs")
     engines, wishes = zip(*answers, strict=True)

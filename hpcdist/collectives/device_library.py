@@ -6,10 +6,9 @@ communicator has a thread that makes the blocking calls, in an order that the ra
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Future
-from functools import cache, partial
+from functools import partial
 from itertools import pairwise
 from queue import SimpleQueue
 from threading import Thread
@@ -24,33 +23,23 @@ from hpcdist.collectives.library import opaque_datatype
 from hpcdist.collectives.plan_executor import PlanExecutor
 from hpcdist.collectives.start_order import StartOrder
 from hpcdist.collectives.tuning.choice import LIBRARY
-from hpcdist.device import Accelerator, DeviceArray, accelerator_of, cuda_aware
-from hpcdist.device.accelerator import ScratchMemory
+from hpcdist.device import Accelerator, DeviceArray, accelerator_of
+from hpcdist.device.accelerator import ScratchMemory, use_rank_gpu
 from hpcdist.device.paths import HOST
 from hpcdist.device.shared_streams import shared_streams
-from hpcdist.mpi.collective_errors import format_rank_messages, on_root
-from hpcdist.mpi.library import libraries
+from hpcdist.mpi.collective_errors import format_rank_messages
+from hpcdist.mpi.library import probed_awareness
 from hpcdist.schedule.layout import near_equal
 from hpcdist.transport.mpi import MpiTransport
 
 Step = Callable[[], object]
 
 _WORKERS: dict[MpiTransport, _Worker] = {}
-_probe_once = cache(cuda_aware.probe)
 
 
 def why_not_on_device(comm: MPI.Intracomm, collective: str) -> str | None:
     """Return why a CUDA-aware MPI's own `collective` must not get device memory, or None if it may. Collective."""
-
-    def ask() -> cuda_aware.Awareness:
-        library = next(iter(libraries()), "")
-        awareness = cuda_aware.known(library, os.environ, collective)
-        if awareness.aware is None and cuda_aware.known(library, os.environ).aware:  # only messages have been probed
-            _probe_once()
-            return cuda_aware.known(library, os.environ, collective)
-        return awareness
-
-    awareness = on_root(comm, ask)
+    awareness = probed_awareness(comm, collective)
     takes = "cannot take" if awareness.aware is False else "is not known to take"
     return None if awareness.aware else f"this MPI's {collective} {takes} device memory ({awareness.source})"
 
@@ -82,6 +71,7 @@ class _Worker:
 
         def run() -> None:
             try:
+                use_rank_gpu()
                 for step in steps:
                     step()
             except Exception as error:

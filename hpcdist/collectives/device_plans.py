@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from functools import cached_property
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,7 +13,7 @@ from hpcdist.algorithms import ONE_KERNEL
 from hpcdist.codecs import codec_of
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decision import Decision
-from hpcdist.collectives.device_check import PEER_SUM, check_once, interpreter_class, setting
+from hpcdist.collectives.device_check import check_once, interpreter_class, peer_blocks, setting
 from hpcdist.collectives.executor.averaged import AccumulatorFormat, Averaged, accumulator_format
 from hpcdist.collectives.executor.bind import BoundProgram, scratch_array
 from hpcdist.collectives.executor.gpu.graph import DeviceGraph
@@ -22,7 +23,7 @@ from hpcdist.collectives.peer_access import neighbors
 from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
 from hpcdist.collectives.programs import sizes_for
 from hpcdist.device import Accelerator, accelerator_of
-from hpcdist.device.paths import HOST, STAGED
+from hpcdist.device.paths import HOST, PEER_SUM, STAGED
 from hpcdist.kernels.reduce import HOST_DTYPES
 from hpcdist.schedule.averages import Scaling
 from hpcdist.schedule.chunk_map import ChunkMap
@@ -71,8 +72,8 @@ class LoweredPlans(PlanExecutor):
     def __init__(self, set_up: SetUp) -> None:
         super().__init__(set_up)
         signature = self.decision.signature
-        self._format = accumulator_format(HOST_DTYPES[signature.dtype], signature.op, at_once=False)
         self._is_shared = is_shared(signature.algorithm)
+        self._format = accumulator_format(HOST_DTYPES[signature.dtype], signature.op, self._averages_in_registers())
         self._arrays: dict[tuple[str, str, int], NDArray] = {}  # scratch memory, by device, purpose and length
 
     @staticmethod
@@ -85,8 +86,15 @@ class LoweredPlans(PlanExecutor):
         if (device := accelerator_of(buffer)) and not self.decision.signature.codec:
             check_once(self, device)
 
+    def _averages_in_registers(self) -> bool:
+        """Return whether one kernel scales, adds and divides all terms of an element."""
+        is_one_node = 1 < len(self._reach.ranks) == self.transport.size
+        is_one_pass = self._reach.at_once and self._reach.adds_inputs and not self._reach.boxed
+        return is_one_node and is_one_pass and self._scaling() is Scaling.IN_SUMS
+
+    @cached_property
     def _reach(self) -> Reach:
-        """Return the ranks whose memory this rank's kernels access directly."""
+        """The ranks whose memory this rank's kernels access directly."""
         return reach(self.schedule, neighbors(self.transport), meet_first=True) if self._is_shared else Reach()
 
     def _piece(self) -> int:
@@ -133,7 +141,7 @@ class LoweredPlans(PlanExecutor):
             segments,
             staged=staged,
             average=self._format.op == "avg",
-            reachable=self._reach(),
+            reachable=self._reach,
             reads_input=reads_input,
             piece=self._piece(),
             alignment=max(1, VECTOR // itemsize),
@@ -194,6 +202,8 @@ class LoweredPlans(PlanExecutor):
         mapped_peers = neighbors(self.transport) if decision.maps_peer_memory else ()
         copies_input = out is not None and not program.chunk_map.input_chunks  # an all-to-all reads its input
         graph = DeviceGraph(program, mapped_peers, copies_input, sums_read_peers=setting(PEER_SUM) != "copy")
+        if decision.signature.memory == "cuda" and not decision.is_blocking:
+            graph.bound_grids(peer_blocks())
         regions = result, source, inbox, self._array("unstaged messages", program.device_inbox, buffer.dtype, device)
         interpreter = interpreter_class(self.transport, decision, device)
         return interpreter(graph, self.transport, self.tag, device, op, regions)

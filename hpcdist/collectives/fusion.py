@@ -7,14 +7,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcdist.collectives.arguments import Arguments, InvalidCallError, check_array
+from hpcdist.collectives.arguments import COLLECTIONS, Arguments, InvalidCallError, check_array
 from hpcdist.collectives.blocking import BlockingCalls
 from hpcdist.collectives.signature import problem_of_options, signature_of
 from hpcdist.device import accelerator_of
 from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.foreign import as_array, as_operand
 
-COLLECTIONS = (list, tuple, Mapping)
 UNPACKED_FROM = 1 << 20  # bytes; copying such an array costs more than the latency of its own call
 PACK_BYTES = 16 << 20  # a pack is closed when it reaches this size
 

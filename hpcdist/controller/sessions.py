@@ -19,6 +19,7 @@ from hpcdist.controller.client import Client, ShardedArray
 from hpcdist.controller.dispatch import LONGEST_PAUSE, MAX_POLL_INTERVAL, Dispatcher
 from hpcdist.controller.runs import RegisteredProgram
 from hpcdist.controller.trace import Program, Spec
+from hpcdist.device.accelerator import use_rank_gpu
 from hpcdist.errors import ArgumentError, HostError
 
 logger = logging.getLogger(__name__)
@@ -133,7 +134,7 @@ class Session:
         return self.client.islands()
 
     def _on_drain(self, island: int) -> None:
-        pool = ThreadPoolExecutor(1)  # an interrupt ends the wait, but must not leave the island half drained
+        pool = ThreadPoolExecutor(1, initializer=use_rank_gpu)  # an interrupt must not leave the island half drained
         drained = pool.submit(self.client.drain, island)
         pool.shutdown(wait=False)
         self._dispatcher.wait(drained.done, self.client.account)
@@ -220,6 +221,7 @@ class Sessions:
             if dispatcher.has_waiters:  # they poll
                 time.sleep(LONGEST_PAUSE)
             else:
+                use_rank_gpu()
                 with dispatcher.lock:
                     dispatcher.poll()
                     must_poll = dispatcher.open and not dispatcher.links.wakes

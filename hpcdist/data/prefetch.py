@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 
 from hpcdist.data.dataset import DataError, Dataset, Reply, Samples
+from hpcdist.device.accelerator import use_rank_gpu
 
 SMALL = 64 << 20  # a training set of up to this many bytes is kept in memory and needs no prefetching
 
@@ -87,6 +88,7 @@ class _InThread:
         self._future: Future[Reply] = self._pool.submit(self._prepared)
 
     def _prepared(self) -> Reply:
+        use_rank_gpu()  # the user's code may pin memory
         batch, skipped = self._reader.result()
         return Reply(batch if isinstance(batch, DataError) else self._prepare(*batch), skipped)
 

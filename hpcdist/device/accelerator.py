@@ -6,6 +6,8 @@ host, uses events and never a device-wide synchronization.
 
 from __future__ import annotations
 
+import sys
+import threading
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -155,6 +157,41 @@ class Accelerator(Protocol):
 def trim(accelerator: Accelerator) -> None:
     """Return unused pool memory to the device, if the backend has the optional method `trim` for that."""
     getattr(accelerator, "trim", lambda: None)()
+
+
+class _BoundGpu(threading.local):
+    number: int | None = None
+
+
+_BOUND_GPU = _BoundGpu()
+
+
+def use_rank_gpu(number: int | None = None) -> None:
+    """Bind one of hpcdist's threads to the rank's GPU. Each that can reach CUDA or MPI calls this before its work.
+
+    A new thread has no CUDA context. CuPy and PyTorch would then open one on GPU 0, and UCX 1.17 aborts if the thread
+    polls MPI while any message of the process has device memory.
+
+    Args:
+        number: The GPU that holds the data of the work. Default: the one on which the program has a context, if any.
+    """
+    if number is None and _BOUND_GPU.number is None:
+        number = gpu_of_program()
+    if number is not None and number != _BOUND_GPU.number:
+        from hpcdist.device import driver
+
+        driver.bind_thread(number)
+        _BOUND_GPU.number = number
+
+
+def gpu_of_program() -> int | None:
+    """Return the index of the GPU that the program uses through CuPy or PyTorch, or None."""
+    torch_uses_gpu = getattr(sys.modules.get("torch.cuda"), "is_initialized", lambda: False)
+    if "cupy" not in sys.modules and not torch_uses_gpu():
+        return None
+    from hpcdist.device import driver
+
+    return max(driver.gpus_in_use(), default=None)  # an accidental context is on GPU 0
 
 
 def use_in_background(accelerator: Accelerator) -> None:

@@ -16,7 +16,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from hpcdist._version import too_old
 from hpcdist.device import driver as cuda_driver
-from hpcdist.device.accelerator import DeviceArray, NoPeerAccessError, Share
+from hpcdist.device.accelerator import DeviceArray, NoPeerAccessError, Share, use_rank_gpu
 from hpcdist.device.cuda_streams import CudaStream
 from hpcdist.device.ipc_handles import IpcAllocation, Mapping, MappingCache, token
 from hpcdist.kernels.device import CUDA, Device, cupy_with_gpu
@@ -77,8 +77,7 @@ class CudaAccelerator:
 
     def use_in_background(self) -> None:
         """Like `use`, for a thread of hpcdist, whose polls must not disturb the program's stream captures."""
-        self.use()
-        self._driver.ignore_other_captures()
+        use_rank_gpu(self.number)
 
     def problem_with(self, name: str, array: DeviceArray, writable: bool) -> str | None:
         """Return the reason why `array` cannot be a communication buffer, or None if it can.
@@ -168,7 +167,10 @@ class CudaAccelerator:
     def high_priority_stream(self) -> CudaStream:
         """Create a non-blocking stream whose kernels are scheduled before those of ordinary streams."""
         if too_old("cupy", "14.0"):  # it cannot set a priority
-            return self.stream()
+            with self._context():
+                return self._wrapped(
+                    self._cupy.cuda.ExternalStream(self._driver.create_stream(HIGH_PRIORITY), self.number)
+                )
         with self._device:
             return self._wrapped(self._cupy.cuda.Stream(non_blocking=True, priority=HIGH_PRIORITY))
 

@@ -1,12 +1,13 @@
 """Look up and cache whether the MPI library is CUDA-aware.
 
-A rank cannot test this itself, because an MPI without CUDA support crashes on a device pointer. `hpcdist doctor` runs
-the test in a child process and stores the result in a per-user cache file, keyed by the MPI library, the driver, CuPy
+A rank cannot test this itself, because an MPI without CUDA support crashes on a device pointer. So the doctor's probe
+runs in a child process, and stores the result in a per-user cache file, keyed by the MPI library, the driver, CuPy
 and the transport settings. This module reads and writes that file. Messages and each collective have their own result.
 """
 
 from __future__ import annotations
 
+import fcntl
 import importlib.util
 import json
 import os
@@ -14,7 +15,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -56,6 +57,7 @@ class Awareness:
 
 
 UNKNOWN = Awareness(None, "not probed yet; run `hpcdist doctor`")
+_OF_THIS_JOB: dict[tuple[str, str], Awareness] = {}  # results of `probe`, which may be missing in the cache file
 
 
 def known(library: str, environment: Mapping[str, str], call: str = MESSAGES) -> Awareness:
@@ -76,7 +78,20 @@ def known(library: str, environment: Mapping[str, str], call: str = MESSAGES) ->
     if setting and not (setting == "1" and call != MESSAGES and verdict(library, environment, call) is False):
         return Awareness(setting == "1" or call in allowed, f"{ENVIRONMENT}={setting}")
     awareness = verdict(library, environment, call)
-    return UNKNOWN if awareness is None else Awareness(awareness, "probed by `hpcdist doctor`")
+    if awareness is not None:
+        return Awareness(awareness, "probed by `hpcdist doctor`")
+    if is_guaranteed(environment):
+        return Awareness(True, "Cray MPICH with MPICH_GPU_SUPPORT_ENABLED=1")
+    probed = _OF_THIS_JOB.get(_job_key(library, environment), UNKNOWN) if _OF_THIS_JOB else UNKNOWN
+    is_covered = probed.setting in ("0", "1") or call in probed.setting.split(",")
+    return probed if is_covered else Awareness(None, probed.source)
+
+
+def is_guaranteed(environment: Mapping[str, str]) -> bool:
+    """Return whether the library is Cray MPICH with GPU support, whose MPI_Init fails if that cannot work."""
+    mpi = sys.modules.get("mpi4py.MPI")
+    is_enabled = environment.get("MPICH_GPU_SUPPORT_ENABLED") == "1"
+    return is_enabled and mpi is not None and "CRAY MPICH" in mpi.Get_library_version().upper()
 
 
 def verdict(library: str, environment: Mapping[str, str], call: str = MESSAGES) -> bool | None:
@@ -95,6 +110,33 @@ def probe() -> Awareness:
     answer = (done.stdout.strip() or done.stderr.strip()).rpartition("\n")[2]
     setting = "".join(re.findall(rf"^{ENVIRONMENT}=(\S+)$", done.stdout, re.MULTILINE))
     return Awareness(setting != "0" if setting else None, answer, setting)
+
+
+def probe_once(library: str, call: str = MESSAGES) -> Awareness:
+    """Run `probe` to find out about `call`, unless this job has done so, or another process is doing so."""
+    if probed := _OF_THIS_JOB.get(_job_key(library, os.environ)):
+        return probed
+    with ExitStack() as stack:
+        with suppress(OSError):  # without a cache or without locks, each caller probes
+            path = cache_file(os.environ).with_suffix(".lock")
+            path.parent.mkdir(parents=True, exist_ok=True)
+            lock = stack.enter_context(path.open("a+"))
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                fcntl.flock(lock, fcntl.LOCK_SH)
+        awareness = known(library, os.environ, call)
+        return adopt(library, probe()) if awareness.aware is None else awareness
+
+
+def adopt(library: str, probed: Awareness) -> Awareness:
+    """Let `known` answer from a result of `probe`, which another rank may have run. Return that result."""
+    _OF_THIS_JOB[_job_key(library, os.environ)] = probed
+    return probed
+
+
+def _job_key(library: str, environment: Mapping[str, str]) -> tuple[str, str]:
+    return key(library, environment), environment.get("XDG_CACHE_HOME", "")
 
 
 def least(known_by: Iterable[Awareness]) -> Awareness:

@@ -149,7 +149,7 @@ class CudaStream:
     def combine(self, op: str, targets: Sequence[Any], sources: Sequence[Any], *scales: Any) -> None:
         """Enqueue an elementwise reduction of `sources`, from left to right, into every array in `targets`.
 
-        See `hpcdist.kernels.combine.combine_at`, whose `factors` and `divisor` the `scales` are.
+        See `hpcdist.kernels.combine.combine_at`, whose `factors`, `divisor` and `most_blocks` the `scales` are.
 
         Raises:
             ValueError: If the arrays differ in dtype or size, there are too many of them, one is not contiguous, or a

@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
+import numpy as np
+
 from hpcdist.kernels.device import cupy_with_gpu
 from hpcdist.kernels.reduce import HOST_DTYPES
 
@@ -49,6 +51,15 @@ def _on_torch_stream(cupy: Any, gpu: int) -> Iterator[None]:
     stream = device.foreign_stream(sys.modules["torch"].cuda.current_stream(gpu).cuda_stream)
     with stream.made_current(), cupy.cuda.using_allocator(device.malloc):
         yield
+
+
+def cupy_view(tensor: Any, dtype: np.dtype | None = None) -> Any:
+    """Return the memory of a contiguous CUDA tensor as a flat CuPy array. Unlike DLPack, this orders no streams."""
+    cupy = cupy_with_gpu()
+    if dtype is None:
+        dtype = HOST_DTYPES[str(tensor.dtype).removeprefix("torch.")]
+    memory = cupy.cuda.UnownedMemory(tensor.data_ptr(), tensor.nbytes, tensor, tensor.get_device())
+    return cupy.ndarray(memory.size // dtype.itemsize, dtype, cupy.cuda.MemoryPointer(memory, 0))
 
 
 def why_not_viewable(name: str, tensor: Any) -> str:

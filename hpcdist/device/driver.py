@@ -20,6 +20,7 @@ NO_DEVICE = "CUDA_ERROR_NO_DEVICE"  # the driver is loaded, but no GPU is visibl
 
 # CUpointer_attribute
 BUFFER_ID, IS_MANAGED, IS_LEGACY_CUDA_IPC_CAPABLE, MEMPOOL_HANDLE = 7, 8, 10, 17
+NON_BLOCKING = 1  # CU_STREAM_NON_BLOCKING
 CAPTURES_OF_THIS_THREAD = 1  # CU_STREAM_CAPTURE_MODE_THREAD_LOCAL
 
 
@@ -153,10 +154,41 @@ def current_context() -> int | None:
     return context.value
 
 
-def ignore_other_captures() -> None:
-    """Keep this thread's calls from invalidating the stream capture of another thread, if the driver can do that."""
-    if exchange_mode := getattr(_library(), "cuThreadExchangeStreamCaptureMode", None):
-        exchange_mode(ctypes.byref(ctypes.c_int(CAPTURES_OF_THIS_THREAD)))
+def gpus_in_use() -> list[int]:
+    """Return the GPUs on which this process has a context. This does not initialize CUDA."""
+    count = ctypes.c_int()
+    try:
+        _call("cuDeviceGetCount", ctypes.byref(count))
+        return [number for number in range(count.value) if _has_context(number)]
+    except (OSError, RuntimeError):  # there is no driver, or the program has not initialized it
+        return []
+
+
+def _has_context(number: int) -> bool:
+    flags = ctypes.c_uint()
+    is_active = ctypes.c_int()
+    _call("cuDevicePrimaryCtxGetState", _handle(number), ctypes.byref(flags), ctypes.byref(is_active))
+    return bool(is_active.value)
+
+
+def bind_thread(number: int) -> None:
+    """Give this thread the context of GPU `number`, and keep its calls from invalidating others' stream captures."""
+    _call("cuCtxSetCurrent", _primary_context(number))
+    _call("cuThreadExchangeStreamCaptureMode", ctypes.byref(ctypes.c_int(CAPTURES_OF_THIS_THREAD)))
+
+
+@cache
+def _primary_context(number: int) -> ctypes.c_void_p:
+    context = ctypes.c_void_p()
+    _call("cuDevicePrimaryCtxRetain", ctypes.byref(context), _handle(number))
+    return context
+
+
+def create_stream(priority: int) -> int | None:
+    """Return the handle of a new non-blocking stream of this thread's context. It lasts as long as the process."""
+    stream = ctypes.c_void_p()
+    _call("cuStreamCreateWithPriority", ctypes.byref(stream), ctypes.c_uint(NON_BLOCKING), ctypes.c_int(priority))
+    return stream.value
 
 
 @cache

@@ -20,6 +20,7 @@ from hpcdist.errors import ArgumentError
 AUTO, HOST, STAGED, AWARE, PEER = "auto", "host", "staged", "aware", "peer"
 SELECTABLE_PATHS = (AUTO, STAGED, AWARE, PEER)
 ENVIRONMENT = "HPCDIST_PATH"
+PEER_SUM = "HPCDIST_PEER_SUM"
 
 IN_HOST_MEMORY = "the buffers are in host memory"
 
@@ -38,6 +39,7 @@ class PathSupport:
         is_tested: Whether the ranks of each node have tried to use each other's memory.
         shared_gpu: Which ranks use the same GPU, or None if each has its own.
         loses_data: Whether `unopened` is about data that was lost without an error.
+        copies_before_sums: Whether a rank has HPCDIST_PEER_SUM=copy.
     """
 
     nodes: int
@@ -49,6 +51,7 @@ class PathSupport:
     is_tested: bool = False
     shared_gpu: str | None = None
     loses_data: bool = False
+    copies_before_sums: bool = False
 
 
 def asked_for(path: str) -> str:

@@ -8,6 +8,12 @@ import os
 import re
 from functools import cache
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from hpcdist.device.cuda_aware import Awareness
 
 # Matches each vendor's name for the C library, but not the Fortran or C++ bindings.
 LIBMPI = re.compile(r"/lib(mpi|mpich|mpi_abi|mpi_cray|mpi_gnu_\d+|mpi_intel_\d+)\.so[.\d]*$")
@@ -31,6 +37,26 @@ def query(path: str, function: str) -> int | None:
     return call()
 
 
+def probed_awareness(comm: MPI.Intracomm, call: str = "messages", root: int = 0) -> Awareness:
+    """Return whether MPI's `call` takes device memory. If the rank `root` does not know, it probes. Collective."""
+    from hpcdist.device import cuda_aware
+    from hpcdist.mpi.collective_errors import on_all
+
+    library = next(iter(libraries()), "")
+
+    def ask() -> tuple[Awareness, Awareness | None]:
+        messages, awareness = (cuda_aware.known(library, os.environ, name) for name in (cuda_aware.MESSAGES, call))
+        if awareness.aware is not None or messages.aware is False:
+            return awareness, None
+        probed = cuda_aware.probe_once(library, call)
+        return cuda_aware.known(library, os.environ, call), probed
+
+    awareness, probed = comm.bcast(on_all(comm, lambda: ask() if comm.rank == root else None), root)
+    if probed:
+        cuda_aware.adopt(library, probed)
+    return awareness
+
+
 @cache
 def problem_with_device_memory() -> str:
     """Return an error message if MPI is not CUDA-aware, and warn if that cannot be determined."""
@@ -40,7 +66,7 @@ def problem_with_device_memory() -> str:
     awareness = cuda_aware.known(library, os.environ)
     advice = f"hpcdist.allreduce takes CuPy arrays under any MPI, and {cuda_aware.ENVIRONMENT}=1 skips this check"
     if awareness.aware is None and not query(library, "MPIX_Query_cuda_support"):
-        awareness = cuda_aware.probe()  # Open MPI also denies the support that it has through UCX
+        awareness = cuda_aware.probe_once(library)  # Open MPI also denies the support that it has through UCX
         if awareness.aware is None:
             logging.getLogger("hpcdist.explicit").warning(
                 "this MPI may crash on CuPy buffers (%s); %s", awareness.source, advice

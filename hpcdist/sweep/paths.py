@@ -6,7 +6,6 @@ memory (staged), CUDA-aware MPI (aware) or CUDA IPC (peer).
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -21,11 +20,10 @@ from hpcdist.collectives import calls
 from hpcdist.collectives.device_library import why_not_on_device
 from hpcdist.collectives.explicit_code import HOW_TO_STAGE, stages
 from hpcdist.collectives.tuning.choice import NCCL
-from hpcdist.device import Accelerator, cuda_aware
+from hpcdist.device import Accelerator
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.errors import AgreedError, ArgumentError
-from hpcdist.mpi.collective_errors import agree, on_root
-from hpcdist.mpi.library import libraries
+from hpcdist.mpi.collective_errors import agree
 from hpcdist.sweep.collectives import ALLREDUCE, BLOCKING, OF_NCCL, PINGPONG, WITH_PHASES
 from hpcdist.sweep.record import of_library
 from hpcdist.transport.mpi import transport_of
@@ -118,13 +116,6 @@ def _why_no_nccl(comm: MPI.Intracomm, buffer: Any, path: str) -> str:
             return plan.collective.decision.refusal
     except AgreedError as error:
         return f"it does not start: {error}"
-
-
-def probe_if_unknown(comm: MPI.Intracomm) -> None:
-    """Find out whether MPI is CUDA-aware, as `hpcdist.explicit` would, unless that is known. Collective."""
-    is_unknown = on_root(comm, lambda: cuda_aware.known(next(iter(libraries()), ""), os.environ).aware is None)
-    if is_unknown:
-        os.environ[cuda_aware.ENVIRONMENT] = on_root(comm, cuda_aware.probe).setting
 
 
 def find(

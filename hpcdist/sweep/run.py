@@ -33,6 +33,7 @@ from hpcdist.errors import AgreedError
 from hpcdist.kernels.extension import COST, remedy
 from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import agree, format_ranks
+from hpcdist.mpi.library import probed_awareness
 from hpcdist.mpi.network import Observation
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.simulate import cost
@@ -126,7 +127,7 @@ class Sweep:
         if self.accelerator.kind == "cuda":
             nccl.bindings()  # so that the results have its version
         if any(options.explicit for options in self.by_collective.values()):
-            paths.probe_if_unknown(self.comm)
+            probed_awareness(self.comm)
         return {
             name: paths.find(self.comm, self.accelerator, options.path, bool({*OF_NCCL} & {*options.names}), name)
             for name, options in self.by_collective.items()

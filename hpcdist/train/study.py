@@ -28,9 +28,9 @@ from hpcdist.device.clock import clock_of
 from hpcdist.device.host import CPU
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import on_all, on_root, plain_message
+from hpcdist.mpi.library import probed_awareness
 from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.sweep.interrupt import Interrupt, StoppedError
-from hpcdist.sweep.paths import probe_if_unknown
 from hpcdist.sweep.shapes import Shape, run_on, shapes_of
 from hpcdist.sweep.timing import LONG_CALL, SamplingBudget, sample
 from hpcdist.train.inputs import open_data
@@ -118,7 +118,7 @@ class TrainingStudy:
         """Measure all rank counts, or stop at a signal. Return the exit code and the closing summary."""
         comm = self._comm
         if self._config.device != CPU:
-            probe_if_unknown(comm)
+            probed_awareness(comm)
         left = [*self._shapes]
         with open_data(comm, self._config) as data, Interrupt(comm) as interrupt:
             if stop.requested:

@@ -13,7 +13,7 @@ import sys
 import sysconfig
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
-from importlib.metadata import version
+from importlib.metadata import distributions
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -23,10 +23,13 @@ SUFFIX = sysconfig.get_config_var("EXT_SUFFIX")
 RUNTIME = PACKAGES / f"cupy_backends/cuda/api/runtime{SUFFIX}"
 CUBLAS = PACKAGES / f"cupy_backends/cuda/libs/cublas{SUFFIX}"
 NCCL = PACKAGES / f"cupy_backends/cuda/libs/nccl{SUFFIX}"
-HEADERS = ("nvidia/cu13/include", "nvidia/nccl/include", "cupy/_core/include/cupy/_cccl/libcudacxx")
+CUPY = next(each for each in distributions() if each.name.startswith("cupy-cuda"))
+CUDA = int(CUPY.name.removeprefix("cupy-cuda").removesuffix("x"))
+TOOLKIT = ["nvidia/cu13/include"] if CUDA >= 13 else ["nvidia/cuda_runtime/include", "nvidia/cuda_nvcc/include"]
+HEADERS = (*TOOLKIT, "nvidia/nccl/include", "cupy/_core/include/cupy/_cccl/libcudacxx")
 COMPILE = ["g++", "-std=c++17", "-shared", "-fPIC", *(f"-isystem{PACKAGES / each}" for each in HEADERS)]
 PROFILER_HEADER = 'extern "C" int cudaProfilerStart(), cudaProfilerStop();'
-CYTHON_CONSTANTS = "CUPY_USE_CUDA_PYTHON=False,CUPY_CUDA_VERSION=13000,CUPY_HIP_VERSION=0"
+CYTHON_CONSTANTS = f"CUPY_USE_CUDA_PYTHON=False,CUPY_CUDA_VERSION={CUDA}000,CUPY_HIP_VERSION=0"
 
 # A .pth file sets these and loads the libraries, so that every process of the environment finds the emulation.
 START_UP = {
@@ -36,6 +39,8 @@ START_UP = {
     "CUPY_CACHE_DIR": str(BUILT / "cupy"),
     "CUDA_EMULATION": str(BUILT),
 }
+# The cached result of the probe for a CUDA-aware MPI depends on this variable, which Open MPI and MPICH ignore.
+IN_PROBE_KEY = "os.environ['MV2_USE_CUDA'] = os.environ.get('EMULATED_CUDA_AWARE_MPI', '0')"
 NVML = [  # PyTorch needs these if it finds the library; they report that the driver is not loaded
     "nvmlInit_v2",
     "nvmlDeviceGetComputeRunningProcesses",
@@ -56,13 +61,13 @@ def run(*command, **options):
 
 def compile_cupy_runtime():
     """Download CuPy's source package, and compile its runtime module to an object file. Return that file."""
-    compiled = BUILT / f"runtime-{version('cupy-cuda13x')}.o"
+    compiled = BUILT / f"runtime-{CUPY.version}.o"
     if compiled.exists():
         return compiled
     with tempfile.TemporaryDirectory() as folder:
         # pip unpacks the package, and then fails to configure it without a CUDA toolkit.
         options = ["--no-deps", "--no-binary=cupy", "--no-build-isolation", "--no-clean", f"--dest={folder}"]
-        pip = [sys.executable, "-m", "pip", "download", *options, f"cupy=={version('cupy-cuda13x')}"]
+        pip = [sys.executable, "-m", "pip", "download", *options, f"cupy=={CUPY.version}"]
         done = subprocess.run(pip, env={**os.environ, "TMPDIR": folder}, capture_output=True, text=True, check=False)
         source = next(Path(folder).glob("*/*/cupy_backends/cuda/api/runtime.pyx"), None)
         if source is None:
@@ -94,7 +99,7 @@ def write_stubs(names, body='puts("{} is not emulated"); fflush(0); abort();'):
 
 
 def link(soname, *inputs):
-    (versions := BUILT / "versions").write_text("libcublas.so.13 { global: cublas*; };")
+    (versions := BUILT / "versions").write_text(f"libcublas.so.{CUDA} {{ global: cublas*; }};")
     run(*COMPILE, *inputs, f"-Wl,--version-script={versions},-soname={soname},-rpath={BUILT}", "-o", BUILT / soname)
     return BUILT / soname
 
@@ -111,15 +116,19 @@ def main():
     missing = cuda_symbols("-D", CUBLAS) - cuda_symbols(blas)
     libraries = [
         driver,
-        link("libcublas.so.13", blas, write_stubs(missing), driver),
-        link("libcublasLt.so.13", "-xc", os.devnull),
+        link(f"libcublas.so.{CUDA}", blas, write_stubs(missing), driver),
+        link(f"libcublasLt.so.{CUDA}", "-xc", os.devnull),
         link("libnccl.so.2", nccl, write_stubs(cuda_symbols("-D", NCCL) - cuda_symbols(nccl)), driver),
     ]
     link("libnvidia-ml.so.1", write_stubs(NVML, "return 9;"))  # UCX links it
     RUNTIME.unlink()
     run(*COMPILE, runtime, driver, f"-Wl,-rpath={BUILT}", "-o", RUNTIME)
+    if CUDA < 13:  # CuPy 13 does not find NVIDIA's wheels by itself
+        libraries += sorted((PACKAGES / "nvidia/cuda_nvrtc/lib").glob("libnvrtc*.so.*"))
+        START_UP["CUDA_PATH"] = str(PACKAGES / "nvidia/cuda_runtime")
     loads = "; ".join(f"ctypes.CDLL({str(each)!r})" for each in libraries)
-    (PACKAGES / "cuda_emulation.pth").write_text(f"import ctypes, os; os.environ.update({START_UP!r}); {loads}\n")
+    start_up = f"import ctypes, os; os.environ.update({START_UP!r}); {IN_PROBE_KEY}; {loads}\n"
+    (PACKAGES / "cuda_emulation.pth").write_text(start_up)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,8 @@
 """Fixtures for tests with GPU buffers on one or more ranks. They run on real GPUs, or on `cuda_emulation`."""
 
+import sys
+
+import cuda_emulation
 import pytest
 from support.memories import on_path
 from support.ranks import comm, pytest_collection_finish, pytest_configure, pytest_runtest_makereport
@@ -39,3 +42,18 @@ def memory(path, gpu, monkeypatch):
     import gpus
 
     return on_path(gpu, path, gpus.pooled, monkeypatch)
+
+
+@pytest.fixture
+def selects_other_gpus():
+    """Declare that a test opens contexts on other GPUs itself."""
+
+
+@pytest.fixture(autouse=True)
+def contexts_only_on_the_selected_gpu(request):
+    """Fail a test after which any thread has opened a context on another rank's GPU."""
+    yield
+    if not cuda_emulation.ACTIVE or "gpus" not in sys.modules:
+        return
+    stray = cuda_emulation.forget_contexts(keep=sys.modules["gpus"].GPU.number)
+    assert not stray or "selects_other_gpus" in request.fixturenames, f"there are contexts on the other GPUs {stray}"

@@ -110,7 +110,8 @@ def digest_of(seed, paths):
                 values = gpus.put(case.values(turn))
                 with gpus.new_stream():
                     gpus.slow(gpus.GPU.current(), timing.choice([0, 0.001, 0.01]))
-                    case.buffer[...] = case.kept = values
+                    case.kept = values
+                    gpus.GPU.current().copy(case.buffer, values)
                     case.plan.start(timing.choice(["calls", "thread"]))
             while [case for case in cases if not case.plan.test()]:
                 os.sched_yield()

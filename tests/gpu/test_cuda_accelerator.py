@@ -47,6 +47,7 @@ def test_a_device_has_one_identity_in_all_processes(gpu):
     assert gpu.unreachable(gpu.identity) is None
 
 
+@pytest.mark.usefixtures("selects_other_gpus")
 def test_invalid_arrays_are_rejected(gpu):
     x = cupy.zeros((4, 6), cupy.float32)
     assert "is not contiguous" in problem_with("x", x[:, ::2], True)

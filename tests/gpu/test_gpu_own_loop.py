@@ -115,3 +115,24 @@ def test_without_an_aware_mpi_only_a_function_that_stages_runs(comm, gpu, unprob
         Problem(gpu).train(comm, "sgd", algorithm=OWN + "right")
     paths = Paths({"auto": "staged"}, not_aware="it is not")
     assert (paths.of(OWN + "right"), paths.of(OWN + "through_host")) == ((), ("staged",))
+
+
+@pytest.mark.gpu_sample
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("answer", ["right", "inconclusive"])
+def test_one_rank_probes_for_the_job_once_a_plan_needs_the_answer(comm, unprobed, answer, monkeypatch):
+    probes = []
+    result = (
+        cuda_aware.Awareness(gpus.IS_AWARE, "", str(int(gpus.IS_AWARE))) if answer == "right" else cuda_aware.UNKNOWN
+    )
+    monkeypatch.setattr(cuda_aware, "probe", lambda: probes.append(1) or result)
+    monkeypatch.delenv("HPCDIST_PATH", raising=False)
+    hpcdist.plan(comm, gpus.cupy.ones(4, "f"), path="staged").close()
+    assert not probes
+    monkeypatch.setenv("HPCDIST_TOPOLOGY", "node=1")
+    for order in (comm.rank, -comm.rank):
+        nodes = comm.Split(0, order)
+        with hpcdist.plan(nodes, gpus.cupy.ones(4, "f")) as plan:
+            assert plan.path == ("aware" if result.aware else "staged")
+        nodes.Free()
+    assert comm.allreduce(len(probes)) == 1

@@ -132,6 +132,7 @@ def test_auto_takes_it_only_from_a_table(comm):
 
 
 @pytest.mark.mpi(min_size=2)
+@pytest.mark.usefixtures("selects_other_gpus")
 def test_all_ranks_fall_back_together_and_say_why(comm, monkeypatch):
     def why(array):
         with hpcdist.plan(comm, array, algorithm="nccl") as plan:

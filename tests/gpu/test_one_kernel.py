@@ -107,6 +107,7 @@ def test_a_call_is_one_launch_without_a_copy_a_wait_or_a_message(comm, monkeypat
 
 @sample
 @pytest.mark.mpi(min_size=2)
+@pytest.mark.usefixtures("selects_other_gpus")
 def test_only_a_table_makes_auto_take_it_and_calls_are_still_compared(comm):
     x = cupy.ones(100, np.float32)
     table = Selection((Rule(SIZE, 1, "float32", (Bracket(None, ONE),), "cuda", "peer"),))

@@ -11,7 +11,12 @@ from hpcdist import explicit
 from hpcdist.checkpoint import PerRank, Store
 from hpcdist.checkpoint.finite import has_nan, is_finite
 
-pytestmark = [pytest.mark.mpi, pytest.mark.gpu_sample, cuda_emulation.only, pytest.mark.usefixtures("known_awareness")]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.gpu_sample,
+    cuda_emulation.only,
+    pytest.mark.usefixtures("known_awareness", "selects_other_gpus"),
+]
 
 
 def late(value):

@@ -9,7 +9,7 @@ import pytest
 from gpus import cupy
 
 import hpcdist
-from hpcdist.device import shared_streams
+from hpcdist.device import driver, shared_streams
 from hpcdist.util.backoff import wait_until
 
 pytestmark = [pytest.mark.mpi, pytest.mark.gpu_sample, cuda_emulation.only]
@@ -38,6 +38,8 @@ def test_the_shared_streams_have_high_priority(monkeypatch):
 
     monkeypatch.setattr(shared_streams, "_STREAMS", {})
     monkeypatch.setattr(cupy.cuda, "Stream", noted)
+    for_cupy_13 = driver.create_stream
+    monkeypatch.setattr(driver, "create_stream", lambda priority: priorities.append(priority) or for_cupy_13(priority))
     shared_streams.shared_streams(gpus.GPU)
     assert priorities == [-1] * 4
 

@@ -94,6 +94,16 @@ test-cuda-aware: $(CUPY)/.emulated $(AWARE)/.installed
 	    $(AWARE_MPI) timeout -k 10 7200 $(CUPY)/bin/hpcdist run -n $$n -- \
 	    $(GPU_TESTS) --with-mpi -m "$(AWARE_MARKS)" $(or $(TESTS),$(WITHOUT_TORCH)); done
 
+# The main GPU tests on CuPy 13 and NVRTC 12: under an ordinary MPI, and then with UCX 1.17 moving the data.
+OLD_UCX = LD_LIBRARY_PATH=$(abspath $(wildcard $(CUPY13)/lib/*/site-packages/libucx/lib)):$(abspath $(CUPY13))/cuda-emulation \
+    OMPI_MCA_opal_cuda_support=true OMPI_MCA_pml=ucx OMPI_MCA_opal_common_ucx_tls=any OMPI_MCA_opal_common_ucx_devices=any \
+    OMPI_MCA_osc=^ucx UCX_MEMTYPE_CACHE=n UCX_RCACHE_ENABLE=n UCX_MEM_CUDA_HOOK_MODE=none
+OLD_UCX_TESTS := $(patsubst %,tests/gpu/test_%.py,threads generated_plans blocking_calls gpu_own_loop gpu_train)
+.PHONY: test-cupy13
+test-cupy13: $(CUPY13)/.emulated
+	timeout -k 10 1800 $(CUPY13)/bin/hpcdist run -n 2 -- $(GPU_TESTS) --with-mpi -m gpu_sample $(or $(TESTS),$(WITHOUT_TORCH))
+	$(OLD_UCX) timeout -k 10 1800 $(CUPY13)/bin/hpcdist run -n 2 -- $(GPU_TESTS) --with-mpi -m gpu_sample $(or $(TESTS),$(OLD_UCX_TESTS))
+
 test-torch-cuda: $(CUPY)/.torch
 	set -e; $(call emulated,2,gpu_sample,0,tests/gpu/pytorch)
 

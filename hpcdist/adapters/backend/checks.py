@@ -13,7 +13,7 @@ from hpcdist.kernels.reduce import ops_for
 
 _NAMES = {"SUM": "sum", "AVG": "avg", "PRODUCT": "prod", "MIN": "min", "MAX": "max"}
 _NAMES |= {"BAND": "band", "BOR": "bor", "BXOR": "bxor"}
-_OPERATORS = {int(getattr(ReduceOp, torch_name)): op for torch_name, op in _NAMES.items()}
+OPERATORS = {int(getattr(ReduceOp, torch_name)): op for torch_name, op in _NAMES.items()}
 _PREMUL_SUM = int(ReduceOp.RedOpType.PREMUL_SUM)
 
 
@@ -40,7 +40,7 @@ def operator_of(given: Any, tensors: Sequence[Tensor]) -> str:
     """Return hpcdist's name for the operator in `given`, which is a ReduceOp, PyTorch's options, or None for a sum."""
     op = getattr(given, "reduceOp", given)
     kind = ReduceOp.SUM if op is None else getattr(op, "op", op)
-    name = _OPERATORS.get(int(kind))
+    name = OPERATORS.get(int(kind))
     if name is None:
         raise RuntimeError(
             f"hpcdist's backend does not support {kind} in this call; it has ReduceOp.{', '.join(_NAMES)}"

@@ -29,7 +29,7 @@ class TensorCollectives:
         self.on_gpu = on_gpu
         self._may_use_rdma = link.may_use_rdma
         self._run, self.algorithm = link.run, algorithm
-        self._of_others = REPRODUCIBLE if is_reproducible(algorithm) else "auto"
+        self.algorithm_of_others = REPRODUCIBLE if is_reproducible(algorithm) else "auto"
         self.rank, self.size = link.rank, link.size
 
     def _readable(self, tensor: Tensor) -> Tensor:
@@ -89,7 +89,7 @@ class TensorCollectives:
     def reduce(self, tensor: Tensor, op: str, root: int) -> None:
         """Reduce `tensor` over all ranks into that of `root`. The other ranks' tensors are left unchanged."""
         data = self._readable(tensor)
-        self._run(Arguments("reduce", view(data, numpy_dtype(data)), None, op, self._of_others, root))
+        self._run(Arguments("reduce", view(data, numpy_dtype(data)), None, op, self.algorithm_of_others, root))
         if self.rank == root:
             write(tensor, data)
 
@@ -101,7 +101,9 @@ class TensorCollectives:
         first = sum(counts[: self.rank]) if counts else self.rank * out.numel()
         source = _apart(self._readable(whole), target, -first)
         self._run(
-            Arguments("reduce_scatter", view(source, dtype), view(target, dtype), op, self._of_others, counts=counts)
+            Arguments(
+                "reduce_scatter", view(source, dtype), view(target, dtype), op, self.algorithm_of_others, counts=counts
+            )
         )
         write(out, target)
 

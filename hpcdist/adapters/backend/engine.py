@@ -22,6 +22,7 @@ from hpcdist.adapters.backend.collectives import TensorCollectives
 from hpcdist.adapters.backend.link import Link
 from hpcdist.adapters.backend.waiting import BACKGROUND, FOREGROUND, LONGEST_NAP, Wait, timed_out
 from hpcdist.adapters.backend.work import Work, completed, untraced
+from hpcdist.device.accelerator import use_rank_gpu
 from hpcdist.errors import AgreedError
 from hpcdist.util.backoff import Pace
 
@@ -37,11 +38,13 @@ class QueuedCollective(Work):
         limit: Timeout in seconds.
         number: Position among the jobs of its engine.
         horizon: Number of the last job that was queued when the program asked for this job's future.
+        gpu: The GPU of its outputs, if any.
     """
 
     def __init__(self, engine: Engine, action: Action, tensors: list[torch.Tensor], timeout: float) -> None:
         super().__init__(tensors)
         self.action, self.limit, self._engine = action, timeout, engine
+        self.gpu = tensors[0].get_device() if tensors and tensors[0].is_cuda else None
         self.number = self.horizon = engine.queued
         self.unfinished = threading.Lock()  # much cheaper to create than an Event
         self.unfinished.acquire()
@@ -156,6 +159,8 @@ class Engine(Generic[L]):
             job, error = self._queue.popleft(), None
             began = perf_counter()
             try:
+                if threading.current_thread() is self._worker:
+                    use_rank_gpu(job.gpu)
                 self._execute(job.action, job.limit)
                 if self._awake == BACKGROUND:
                     self._fit_nap(job, perf_counter() - began)

@@ -24,7 +24,7 @@ import torch.distributed as dist
 from hpcdist.adapters.backend.gloo import SET_UP_TAG, Gloo, GlooMessage, limit_of
 from hpcdist.adapters.backend.gloo_calls import GlooCalls
 from hpcdist.adapters.backend.lifeline import Lifeline
-from hpcdist.adapters.backend.link import POLL_NS, Owner
+from hpcdist.adapters.backend.link import POLL_NS, Owner, Repeatable
 from hpcdist.adapters.backend.meeting import meet
 from hpcdist.adapters.backend.waiting import BACKGROUND, FOREGROUND, diagnosis, timed_out
 from hpcdist.collectives.arguments import Arguments
@@ -106,6 +106,10 @@ class GlooLink:
         """See `Link.pace_waits`."""
         if self._node:
             self._node.executor.sleep_after(BACKGROUND if is_background else FOREGROUND)
+
+    def repeat_on_gpu(self, call: Repeatable, stream: int | None = None) -> bool:
+        """See `Link.repeat_on_gpu`."""
+        return False
 
     def obstacle_to_cupy(self, has_cupy: bool, is_unwanted: bool) -> str | None:
         """See `Link.obstacle_to_cupy`."""

@@ -12,6 +12,8 @@ from hpcdist.collectives.arguments import Arguments
 POLL_NS = 100_000_000  # how long compiled code waits without the GIL before `Owner.rest` checks the timeout
 ANY_RANK = -1
 
+Repeatable = tuple[str, Any, Any, str, str]  # the collective, its input tensor, its output or None, op and algorithm
+
 
 class Owner(Protocol):
     """The engine, as its link sees it.
@@ -57,6 +59,9 @@ class Link(Protocol):
 
     def obstacle_to_cupy(self, has_cupy: bool, is_unwanted: bool) -> str | None:
         """Return None if `run` can take CuPy arrays, "" if a rank does not want that, or the reason. Collective."""
+
+    def repeat_on_gpu(self, call: Repeatable, stream: int | None = None) -> bool:
+        """Run a call like an earlier one, on the current stream or that handle. Return False if it needs `run`."""
 
     def describe(self) -> str:
         """Return what the running collective is waiting for."""

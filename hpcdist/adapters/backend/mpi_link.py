@@ -25,12 +25,14 @@ import torch
 from mpi4py import MPI
 from mpi4py.run import set_abort_status
 
-from hpcdist.adapters.backend.link import ANY_RANK, POLL_NS, Owner
+from hpcdist.adapters.backend.link import ANY_RANK, POLL_NS, Owner, Repeatable
 from hpcdist.adapters.backend.messages import Message, Messages
+from hpcdist.adapters.backend.tensors import BYTE, numpy_dtype, view
 from hpcdist.adapters.backend.waiting import BACKGROUND, BACKGROUND_BETWEEN_NODES, FOREGROUND, LONGEST_NAP, Wait
 from hpcdist.collectives.arguments import Arguments
 from hpcdist.collectives.blocking import calls_of
 from hpcdist.collectives.call_info import Table
+from hpcdist.device.cuda_tensors import on_torch_stream
 from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.transport.mpi import transport_of
 
@@ -84,6 +86,19 @@ class MpiLink:
         if any(unwanted):
             return ""
         return None if all(have) else "CuPy is not installed"
+
+    def repeat_on_gpu(self, call: Repeatable, stream: int | None = None) -> bool:
+        """See `Link.repeat_on_gpu`."""
+        collective, source, target, op, algorithm = call
+        as_bytes = collective == "allgather"
+        enter = self._calls.enter_on_device
+        ran = enter and enter(collective, source, target, op, algorithm, stream, as_bytes)
+        if ran is False:  # the ranks make different calls
+            dtype = BYTE if as_bytes else numpy_dtype(source)
+            out = None if target is None else view(target, dtype)
+            with on_torch_stream(source.get_device()):
+                self._calls.resolve(Arguments(collective, view(source, dtype), out, op, algorithm))
+        return ran is not None
 
     def describe(self) -> str:
         """See `Link.describe`."""

@@ -1,8 +1,8 @@
 """Run a group's collectives on CUDA tensors by PyTorch's rules for streams.
 
-A collective starts after the work that was on the caller's current stream at the call, and runs on a stream of the
-group. It completes when the GPU has finished. So every stream may use the result after `wait`, as with Gloo, and the
-tensors need no `record_stream`.
+A collective starts after the work that was on the caller's current stream at the call. If it is queued, it runs on a
+stream of the group. It completes when the GPU has finished. So every stream may use the result after `wait`, as with
+Gloo, and the tensors need no `record_stream`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from functools import partial
 
 import torch
 
+from hpcdist.adapters.backend.link import Link, Repeatable
 from hpcdist.device.cuda_tensors import on_torch_stream
 
 Action = Callable[[], object]
@@ -22,25 +23,33 @@ class GroupStreams:
     """The streams of a process group, one for each GPU that its tensors have been on.
 
     Args:
+        link: The ranks.
         rest: Paces a wait for the GPU; see `Engine.rest`.
         uses_cupy: Whether the collectives work on CuPy views of the tensors, and not on copies in host memory.
     """
 
-    def __init__(self, rest: Callable[[Hashable], object], uses_cupy: bool) -> None:
+    def __init__(self, link: Link, rest: Callable[[Hashable], object], uses_cupy: bool) -> None:
+        self._link = link
         self._rest = rest
         self._uses_cupy = uses_cupy
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
 
-    def after_caller(self, action: Action, device: torch.device) -> Action:
-        """Return a function that runs `action` in any thread, after the work that this thread's stream has now."""
+    def after_caller(self, action: Action, device: torch.device, call: Repeatable | None = None) -> Action:
+        """Return a function that runs a collective in any thread, after the work that this thread's stream has now."""
         if device not in self._streams:
             self._streams[device] = torch.cuda.Stream(device, priority=-1)
-        return partial(self._run, action, self._streams[device], torch.cuda.current_stream(device).record_event())
+        return partial(
+            self._run, action, call, self._streams[device], torch.cuda.current_stream(device.index).record_event()
+        )
 
-    def _run(self, action: Action, stream: torch.cuda.Stream, inputs_ready: torch.cuda.Event) -> None:
+    def _run(
+        self, action: Action, call: Repeatable | None, stream: torch.cuda.Stream, inputs_ready: torch.cuda.Event
+    ) -> None:
+        self._wait_for(inputs_ready)  # on the host, where this thread can sleep through a long backward pass
+        if call and self._link.repeat_on_gpu(call, stream.cuda_stream):
+            return
         gpu = stream.device.index
         with torch.cuda.device(gpu), torch.cuda.stream(stream):
-            self._wait_for(inputs_ready)  # on the host, where this thread can sleep through a long backward pass
             with on_torch_stream(gpu) if self._uses_cupy else nullcontext():
                 action()
             self._wait_for(stream.record_event())

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from hpcdist.kernels.device import cupy_with_gpu
+from hpcdist.device.cuda_tensors import cupy_view
 from hpcdist.kernels.reduce import HOST_DTYPES
 
 NUMPY_DTYPES = {getattr(torch, name): dtype for name, dtype in HOST_DTYPES.items()}
@@ -97,9 +97,7 @@ def view(tensor: torch.Tensor, dtype: np.dtype = BYTE) -> NDArray:
     """Return the memory of a viewable tensor as a flat array of `dtype`."""
     nbytes = tensor.nbytes
     if tensor.is_cuda:
-        cupy = cupy_with_gpu()
-        memory = cupy.cuda.UnownedMemory(tensor.data_ptr(), nbytes, tensor, tensor.device.index)
-        array: NDArray = cupy.ndarray(nbytes // dtype.itemsize, dtype, cupy.cuda.MemoryPointer(memory, 0))
+        array: NDArray = cupy_view(tensor, dtype)
         return array
     return np.frombuffer(_memory(tensor.data_ptr(), nbytes, _WRITABLE), dtype) if nbytes else np.empty(0, dtype)
 

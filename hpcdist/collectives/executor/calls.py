@@ -26,6 +26,7 @@ class Call:
         divisor: For DO, the number to divide the result by; see `kernels.reduce.combine_in_order`.
         function: A function to call instead of the action that the other fields describe.
         factors: For a sum on a GPU, those of `Operation`.
+        most_blocks: For a reduction on a GPU, the bound of its grid, or 0.
     """
 
     act: ExecutorAction
@@ -37,6 +38,7 @@ class Call:
     divisor: float = 1
     function: Callable[[], object] | None = None
     factors: tuple[float, ...] = ()
+    most_blocks: int = 0
 
     @property
     def arrays(self) -> tuple[NDArray, ...]:

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 
 from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.compat.deprecation import Renamed
-from hpcdist.device.accelerator import Accelerator, use_in_background
+from hpcdist.device.accelerator import Accelerator, use_in_background, use_rank_gpu
 from hpcdist.util.backoff import SHORTEST_INTERVAL, Pace
 
 AUTO, CALLS, THREAD = "auto", "calls", "thread"  # progress modes: polled by the caller, or by the thread
@@ -86,6 +86,7 @@ class ProgressThread:
     def _loop(self) -> None:
         while interval := self._wait_for_runs():
             time.sleep(interval)  # first, because starting a run has just polled it
+            use_rank_gpu()
             self._advance_runs()
 
     def _advance_runs(self) -> None:

@@ -96,10 +96,9 @@ def prepare(accelerator: Accelerator, op: str, dtype: np.dtype, many: bool = Fal
 def device_work(stream: Stream, call: Call) -> Callable[[], None]:
     """Return a function that enqueues the reduction, division or copy of `call` on `stream`."""
     if call.op:
-        scales = (
-            (call.factors, call.divisor) if call.factors or call.divisor != 1 else ()
-        )  # only CUDA's streams get any
-        return partial(stream.combine, call.op, call.targets, call.sources, *scales)
+        combine = partial(stream.combine, call.op, call.targets, call.sources)
+        options = call.factors, call.divisor, call.most_blocks
+        return combine if options == ((), 1, 0) else partial(combine, *options)  # only CUDA's streams get any
     (target,) = call.targets
     if call.divisor != 1:
         return partial(stream.average, target, target, call.divisor)

@@ -20,6 +20,7 @@ from hpcdist.collectives.call_info import gpu_for_messages, warn_of_staged_messa
 from hpcdist.collectives.executor.progress_thread import background_progress
 from hpcdist.compat.deprecation import renamed_arguments
 from hpcdist.device import Accelerator, Stream, accelerator_of
+from hpcdist.device.accelerator import use_rank_gpu
 from hpcdist.device.paths import AUTO
 from hpcdist.mpi.collective_errors import agree_on, on_all
 from hpcdist.mpi.failures import raise_if_lost, revoke_with_parent
@@ -99,7 +100,7 @@ class Pipeline:
         self._direct_gpu = gpu_for_messages(comm, path)
         self._spins = self._direct_gpu is not None and not transport_of(comm).oversubscribed
         self._mailbox = Mailbox(self.comm, self._direct_gpu)
-        self._overlap_thread = ThreadPoolExecutor(1, "hpcdist pipeline")
+        self._overlap_thread = ThreadPoolExecutor(1, "hpcdist pipeline", initializer=use_rank_gpu)
         self._gpu: Accelerator | None = None  # that holds the activations, once a forward pass has shown it
         self._evaluating = False
         self._poll_interval = SHORTEST_INTERVAL

@@ -96,7 +96,8 @@ def cached_collectives() -> dict[str, bool]:
     with suppress(OSError):
         for name, works in tested.items():
             cuda_aware.remember(path, os.environ, works, name)
-    return {name: works for name, works in known.items() if works is not None} | tested
+    guaranteed = dict.fromkeys(known, True) if cuda_aware.is_guaranteed(os.environ) else {}  # Cray has no mpirun
+    return guaranteed | {name: works for name, works in known.items() if works is not None} | tested
 
 
 def judge_collectives(works: Mapping[str, bool]) -> Finding:

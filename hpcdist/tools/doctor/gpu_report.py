@@ -44,6 +44,7 @@ SWEEPS = {  # the setting and the options of each; a sweep checks every result b
     "Sweep with the Python executor": ("HPCDIST_GPU_EXECUTOR=python", THREE),
     "Sweep with copies before the sums on the peer path": ("HPCDIST_PEER_SUM=copy", THREE),
 }
+GRID_BOUNDS = (32, 128, 512, 0)  # thread blocks of a kernel on peer memory; 0 is no bound
 PASSED = "passed"
 MOST_LINES = 400  # of a step's output
 GRACE = 20  # seconds for a launcher to end its ranks
@@ -157,6 +158,18 @@ def steps_of(launch: Sequence[str], tests: Path, max_bytes: str) -> Iterator[Ste
     yield Step("Tests", [*launch, *pytest, "-m", "gpu_sample", str(tests)], obstacle_to_tests(tests), runs_tests=True)
     for title, (setting, *options) in SWEEPS.items():
         yield Step(title, [*launch, "env", setting, *HPCDIST, *SWEEP.split(), "--max-bytes", max_bytes, *options])
+    one_size = [
+        *SWEEP.split(),
+        "--path=auto",
+        "--algorithms=shared,ring",
+        "--min-bytes",
+        max_bytes,
+        "--max-bytes",
+        max_bytes,
+    ]
+    for blocks in GRID_BOUNDS:
+        setting = f"HPCDIST_PEER_BLOCKS={blocks}"
+        yield Step(f"Largest size with {setting}", [*launch, "env", setting, *HPCDIST, *one_size])
 
 
 @click.command("gpu-report")
@@ -179,7 +192,7 @@ def steps_of(launch: Sequence[str], tests: Path, max_bytes: str) -> Iterator[Ste
 def gpu_report(ranks: int | None, launcher: str | None, tests: Path, max_bytes: str, timeout: float, out: Path) -> None:
     """Check hpcdist on a GPU node, and write one file to attach to a bug report.
 
-    Run this once, without mpirun or srun. It runs hpcdist doctor, a sample of the GPU tests and three short sweeps,
+    Run this once, without mpirun or srun. It runs hpcdist doctor, a sample of the GPU tests and several short sweeps,
     and continues after a failure. The exit code is 0 only if all pass.
     """
     if launcher and ranks:

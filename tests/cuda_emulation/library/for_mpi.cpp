@@ -54,6 +54,8 @@ CUresult cuDevicePrimaryCtxRetain(CUcontext *context, CUdevice gpu) {
 
 // --- streams and events ---
 
+CUresult cuStreamCreateWithPriority(CUstream *stream, unsigned flags, int) { return cuStreamCreate(stream, flags); }
+
 CUresult cuStreamCreate(CUstream *stream, unsigned flags) {
     REQUIRE_CONTEXT;
     return CUresult(cudaStreamCreateWithPriority(stream, flags, 0));

@@ -11,6 +11,7 @@ from support.run_cases import assert_exact
 from torch_gpus import RANK, SIZE, TOTAL, WORLD, expandable_segments, late_stream, peek, slow, torch, values
 
 import hpcdist
+from hpcdist.adapters.backend import collectives
 from hpcdist.adapters.compression import CompressionState
 from hpcdist.collectives import call_info, nccl
 from hpcdist.errors import AgreedError
@@ -189,6 +190,7 @@ def test_a_repeated_all_reduce_stays_on_the_gpu(new_group):
 
 @needs_2_14
 @pytest.mark.parametrize("backend", ["cpu:hpcdist,cuda:nccl", "cuda:gloo,cpu:hpcdist", "cpu:gloo,cuda:hpcdist"])
+@pytest.mark.usefixtures("selects_other_gpus")  # Gloo's threads do
 def test_a_group_may_have_another_backend_for_the_other_device(gloo, new_group, backend):
     if "nccl" in backend and not nccl.bindings():
         pytest.skip("needs NCCL")
@@ -278,3 +280,25 @@ def test_a_run_restores_large_tensors_that_all_ranks_share_or_that_differ(tmp_pa
         return [tensor.cpu().tolist() for tensor in state.values()]
 
     assert_exact(train, WORLD.bcast(tmp_path), WORLD)
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+@pytest.mark.parametrize("path", gpus.PATHS)
+def test_repeated_calls_build_no_views_and_follow_the_stream(new_group, known_awareness, path, is_queued, monkeypatch):
+    monkeypatch.setenv("HPCDIST_PATH", path)
+    group = new_group()
+
+    def call(function, *tensors):
+        if work := function(*tensors, group=group, async_op=is_queued):
+            work.wait()
+
+    for turn in range(1, 4):
+        whole, part = torch.zeros(6 * SIZE, device="cuda"), torch.zeros(6, device="cuda")
+        torch.cuda.synchronize()
+        with late_stream():
+            whole.add_(torch.arange(6 * SIZE, device="cuda") * turn)
+            call(dist.all_reduce, whole)
+            call(dist.reduce_scatter_single, part, whole)
+            call(dist.all_gather_single, whole, part)
+        assert whole.tolist() == [index * turn * SIZE**2 for index in range(6 * SIZE)]
+        monkeypatch.setattr(collectives, "view", None)

@@ -114,6 +114,7 @@ def test_every_dtype_is_reduced_as_on_the_host(comm, dtype):
     assert [each.cpu().tolist() for each in tensors] == [expected.tolist()] * 4
 
 
+@pytest.mark.usefixtures("selects_other_gpus")
 def test_what_cannot_be_used_gets_a_clear_error_on_all_ranks(comm):
     narrow = torch.ones(4).to(torch.float8_e4m3fn).cuda()
     for call in (hpcdist.allreduce, hpcdist.bcast, hpcdist.plan):

@@ -95,9 +95,8 @@ class CompiledRun(DeviceRun):
                 targets, sources = ([*map(address_of, views)] for views in (call.targets, call.sources))
                 op = "sum" if call.op == "avg" else call.op
                 result = call.targets[0]
-                launch = recorded(
-                    combine_at, op, result.dtype.name, targets, sources, result.size, call.factors, call.divisor
-                )
+                options = call.factors, call.divisor, call.most_blocks
+                launch = recorded(combine_at, op, result.dtype.name, targets, sources, result.size, *options)
             else:
                 launch = recorded(average, *arrays, call.divisor)
             assert launch

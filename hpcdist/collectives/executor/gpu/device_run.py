@@ -135,6 +135,7 @@ class DeviceRun(Bound):
             targets=targets,
             divisor=divisor,
             factors=factors,
+            most_blocks=node.most_blocks,
         )
 
     def _forget(self) -> None:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import NamedTuple
 
-from hpcdist.collectives.executor.gpu.peer_memory import fused_sums, fusion_groups
+from hpcdist.collectives.executor.gpu.peer_memory import blocks_to_fill_links, fused_sums, fusion_groups
 from hpcdist.schedule.program import HERE, Location, Operation, OpKind, Program
 
 BUFFER, INPUT, SCRATCH, DEVICE_SCRATCH, FIRST_IMPORT = range(5)  # the regions of a rank's memory
@@ -67,6 +67,7 @@ class Node:
         number: Its index in the graph.
         note: That of its event in a timeline, or 0 if it is not recorded.
         witnessed: The recorded nodes whose end the host sees with this one's.
+        most_blocks: The bound of its kernel's grid, or 0.
     """
 
     kind: NodeKind
@@ -88,6 +89,7 @@ class Node:
     number: int = 0
     note: int = 0
     witnessed: tuple[Node, ...] = ()
+    most_blocks: int = 0
 
     @property
     def announced(self) -> int:
@@ -164,6 +166,13 @@ class DeviceGraph:
             if node.on_done or node.kind not in (NodeKind.LAUNCH, NodeKind.COPY):
                 node.lane = lanes.setdefault(node.queue, len(lanes))
         self.lane_count = len(lanes)
+
+    def bound_grids(self, blocks: int | None) -> None:
+        """Bound the kernels that access peer memory at `blocks`, or for None at what their links need."""
+        for node in self.nodes:
+            peers = {self.imports[region - FIRST_IMPORT].peer for region, _ in node.places if region >= FIRST_IMPORT}
+            if peers and node.kind is NodeKind.LAUNCH:
+                node.most_blocks = blocks_to_fill_links(len(peers)) if blocks is None else blocks
 
     def _add(self, node: Node, after: Sequence[Node] = ()) -> Node:
         for earlier in after:

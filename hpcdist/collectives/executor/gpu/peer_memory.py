@@ -9,6 +9,15 @@ from hpcdist.schedule.program import HERE, Location, Operation, OpKind, Program
 # For watchdog reports: the state of a rank that has reached the first barrier, or a later one.
 READY, WRITTEN = "its input ready", "its part written"
 
+# NVLink is full with 0.6 to 0.9 MB in flight: 300 to 450 GB/s times 2 us. A block has 4 KiB in flight for each peer.
+BLOCKS_TIMES_PEERS = 512  # 2 MiB
+MOST_BLOCKS = 256  # without a switch, one peer has a third of the links
+
+
+def blocks_to_fill_links(peers: int) -> int:
+    """Return the grid with which a kernel keeps the links to `peers` GPUs busy. A larger one displaces other work."""
+    return min(MOST_BLOCKS, BLOCKS_TIMES_PEERS // peers)
+
 
 def fused_sums(program: Program) -> dict[int, int]:
     """Return, by the index of a receive, the reduction that may read its data in the sender's memory.
