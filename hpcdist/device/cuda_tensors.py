@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -57,9 +58,14 @@ def cupy_view(tensor: Any, dtype: np.dtype | None = None) -> Any:
     """Return the memory of a contiguous CUDA tensor as a flat CuPy array. Unlike DLPack, this orders no streams."""
     cupy = cupy_with_gpu()
     if dtype is None:
-        dtype = HOST_DTYPES[str(tensor.dtype).removeprefix("torch.")]
+        dtype = _numpy_dtype(tensor.dtype)
     memory = cupy.cuda.UnownedMemory(tensor.data_ptr(), tensor.nbytes, tensor, tensor.get_device())
     return cupy.ndarray(memory.size // dtype.itemsize, dtype, cupy.cuda.MemoryPointer(memory, 0))
+
+
+@cache
+def _numpy_dtype(of_torch: object) -> np.dtype:
+    return HOST_DTYPES[str(of_torch).removeprefix("torch.")]
 
 
 def why_not_viewable(name: str, tensor: Any) -> str:

@@ -169,6 +169,8 @@ def losses(wrap, group, device="cuda"):
 @pytest.mark.parametrize("wrap", [ddp, ddp_in_float16, fsdp2])
 def test_training_gives_the_results_of_gloo(gloo, new_group, wrap):
     expected = losses(wrap, gloo)
+    if cuda_emulation.ACTIVE:
+        cuda_emulation.forget_contexts(keep=gpus.GPU.number)  # Gloo's threads open one on GPU 0
     assert expected[-1] < expected[0] / 1.2
     tolerance = 0 if SIZE < 3 else 1e-2 if wrap is ddp_in_float16 else 1e-5  # more ranks may add in another order
     for options in ({}, {"algorithm": "binary_blocks"}, {"through_host": True}):

@@ -126,6 +126,8 @@ class CompiledRun(DeviceRun):
             self._complete()
 
     def _attempt(self, patience_ns: int = 0) -> bool:
+        if self._result == DONE:  # at its start
+            return True
         result = self._compiled.resume(patience_ns, 0)
         if result in (DONE, PENDING):
             return bool(result == DONE)
