@@ -43,6 +43,11 @@ def wait_for_jax() -> None:
     jax.block_until_ready(jax.live_arrays())
 
 
+def originals_of(view: Array) -> list[Array]:
+    """Return the program's arrays that get a copy of each update of an optimizer's `view`."""
+    return [array for array in map(call, _ORIGINALS.get(id(view), ())) if array is not None]
+
+
 class BoundParameters:
     """The program's parameters, bound to `weights`.
 
@@ -157,8 +162,8 @@ class BoundParameters:
     def _aliases(self) -> Iterator[tuple[str, Array]]:
         """Yield each array that holds one of the layers."""
         for name, view in self.views.items():
-            for array in (view, *map(call, _ORIGINALS.get(id(view), ()))):
-                if array is not None and array.size:
+            for array in (view, *originals_of(view)):
+                if array.size:
                     yield name, array
 
     def _share_with(self, other: BoundParameters) -> None:

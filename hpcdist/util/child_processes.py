@@ -21,12 +21,13 @@ from typing import Any, NoReturn
 from hpcdist.util.import_hooks import after_import
 from hpcdist.util.launcher_variables import rank_variable
 from hpcdist.util.signals import handled
-from hpcdist.util.stop_request import SIGNALS
+from hpcdist.util.stop_request import SIGNALS, is_stop_requested
 
 # `Process.terminate` sends this too, because Python hides the sender of a SIGTERM from its handler. Others ignore it.
 FROM_PARENT = signal.SIGURG
 FORKING = "multiprocessing.popen_fork"
 LOADING = "torch.utils.data.dataloader"
+SIGNAL_DELAY = 0.2  # seconds by which a signal to all processes may reach a rank later than its workers
 WORKER_EXIT = 5.0  # seconds for a data worker to act on that, which it cannot do inside a C function
 
 _sheltering: list[None] = []
@@ -113,6 +114,24 @@ class _RanksWorld:
 
 
 @contextmanager
+def tolerating_stopped_workers() -> Iterator[None]:
+    """Keep PyTorch from raising in mid-step if a stop signal has ended workers that began without shelter."""
+    check_workers: Any = signal.getsignal(signal.SIGCHLD)
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        try:
+            check_workers(number, frame)
+        except RuntimeError:
+            time.sleep(SIGNAL_DELAY)
+            if not is_stop_requested():
+                raise
+
+    is_pytorchs = getattr(check_workers, "__module__", "").startswith("torch.")
+    with handled([signal.SIGCHLD] if is_pytorchs else [], handle):
+        yield
+
+
+@contextmanager
 def sheltering_workers() -> Iterator[None]:
     """Make the DataLoader workers that start in this block ignore the stop signals, which Slurm sends to all processes.
 
@@ -151,10 +170,13 @@ def _wrap_for_signals() -> None:
         (FORKING, "Popen", "terminate", _terminate),
         (LOADING, "DataLoader", "_get_iterator", _start_workers),
     ):
-        owner: Any = getattr(sys.modules.get(module), kind, None)
-        if _sheltering and hasattr(owner, name) and (owner, name) not in _originals:
-            _originals[owner, name] = getattr(owner, name)
-            _wrap(owner, name, wrapper)
+        base = getattr(sys.modules.get(module), kind, None)
+        owners = [base] if base and _sheltering else []
+        for owner in owners:
+            owners += owner.__subclasses__()
+            if name in vars(owner) and (owner, name) not in _originals:
+                _originals[owner, name] = getattr(owner, name)
+                _wrap(owner, name, wrapper)
 
 
 def _unwrap() -> None:
@@ -174,10 +196,11 @@ def _terminate(original: Callable[[Any], None], child: Any) -> None:
         child.kill()
 
 
-def _start_workers(original: Callable[[Any], Any], loader: Any) -> Any:
+def _start_workers(original: Callable[..., Any], loader: Any, *arguments: Any, **named: Any) -> Any:
     """Start a DataLoader's workers with the signals blocked, until `_begin_worker` has replaced PyTorch's handler."""
-    if not (_sheltering and loader.num_workers):
-        return original(loader)
+    is_sheltered = getattr(loader.worker_init_fn, "func", None) is _begin_worker  # by a subclass's method
+    if is_sheltered or not (_sheltering and loader.num_workers):
+        return original(loader, *arguments, **named)
     import multiprocessing.resource_tracker
 
     own_start = loader.worker_init_fn
@@ -190,7 +213,7 @@ def _start_workers(original: Callable[[Any], Any], loader: Any) -> Any:
         if method == "forkserver":
             _shelter_fork_server()
         loader.worker_init_fn = partial(_begin_worker, own_start)
-        iterator = original(loader)
+        iterator = original(loader, *arguments, **named)
     finally:
         loader.worker_init_fn = own_start
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)

@@ -34,6 +34,7 @@ class StopRequest(ExitStack):
     def __init__(self) -> None:
         super().__init__()
         self.requested = False
+        self.is_urgent = False  # whether there was any other signal than the early warning, SIGUSR1
 
     def __enter__(self) -> Self:
         self.enter_context(handled(SIGNALS, self._handle))
@@ -44,6 +45,8 @@ class StopRequest(ExitStack):
     def _handle(self, number: int, frame: FrameType | None) -> None:
         if number == signal.SIGINT and self.requested:
             raise KeyboardInterrupt
+        if number != signal.SIGUSR1:
+            self.is_urgent = True
         if not self.requested:
             self.requested = True
             atexit.register(_ignore_further_requests)

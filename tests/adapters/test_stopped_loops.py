@@ -53,6 +53,7 @@ def test_workers_serve_the_last_step_and_end_with_their_rank(tmp_path, how):
 def test_generated_loops_end_with_the_bits_of_their_undisturbed_runs():
     outcome = json.loads(pages.run(f"{sys.executable} -m generated_loops 15 4", Path(__file__).parents[1], limit=800))
     assert outcome["exact"] == 4
+    assert outcome["omissions noticed"] == 4
     assert outcome["stops"]
     assert outcome["SIGKILL"]
 
@@ -77,3 +78,61 @@ def test_a_loader_that_outlasts_the_groups_timeout_ends_the_job(tmp_path):
     (tmp_path / "mine.py").write_text(STUCK)
     output = pages.run("! hpcdist run -n 2 -- python mine.py 2>&1", tmp_path)
     assert "rank 1 ends the job: its loader has given no batch for step 3" in output
+
+
+def test_a_slow_loader_that_no_rank_waits_for_ends_nothing(tmp_path):
+    pages.run(f"{sys.executable} {pages.ROOT}/tests/compat/habits/torch_slow_loader.py", tmp_path)
+
+
+OWN_LOADER = """
+import multiprocessing, os, signal, sys, time
+import torch
+from torch.utils.data import dataloader
+import hpcdist
+
+class OwnIterator(dataloader.DataLoader):
+    def _get_iterator(self):
+        return dataloader._MultiProcessingDataLoaderIter(self)
+
+class EarlyWorkers(dataloader.DataLoader):
+    def __init__(self, *arguments, **named):
+        super().__init__(*arguments, **named)
+        self.batches = super().__iter__()
+
+    def __iter__(self):
+        return self.batches
+
+loader = globals()[sys.argv[1]](torch.arange(20), num_workers=1, multiprocessing_context="fork")
+run = hpcdist.Run("out", values={"sum": 0})
+for i, x in run.enumerate(loader):
+    if i == 3:
+        os.system(f"kill {multiprocessing.active_children()[0].pid} {os.getpid()}")
+        time.sleep(1)
+    run.values.sum += int(x)
+print("sum", run.values.sum)
+"""
+
+
+@pytest.mark.parametrize("kind", ["OwnIterator", "EarlyWorkers"])
+def test_sigterm_to_all_processes_saves_with_any_class_of_loader(tmp_path, kind):
+    (tmp_path / "mine.py").write_text(OWN_LOADER)
+    launch = f"{sys.executable} mine.py {kind}"
+    assert "sum 190" in pages.run(f"{launch} || test $? = 85 && {launch}", tmp_path)
+
+
+SIGTERM_IN_LAST_STEP = """
+import signal, time
+import hpcdist
+from mpi4py import MPI
+
+for step, _ in hpcdist.Run("out", verify=True).enumerate(range(9)):
+    if MPI.COMM_WORLD.rank == 1:
+        signal.raise_signal(signal.SIGTERM if step else signal.SIGUSR1)
+    time.sleep(3600 * step)
+"""
+
+
+def test_sigterm_ends_the_step_that_a_stop_takes_for_its_verification(tmp_path):
+    (tmp_path / "mine.py").write_text(SIGTERM_IN_LAST_STEP)
+    assert "code 85" in pages.run("hpcdist run -n 2 -- python mine.py || echo code $?", tmp_path)
+    assert (tmp_path / "out/step-00000001").exists()

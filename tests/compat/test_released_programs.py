@@ -185,5 +185,7 @@ def test_run_passes_on_redirected_input_but_not_that_of_a_loop(tmp_path, shell, 
 
 @pytest.mark.long
 @pytest.mark.parametrize("script", sorted(RELEASES.with_name("habits").glob("*.py")), ids=lambda path: path.stem)
-def test_scripts_for_0_6_0_pass_their_own_checks(script, tmp_path):
+def test_scripts_for_earlier_releases_pass_their_own_checks(script, tmp_path):
+    if script.stem.startswith("torch_"):
+        pytest.importorskip("torch")
     pages.run(f"{RUN} -- python {script}", tmp_path)

@@ -38,18 +38,32 @@ def main(first, count, root):
         folder.mkdir()
         (folder / "events").touch()
     warnings = []
+    verified = 0
     while unfinished := [folder for folder in folders if not noted("found", folder)]:
         kills = noted("signal", *folders).count("SIGKILL")
         job = subprocess.run([*JOB, *unfinished], capture_output=True, text=True, timeout=1800, check=False)
         was_killed = noted("signal", *folders).count("SIGKILL") > kills
         warnings += [line for line in job.stderr.splitlines() if "hpcdist: warning" in line and "a stream" not in line]
+        verified += job.stderr.count("verified the resume")
         assert job.returncode == 0 or was_killed, job.stderr[-3000:]
     assert set(noted("code", *folders)) <= {85}
     exact = sum(map(is_exact, folders))
     signals = Counter(noted("signal", *folders))
-    print(json.dumps({"exact": exact, "loops": count, "stops": len(noted("code", *folders)), **signals}))
+    noticed = sum(noted("noticed", *folders))
+    print(
+        json.dumps(
+            {
+                "exact": exact,
+                "verified resumes": verified,
+                "omissions noticed": noticed,
+                "loops": count,
+                "stops": len(noted("code", *folders)),
+                **signals,
+            }
+        )
+    )
     assert not warnings, warnings
-    return exact == count
+    return exact == noticed == count
 
 
 with tempfile.TemporaryDirectory() as root:

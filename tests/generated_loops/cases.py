@@ -59,4 +59,7 @@ def case_of(seed):
     case.flat_gradients = chance(0.3) and case.wrapper in ("ddp", "small buckets", "zero")
     if case.flat_gradients:
         case.zeroes = "in place"
+    case.omission = rng.choice(["counter", "noise", "generator", "model", "optimizers"])
+    if case.omission == "optimizers" and case.accumulation > 1:  # the next step might not use it
+        case.omission = "counter"
     return case

@@ -10,6 +10,7 @@ import threading
 import warnings
 from contextlib import suppress
 from pathlib import Path
+from unittest import mock
 
 import torch.distributed as dist
 from mpi4py.MPI import COMM_WORLD as COMM
@@ -17,6 +18,7 @@ from mpi4py.MPI import COMM_WORLD as COMM
 from generated_loops.cases import case_of
 from generated_loops.loop import train
 from hpcdist.checkpoint import committed
+from hpcdist.sgd.loop import notes
 
 
 def note(folder, **event):
@@ -31,11 +33,21 @@ def send(name):
             os.kill(pid, getattr(signal, name))
 
 
+def notices_omission(case, folder):
+    """Return whether a resume without a piece of the loop's state reports that it is not exact."""
+    with mock.patch.object(notes, "logger") as logger, mock.patch("hpcdist.sgd.loop.variables.logger"):
+        for launch in range(2):
+            with suppress(SystemExit):
+                train(case, folder, launch, None, lambda step: step >= 2 and send("SIGUSR1"), case.omission)
+    return "the resume is not exact" in str(logger.mock_calls)
+
+
 def advance(case, folder, events):
     if not events:
         bits = COMM.gather(train(case, folder / "undisturbed", 0, 10**6, lambda step: None))
+        is_noticed = notices_omission(case, folder / "incomplete")
         if COMM.rank == 0:
-            note(folder, expected=bits)
+            note(folder, expected=bits, noticed=is_noticed)
     done = sum("signal" in event for event in events)
     pending = [each for each in case.disturbances[done : done + 1] if each.rank == COMM.rank]
     timers = []

@@ -167,7 +167,7 @@ def bits_of(*states):
     return hashlib.sha256(b"".join(contents)).hexdigest()
 
 
-def train(case, folder, launch, save_every, after_step):
+def train(case, folder, launch, save_every, after_step, omission=None):
     """Return a checksum of the final state. `launch` changes the initial state, which a resume must not depend on."""
     for seed in (torch.manual_seed, np.random.seed, random.seed):
         seed(case.seed + 1000 * launch + dist.get_rank())
@@ -188,7 +188,12 @@ def train(case, folder, launch, save_every, after_step):
     flat = flat_gradients(network) if case.flat_gradients else None
     loader = loader_of(case, launch)
     parts = {"model": model, "optimizers": [optimizer, second], "scheduler": scheduler, "scaler": scaler}
-    run = hpcdist.Run(folder, save_every=save_every, ema=ema, critic=critic, **parts)
+    counter, generator, noise = itertools.count(), np.random.default_rng(0), random.random()
+    unsaved = {"counter": counter.__next__, "generator": generator.random, "noise": lambda: noise}.get(omission, int)
+    parts.pop(omission, None)
+    run = hpcdist.Run(
+        folder, save_every=save_every, verify=folder.name != "undisturbed", ema=ema, critic=critic, **parts
+    )
     run.values.history = []
     run.values.noise = 0.01 * torch.randn(8)
 
@@ -208,7 +213,7 @@ def train(case, folder, launch, save_every, after_step):
                 optimizer.zero_grad(set_to_none=case.wrapper != "unused")
             updates = (i + 1) % case.accumulation == 0
             with contextlib.nullcontext() if updates or is_sharded else model.no_sync():
-                loss = (model(x * random.uniform(0.9, 1) + run.values.noise) - y).square().mean()
+                loss = (model(x * random.uniform(0.9, 1) + run.values.noise + 0.01 * unsaved()) - y).square().mean()
                 overflows = scaler.is_enabled() and run.step == 4
                 scaler.scale(loss * float("inf") if overflows else loss).backward()
             if updates:

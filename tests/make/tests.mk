@@ -96,7 +96,7 @@ test-cuda-aware: $(CUPY)/.emulated $(AWARE)/.installed
 
 # The main GPU tests on CuPy 13 and NVRTC 12: under an ordinary MPI, and then with UCX 1.17 moving the data.
 OLD_UCX = LD_LIBRARY_PATH=$(abspath $(wildcard $(CUPY13)/lib/*/site-packages/libucx/lib)):$(abspath $(CUPY13))/cuda-emulation \
-    OMPI_MCA_opal_cuda_support=true OMPI_MCA_pml=ucx OMPI_MCA_opal_common_ucx_tls=any OMPI_MCA_opal_common_ucx_devices=any \
+    OMPI_MCA_pml=ucx OMPI_MCA_opal_common_ucx_tls=any OMPI_MCA_opal_common_ucx_devices=any \
     OMPI_MCA_osc=^ucx UCX_MEMTYPE_CACHE=n UCX_RCACHE_ENABLE=n UCX_MEM_CUDA_HOOK_MODE=none
 OLD_UCX_TESTS := $(patsubst %,tests/gpu/test_%.py,threads generated_plans blocking_calls gpu_own_loop gpu_train)
 .PHONY: test-cupy13

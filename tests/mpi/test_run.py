@@ -207,7 +207,7 @@ def test_unequal_numbers_of_batches_are_refused(shared):
     [
         ({"save_evry": 5}, "save_evry is a int, .* settings are save_every"),
         ({"save_every": 0.5}, "save_every must be an integer of at least 1"),
-        ({"state": {"f": print}}, "state/f cannot be saved"),
+        ({"state": {"f": object()}}, "state/f cannot be saved"),
         ({"other": {}}, "has no part other, only state, values"),
         ({"state": np.zeros(4)}, "the part state does not fit"),
     ],

@@ -1,5 +1,6 @@
 """Which variables `hpcdist.Run` names as unsaved, and how it numbers epochs."""
 
+import logging
 import re
 import time
 import weakref
@@ -14,6 +15,7 @@ from support.train_folders import shared
 
 import hpcdist
 from hpcdist import Run
+from hpcdist.sgd.loop import variables
 
 __all__ = ["shared"]
 
@@ -56,14 +58,13 @@ def careless(folder, tick):
             tick(run)
 
 
-def test_each_changed_variable_is_named_once_and_again_at_a_resume(shared, caplog):
+def test_each_changed_variable_is_named_once_for_a_run(shared, caplog):
     expected = ["best", "hidden", "meter.total", "of_epoch", "on_last_rank", "options.warm", "order", "rate", "recent"]
     expected.append("rng")
     stopped(careless, shared, 2, COMM)
     assert named(caplog, "a resume resets them") == expected
     caplog.clear()
     finished(careless, shared)
-    assert named(caplog, "start anew") == expected
     assert not named(caplog, "a resume resets them")
 
 
@@ -84,17 +85,26 @@ def test_parts_values_targets_and_clocks_are_not_named(shared, caplog):
     assert "warning" not in COMM.bcast(caplog.text)
 
 
-@pytest.mark.parametrize("seed", [0, None])
-def test_an_array_that_a_launch_draws_anew_is_named(shared, caplog, seed):
-    def train(folder, tick):
-        noise = np.random.default_rng(seed).random(4)
-        run = Run(folder)
-        for _ in run.enumerate(noise.tolist()):
-            tick(run)
+def test_the_logger_turns_the_check_off(shared, caplog, monkeypatch):
+    monkeypatch.setattr(logging.getLogger("hpcdist.variables"), "disabled", True)
+    monkeypatch.setattr(variables, "_callers", None)
+    finished(careless, shared)
+    assert not COMM.bcast(caplog.text)
 
-    stopped(train, shared, 2, COMM)
-    finished(train, shared)
-    assert named(caplog, "without a seed") == ([] if seed == 0 else ["noise"])
+
+def test_copies_of_the_position_aliases_and_what_a_state_dict_returns_are_not_named(shared, caplog):
+    theta, outer, unsaved = np.zeros(3), np.zeros(2), np.zeros(2)
+    alias, state, best = unsaved, SimpleNamespace(step=0, epoch=0), 0.0
+    part = SimpleNamespace(state_dict=lambda: {"outer": outer, "best": best}, load_state_dict=None)
+    with hpcdist.DistributedOptimizer(COMM, [theta], "sgd", 1.0) as optimizer:
+        run = Run(shared, save_every=2, optimizer=optimizer, part=part)
+        for epoch in run.epochs(3):
+            for _ in run.enumerate(range(5)):
+                optimizer.step([np.ones(3)])
+                state.step, state.epoch = run.step, epoch
+                outer, best = outer + 1, best - 0.5
+                alias += 1
+    assert named(caplog, "a resume resets them") == ["unsaved"]
 
 
 def test_the_check_keeps_no_variable_alive(shared):
@@ -126,3 +136,19 @@ def test_epochs_from_1_cover_those_of_the_sampler(shared):
         return [indices.tolist() for _ in run.epochs(*arguments, **named) for _, indices in run.enumerate(sampler)]
 
     assert batches(shared / "from 1", 1, 3) == batches(shared / "from 0", count=2)
+
+
+@pytest.mark.parametrize("first", [1, 2, 3])
+def test_the_checkpoint_overrides_the_first_epoch_of_a_scripts_own_resume(shared, caplog, first):
+    def train(folder, tick, first=0):
+        sampler = hpcdist.DistributedSampler(COMM, 4 * COMM.size, COMM.size, epochs=3)
+        run = Run(folder, values={"seen": []})
+        for _ in run.epochs(first, 3):
+            for _, indices in run.enumerate(sampler):
+                run.values.seen.append(indices.tolist())
+                tick(run)
+        return run.values.seen
+
+    stopped(train, shared / "stopped", 2, COMM)
+    assert finished(train, shared / "stopped", first=first) == finished(train, shared / "whole")
+    assert f"first epoch is {first}" in COMM.bcast(caplog.text)

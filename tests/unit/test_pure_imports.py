@@ -89,7 +89,7 @@ NEED_MPI = (
     "sgd.reduction.bucket_reducers",
     "sgd.reduction.trial",
     *("sgd.loop.batches", "sgd.loop.driver", "sgd.loop.saver", "sgd.loop.storage"),
-    *("sgd.loop.contents", "sgd.loop.loader_timeout", "sgd.loop.resume", "sgd.loop.variables"),
+    *("sgd.loop.contents", "sgd.loop.loader_timeout", "sgd.loop.resume", "sgd.loop.variables", "sgd.loop.verification"),
     *("sgd.loop.torch_loader", "sgd.loop.torch_parts", "sgd.loop.torch_step"),  # they need torch
     "mpi.collective_errors",
     "mpi.cvars",

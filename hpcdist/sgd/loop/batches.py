@@ -13,10 +13,13 @@ import xxhash
 
 from hpcdist.checkpoint import nested
 from hpcdist.checkpoint.host import in_host
+from hpcdist.sgd.loop.notes import diagnostic
+from hpcdist.sgd.loop.samples import NBYTES, sample_of, sample_of_text
 from hpcdist.sgd.loop.seeds import Seeds
 from hpcdist.sgd.sampler import DistributedSampler, SamplerEpoch
 
-DEEPEST = 6  # separators in the path of an object whose attributes count as part of a batch
+ATTRIBUTES = 256  # the most values within an object that count as part of a batch
+ITEMS = 32  # of one container among them
 
 
 @dataclass(frozen=True)
@@ -93,9 +96,15 @@ class Source:
 
     def batches(self) -> Iterator[Drawn]:
         """Yield the remaining batches."""
-        if self.index and not isinstance(self._loader, count):
+        is_counter = isinstance(self._loader, count)
+        if self.index and not is_counter:
             self._epoch.warn(
                 f"reading the first {self.index} batches of the epoch again, because a stream cannot skip them"
+            )
+        elif self._epoch.number is None and not is_counter:
+            self._epoch.warn(
+                "the loop reads a stream without epochs, so each resume reads all earlier batches again; to avoid "
+                "that, iterate over the loader itself within run.epochs(), and break after the last step"
             )
         return map(Drawn, islice(self._seeded(self._loader), self.index, None))
 
@@ -162,10 +171,10 @@ def source_of(loader: Any, epoch: Epoch) -> Source:
     return Source(loader, epoch)
 
 
+@diagnostic("the batches", str)
 def fingerprint(batch: Any, reads_objects: bool = True) -> str:
     """Return a checksum of the arrays, numbers and strings in a batch, and in the attributes of its objects."""
     state = xxhash.xxh3_64()
-    seen: set[int] = set()
 
     def add(path: str, leaf: Any) -> None:
         if is_dataclass(leaf):
@@ -176,11 +185,30 @@ def fingerprint(batch: Any, reads_objects: bool = True) -> str:
             with suppress(TypeError):  # a sparse tensor, for example
                 array = nested.values_of(leaf) if nested.is_tensor(leaf) else np.asarray(in_host(leaf))
                 state.update(b"" if array.dtype.hasobject else array.tobytes())
-        elif reads_objects and id(leaf) not in seen and not callable(leaf) and path.count("/") < DEEPEST:
-            seen.add(id(leaf))
-            slots = [getattr(leaf, name, None) for name in getattr(type(leaf), "__slots__", ())]
-            nested.walk([*getattr(leaf, "__dict__", {}).values(), *slots], add, f"{path}/")
+        elif reads_objects:
+            for sample in _samples_within(leaf):
+                state.update(sample)
 
     with suppress(nested.Unsupported):  # a dict with keys of the program's own class
         nested.walk(batch, add)
     return state.hexdigest()
+
+
+def _samples_within(owner: Any) -> Iterator[bytes]:
+    """Yield samples of an object's attributes. It may refer to a whole data set, or to memory that has been freed."""
+    pending = [owner]
+    for value in islice(pending, ATTRIBUTES):  # breadth first, as the list grows
+        if isinstance(value, str | bytes):
+            yield sample_of_text(value).encode()
+        elif isinstance(value, int | float | np.number):
+            yield ascii(value).encode()
+        elif nested.is_tensor(value):
+            if not value.is_sparse and value.is_contiguous() and value.nbytes <= NBYTES * ATTRIBUTES:
+                yield nested.values_of(value).tobytes()
+        elif hasattr(type(value), "dtype"):
+            yield str(getattr(value, "shape", "")).encode() + (sample_of(value) or b"")
+        elif isinstance(value, dict | list | tuple):
+            pending += islice(value.values() if isinstance(value, dict) else value, ITEMS)
+        elif not callable(value):
+            pending += islice(getattr(value, "__dict__", {}).values(), ITEMS)
+            pending += [getattr(value, name, None) for name in getattr(type(value), "__slots__", ())]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
 from collections import deque
 from collections.abc import Container, Mapping, MutableMapping, Sequence
 from copy import copy
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -19,6 +21,15 @@ from hpcdist.checkpoint.state_dicts import Destinations, Pending, describe_array
 from hpcdist.device.transfers import restore_into
 
 KEY = "key:"  # begins the type of a JAX key, and is followed by its implementation
+FUNCTION = "function"  # the key of a node that has only a function's name; the script creates the function itself
+
+
+def function_name(value: object) -> str | None:
+    """Return the name of a function or a class, or None for any other value."""
+    while isinstance(value, partial):
+        value = value.func
+    is_function = inspect.isroutine(value) or isinstance(value, type | np.ufunc)
+    return getattr(value, "__name__", "") if is_function else None
 
 
 class ExactDestinations(Destinations):
@@ -32,6 +43,9 @@ class ExactDestinations(Destinations):
         plain: The parts whose containers are the program's own, and are filled in place. The others get copies,
             because `load_state_dict` may clear a container before it reads the new one.
         kept: The state of the parts that are not restored, and must not change.
+
+    Attributes:
+        other_functions: The stored name of each function that the script does not have in its place, by path.
     """
 
     def __init__(
@@ -46,7 +60,15 @@ class ExactDestinations(Destinations):
         self._addresses = {memory_of(inner(value)) for value in _members(kept)}
         self._in_place = {id(value) for name in into if name in plain for value in _members(into[name])}
         self._in_place -= {id(value) for value in _members(kept)}
+        self.other_functions: dict[str, str] = {}
         super().__init__(into, outlines, entries, rank)
+
+    def _merged(self, path: str, value: Any, node: Node) -> Pending:
+        if not (isinstance(node, dict) and FUNCTION in node):
+            return super()._merged(path, value, node)
+        if function_name(value) != node[FUNCTION]:
+            self.other_functions[path] = node[FUNCTION]
+        return lambda: value
 
     def _own_items(self, path: str, value: Any, node: Node, children: Mapping[Any, Node]) -> Mapping[Any, Any]:
         return {key: item for key, item in (items_of(value) or {}).items() if key in children}

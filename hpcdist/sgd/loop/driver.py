@@ -7,12 +7,13 @@ checked. The code above the inner loop then runs a second time, and its changes 
 from __future__ import annotations
 
 import atexit
-import logging
+import secrets
 import sys
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from enum import Enum, auto
+from functools import partial
 from numbers import Integral
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -27,15 +28,19 @@ from hpcdist.mpi.world import guard
 from hpcdist.sgd.loop.batches import Drawn, Epoch, Source
 from hpcdist.sgd.loop.contents import Contents
 from hpcdist.sgd.loop.loader_timeout import ending_if_stuck, timeout_of_group
+from hpcdist.sgd.loop.notes import Notes
 from hpcdist.sgd.loop.resume import Position, Resume, record_of_data
 from hpcdist.sgd.loop.saver import Accumulation, Poll, Saver, exiting_unless_polled
 from hpcdist.sgd.loop.seeds import Seeds
 from hpcdist.sgd.loop.storage import STEP_STATE, RunStore
 from hpcdist.sgd.loop.variables import Variables
-
-logger = logging.getLogger(__name__)
+from hpcdist.sgd.loop.verification import TOKEN, Verification
+from hpcdist.util.child_processes import tolerating_stopped_workers
+from hpcdist.util.stop_request import is_stop_requested
 
 T = TypeVar("T")
+
+LOST = Drawn(None)  # in place of a batch whose loader a stop signal has ended
 
 
 class Counted(Generic[T]):
@@ -73,38 +78,6 @@ class Phase(Enum):
 OUTSIDE_EPOCHS = (Phase.BEFORE_LOOP, Phase.BETWEEN_EPOCHS, Phase.CLOSED)
 
 
-class Notes:
-    """Logs each message once, on rank 0."""
-
-    def __init__(self, rank: int) -> None:
-        self._is_silent = rank > 0
-        self._said: set[str] = set()
-
-    def say(self, text: str) -> None:
-        """Log `text`."""
-        if not (self._is_silent or text in self._said):
-            self._said.add(text)
-            logger.warning("hpcdist: %s", text)
-
-    def warn(self, *texts: str) -> None:
-        """Log reasons why a resume may not be exact."""
-        for text in texts:
-            self.say(f"warning: {text}")
-
-    def name_variables(self, names: list[str], problem: str) -> None:
-        """Warn of those of the program's unsaved variables that have not been named yet."""
-        if new := [name for name in names if name not in self._said]:
-            self._said.update(new)
-            remedy = "keep numbers and arrays in run.values, and pass other objects to Run as parts"
-            self.warn(f"{problem}: {', '.join(new)}. If their values matter in a later batch, {remedy}")
-
-    def remind(self) -> None:
-        """Warn at exit of a loop that was left early. It cannot be saved, because only this rank may have left it."""
-        if not hasattr(sys, "last_value"):  # an uncaught exception speaks for itself
-            remedy = "after a break, call run.finish() on all ranks"
-            self.warn(f"the loop was left early, so its last steps are not saved; {remedy}")
-
-
 class Driver:
     """Implements `Run`, which documents the arguments and the methods."""
 
@@ -116,16 +89,18 @@ class Driver:
         keep: int,
         values: dict[str, Any],
         given: Mapping[str, Any],
+        verify: bool = False,
     ) -> None:
         guard(comm)
         if "torch" in sys.modules:
             check_torch()
         self._comm = comm
         self._notes = notes = Notes(comm.rank)
-        agree_on(comm, {"whether save_every is set": save_every is not None}, ArgumentError)
+        agree_on(comm, {"whether save_every is set": save_every is not None, "verify": verify}, ArgumentError)
         every = 0 if save_every is None else self._agreed_count("save_every", save_every, 1)
         self._contents = contents = or_argument_error(comm, lambda: Contents(given, values, notes.warn))
-        agree_on(comm, {"the names of the parts": [*contents.parts]}, ArgumentError)
+        contents.agree_on_parts(comm)
+        self._scripts_lengths = contents.schedule_lengths()
         with ExitStack() as hooks:
             poll = hooks.enter_context(Poll(comm))
             self._before_loop = hooks.enter_context(ExitStack())
@@ -139,6 +114,9 @@ class Driver:
         self.position = self._resume.position() if self._resume else Position()
         self._saver = Saver(self._store, poll, every, self.position.step)
         self._variables = Variables(values)
+        self._verification = Verification(self._store, keep, notes) if verify else None
+        self._is_in_last_step = False  # after the checkpoint of a stop, for its verification
+        self._batch_number = 0  # that the loop has received last
         self._phase = Phase.BEFORE_LOOP
         self._epochs: range | None = None  # None for a run that has only the inner loop
         self._end = 0  # the end of `_epochs`, or else the length of the only loop
@@ -176,12 +154,13 @@ class Driver:
         self._seeds = Seeds(self._contents.generators, resume.own["seeds"] if resume and not resume.is_resized else {})
         self._contents.watch(self._hooks, lambda: self.position.step if self._phase is Phase.IN_STEP else 0)
         self._accumulation = Accumulation(self._contents.updates, self._contents.may_have_pending_gradients)
+        name = self._comm.bcast(secrets.token_hex(8))
         if seconds := timeout_of_group():
-            self._hooks.enter_context(ending_if_stuck(seconds, self._awaited_step, self._comm.rank))
+            self._hooks.enter_context(ending_if_stuck(seconds, self._pending_steps, self._comm.rank, name))
         atexit.register(self._notes.remind)
 
-    def _awaited_step(self) -> int:
-        return self.position.step + 1 if self._phase is Phase.LOADING else 0
+    def _pending_steps(self) -> tuple[int, int]:
+        return self.position.step + 1 if self._phase is Phase.LOADING else 0, self._saver.awaited_step
 
     def _announce(self, is_complete: bool) -> None:
         resume = self._resume
@@ -200,22 +179,18 @@ class Driver:
             )
             problems = self._contents.earlier_problems = resume.own.get("loader problems", [])
             self._notes.warn(*(f"as an earlier launch found, {problem}" for problem in problems))
-            earlier = self._variables.earlier = resume.own.get("unsaved", [])
-            self._notes.name_variables(earlier, "these variables had changed in the loop, and start anew")
-            self._variables.constants = {} if resume.is_resized else resume.own.get("constants", {})
+            self._variables.named = [*resume.shared["ranks"][0].get("unsaved", [])]
+            for setting, stored in self._contents.schedule_lengths().items():
+                if (given := self._scripts_lengths.get(setting, stored)) != stored:
+                    self._notes.warn(
+                        f"the script sets {setting} to {given}, but the schedule keeps its stored {stored}; to change "
+                        "it, assign it inside the inner loop"
+                    )
+            if self._verification:
+                self._verification.follow_resume(resume)
 
     def _saved_objects(self) -> list[Any]:
         return [*self._contents.objects(), *self._seeds.generators]
-
-    def _name_variables(self, own: list[str], problem: str) -> list[str]:
-        """Warn of the variables that any rank has found, and return their names."""
-        names = [*dict.fromkeys(name for each in self._comm.allgather(own) for name in each)]
-        self._notes.name_variables(names, problem)
-        return names
-
-    def _watch_variables(self, is_inner: bool = False) -> None:
-        differing = self._variables.watch(self._saved_objects(), is_inner)
-        self._name_variables(differing, "these arrays differ from the stopped run's, as random ones do without a seed")
 
     # --- the outer loop ---
 
@@ -227,18 +202,29 @@ class Driver:
         self._begin(epochs)
         self._end = epochs.stop
         is_finished = self._resume and self._resume.shared.get("finished") == epochs.stop
-        if self.position.epoch < epochs.start and not is_finished:
-            self.position = Position(self.position.step, epochs.start)
-            self._resume = None
+        if self._resume:
+            self._override_first_epoch(self._resume, epochs)
+        else:
+            self.position.epoch = epochs.start
         remaining = range(self.position.epoch, self.position.epoch if is_finished else epochs.stop)
         return Counted(self._each_epoch(remaining), len(remaining))
+
+    def _override_first_epoch(self, resume: Resume, given: range) -> None:
+        """Continue at the position of the restored weights, even if the script's own resume has found a later one."""
+        epoch = self.position.epoch
+        self._epochs = range(resume.shared.get("first epoch", min(given.start, epoch)), given.stop)
+        if given.start not in (self._epochs.start, epoch):
+            self._notes.say(
+                f"the script's first epoch is {given.start}, but the parts come from the checkpoint in epoch {epoch}, "
+                "so the run continues there"
+            )
 
     def _each_epoch(self, remaining: range) -> Iterator[int]:
         with self._hooks:  # a `break` or an exception undoes them, which needs no other rank
             self._announce(is_complete=not remaining)
             if self._resume and not self._resume.shared["in epoch"]:
                 self._resume = None
-            self._watch_variables()
+            self._variables.watch(self._saved_objects(), is_inner=False)
             for epoch in remaining:
                 self._begin_epoch()
                 yield epoch
@@ -268,6 +254,7 @@ class Driver:
         if self._epochs is not None:
             self.position = Position(self.position.step + is_empty, self.position.epoch + 1)  # a save needs a new step
             self._source = None
+        self._after_step()
         if not has_polled:
             self._saver.poll(self.position.step, has_batch=False)
         return is_empty and self._saver.is_due(self.position.step)
@@ -314,48 +301,68 @@ class Driver:
     def _each_batch(
         self, source: Source, to_check: Resume | None, start: int, has_data: bool
     ) -> Iterator[tuple[int, Any]]:
-        position = self.position
-        is_first_loop = position.step == self._first_step
-        if is_first_loop:
-            self._watch_variables(is_inner=self._epochs is not None)
+        self._variables.watch(self._saved_objects(), is_inner=self._epochs is not None)
         self._phase = Phase.BEFORE_STEP if source.is_stream and source.index else Phase.LOADING  # skipping may be long
         try:
-            for drawn in source.batches():
+            for drawn in self._batches_until_stopped(source):
                 self._phase = Phase.BEFORE_STEP
                 self._before_step(drawn, to_check, has_data)
                 to_check = None
+                position = self.position  # a program may draw from this iterator in later epochs
                 self._seeds.apply("step", position.step)
+                self._batch_number = start + position.batch
                 position.step += 1
                 position.batch += 1
                 position.samples += drawn.samples
                 self._phase = Phase.IN_STEP
-                yield start + position.batch - 1, drawn.batch
-                if self._phase is not Phase.IN_STEP:  # the program has called `finish`, or has gone on to another epoch
+                yield self._batch_number, drawn.batch
+                if self._phase is Phase.CLOSED:
                     return
+                self._after_step()
                 self._accumulation.note_batch()
                 self._phase = Phase.LOADING
         finally:
             if self._source is source and self._phase in (Phase.LOADING, Phase.IN_STEP):
                 self._phase = Phase.BEFORE_STEP
-        self._saver.poll(position.step, has_batch=False)
+        self._saver.poll(self.position.step, has_batch=False)
         if to_check:
             to_check.check_batch(None)
-        if is_first_loop and self._epochs is not None:  # the frame of the inner loop may not outlive it
-            self._variables.compare(self._saved_objects())
         self._phase = Phase.BELOW_BATCHES
-        self._seeds.apply("after", position.epoch)
+        self._seeds.apply("after", self.position.epoch)
+
+    def _batches_until_stopped(self, source: Source) -> Iterator[Drawn]:
+        """Yield the batches, and then `LOST` if a stop signal has broken the loader."""
+        try:
+            yield from source.batches()
+        except (RuntimeError, OSError, EOFError) as error:
+            if not is_stop_requested():
+                raise
+            self._notes.say(f"the loader has failed after the stop signal: {error!r:.200}")
+            yield LOST
 
     def _before_step(self, drawn: Drawn, to_check: Resume | None, has_data: bool) -> None:
         if threading.current_thread() is not threading.main_thread():
             raise ArgumentError("iterate over run.enumerate() in the main thread; leave prefetching to the loader")
         step = self.position.step
         self._saver.poll(step, has_batch=True)
+        if self._saver.stopping_since and any(self._comm.allgather(drawn is LOST)):
+            if self._saver.is_due(step):
+                self._save(LOST)
+            self._exit()
+        if step == self._first_step:  # the loader has installed its signal handler by now
+            self._hooks.enter_context(tolerating_stopped_workers())
         if to_check:
             to_check.check_batch(drawn)
         if self._contents.torch:
             self._contents.torch.before_batch(step - self._first_step, has_data)
         if self._saver.is_due(step) and not self._saver.must_wait(self._accumulation):
             self._save(drawn)
+
+    def _after_step(self) -> None:
+        if self._verification:
+            self._verification.after_step(self.position.step)
+            if self._is_in_last_step:
+                self._exit()
 
     # --- saving ---
 
@@ -371,25 +378,42 @@ class Driver:
             "model": torch and torch.model,
             "has epochs": self._epochs is not None,
         }
+        if self._epochs is not None:
+            shared["first epoch"] = self._epochs.start
         if is_final:
             shared["finished"] = self._end
-        self._variables.compare(self._saved_objects())
-        problem = "the loop changes variables that are not saved, so a resume resets them"
-        unsaved = self._name_variables(self._variables.unsaved(), problem)
-        of_loaders = self._contents.loader_problems() if upcoming else []
-        self._notes.warn(*of_loaders)
-        own = {"seeds": self._seeds.bases, **record_of_data(self._source, upcoming)}
-        own["constants"] = {name: mark for name, mark in self._variables.constants.items() if name not in unsaved}
-        if self._comm.rank == 0:
-            own |= {"unsaved": unsaved, "loader problems": sorted({*of_loaders, *self._contents.earlier_problems})}
+        elif self._verification:
+            shared[TOKEN] = self._verification.follow_save(position.step)
         if torch:
             torch.check_parts()
         stops = bool(self._saver.stopping_since) and not is_final
+        own = partial(self._own_record, None if upcoming is LOST else upcoming)
         self._saver.save(position.step, shared, own, is_last=stops or is_final)
-        if stops:
-            self._notes.say(f"stopped after step {position.step}, with a checkpoint; run the same command to continue")
-            self._close()
-            sys.exit(STOPPED)
+        if not stops:
+            return
+        self._notes.say(f"stopped after step {position.step}, with a checkpoint; run the same command to continue")
+        if self._verification and upcoming is not LOST and self._saver.grants_another_step(self._hooks):
+            self._notes.say("taking one more step, which the resume repeats and compares")
+            self._is_in_last_step = True
+        else:
+            self._exit()
+
+    def _own_record(self, upcoming: Drawn | None, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Warn of what a save of the parts' `state` leaves out, and return this rank's metadata."""
+        numbers = self.position.step, self.position.epoch, self._batch_number
+        near = {number + offset for number in numbers for offset in (-1, 0, 1)}
+        self._variables.warn(self._comm, self._saved_objects(), state, near)
+        of_loaders = self._contents.loader_problems() if upcoming else []
+        self._notes.warn(*of_loaders)
+        own = {"seeds": self._seeds.bases, **record_of_data(self._source, upcoming)}
+        if self._comm.rank == 0:
+            own["unsaved"] = [*self._variables.named]
+            own["loader problems"] = sorted({*of_loaders, *self._contents.earlier_problems})
+        return own
+
+    def _exit(self) -> None:
+        self._close()
+        sys.exit(STOPPED)
 
     def finish(self) -> None:
         """See `Run`."""

@@ -33,6 +33,10 @@ class Part:
         """Return the nested state to save."""
         return self.given.state_dict()
 
+    def to_verify(self, name: str) -> dict[str, Any]:
+        """Return the state that a resumed step must reproduce, by the names to report. `name` is that of the part."""
+        return {name: self.state()}
+
     def destination(self, entries: Mapping[str, ArrayEntry]) -> Any:
         """Return the nested state to restore into, given the stored arrays by their paths within this part."""
         return self.state()
@@ -44,6 +48,16 @@ class Part:
     def can_copy(self, path: str) -> bool | None:
         """Return whether other ranks can continue from rank 0's array `path` if theirs differed. None is unknown."""
         return None
+
+
+class Absent(Part):
+    """Stands for a part that only other ranks have."""
+
+    def state(self) -> None:
+        """See `Part`."""
+
+    def load(self, state: Any) -> None:
+        """See `Part`."""
 
 
 class Arrays(Part):
@@ -73,6 +87,10 @@ class Scores(Arrays):
     """`Run.values`. An entry that the checkpoint lacks keeps its initial value."""
 
     must_be_finite = False
+
+    def to_verify(self, name: str) -> dict[str, Any]:
+        """See `Part`."""
+        return {f"run.{name}.{key}": value for key, value in self.given.items()}
 
     def load(self, state: Any) -> None:
         """See `Part`."""
@@ -108,7 +126,7 @@ def part_of(name: str, value: Any) -> Part:
         raise TypeError(
             f"the part {name} is a {type(value).__name__}, which has no state_dict() and cannot be restored in place; "
             "keep numbers in run.values, pass an object's attributes as vars(x), and keep JAX arrays in a dict that "
-            "the loop updates. Run's settings are save_every, keep, values and comm"
+            "the loop updates. Run's settings are save_every, keep, values, comm and verify"
         )
     return Arrays(value)
 

@@ -35,7 +35,7 @@ def record_of_data(source: Source | None, upcoming: Drawn | None) -> dict[str, A
         "data": source.mark(upcoming) if source else {},
         "split": source.split() if source else [],
         "next batch": upcoming and fingerprint(upcoming.batch),
-        "reads objects": True,
+        "samples objects": True,
     }
 
 
@@ -95,8 +95,10 @@ class Resume:
 
     def check_batch(self, drawn: Drawn | None) -> None:
         """Warn unless `drawn` is the batch that the stopped run had loaded."""
-        found = drawn and fingerprint(drawn.batch, self.own.get("reads objects", False))
-        if any(self._comm.allgather(found != self.own["next batch"])):
+        found = drawn and fingerprint(drawn.batch, self.own.get("samples objects", False))
+        # 0.8.0 read the objects in a batch whole, which gives another checksum.
+        is_comparable = not (drawn and self.own.get("reads objects")) or found == fingerprint(drawn.batch)
+        if any(self._comm.allgather(is_comparable and found != self.own["next batch"])):
             self._warn(
                 "the first batch differs from the one that the stopped run had loaded, so the run is not exact; the "
                 "data has changed, or depends on a generator or a counter that Run was not given"

@@ -52,7 +52,9 @@ class Run:
         values: The initial entries of `values`.
         comm: The ranks of the run. Default: MPI.COMM_WORLD.
         **parts: What the loop changes: objects with `state_dict` and `load_state_dict`, nested arrays, and the
-            program's own random number generators. None is ignored.
+            program's own random number generators. None is ignored, so a part may exist on only some ranks.
+            `verify=True` is no part, but makes the run record digests of the parts one step after each save. A resume
+            then reports whether its first step reproduces them. After SIGUSR1, the run takes that step before it exits.
 
     Raises:
         ArgumentError: On all ranks, if an argument is invalid, or a part cannot be saved or restored.
@@ -73,7 +75,9 @@ class Run:
         from hpcdist.sgd.loop.driver import Driver
 
         self._values = Values(values or {})
-        self._driver = Driver(comm, directory, save_every, keep, self._values, parts)
+        # It is no named parameter, so that a part of this name keeps its place among the others.
+        verify = isinstance(parts.get("verify"), bool) and parts.pop("verify")
+        self._driver = Driver(comm, directory, save_every, keep, self._values, parts, verify)
 
     @property
     def values(self) -> Values:
@@ -90,7 +94,7 @@ class Run:
 
         Args:
             count: The number of epochs in all launches. A larger one extends a completed run. With `end`, the number of
-                the first epoch.
+                the first epoch, which counts only if there is no checkpoint.
             end: The number after that of the last epoch.
         """
         return self._driver.epochs(0, count) if end is None else self._driver.epochs(count, end)

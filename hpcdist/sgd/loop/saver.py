@@ -7,16 +7,17 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import wraps
 from types import FrameType
 from typing import Any
 
 from hpcdist.checkpoint.frequency import Frequency
 from hpcdist.collectives.stop_signal import StopSignal
-from hpcdist.errors import ArgumentError, StorageError
+from hpcdist.errors import STOPPED, ArgumentError, StorageError
 from hpcdist.launch.restarts.reports import AGENT, report_step
-from hpcdist.sgd.loop.storage import RunStore
+from hpcdist.mpi.world import abort_job
+from hpcdist.sgd.loop.storage import OwnRecord, RunStore
 from hpcdist.util.signals import handled
 
 BUDGET = 0.01  # the share of the run time that saving by time may take
@@ -31,6 +32,11 @@ class Poll(StopSignal):
     """A `StopSignal` whose all-reduce also counts the ranks that meet two conditions."""
 
     _FLAGS = 2
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether this rank has received SIGTERM or SIGINT."""
+        return self._request.is_urgent
 
     def count(self, *flags: bool) -> list[float]:
         """Return the number of ranks that have received a signal, and of those that pass each flag. Collective."""
@@ -101,6 +107,7 @@ class Saver:
     Attributes:
         stopping_since: The time of the first poll at which a rank had received a signal, or None.
         saved_step: The step of the newest checkpoint.
+        awaited_step: While this rank waits for the others in `poll`, the step that follows; otherwise 0.
     """
 
     def __init__(self, store: RunStore, poll: Poll, every: int, step: int) -> None:
@@ -113,6 +120,7 @@ class Saver:
         self._saved_at = time.perf_counter()
         self.stopping_since: float | None = None
         self.saved_step = step
+        self.awaited_step = 0
 
     def begin(self) -> None:
         """Start timing the steps. This does not communicate."""
@@ -127,7 +135,9 @@ class Saver:
         """
         if self._is_supervised:
             report_step(step)
+        self.awaited_step = step + 1
         signals, batches, failures = self._poll.count(has_batch, self._store.failed)
+        self.awaited_step = 0
         if 0 < batches < self._size:
             raise ArgumentError(
                 f"after step {step}, only {batches:.0f} of {self._size} ranks continue the epoch; give all "
@@ -142,12 +152,27 @@ class Saver:
         """Return whether a signal or the interval asks for a save. This does not communicate."""
         return step > self.saved_step and bool(self.stopping_since or self._frequency.due(step))
 
+    def grants_another_step(self, hooks: ExitStack) -> bool:
+        """Return whether the only signal was SIGUSR1. Until `hooks` close, a SIGTERM then ends the job at once."""
+        if any(self._store.comm.allgather(self._poll.is_urgent)):
+            return False
+        rank = os.getpid()
+
+        def end(*_: object) -> None:
+            if os.getpid() == rank:  # and not a forked child
+                abort_job(STOPPED)
+
+        hooks.enter_context(handled([signal.SIGTERM], wraps(signal.getsignal(signal.SIGTERM))(end)))  # type: ignore[arg-type]
+        if self._poll.is_urgent:
+            end()
+        return True
+
     def must_wait(self, accumulation: Accumulation) -> bool:
         """Return whether a save that is due should wait for the optimizer's step."""
         is_urgent = self.stopping_since and time.perf_counter() > self.stopping_since + STOP_PATIENCE
         return any(self._store.comm.allgather(not is_urgent and accumulation.is_open()))
 
-    def save(self, step: int, shared: dict[str, Any], own: dict[str, Any], is_last: bool) -> None:
+    def save(self, step: int, shared: dict[str, Any], own: OwnRecord, is_last: bool) -> None:
         """Save the run. The last save waits for the commit, and is tried even if the one before it has failed."""
         try:
             self._store.wait()

@@ -32,13 +32,16 @@ from hpcdist.device import accelerator_of
 from hpcdist.device.transfers import on_gpu_of
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import on_all
-from hpcdist.sgd.loop.destinations import KEY, ExactDestinations
-from hpcdist.sgd.loop.parts import Part
+from hpcdist.sgd.loop.destinations import FUNCTION, KEY, ExactDestinations, function_name
+from hpcdist.sgd.loop.parts import Absent, Part
+from hpcdist.sgd.reduction import codec_state
 
 FORMAT = 1
 SMALL = 64 << 10  # bytes up to which a rank's own arrays share one dataset, which keeps a large job's manifest short
 PACKED = "__packed__"  # that dataset
 STEP_STATE = "__step__"  # the part that matters only if training continues
+
+OwnRecord = Callable[[Mapping[str, Any]], dict[str, Any]]  # returns a rank's metadata, given the state of its parts
 
 
 def _own_name(rank: int, name: str) -> str:
@@ -78,11 +81,29 @@ class _Contents(Flattened):
         self.state = state
         arrays = {name: inner(array) for name, array in self.arrays.items()}
         check_dtypes(arrays)
-        checksums = {name: (array.shape, array.dtype.str, checksum_of(array)) for name, array in arrays.items()}
+        self._checksums = checksums = {
+            name: (array.shape, array.dtype.str, checksum_of(array)) for name, array in arrays.items()
+        }
         self.whole = {name: checksums[name] for name, array in arrays.items() if array is self.arrays[name]}
         self.digests = {
             part: xxhash.xxh3_64_hexdigest(json.dumps([node, *map(checksums.get, _below(part, arrays))]).encode())
             for part, node in top_nodes(arrays[OUTLINE]).items()
+        }
+
+    def digests_of_values(self) -> dict[str, str]:
+        """Return a digest of each part that ignores what a resume may change: containers' classes, and keys' order."""
+
+        def content(node: nested.Node) -> object:
+            if (children := nested.children_of(node)) is not None:
+                return {repr(key): content(child) for key, child in children.items()}
+            if "per_rank" in node:
+                return [self._checksums[name] for name in sorted(_below(node["per_rank"], self._checksums))]
+            return self._checksums[node["array"]] if "array" in node else node.get("value", node)
+
+        nodes = top_nodes(self.arrays[OUTLINE])
+        return {
+            part: xxhash.xxh3_64_hexdigest(json.dumps(content(node), sort_keys=True).encode())
+            for part, node in nodes.items()
         }
 
     def _storable(self, array: Any) -> Any:
@@ -96,6 +117,8 @@ class _Contents(Flattened):
 
     def _leaf(self, path: str, value: Any, is_own: bool = False) -> nested.Node:
         """Store JAX's keys, and dtypes that HDF5 lacks such as bfloat16, as unsigned integers."""
+        if (name := function_name(value)) is not None:
+            return {"value": None, FUNCTION: name}
         dtype = None if isinstance(value, np.generic) else getattr(value, "dtype", None)
         if str(dtype).startswith("key<"):
             keys = sys.modules["jax"].random
@@ -135,6 +158,18 @@ class RunStore(Store):
         state = {name: part.state() for name, part in self._parts.items()}
         return or_argument_error(comm, lambda: _Contents(state, comm.rank))
 
+    def digests(self) -> dict[str, str]:
+        """Return a digest of each of this rank's parts, without changing any state. Raises `AgreedError`."""
+
+        def take() -> dict[str, str]:
+            state: dict[str, Any] = {"values": {}}  # a state of only arrays would get no outline
+            with codec_state.only_reading():
+                for name, part in self._parts.items():
+                    state |= part.to_verify(name)
+            return _Contents(state, self.comm.rank).digests_of_values()
+
+        return on_all(self.comm, take)
+
     def _guarded(self, contents: _Contents) -> dict[str, Any]:
         parts = (name for name, part in self._parts.items() if part.must_be_finite)
         return {name: contents.originals[name] for part in parts for name in _below(part, contents.originals)}
@@ -146,7 +181,7 @@ class RunStore(Store):
         self._ownership.claim(step + 1)
         self._visibility()
 
-    def save_parts(self, step: int, shared: dict[str, Any], own: dict[str, Any], wait: bool) -> None:
+    def save_parts(self, step: int, shared: dict[str, Any], own: OwnRecord, wait: bool) -> None:
         """Save all parts, with the metadata that is `shared` by the ranks, and each rank's `own`.
 
         Raises:
@@ -168,7 +203,10 @@ class RunStore(Store):
             names = [name for name, checksum in contents.whole.items() if checksum != of_rank_0.get(name)]
             private = self._own_arrays({name: contents.to_write(name) for name in names}) if names else {}
         arrays = replicated | sharded | private
-        ranks = comm.gather({**own, "parts": contents.digests})
+        record = {**own(contents.state), "parts": contents.digests}
+        if absent := [name for name, part in self._parts.items() if isinstance(part, Absent)]:
+            record["absent"] = absent
+        ranks = comm.gather(record)
         self.save(step, arrays, {LOOP: {"format": FORMAT, **shared, "differing": differing, "ranks": ranks}}, wait=wait)
 
     def _differing(self, contents: _Contents, of_rank_0: Mapping[str, Any]) -> list[str]:
@@ -243,6 +281,8 @@ class RunStore(Store):
         refuse_other_rank_count(comm, view.entries, destinations.per_rank)
         super().restore(checkpoint, view.stored_form(destinations.arrays))
         destinations.finish()
+        for path, function in destinations.other_functions.items():
+            self._warn(f"{path} was the function {function}, which cannot be saved; the script must assign it again")
         for name, part in into.items():
             try:
                 part.load(state[name])
@@ -260,12 +300,19 @@ class RunStore(Store):
                 f"{checkpoint.path} has no part {missing[0]}, only {', '.join(sorted(stored))}; pass the parts under "
                 "the same names, or start a new run in another folder"
             )
+        ranks = len(record["ranks"])
+        present = {name: part for name, part in self._parts.items() if not isinstance(part, Absent)}
+        if moved := sorted(present.keys() & self.record_of(checkpoint).get("absent", ())):
+            raise ValueError(
+                f"{checkpoint.path} has {moved[0]} only for other ranks; pass it on the same of {ranks} ranks"
+            )
         if not self.is_resized(checkpoint):
             return
-        ranks = len(record["ranks"])
         if len({own["parts"]["values"] for own in record["ranks"]}) > 1:
             self._warn(f"run.values differed between the {ranks} ranks that saved; all continue with those of rank 0")
-        for name, part in self._parts.items():
+        for name, part in present.items():
+            if len({own["parts"].get(name) for own in record["ranks"] if name not in own.get("absent", ())}) == 1:
+                continue
             for path in _below(name, record["differing"]):
                 can_copy = part.can_copy(path.removeprefix(f"{name}/"))
                 if can_copy is None:

@@ -21,9 +21,13 @@ from torch.utils import data
 
 from hpcdist.errors import ArgumentError
 from hpcdist.sgd.loop.batches import Drawn, Epoch, Sampled, Source, fingerprint
+from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.seeds import is_generator, seeded
 from hpcdist.sgd.sampler import DistributedSampler
 from hpcdist.util.child_processes import OnArrival
+
+MOST_SUBSETS = 64
+MOST_INDICES = 4096
 
 
 class Loaders:
@@ -54,6 +58,7 @@ class Loaders:
         return _Loaded(self._copied(loader, epoch), epoch, self._order_of(batcher, epoch), self._requests)
 
     @staticmethod
+    @diagnostic("the loaders", bool)
     def is_hidden_in(iterable: Any) -> bool:
         """Return whether `iterable` is a progress bar or a generator around one DataLoader."""
         held = [getattr(iterable, "iterable", None)]
@@ -99,17 +104,26 @@ def watching_other_loaders(
     latest: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
     found: set[str | None] = set()
 
-    def draw(iterator: Any) -> Any:
+    @diagnostic("the loaders", lambda: None)
+    def note(iterator: Any, has_drawn: bool) -> None:
         earlier = latest.pop(iterator, None)
-        continues = getattr(iterator, "_num_yielded", 0)
-        batch = original(iterator)
-        if step := open_step():
+        if has_drawn and (step := open_step()):
+            continues = getattr(iterator, "_num_yielded", 0) > 1
             if continues and earlier != step and (problem := _problem_of_drawing(iterator, parts)):
                 found.add(problem)
                 warn(problem)
             latest[iterator] = step
+
+    def draw(iterator: Any) -> Any:
+        try:
+            batch = original(iterator)
+        except StopIteration:
+            note(iterator, has_drawn=False)
+            raise
+        note(iterator, has_drawn=True)
         return batch
 
+    @diagnostic("the loaders", list)
     def problems() -> list[str]:
         left_open = (each for each in latest if not getattr(each, "_persistent_workers", True))  # its loader keeps that
         return sorted(filter(None, {*found, *(_problem_of_drawing(each, parts) for each in left_open)}))
@@ -136,12 +150,20 @@ def _problem_of_drawing(iterator: Any, parts: Collection[Any]) -> str | None:
     )
 
 
+@diagnostic("the split of the data set", list)
+def _split_of(loader: data.DataLoader) -> list[tuple[int, str]]:
+    return [*islice(_subsets(loader.dataset), MOST_SUBSETS)]
+
+
 def _subsets(dataset: Any, depth: int = 4) -> Iterator[tuple[int, str]]:
-    """Yield the length and a checksum of the indices of each `Subset` within a data set."""
+    """Yield the number and a checksum of the first indices of each `Subset` within a data set."""
     if isinstance(dataset, data.Subset):
-        yield len(dataset), fingerprint(np.asarray(dataset.indices))
+        indices = dataset.indices[:MOST_INDICES]
+        yield len(indices), fingerprint(np.asarray(indices))
     for held in getattr(dataset, "__dict__", {}).values() if depth else ():
-        for inner in held if isinstance(held, list) and isinstance(dataset, data.ConcatDataset) else [held]:
+        for inner in (
+            held[:MOST_SUBSETS] if isinstance(held, list) and isinstance(dataset, data.ConcatDataset) else [held]
+        ):
             if isinstance(inner, data.Dataset):
                 yield from _subsets(inner, depth - 1)
 
@@ -151,7 +173,7 @@ class Streamed(Source):
 
     def split(self) -> list[tuple[int, str]]:
         """See `Source`."""
-        return [*_subsets(self._loader.dataset)]
+        return _split_of(self._loader)
 
     def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
         """See `Source`."""
@@ -185,7 +207,7 @@ class _Loaded(Source):
         self._requests = requests
 
     def split(self) -> list[tuple[int, str]]:
-        return [*_subsets(self._loader.dataset)]
+        return _split_of(self._loader)
 
     def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
         return self._order.mark(upcoming)

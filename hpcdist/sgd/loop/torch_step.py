@@ -18,6 +18,7 @@ from hpcdist.checkpoint.finite import memory_of
 from hpcdist.checkpoint.layout import ArrayEntry
 from hpcdist.checkpoint.shards import WHOLE_SHAPE
 from hpcdist.checkpoint.state_dicts import inner
+from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.parts import Part
 from hpcdist.sgd.loop.private_names import has_private_names
 from hpcdist.sgd.loop.torch_parts import Module, filled, is_sharded, parameters_of, stored_like
@@ -169,6 +170,16 @@ class StepState(Part):
             "broadcasts buffers": [ddp.require_forward_param_sync for ddp in self._wrappers],
         }
 
+    def to_verify(self, name: str) -> dict[str, Any]:
+        """See `Part`. A resume turns applied gradients into zeros, so both are left out."""
+        applied = self._applied()
+        pending = {}
+        for key, parameter in self._parameters().items():
+            gradient: Any = parameter.grad
+            if gradient is not None and parameter not in applied and not gradient.is_sparse:
+                pending[key] = gradient.to_local() if is_sharded(gradient) else gradient
+        return {"accumulated gradients": {key: gradient for key, gradient in pending.items() if gradient.any()}}
+
     def destination(self, entries: Mapping[str, ArrayEntry]) -> Any:
         """See `Part`."""
         pending = {name: parameter for name, parameter in self._parameters().items() if f"gradients/{name}" in entries}
@@ -224,6 +235,7 @@ class StepState(Part):
 
     # --- checks ---
 
+    @diagnostic("the first batch", lambda: None)
     def before_batch(self, number: int, has_data: bool) -> None:
         """Check the loop before this process's batch `number`, counted from 0. Without `has_data`, it counts steps."""
         if number == 0 and has_data:
@@ -250,6 +262,7 @@ class StepState(Part):
                 "run.enumerate(), each resume loses its batches; leave the prefetching to the loader"
             )
 
+    @diagnostic("that no part is missing", lambda: None)
     def check_parts(self) -> None:
         """Warn of the optimizers, schedulers, parameters and DDP wrappers that the run was not given."""
         given = [part.given for part in self._parts.values()]

@@ -1,12 +1,13 @@
 """Find the program's variables that its loop changes, and that a resume would therefore reset.
 
-This only reads the program's frames. It keeps checksums instead of objects, and never waits for a GPU.
+This only reads the program's frames. It keeps checksums instead of objects, and reads a bounded part of each variable.
 """
 
 from __future__ import annotations
 
 import dis
 import inspect
+import logging
 import math
 import random
 import sys
@@ -14,7 +15,7 @@ import sysconfig
 import time
 import weakref
 from argparse import Namespace
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
@@ -26,16 +27,24 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import xxhash
+from mpi4py import MPI
 
-from hpcdist.checkpoint.nested import Unsupported, is_tensor, values_of
+from hpcdist.checkpoint.nested import is_tensor
+from hpcdist.sgd.loop.notes import diagnostic
+from hpcdist.sgd.loop.samples import sample_of, sample_of_text
+from hpcdist.sgd.parameters import originals_of
 from hpcdist.sgd.sampler import DistributedSampler
+
+logger = logging.getLogger("hpcdist.variables")  # the manual names it
 
 PLAIN = (bool, int, float, complex, str, bytes, type(None), np.generic, datetime)
 CLOCKS = (time.time, time.perf_counter, time.monotonic, time.process_time)
 DEPTH = 4  # of containers and objects within a variable
 ITEMS = 64  # of a container within a variable
 SAVED_ITEMS = 10_000  # of one within a part
-SAMPLE = 4096  # elements of an array
+VALUES = 512  # within a variable
+SAVED_VALUES = 100_000  # within all parts
+INNER_LOOPS = 16  # that are watched, until one reaches a save
 FOLDER = str(Path(__file__).parent)
 LIBRARIES = tuple(map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
 
@@ -57,51 +66,73 @@ class Variables:
     for a copy of it.
 
     Attributes:
-        earlier: The names that earlier launches have found.
-        constants: A checksum of the arrays in each variable when the outer loop began; until then, the stored ones.
+        named: The variables that this launch or an earlier one has warned of.
     """
 
     def __init__(self, values: Mapping[str, Any]) -> None:
         self._values = values
         self._loops: list[Loop] = []
+        self._inner_loops_left = INNER_LOOPS
+        self._first_paths: dict[bool, set[tuple]] = {}  # of the outer and the inner loop
         self._clocks = [clock() for clock in CLOCKS]
-        self._noted: set[str] = set()
-        self._changed: dict[str, None] = {}
-        self.earlier: list[str] = []
-        self.constants: dict[str, str] = {}
+        self._visits: Counter[str] = Counter()  # by variable, in one summary
+        self.named: list[str] = []
 
-    def watch(self, saved: Iterable[object], is_inner: bool) -> list[str]:
-        """Note the variables of the frame whose loop is beginning. Return those that differ from `constants`."""
-        frame = next((each for each in _callers() if not each.f_code.co_flags & inspect.CO_GENERATOR), None)
-        summary = self._summary(frame, _reachable(saved)) if frame else {}
-        self._loops += [Loop(frame.f_code, summary, is_inner)] if frame else []
-        self._noted.update(path[0] for path in summary)
+    @diagnostic("the variables", lambda: None)
+    def watch(self, saved: Iterable[object], is_inner: bool) -> None:
+        """Note the variables of the frame whose loop is beginning."""
         if is_inner:
-            return []
-        stored, self.constants = self.constants, {}
-        for name, mark in ((path[0], mark) for path, mark in summary.items() if isinstance(mark, tuple)):
-            self.constants[name] = xxhash.xxh3_64_hexdigest(f"{self.constants.get(name)} {mark}".encode())
-        differing = [name for name, mark in self.constants.items() if stored.get(name, mark) != mark]
-        return [name for name in differing if name.rpartition(".")[2] not in self._values]
+            self._inner_loops_left -= 1
+        if self._inner_loops_left >= 0 and logger.isEnabledFor(logging.WARNING):
+            frame = next(each for each in _callers() if not each.f_code.co_flags & inspect.CO_GENERATOR)
+            summary = self._summary(frame, _reachable(saved))
+            first = self._first_paths.setdefault(is_inner, set(summary))  # later epochs also have leftover temporaries
+            self._loops.append(Loop(frame.f_code, {path: summary[path] for path in summary if path in first}, is_inner))
 
     def end_inner_loop(self) -> None:
         """Stop watching that, because each epoch may set its variables anew."""
         self._loops = [loop for loop in self._loops if not loop.is_inner]
 
-    def compare(self, saved: Iterable[object]) -> None:
-        """Look for changes in those of the noted frames that are still running."""
-        reachable = _reachable(saved)
+    def warn(self, comm: MPI.Intracomm, saved: Iterable[object], state: Mapping[str, Any], position: set[int]) -> None:
+        """Name the variables that have changed on any rank, unless they have been named before. Collective.
+
+        `state` is what the parts save, and `position` has the numbers that a copy of the run's position could have.
+        """
+        by_rank = comm.allgather(self._changed(saved, state, position) if self._loops else [])
+        new = [*dict.fromkeys(name for names in by_rank for name in names if name not in self.named)]
+        self.named += new
+        if new and comm.rank == 0:
+            logger.warning(
+                "hpcdist: warning: the loop changes variables that are not saved, so a resume resets them: %s. If "
+                "their values matter in a later batch, keep them in run.values, or pass them to Run. "
+                "Run(..., verify=True) tests a resume, and logging.getLogger(%r).setLevel('ERROR') ends this check",
+                ", ".join(new),
+                logger.name,
+            )
+
+    @diagnostic("the variables", list)
+    def _changed(self, saved: Iterable[object], state: Mapping[str, Any], position: set[int]) -> list[str]:
+        """Return the names that have changed, such as "best" or "self.steps", in the frames that are still running."""
+        reachable = _reachable([*saved, state])
+        entries = [part for part in state.values() if isinstance(part, dict)]
         frames = {frame.f_code: frame for frame in reversed([*_callers()])}
-        for code, before, _ in (loop for loop in self._loops if loop.code in frames):
+        counters = {name for loop in self._loops for name in _accumulators(loop.code)}
+
+        def is_copy(name: str, mark: object) -> bool:
+            if name in self._values or any(part.get(name, part) is mark for part in entries):
+                return True
+            return type(mark) is int and mark in position and name not in counters
+
+        changed = []
+        for code, before, is_inner in (loop for loop in self._loops if loop.code in frames):
             now = self._summary(frames[code], reachable, {path[0].partition(".")[0] for path in before})
             for path, mark in before.items():
-                if now.get(path, mark) != mark and not self._is_time(mark, now[path]):
-                    self._changed[path[0]] = None
-
-    def unsaved(self) -> list[str]:
-        """Return the names that have changed, such as "best" or "self.steps". Earlier ones count while they exist."""
-        names = [*self._changed, *(name for name in self.earlier if name in self._noted)]
-        return [name for name in names if name.rpartition(".")[2] not in self._values]
+                has_changed = now.get(path, mark) != mark and not self._is_time(mark, now[path])
+                if has_changed and not is_copy(path[0].rpartition(".")[2], now[path]):
+                    changed.append(path[0])
+            if is_inner and changed:
+                self._inner_loops_left = 0
+        return changed
 
     def _is_time(self, before: object, now: object) -> bool:
         """Return whether a variable holds a reading of a clock since the run began, in seconds or nanoseconds."""
@@ -117,43 +148,46 @@ class Variables:
     def _summary(self, frame: FrameType, saved: set[int], names: Collection[str] | None = None) -> Summary:
         targets = _loop_targets(frame.f_code)
         summary: Summary = {}
+        skipped = set(saved)
+        self._visits.clear()
         for name, value in {**frame.f_globals, **_locals_of(frame)}.items():
             if name not in targets and name.strip("_") and not name.startswith("__") and name in (names or [name]):
                 with suppress(Exception):  # a proxy may fail in any way when it is looked at
-                    summary.update(self._marks((name,), value, saved, DEPTH))
+                    summary.update(self._marks((name,), value, skipped, DEPTH))
         return summary
 
-    def _marks(self, path: tuple, value: Any, saved: set[int], depth: int) -> Iterator[tuple[tuple, object]]:
-        """Yield the path and the mark of everything in `value` that is not `saved`."""
-        if isinstance(value, PLAIN):
+    def _marks(self, path: tuple, value: Any, skipped: set[int], depth: int) -> Iterator[tuple[tuple, object]]:
+        """Yield the path and the mark of everything in `value` that is not `skipped`, which then has its arrays too."""
+        self._visits[path[0]] += 1
+        if isinstance(value, str | bytes):
+            yield path, sample_of_text(value)
+        elif isinstance(value, PLAIN) and not isinstance(value, np.void):  # that is a view of an array
             may_be_time = type(value) in (int, datetime) or (type(value) is float and not math.isnan(value))
-            yield path, value if may_be_time else repr(value)
-        elif not depth or _is_data(value) or _is_among(value, saved):
+            yield path, value if may_be_time or isinstance(value, bool) else repr(value)
+        elif not depth or self._visits[path[0]] > VALUES or _is_data(value) or _is_among(value, skipped):
             return
         elif _is_array(value):
-            if _memory(value) not in saved:
-                yield from _marks_of_array(path, value)
+            if _memory(value) not in skipped:
+                skipped.add(id(value))  # a second name for it is not reported
+                yield path, _mark_of_array(value)
         elif (state := _generator_state(value)) is not None:
             yield path, xxhash.xxh3_64_hexdigest(state)
         elif (items := _items(value)) is not None:
             yield path, f"{len(value)} items" if isinstance(value, Collection) else ""
             for key, item in islice(items, ITEMS):
-                yield from self._marks((*path, key if isinstance(key, PLAIN) else hash(key)), item, saved, depth - 1)
+                yield from self._marks((*path, key if isinstance(key, PLAIN) else hash(key)), item, skipped, depth - 1)
         elif _has_visible_state(value):
             yield path, ""
-            for key, item in [*vars(value).items()]:
-                is_named = len(path) == 1 and not hasattr(type(value), "state_dict")
-                yield from self._marks((f"{path[0]}.{key}",) if is_named else (*path, key), item, saved, depth - 1)
+            for key, item in [*islice(vars(value).items(), VALUES)]:
+                is_named = len(path) == 1 and len(self._visits) < VALUES and not hasattr(type(value), "state_dict")
+                yield from self._marks((f"{path[0]}.{key}",) if is_named else (*path, key), item, skipped, depth - 1)
 
 
-def _marks_of_array(path: tuple, array: Any) -> Iterator[tuple[tuple, object]]:
-    if is_tensor(array) and not array.is_inference():
-        yield (*path, "writes"), str(array._version)
-    is_parameter = is_tensor(array) and array.requires_grad and array.is_leaf
-    if (sample := _sample(array)) is not None:
-        yield path, (*array.shape, xxhash.xxh3_64_hexdigest(sample.tobytes()))  # no other mark is a tuple
-    elif type(array).__weakrefoffset__ and not is_parameter:  # PyTorch cannot swap one that has a weak reference
-        yield path, _Identity(array)
+def _mark_of_array(array: Any) -> object:
+    if is_tensor(array):  # PyTorch cannot swap a tensor that has a weak reference, so this refers to its storage
+        return _Identity(array.untyped_storage()), 0 if array.is_inference() else array._version
+    sample = sample_of(array)
+    return _Identity(array) if sample is None else (array.shape, xxhash.xxh3_64_hexdigest(sample))
 
 
 class _Identity:
@@ -206,6 +240,14 @@ def _loop_targets(code: CodeType) -> set[str]:
             targets.update(stored)
             pending -= len(stored)
     return targets
+
+
+@cache
+def _accumulators(code: CodeType) -> set[object]:
+    """Return the names on the lines of `code` that have `+=`. Such a counter only resembles the run's position."""
+    lines = [(each.positions and each.positions.lineno, each) for each in dis.get_instructions(code)]
+    adding = {line for line, each in lines if each.argrepr == "+="}
+    return {each.argval for line, each in lines if line in adding and isinstance(each.argval, str)}
 
 
 # --- objects ---
@@ -264,21 +306,6 @@ def _memory(array: Any) -> int:
         return id(array)
 
 
-def _sample(array: Any) -> np.ndarray | None:
-    """Return some elements of an array in host memory, or None for any other."""
-    if isinstance(array, np.ndarray):
-        return None if array.dtype.hasobject else array.flat[:: array.size // SAMPLE + 1]
-    torch = sys.modules.get("torch")
-    if not (
-        torch and type(array) in (torch.Tensor, torch.nn.Parameter) and array.is_cpu and array.layout == torch.strided
-    ):
-        return None
-    try:
-        return values_of(array.detach().flatten()[:: array.numel() // SAMPLE + 1]) if array.is_contiguous() else None
-    except Unsupported:
-        return None
-
-
 def _generator_state(value: Any) -> bytes | None:
     if isinstance(value, np.random.Generator):
         return repr(value.bit_generator.state).encode()
@@ -294,15 +321,14 @@ def _reachable(parts: Iterable[object]) -> set[int]:
     """Return the IDs of the objects that `parts` refer to, and the `_memory` of the arrays and gradients among them."""
     found: set[int] = set()
     pending: list[Any] = [*parts]
-    while pending:
-        value = pending.pop()
+    for value in islice(pending, SAVED_VALUES):  # breadth first, as the list grows
         if type(value) in weakref.ProxyTypes or isinstance(value, PLAIN) or id(value) in found:
             continue
         found.add(id(value))
         if _is_array(value):
             found.add(_memory(value))
-            pending += [value.grad] if is_tensor(value) and value.is_leaf else []
-        elif isinstance(value, dict | list | tuple | deque):
+            pending += [value.grad] if is_tensor(value) and value.is_leaf else originals_of(value)
+        elif isinstance(value, dict | list | tuple | deque) and len(pending) < SAVED_VALUES:
             pending += islice(value.values() if isinstance(value, dict) else value, SAVED_ITEMS)
         elif _has_attributes(value) and not _is_data(value) and type(value).__module__ != "logging":
             pending.append(vars(value))

@@ -7,7 +7,9 @@ state can be restored on any number of ranks.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 
 import numpy as np
 
@@ -15,6 +17,18 @@ from hpcdist.device.transfers import restore_into
 from hpcdist.schedule.layout import part
 from hpcdist.sgd.reduction.bucket_reducers import Floats
 from hpcdist.sgd.reduction.reducer import Reducer
+
+_IS_ONLY_READING = ContextVar("is only reading", default=False)
+
+
+@contextmanager
+def only_reading() -> Iterator[None]:
+    """Keep `gather` from redistributing the state in this block, whichever object's `state_dict` calls it."""
+    token = _IS_ONLY_READING.set(True)
+    try:
+        yield
+    finally:
+        _IS_ONLY_READING.reset(token)
 
 
 def gather(reducer: Reducer, step: int) -> dict[str, Floats]:
@@ -30,7 +44,8 @@ def gather(reducer: Reducer, step: int) -> dict[str, Floats]:
             whole = found.setdefault(name, np.zeros_like(reducer.gradient, np.float32))
             reducer.calls.allreduce(comm, values, out=whole[bucket.start : bucket.stop])
     found |= {name: values for each in reducer.bucket_reducers for name, values in each.replicated_state.items()}
-    restore(reducer, step, found)
+    if not _IS_ONLY_READING.get():
+        restore(reducer, step, found)
     return found
 
 

@@ -1,0 +1,63 @@
+"""The messages of a run, and the guard that keeps its checks from harming the program."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable
+from functools import wraps
+from typing import ParamSpec, TypeVar
+
+logger = logging.getLogger("hpcdist.sgd.loop.driver")
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_FAILED: set[str] = set()
+
+
+def diagnostic(subject: str, otherwise: Callable[[], T]) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Decorate a check of the program's `subject`. If it fails, it warns once and returns `otherwise()`.
+
+    The check must not communicate, because it may fail on only one rank.
+    """
+
+    def decorate(check: Callable[P, T]) -> Callable[P, T]:
+        @wraps(check)
+        def guarded(*arguments: P.args, **named: P.kwargs) -> T:
+            try:
+                return check(*arguments, **named)
+            except Exception as error:
+                if subject not in _FAILED:
+                    _FAILED.add(subject)
+                    logger.warning("hpcdist: could not check %s, and continues: %r", subject, error)
+                return otherwise()
+
+        return guarded
+
+    return decorate
+
+
+class Notes:
+    """Logs each message once, on rank 0."""
+
+    def __init__(self, rank: int) -> None:
+        self._is_silent = rank > 0
+        self._said: set[str] = set()
+
+    def say(self, text: str) -> None:
+        """Log `text`."""
+        if not (self._is_silent or text in self._said):
+            self._said.add(text)
+            logger.warning("hpcdist: %s", text)
+
+    def warn(self, *texts: str) -> None:
+        """Log reasons why a resume may not be exact."""
+        for text in texts:
+            self.say(f"warning: {text}")
+
+    def remind(self) -> None:
+        """Warn at exit of a loop that was left early. It cannot be saved, because only this rank may have left it."""
+        if not hasattr(sys, "last_value"):  # an uncaught exception speaks for itself
+            remedy = "after a break, call run.finish() on all ranks"
+            self.warn(f"the loop was left early, so its last steps are not saved; {remedy}")

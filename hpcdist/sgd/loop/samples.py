@@ -1,0 +1,41 @@
+"""Read a bounded sample of the program's arrays and strings, and only of memory that cannot have been freed."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import numpy as np
+
+NBYTES = 16 << 10  # of a sample
+OWNED_BY_CUPY = ("Memory", "PooledMemory", "ManagedMemory", "MemoryAsync")
+
+
+def sample_of(array: Any) -> bytes | None:
+    """Return some elements of an array whose memory NumPy or CuPy owns, or None for any other."""
+    if isinstance(array, np.ndarray):
+        is_readable = _is_owned(array) and not array.dtype.hasobject and array.itemsize <= NBYTES
+        return np.asarray(array).flat[:: _stride(array)].tobytes() if is_readable else None
+    cupy = sys.modules.get("cupy")
+    if not (cupy and type(array) is cupy.ndarray and type(array.data.mem).__name__ in OWNED_BY_CUPY):
+        return None
+    dense = array.T if array.flags.f_contiguous else array
+    if not dense.flags.c_contiguous or array.data.device_id != cupy.cuda.runtime.getDevice():
+        return None
+    return bytes(dense.reshape(-1)[:: _stride(array)].get().tobytes())
+
+
+def sample_of_text(text: str | bytes) -> str:
+    """Return the length and some characters of a string."""
+    return f"{len(text)} {text[:: len(text) // 256 + 1]!a}"
+
+
+def _stride(array: Any) -> int:
+    return int(array.nbytes // NBYTES + 1)
+
+
+def _is_owned(array: np.ndarray) -> bool:
+    owner = array
+    while isinstance(owner.base, np.ndarray):
+        owner = owner.base
+    return bool(owner.flags.owndata and np.may_share_memory(array, owner))  # `resize` may have moved the owner

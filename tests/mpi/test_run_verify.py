@@ -1,0 +1,115 @@
+"""`Run(..., verify=True)` tells exact resumes from others; and parts that are unusual."""
+
+import signal
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+from support.run_cases import assert_exact, finished, stopped
+from support.train_folders import shared
+
+import hpcdist
+from hpcdist import Run
+
+__all__ = ["shared"]
+
+pytestmark = pytest.mark.mpi
+
+COMM = MPI.COMM_WORLD
+
+
+def loop(folder, tick, forgets=False, comm=COMM, taken=None, **options):
+    weights, average, counter = np.zeros(2), np.zeros(2), 0
+    run = Run(folder, weights=weights, average=average, comm=comm, **{"verify": True, **options})
+    for _ in run.epochs(2):
+        for i, _ in run.enumerate(range(9)):
+            counter += 1
+            weights += np.random.rand()  # noqa: NPY002
+            average += weights / (counter if forgets and comm.rank == comm.size - 1 else run.step)
+            if taken is not None:
+                taken.append(run.step)
+            tick(run)
+            if i == 3:
+                break
+
+
+@pytest.mark.parametrize("step", [2, 3, 4, 7])
+@pytest.mark.parametrize(
+    ("forgets", "verdict"), [(False, "verified the resume"), (True, "that saved: average. The usual")]
+)
+def test_the_step_after_a_stop_is_repeated_and_compared(shared, caplog, step, forgets, verdict):
+    taken = []
+    stopped(loop, shared, step, COMM, forgets=forgets, taken=taken)
+    finished(loop, shared, forgets=forgets, taken=taken)
+    assert taken == sorted([*range(1, 9), step + 1])
+    assert verdict in COMM.bcast(caplog.text)
+
+
+def test_sigterm_takes_no_further_step(shared, caplog):
+    taken = []
+    with pytest.raises(SystemExit):
+        loop(shared, lambda run: run.step == 2 and COMM.rank == 0 and signal.raise_signal(signal.SIGTERM), taken=taken)
+    assert taken == [1, 2]
+    finished(loop, shared)
+    assert "could not verify" in COMM.bcast(caplog.text)
+
+
+@pytest.mark.parametrize("content", [b"", b"[]", b'{"format": 1, "digests": 3}', b"\xff"])
+def test_damaged_digests_end_nothing(shared, caplog, content):
+    stopped(loop, shared, 2, COMM)
+    if COMM.rank == 0:
+        (shared / "verify.json").write_bytes(content)
+    finished(loop, shared)
+    assert "could not verify" in COMM.bcast(caplog.text)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_other_ranks_cannot_verify(shared, caplog):
+    stopped(loop, shared, 2, COMM)
+    if COMM.rank == 0:
+        finished(loop, shared, comm=MPI.COMM_SELF)
+    assert "could not verify the resume, because another number" in COMM.bcast(caplog.text)
+
+
+@pytest.mark.parametrize("codec", ["dgc:0.1", "qsgd", "powersgd"])
+def test_digests_leave_a_codecs_state_alone(shared, caplog, codec):
+    def train(folder, tick, verify=True):
+        weights = [np.zeros((40, 50), "f")]
+        optimizer = hpcdist.DistributedOptimizer(COMM, weights, "momentum", 0.1, codec=codec)
+        run = Run(folder, save_every=3, optimizer=optimizer, verify=verify)
+        for step, _ in run.enumerate(range(8)):
+            optimizer.step([np.random.default_rng([step, COMM.rank]).normal(size=(40, 50)).astype("f")])
+            tick(run)
+        optimizer.close()
+        return weights[0].tobytes()
+
+    stopped(train, shared / "with", 3, COMM)
+    assert finished(train, shared / "with") == finished(train, shared / "without", verify=False)
+    assert "verified the resume" in COMM.bcast(caplog.text)
+
+
+@pytest.mark.parametrize("owner", [0, COMM.size - 1])
+@pytest.mark.parametrize("count", [2, 1 << 14])
+def test_a_part_named_verify_that_one_rank_has_and_that_holds_a_function(shared, owner, count):
+    def train(folder, tick):
+        part = {"sum": np.zeros(count), "settings": {"activation": np.tanh}} if COMM.rank == owner else None
+        run = Run(folder, verify=part)
+        for step, _ in run.enumerate(range(8)):
+            if part:
+                part["sum"] += part["settings"]["activation"](step)
+            tick(run)
+        return part and part["sum"].tolist()
+
+    assert_exact(train, shared, COMM)
+
+
+def test_only_the_first_launch_warns_that_a_stream_has_no_epochs(shared, caplog):
+    def train(folder, tick):
+        run = Run(folder)
+        for _ in run.enumerate(iter(range(5))):
+            tick(run)
+
+    stopped(train, shared, 2, COMM)
+    assert "stream without epochs" in COMM.bcast(caplog.text)
+    finished(train, shared)
+    assert COMM.bcast(caplog.text).count("stream without epochs") == 1
