@@ -98,7 +98,7 @@ class CudaAccelerator:
         current = self._runtime.getDevice()
         if current != self.number:
             return (
-                f"{name} is on GPU {self.number}, but this thread's current GPU is {current}; call "
+                f"{name} is on GPU {self.number}, but this thread's current GPU is {current}; move it there, or call "
                 f"cupy.cuda.Device({self.number}).use() first, or for a tensor torch.cuda.set_device({self.number})"
             )
         return None
@@ -132,7 +132,7 @@ class CudaAccelerator:
 
     def trim(self) -> None:
         """Return the unused memory of `empty` and `put` to the GPU. Freeing synchronizes the device."""
-        with self._device:
+        with self._driver.in_context(self.number):
             self._pool.free_all_blocks()
 
     def put(self, values: NDArray) -> DeviceArray:
@@ -308,7 +308,7 @@ class CudaAccelerator:
             return self._runtime.ipcOpenMemHandle(handle)
 
     def _close(self, address: int) -> None:
-        with self._device:
+        with self._driver.in_context(self.number):  # the garbage collector calls this in any thread
             self._runtime.ipcCloseMemHandle(address)
 
 

@@ -79,7 +79,7 @@ def known(library: str, environment: Mapping[str, str], call: str = MESSAGES) ->
         return Awareness(setting == "1" or call in allowed, f"{ENVIRONMENT}={setting}")
     awareness = verdict(library, environment, call)
     if awareness is not None:
-        return Awareness(awareness, "probed by `hpcdist doctor`")
+        return Awareness(awareness, "probed; see `hpcdist doctor`")
     if is_guaranteed(environment):
         return Awareness(True, "Cray MPICH with MPICH_GPU_SUPPORT_ENABLED=1")
     probed = _OF_THIS_JOB.get(_job_key(library, environment), UNKNOWN) if _OF_THIS_JOB else UNKNOWN

@@ -81,7 +81,8 @@ def why_not_viewable(name: str, tensor: Any) -> str:
     if tensor.is_conj() or tensor.is_neg():
         return f"{name} is a lazily conjugated or negated view; pass {name}.resolve_conj().resolve_neg()"
     if (gpu := tensor.device.index) != (current := torch.cuda.current_device()):
-        return f"{name} is on GPU {gpu}, but this thread's current GPU is {current}; call torch.cuda.set_device({gpu})"
+        remedy = f"move it there, or call torch.cuda.set_device({gpu})"
+        return f"{name} is on GPU {gpu}, but this thread's current GPU is {current}; {remedy}"
     try:
         cupy_with_gpu()
     except RuntimeError as error:

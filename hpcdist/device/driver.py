@@ -7,7 +7,8 @@ queries that CuPy lacks: which allocation contains an address, and whether CUDA 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from itertools import permutations
@@ -175,6 +176,17 @@ def bind_thread(number: int) -> None:
     """Give this thread the context of GPU `number`, and keep its calls from invalidating others' stream captures."""
     _call("cuCtxSetCurrent", _primary_context(number))
     _call("cuThreadExchangeStreamCaptureMode", ctypes.byref(ctypes.c_int(CAPTURES_OF_THIS_THREAD)))
+
+
+@contextmanager
+def in_context(number: int) -> Iterator[None]:
+    """Use GPU `number` in a block. In a thread without a context, CuPy's `Device` would then open one on GPU 0."""
+    previous = ctypes.c_void_p(current_context())
+    _call("cuCtxSetCurrent", _primary_context(number))
+    try:
+        yield
+    finally:
+        _call("cuCtxSetCurrent", previous)
 
 
 @cache

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from hpcdist.device.accelerator import accelerator_of
+from hpcdist.device.cuda_tensors import is_cuda_tensor
 from hpcdist.device.host_arrays import as_numpy, is_on_device
 from hpcdist.kernels.device import cupy_with_gpu
 from hpcdist.kernels.reduce import DTYPES, OPS
@@ -28,6 +29,8 @@ def as_array(array: Any) -> Any:
         return array
     if not is_on_device(array):
         return as_numpy(array)
+    if is_cuda_tensor(array) and array.is_neg():  # DLPack would drop the negation
+        return array
     try:
         if not hasattr(array, "__dlpack_device__"):
             return cupy_with_gpu().asarray(array)

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import cuda_emulation
 import gpus
@@ -55,3 +56,10 @@ def test_polls_of_a_host_plan_can_move_the_programs_own_device_messages(comm):
         plan.wait()
     gpus.MPI.Request.Waitall(requests)
     assert (received.get() == 1 - comm.rank).all()
+
+
+@cuda_emulation.only
+def test_a_plan_that_another_thread_closes_opens_no_other_context(comm):
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(hpcdist.plan(comm, cupy.zeros(1 << 16, "f")).close).result()
+    assert driver.gpus_in_use() == [gpus.GPU.number]

@@ -150,3 +150,7 @@ def test_repeated_calls_need_nothing_new(comm):
                 call()
             assert not any(counted[name] for name in ("allocations", "device_synchronizations", "streams", "ipc_opens"))
             assert counted["bytes_to_host"] == 0 or (SIZE > 1 and plan.path == "staged")
+
+
+def test_a_lazily_negated_tensor_is_refused(comm):
+    assert_same_error(lambda: hpcdist.allreduce(comm, torch._neg_view(torch.ones(4, device="cuda"))), "resolve_neg")

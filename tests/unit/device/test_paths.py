@@ -157,7 +157,7 @@ def test_awareness_is_unknown_before_a_probe(library):
 def test_probe_result_is_cached(library, found):
     cuda_aware.remember(*library, found)
     known = cuda_aware.known(*library)
-    assert (known.aware, known.source) == (found, "probed by `hpcdist doctor`")
+    assert (known.aware, known.source) == (found, "probed; see `hpcdist doctor`")
 
 
 def test_environment_variable_overrides_the_cached_result(library):
