@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -59,3 +60,24 @@ class Segments:
     def blocks(self) -> int:
         """The number of CUDA thread blocks to launch: one per tile of the buffer, from 1 to `MAX_BLOCKS`."""
         return max(1, min(self.tiles, MAX_BLOCKS))
+
+
+class SquaredNorms:
+    """Computes the squared norm of each segment of a float32 array on the current GPU, in three launches."""
+
+    def __init__(self, sizes: Sequence[int]) -> None:
+        tiles, first, _ = tiles_of(sizes)
+        self._count = len(tiles)
+        self._tiles = CUDA.put(np.pad(tiles, ((0, 0), (0, 1))))  # as `LayerTile` in update.cu
+        self._squares = CUDA.zeros(self._count + 1, np.float64)  # of each tile, followed by a zero
+        numbers = first[:-1, None] + np.arange(np.diff(first).max(initial=1))
+        self._tiles_of_segments = CUDA.put(np.where(numbers < first[1:, None], numbers, self._count))
+
+    def __call__(self, values: Any) -> Any:
+        """Return a new float64 device array with the results for `values`."""
+        tiles, squares, flat = (
+            np.uint64(CUDA.address("an array", each)) for each in (self._tiles, self._squares, values)
+        )
+        arguments = tiles, self._count, squares, flat, np.float32(1), np.float32(1)
+        CUDA.launch("update", "squares_float32", min(self._count + 1, MAX_BLOCKS), arguments)
+        return self._squares.take(self._tiles_of_segments).sum(axis=1)

@@ -17,6 +17,7 @@ from torch.futures import Future
 
 from hpcdist.adapters.backend.group import ProcessGroup
 from hpcdist.adapters.group_ranks import GroupRanks
+from hpcdist.collectives.call_info import warn_once
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import agree_on, on_all
 from hpcdist.optim.layers import layers_of
@@ -43,6 +44,7 @@ class CompressionState:
             "dgc", which sends a larger fraction during the warm-up.
         momentum: Momentum that "dgc" applies before it compresses. The optimizer must then have none.
         bucket_bytes: Size of a bucket in bytes after compression.
+        scaler: The loop's `GradScaler`, if any. Without it, each change of the loss scale distorts the residuals.
 
     Attributes:
         step: Number of steps whose gradients have been averaged.
@@ -53,7 +55,14 @@ class CompressionState:
     """
 
     def __init__(
-        self, ddp: Any, codec: str, *, warmup: int = 0, momentum: float = 0.0, bucket_bytes: int = DEFAULT
+        self,
+        ddp: Any,
+        codec: str,
+        *,
+        warmup: int = 0,
+        momentum: float = 0.0,
+        bucket_bytes: int = DEFAULT,
+        scaler: Any = None,
     ) -> None:
         group = getattr(ddp, "process_group", None)
         if group is None:
@@ -70,6 +79,7 @@ class CompressionState:
         sparse = {id(each.weight) for each in ddp.module.modules() if getattr(each, "sparse", None) is True}
         trained = {name: each for name, each in trained.items() if id(each) not in sparse and not each.is_complex()}
         agree_on(comm, {"codec": codec, "warmup": warmup, "momentum": momentum, "bucket_bytes": bucket_bytes})
+        agree_on(comm, {"whether there is a scaler": scaler is not None})
         on_all(comm, partial(_check, codec, momentum, trained))
         self._shapes = {name: list(each.shape) for name, each in trained.items()}
         layers = layers_of({name: _as_matrix(each.shape) for name, each in trained.items()})
@@ -85,17 +95,31 @@ class CompressionState:
         codec_state.gather(self._reducer, 0)  # gives each rank its own random numbers for stochastic rounding
         self._pending: list[tuple[Any, Future]] = []
         self._is_finite = True
+        self._has_residuals = any(each.per_rank_state for each in self._reducer.bucket_reducers)
+        self._scaler = scaler if self._has_residuals else None  # the scale keeps float16 from underflowing
+        self._scale = 1.0
+        self._is_unscaled = self._scaler is not None  # whether the residuals are independent of the loss scale
+
+    def _begin_step(self) -> None:
+        self._scale = 1.0 if self._scaler is None else self._scaler.get_scale()
+        for reducer in self._reducer.bucket_reducers:
+            reducer.prepare(self.step, self._momentum)
+            if self._scale != 1 and not self._is_unscaled:  # they were saved without a scaler
+                for residuals in reducer.per_rank_state.values():
+                    residuals /= self._scale
+        self._is_unscaled = self._scaler is not None
 
     def _reduce(self, bucket: Any) -> Future:
         """Start compressing one of DDP's buckets. The call for the last one waits, and completes all futures."""
         if bucket.index() == 0:
-            for each in self._reducer.bucket_reducers:
-                each.prepare(self.step, self._momentum)
+            self._begin_step()
         if all(id(each) in self._places for each in bucket.parameters()):
             future: Future = Future()
             for parameter, gradient in zip(bucket.parameters(), _gradients_of(bucket), strict=True):
                 name, place = self._places[id(parameter)]
                 torch.div(gradient, self._comm.size, out=place)
+                if self._scale != 1:
+                    place /= self._scale
                 if not place.sum().isfinite():  # a codec might hide this from GradScaler
                     self._is_finite = False
                     place.zero_()
@@ -115,7 +139,11 @@ class CompressionState:
         pending, self._pending, self._is_finite = self._pending, [], True
         if is_finite:
             self.step += 1
+            if self._scale != 1:
+                self._reducer.gradient *= self._scale
         else:
+            if self._has_residuals and self._scaler is None and self._comm.rank == 0:
+                warn_once("hpcdist: a gradient overflowed. With a GradScaler, pass it to CompressionState as scaler=")
             self._reducer.roll_back()
             self._reducer.gradient.fill(np.nan)
         for bucket, future in pending:
@@ -131,7 +159,8 @@ class CompressionState:
         dist.barrier(self._group)
         arrays = codec_state.gather(self._reducer, self.step)
         tensors = {name: torch.from_numpy(each.copy()) for name, each in arrays.items()}
-        return {"format": FORMAT, "codec": self._codec, "shapes": self._shapes, "step": self.step, "arrays": tensors}
+        state = {"format": FORMAT, "codec": self._codec, "shapes": self._shapes, "step": self.step, "arrays": tensors}
+        return state | {"unscaled": True} if self._is_unscaled else state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a result of `state_dict`. All ranks must call this.
@@ -143,6 +172,7 @@ class CompressionState:
             if state.get(key) != own:
                 raise ArgumentError(f"the saved state has {key} {state.get(key)!r:.200}, but this one has {own!r:.200}")
         self.step = int(state["step"])
+        self._is_unscaled = bool(state.get("unscaled"))
         for each in self._reducer.bucket_reducers:
             each.prepare(self.step, self._momentum)
         codec_state.restore(self._reducer, self.step, {name: each.numpy() for name, each in state["arrays"].items()})

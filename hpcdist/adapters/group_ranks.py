@@ -77,7 +77,7 @@ class _Request:
 
 
 class GroupPlan:
-    """The part of a `Plan` that bucket reducers use. It runs to its end in `start`: a ring, if there is a codec."""
+    """The part of a `Plan` that bucket reducers use. It runs to its end in `start`: a ring, if it is compressed."""
 
     algorithm = "ring"
     accelerator = None
@@ -87,13 +87,14 @@ class GroupPlan:
         self._ranks, self._values, self.topology = ranks, values, range(ranks.size)
         self.coded: CodedTransport | None = None
         self._program: BoundProgram | None = None
-        if codec:
+        if codec or values.dtype != np.float32:
             schedule = algorithms.ring(ranks.size)
             chunks = ChunkMap.near_equal(schedule, values.size, 0)
-            starts = [chunks.start(chunk) for chunk in range(schedule.chunks + 1)]
-            self.coded = CodedTransport(ranks, codec_of(codec), starts)
+            if codec:
+                starts = [chunks.start(chunk) for chunk in range(schedule.chunks + 1)]
+                self.coded = CodedTransport(ranks, codec_of(codec), starts)
             program = lower(schedule, ranks.rank, chunks, max(1, values.size))  # a codec encodes whole chunks
-            self._program = BoundProgram(program, self.coded, values, tag=TAG)
+            self._program = BoundProgram(program, self.coded or ranks, values, tag=TAG)
 
     def start(self, _progress: str) -> None:
         """Run the all-reduce."""

@@ -42,7 +42,7 @@ def codec_of(name: str) -> Codec:
     """
     family, _, given = name.partition(":")
     if family not in CODECS:
-        raise ValueError(f"unknown codec {name!r}; choose from {', '.join(CODECS)}")
+        raise ValueError(f"unknown codec {name!r}; choose from {', '.join(CODECS)}, or for a plan float16 or bfloat16")
     make, default, what = CODECS[family]
     try:
         return make(float(given) if given else default)

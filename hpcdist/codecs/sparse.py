@@ -79,7 +79,11 @@ def largest(sizes: Floats, count: int) -> NDArray[np.intp]:
     if 16 * count < len(sizes) > 4 * SAMPLE:
         sample = sizes[:: len(sizes) // SAMPLE]
         wanted = min(len(sample), 8 + 2 * count * len(sample) // len(sizes))
-        candidates = np.flatnonzero(~(sizes < np.partition(sample, -wanted)[-wanted]))
+        threshold = np.partition(sample, -wanted)[-wanted]
+        is_candidate = ~(sizes < threshold) if threshold else sizes != 0  # a selection among many zeros is slow
+        if not threshold:
+            is_candidate[:count] = True
+        candidates = np.flatnonzero(is_candidate)
         if len(candidates) >= count:
             return candidates[np.argpartition(sizes[candidates], -count)[-count:]]
     return np.argpartition(sizes, -count)[-count:] if count < len(sizes) else np.arange(count)

@@ -92,7 +92,8 @@ def plan(
             but "allgather" and "reduce_scatter" also take two whole arrays. On a device, all arrays must be whole, and
             there is no "gather" or "scatter".
         codec: Compression to apply at every hop, from `hpcdist.codecs.CODECS`, such as "blockwise8" or "topk:0.001".
-            Only for float32 sums. Error feedback carries the compression error into the next run.
+            Only for float32 sums. Error feedback carries the compression error into the next run. "float16" and
+            "bfloat16" instead sum in that type, after a division by the number of ranks, rounded up to a power of two.
         root: The root rank, if the collective has one.
         counts: Unequal counts, as in the blocking call.
         out_counts: For an all-to-all with `counts`, the number of elements that this rank receives from each rank.

@@ -22,10 +22,12 @@ from hpcdist.collectives.arguments import (
 from hpcdist.collectives.call_info import Table, gather
 from hpcdist.collectives.decide import decide_together
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.collectives.plan import Collective, Plan
 from hpcdist.collectives.plan_executor import Scratch
 from hpcdist.collectives.signature import (
     CALLS,
+    HALF_CODECS,
     Signature,
     plan_problems,
     problem_of_buffers,
@@ -37,7 +39,8 @@ from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.foreign import as_array
 from hpcdist.device.paths import AUTO, STAGED, asked_for
 from hpcdist.errors import ArgumentError
-from hpcdist.mpi.collective_errors import Failure, raise_together
+from hpcdist.mpi.collective_errors import Failure, on_all, raise_together
+from hpcdist.schedule.averages import prescale_for
 from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import SharedMemoryError
@@ -89,6 +92,17 @@ def _make_plan(transport: MpiTransport, arguments: Arguments, options: PlanOptio
     info, table, _ = gather(transport, signature, problem, buffer, out, options.selection)
     assert call
 
+    half = None
+    if signature.codec in HALF_CODECS:
+        from hpcdist.codecs.halves import HalfCopy
+        from hpcdist.collectives.executor.in_halves import InHalves
+
+        copy = on_all(transport.comm, lambda: HalfCopy(buffer, signature.codec, prescale_for(transport.size)))
+        half = partial(InHalves, copy=copy, buffer=call.source, out=call.target)
+        arguments = arguments._replace(buffer=copy.array, out=None)
+        stand_ins = None
+        signature = replace(signature, dtype=signature.codec, itemsize=copy.array.itemsize, codec="")
+        info, table, _ = gather(transport, signature, None, copy.array, None, options.selection)
     if hierarchy is not None:
         info = replace(info, domains=hierarchy.domains, nics=hierarchy.nics, racks=hierarchy.racks, keeps_order=True)
     if call.has_own_counts:
@@ -99,11 +113,16 @@ def _make_plan(transport: MpiTransport, arguments: Arguments, options: PlanOptio
     if not _exposes_arrays(decision):
         stand_ins = None
     buffer, out = _arrays_to_bind(arguments, stand_ins)
-    wrap = None
-    if gpu is not None:
+
+    def wrap(bound: Bound) -> Bound:
+        if half:
+            bound = half(bound)
+        if gpu is None:
+            return bound
         from hpcdist.collectives.executor.gpu.tensor_run import TensorRun
 
-        wrap = partial(TensorRun, gpu=gpu, stand_ins=stand_ins)
+        return TensorRun(bound, gpu, stand_ins)
+
     set_up = partial(Collective, transport, starts=call.starts, scratch=options.scratch)
     try:
         return set_up(decision).bind_together(buffer, out, wrap=wrap)
@@ -114,7 +133,7 @@ def _make_plan(transport: MpiTransport, arguments: Arguments, options: PlanOptio
 
     # The bounce buffers could not be allocated, so all ranks choose again without them.
     decision = decide_together(transport, info, table)
-    return set_up(decision).bind_together(buffer, out)
+    return set_up(decision).bind_together(buffer, out, wrap=wrap)
 
 
 def _stand_ins(device: Accelerator, buffer: DeviceArray, out: DeviceArray | None) -> StandIns | None:

@@ -29,6 +29,7 @@ MPI_OPERATORS = tuple(op for op in HOST_OPS if op != "avg")
 # `operator_name` gives these names to invalid operators, and `problem_of_options` refuses them.
 ARRAY_AS_OPERATOR = "<array>"
 OTHER_MPI_OPERATOR = "<MPI.Op>"
+HALF_CODECS = ("float16", "bfloat16")  # these cast the whole array, where other codecs encode each message
 REDUCING = ("allreduce", "reduce_scatter", "reduce")
 
 
@@ -234,6 +235,8 @@ def _codec_problems(signature: Signature) -> Iterator[str]:
         yield f"codecs support only allreduce with op='sum' on float32, got {call}"
     if algorithms.is_reproducible(signature.algorithm):
         yield f"{signature.algorithm} does not support codecs, whose results depend on the array and the schedule"
+    if signature.codec in HALF_CODECS:
+        return
     if has_trait(signature.algorithm, Trait.REDUNDANT):
         yield (
             f"{signature.algorithm} does not support codecs: several ranks send the same partial sums, so error "

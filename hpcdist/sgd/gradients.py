@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -25,6 +25,7 @@ from hpcdist.sgd.reduction.reducer import Reducer
 from hpcdist.sgd.weights import Weights
 
 if TYPE_CHECKING:
+    from hpcdist.kernels.bucket import Bucket
     from hpcdist.sgd.node_shards import NodeShards
 
 PlanOptions = Sequence[Mapping[str, Any]]  # the arguments of `hpcdist.plan` for each bucket, or one set for all
@@ -65,7 +66,16 @@ class Gradients:
         if plans and is_explicit(algorithm := plans[0].get("algorithm", "")):
             method = partial(explicit_reducer, algorithm)
         comms = [group.comm for group in partition.groups]
-        self.reducer = Reducer(partition.comm, reduced, layout.buckets, plans, sharded, comms=comms, method=method)
+        self.reducer = Reducer(
+            partition.comm,
+            reduced,
+            layout.buckets,
+            plans,
+            sharded,
+            comms=comms,
+            method=method,
+            calls=getattr(partition.comm, "calls", None),
+        )
         self.reducer.shifts = layout.shifts
         self.reducer.model_size = partition.model_size
 
@@ -208,6 +218,14 @@ class Gradients:
             self.node.barrier.close()
 
 
+class _PaddedBucket(NamedTuple):
+    """A bucket on a GPU. Its `ready` layers wait until two launches can scale and pack all of them."""
+
+    layers: Sequence[Layer]
+    packer: Bucket
+    ready: list[str]
+
+
 class CompressedGradients(Gradients):
     """Gradients that are reduced with a codec.
 
@@ -235,12 +253,17 @@ class CompressedGradients(Gradients):
         self._mean = np.empty_like(local, dtype=np.float32) if local.itemsize < 4 else local
         self._codec_buffer = self._mean
         self._padder = None  # copies `_codec_buffer` into `_mean`, if the layers are padded
+        self._padded: dict[str, _PaddedBucket] = {}  # the bucket of each layer, in that case
         count = self._unpadded.layers[-1].stop
         if count < partition.layers[-1].stop:
             from hpcdist.kernels import bucket as packing
 
             self._codec_buffer = np.zeros_like(self._mean, shape=count)
             self._padder = packing.Bucket([self._mean[layer.start : layer.stop] for layer in partition.layers])
+            for bucket in partition.buckets:
+                packer = packing.Bucket([self._mean[layer.start : layer.stop] for layer in bucket.layers])
+                padded = _PaddedBucket(bucket.layers, packer, [])
+                self._padded |= {layer.name: padded for layer in bucket.layers}
         super().__init__(partition, local, plans)
         self.applies_momentum = any(bucket.applies_momentum for bucket in self.reducer.bucket_reducers)
         if not partition.holds_all:  # a rank with only frozen layers has no buckets
@@ -275,17 +298,40 @@ class CompressedGradients(Gradients):
             return
         if self._measures_norm:
             self._measure(name)
-        self._prepare([self._layers[name]])
-        self.reducer.ready(name)
+        if bucket := self._padded.get(name):
+            bucket.ready.append(name)
+            if len(bucket.ready) == len(bucket.layers):
+                self._hand_over(bucket)
+        else:
+            self._prepare([self._layers[name]])
+            self.reducer.ready(name)
+
+    def _hand_over(self, bucket: _PaddedBucket) -> None:
+        if bucket.ready:
+            self._prepare(bucket.layers)
+        while bucket.ready:
+            self.reducer.ready(bucket.ready.pop())
+
+    def abandon(self) -> None:
+        """See `Gradients.abandon`."""
+        for bucket in self._padded.values():
+            self._hand_over(bucket)
+        super().abandon()
+
+    def wait(self) -> None:
+        """See `Gradients.wait`."""
+        for bucket in self._padded.values():
+            self._hand_over(bucket)
+        super().wait()
 
     def _prepare(self, layers: Sequence[Layer]) -> None:
-        # Without padding, the layers are contiguous in both buffers, and one multiplication covers them all.
-        runs = [(layer, layer) for layer in layers] if self._padder else [(layers[0], layers[-1])]
-        unpadded = self._unpadded.layers
-        for first, last in runs:
-            target = self._codec_buffer[unpadded[first.number].start : unpadded[last.number].stop]
-            # Without the dtype, NumPy 1 and CuPy 13 would multiply in float16, where the products underflow.
-            np.multiply(self.local[first.start : last.stop], np.float32(self._factor), out=target, dtype=target.dtype)
+        first, last = layers[0], layers[-1]
+        mean = self._mean[first.start : last.stop]
+        # Without the dtype, NumPy 1 and CuPy 13 would multiply in float16, where the products underflow.
+        np.multiply(self.local[first.start : last.stop], np.float32(self._factor), out=mean, dtype=mean.dtype)
+        if bucket := self._padded.get(first.name):
+            unpadded = self._unpadded.layers
+            bucket.packer.pack(self._codec_buffer[unpadded[first.number].start : unpadded[last.number].stop])
 
     def reduced(self) -> tuple[Array, float]:
         """See `Gradients.reduced`. The codec has reduced shares of the mean."""

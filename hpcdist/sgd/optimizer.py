@@ -15,6 +15,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
+from hpcdist.algorithms.custom import is_explicit
 from hpcdist.checkpoint.finite import require_finite
 from hpcdist.checkpoint.state_dicts import ZeroIfAbsent
 from hpcdist.collectives import calls
@@ -25,7 +26,6 @@ from hpcdist.errors import ArgumentError, DivergedError
 from hpcdist.models.model import flattened, views
 from hpcdist.mpi.collective_errors import agree, agree_on, waiting_for_all
 from hpcdist.mpi.threads import threads_per_rank
-from hpcdist.mpi.world import guard
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import ALIGNMENT, is_on_gpu, layers_of
 from hpcdist.optim.policy import Policy
@@ -38,7 +38,7 @@ from hpcdist.sgd.packing import Packer
 from hpcdist.sgd.parameters import BoundParameters, wait_for_jax
 from hpcdist.sgd.partition import Group, Partition, bucket_bytes_for
 from hpcdist.sgd.reduction import buckets, methods
-from hpcdist.sgd.sampler import DistributedSampler, Position, problem_with_order
+from hpcdist.sgd.sampler import DistributedSampler, Position, ReplicaGroups, problem_with_order, training_ranks
 from hpcdist.sgd.schedule import LearningSchedule
 from hpcdist.sgd.update import Updater
 from hpcdist.sgd.weights import Weights
@@ -69,7 +69,7 @@ class DistributedOptimizer:
                 optimizer.step(gradients_of(parameters, x[indices], y[indices]))
 
     Args:
-        comm: The training ranks.
+        comm: The training ranks, or an `hpcdist.Replicated`, whose groups then take their place, without overlap.
         parameters: float32 or float64 arrays of NumPy, CuPy or JAX in a dict or list, which may be nested, in the order
             of the forward pass. They are replaced there by views of one flat buffer, and are updated in place. An
             original array that the program still refers to gets a copy of each update; writing to it has no effect.
@@ -88,8 +88,8 @@ class DistributedOptimizer:
         shard: Whether each rank keeps the optimizer state of only a part of the parameters (ZeRO stage 1).
         algorithm: The all-reduce algorithm; see `hpcdist.plan`. "explicit:ring", its two siblings and
             "explicit:FILE.py:FUNCTION" run plain mpi4py code on each bucket, in `step` and so without overlap.
-        bucket_bytes: The least size of a bucket, or 0 for a single one. Default: 1 MiB, or on GPUs without a codec
-            25 MiB.
+        bucket_bytes: The least size of a bucket, or 0 for a single one. Default: 1 MiB, or on GPUs 25 MiB, unless
+            a codec sends fewer than 16 bits.
         **hyperparameters: Those of the optimizer: `momentum` (0.9), `betas` (0.9, 0.999), `epsilon`, `smoothing` of
             RMSProp (0.99), `trust` of LARS (0.02).
 
@@ -103,7 +103,7 @@ class DistributedOptimizer:
 
     def __init__(
         self,
-        comm: MPI.Intracomm,
+        comm: MPI.Intracomm | ReplicaGroups,
         parameters: Tree,
         optimizer: str,
         learning_rate: float | Callable[[int], float],
@@ -121,13 +121,16 @@ class DistributedOptimizer:
         bucket_bytes: int | None = None,
         **hyperparameters: Any,
     ) -> None:
-        guard(comm)
-        self._comm = comm
+        self._comm = ranks = training_ranks(comm)
+        self._is_replicated = ranks is not comm
+        self._calls = ranks.calls if self._is_replicated else calls
         self._sampler = sampler
         self._rate_at = learning_rate if callable(learning_rate) else None
         on_gpu = any(is_on_gpu(leaf) for _, leaf in tree.leaves_of(parameters))
         if bucket_bytes is None:  # a codec's results depend on the buckets, which a stored state does not record
-            bucket_bytes = buckets.GPU_DEFAULT if on_gpu and not codec else buckets.DEFAULT
+            bucket_bytes = (
+                buckets.GPU_DEFAULT if on_gpu and (not codec or codec in methods.HALF_CODECS) else buckets.DEFAULT
+            )
         peak_rate = 1.0 if callable(learning_rate) else learning_rate  # a function's result multiplies it
         settings = Settings(
             optimizer=optimizer,
@@ -144,19 +147,21 @@ class DistributedOptimizer:
             bucket_bytes=bucket_bytes,
             hyperparameters=hyperparameters,
         )
-        arrays = checked_arrays(comm, parameters, settings, sampler)
+        arrays = checked_arrays(ranks, parameters, settings, sampler)
+        if self._is_replicated and (shard or is_explicit(algorithm)):
+            raise ArgumentError("Replicated cannot be combined with shard or with explicit code")
         if len({array.dtype for array in arrays.values()}) > 1:
             self._warn("hpcdist: some parameters are float64, so the float32 ones are converted to float64 too")
 
         shapes = {name: array.shape for name, array in arrays.items()}
         alignment = ALIGNMENT if on_gpu else 1
         layers = layers_of(shapes, alignment)
-        master = calls.bcast(comm, flattened(arrays, layers))
+        master = self._calls.bcast(ranks, flattened(arrays, layers))
         self._weights = Weights(master, layers, precision, loss_scale)
         self._gradients = self._make_gradients(settings)
         self._gradients.require_library(algorithm)
         self._warn(self._gradients.share_on_node(self._weights))
-        threads = threads_per_rank(comm)
+        threads = 1 if self._is_replicated else threads_per_rank(ranks)
         make_optimizer = partial(
             OPTIMIZERS[optimizer].make, weight_decay=weight_decay, threads=threads, **hyperparameters
         )
@@ -166,9 +171,9 @@ class DistributedOptimizer:
         self._schedule = LearningSchedule(Policy(schedule, settings.learning_rate, batch, samples, warmup, 16 * batch))
         self._position = None if sampler is None else Position(sampler)
         self._scalars = bytearray(SCALARS.size)
-        self._scalar_plan = calls.plan(comm, np.frombuffer(self._scalars))
+        self._scalar_plan = self._calls.plan(ranks, np.frombuffer(self._scalars))
 
-        self._parameters = BoundParameters(parameters, self._weights, warns=comm.rank == 0)
+        self._parameters = BoundParameters(parameters, self._weights, warns=ranks.rank == 0)
         self._packer = Packer(self._gradients, self._parameters.structure)
         has_copy = self._weights.compute is not self._weights.master
         for_passes = views(self._weights.compute, shapes) if has_copy else self._parameters.views
@@ -200,7 +205,7 @@ class DistributedOptimizer:
         itemsize = weights.dtype.itemsize * methods.compression_ratio(settings.codec, comm.size)
         nbytes = bucket_bytes_for(algorithm, settings.bucket_bytes, weights.master.size * weights.dtype.itemsize)
         all_buckets = buckets.buckets_of(layers, itemsize, nbytes)
-        is_plain_allreduce = not (settings.codec or settings.shard)
+        is_plain_allreduce = not (settings.codec or settings.shard or self._is_replicated)
         shared = is_plain_allreduce and uses_shared_memory(comm, device, algorithm)
         if shared and not is_shared(algorithm):
             shared = not table_selects_messages(comm, all_buckets, weights.dtype)
@@ -386,6 +391,8 @@ class DistributedOptimizer:
         checksum = hash((learning_rate, self._seen)) % 4093  # so small that the sums below are exact
         own_unused = self._packer.unused
         own_squares = float(self._gradients.local_squares)
+        if problem and self._is_replicated:  # if only this replica has it, the ranks learn only that they differ
+            logger.error("hpcdist: %s", problem)
         SCALARS.pack_into(self._scalars, 0, bool(problem), own_squares, checksum, checksum * checksum, not own_unused)
         self._scalar_plan()
         problems, squares, checksums, squared_checksums, ranks_that_used_all = SCALARS.unpack(self._scalars)
@@ -402,7 +409,7 @@ class DistributedOptimizer:
             return squares, []
         is_unused = np.zeros(len(self._weights.layers), np.int8)
         is_unused[own_unused] = 1
-        is_unused_everywhere = calls.allreduce(self._comm, is_unused, op="min")
+        is_unused_everywhere = self._calls.allreduce(self._comm, is_unused, op="min")
         return squares, [*compress(self._weights.layers, is_unused_everywhere.tolist())]
 
     def state_dict(self) -> dict[str, Any]:

@@ -8,7 +8,7 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping
 from numbers import Integral
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 from mpi4py import MPI
@@ -22,6 +22,20 @@ from hpcdist.mpi.world import guard
 logger = logging.getLogger(__name__)
 
 ENTRY = "sampler"  # its name in a checkpoint
+
+
+class ReplicaGroups(Protocol):
+    """`hpcdist.Replicated`, which belongs to a higher layer. Its groups stand in for ranks."""
+
+    _as_ranks: Any
+
+
+def training_ranks(comm: Any) -> Any:
+    """Return a communicator as it is, after `guard`, or the stand-in for one that `ReplicaGroups` have."""
+    if hasattr(comm, "_as_ranks"):
+        return comm._as_ranks
+    guard(comm)
+    return comm
 
 
 class DistributedSampler:
@@ -51,9 +65,16 @@ class DistributedSampler:
     """
 
     def __init__(
-        self, comm: MPI.Intracomm, samples: int, batch: int, *, epochs: int = 1, seed: int = 0, drop_last: bool = False
+        self,
+        comm: MPI.Intracomm | ReplicaGroups,
+        samples: int,
+        batch: int,
+        *,
+        epochs: int = 1,
+        seed: int = 0,
+        drop_last: bool = False,
     ) -> None:
-        guard(comm)
+        ranks = training_ranks(comm)
         numbers: dict[str, tuple[Any, int]] = {
             "samples": (samples, 1),
             "batch": (batch, 1),
@@ -67,11 +88,11 @@ class DistributedSampler:
         ]
         if drop_last and not problems and batch > samples:
             problems.append(f"drop_last leaves no batch, because batch {batch} exceeds the {samples} samples")
-        agree(comm, not problems, "; ".join(problems), ArgumentError)
+        agree(ranks, not problems, "; ".join(problems), ArgumentError)
         settings = {name: int(value) for name, (value, _) in numbers.items()}
-        agree_on(comm, {**settings, "drop_last": bool(drop_last)}, ArgumentError)
-        self._rank = comm.rank
-        self._size = comm.size
+        agree_on(ranks, {**settings, "drop_last": bool(drop_last)}, ArgumentError)
+        self._rank = ranks.rank
+        self._size = ranks.size
         dropped = samples % batch if drop_last else 0
         self._order = Sampler(int(samples - dropped), int(seed), dropped=int(dropped))
         self._epochs = int(epochs)

@@ -5,7 +5,7 @@ compression error is stored and added to the first send of the same elements in 
 F. Seide et al., Interspeech 2014).
 
 Each chunk of the schedule is encoded separately, even if a message carries several chunks. A final result that a rank
-has received is forwarded without being encoded again.
+has received or sent is forwarded without being encoded again.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class CodedTransport:
         self.kept = self.zeros(starts[-1], np.float32)
         self.sent = self.zeros(starts[-1], bool)  # elements covered by an earlier send
         self.payload = 0
-        self.results: dict[tuple[int, int], NDArray[np.uint8]] = {}  # (offset, length) -> encoded bytes as received
+        self.results: dict[tuple[int, int], NDArray[np.uint8]] = {}  # (offset, length) -> its latest encoded bytes
         codec.begin(self.rank)  # a different seed per rank, for independent stochastic rounding
 
     def zeros(self, count: int, dtype: DTypeLike) -> NDArray:
@@ -134,7 +134,8 @@ class CodedView:
         if len(received) == len(pieces):
             return coded.sending(message, peer, tag, forward)
         coded.sent[place] = True
-        return coded.sending(message, peer, tag, encode_with_feedback if codec.feedback else encode)
+        coded.results.update(zip(self._places(pieces), (part for _, part in pieces), strict=True))
+        return coded.sending(message, peer, tag, lambda: encode_with_feedback() if codec.feedback else encode())
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
         """Create a persistent receive that decodes into `memory` on completion."""

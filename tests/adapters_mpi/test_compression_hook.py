@@ -98,3 +98,23 @@ def test_misuse_is_refused():
         state.load_state_dict(hooked("qsgd")[1].state_dict())
     with pytest.raises(TypeError, match="call state_dict"):
         copy.deepcopy(state)
+
+
+@pytest.mark.parametrize("was_saved_without_scaler", [False, True])
+@pytest.mark.parametrize("codec", ["topk:0.1", "dgc:0.1"])
+def test_residuals_survive_changes_of_the_loss_scale(group, codec, was_saved_without_scaler):
+    scaler = torch.amp.GradScaler("cpu", growth_interval=4)
+    model = nn.Linear(1024, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    ddp, state = hooked(codec, model, group, scaler=None if was_saved_without_scaler else scaler)
+    for value in [1.0, float("inf")] + [0.0] * 40:
+        optimizer = torch.optim.SGD(ddp.parameters(), lr=1)
+        optimizer.zero_grad()
+        scaler.scale(ddp(torch.full((1, 1024), value)).sum()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        if value == 1:
+            saved = state.state_dict()
+            ddp, state = hooked(codec, copy.deepcopy(model), group, scaler=scaler)
+            state.load_state_dict(saved)
+    assert ddp.module.weight.flatten().tolist() == pytest.approx([-1] * 1024, abs=1e-5)

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 from soak.replica_trials import on_processes
+from soak.replicated_training import saved_bits
 
 REFUSED = """
 import json
@@ -64,3 +65,7 @@ def test_invalid_arguments_are_rejected_on_all_ranks():
         strict=True,
     ):
         assert words in text
+
+
+def test_training_through_replicas_survives_a_kill_in_each_group():
+    assert saved_bits(9, 1) == saved_bits(3, 0)

@@ -1,9 +1,11 @@
 """Compressed all-reduces on device memory, compared with the same plans on host memory."""
 
+import cuda_emulation
 import gpus
 import numpy as np
 import pytest
 from mpi4py import MPI
+from support.half_codec_cases import assert_gradients_of_the_types_range_survive, assert_is_the_plain_sum_of_the_casts
 
 import hpcdist
 from hpcdist.codecs import codec_of
@@ -55,3 +57,33 @@ def test_top_k_keeps_the_largest_values_among_many_ties():
     codec.decode(message, decoded)
     np.testing.assert_array_equal(decoded.get()[-3:], values[-3:])
     assert np.count_nonzero(decoded.get()) == 90
+
+
+@pytest.mark.gpu_sample
+@pytest.mark.parametrize(("codec", "algorithm"), [("float16", "auto"), ("bfloat16", "binary_blocks")])
+def test_a_16_bit_codec(comm, memory, codec, algorithm):
+    assert_is_the_plain_sum_of_the_casts(comm, gpus.put, codec, algorithm)
+    assert_gradients_of_the_types_range_survive(comm, gpus.put, codec, algorithm)
+
+
+@cuda_emulation.only
+@pytest.mark.parametrize(
+    "codec", [pytest.param("dgc:1", marks=pytest.mark.gpu_sample), "signsgd", "powersgd", "float16", "levels"]
+)
+def test_a_step_has_the_hosts_result_and_its_work_does_not_grow_with_the_layers(comm, codec):
+    def train(put, layers):
+        shapes = [(70, 61) if number % 2 else (17,) for number in range(layers)]
+        rng = np.random.default_rng(comm.rank)
+        weights, gradients = ([put(rng.normal(size=shape).astype("f")) for shape in shapes] for _ in range(2))
+        with hpcdist.DistributedOptimizer(comm, weights, "lars", 1.0, codec=codec, algorithm="ring") as optimizer:
+            for number, gradient in enumerate(gradients):
+                optimizer.ready(number, gradient)
+            optimizer.step()
+            with cuda_emulation.counting() as counted:
+                optimizer.step(gradients)
+        return weights, counted["launches"] + counted["copies"]
+
+    weights, work = train(gpus.put, 4)
+    for found, expected in zip(weights, train(np.array, 4)[0], strict=True):
+        np.testing.assert_allclose(found.get(), expected, atol=1e-4)
+    assert train(gpus.put, 24)[1] <= work + 4

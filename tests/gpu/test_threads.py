@@ -13,6 +13,7 @@ import pytest
 from gpus import cupy
 
 import hpcdist
+from hpcdist.device import driver
 from hpcdist.util.launcher_variables import singleton_environment
 
 pytestmark = [pytest.mark.mpi, pytest.mark.gpu_sample]

@@ -7,7 +7,7 @@ from hpcdist.algorithms import rails, table
 from hpcdist.codecs import CODECS
 from hpcdist.data import collating, teacher
 from hpcdist.parallel.pipeline import schedules
-from hpcdist.sgd.reduction.methods import DEEP, LOW_RANK, MAJORITY, METHODS
+from hpcdist.sgd.reduction.methods import DEEP, HALF_CODECS, LOW_RANK, MAJORITY, METHODS
 from hpcdist.train.asynchrony import presets
 from hpcdist.train.settings.combinations import PRESETS
 from hpcdist.train.settings.config import SCHEDULES, STACK
@@ -41,4 +41,4 @@ def test_the_settings_list_the_choices_of_features_that_they_do_not_import():
     assert schedules.NAMES == SCHEDULES
     assert collating.STACK == STACK
     assert tuple(rails.BY_COLLECTIVE) == table.ON_RAILS
-    assert {*CODECS, DEEP, MAJORITY, LOW_RANK} - {"votes"} == set(METHODS)
+    assert {*CODECS, *HALF_CODECS, DEEP, MAJORITY, LOW_RANK} - {"votes"} == set(METHODS)

@@ -94,7 +94,7 @@ bench-backend: $(STAMP) $(TORCH)/.transformers
 
 # The tables of docs/methods.md.
 METHODS := bench-large-batches bench-precision bench-codecs bench-presets bench-slow-link bench-dispatch bench-bubbles \
-    bench-imbalance bench-recovery
+    bench-imbalance bench-recovery bench-recipe
 .PHONY: bench-methods $(METHODS)
 bench-methods:
 	$(MAKE) --no-print-directory --keep-going --jobs=1 $(METHODS)
@@ -111,6 +111,9 @@ build/fashion.h5: | $(STAMP) $(FASHION)
 ON_FASHION := --data build/fashion.h5 --seeds 3
 bench-large-batches: $(STAMP) build/fashion.h5
 	$(HPCDIST) bench training $(ON_FASHION) --epochs 10 --only 'large batches' --out results/methods/large-batches
+
+bench-recipe: $(STAMP) build/fashion.h5
+	PYTHONPATH=tests:jobscripts $(HPCDIST) run -n 6 -- python -m soak.recipe_accuracy build/fashion.h5 results/methods/recipe
 
 bench-precision bench-codecs: bench-%: $(STAMP) build/fashion.h5
 	$(HPCDIST) bench training $(ON_FASHION) --epochs 5 --only $* --out results/methods/$*

@@ -96,6 +96,7 @@ storage-trials: $(STAMP) file-systems
 
 replica-trials: $(STAMP)
 	$(SOAK) soak.replica_trials --servers 10000 --threads 1000 --processes 100 --seed $(SEED) --out results/replicas $(OPTIONS)
+	$(SOAK) soak.replicated_training 20
 
 fault-report: $(STAMP)
 	$(HPCDIST) bench faults

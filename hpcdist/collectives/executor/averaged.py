@@ -7,6 +7,7 @@ other integers are summed in int64. An integer mean is rounded toward zero. Logi
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
@@ -156,7 +157,36 @@ def _device_conversions(accelerator: Accelerator, accumulator: Any, buffer: Any,
     return widen_without_kernel, narrow
 
 
-class Averaged(BoundWrapper):
+class Converting(BoundWrapper):
+    """Base class of the executors that run a reduction on a copy of the caller's array in another format."""
+
+    @abstractmethod
+    def _convert_input(self) -> None: ...
+
+    @abstractmethod
+    def _convert_result(self) -> None: ...
+
+    def _begin(self) -> None:
+        self._convert_input()
+        self._inner.start()
+
+    def _attempt(self) -> bool:
+        if not self._inner.test():
+            return False
+        self._convert_result()
+        return True
+
+    def _complete(self) -> None:
+        self._inner.wait()
+        self._convert_result()
+
+    def _run_whole(self) -> None:
+        self._convert_input()
+        self._inner()
+        self._convert_result()
+
+
+class Averaged(Converting):
     """A reduction computed in a separate accumulator array: convert the input, all-reduce, and convert back."""
 
     def __init__(
@@ -186,7 +216,7 @@ class Averaged(BoundWrapper):
         self._current = self._own
         super().__init__(inner)
 
-    def _widen(self) -> None:
+    def _convert_input(self) -> None:
         if self.loan:
             accumulator, buffer, _ = self._keep
             each = accumulator.size // max(1, buffer.size)
@@ -199,29 +229,10 @@ class Averaged(BoundWrapper):
         for widen, _ in self._current:
             widen()
 
-    def _narrow(self) -> None:
+    def _convert_result(self) -> None:
         for _, narrow in self._current:
             narrow()
         self._current = self._own
-
-    def _begin(self) -> None:
-        self._widen()
-        self._inner.start()
-
-    def _attempt(self) -> bool:
-        if not self._inner.test():
-            return False
-        self._narrow()
-        return True
-
-    def _complete(self) -> None:
-        self._inner.wait()
-        self._narrow()
-
-    def _run_whole(self) -> None:
-        self._widen()
-        self._inner()
-        self._narrow()
 
     def _forget(self) -> None:
         self._keep = []

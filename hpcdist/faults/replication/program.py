@@ -8,6 +8,7 @@ from functools import partial
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.codecs import codec_of
 from hpcdist.collectives.executor.averaged import Averaged, accumulator_format
 from hpcdist.collectives.executor.bind import BoundProgram
 from hpcdist.collectives.executor.lifecycle import IDLE, Bound
@@ -17,6 +18,7 @@ from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.program import OpKind, Program
+from hpcdist.transport.coded import CodedTransport
 from hpcdist.transport.keyed import Key
 from hpcdist.util.backoff import wait_until
 
@@ -75,7 +77,7 @@ class ReplicatedProgram(Bound):
 
     executor = "python"
 
-    def __init__(self, replica: Replica, schedule: Schedule, buffer: NDArray, op: str = "sum") -> None:
+    def __init__(self, replica: Replica, schedule: Schedule, buffer: NDArray, op: str = "sum", codec: str = "") -> None:
         """Bind a schedule to a buffer.
 
         Args:
@@ -83,6 +85,7 @@ class ReplicatedProgram(Bound):
             schedule: An all-reduce schedule with one rank per group.
             buffer: Holds the group's input before each run and the result afterwards. C-contiguous, in host memory.
             op: Reduction operation.
+            codec: The compression of each message, for a float32 sum.
         """
         self.replica, self._buffer = replica, flat_bytes(buffer)
         self.name = f"{schedule.name} of {buffer.size} {buffer.dtype} ({op})"
@@ -90,9 +93,12 @@ class ReplicatedProgram(Bound):
         chunk_map = ChunkMap.near_equal(schedule, buffer.size)
         if accumulator.each > 1:
             chunk_map = chunk_map.stretched(accumulator.each)
-        segment = max(1, SEGMENT // accumulator.dtype.itemsize)
+        segment = max(1, buffer.size if codec else SEGMENT // accumulator.dtype.itemsize)  # a codec takes whole chunks
         program = lower(schedule, replica.group, chunk_map, segment, average=accumulator.op == "avg")
-        bind = partial(BoundProgram, program, GroupTransport(replica, program), op=accumulator.op)
+        transport = GroupTransport(replica, program)
+        starts = [chunk_map.start(chunk) for chunk in range(schedule.chunks + 1)]
+        self.coded = CodedTransport(transport, codec_of(codec), starts) if codec else None
+        bind = partial(BoundProgram, program, self.coded or transport, op=accumulator.op)
         if accumulator == (1, buffer.dtype, op):
             self.inner: Bound = bind(buffer)
         else:

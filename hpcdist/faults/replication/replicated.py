@@ -10,12 +10,14 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist import algorithms
-from hpcdist.algorithms.table import AUTO, HIERARCHICAL, Trait, family_of
+from hpcdist.algorithms.table import AUTO, HIERARCHICAL, Trait, family_of, has_trait
 from hpcdist.collectives.signature import problem_of_buffers
 from hpcdist.device import accelerator_of
 from hpcdist.errors import AgreedError, ArgumentError
+from hpcdist.faults.replication.as_ranks import GroupsAsRanks
 from hpcdist.faults.replication.program import ReplicatedProgram
 from hpcdist.faults.replication.replica import Replica
+from hpcdist.faults.resilient import Resilient
 from hpcdist.kernels.reduce import OPS
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.mpi.failures import survives
@@ -28,7 +30,8 @@ from hpcdist.util.backoff import wait_until
 class Replicated:
     """All-reduce over groups of replicas, which tolerates the failure of a minority of each group (experimental).
 
-    Each group contributes once to the result. The constructor is collective over `comm`.
+    Each group contributes once to the result. The constructor is collective over `comm`. `DistributedSampler` and
+    `DistributedOptimizer` take this object in place of a communicator.
 
     Args:
         comm: All ranks. Its size must be a multiple of `replicas`.
@@ -62,8 +65,10 @@ class Replicated:
         self.groups = assign_groups(hosts, replicas)
         self.size = len(self.groups)
         self.apart = all(len({hosts[rank] for rank in ranks}) == replicas for ranks in self.groups)
+        self._survivors = Resilient(comm)
         self._replica = Replica(self.groups, MpiMessenger(comm), by_data)
         self.group = self._replica.group
+        self._as_ranks = GroupsAsRanks(self.group, self.size, self._bind, self._survivors)
         atexit.register(self.close)
 
     def plan(self, buffer: NDArray, op: str = "sum", algorithm: str = "binary_blocks") -> ReplicatedProgram:
@@ -83,13 +88,25 @@ class Replicated:
         Raises:
             ArgumentError: The buffer, operation or algorithm is not supported.
         """
+        return self._bind(buffer, op, algorithm, "")
+
+    def survivors(self) -> MPI.Intracomm:
+        """Return a new communicator of the ranks that are alive, as for a `Store`. Collective over those.
+
+        It tolerates no further failure, so free it after use.
+        """
+        return MPI.Intracomm(self._survivors.comm.Shrink())
+
+    def _bind(self, buffer: NDArray, op: str, algorithm: str, codec: str) -> ReplicatedProgram:
+        if codec and has_trait(algorithm, Trait.REDUNDANT):
+            raise ArgumentError(f"{algorithm} does not support codecs; choose another algorithm")
         if problem := problem_of_buffers("allreduce", buffer, None) or self._problem(buffer, op, algorithm):
             raise ArgumentError(problem)
         try:
             schedule = algorithms.allreduce(algorithms.settled(algorithm, self.size, None), self.size)
         except ValueError as error:
             raise ArgumentError(str(error)) from None
-        return ReplicatedProgram(self._replica, schedule, buffer, op)
+        return ReplicatedProgram(self._replica, schedule, buffer, op, codec)
 
     def close(self) -> None:
         """Shut down replication once no live rank needs data from this one. Collective; also called at exit."""

@@ -15,7 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.collectives.executor.progress_thread import CALLS
-from hpcdist.optim.layers import Layer
+from hpcdist.device.transfers import like
+from hpcdist.optim.layers import Layer, is_on_gpu
 from hpcdist.optim.optimizer import clip
 
 if TYPE_CHECKING:
@@ -47,6 +48,14 @@ class BucketTask:
         """Return a view of each layer's gradient within the flat bucket, in the layer's shape."""
         first = self.layers[0].start
         return [self.values[each.start - first : each.stop - first].reshape(each.shape) for each in self.layers]
+
+    def squared_norms_on_gpu(self) -> Callable[[Floats], NDArray] | None:
+        """On a GPU, return a function that gives the squared norm of all layers of an array like `values` at once."""
+        if not is_on_gpu(self.values):
+            return None
+        from hpcdist.kernels.segments import SquaredNorms
+
+        return SquaredNorms([layer.size for layer in self.layers])
 
 
 class BucketReducer:
@@ -193,6 +202,25 @@ def explicit_reducer(name: str, task: BucketTask) -> BucketReducer:
     return BucketReducer(task, collective.bind_together(task.values, None))
 
 
+class HalfReducer(BucketReducer):
+    """Sums the ranks' shares of a mean gradient in float16 or bfloat16, with an ordinary plan."""
+
+    # The shares are already divided by the number of ranks, and doing so again would make small ones underflow.
+    HEADROOM = 2  # for their rounding
+
+    def __init__(self, task: BucketTask, codec: str) -> None:
+        from hpcdist.codecs.halves import HalfCopy
+
+        self._copy = HalfCopy(task.values, codec, self.HEADROOM)
+        super().__init__(task, task.plan(self._copy.array))
+
+    def steps(self) -> Iterator[Plan]:
+        """Yield the all-reduce between the two casts."""
+        self._copy.fill(self.values)
+        yield self.plan
+        self._copy.deliver(self.values)
+
+
 class CodecReducer(BucketReducer):
     """Sums a gradient bucket with an all-reduce that compresses every message, with error feedback if applicable."""
 
@@ -262,6 +290,7 @@ class DeepCompression(CodecReducer):
         self.part, self._current_part, self._warmup, self._clip = part, part, warmup, clip
         self.velocity, self.momentum = np.zeros_like(task.values), 0.0
         self._layers = task.views()
+        self._squared_norms = task.squared_norms_on_gpu()
         self.norms = norms = np.zeros_like(task.values, shape=len(self._layers))
         self._norms, self._stats_plan = norms, self.extra_plan(norms)
         self._sample: CorrelationSample | None = None
@@ -292,8 +321,10 @@ class DeepCompression(CodecReducer):
         if self._clip:
             norm = math.sqrt(np.vdot(self.values, self.values))
             clip(self.values, norm, self._clip / math.sqrt(self.task.comm.size))
-        for number, layer in enumerate(self._layers):
-            self._norms[number] = np.vdot(layer, layer)
+        if self._squared_norms:
+            self._norms[:] = self._squared_norms(self.values)
+        else:
+            self._norms[:] = [np.vdot(layer, layer) for layer in self._layers]
         yield self._stats_plan
         if self.corrects_norms and self._sample:
             self._sample.take()
@@ -305,7 +336,7 @@ class DeepCompression(CodecReducer):
         self.values[...] = self.velocity
         yield self.plan
         if coded := self.plan.coded:
-            np.copyto(self.velocity, 0, where=coded.sent & (coded.kept == 0))
+            np.copyto(self.velocity, 0, where=like(self.velocity, coded.sent & (coded.kept == 0)))
 
     @property
     def plans(self) -> list[Plan]:
@@ -328,17 +359,27 @@ class MajorityVote(BucketReducer):
 
     def __init__(self, task: BucketTask) -> None:
         self._layers = task.views()
+        self._squared_norms = task.squared_norms_on_gpu()
         self._magnitudes = np.zeros_like(task.values, shape=len(self._layers))
         super().__init__(task, task.plan(task.values, codec=f"votes:{task.comm.size}"))
         self._stats_plan = self.extra_plan(self._magnitudes)
+        sizes = [layer.size for layer in task.layers]
+        numbers = np.arange(len(sizes), dtype=np.min_scalar_type(len(sizes)))
+        self._sizes = like(task.values, np.maximum(sizes, 1.0))
+        self._layer_numbers = like(task.values, numbers.repeat(sizes)) if self._squared_norms else None  # by element
 
     def steps(self) -> Iterator[Plan]:
         """Yield the two all-reduces of a signSGD step: the per-layer gradient magnitudes, then the gradient signs."""
-        for number, layer in enumerate(self._layers):
-            self._magnitudes[number] = np.abs(layer).mean() ** 2 if layer.size else 0
+        if self._squared_norms:
+            self._magnitudes[:] = np.square(self._squared_norms(np.sqrt(np.abs(self.values))) / self._sizes)
+        else:
+            self._magnitudes[:] = [np.abs(layer).mean() ** 2 if layer.size else 0 for layer in self._layers]
         yield self._stats_plan
         self.values[...] = np.sign(self.values)  # NumPy's in-place sign is six times slower
         yield self.plan
+        if self._layer_numbers is not None:
+            np.multiply(np.sign(self.values), np.sqrt(self._magnitudes).take(self._layer_numbers), out=self.values)
+            return
         for layer, magnitude in zip(self._layers, np.sqrt(self._magnitudes), strict=True):
             np.multiply(np.sign(layer), magnitude, out=layer)
 

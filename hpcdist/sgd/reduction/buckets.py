@@ -78,12 +78,14 @@ class BucketOrder:
         self._comm = comm
         self._allreduce = allreduce
         self._keys = [bucket.layers[0].number for bucket in buckets]  # the same on all ranks that hold a bucket
-        self._key_count = 1 + max(comm.allgather(max(self._keys, default=0)))
+        last_keys = comm.allgather(max(self._keys, default=0))
+        has_replicas = len(last_keys) > comm.size  # their inputs must be equal, which their clocks are not
+        self._key_count = 1 + max(last_keys)
         self.reductions = [*range(len(buckets))]
         self.gathers = self.reductions[::-1]
         self.is_as_declared = True
         self._steps = 0
-        self._next_agreement = 1 if self._key_count > 1 and comm.size > 1 else 0
+        self._next_agreement = 1 if self._key_count > 1 and comm.size > 1 and not has_replicas else 0
         self._filled: dict[int, float] = {}  # the time at which each bucket became full
         self._used: dict[int, int] = {}  # the position of each bucket's first use
 

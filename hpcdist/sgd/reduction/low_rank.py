@@ -5,23 +5,36 @@ T. Vogels et al., "PowerSGD: Practical Low-Rank Gradient Compression for Distrib
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from hpcdist.device.transfers import like
+from hpcdist.kernels.bucket import Bucket
+from hpcdist.optim.layers import is_on_gpu
 from hpcdist.sgd.reduction.bucket_reducers import BucketReducer, BucketTask, Floats
 
 if TYPE_CHECKING:
     from hpcdist.collectives.plan import Plan
 
 
+class _Stack(NamedTuple):
+    """The layers with one shape of matrix. The first axis of each array counts them."""
+
+    names: list[str]
+    gradients: Floats
+    lost: Floats
+
+
 class LowRank(BucketReducer):
     """A PowerSGD bucket reducer, which runs one warm-started power iteration per step, with error feedback.
 
-    A layer is sent uncompressed unless its factors are less than half its size.
+    A layer is sent uncompressed unless its factors are less than half its size. On a GPU, the layers are first
+    packed by shape, so that the launches grow only with the number of different shapes.
 
     Args:
         task: The bucket to reduce.
@@ -30,45 +43,70 @@ class LowRank(BucketReducer):
 
     def __init__(self, task: BucketTask, rank: int) -> None:
         self.lost = np.zeros_like(task.values)
-        self._matrices: dict[str, tuple[Floats, Floats]] = {}  # by layer name: (gradient, residual)
-        self._whole: list[Floats] = []
-        for layer, values in zip(task.layers, task.views(), strict=True):
-            matrix = values.reshape(-1, layer.shape[-1] if layer.shape else 1)
-            if 2 * rank * sum(matrix.shape) < matrix.size:
-                start = layer.start - task.layers[0].start
-                self._matrices[layer.name] = matrix, self.lost[start : start + matrix.size].reshape(matrix.shape)
+        on_gpu = is_on_gpu(task.values)
+        groups: dict[tuple[int, ...], list[int]] = {}  # the layers' numbers by their shape; on the host, each alone
+        small = []
+        for number, layer in enumerate(task.layers):
+            height, width = math.prod(layer.shape[:-1]), math.prod(layer.shape[-1:])
+            if 2 * rank * (height + width) < height * width:
+                groups.setdefault((height, width, 0 if on_gpu else number), []).append(number)
             else:
-                self._whole.append(values.reshape(-1))
-        heights, widths = ([matrix.shape[axis] for matrix, _ in self._matrices.values()] for axis in (0, 1))
-        left, self._left = _allocate_factors(task.values, heights, rank, sum(map(len, self._whole)))
-        right, self._right = _allocate_factors(task.values, widths, rank, 0)
-        self._rest = left[rank * sum(heights) :]
+                small.append(number)
+        self._packed: list[tuple[Bucket, Floats]] = []
+        views, lost = task.views(), replace(task, values=self.lost).views()
+        self._stacks = []
+        for (height, width, _), numbers in groups.items():
+            stacked = (
+                self._joined([arrays[n] for n in numbers]).reshape(-1, height, width) for arrays in (views, lost)
+            )
+            self._stacks.append(_Stack([task.layers[n].name for n in numbers], *stacked))
+        self._whole = [views[number].reshape(-1) for number in small]
+        if on_gpu and small:
+            self._whole = [self._joined(self._whole)]
+        shapes = [stack.gradients.shape for stack in self._stacks]
+        whole_count = sum(map(len, self._whole))
+        left, self._left = _allocate_factors(task.values, [(n, height, rank) for n, height, _ in shapes], whole_count)
+        right, self._right = _allocate_factors(task.values, [(n, width, rank) for n, _, width in shapes], 0)
+        self._rest = left[len(left) - whole_count :]
         super().__init__(task, task.plan(left))
         self._second = self.extra_plan(right)
+
+    def _joined(self, arrays: list[Floats]) -> Floats:
+        """Return a single array, or a flat one into which each step packs several device arrays."""
+        if len(arrays) == 1:
+            return arrays[0]
+        flat = np.empty_like(arrays[0], shape=sum(array.size for array in arrays))
+        self._packed.append((Bucket(arrays), flat))
+        return flat
 
     def steps(self) -> Iterator[Plan]:
         """Yield the two all-reduces of a PowerSGD step: the left factors, then the right factors.
 
         This is algorithm 1 of Vogels et al. (2019), with sums instead of means.
         """
-        for (matrix, lost), left, right in zip(self._matrices.values(), self._left, self._right, strict=True):
-            matrix += lost
+        for layers, flat in self._packed:
+            layers.pack(flat)
+        stacks = [*zip(self._stacks, self._left, self._right, strict=True)]
+        for (_, matrices, lost), left, right in stacks:
+            matrices += lost
             _renew(right)
-            np.matmul(matrix, right, out=left)
+            np.matmul(matrices, right, out=left)
         if self._whole:
             np.concatenate(self._whole, out=self._rest)
         yield self.plan
-        for (matrix, _), left, right in zip(self._matrices.values(), self._left, self._right, strict=True):
+        for (_, matrices, _), left, right in stacks:
             orthogonalise(left)
-            np.matmul(matrix.T, left, out=right)
+            np.matmul(matrices.swapaxes(1, 2), left, out=right)
         yield self._second
-        for (matrix, lost), left, right in zip(self._matrices.values(), self._left, self._right, strict=True):
-            found = left @ right.T
-            lost[...] = matrix - found / self.task.comm.size
-            matrix[...] = found
+        for (_, matrices, lost), left, right in stacks:
+            found = left @ right.swapaxes(1, 2)
+            lost[...] = matrices - found / self.task.comm.size
+            matrices[...] = found
         rest = self._rest
         for values in self._whole:
             values[...], rest = rest[: len(values)], rest[len(values) :]
+        for layers, flat in self._packed:
+            layers.unpack(flat)
 
     @property
     def plans(self) -> list[Plan]:
@@ -83,17 +121,22 @@ class LowRank(BucketReducer):
     @property
     def replicated_state(self) -> dict[str, Floats]:
         """The right factor of each matrix, which warm-starts the next power iteration."""
-        return {f"directions/{name}": right for name, right in zip(self._matrices, self._right, strict=True)}
+        stacks = zip(self._stacks, self._right, strict=True)
+        return {f"directions/{name}": right[row] for stack, right in stacks for row, name in enumerate(stack.names)}
+
+    @property
+    def _kept(self) -> list[Floats]:
+        return [self.lost, *self._right]
 
 
-def _allocate_factors(prototype: Floats, heights: list[int], width: int, more: int) -> tuple[Floats, list[Floats]]:
+def _allocate_factors(prototype: Floats, shapes: list[tuple[int, int, int]], more: int) -> tuple[Floats, list[Floats]]:
     """Allocate low-rank factor matrices in one flat buffer, in the same kind of memory as `prototype`.
 
-    Returns the buffer, which ends with `more` extra elements, and a (height, width) view for each of `heights`.
+    Returns the buffer, which ends with `more` extra elements, and a view for each of `shapes`.
     """
-    flat_buffer = np.zeros_like(prototype, shape=width * sum(heights) + more)
-    ends = accumulate((height * width for height in heights), initial=0)
-    return flat_buffer, [flat_buffer[start:stop].reshape(-1, width) for start, stop in pairwise(ends)]
+    ends = [*accumulate(map(math.prod, shapes), initial=0)]
+    flat = np.zeros_like(prototype, shape=ends[-1] + more)
+    return flat, [flat[start:stop].reshape(shape) for (start, stop), shape in zip(pairwise(ends), shapes, strict=True)]
 
 
 def _renew(directions: Floats) -> None:
@@ -101,16 +144,18 @@ def _renew(directions: Floats) -> None:
 
     A zero gradient produces such columns, and power iteration would never recover from them.
     """
-    gone = ~directions.any(axis=0)
+    gone = ~directions.any(axis=-2, keepdims=True)
     if gone.any():
-        fresh = np.random.default_rng(0).normal(size=directions.shape).astype(np.float32)
+        fresh = np.random.default_rng(0).normal(size=directions.shape[-2:]).astype(np.float32)
         np.copyto(directions, like(directions, fresh), where=gone)
 
 
 def orthogonalise(matrix: Floats) -> None:
-    """Orthonormalize the columns of `matrix` in place with Gram-Schmidt. Zero rows and zero columns stay zero."""
-    for number, column in enumerate(matrix.T):
-        for before in matrix.T[:number]:
-            column -= before * (before @ column)
-        norm = np.linalg.norm(column)
-        column /= norm if norm > 0 else 1
+    """Orthonormalize the columns of a matrix, or of a stack, in place. Zero rows and zero columns stay zero."""
+    columns = [matrix[..., number : number + 1] for number in range(matrix.shape[-1])]
+    for number, column in enumerate(columns):
+        for before in columns[:number]:
+            column -= before * (before.swapaxes(-1, -2) @ column)
+        dense = column.copy()
+        norm = np.sqrt(dense.swapaxes(-1, -2) @ dense)
+        column /= np.where(norm > 0, norm, np.float32(1))

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from hpcdist.collectives.signature import HALF_CODECS
+
 if TYPE_CHECKING:
     from hpcdist.sgd.reduction.bucket_reducers import BucketReducer, BucketTask
 
@@ -13,7 +15,19 @@ DEEP = "dgc"
 MAJORITY = "signsgd"
 LOW_RANK = "powersgd"
 # The codecs are named here, so that runs without compression do not import them.
-METHODS = ("blockwise8", "levels", "multihop", "onebit", "qsgd", "terngrad", "topk", DEEP, MAJORITY, LOW_RANK)
+METHODS = (
+    "blockwise8",
+    "levels",
+    "multihop",
+    "onebit",
+    "qsgd",
+    "terngrad",
+    "topk",
+    DEEP,
+    MAJORITY,
+    LOW_RANK,
+    *HALF_CODECS,
+)
 PART = "0.001"  # the default argument of dgc: the fraction of the elements that it sends
 RANK = "2"  # the default argument of powersgd: the rank of the approximation
 SIDE = 256  # side length of the typical weight matrix that `compression_ratio` assumes
@@ -26,13 +40,13 @@ def check(name: str) -> None:
         ValueError: The name is unknown or the argument is invalid.
     """
     family, _, argument = name.partition(":")
-    if family not in METHODS or name == f"{MAJORITY}:{argument}":
+    if family not in METHODS or (family in (MAJORITY, *HALF_CODECS) and name != family):
         raise ValueError(f"unknown codec {name!r} for gradients; choose from {', '.join(METHODS)}")
     if family == LOW_RANK:
         rank = argument or RANK
         if not rank.isdecimal() or int(rank) == 0:
             raise ValueError(f"{name}: the argument must be the rank of the approximation, an integer of at least 1")
-    elif family != MAJORITY:
+    elif family not in (MAJORITY, *HALF_CODECS):
         from hpcdist.codecs import codec_of
 
         codec_of(hop_codec(name, ranks=1))  # raises if the argument is invalid
@@ -47,6 +61,8 @@ def compression_ratio(name: str, ranks: int) -> float:
     """
     if not name:
         return 1.0
+    if name in HALF_CODECS:
+        return 0.5
     if name.startswith(LOW_RANK):
         _, _, argument = name.partition(":")
         return 2 * int(argument or RANK) / SIDE
@@ -71,7 +87,7 @@ def method_of(name: str, warmup: int = 0, clip: float = 0.0) -> Callable[[Bucket
     Args:
         name: The method (see `check`), or "" for no compression.
         warmup: Number of learning-rate warm-up steps. Compression starts after twice as many steps, except that `dgc`
-            starts immediately and sends a larger fraction during the warm-up.
+            starts immediately and sends a larger fraction during the warm-up. The 16-bit codecs ignore it.
         clip: Maximum gradient norm, or 0 for no clipping. Used only by `dgc`, which does its own clipping.
     """
     # Imported late: these modules initialize MPI, and validating settings must not.
@@ -80,6 +96,8 @@ def method_of(name: str, warmup: int = 0, clip: float = 0.0) -> Callable[[Bucket
     family, _, argument = name.partition(":")
     if not name:
         return bucket_reducers.uncompressed_reducer
+    if name in HALF_CODECS:
+        return partial(bucket_reducers.HalfReducer, codec=name)
     if family == DEEP:
         return partial(bucket_reducers.DeepCompression, part=float(argument or PART), warmup=warmup, clip=clip)
 
@@ -90,6 +108,8 @@ def method_of(name: str, warmup: int = 0, clip: float = 0.0) -> Callable[[Bucket
             reducer = low_rank.LowRank(task, int(argument or RANK))
         else:
             reducer = bucket_reducers.CodecReducer(task, name)
+            if family == "onebit" and reducer.plan.coded:  # under momentum, its residuals outgrow the gradient
+                reducer.plan.coded.codec.feedback = False
         reducer.plain = 2 * warmup  # the number of steps without compression
         return reducer
 

@@ -99,7 +99,7 @@ class Reducer:
             self._gathers = self._plan("allgather", parameters, gather_options, uncompressed_reducer)
         self.bucket_reducers = [transfer.run for transfer in self._reductions]
         plans = [reducer.plan for reducer in self.bucket_reducers]
-        if device and method is uncompressed_reducer:
+        if device and method is uncompressed_reducer and calls is None:
             from hpcdist.collectives.plan import share_one_stream  # starts MPI
 
             share_one_stream(plans)

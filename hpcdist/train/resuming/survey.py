@@ -16,6 +16,7 @@ from hpcdist.checkpoint.layout import PROVENANCE
 from hpcdist.checkpoint.reader import newest_to_resume
 from hpcdist.compat.formats import NewerFormatError
 from hpcdist.data import reading_rules
+from hpcdist.sgd.reduction.methods import compression_ratio
 from hpcdist.train.output.record import Result, RunRecord, read_record, read_result
 from hpcdist.train.output.results import LOG, SETTINGS, SUMMARY
 from hpcdist.train.resuming.derive import derive_record, read_summary
@@ -97,8 +98,20 @@ def missing_settings(fallbacks: dict[str, Any], settings: dict[str, Any]) -> dic
     names = {*missing, *(FREQUENCIES if missing.keys() & FREQUENCIES else ())} - {*CODE_SETTINGS, *LAUNCH_SETTINGS}
     own = {name: value for name, value in (stored or {}).items() if name in names and value != getattr(Config, name)}
     missing = without_replaced(missing, own)
+    merged = missing | (stored or {}) | settings
+    if "partner_every" in missing and merged.get("codec"):
+        with suppress(
+            ValueError, AttributeError, ZeroDivisionError
+        ):  # the check of the settings reports an invalid codec
+            missing["partner_every"] = _copies_with_codec(missing["partner_every"], merged)
     yielding = excluded(without_replaced(stored or {}, settings) | missing | own, settings)
     return {name: value for name, value in missing.items() if name not in yielding} | own
+
+
+def _copies_with_codec(steps: int, settings: dict[str, Any]) -> int:
+    """Return the steps between partner copies that keep their share of the traffic, or 0 if checkpoints come sooner."""
+    rarer = round(steps / min(1, compression_ratio(settings["codec"], ranks=2)))
+    return 0 if 0 < settings.get("checkpoint_every", 0) <= rarer else rarer
 
 
 def open_requested_checkpoint(path: Path) -> Checkpoint:

@@ -1,0 +1,42 @@
+"""The 16-bit codecs, and the work of the other codecs with each of the three algorithms."""
+
+import numpy as np
+import pytest
+from support.half_codec_cases import assert_gradients_of_the_types_range_survive, assert_is_the_plain_sum_of_the_casts
+
+import hpcdist
+from hpcdist.codecs.sparse import TopK
+
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.extra_ranks(4, 7)]
+THREE = ["ring", "halving_doubling", "binary_blocks"]
+
+
+@pytest.mark.parametrize("algorithm", [*THREE, "auto", "recursive_doubling"])
+@pytest.mark.parametrize("codec", ["float16", "bfloat16"])
+def test_a_16_bit_codec(comm, codec, algorithm):
+    assert_is_the_plain_sum_of_the_casts(comm, np.array, codec, algorithm)
+    assert_gradients_of_the_types_range_survive(comm, np.array, codec, algorithm)
+
+
+def test_the_ranks_must_name_the_same_codec(comm):
+    with pytest.raises(hpcdist.ArgumentError, match="codec"):
+        hpcdist.plan(comm, np.zeros(9, "f"), codec="float16" if comm.rank else "")
+
+
+@pytest.mark.parametrize("algorithm", THREE)
+def test_each_rank_encodes_each_element_once(comm, algorithm, monkeypatch):
+    sizes, encode = [], TopK.encode
+    monkeypatch.setattr(TopK, "encode", lambda *given: sizes.append(given[1].size) or encode(*given))
+    with hpcdist.plan(comm, np.ones(8400, "f"), algorithm=algorithm, codec="topk") as plan:
+        plan()
+    assert comm.allreduce(sum(sizes)) == 8400 * comm.size
+
+
+def test_onebit_has_error_feedback_in_plans_but_not_in_training(comm):
+    gradient = np.arange(500, dtype="f")
+    with hpcdist.DistributedOptimizer(comm, [0 * gradient], "sgd", 1.0, codec="onebit") as optimizer:
+        optimizer.step([gradient])
+        assert not optimizer.state_dict()["codec/lost"].any()
+    with hpcdist.plan(comm, gradient, codec="onebit") as plan:
+        plan()
+        assert plan.coded.kept.any()
