@@ -37,6 +37,11 @@ class CompressionState:
 
     The constructor and all methods are collective over the model's process group.
 
+    Gradients are compressed in float32, unless they are sparse or complex.
+
+    Compression overlaps with the backward pass only on hpcdist's backend under an MPI launcher. Otherwise it sends
+    point-to-point messages with the tag 32749.
+
     Args:
         ddp: The DistributedDataParallel model. Its process group may have any backend that can send CPU tensors.
         codec: The compression method, such as "blockwise8", "topk:0.01" or "powersgd:4"; see docs/compression.md.

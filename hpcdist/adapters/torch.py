@@ -42,6 +42,11 @@ class Distributed:
     clipping, `GradScaler` and further optimizers see final gradients. A rank with an empty batch must still call
     `optimizer.step()`. See docs/pytorch.md.
 
+    Several backward passes or optimizers, unused or added parameters, and sparse gradients all work.
+
+    Each step broadcasts the buffers of the lowest rank that had a batch, except those whose shapes differ between
+    ranks. The ranks' learning rates must be equal, and no optimizer may step inside the backward pass.
+
     Args:
         comm: The data-parallel ranks.
         model: The model, on the CPU. Its structure must be the same on all ranks.

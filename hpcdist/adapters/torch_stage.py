@@ -76,6 +76,9 @@ class TorchStage:
     gradients are computed in one autograd call, so zero-bubble schedules gain nothing from deferring the weight
     gradients.
 
+    Declare weights that stages share with `tied=`, because hpcdist detects an undeclared tie only if each process still
+    has both modules.
+
     Args:
         module: A module on the CPU that takes one tensor or a tuple of tensors. It gets the items of a tuple as
             separate arguments if its `forward` takes as many.

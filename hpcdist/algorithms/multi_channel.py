@@ -4,6 +4,9 @@ A single ring leaves each node through one rank, and so through one NIC. Here th
 channels, as in NCCL. Each channel is a ring or a tree of its own, and enters the nodes at a different local rank.
 
 Source: S. Jeaugey, "Massively Scale Your Deep Learning Training with NCCL 2.4", NVIDIA Technical Blog, 2019.
+
+`CHANNELS`, up to 64, is the number of parallel rings or trees, which enter a node at different ranks. The default is
+one per rank of a node, at most 16, and one on a single node.
 """
 
 from __future__ import annotations

@@ -1,4 +1,16 @@
-"""`Store`, the main checkpoint API: save in the background, find and restore the newest checkpoint, prune old ones."""
+"""`Store`, the main checkpoint API: save in the background, find and restore the newest checkpoint, prune old ones.
+
+A rank that exits waits for a background save. If the storage fails or stalls for 60 s, the rank logs the loss and keeps
+its exit code. A rank outside the store's communicator waits only when hpcdist aborts the job.
+
+If two jobs open a directory before either has saved, their hosts' clocks decide which store was created later.
+
+To restore replicated state, all nodes read equal parts and exchange them, so that each byte enters a node once. A
+node's first rank needs a 256 MiB buffer for this.
+
+Resharding reads whole pieces of up to 64 MiB, so several ranks may read the same bytes. With an irregular sharding, the
+time to plan a save grows with the row ranges of all ranks.
+"""
 
 from __future__ import annotations
 

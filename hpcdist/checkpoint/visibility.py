@@ -2,6 +2,10 @@
 
 A node may have a directory of its own under that name, or its client may still remember the name as missing or as
 another directory's. Rank 0 creates a file with a new name, which no cache can hold, and one rank per node looks for it.
+
+Before the first save, each node looks for the checkpoint directory, for up to 65 s because network clients cache names.
+If a node does not see it, the run warns and saves from the other nodes; copy the directory to a shared file system
+before the job ends. The run is refused if that node must write, as with sharded state.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 NCCL wants all ranks to issue the operations of a communicator in one order, from one thread at a time, but plans may
 start in any order and on any thread. So a `StartOrder` enqueues them on one stream.
+
+An error or an interrupted wait aborts the NCCL communicator.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Check that a selection table's choice does no harm and is the same on all ranks, and log the rules passed over."""
+"""Check that a selection table's choice does no harm and is the same on all ranks, and log the rules passed over.
+
+The logger `hpcdist.collectives.table_checks` reports passed-over and missing rules once.
+"""
 
 from __future__ import annotations
 

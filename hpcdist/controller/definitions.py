@@ -2,6 +2,13 @@
 
 Finding them means reading bytecode and following references, which is done once per trace. The result is a flat list
 of places (global variables, closure cells, attributes, items) with the value that each held. A call only compares them.
+
+To keep the check for changes cheap, the client misses in-place changes to tensors, random generators, NumPy arrays
+above 4 KiB and large containers, so assign a copy instead. It also misses whatever a function reaches only through
+`eval`, `globals()` or `importlib.import_module`.
+
+Each program has its own copy of the variables on each host, until the client closes. A change causes a new trace, which
+is slow and resets any state in them.
 """
 
 from __future__ import annotations

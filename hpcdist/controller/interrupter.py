@@ -1,6 +1,10 @@
 """The controller's side of cancellation: interrupt the functions of cancelled runs, and end hosts that stay in one.
 
 `running_function` is the hosts' side.
+
+A function cannot be interrupted inside compiled code, or if it catches `BaseException`. An attached host then exits
+`HPCDIST_TIMEOUT` seconds after the cancellation, and you must attach its island again. If the function holds the GIL,
+kill that job yourself. Hosts in the controller's own job are never removed.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ The file has `train/x`, `train/y`, `test/x` and `test/y`, and may have `validati
 x [n, ...] holds one sample per row, and y [n] their labels: integers from 0, or floating-point targets for regression.
 For a user's model, y may be [n, ...]: array-valued targets, such as fields or masks.
 The attribute `classes` gives the number of classes; the default is the largest label plus 1.
+
+Reading one uncompressed sample transfers at most twice its bytes plus 8 KiB. HDF5 reads a whole chunk if it is
+compressed or has a checksum. A compressed data set above 256 MiB is therefore shuffled within windows of chunks.
 """
 
 from __future__ import annotations

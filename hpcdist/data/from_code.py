@@ -1,4 +1,11 @@
-"""A data set that a function of the user returns: anything with `len` and indexing, such as PyTorch's data sets."""
+"""A data set that a function of the user returns: anything with `len` and indexing, such as PyTorch's data sets.
+
+With data workers, the data set need not be picklable, and a file that is open for reading gets its own offset in each
+worker.
+
+`os.walk`, `glob`, image decoders and virtual datasets can hide a transient storage error, which is then not retried.
+Such an error in a memory map kills the process.
+"""
 
 from __future__ import annotations
 

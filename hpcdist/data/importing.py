@@ -1,4 +1,10 @@
-"""Convert users' files into the HDF5 data sets that training reads."""
+"""Convert users' files into the HDF5 data sets that training reads.
+
+A table is imported through a temporary file next to the output, of up to 8 bytes per cell. To repeat an import, delete
+its entry in the cache.
+
+An import reads `[n, 1]` and one-hot rows as labels, but in the user's own `train/y` they stay arrays.
+"""
 
 from __future__ import annotations
 

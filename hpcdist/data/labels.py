@@ -1,4 +1,9 @@
-"""Turn users' labels into classes 0, 1, 2, ..., and notice labels that are probably not classes."""
+"""Turn users' labels into classes 0, 1, 2, ..., and notice labels that are probably not classes.
+
+Integer labels with gaps in their range mean regression if they have over 50 values, or over 20 with fewer than 5 rows
+each. They stay classes if all are common and about equally frequent, or if the column is named like a class, label or
+ID.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""View other libraries' host arrays as NumPy arrays, without copying them."""
+"""View other libraries' host arrays as NumPy arrays, without copying them.
+
+A contiguous host array of another library adds a few microseconds to a call, for its NumPy view.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 A long wait alone is no evidence. Every rank that the wait depends on, directly or through others, must have finished
 its script or be blocked itself, and at least one of them must not be in the same call. A single rank that computes,
 does I/O, is suspended or cannot be reached prevents the verdict.
+
+The watchdog only warns about waits in the program's own mpi4py calls, pipelines, graphs and fault-tolerant jobs, or if
+the rank left before its first hpcdist collective.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The sizes into which messages are cut. They never change the bits of a result."""
+"""The sizes into which messages are cut. They never change the bits of a result.
+
+On RDMA and on the path `aware`, a reduction sends about half a chunk: 64 to 512 KiB from the host, and at least 1 MiB
+from a GPU.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""`DistributedOptimizer`: data-parallel SGD for a user's own loop, on NumPy or CuPy arrays."""
+"""`DistributedOptimizer`: data-parallel SGD for a user's own loop, on NumPy or CuPy arrays.
+
+`step` is fastest when it gets all gradients at once, contiguous and in the parameters' dtype, because C loops then do
+all the work. With `shard=True` on one node, the reduction and the update become one pass over shared memory, with the
+same bits. Half precision, message-based algorithms, reproducible sums and sums by levels keep them separate.
+
+On a GPU, arrays that are not in C order, and half-precision parameters under `--pp`, take an extra copy per step.
+"""
 
 from __future__ import annotations
 
@@ -67,6 +74,9 @@ class DistributedOptimizer:
         with DistributedOptimizer(comm, parameters, "adamw", 0.001, sampler=sampler, schedule="cosine") as optimizer:
             for indices in sampler:
                 optimizer.step(gradients_of(parameters, x[indices], y[indices]))
+
+    Several optimizers may share a dict and a sampler. Save their states under different keys, before the first step on
+    a batch or after the last.
 
     Args:
         comm: The training ranks, or an `hpcdist.Replicated`, whose groups then take their place, without overlap.

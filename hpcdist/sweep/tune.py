@@ -2,6 +2,12 @@
 
 A rule keeps the algorithm that "auto" chooses without a table, unless another was clearly faster, and it ends at the
 largest measured size. A sweep that leaves that algorithm out gets the fastest of those that it has measured.
+
+A blocking call first checks that all ranks make the same call. An array of up to 32 KiB can be sent in the messages of
+that check, which saves time. Only the rules for the all-reduce take this saving into account.
+
+On four or more nodes, a sweep of all algorithms looks for slow links and tries `sparing` for them. Such a table is
+specific to those hosts and that rank order.
 """
 
 from __future__ import annotations

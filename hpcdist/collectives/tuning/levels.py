@@ -3,6 +3,13 @@
 The model reads the candidates' own steps, on a few nodes that stand for all. Within a node, it counts the flags, cells
 and bytes of the busiest rank, and the bytes that enter and leave each cache and socket. Between nodes, it counts the
 messages and bytes of the busiest rank and NIC. It does not know contention.
+
+The model counts the fastest active RDMA ports that `UCX_NET_DEVICES` allows, on the node that has the fewest, and
+assumes that consecutive ranks share a NIC.
+
+`plan.schedule.name` shows the result. With `one_shot` or `two_shot:1`, the ranks of one node read from each other
+directly. `multilevel:64+ring` splits the array into 64 slots, whose leaders run `ring` between the nodes. An all-to-all
+sends one message to each other node with `multilevel:rails`, and one to each remote rank with `multilevel:direct`.
 """
 
 from __future__ import annotations

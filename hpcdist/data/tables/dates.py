@@ -1,4 +1,9 @@
-"""Parse the dates and times in a table's cells into seconds since 1970, in UTC."""
+"""Parse the dates and times in a table's cells into seconds since 1970, in UTC.
+
+Dates may be ISO 8601, `2024/03/25`, `25.03.2024`, `25/03/2024`, `3/25/24`, `25-Mar-2024` or `Mar 25, 2024`, with or
+without a time. If a column does not show the order of day and month, the month is read first, with a warning; `--dates`
+sets the order.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Read a table's feature columns as numbers, dates or categories, and choose their encoding from the training rows."""
+"""Read a table's feature columns as numbers, dates or categories, and choose their encoding from the training rows.
+
+When a stored encoding is applied to another table, `10.0` and `10` are the same category unless the training table has
+both. Currency and percent signs are not compared with the training table's, so use the same units.
+"""
 
 from __future__ import annotations
 

@@ -12,4 +12,6 @@ Modules:
     hosts: The connections to the agents.
     agent: The process on each host.
     reports: What ranks and their parents send to the agent.
+
+If rank 0 moves, a `MASTER_ADDR` that is derived from its host's name follows it: `n1-ib0` becomes `n2-ib0`.
 """

@@ -11,6 +11,8 @@ and reads the outputs in place. This gives the same sums without intermediate co
 
 Tokens in device memory stay there if MPI is CUDA-aware; see `on_device`. Otherwise they are copied to the host, moved
 and summed there, and copied back.
+
+With a CUDA-aware MPI, a token is sent once per expert instead of once per node.
 """
 
 from __future__ import annotations

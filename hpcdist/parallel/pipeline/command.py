@@ -1,4 +1,7 @@
-"""The `hpcdist pipeline` command: print, plot and compare pipeline schedules."""
+"""The `hpcdist pipeline` command: print, plot and compare pipeline schedules.
+
+`show` accepts `.csv`, `.tsv` and `.txt` files in UTF-8 or UTF-16, optionally gzipped.
+"""
 
 from __future__ import annotations
 

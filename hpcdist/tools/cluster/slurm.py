@@ -1,4 +1,9 @@
-"""Configure and start Slurm in a virtual cluster: slurmctld on the head node and slurmd on every host."""
+"""Configure and start Slurm in a virtual cluster: slurmctld on the head node and slurmd on every host.
+
+Before Slurm 24.05, a preempted script that exits within the grace time must call `scontrol requeue` itself, as
+`job.sbatch` does. In a job array, give it `${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID`, because `$SLURM_JOB_ID` may
+refer to the whole array. A job that outlasts the grace time gets SIGTERM, then SIGKILL 10 s later, and is requeued.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,9 @@ Each loss is a mean, and comes with its denominator: the number of targets, or t
 ranks and micro-batches are combined with these weights, which gives the mean of the whole batch.
 
 On a GPU, a number that depends on the batch's values stays a tensor, because reading it would make the host wait.
+
+With `next_token`, positions that the `attention_mask` hides are no targets, but the last padding on the left still
+predicts the first token.
 """
 
 from __future__ import annotations

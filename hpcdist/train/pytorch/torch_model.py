@@ -3,6 +3,9 @@
 The module's trained parameters become views of the caller's flat vector. If the gradient has half precision, the module
 runs under autocast. A pipeline passes half-precision parameters, of which the module gets float32 copies. On a GPU
 the vectors are CuPy arrays, and the host does not wait for the GPU during the passes.
+
+If `forward` writes to a parameter, as an embedding with `max_norm` does, all ranks get the changed elements. If the
+frozen weights exceed 16 MiB, changes to them are merged only for such embeddings.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Module hooks would miss a weight that is read outside its own module, as in `x + self.positions.weight`. So a pending
 parameter has a subclass whose `__torch_function__` waits for it. TorchScript modules, compiled code, C++ extensions and
 other tensors on its memory get past that. A trial looks for them before training, and `WeightGate` in every pass.
+
+Pass `weight.view_as(weight)` to a C++ extension or to `to_dlpack` to regain the overlap.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Make the changes on disk that a decision calls for. Nothing is deleted. Call this on one rank."""
+"""Make the changes on disk that a decision calls for. Nothing is deleted. Call this on one rank.
+
+A best checkpoint whose score cannot be compared with new ones moves into `best/previous-N`.
+
+Checkpoints outside `--out` move into `previous-N` of their own directory, so they never leave their file system.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""What makes a run the run that it is, and how two runs, checkpoints or commands differ. Nothing here reads a file."""
+"""What makes a run the run that it is, and how two runs, checkpoints or commands differ. Nothing here reads a file.
+
+A run of 0.5.0 or earlier has no ID and no digests of its code until it is continued. Until then, hpcdist recognizes the
+run's checkpoints by their settings. If such a run is finished and uses your own model, hpcdist evaluates it once before
+reporting it, because the loss shows whether the code has changed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Notice a failed step before its update, and tell a bad sample from divergence."""
+"""Notice a failed step before its update, and tell a bad sample from divergence.
+
+On a GPU, a NaN outside the checked sample reaches the weights, which are then not saved.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Find the socket, NUMA node and L3 cache in which this process runs, and the rack of its node."""
+"""Find the socket, NUMA node and L3 cache in which this process runs, and the rack of its node.
+
+`HPCDIST_TOPOLOGY` replaces what the system reports, mainly for tests. `cache=8,socket=64` gives the consecutive ranks
+per cache and socket, `node` and `rack` work alike, and `nics=2` sets the RDMA NICs per node.
+"""
 
 from __future__ import annotations
 

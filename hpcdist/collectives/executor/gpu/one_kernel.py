@@ -1,6 +1,12 @@
 """Executor for an all-reduce that is one kernel on the caller's stream. The GPUs of a node synchronize themselves.
 
 See `kernels/allreduce.cu`. The host sends no message and does not wait for the GPU.
+
+The workspace takes up to about 2 MiB per rank of the communicator, for each plan and once for the blocking calls.
+
+Kernels that the ranks start in different orders must run concurrently: for more than a few such plans, raise
+`CUDA_DEVICE_MAX_CONNECTIONS`. A kernel that is interrupted, or waits longer than 10 times `HPCDIST_TIMEOUT`, ends the
+process's CUDA context, so that no later work uses a wrong result.
 """
 
 from __future__ import annotations

@@ -1,4 +1,15 @@
-"""The `hpcdist bench accuracy` command, which compares the simulator with published measurements of real clusters."""
+"""The `hpcdist bench accuracy` command, which compares the simulator with published measurements of real clusters.
+
+The point for 256 H100 is a rounded figure from a report of low bandwidth, whereas the simulator models a healthy
+cluster. The EFA curve is simulated with InfiniBand's latency.
+
+The presets' NVLink rates and latency were read off the NCCL curves, and `hpcdist/simulate/nccl.py` marks the other
+fitted constants. The least certain are the rate of shared NICs, from Polaris only, and the rate to one peer, from one
+H100 cluster (https://github.com/xxrjun/nccl-tests-cluster).
+
+For training steps, settings that a source omits are assumed. The constants were fitted to the report's runs except the
+last three, and to similar runs.
+"""
 
 from __future__ import annotations
 
