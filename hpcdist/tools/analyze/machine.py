@@ -175,6 +175,14 @@ def machine_of(curve: Curve, given: Given) -> Machine:
     )
 
 
+def other_layouts(curve: Curve, machine: Machine) -> list[int]:
+    """Return the other numbers of ranks per host that the job may have had, if `machine` has only a preset's."""
+    if curve.ranks_per_host or not machine.preset or curve.collective in POINT_TO_POINT:
+        return []
+    fewer = range(1, min(curve.ranks, machine.topology.ranks))
+    return [per_host for per_host in reversed(fewer) if curve.ranks % per_host == 0]
+
+
 def _unstated_nics(curve: Curve, given: Given, preset: Topology, gpus: int, has_design: bool) -> tuple[int, float, str]:
     """Return the number and the rate of the NICs of a host with `gpus` GPUs, and where these figures come from."""
     hosts = [host for host in curve.debug.hosts.values() if not host.sockets]
@@ -211,7 +219,7 @@ def _check_job(curve: Curve, given: Given) -> None:
     if not curve.hosts and set(splits) - {"0", "0x0"}:
         raise UndecidedError("the run set NCCL_TESTS_SPLIT; give the log with its complete list of ranks")
     if curve.device and not curve.nccl and curve.collective not in POINT_TO_POINT:
-        raise NoModelError("the simulator has no model of MPI collectives on GPU buffers")
+        raise NoModelError("on GPU buffers, the simulator has a model only of NCCL's collectives")
     if curve.ranks == 1:
         raise NoModelError("a single rank sends nothing; check that the benchmark was built with MPI (MPI=1)")
     if curve.ranks > libraries.MAX_RANKS:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from math import inf
 from statistics import median
 from typing import NamedTuple
 
@@ -23,14 +24,15 @@ from hpcdist.tools.analyze.causes import (
     other_causes,
     over_sockets,
 )
-from hpcdist.tools.analyze.logs.curve import Curve
-from hpcdist.tools.analyze.machine import Given, Machine, NoModelError, UndecidedError, machine_of
+from hpcdist.tools.analyze.logs.curve import SWEEP, Curve
+from hpcdist.tools.analyze.machine import Given, Machine, NoModelError, UndecidedError, machine_of, other_layouts
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import format_bytes
 
 NORMAL, NOT_NORMAL, UNDECIDED, NO_MODEL = "normal", "not normal", "undecided", "no model"
 LARGEST = 3  # number of sizes by which the bandwidth is judged
 BANDWIDTH_BOUND, LATENCY_BOUND = 0.3, 0.1  # share of the transfer in the expected time: at least, and at most
+LINK_BOUND = 0.5  # share of the links in the expected transfer time, from which the processor matters little
 SLOW_LATENCY = 5.0  # healthy machines of one kind differ by up to this factor in latency
 SLOW_NETWORK = 10.0  # the same for NCCL on an unknown network: a hop on EFA takes about ten times InfiniBand's time
 SAME_RATE = 1.15  # a table has the rate of another algorithm or design if their times are within this factor
@@ -113,6 +115,8 @@ def judge(curve: Curve, given: Given) -> Analysis:
     found = Analysis(curve := given.complete(curve))
     if curve.points:
         _times(found, given)
+        _layout(found, given)
+        _against_nccl(found)
     if difference := evidence.difference(curve):
         found.fail(difference)
     if curve.failed_check:
@@ -160,12 +164,69 @@ def _times(found: Analysis, given: Given) -> None:
     found.expected = machine.expect(curve)
     one_link = curve.collective in POINT_TO_POINT and machine.uses_network
     tolerance = NCCL if curve.nccl else MESSAGES if one_link else MPI
-    _bandwidth(found, machine, given, tolerance)
+    # No preset knows the processor, which copies and reduces the data in host memory.
+    guessed_processor = not one_link and (machine.preset == "cpu" or (machine.preset and not curve.device))
+    if guessed_processor and not _links_decide(found, machine, tolerance):
+        found.doubt(
+            f"these times depend on the processor, which the preset {machine.preset} does not know; use `hpcdist "
+            "compare` with the log of a healthy run, or give --topology FILE"
+        )
+    else:
+        _bandwidth(found, machine, given, tolerance)
     if found.verdict == NORMAL:
         _smaller_sizes(found, machine, tolerance)
     _repetitions(found, tolerance)
-    _latency(found, machine)
+    if not guessed_processor:
+        _latency(found, machine)
     _outliers(found)
+
+
+def _links_decide(found: Analysis, machine: Machine, tolerance: Tolerance) -> bool:
+    """Return whether the largest size reaches the link rate, or misses it by more than a processor explains."""
+    if not machine.uses_network:
+        return False
+    point, expected = found.curve.points[-1], found.expected[-1]
+    only_links = replace(machine.topology, inside=inf, memory=0.0, copying=0.0, reducing=0.0)
+    (links,) = machine.expect(replace(found.curve, points=[point]), only_links)
+    if point.seconds > tolerance.limit(expected):
+        return links.transfer >= LINK_BOUND * expected.transfer
+    return point.seconds <= tolerance.limit(links)
+
+
+def _layout(found: Analysis, given: Given) -> None:
+    """Withdraw the verdict on the times if it depends on a guessed number of ranks per host."""
+    if not (machine := found.machine):
+        return
+    curve = found.curve
+    for per_host in other_layouts(curve, machine):
+        other = Analysis(replace(curve, ranks_per_host=per_host, notes=[]))
+        _times(other, replace(given, topology=machine.preset))
+        too_fast = curve.points[-1].seconds * NCCL.transfer < other.expected[-1].transfer
+        if too_fast and curve.nccl:
+            return  # fewer GPUs per host have even fewer NICs
+        if not too_fast and other.verdict != found.verdict:
+            if found.verdict != UNDECIDED:
+                found.findings, found.causes, found.faults, found.remarks = [], [], [], []
+            found.doubt(
+                "the verdict depends on the number of ranks per host, which the log does not show; give "
+                f"--ranks-per-host, and --nics and --nic-gbit if the NICs are not those of the preset {machine.preset}"
+            )
+            return
+
+
+def _against_nccl(found: Analysis) -> None:
+    """Compare a table of a GPU sweep with NCCL's. A slower algorithm is no fault, so the verdict stays."""
+    if not (baseline := found.curve.baseline):
+        return
+    times = dict(baseline.points)
+    ratios = [
+        f"{digits(seconds / times[size])} at {format_bytes(size)}"
+        for size, seconds in found.curve.points
+        if size in times
+    ]
+    if ratios:
+        ends = " and ".join(dict.fromkeys((ratios[0], ratios[-1])))
+        found.findings.insert(0, f"its time over that of NCCL ({baseline.variant}) is {ends}")
 
 
 def _bandwidth(found: Analysis, machine: Machine, given: Given, tolerance: Tolerance) -> None:
@@ -305,7 +366,10 @@ def _latency(found: Analysis, machine: Machine) -> None:
     ratio, seconds = median(one / other for one, other in small), median(one for one, _ in small)
     summary = f"small sizes take {digits(seconds * 1e6)} us, {ratio:.1f} times as long as expected"
     any_network = found.curve.nccl and machine.uses_network and not evidence.on_infiniband(found.curve)
-    if ratio > (SLOW_NETWORK if any_network else SLOW_LATENCY):
+    if found.curve.nccl and found.curve.tool == SWEEP:
+        if ratio > NOTABLE_LATENCY:
+            found.remarks.append(f"{summary}, but a sweep also times the Python call and the wait for the GPU")
+    elif ratio > (SLOW_NETWORK if any_network else SLOW_LATENCY):
         found.fail(summary, "ranks share cores or are not bound to them")
         if machine.uses_network and all(fault.kind != SOCKETS for fault in found.faults):
             sockets = over_sockets(found.curve, machine.topology)._replace(matches=False)

@@ -70,6 +70,7 @@ class Curve:
         cycles: All times of each size that was measured repeatedly, in their order. `points` has their median.
         in_place: The median time of each size in place, if the log has that too.
         failed_check: The line in which the benchmark reports a bandwidth below the minimum that it was given.
+        baseline: For a sweep on GPUs, NCCL's table of the same job.
     """
 
     tool: str
@@ -97,6 +98,7 @@ class Curve:
     cycles: dict[int, list[float]] = field(default_factory=dict)
     in_place: dict[int, float] = field(default_factory=dict)
     failed_check: str = ""
+    baseline: Curve | None = None
 
     @property
     def failed(self) -> bool:

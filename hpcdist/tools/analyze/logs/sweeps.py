@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcdist.device.paths import HOST
-from hpcdist.sweep.collectives import COLLECTIVES
+from hpcdist.sweep.collectives import COLLECTIVES, OF_NCCL
 from hpcdist.sweep.record import from_json, grouped, is_schedule
 from hpcdist.sweep.report import NCCL_TYPES, PROGRAM, WIDE
 from hpcdist.tools.analyze.logs.curve import NO_ROWS, NUMBER, SWEEP, Curve, Line, Point
@@ -18,6 +18,7 @@ from hpcdist.util.sizes import parse_bytes
 START = f"Collective test starting: {PROGRAM}"
 FASTEST = "fastest hpcdist algorithm"
 _JOB = re.compile(r"(\d{1,9}) ranks on ([^(]*)")
+_GPU = re.compile(r"#\s+rank \d+ on \S+: (.+) at \S+")
 _SHARED_CORES = {"cores": "there are more ranks than cores"}
 _COLUMNS = [name for name, _, _ in WIDE]
 _BY_TITLE = {what.words: name for name, what in COLLECTIVES.items()}
@@ -28,6 +29,9 @@ def read_results(document: Any, path: Path) -> Iterator[Curve]:
     """Yield one curve per algorithm and dtype in the parsed JSON of `hpcdist sweep` or `hpcdist merge`."""
     head, records = from_json(document, path)
     machine = head["machine"] if isinstance(head.get("machine"), dict) else {}
+    devices = machine.get("devices")
+    gpus = devices["names"] if isinstance(devices, dict) and isinstance(devices.get("names"), dict) else ()
+    curves = []
     jobs = grouped(records, lambda r: (r.collective, r.ranks, r.nodes, r.memory, r.algorithm, r.dtype))
     for (collective, ranks, nodes, memory, algorithm, dtype), found in jobs.items():
         points = [Point(record.nbytes, record.time_us_p50 * 1e-6) for record in found]
@@ -38,7 +42,9 @@ def read_results(document: Any, path: Path) -> Iterator[Curve]:
             curve.settings = _SHARED_CORES
         if isinstance(names := machine.get("hosts"), list) and len(names) == nodes:
             curve.host_names = tuple(map(str, names))
-        yield curve
+        curves.append(curve)
+    _mark_nccl(curves, gpus)
+    yield from curves
 
 
 def read_text(lines: Sequence[Line]) -> Iterator[Curve]:
@@ -68,7 +74,23 @@ def read_text(lines: Sequence[Line]) -> Iterator[Curve]:
             curve = curves.setdefault((job.collective, variant, hosts), new)
             curve.points.append(point)
             curve.wrong += wrong not in ("0", "N/A")
+    _mark_nccl(curves.values(), [gpu[1] for _, text in lines if (gpu := _GPU.search(text))])
     return iter(curves.values() if curves or job.end else [replace(job, unfinished=NO_ROWS)])
+
+
+def _mark_nccl(curves: Iterable[Curve], gpus: Iterable[str]) -> None:
+    """Mark the curves of one sweep that NCCL ran, and make them the baselines of its other curves on GPUs."""
+    device = " and ".join(dict.fromkeys(gpus)) or "GPU"
+    jobs = grouped(curves, lambda c: (c.collective, c.ranks, c.hosts, c.device, c.variant.rpartition(",")[2]))
+    for job in jobs.values():
+        by_algorithm = {curve.variant.rpartition(",")[0]: curve for curve in job}
+        baseline = next((by_algorithm[name] for name in OF_NCCL if name in by_algorithm), None)
+        for algorithm, curve in by_algorithm.items():
+            if algorithm in OF_NCCL:
+                curve.nccl = True
+                curve.device = device
+            else:
+                curve.baseline = baseline
 
 
 def _measurements(text: str, algorithm: str) -> Iterator[tuple[str, Point, str]]:
@@ -89,6 +111,13 @@ def _measurements(text: str, algorithm: str) -> Iterator[tuple[str, Point, str]]
 
 def _variant(algorithm: str, dtype: str) -> str:
     return f"{algorithm}, {dtype}"
+
+
+def _on_best_path(curve: Curve) -> list[Point]:
+    """Return the shortest time of each size on GPUs, where the median would mix staged and direct data paths."""
+    if not curve.device:
+        return curve.points
+    return [Point(size, min(curve.cycles.get(size, [seconds]))) for size, seconds in curve.points]
 
 
 def summarized(curves: Iterable[Curve]) -> list[Curve]:
@@ -112,7 +141,7 @@ def summarized(curves: Iterable[Curve]) -> list[Curve]:
         if isinstance(key(group[0]), int):
             found.append(group[0])
             continue
-        sizes = grouped((point for curve in group for point in curve.points), lambda point: point.size)
+        sizes = grouped((point for curve in group for point in _on_best_path(curve)), lambda point: point.size)
         points = sorted(min(each) for each in sizes.values())
         found.append(replace(group[0], variant=FASTEST, points=points, wrong=sum(curve.wrong for curve in group)))
     return found

@@ -1,13 +1,19 @@
 """`hpcdist analyze`: its verdicts, their causes, its questions, and the files that it writes."""
 
 import json
+from dataclasses import asdict, replace
+from pathlib import Path
 
 import pytest
 from benchmark_logs import IMB, OSU, SIZES, nccl_log
 from click.testing import CliRunner
 
+from hpcdist.sweep import report
+from hpcdist.sweep.record import Report, read_json
 from hpcdist.tools.analyze.command import analyze
 from hpcdist.tools.planner.commands.simulate import simulate
+
+GPU_SWEEP = Path(__file__).parents[3] / "compat" / "releases" / "d8a0e0f" / "sweeps" / "gpu.json"
 
 
 @pytest.fixture
@@ -228,3 +234,69 @@ def test_a_collapse_at_the_largest_size_is_not_blamed_on_small_sizes(run):
 def test_nominal_rates_do_not_show_that_a_network_is_normal(run, rate, verdict):
     _, (found,) = run(nccl_log(128, rate, 60, gpu="NVIDIA GB300", per_host=4), "--topology gb300")
     assert found["verdict"] == verdict
+
+
+@pytest.mark.parametrize(
+    ("ranks", "program", "rate", "options", "code"),
+    [
+        (8, "all_reduce", 95, "", 2),
+        (8, "all_gather", 180, "", 2),
+        (2, "all_reduce", 45, "", 2),
+        (8, "all_gather", 180, "--ranks-per-host 4", 0),
+        (8, "all_reduce", 95, "--ranks-per-host 8", 1),
+        (8, "all_reduce", 470, "", 0),
+        (8, "all_reduce", 3, "", 1),
+    ],
+)
+def test_no_verdict_rests_on_a_guessed_layout(run, ranks, program, rate, options, code):
+    done, (found,) = run(nccl_log(ranks, rate, 20, program, gpu=""), f"--topology h100 {options}")
+    assert done.exit_code == code
+    assert ("--ranks-per-host" in found["findings"][0]) == (code == 2)
+    assert bool(found["causes"]) == (code == 1)
+
+
+@pytest.mark.parametrize(
+    ("options", "ms", "code"),
+    [
+        ("cpu --ranks-per-host 4", 15, 2),
+        ("cpu --ranks-per-host 4", 500, 2),
+        ("h100 --ranks-per-host 4", 500, 2),
+        ("cpu --ranks-per-host 1", 12, 0),  # the link needs 8 ms
+        ("cpu --ranks-per-host 1", 28, 2),
+        ("cpu --ranks-per-host 1", 500, 1),
+    ],
+)
+def test_no_verdict_rests_on_a_guessed_processor(run, options, ms, code):
+    log = f"# OSU MPI Allreduce Latency Test v7.3\n# Size Avg Latency(us)\n{64 << 20} {ms * 1000}\n"
+    done, (found,) = run(log, f"-n 4 --topology {options}")
+    assert done.exit_code == code
+    assert ("hpcdist compare" in found["findings"][0]) == (code == 2)
+
+
+def gpu_sweep(us, printed):
+    """Return a sweep of 1 GiB on 8 H100, in which NCCL takes `us` and the ring on its best path twice as long."""
+    head, records = read_json(GPU_SWEEP)
+    head = json.loads(json.dumps(head).replace("Emulated GPU", "NVIDIA H100 80GB HBM3"))
+    head["machine"]["ranks"] = 8
+    head["config"]["collective"] = "allreduce"
+    factors = {"nccl": 1, "aware": 2, "staged": 20}
+    records = [
+        replace(record, ranks=8, nodes=1, nbytes=1 << 30, time_us_p50=us * factors[record.path])
+        for record in records
+        if record.collective == "allreduce"
+    ]
+    if not printed:
+        return json.dumps(head | {"results": [asdict(record) for record in records]})
+    start = Report(**{name: head[name] for name in ("start_time", "command", "machine", "config", "model")})
+    return "\n".join([*report.head(start), *report.nccl(records), *report.foot(records)])
+
+
+@pytest.mark.parametrize("printed", [False, True])
+@pytest.mark.parametrize(("us", "code", "verdict"), [(4100.0, 0, "normal"), (41000.0, 1, "not normal")])
+def test_a_gpu_sweep_is_judged_by_its_nccl_rows(run, printed, us, code, verdict):
+    done, found = run(gpu_sweep(us, printed))
+    tables = {table["variant"].partition(",")[0]: table for table in found}
+    assert done.exit_code == code
+    assert tables["ncclAllReduce"]["verdict"] == tables["nccl"]["verdict"] == verdict
+    assert tables["fastest hpcdist algorithm"]["findings"][0].endswith("(ncclAllReduce, float32) is 2 at 1 GiB")
+    assert tables["MPI_Allreduce"]["findings"][0].endswith("is 20 at 1 GiB")

@@ -106,7 +106,9 @@ def test_wrong_values_in_old_columns(judged, error, footer, wrong):
 
 @pytest.mark.parametrize("heading", ["# size count type redop root cputime algbw busbw #wrong\n", ""])
 def test_the_launch_time_is_not_taken_for_the_time(judged, heading):
-    (found,) = judged(heading + "8000000000 2000000000 float sum -1" + " 6.1 25.00 46.88 0" * 2, topology="h100")
+    (found,) = judged(
+        heading + "8000000000 2000000000 float sum -1" + " 6.1 25.00 46.88 0" * 2, topology="h100", ranks_per_host=8
+    )
     assert (found.curve.ranks, found.curve.points[0].seconds, found.verdict) == (16, pytest.approx(0.32), NOT_NORMAL)
 
 
