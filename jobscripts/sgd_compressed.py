@@ -20,7 +20,8 @@ BATCH = 2048
 RECIPE = {
     "algorithm": "binary_blocks",
     "optimizer": "lars",
-    "learning_rate": 1.0,
+    "learning_rate": 2.0,
+    "momentum": 0.7,
     "schedule": "cosine",
     "warmup": 20,
     "precision": "float16",

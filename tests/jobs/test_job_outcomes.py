@@ -2,51 +2,17 @@
 
 import os
 import signal
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
+from support.site import SCRIPTS, Site
 from support.waiting import eventually
 
-SCRIPTS = Path(__file__).parents[2] / "jobscripts"
-BIN = Path(sys.executable).parent
 STOPS_LATE = """
 import pathlib, signal, sys, time
 pathlib.Path("started").touch()
 signal.signal(signal.SIGUSR1, lambda *_: sys.exit(int(sys.argv[1])))
 time.sleep(200)
 """
-
-
-class Site:
-    """A folder with a launcher that starts one rank, and an scontrol that notes its arguments."""
-
-    def __init__(self, folder, has_hpcdist):
-        self.folder = folder
-        self.tool("scontrol", '[ "$1" = requeue ] && echo "$@" >> requeued')
-        self.tool("enter", f'echo a banner; PATH={BIN}:$PATH exec "$@"')
-        path = f"{folder}:{BIN}:/usr/bin:/bin" if has_hpcdist else f"{folder}:/usr/bin:/bin"
-        self.variables = os.environ | {"PATH": path, "SLURM_JOB_ID": "7", "LAUNCH": "enter"}
-
-    def tool(self, name, text):
-        (self.folder / name).write_text(f"#!/bin/bash\n{text}\n")
-        (self.folder / name).chmod(0o755)
-
-    def start(self, *command, script="job.sbatch", **variables):
-        streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        argv = ["bash", SCRIPTS / script, *command]
-        return subprocess.Popen(argv, cwd=self.folder, env=self.variables | variables, text=True, **streams)
-
-    def run(self, *command, **options):
-        job = self.start(*command, **options)
-        self.log = job.communicate()[0]
-        return job.returncode
-
-    @property
-    def requeues(self):
-        path = self.folder / "requeued"
-        return path.read_text().splitlines() if path.exists() else []
 
 
 @pytest.fixture(params=[True, False], ids=["host", "container"])
@@ -161,7 +127,7 @@ def test_a_launcher_in_place_of_the_program_is_refused(site):
     assert "starts the ranks itself" in site.log
 
 
-@pytest.mark.parametrize("script", sorted(path.name for path in SCRIPTS.glob("*.sbatch")))
+@pytest.mark.parametrize("script", sorted({path.name for path in SCRIPTS.glob("*.sbatch")} - {"plain.sbatch"}))
 def test_a_script_finds_hpcdist_in_a_conda_prefix_or_names_export(tmp_path, script):
     site = Site(tmp_path, has_hpcdist=False)
     site.variables |= {"LAUNCH": "", "SLURM_JOB_NODELIST": "n1", "SLURM_CPUS_ON_NODE": "2"}

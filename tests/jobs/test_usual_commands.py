@@ -24,7 +24,7 @@ def folders(output):
 @pytest.mark.long
 def test_plain_pytest_selects_the_tests_for_one_process():
     code, output = run_in(ROOT, *COLLECT)
-    assert (code, folders(output)) == (0, {"compat", "crash", "jobs", "unit"})
+    assert (code, folders(output)) == (0, {"compat", "jobs", "unit"})
 
 
 @pytest.mark.long

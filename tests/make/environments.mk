@@ -53,6 +53,19 @@ $(STAMP): $(PROJECT)
 	@echo "== Installing into $(VENV)"
 	$(call environment,digits test $(filter-out none,$(MPI)))
 
+# A compiler may have been installed since the environment was.
+HAS_EXTENSIONS := $(BIN)/python -c 'import hpcdist.kernels._engine, hpcdist.kernels._loops' 2>/dev/null
+.PHONY: missing-extensions
+missing-extensions: $(STAMP)
+	@$(HAS_EXTENSIONS) || $(MAKE) --no-print-directory extensions >/dev/null 2>&1 || \
+	    echo "== SKIPPING the tests of the C code: it needs a compiler and Python's headers. See \`make extensions\`."
+
+# CuPy for this machine's driver, with the parts of the CUDA toolkit that it needs.
+$(VENV)/.installed-cuda: | $(STAMP)
+	$(BIN)/python -c 'import cupy' 2>/dev/null || $(BIN)/python $(PIP) \
+	    "cupy-cuda$$(nvidia-smi | grep -q 'CUDA Version: 12' && echo 12 || echo 13)x[ctk]"
+	touch $@
+
 $(VENV)/.installed-lint: setup.cfg | $(STAMP)
 	$(BIN)/python $(PIP) --no-compile --editable '.[lint,docs]'
 	touch $@

@@ -19,8 +19,8 @@ on_ranks = HPCDIST_TEST_MATRIX=$$(echo " $(WHOLE_ON) " | grep -q " $$n " && echo
     timeout -k 10 $(MPI_SECONDS) $(HPCDIST) run -n $$n -- python -m pytest -q --durations=8 --color=no -p no:cacheprovider \
     --with-mpi $(MARKS) $(or $(TESTS),$(1))
 
-# Three workers for two cores, because many tests wait for jobs that they have started.
-WORKERS ?= $(shell echo $$(($$(nproc) * 3 / 2)))
+# Three workers for two cores, because many tests wait for jobs that they have started. At most 8, for login nodes.
+WORKERS ?= $(shell cores=$$(unset OMP_NUM_THREADS; nproc); echo $$((cores > 5 ? 8 : cores * 3 / 2)))
 in_parallel = $(BIN)/python -m pytest -q --durations=15 --numprocesses $(or $(2),$(WORKERS)) --dist worksteal \
     $(or $(TESTS),$(1))
 
@@ -28,6 +28,21 @@ in_parallel = $(BIN)/python -m pytest -q --durations=15 --numprocesses $(or $(2)
         test-cluster test-slurm test-mpio test-mpich test-torch torch-soak test-torch-cuda torch-cuda-soak test-native native-soak
 compiled-code: $(STAMP)
 	$(HPCDIST) precompile
+
+# Without a path, pytest takes the list in tests/support/main_job.py.
+.PHONY: test-main test-main-gpu test-first-gpu-commands
+test-main: MARKS := -m main
+test-main: $(STAMP)
+	$(call in_parallel,$(MARKS))
+	n=3; $(call on_ranks,)
+
+test-main-gpu:
+	@if { command -v g++ >/dev/null || [ "$$(id -u)" = 0 ]; } && $(MAKE) --no-print-directory --silent $(CUPY)/.emulated; then \
+	    $(MAKE) --no-print-directory test-first-gpu-commands; \
+	else echo "== SKIPPING the tests on GPU arrays: the emulation of CUDA cannot be installed. It needs g++."; fi
+
+test-first-gpu-commands: $(CUPY)/.emulated
+	$(CUPY)/bin/$(GPU_TESTS) --numprocesses 2 tests/gpu/test_first_commands.py
 
 test-local: $(STAMP)
 	$(call in_parallel,$(MARKS) $(LOCAL))
@@ -41,9 +56,10 @@ test-jobs: $(STAMP)
 test-mpi: $(STAMP)
 	set -e; for n in $(SIZES); do echo "== tests/mpi on $$n ranks"; $(call on_ranks,tests/mpi); done
 
-test-long: $(STAMP)
-	$(MAKE) --no-print-directory test-local test-mpi MARKS='-m "long and not soak"' SIZES='3 4'
-	$(MAKE) --no-print-directory test-mpi MARKS='-m "not soak"' SIZES=7
+test-long: compiled-code
+	$(MAKE) --no-print-directory test-local test-mpi MARKS='-m "not main and not soak"' SIZES=3
+	$(MAKE) --no-print-directory test-mpi SIZES='1 2'
+	$(MAKE) --no-print-directory test-mpi MARKS='-m "not soak"' SIZES='4 7'
 
 test-soak: export HPCDIST_MPICH_VENV := $(abspath $(MPICH))
 test-soak: export HPCDIST_TORCH_VENV := $(abspath $(TORCH))
@@ -67,7 +83,7 @@ native-soak: $(STAMP)
 	$(MAKE) --no-print-directory test-native TESTS='-m soak tests/native'
 
 test-full: $(STAMP)
-	$(MAKE) --no-print-directory test MATRIX=full
+	$(MAKE) --no-print-directory compiled-code test-local test-mpi MATRIX=full
 
 # $(call emulated,RANKS,MARKS,MODES,FOLDER): run GPU tests with device memory that crashes MPI (0) or that it can read (1).
 WITHOUT_TORCH := tests/gpu --ignore tests/gpu/pytorch

@@ -119,6 +119,23 @@ def test_a_job_in_a_container_saves_requeues_and_resumes(tmp_path, profile, anno
     assert not [*tmp_path.glob(".job-*")]
 
 
+def test_the_plain_script_saves_on_its_signal_and_resumes_when_submitted_again(tmp_path):
+    with centre(tmp_path) as site:
+        (tmp_path / ".venv").symlink_to(provided("HPCDIST_CUPY_VENV"))
+        site.variables["BASH_FUNC_module%%"] = '() { echo "module $*"; }'  # as Lmod exports it
+        script = ["--output=job-%j.out", "jobscripts/plain.sbatch", "--checkpoints", "saved", "--epochs"]
+        job = site.sbatch(*script, "100000")
+        wait_until(site, job, lambda: committed(tmp_path / "saved"))
+        site.as_user("scancel", "--signal=USR1", job)
+        site.wait_for(job, *ENDINGS, seconds=300)
+        assert site.show(job)["ExitCode"] == "85:0", site.story(job)
+        step, _ = final_state(tmp_path / "saved")
+        epochs = int(re.findall(r"epoch (\d+) of", site.log(job))[-1]) + 3
+        log = site.completed(site.sbatch(*script, epochs))
+    assert log.startswith("module load")
+    assert log.count(f"resumed from step {step}\n") == 1
+
+
 @pytest.mark.soak
 def test_the_trainer_crosses_two_limits_on_a_cuda_aware_mpi(tmp_path):
     command = [*ON_GPUS, SCRIPT, *TRAIN, "--epochs", "4", "--checkpoint-every", "10"]

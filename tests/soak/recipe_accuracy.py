@@ -18,7 +18,7 @@ from soak import reports
 WORLD = MPI.COMM_WORLD
 SEEDS = range(3)
 SMALL = {"optimizer": "momentum", "schedule": "cosine", "warmup": 40, "batch": 128}
-LARGE = {**RECIPE, "precision": "float32", "codec": ""}
+LARGE = {**RECIPE, "momentum": 0.9, "precision": "float32", "codec": ""}
 # The name, the settings and the candidates of each row. A row without candidates keeps the last learning rate.
 ROWS = [
     ("Momentum, batch 128", SMALL, {"learning_rate": [0.00625, 0.0125, 0.025, 0.05, 0.1, 0.2]}),
@@ -27,7 +27,7 @@ ROWS = [
     ("with codec bfloat16", {**LARGE, "codec": "bfloat16"}, {}),
     ("with precision float16", {**LARGE, "precision": "float16"}, {}),
     (f"and {RECIPE['codec']}", RECIPE, {"learning_rate": [0.5, 1, 2], "momentum": [0.7, 0.9]}),
-    ("or dgc:0.001", {**RECIPE, "codec": "dgc:0.001"}, {"learning_rate": [0.25, 0.5, 1]}),
+    ("or dgc:0.001", {**RECIPE, "momentum": 0.9, "codec": "dgc:0.001"}, {"learning_rate": [0.25, 0.5, 1]}),
 ]
 
 

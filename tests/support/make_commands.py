@@ -64,7 +64,7 @@ def _parse(matrix, program, *arguments):
     """Parse a recorded command. An unknown option is an error, because it might deselect tests."""
     words = [Path(program).name, *arguments]
     parser = argparse.ArgumentParser("a pytest command in tests/make")
-    parser.add_argument("paths", nargs="+")
+    parser.add_argument("paths", nargs="*", default=["tests"])  # without a path, the mark `main` selects
     parser.add_argument("--ignore", action="append", default=[])
     for flag in ("-q", "--with-mpi"):
         parser.add_argument(flag, action="store_true")

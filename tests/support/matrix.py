@@ -1,4 +1,4 @@
-"""Select test cases: `make test` runs a covering subset of the parameter matrix, `make test-full` all of it.
+"""Select test cases: CI runs a covering subset of the parameter matrix, `make test-full` all of it.
 
 `@pytest.mark.paired` above several `parametrize` marks keeps a small set of combinations that covers every value of
 every axis. `paired(times=3)` covers each value three times, with different values on the other axes where possible.
@@ -14,29 +14,11 @@ from collections import Counter, defaultdict
 import pytest
 
 from hpcdist.util.launcher_variables import is_interactive_step, started
+from support.main_job import ON_ONE_PROCESS, ON_RANKS, is_main
 from support.sample import mark_other_samples
 
 MATRIX = os.environ.get("HPCDIST_TEST_MATRIX", "")
-LOCAL = ("tests/crash", "tests/jobs", "tests/compat", "tests/unit")
 ONCE = "tests/gpu/"  # cover each value only once here: the same cases run more often on host buffers
-# These count as `long`, so that `make test` stays short: the side tools, the trainer's inputs, and slow files.
-LONG = (
-    *(f"tests/unit/{name}/" for name in ("data", "tools", "train", "simulate")),
-    *(f"tests/unit/{name}/" for name in ("controller", "faults", "graph", "parallel")),
-    *(f"tests/unit/test_{name}" for name in ("full_nodes", "large_jobs")),
-    *(f"tests/unit/{name}" for name in ("cli/test_size_limits", "collectives/test_gpu_programs")),
-    *(f"tests/compat/test_{name}" for name in ("fourth", "fifth", "sixth", "recorded_results", "released_programs")),
-    *(f"tests/crash/test_{name}" for name in ("killed_replicas", "membership")),
-    *(f"tests/jobs/test_{name}" for name in ("controller", "dropin", "islands")),
-    *(f"tests/jobs/test_{name}" for name in ("endings", "faults", "first_steps", "guard", "job_outcomes")),
-    *(f"tests/jobs/test_{name}" for name in ("no_hang", "progress_jobs", "stopping")),
-    *(f"tests/mpi/test_{name}" for name in ("asynchronous", "controller", "dropin", "experts", "graphs")),
-    *(f"tests/mpi/test_{name}" for name in ("combined_features", "mesh", "pipeline")),
-    *(f"tests/mpi/test_{name}" for name in ("sweep_runs", "train_reports", "validation")),
-    *(f"tests/mpi/test_{name}" for name in ("codecs", "partner", "reproducible", "selection_tables", "sweep_study")),
-    *(f"tests/mpi/test_{name}" for name in ("own_numpy_model", "train_datasets", "train_shared_memory")),
-    *(f"tests/mpi/test_{name}" for name in ("shared_array_lifetime", "what_runs")),
-)
 WHOLE = MATRIX == "full"
 SELECTED = MATRIX == "declared"
 
@@ -47,11 +29,11 @@ def select_usual_tests(config):
     if not has_mpi and (launch := started(os.environ)) and launch.processes > 1 and not is_interactive_step(os.environ):
         raise pytest.UsageError(f"under {launch.launcher}, run `python -m pytest --with-mpi`")
     if config.args_source is not pytest.Config.ArgsSource.ARGS and config.invocation_params.dir == config.rootpath:
-        config.args = ["tests/mpi"] if has_mpi else [*LOCAL]
-        config.option.markexpr = config.option.markexpr or "not long and not soak"
+        config.args = [*(ON_RANKS if has_mpi else ON_ONE_PROCESS)]
+        config.option.markexpr = config.option.markexpr or ("" if WHOLE else "main")
 
 
-@pytest.hookimpl(tryfirst=True)  # before `-m "not long"` deselects tests
+@pytest.hookimpl(tryfirst=True)  # before `-m` deselects tests
 def pytest_collection_modifyitems(config, items):
     kept = list(items)
     if not WHOLE:
@@ -93,11 +75,10 @@ def pair(items):
 
 
 def mark_tiers(items):
-    """Add the marks `long` and `soak` that follow from a case's file and from sampling."""
-    for item in items:
-        if item.nodeid.startswith(LONG):
-            item.add_marker("long")
+    """Add the marks `soak` and `main`, which follow from sampling and from the list of the main job."""
     mark_other_samples(items)
+    for item in filter(is_main, items):
+        item.add_marker("main")
 
 
 def _paired(cases):

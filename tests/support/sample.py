@@ -16,31 +16,35 @@ SAMPLE = os.environ.get("HPCDIST_TEST_SAMPLE", "1")
 OF_THE_THREE_ALGORITHMS = re.compile(r"[\[-](ring|halving_doubling|binary_blocks)[\]-]")
 
 
-def prefixes(start, names):
-    return tuple(f"tests/{start}{name}" for name in names.split())
+def paths(start, names):
+    """Return whole paths: of a folder for a name that ends with a slash, and otherwise of a module."""
+    return tuple(f"tests/{start}{name}" if name.endswith("/") else f"tests/{start}{name}.py" for name in names.split())
 
 
 SAMPLED_FILES = (
     # The side tools, and the other ways to train.
-    *prefixes("unit/", "tools/ controller/ faults/ graph/ parallel/ simulate/ train/asynchrony/"),
-    *prefixes("jobs/test_", "attached bench controller doctor dropin export generated_programs islands"),
-    *prefixes("crash/test_", "killed_replicas killed_workers lost_ranks"),
-    *prefixes("mpi/test_", "asynchronous codecs combined_features controller dropin experts graphs mesh pipeline"),
-    *prefixes("mpi/test_", "reproducible sums"),
-    *prefixes("adapters_mpi/test_", "compression_hook distributed pipelined_modules presets sharded_experts stage"),
+    *paths("unit/", "tools/ controller/ faults/ graph/ parallel/ simulate/ train/asynchrony/"),
+    *paths("jobs/test_", "attached_jobs bench_node controller_cancellation controller_service doctor_faults"),
+    *paths("jobs/test_", "dropin_launcher dropin_regressions export generated_programs islands"),
+    *paths("crash/test_", "killed_replicas killed_workers lost_ranks"),
+    *paths("mpi/test_", "asynchronous codecs combined_features controller controller_programs dropin dropin_routing"),
+    *paths("mpi/test_", "experts graphs mesh pipeline"),
+    *paths("mpi/test_", "reproducible sums"),
+    *paths("adapters_mpi/test_", "compression_hook distributed pipelined_modules presets sharded_experts stage"),
     # The trainer's inputs and folders, and the outputs of a sweep.
-    *prefixes("unit/", "cli/test_schedule_commands data/tables/ data/test_reading_rules models/"),
-    *prefixes("unit/train/test_", "earlier_run lasting_files other_data purged_run run_histories stored_reading"),
-    *prefixes("unit/sweep/test_", "sweep_figure sweep_merge"),
-    *prefixes("mpi/test_", "sweep_memory sweep_runs train_loading train_reports validation"),
-    *prefixes("adapters_mpi/test_", "failed_runs module_traits parameters_and_targets real_size_traits sample_forms"),
+    *paths("unit/", "cli/test_schedule_commands data/tables/ data/test_reading_rules models/"),
+    *paths("unit/train/test_", "earlier_run lasting_files other_data purged_run run_histories stored_reading"),
+    *paths("unit/sweep/test_", "sweep_figure sweep_merge"),
+    *paths("mpi/test_", "sweep_memory sweep_runs train_loading train_reports validation"),
+    *paths("adapters_mpi/test_", "failed_runs module_traits parameters_and_targets real_size_traits sample_forms"),
     # Slow tests of launchers, unusual machines and rare failures.
-    *prefixes("unit/", "kernels/test_cuda_sources algorithms/test_multilevel test_full_nodes test_pure_imports"),
-    *prefixes("unit/", "collectives/test_table_levels"),
-    *prefixes("jobs/test_", "faults first_steps guard job_outcomes progress restarts shared_memory strict_sends"),
-    *prefixes("mpi/test_", "life_cycle racks selection_tables"),
-    *prefixes("adapters/test_", "backend_strict_sends launching scientific_models without_mpi"),
-    *prefixes("slurm/test_", "gpu_scripts jobscripts place slurm spare_gpu_host"),
+    *paths("unit/", "kernels/test_cuda_sources algorithms/test_multilevel test_full_nodes test_pure_imports"),
+    *paths("unit/", "collectives/test_table_levels"),
+    *paths("jobs/test_", "faults first_steps guard job_outcomes progress_jobs restarts shared_memory_jobs"),
+    *paths("jobs/test_", "strict_sends"),
+    *paths("mpi/test_", "life_cycle racks selection_tables"),
+    *paths("adapters/test_", "backend_strict_sends launching scientific_models without_mpi"),
+    *paths("slurm/test_", "gpu_scripts jobscripts place slurm slurm_pages spare_gpu_host"),
 )
 
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from support import matrix, sample
+from support import main_job, matrix, sample
 
 
 class Case:
@@ -82,6 +82,7 @@ def test_marks_decide_the_rank_counts(mark, usual, declared):
         ("tests/mpi/test_store.py::test[{}]", True, 1),
         ("tests/mpi/test_store.py::test[{}-binary_blocks]", True, 6),
         ("tests/mpi/test_store.py::test[{}-sparing]", True, 1),
+        ("tests/mpi/test_pipelined_blocks.py::test[{}]", False, 6),
         ("tests/mpi/test_graphs.py::test[{}]", False, 1),
         ("tests/mpi/test_graphs.py::test[{}]", True, 1),
     ],
@@ -101,7 +102,8 @@ def test_the_main_path_is_in_every_sample_and_each_other_case_in_one(monkeypatch
 
 def test_the_listed_files_exist():
     root = Path(__file__).parents[2]
-    assert [prefix for prefix in (*sample.SAMPLED_FILES, *matrix.LONG) if not any(root.glob(f"{prefix}*"))] == []
+    listed = [name.partition("::")[0] for name in (*sample.SAMPLED_FILES, *main_job.LISTED)]
+    assert [name for name in listed if not (root / name).exists()] == []
 
 
 def test_no_test_skips_itself_because_of_the_world_size():

@@ -6,7 +6,7 @@ import logging
 import sys
 from collections.abc import Callable
 from functools import wraps
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 logger = logging.getLogger("hpcdist.sgd.loop.driver")
 
@@ -16,7 +16,7 @@ T = TypeVar("T")
 _FAILED: set[str] = set()
 
 
-def diagnostic(subject: str, otherwise: Callable[[], T]) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def diagnostic(subject: str, otherwise: Callable[[], Any]) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Decorate a check of the program's `subject`. If it fails, it warns once and returns `otherwise()`.
 
     The check must not communicate, because it may fail on only one rank.

@@ -44,7 +44,7 @@ ITEMS = 64  # of a container within a variable
 SAVED_ITEMS = 10_000  # of one within a part
 VALUES = 512  # within a variable
 SAVED_VALUES = 100_000  # within all parts
-INNER_LOOPS = 16  # that are watched, until one reaches a save
+INNER_LOOPS = 16  # that a launch watches
 FOLDER = str(Path(__file__).parent)
 LIBRARIES = tuple(map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
 
@@ -124,14 +124,12 @@ class Variables:
             return type(mark) is int and mark in position and name not in counters
 
         changed = []
-        for code, before, is_inner in (loop for loop in self._loops if loop.code in frames):
+        for code, before, _ in (loop for loop in self._loops if loop.code in frames):
             now = self._summary(frames[code], reachable, {path[0].partition(".")[0] for path in before})
             for path, mark in before.items():
                 has_changed = now.get(path, mark) != mark and not self._is_time(mark, now[path])
                 if has_changed and not is_copy(path[0].rpartition(".")[2], now[path]):
                     changed.append(path[0])
-            if is_inner and changed:
-                self._inner_loops_left = 0
         return changed
 
     def _is_time(self, before: object, now: object) -> bool:
