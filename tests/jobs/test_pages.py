@@ -63,6 +63,10 @@ def test_example_programs_run_with_their_documented_commands(name, tmp_path):
             run(line, tmp_path)
 
 
+def test_the_slurm_page_quotes_the_plain_script():
+    assert (ROOT / "jobscripts/plain.sbatch").read_text() in (ROOT / "docs/slurm.md").read_text()
+
+
 def test_the_readme_quotes_the_example_programs():
     programs = "".join(path.read_text() for path in (ROOT / "jobscripts").glob("*.py"))
     quoted = [line.strip() for _, text in blocks(ROOT / "README.md", "py") for line in text.splitlines()]

@@ -168,7 +168,9 @@ def test_segment_sizes_that_do_not_split_the_message_are_deduplicated():
 
 def test_close_frees_the_communicators():
     found = library.find(WORLD)
+    found.forced("ring")
     made = list(getattr(found, "made", {}).values())
+    assert bool(made) == OPEN_MPI  # MPICH needs none
     found.close()
     assert all(comm == MPI.COMM_NULL for comm in made)
     WORLD.Barrier()

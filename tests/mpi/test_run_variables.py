@@ -68,6 +68,19 @@ def test_each_changed_variable_is_named_once_for_a_run(shared, caplog):
     assert not named(caplog, "a resume resets them")
 
 
+def test_a_named_variable_does_not_hide_one_of_a_later_epoch(shared, caplog):
+    def train(run, change):
+        hidden = 0.0
+        for _ in run.enumerate(range(3)):
+            hidden += change
+
+    run, best = Run(shared, save_every=1), 0.0
+    for epoch in run.epochs(4):
+        train(run, 0.5 if epoch == 3 else 0.0)
+        best -= 0.25
+    assert named(caplog, "a resume resets them") == ["best", "hidden"]
+
+
 def test_parts_values_targets_and_clocks_are_not_named(shared, caplog):
     weights, rng, meter = np.zeros(4), np.random.default_rng(0), Meter()
     view = weights[:2]

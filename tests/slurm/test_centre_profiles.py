@@ -31,7 +31,7 @@ def cases():
     for profile in PROFILES:
         for line in LINES:
             program = Path(re.search(r" (?:hpcdist|python) (\S+)", line)[1]).stem
-            name = f"{profile.__name__}-{program}"
+            name = f"{profile.__name__}-{'study' if '--study' in line else program}"
             yield pytest.param(profile, line, id=name, marks=() if name in IN_CI else pytest.mark.soak)
 
 
@@ -55,6 +55,8 @@ def test_a_line_of_the_readme_needs_only_account_partition_and_shape(tmp_path, p
     assert ("--mpi=pmix" in log) == (profile is not mpich)
     if "hpcdist sweep" in line:
         assert (tmp_path / "sweep.png").exists()
+    elif "--study" in line:
+        assert (tmp_path / "gpu-study/training.png").exists()
     else:
         # Ranks that failed to form one world would each report a result.
         [accuracy] = re.findall(r"^(?:complete after .*)?test accuracy (\S+) %", log, re.MULTILINE)

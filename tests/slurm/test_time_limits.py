@@ -124,13 +124,15 @@ def test_the_plain_script_saves_on_its_signal_and_resumes_when_submitted_again(t
         (tmp_path / ".venv").symlink_to(provided("HPCDIST_CUPY_VENV"))
         site.variables["BASH_FUNC_module%%"] = '() { echo "module $*"; }'  # as Lmod exports it
         script = ["--output=job-%j.out", "jobscripts/plain.sbatch", "--checkpoints", "saved", "--epochs"]
-        job = site.sbatch(*script, "100000")
-        wait_until(site, job, lambda: committed(tmp_path / "saved"))
+        site.completed(site.sbatch(*script, 1))
+        steps_per_epoch, _ = final_state(tmp_path / "saved")
+        job = site.sbatch(*script, 100_000)
+        wait_until(site, job, lambda: len(committed(tmp_path / "saved")) > 1)
         site.as_user("scancel", "--signal=USR1", job)
         site.wait_for(job, *ENDINGS, seconds=300)
         assert site.show(job)["ExitCode"] == "85:0", site.story(job)
         step, _ = final_state(tmp_path / "saved")
-        epochs = int(re.findall(r"epoch (\d+) of", site.log(job))[-1]) + 3
+        epochs = step // steps_per_epoch + 1
         log = site.completed(site.sbatch(*script, epochs))
     assert log.startswith("module load")
     assert log.count(f"resumed from step {step}\n") == 1

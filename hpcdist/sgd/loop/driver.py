@@ -29,12 +29,12 @@ from hpcdist.sgd.loop.batches import Drawn, Epoch, Source
 from hpcdist.sgd.loop.contents import Contents
 from hpcdist.sgd.loop.loader_timeout import ending_if_stuck, timeout_of_group
 from hpcdist.sgd.loop.notes import Notes
-from hpcdist.sgd.loop.resume import Position, Resume, record_of_data
+from hpcdist.sgd.loop.resume import LoopRecord, Position, Resume, record_of_data
 from hpcdist.sgd.loop.saver import Accumulation, Poll, Saver, exiting_unless_polled
 from hpcdist.sgd.loop.seeds import Seeds
 from hpcdist.sgd.loop.storage import STEP_STATE, RunStore
 from hpcdist.sgd.loop.variables import Variables
-from hpcdist.sgd.loop.verification import TOKEN, Verification
+from hpcdist.sgd.loop.verification import Verification
 from hpcdist.util.child_processes import tolerating_stopped_workers
 from hpcdist.util.stop_request import is_stop_requested
 
@@ -370,12 +370,12 @@ class Driver:
         """Save the run as it is before the `upcoming` batch. Exit afterwards if a signal has asked for that."""
         position = self.position
         torch = self._contents.torch
-        shared: dict[str, Any] = {
+        shared: LoopRecord = {
             "epoch": position.epoch,
             "batch": position.batch,
             "samples": position.samples,
             "in epoch": bool(upcoming),
-            "model": torch and torch.model,
+            "model": torch.model if torch else None,
             "has epochs": self._epochs is not None,
         }
         if self._epochs is not None:
@@ -383,12 +383,12 @@ class Driver:
         if is_final:
             shared["finished"] = self._end
         elif self._verification:
-            shared[TOKEN] = self._verification.follow_save(position.step)
+            shared["verification"] = self._verification.follow_save(position.step)
         if torch:
             torch.check_parts()
         stops = bool(self._saver.stopping_since) and not is_final
         own = partial(self._own_record, None if upcoming is LOST else upcoming)
-        self._saver.save(position.step, shared, own, is_last=stops or is_final)
+        self._saver.save(position.step, dict(shared), own, is_last=stops or is_final)
         if not stops:
             return
         self._notes.say(f"stopped after step {position.step}, with a checkpoint; run the same command to continue")

@@ -4,12 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 
 from hpcdist.checkpoint.layout import LOOP
 from hpcdist.checkpoint.reader import Checkpoint
 from hpcdist.sgd.loop.batches import Drawn, Source, fingerprint
 from hpcdist.sgd.loop.storage import RunStore
+
+# What a checkpoint's metadata has of the loop. Releases have fixed these keys.
+LoopRecord = TypedDict(
+    "LoopRecord",
+    {
+        "epoch": int,
+        "batch": int,
+        "samples": int,
+        "in epoch": bool,
+        "model": str | None,  # the part that an export takes
+        "has epochs": bool,
+        "first epoch": NotRequired[int],
+        "finished": NotRequired[float],  # where the loop ended
+        "verification": NotRequired[str],  # the key of its digests, because several launches may save the same step
+        "ranks": NotRequired[list[dict[str, Any]]],  # the store adds these
+    },
+)
 
 
 @dataclass(slots=True)
@@ -51,7 +68,7 @@ class Resume:
 
     def __init__(self, store: RunStore, checkpoint: Checkpoint, warn: Callable[[str], None]) -> None:
         self.checkpoint = checkpoint
-        self.shared = checkpoint.metadata[LOOP]
+        self.shared: LoopRecord = checkpoint.metadata[LOOP]
         self.own = store.record_of(checkpoint)
         self.is_resized = store.is_resized(checkpoint)
         self._comm = store.comm

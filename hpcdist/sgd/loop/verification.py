@@ -15,7 +15,6 @@ from hpcdist.util.atomic_files import write_text
 
 FILE = "verify.json"
 FORMAT = 1
-TOKEN = "verification"  # in a checkpoint's metadata: the key of its digests. Several launches may save the same step.
 CAUSES = (
     "a variable or an object that Run was not given, an attribute that a state_dict omits, a generator of the "
     "program's own, other data, a clock, and kernels that are not deterministic"
@@ -51,7 +50,7 @@ class Verification:
         if resume.is_resized:
             self._notes.say("could not verify the resume, because another number of ranks saved the checkpoint")
         else:
-            self._pending = _Pending(resume.checkpoint.step, resume.shared.get(TOKEN, ""), is_resume=True)
+            self._pending = _Pending(resume.checkpoint.step, resume.shared.get("verification", ""), is_resume=True)
 
     def after_step(self, step: int) -> None:
         """Record or compare the digests, if they are due once `step` is complete."""

@@ -76,7 +76,8 @@ def _evidence_of_live_run(launch: Config) -> str:
     if outcome == "complete" or ("out" not in owner and (outcome or not launch.checkpoint_dir)):
         return ""
     is_copy = Path(owner.get("directory", place)) != place
-    if is_copy or owner["process"] == os.getpid() or owner["job"] == identity()["job"] != "none":
+    is_this_job = owner["job"] != "none" and owner["job"] == identity()["job"]
+    if is_copy or is_this_job or owner["process"] == os.getpid():
         return ""
     from hpcdist.checkpoint.tool.owner import owner_of  # loads psutil
 
