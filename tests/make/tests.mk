@@ -35,6 +35,7 @@ test-main: MARKS := -m main
 test-main: $(STAMP)
 	$(call in_parallel,$(MARKS))
 	n=3; $(call on_ranks,)
+	n=6; $(call on_ranks,tests/mpi/test_explicit.py tests/mpi/test_pipelined_blocks.py)
 
 test-main-gpu:
 	@if { command -v g++ >/dev/null || [ "$$(id -u)" = 0 ]; } && $(MAKE) --no-print-directory --silent $(CUPY)/.emulated; then \

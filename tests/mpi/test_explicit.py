@@ -16,7 +16,7 @@ def device():
     return Host()
 
 
-@pytest.mark.extra_ranks(7, 9)
+@pytest.mark.extra_ranks(6, 7, 9)
 @pytest.mark.parametrize("algorithm", explicit.ALGORITHMS)
 def test_the_bits_are_the_engines_on_up_to_this_many_ranks(device, algorithm):
     for size in range(1, COMM.size + 1):
