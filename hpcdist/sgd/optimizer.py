@@ -94,7 +94,7 @@ class DistributedOptimizer:
         clip: The largest norm of the mean gradient, or 0 for no clipping.
         precision: "float32", "float16" or "bfloat16": the dtype of `weights` and of the gradient all-reduce.
         loss_scale: A static loss scale for half precision, or 0 for a dynamic one.
-        codec: The gradient compression, as for `hpcdist train --codec`.
+        codec: The gradient compression, as for `hpcdist train --codec`, or "" for none.
         shard: Whether each rank keeps the optimizer state of only a part of the parameters (ZeRO stage 1).
         algorithm: The all-reduce algorithm; see `hpcdist.plan`. "explicit:ring", its two siblings and
             "explicit:FILE.py:FUNCTION" run plain mpi4py code on each bucket, in `step` and so without overlap.
@@ -175,7 +175,7 @@ class DistributedOptimizer:
         make_optimizer = partial(
             OPTIMIZERS[optimizer].make, weight_decay=weight_decay, threads=threads, **hyperparameters
         )
-        self._updater = Updater(self._weights, self._gradients, make_optimizer, clip)
+        self._updater = Updater(self._weights, self._gradients, make_optimizer, clip, codec=codec)
         batch = 1 if sampler is None else sampler.batch
         samples = 1 if sampler is None else sampler.total
         self._schedule = LearningSchedule(Policy(schedule, settings.learning_rate, batch, samples, warmup, 16 * batch))

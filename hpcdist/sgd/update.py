@@ -44,6 +44,7 @@ class Updater:
         make_optimizer: An `Optimizer` class with its hyperparameters bound.
         max_norm: The norm to which the gradient is clipped, or 0.
         exact: Whether norms must not depend on the shards.
+        codec: The codec of the gradients.
 
     Attributes:
         optimizer: Holds the state of the ranges that this rank updates.
@@ -61,10 +62,12 @@ class Updater:
         make_optimizer: Callable[..., Optimizer],
         max_norm: float = 0.0,
         exact: bool = False,
+        codec: str = "",
     ) -> None:
         self.weights = weights
         self.gradients = gradients
         self._max_norm = max_norm
+        self._codec_may_overflow = codec == "float16"
         self.is_sharded = gradients.reducer.is_sharded or not gradients.partition.holds_all
         gathers = gradients.reducer.is_sharded and not gradients.node
         self.defers_layers = gathers or weights.compute is not weights.master
@@ -113,14 +116,15 @@ class Updater:
         """Update the weights from the reduced gradients, except for the `unused` layers. Collective.
 
         Raises:
-            OverflowError: On all ranks, if many steps in a row overflowed and the loss scale cannot be lowered.
+            OverflowError: On all ranks, if many steps in a row overflowed and the loss scale cannot be lowered, or if
+                the codec overflowed and there is no loss scale.
         """
         gradients = self.gradients
         loss_scale = self.weights.loss_scale
         gradient, factor = gradients.reduced()
         scales = UNSCALED if factor == 1 else Scales(factor)
         norm = math.nan
-        needs_norm = loss_scale or self._max_norm or self._measures_norm
+        needs_norm = loss_scale or self._max_norm or self._measures_norm or self._codec_may_overflow
         if node := gradients.node:
             node.barrier()  # all gradients are complete, and no rank reads its parameters
             if needs_norm or self._lars:
@@ -132,6 +136,8 @@ class Updater:
         if loss_scale and not loss_scale.take(math.isfinite(norm)):
             gradients.roll_back()
             return Update(False, norm)
+        if self._codec_may_overflow and not math.isfinite(norm):
+            raise OverflowError("the gradient is not finite in the codec float16, which ends at 65504; try bfloat16")
         if 0 < self._max_norm < norm < math.inf and not gradients.applies_momentum:
             scales = scales._replace(clip=self._max_norm / norm)
         if self._lars:

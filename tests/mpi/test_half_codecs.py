@@ -6,6 +6,7 @@ from support.half_codec_cases import assert_gradients_of_the_types_range_survive
 
 import hpcdist
 from hpcdist.codecs.sparse import TopK
+from hpcdist.errors import DivergedError
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.extra_ranks(4, 7)]
 THREE = ["ring", "halving_doubling", "binary_blocks"]
@@ -40,3 +41,14 @@ def test_onebit_has_error_feedback_in_plans_but_not_in_training(comm):
     with hpcdist.plan(comm, gradient, codec="onebit") as plan:
         plan()
         assert plan.coded.kept.any()
+
+
+@pytest.mark.parametrize("clip", [0.0, 1.0])
+def test_a_gradient_beyond_float16_raises_on_all_ranks_and_leaves_the_weights(comm, clip):
+    weights = np.ones(2, "f")
+    with (
+        hpcdist.DistributedOptimizer(comm, [weights], "sgd", 0.1, codec="float16", clip=clip) as optimizer,
+        pytest.raises(DivergedError, match="try bfloat16"),
+    ):
+        optimizer.step([np.array([1e8 * comm.rank, 1], "f")])
+    assert weights.tolist() == [1, 1]

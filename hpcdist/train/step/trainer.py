@@ -383,7 +383,9 @@ class Trainer:
             self.failures.probe = GradientProbe(local, layers)
         hyperparameters = {"weight_decay": config.weight_decay, **config.momentum_of_optimizer()}
         make_optimizer = partial(OPTIMIZERS[config.optimizer].make, threads=execution.threads, **hyperparameters)
-        self.updater = Updater(self.weights, self.gradients, make_optimizer, config.clip, exact=config.reproducible)
+        self.updater = Updater(
+            self.weights, self.gradients, make_optimizer, config.clip, exact=config.reproducible, codec=config.codec
+        )
         self.updater.corrects_dgc = not config.legacy_arithmetic
 
     def _control_options(self) -> dict[str, Any]:

@@ -113,11 +113,12 @@ def _variant(algorithm: str, dtype: str) -> str:
     return f"{algorithm}, {dtype}"
 
 
-def _on_best_path(curve: Curve) -> list[Point]:
-    """Return the shortest time of each size on GPUs, where the median would mix staged and direct data paths."""
-    if not curve.device:
-        return curve.points
-    return [Point(size, min(curve.cycles.get(size, [seconds]))) for size, seconds in curve.points]
+def _on_best_path(curve: Curve) -> Curve:
+    """Return a GPU sweep's curve with the shortest time of each size, because the median would mix its data paths."""
+    if curve.tool != SWEEP or not curve.device:
+        return curve
+    points = [Point(size, min(curve.cycles.get(size, [seconds]))) for size, seconds in curve.points]
+    return replace(curve, points=points, baseline=_on_best_path(curve.baseline) if curve.baseline else None)
 
 
 def summarized(curves: Iterable[Curve]) -> list[Curve]:
@@ -137,11 +138,11 @@ def summarized(curves: Iterable[Curve]) -> list[Curve]:
         )
 
     found = []
-    for group in grouped(curves, key).values():
+    for group in grouped(map(_on_best_path, curves), key).values():
         if isinstance(key(group[0]), int):
             found.append(group[0])
             continue
-        sizes = grouped((point for curve in group for point in _on_best_path(curve)), lambda point: point.size)
+        sizes = grouped((point for curve in group for point in curve.points), lambda point: point.size)
         points = sorted(min(each) for each in sizes.values())
         found.append(replace(group[0], variant=FASTEST, points=points, wrong=sum(curve.wrong for curve in group)))
     return found
