@@ -207,9 +207,11 @@ def test_a_layer_that_was_used_only_under_no_sync_before_the_stop_is_reduced(sha
     assert_exact(train, shared_folder, COMM, steps=(1, 3))
 
 
-def test_a_resume_names_the_length_of_the_schedule_that_it_overrides(shared, caplog):
+def test_a_resume_names_the_length_of_the_schedule_that_it_overrides(shared_folder, caplog):
     for epochs in (2, 4):
         optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 1.0)
         cosine = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, epochs)
-        assert [*hpcdist.Run(shared, schedule=torch.optim.lr_scheduler.ChainedScheduler([cosine])).epochs(epochs)]
+        assert [
+            *hpcdist.Run(shared_folder, schedule=torch.optim.lr_scheduler.ChainedScheduler([cosine])).epochs(epochs)
+        ]
     assert "T_max of schedule[0] to 4, but the schedule keeps its stored 2" in COMM.bcast(caplog.text)

@@ -56,7 +56,7 @@ def test_compressed_sums_follow_the_gradient_and_keep_unused_entries_zero(comm, 
     reducer.close()
 
 
-@pytest.mark.parametrize("codec", ["topk:0.1", "onebit", "multihop", "powersgd:3"])
+@pytest.mark.parametrize("codec", ["topk:0.1", "levels", "multihop", "powersgd:3"])
 def test_residuals_hold_what_the_compressed_sum_omits(comm, codec):
     reducer = reducer_of(comm, codec)
     owed = np.zeros(SIZE)
@@ -133,7 +133,7 @@ def test_dgc_sparsity_increases_during_warmup(comm):
 
 
 def test_gradients_are_uncompressed_during_warmup(comm):
-    reducer = reducer_of(comm, "onebit", warmup=2)
+    reducer = reducer_of(comm, "levels", warmup=2)
     for step in range(4):
         np.testing.assert_allclose(add(reducer, step), sum(given(rank, step) for rank in range(comm.size)), atol=1e-4)
     add(reducer, 4)

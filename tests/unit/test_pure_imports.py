@@ -80,6 +80,7 @@ NEED_MPI = (
     "collectives.executor.host",
     "explicit",
     "faults.injection.job",
+    "faults.replication.as_ranks",
     "faults.replication.replicated",
     "faults.quorum_group",
     "faults.resilient",

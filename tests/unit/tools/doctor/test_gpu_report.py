@@ -18,7 +18,7 @@ def test_every_step_is_tried_and_reported_although_all_fail(tmp_path):
     report = (tmp_path / "report.md").read_text()
     assert "- Doctor: FAILED with exit code 3\n- Tests: NOT RUN: " in report
     assert "- Sweep: FAILED with exit code 3\n" in report
-    assert report.count("\nno such partition\n") == 4
+    assert report.count("\nno such partition\n") == 4 + len(gpu_report.GRID_BOUNDS)
 
 
 def test_launcher_with_an_unclosed_quote_is_refused(tmp_path):
