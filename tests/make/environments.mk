@@ -57,7 +57,7 @@ $(STAMP): $(PROJECT)
 HAS_EXTENSIONS := $(BIN)/python -c 'import hpcdist.kernels._engine, hpcdist.kernels._loops' 2>/dev/null
 .PHONY: missing-extensions
 missing-extensions: $(STAMP)
-	@$(HAS_EXTENSIONS) || $(MAKE) --no-print-directory extensions >/dev/null 2>&1 || \
+	@$(HAS_EXTENSIONS) || $(MAKE) extensions >/dev/null 2>&1 || \
 	    echo "== SKIPPING the tests of the C code: it needs a compiler and Python's headers. See \`make extensions\`."
 
 # CuPy for this machine's driver, with the parts of the CUDA toolkit that it needs.
