@@ -115,7 +115,7 @@ test-cuda-aware: $(CUPY)/.emulated $(AWARE)/.installed
 OLD_UCX = LD_LIBRARY_PATH=$(abspath $(wildcard $(CUPY13)/lib/*/site-packages/libucx/lib)):$(abspath $(CUPY13))/cuda-emulation \
     OMPI_MCA_pml=ucx OMPI_MCA_opal_common_ucx_tls=any OMPI_MCA_opal_common_ucx_devices=any \
     OMPI_MCA_osc=^ucx UCX_MEMTYPE_CACHE=n UCX_RCACHE_ENABLE=n UCX_MEM_CUDA_HOOK_MODE=none
-OLD_UCX_TESTS := $(patsubst %,tests/gpu/test_%.py,threads generated_plans blocking_calls gpu_own_loop gpu_train)
+OLD_UCX_TESTS := $(patsubst %,tests/gpu/test_%.py,thread_contexts generated_plans blocking_calls gpu_own_loop gpu_train)
 .PHONY: test-cupy13
 test-cupy13: $(CUPY13)/.emulated
 	timeout -k 10 1800 $(CUPY13)/bin/hpcdist run -n 2 -- $(GPU_TESTS) --with-mpi -m gpu_sample $(or $(TESTS),$(WITHOUT_TORCH))
