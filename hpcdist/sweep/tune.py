@@ -104,10 +104,10 @@ def _rule_brackets(records: Sequence[Record], links: Links, with_library: bool) 
         if not candidates:
             continue
         usual = usual_algorithm(first.collective, first.ranks, first.nodes, nbytes, first.path, links)
-        times[nbytes] = eligible[nbytes] = candidates
+        times[nbytes] = eligible[nbytes] = _with_library_margin(candidates)
         if usual in measured:
             handicap = check_us if usual == CHECK_PATTERN and nbytes <= MAX_RIDING else 0.0
-            eligible[nbytes] = _clear_gains(rows, candidates, usual, handicap)
+            eligible[nbytes] = _with_library_margin(_clear_gains(rows, candidates, usual, handicap))
             is_compared = True
     if not times:
         return ()
@@ -149,10 +149,16 @@ def _clear_gains(records: Sequence[Record], times: dict[Case, float], usual: str
     noise = geometric_mean(r.time_us_p50 / (r.run_us_min or r.time_us_min) for r in records if r.algorithm == usual)
     limit = min(kept.values()) / max(CLEAR_GAIN, noise)
     for case, us in times.items():
-        in_a_call = us / LIBRARY_MARGIN if case[0] in (LIBRARY, NCCL) else us + handicap  # a library has both already
+        # A library's time includes the check already, but is scaled from other operations and so less certain.
+        in_a_call = us * MARGIN if case[0] in (LIBRARY, NCCL) else us + handicap
         if in_a_call <= limit:
             kept[case] = us
     return kept
+
+
+def _with_library_margin(times: dict[Case, float]) -> dict[Case, float]:
+    """Raise the libraries' times, so that `_winners` neither selects nor keeps one without `LIBRARY_MARGIN`."""
+    return {case: us * LIBRARY_MARGIN * MARGIN if case[0] in (LIBRARY, NCCL) else us for case, us in times.items()}
 
 
 def with_paths(records: Sequence[Record], config: Mapping[str, Any], where: str = "config") -> list[Record]:
@@ -169,8 +175,7 @@ def _candidates(records: Sequence[Record], with_library: bool) -> dict[Case, flo
     """Return the times [us] by which to choose among the records of one collective and buffer size.
 
     The MPI library competes with the slower of its two uses: the blocking call after the same-call check, and the
-    nonblocking call of a plan. That time is raised so that the library cannot win or stay without `LIBRARY_MARGIN`.
-    NCCL competes with the time of its plan, raised likewise.
+    nonblocking call of a plan. NCCL competes with the time of its plan.
     """
     own = times_of([r for r in records if not of_library(r.algorithm)])
     what, checks = COLLECTIVES[records[0].collective], [r.check_us for r in records if r.check_us is not None]
@@ -184,7 +189,7 @@ def _candidates(records: Sequence[Record], with_library: bool) -> dict[Case, flo
         libraries[NCCL, None] = together[NCCL, None]
     if not rivals:
         return own
-    factor = min(own.values()) / min(rivals) * LIBRARY_MARGIN * MARGIN
+    factor = min(own.values()) / min(rivals)
     return own | {case: factor * us for case, us in libraries.items()}
 
 
