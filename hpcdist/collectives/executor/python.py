@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextvars import copy_context
 from functools import partial
 from itertools import pairwise
-from operator import length_hint
 from time import perf_counter_ns
 
 import numpy as np
@@ -23,50 +22,47 @@ from hpcdist.schedule.program import Operation
 
 
 class PythonRunner:
-    """Executes a rank's sends, receives and reductions by looping over a list of prepared Python functions."""
+    """Executes a rank's sends, receives and reductions by looping over a list of prepared Python functions.
+
+    Attributes:
+        position: The index of the next call to complete.
+    """
 
     name = "python"
 
     def __init__(self, calls: Sequence[Call]) -> None:
         self._calls = calls
         self._functions = [_function(call) for call in calls]
-        self._rest = iter(self._functions)
-        self._taken = 0  # 1 if the current call has already been taken from the iterator
+        self.position = 0
         context = copy_context()  # in this context sums overflow silently, as they do in MPI
         context.run(np.seterr, all="ignore")
         self._quietly = context.run
 
-    @property
-    def position(self) -> int:
-        """Index of the next entry to complete in the list of sends, receives and reductions."""
-        return max(0, len(self._functions) - length_hint(self._rest) - self._taken)
-
     @in_default_mode
     def run(self) -> None:
         """Execute the rank's remaining sends, receives and reductions, blocking until all have completed."""
-        self._taken = 1
         self._quietly(self._run_rest)
 
     @in_default_mode
     def attempt(self) -> bool:
         """Execute the rank's remaining operations until one would block. Return whether all have completed."""
-        self._taken = 0
         return self._quietly(self._try_rest)
 
     def _run_rest(self) -> None:
-        for function in self._rest:
+        for function in self._functions[self.position :]:
             function()
-        self._rest = iter(self._functions)
+            self.position += 1
+        self.position = 0
 
     def _try_rest(self) -> bool:
-        for index in range(len(self._calls) - length_hint(self._rest), len(self._calls)):
-            call = self._calls[index]
+        while self.position < len(self._calls):
+            call = self._calls[self.position]
             if call.act is not ExecutorAction.WAIT:
-                self._functions[index]()
+                self._functions[self.position]()
             elif call.request and not call.request.test():
                 return False
-            next(self._rest)
-        self._rest = iter(self._functions)
+            self.position += 1
+        self.position = 0
         return True
 
 
@@ -115,8 +111,9 @@ class RecordingRunner(PythonRunner):
     def _run_rest(self) -> None:
         note, clock = self._times.append, perf_counter_ns
         note(clock())
-        for function in self._rest:
+        for function in self._functions[self.position :]:
             function()
+            self.position += 1
             note(clock())
 
     def spans(self) -> Iterator[tuple[Operation, float, float]]:
