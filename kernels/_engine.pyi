@@ -66,8 +66,11 @@ class Graph:
     def __new__(cls, mpi: object, driver: object, settings: object, nodes: list[Any], /) -> Graph:
         """The attributes of the arguments are the fields of `Mpi`, `Driver`, `Graph` and `Node` in C."""
 
-    def resume(self, patience_ns: int, awake_ns: int, arrays: bytes = ..., stream: int = 0, /) -> int:
-        """Continue the run, or start one on `arrays`, a `RunArrays` that must outlive it. A wait ends `hand_over`."""
+    def begin(self, arrays: bytes, stream: int, patience_ns: int, /) -> int:
+        """Start a run on `arrays`, a `RunArrays` that must outlive it, after the work on `stream`."""
+
+    def resume(self, patience_ns: int, awake_ns: int, /) -> int:
+        """Continue the run. A wait ends `hand_over`."""
 
     def hand_over(self, is_wanted: bool, /) -> None: ...
     def position(self) -> int: ...

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.kernels.device import CUDA, Device, addresses, blocks_for, element
+from hpcdist.kernels.device import CUDA, Count, Device, addresses, blocks_for, element
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.kernels.reduce import average as _average
 
@@ -72,7 +72,8 @@ def average(out: Any, total: Any, size: float, *, on: Device = CUDA) -> None:
     )
     if total.size:
         blocks = blocks_for(max(total.nbytes, out.nbytes) // 16)
-        on.launch("average", f"average_{of}_{to}", blocks, (at["out"], at["total"], np.float64(size), total.size))
+        arguments = at["out"], at["total"], np.float64(size), Count(total.size)
+        on.launch("average", f"average_{of}_{to}", blocks, arguments)
 
 
 def split_up(x: NDArray) -> NDArray:

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.kernels.device import CUDA, Device, addresses, blocks_for, element
+from hpcdist.kernels.device import CUDA, Count, Device, addresses, blocks_for, element
 from hpcdist.kernels.reduce import BITWISE, DTYPES, HALF_FLOATS, HOST_DTYPES, binary, ops_for
 
 OPS = ("sum", "prod", "max", "min")
@@ -114,7 +114,7 @@ def combine_at(
         scales = np.uint64(mask), np.float64(min(factors, default=1)), np.float64(divisor)
     if len(targets) == 1 and len(sources) == 2:
         pair = (np.uint64(at) for at in (*targets, *sources))
-        on.launch("combine", f"{op}_two_{kind}", blocks, (*pair, count, *scales))
+        on.launch("combine", f"{op}_two_{kind}", blocks, (*pair, Count(count), *scales))
     else:
         rows = _table(targets), np.int32(len(targets)), _table(sources), np.int32(len(sources))
         on.launch("combine", f"{op}_rows_{kind}", blocks, (*rows, count, *scales))

@@ -102,12 +102,17 @@ class Cuda:
 CUDA: Device = Cuda()
 
 
+class Count(int):
+    """Marks the argument of a kernel that is its number of elements, so that a `Launch` can be run on another."""
+
+
 class Launch:
     """A kernel of the current GPU with its arguments packed once, so that a launch costs little more than the driver's.
 
     Attributes:
         words: The arguments, each padded to 64-bit words. They may be changed between launches.
         blocks: The size of the grid, which may be changed too.
+        count_address: The address of the word of the `Count` among the arguments, or 0 without one.
     """
 
     def __init__(self, source: str, kernel: str, blocks: int, arguments: Sequence[Any]) -> None:
@@ -122,6 +127,8 @@ class Launch:
             self.words.frombytes(packed + bytes(-len(packed) % self.words.itemsize))
         self._pointers = array("Q", [self.words.buffer_info()[0] + start for start in starts])
         self._table = self._pointers.buffer_info()[0]
+        counts = (at for at, value in zip(self._pointers, arguments, strict=True) if isinstance(value, Count))
+        self.count_address = next(counts, 0)
 
     def __call__(self, stream: int) -> None:
         """Launch the kernel on the stream with this handle. The kernel's GPU must be current, with a context."""

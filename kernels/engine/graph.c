@@ -5,7 +5,6 @@
 enum {
     CUDA_NOT_READY = 600,
     CAPTURES_OF_THIS_THREAD = 1, /* CU_STREAM_CAPTURE_MODE_THREAD_LOCAL */
-    COUNT_ARGUMENT = 3,
     BITS = 64,
 };
 
@@ -79,7 +78,9 @@ static void release(Graph *graph, const Word *waiting) {
 static int launch(const Graph *graph, const Node *node, int64_t count) {
     for (int i = 0; i < node->place_count; i++) {
         *node->arguments[i] = address_of(graph, node->places[i]);
-        *node->arguments[COUNT_ARGUMENT] = (Word)count;
+    }
+    if (node->count_argument) {
+        *node->count_argument = (Word)count;
     }
     return graph->driver.cuLaunchKernel(node->kernel, node->blocks, 1, 1, graph->threads, 1, 1, 0, node->stream,
                                         node->arguments, NULL);

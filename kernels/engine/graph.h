@@ -58,7 +58,8 @@ typedef struct {
     Word event; /* to record after it, or 0 */
     Word kernel;
     unsigned blocks;
-    Word **arguments;      /* the kernel's: first its places, and in the fourth position its count */
+    Word **arguments;      /* the kernel's, which begin with its places */
+    Word *count_argument;  /* the one that takes its count, or NULL if that never changes */
     int64_t note;          /* of its event in the timeline, or 0 */
     int64_t announced;     /* the elements that an empty message stands for there */
     const Word *witnessed; /* the nodes whose events end with it */

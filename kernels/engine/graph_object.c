@@ -28,26 +28,47 @@ static PyObject *graph_hand_over(GraphObject *self, PyObject *is_wanted) {
     return error ? PyErr_Format(PyExc_RuntimeError, "cannot start a thread: %s", strerror(error)) : Py_NewRef(Py_None);
 }
 
+static PyObject *graph_begin(GraphObject *self, PyObject *arguments) {
+    Graph *graph = &self->graph;
+    PyBytesObject *arrays = NULL;
+    unsigned long long stream = 0;
+    long long patience_ns = 0;
+    if (!PyArg_ParseTuple(arguments, "SKL", &arrays, &stream, &patience_ns)) {
+        return NULL;
+    }
+    leave_thread(self);
+    PyThreadState *thread = PyEval_SaveThread();
+    pthread_mutex_lock(&graph->lock);
+    graph_start(graph, (const RunArrays *)arrays->ob_sval, (Word)stream);
+    graph->pacing.awake_ns = 0;
+    Result result = graph_advance(graph, patience_ns);
+    pthread_mutex_unlock(&graph->lock);
+    PyEval_RestoreThread(thread);
+    return PyLong_FromLong(result);
+}
+
+/* Returns whether it has the lock. A poll does not wait for another thread that is advancing the graph. */
+static bool take_lock(Graph *graph, bool may_wait) {
+    if (may_wait) {
+        return pthread_mutex_lock(&graph->lock) == 0;
+    }
+    return pthread_mutex_trylock(&graph->lock) == 0;
+}
+
 static PyObject *graph_resume(GraphObject *self, PyObject *arguments) {
     Graph *graph = &self->graph;
     long long patience_ns = 0;
     long long awake_ns = 0;
-    PyBytesObject *arrays = NULL;
-    unsigned long long stream = 0;
-    if (!PyArg_ParseTuple(arguments, "LL|SK", &patience_ns, &awake_ns, &arrays, &stream)) {
+    if (!PyArg_ParseTuple(arguments, "LL", &patience_ns, &awake_ns)) {
         return NULL;
     }
-    bool needs_graph = patience_ns || arrays;
-    if (needs_graph) {
+    bool may_wait = patience_ns != 0;
+    if (may_wait) {
         leave_thread(self);
     }
     PyThreadState *thread = PyEval_SaveThread();
     Result result = PENDING;
-    int is_busy = needs_graph ? pthread_mutex_lock(&graph->lock) : pthread_mutex_trylock(&graph->lock);
-    if (!is_busy) {
-        if (arrays) {
-            graph_start(graph, (const RunArrays *)arrays->ob_sval, (Word)stream);
-        }
+    if (take_lock(graph, may_wait)) {
         graph->pacing.awake_ns = awake_ns;
         result = graph_advance(graph, patience_ns);
         pthread_mutex_unlock(&graph->lock);
@@ -110,11 +131,13 @@ static Field graph_fields[] = {
 };
 
 static Field node_fields[] = {
-    FIELD(Node, kind),      FIELD(Node, lane),    FIELD(Node, dependencies), FIELD(Node, follows),
-    FIELD(Node, on_start),  FIELD(Node, on_done), FIELD(Node, places),       FIELD(Node, place_count),
-    FIELD(Node, count),     FIELD(Node, first),   FIELD(Node, peer),         FIELD(Node, tag),
-    FIELD(Node, stream),    FIELD(Node, event),   FIELD(Node, kernel),       FIELD(Node, blocks),
-    FIELD(Node, arguments), FIELD(Node, note),    FIELD(Node, announced),    FIELD(Node, witnessed),
+    FIELD(Node, kind),    FIELD(Node, lane),        FIELD(Node, dependencies),
+    FIELD(Node, follows), FIELD(Node, on_start),    FIELD(Node, on_done),
+    FIELD(Node, places),  FIELD(Node, place_count), FIELD(Node, count),
+    FIELD(Node, first),   FIELD(Node, peer),        FIELD(Node, tag),
+    FIELD(Node, stream),  FIELD(Node, event),       FIELD(Node, kernel),
+    FIELD(Node, blocks),  FIELD(Node, arguments),   FIELD(Node, count_argument),
+    FIELD(Node, note),    FIELD(Node, announced),   FIELD(Node, witnessed),
     NO_MORE_FIELDS,
 };
 
@@ -163,8 +186,9 @@ static void graph_dealloc(GraphObject *self) {
 #define METHOD(name, convention) {#name, (PyCFunction)(void (*)(void))graph_##name, convention, NULL}
 
 static PyMethodDef graph_methods[] = {
-    METHOD(resume, METH_VARARGS), METHOD(hand_over, METH_O),    METHOD(position, METH_NOARGS),
-    METHOD(failure, METH_NOARGS), METHOD(abandon, METH_NOARGS), {NULL, NULL, 0, NULL},
+    METHOD(begin, METH_VARARGS),   METHOD(resume, METH_VARARGS), METHOD(hand_over, METH_O),
+    METHOD(position, METH_NOARGS), METHOD(failure, METH_NOARGS), METHOD(abandon, METH_NOARGS),
+    {NULL, NULL, 0, NULL},
 };
 
 PyTypeObject GraphType = {

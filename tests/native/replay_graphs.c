@@ -167,6 +167,7 @@ static void read_node(Node *node, int plan, int rank, int *events, int number) {
     for (int i = 0; i < 4; i++) {
         node->arguments[i] = calloc(1, sizeof(Word));
     }
+    node->count_argument = node->arguments[3];
 }
 
 static void read_graph(int plan, int rank) {

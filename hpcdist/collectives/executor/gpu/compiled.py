@@ -85,6 +85,7 @@ class CompiledRun(DeviceRun):
             kernel=0,
             blocks=0,
             arguments=0,
+            count_argument=0,
             note=node.note,
             announced=node.announced,
             witnessed=self._words(earlier.number for earlier in node.witnessed) if self._spans else 0,
@@ -104,6 +105,9 @@ class CompiledRun(DeviceRun):
             row.kernel, row.blocks, row.arguments = launch.for_driver()
             if self.graph.program.reachable:  # its arrays never change, and its kernels may take tables of addresses
                 row.place_count = 0
+            else:
+                assert launch.count_address, "a kernel for changing arrays must take their addresses and a Count"
+                row.count_argument = launch.count_address
         return row
 
     def _run_arrays(self, loan: Loan) -> bytes:
@@ -116,9 +120,7 @@ class CompiledRun(DeviceRun):
 
     def _begin(self, patience_ns: int = 0) -> None:
         self._arrays = self._run_arrays(self.loan) if self.loan else self._own_arrays
-        self._result = self._compiled.resume(
-            patience_ns, 0, self._arrays, self._current_stream(self._device.number).ptr
-        )
+        self._result = self._compiled.begin(self._arrays, self._current_stream(self._device.number).ptr, patience_ns)
 
     def _run_whole(self) -> None:
         self._begin(PATIENCE_NS)
