@@ -139,6 +139,20 @@ def torch_dtypes(outline: NDArray) -> dict[str, str]:
     return found
 
 
+def with_arrays_inside(node: Node, arrays: Mapping[str, NDArray]) -> Node:
+    """Return a node of an outline with the `arrays` that it names, for `nested.decode`. Needs no PyTorch."""
+
+    def filled(each: Node) -> Node:
+        if "value" in each:  # it may be infinite, which standard JSON cannot hold
+            return nested.encode(nested.decode(each))
+        if not isinstance(each.get("array"), str):
+            return each
+        encoded = nested.encode(arrays[each["array"]])
+        return {"tensor": {**encoded["array"], "torch": each["torch"]}} if "torch" in each else encoded
+
+    return json.loads(json.dumps(node), object_hook=filled)
+
+
 # --- saving ---
 
 

@@ -18,8 +18,9 @@ from numpy.typing import NDArray
 from hpcdist.checkpoint import hdf5
 from hpcdist.checkpoint.extra_state import EXTRA_STATE, decode, tensor_in, unsaved_warnings
 from hpcdist.checkpoint.layout import LOOP, STATE_DICT, TORCH_DTYPES, rows
+from hpcdist.checkpoint.nested import children_of
 from hpcdist.checkpoint.reader import Checkpoint, PieceReader
-from hpcdist.checkpoint.state_dicts import OUTLINE, torch_dtypes
+from hpcdist.checkpoint.state_dicts import OUTLINE, top_nodes, torch_dtypes, with_arrays_inside
 from hpcdist.checkpoint.tool import companion
 from hpcdist.checkpoint.tool.progress import Advance
 from hpcdist.checkpoint.tool.rows import entry_nbytes, placeholder_array, read_rows
@@ -145,8 +146,14 @@ def export(
         raise ValueError(f"safetensors reserves the name {RESERVED}; use another format, or leave it out with --only")
     is_module = bool(keys) and keys == checkpoint.metadata.get(STATE_DICT)
     extra = checkpoint.metadata.get(EXTRA_STATE, {}) if is_module else {}
+    if keys and not is_module:
+        extra = _extra_state_of_group(checkpoint, keys)
+        keys = {key: name for key, name in keys.items() if key.partition("/")[0] not in extra}
+        names = [*keys.values()]
     included = {key: each for key, each in extra.items() if file.suffix != SAFETENSORS or tensor_in(each)}
     needed = companion.contents(checkpoint, names, included)
+    if excluded := {key: each for key, each in extra.items() if key not in included}:
+        needed[EXTRA_STATE] = excluded
     with PieceReader(checkpoint) as contents, replacing(file) as draft:
         arrays = Arrays(contents, names, advance, keys)
         arrays.extra_state = included
@@ -163,6 +170,25 @@ def export(
         other = f", or export to .pt or {SAFETENSORS} without --only" if STATE_DICT in checkpoint.metadata else ""
         notes.append(f"{file} lacks {listed}, which the predictions also need; add --only '*'{other}")
     return notes
+
+
+def _extra_state_of_group(checkpoint: Checkpoint, keys: Mapping[str, str]) -> dict[str, Any]:
+    """Return the encoded extra state of the module in a nested state, unless it is an array itself.
+
+    `keys` comes from `state_dict_keys`.
+    """
+    first_key, first_name = next(iter(keys.items()))
+    group = first_name.removesuffix(f"/{first_key}")
+    with PieceReader(checkpoint) as contents:
+        arrays = Arrays(contents, [*contents.entries], advance=lambda nbytes: None)
+        nodes = top_nodes(arrays[OUTLINE])
+        for level in group.split("/"):
+            nodes = children_of({str(key): node for key, node in nodes.items()}.get(level)) or {}
+        return {
+            key: with_arrays_inside(node, arrays)
+            for key, node in nodes.items()
+            if str(key).rpartition(".")[2] == "_extra_state" and key not in keys and "per_rank" not in node
+        }
 
 
 def _write_hdf5(draft: Path, arrays: Arrays) -> None:

@@ -83,3 +83,24 @@ def test_extra_state_is_in_the_state_dict_or_next_to_it():
     for state in pickled, load_tensors("m.safetensors") | {"_extra_state": decode(carried["_extra_state"])}:
         assert sorted(state) == ["_extra_state", "a._extra_state", "weight"]
         assert (repr(state["a._extra_state"]), state["_extra_state"]) == (repr(tensor), plain)
+
+
+@pytest.mark.parametrize("file", ["m.pt", "m.safetensors"])
+@pytest.mark.parametrize("group", ["model", "all/0"])
+def test_a_nested_state_exports_the_extra_state_of_its_module(file, group):
+    torch = pytest.importorskip("torch")
+    module = {
+        "weight": torch.ones(2),
+        "_extra_state": {"best": float("inf"), "scales": (torch.full((2,), 3, dtype=torch.bfloat16), 5)},
+        "a._extra_state": 7,
+        "b._extra_state": torch.arange(3),
+        "c._extra_state": None,
+    }
+    export(file, {}, "--only", group, arrays={"model": module, "all": [module]})
+    if file == "m.pt":
+        loaded = torch.load(file, weights_only=True)
+    else:
+        loaded = {key: torch.from_numpy(values) for key, values in load_file(file).items()}
+        carried = json.loads(Path(f"{file}.json").read_text())["extra_state"]
+        loaded |= {key: decode(each) for key, each in carried.items()}
+    torch.testing.assert_close(loaded, module, rtol=0, atol=0)
