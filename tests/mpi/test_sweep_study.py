@@ -12,7 +12,7 @@ from support.sweep_ranks import WORLD, folder
 from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import AgreedError
 from hpcdist.simulate import cost
-from hpcdist.sweep import figure, memory, model, run, scaling
+from hpcdist.sweep import figure, limits, memory, model, run, scaling
 from hpcdist.sweep.measure import Bench
 from hpcdist.sweep.run import Sweep
 from hpcdist.sweep.shapes import node_counts
@@ -48,14 +48,12 @@ def measured(path):
 
 
 def at_second_size(monkeypatch, ranks, action):
-    real = Sweep._point
-
-    def point(sweep, point, interrupt):
-        if (sweep.comm.size, point.nbytes) == (ranks, 32):
+    def bench(comm, point, *arguments, **named):
+        if (comm.size, point.nbytes) == (ranks, 32):
             action()
-        return real(sweep, point, interrupt)
+        return Bench(comm, point, *arguments, **named)
 
-    monkeypatch.setattr(Sweep, "_point", point)
+    monkeypatch.setattr(run, "Bench", bench)
 
 
 def test_default_node_counts_end_at_the_allocation():
@@ -92,7 +90,7 @@ def test_a_stopped_study_has_its_outputs_and_can_be_finished(comm, folder, drawn
 def test_a_second_study_keeps_what_it_does_not_measure_again(comm, folder, monkeypatch):
     for nbytes in (8, 32):
         assert Study(comm, options(study=folder, min_bytes=nbytes, max_bytes=nbytes, nodes=(2,))).run() == 0
-    monkeypatch.setattr(Sweep, "_in_time", lambda *_: False)
+    monkeypatch.setattr(limits, "problem", lambda *_: "it is too slow")
     assert Study(comm, options(study=folder, nodes=(2,))).run() == 1, "it has measured nothing"
     assert measured(folder / "sweep.json") == {(2, 8), (2, 32)}
 
