@@ -96,18 +96,31 @@ def _open(timeline: Timeline, events: Events) -> dict[str, str | None]:
 
 def _collectives(timeline: Timeline, calls: Events, cut_calls: Ints) -> list[dict[str, Any]]:
     """Describe each kind of call, the costliest first. A call lasts from its last rank's start to the last end."""
-    calls = calls.compress(~calls["is_open"] & ~np.isin(calls["call"], cut_calls))
+    calls = calls.compress(~np.isin(calls["call"], np.union1d(cut_calls, calls["call"][calls["is_open"]])))
     calls = calls.take(np.lexsort((calls["call"], calls["subject"])))
     begins_call = (np.diff(calls["call"], prepend=-1) != 0) | (np.diff(calls["subject"], prepend=-1) != 0)
     begins_rank = begins_call | (np.diff(calls["rank"], prepend=-1) != 0)
     firsts = np.flatnonzero(begins_call)
     starts = np.maximum.reduceat(np.where(begins_rank, calls["start"], 0), firsts)
     seconds = (np.maximum.reduceat(calls["end"], firsts) - starts) / 1e9
-    kinds, kind_of = np.unique(calls[["subject", "nbytes"]][firsts], return_inverse=True)
-    groups = np.split(seconds[np.argsort(kind_of)], np.cumsum(np.bincount(kind_of)))
+    rank_counts = np.add.reduceat(begins_rank, firsts)
+    calls = calls[firsts]
+    events = timeline.events
+    has_details = np.isin(calls["call"], events["call"][(events["kind"] >= Kind.SEND) & (events["nbytes"] > 0)])
+    keys = np.column_stack([calls["subject"], calls["nbytes"], rank_counts, calls["kind"] == Kind.STARTED])
+    kinds, kind_of = np.unique(keys, axis=0, return_inverse=True)
+    groups = np.split(np.argsort(kind_of.ravel()), np.cumsum(np.bincount(kind_of.ravel())))
     rows = [
-        {"name": timeline.names[name], "nbytes": nbytes, "calls": len(own), "median_seconds": float(np.median(own))}
-        for (name, nbytes), own in zip(kinds.tolist(), groups, strict=False)
+        {
+            "name": timeline.names[name],
+            "nbytes": nbytes,
+            "ranks": ranks,
+            "is_nonblocking": bool(is_started),
+            "has_details": bool(has_details[own].any()),
+            "calls": len(own),
+            "median_seconds": float(np.median(seconds[own])),
+        }
+        for (name, nbytes, ranks, is_started), own in zip(kinds.tolist(), groups, strict=False)
     ]
     return sorted(rows, key=lambda row: -row["calls"] * row["median_seconds"])
 
@@ -161,6 +174,14 @@ def _busy_times(timeline: Timeline) -> tuple[Ints, Ints]:
     return np.diff((starts - inside)[:, begins_step]), np.diff((starts - inside)[:, follows_wait])
 
 
+def _call_in_words(row: dict[str, Any], all_ranks: int) -> str:
+    text = f"{row['name']}, {format_bytes(row['nbytes'])}"
+    if row["ranks"] != all_ranks:
+        text += f" on {plural(row['ranks'], 'rank')}"
+    text += f": {plural(row['calls'], 'call')}, median {digits(row['median_seconds'] * 1e3)} ms"
+    return f"{text}, including any work that it overlaps" if row["is_nonblocking"] else text
+
+
 def in_words(summary: dict[str, Any]) -> Iterator[str]:
     """Yield a few lines about a summary."""
     ranks = summary["ranks"]
@@ -169,8 +190,7 @@ def in_words(summary: dict[str, Any]) -> Iterator[str]:
     if summary["missing_ranks"]:
         yield f"Missing ranks: {abridged(summary['missing_ranks'], 16)}. They were killed, or could not write here."
     for row in summary["collectives"][:SHOWN_COLLECTIVES]:
-        call = f"{row['name']}, {format_bytes(row['nbytes'])}"
-        yield f"  {call}: {plural(row['calls'], 'call')}, median {digits(row['median_seconds'] * 1e3)} ms"
+        yield f"  {_call_in_words(row, len(ranks))}"
     means = {key: float(np.mean([row[key] for row in ranks])) for key in ranks[0] if key.endswith("_seconds")}
     noticeable = 1e-3 * sum(means[key] for key in KEYS.values())
     phases = ", ".join(
@@ -184,6 +204,9 @@ def in_words(summary: dict[str, Any]) -> Iterator[str]:
         low, high = format_bytes(least["bytes_sent"]), format_bytes(most["bytes_sent"])
         spread = f"{low} (rank {least['rank']}) to {high} (rank {most['rank']})"
         yield f"Sent: {high} by each rank" if low == high else f"Sent: {spread}"
+        with_data = (row for row in summary["collectives"] if row["nbytes"] and row["ranks"] > 1)
+        if unseen := sorted({row["name"] for row in with_data if not row["has_details"]} - {SAME_CALL}):
+            yield f"That lacks the messages of {', '.join(unseen)}, which are not recorded."
     else:
         yield "No data was sent in recorded messages. Shared memory has none, and a library's are not seen."
     if unfinished := [row for row in ranks if row["unfinished"]]:

@@ -10,7 +10,7 @@ from support.commands import cli_output
 from hpcdist.timeline import command, figure
 from hpcdist.timeline.clocks import align
 from hpcdist.timeline.events import Timeline, shortened
-from hpcdist.timeline.summary import summarize
+from hpcdist.timeline.summary import in_words, summarize
 from hpcdist.util.recorder import FORMAT_VERSION, Kind, Phase, RankRecord, Ring, note_of
 
 MS = 1_000_000
@@ -52,6 +52,35 @@ def store(records, folder, version=FORMAT_VERSION):
         header = {"version": version, **record._asdict()}
         events = header.pop("events")
         np.savez(folder / f"rank-{record.rank}.npz", header=json.dumps(header), events=events)
+
+
+def with_further_calls(record, note):
+    """Return `record` with 30 more calls of a microsecond, which have no details."""
+    calls = [(record.now + MS * i, record.now + MS * i + 1000, 100 + i, record.size * CHUNK, note) for i in range(30)]
+    return record._replace(names=[*record.names, "allreduce by mine"], events=np.vstack([record.events, calls]))
+
+
+@pytest.mark.parametrize(
+    ("members", "kind", "ending"),
+    [
+        (1, Kind.CALL, " on 1 rank: 30 calls, median 0.001 ms"),
+        (2, Kind.CALL, " on 2 ranks: 30 calls, median 0.001 ms"),
+        (4, Kind.STARTED, "KiB: 30 calls, median 0.001 ms, including any work that it overlaps"),
+    ],
+)
+def test_calls_on_fewer_ranks_and_nonblocking_ones_have_their_own_medians(members, kind, ending):
+    records = ring_records(np.ones((10, 4)))
+    records[:members] = [with_further_calls(record, note_of(kind, 0)) for record in records[:members]]
+    _, on_all, other, *_ = in_words(summarize(aligned(records)))
+    assert on_all.endswith("KiB: 10 calls, median 0.3 ms")
+    assert other.endswith(ending)
+
+
+def test_the_sent_bytes_name_the_calls_that_they_lack():
+    records = ring_records(np.ones((10, 4)))
+    assert "lacks" not in "".join(in_words(summarize(aligned(records))))
+    lines = in_words(summarize(aligned(with_further_calls(record, note_of(Kind.CALL, 1)) for record in records)))
+    assert "That lacks the messages of allreduce by mine, which are not recorded." in lines
 
 
 def test_phases_waits_and_bytes():
