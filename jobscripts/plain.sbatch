@@ -13,4 +13,4 @@ source .venv/bin/activate
 export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1}
 
 # MPICH needs --mpi=pmi2; `srun --mpi=list` shows the choices.
-srun --mpi=pmix python jobscripts/sgd_optimizer.py data.h5 --algorithm binary_blocks "$@"
+srun --mpi=pmix python jobscripts/sgd_optimizer.py data.h5 --algorithm binary_blocks --checkpoints plain "$@"

@@ -44,6 +44,7 @@ def test_a_line_of_the_readme_needs_only_account_partition_and_shape(tmp_path, p
     shape = ["--nodes=2"]
     if profile is reversed_gpus:
         shape += GPUS_WITH_CORES
+    line = line.replace("--cpus-per-gpu=4", "--cpus-per-gpu=1")  # a virtual host has two cores
     words = [*shape, *shlex.split(line, comments=True)]
     with profile(tmp_path) as site:
         log = site.completed(site.sbatch(*words))

@@ -132,6 +132,7 @@ def test_the_plain_script_saves_on_its_signal_and_resumes_when_submitted_again(t
         site.wait_for(job, *ENDINGS, seconds=300)
         assert site.show(job)["ExitCode"] == "85:0", site.story(job)
         step, _ = final_state(tmp_path / "saved")
+        assert f"stopped, and saved step {step};" in (tmp_path / f"job-{job}.out").read_text()
         epochs = step // steps_per_epoch + 1
         log = site.completed(site.sbatch(*script, epochs))
     assert log.startswith("module load")

@@ -51,6 +51,7 @@ def read(path: Path) -> list[Curve]:
     if not (curves := [curve for curve in curves if curve.points or curve.failed or curve.wrong]):
         raise TextFileError(
             f"{where}: found no table of sizes and times; expected the output of nccl-tests, OSU, IMB or hpcdist sweep"
+            " (its log or its JSON)"
         )
     if unread:
         curves[-1].notes.append(f"the run at line {unread[0]} finished, but has no row with a measurement")
