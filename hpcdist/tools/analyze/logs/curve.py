@@ -71,6 +71,7 @@ class Curve:
         in_place: The median time of each size in place, if the log has that too.
         failed_check: The line in which the benchmark reports a bandwidth below the minimum that it was given.
         baseline: For a sweep on GPUs, NCCL's table of the same job.
+        sweep_in_place: Those of a sweep's measurements that ran in place, on any data path.
     """
 
     tool: str
@@ -99,6 +100,7 @@ class Curve:
     in_place: dict[int, float] = field(default_factory=dict)
     failed_check: str = ""
     baseline: Curve | None = None
+    sweep_in_place: list[Point] = field(default_factory=list)
 
     @property
     def failed(self) -> bool:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcdist.device.paths import HOST
-from hpcdist.sweep.collectives import COLLECTIVES, OF_NCCL
+from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, OF_NCCL, OUT_OF_PLACE
 from hpcdist.sweep.record import from_json, grouped, is_schedule
 from hpcdist.sweep.report import NCCL_TYPES, PROGRAM, WIDE
 from hpcdist.tools.analyze.logs.curve import NO_ROWS, NUMBER, SWEEP, Curve, Line, Point
@@ -38,6 +38,9 @@ def read_results(document: Any, path: Path) -> Iterator[Curve]:
         curve = Curve(SWEEP, 1, collective, _variant(algorithm, dtype), points, ranks=ranks, hosts=nodes)
         curve.ranks_per_host, curve.device = -(-ranks // nodes), "" if memory == HOST else "GPU"
         curve.wrong = sum(bool(record.wrong) for record in found)
+        curve.sweep_in_place = [
+            point for point, record in zip(points, found, strict=True) if record.placement == IN_PLACE
+        ]
         if machine.get("oversubscribed"):
             curve.settings = _SHARED_CORES
         if isinstance(names := machine.get("hosts"), list) and len(names) == nodes:
@@ -69,10 +72,12 @@ def read_text(lines: Sequence[Line]) -> Iterator[Curve]:
         if text.startswith("# Algorithm: "):
             algorithm = text.removeprefix("# Algorithm: ").split(",")[0].strip()
             hosts = 1 if "inside a node" in text else 2 if "between two nodes" in text else job.hosts
-        for variant, point, wrong in _measurements(text, algorithm):
-            new = replace(job, line=number, variant=variant, hosts=hosts, points=[], notes=[])
+        for variant, placement, point, wrong in _measurements(text, algorithm):
+            new = replace(job, line=number, variant=variant, hosts=hosts, points=[], notes=[], sweep_in_place=[])
             curve = curves.setdefault((job.collective, variant, hosts), new)
             curve.points.append(point)
+            if placement == IN_PLACE:
+                curve.sweep_in_place.append(point)
             curve.wrong += wrong not in ("0", "N/A")
     _mark_nccl(curves.values(), [gpu[1] for _, text in lines if (gpu := _GPU.search(text))])
     return iter(curves.values() if curves or job.end else [replace(job, unfinished=NO_ROWS)])
@@ -93,20 +98,21 @@ def _mark_nccl(curves: Iterable[Curve], gpus: Iterable[str]) -> None:
                 curve.baseline = baseline
 
 
-def _measurements(text: str, algorithm: str) -> Iterator[tuple[str, Point, str]]:
-    """Yield (variant, point, #wrong) for the measurements on a line."""
+def _measurements(text: str, algorithm: str) -> Iterator[tuple[str, str, Point, str]]:
+    """Yield (variant, placement, point, #wrong) for the measurements on a line."""
     cells, wide = text.split(), re.split(r"\s{2,}", text.strip())
     if text.startswith("#"):
         return
     if len(cells) == 13 and cells[0].isdecimal():
-        for time, wrong in (cells[5:9:3], cells[9::3]):
+        for placement, time, wrong in ((OUT_OF_PLACE, cells[5], cells[8]), (IN_PLACE, cells[9], cells[12])):
             if NUMBER.fullmatch(time):
                 variant = _variant(algorithm, _DTYPES.get(cells[2], cells[2]))
-                yield variant, Point(int(cells[0]), float(time) * 1e-6), wrong
+                yield variant, placement, Point(int(cells[0]), float(time) * 1e-6), wrong
     elif len(wide) == len(_COLUMNS) and NUMBER.fullmatch((row := dict(zip(_COLUMNS, wide, strict=True)))["p50 (us)"]):
         number, _, unit = row["size"].partition(" ")  # printed with four digits
         size = round(float(number) * parse_bytes(f"1 {unit}"))
-        yield _variant(row["algorithm"], row["dtype"]), Point(size, float(row["p50 (us)"]) * 1e-6), row["#wrong"]
+        point = Point(size, float(row["p50 (us)"]) * 1e-6)
+        yield _variant(row["algorithm"], row["dtype"]), row["placement"], point, row["#wrong"]
 
 
 def _variant(algorithm: str, dtype: str) -> str:
@@ -114,10 +120,16 @@ def _variant(algorithm: str, dtype: str) -> str:
 
 
 def _on_best_path(curve: Curve) -> Curve:
-    """Return a GPU sweep's curve with the shortest time of each size, because the median would mix its data paths."""
+    """Return a GPU sweep's curve with the shortest time of each size, because the median would mix its data paths.
+
+    The times are in place if the size has such, as in the sweep's own summary.
+    """
     if curve.tool != SWEEP or not curve.device:
         return curve
-    points = [Point(size, min(curve.cycles.get(size, [seconds]))) for size, seconds in curve.points]
+    points = []
+    for size, seconds in curve.points:
+        in_place = [point.seconds for point in curve.sweep_in_place if point.size == size and point.usable]
+        points.append(Point(size, min(in_place or curve.cycles.get(size, [seconds]))))
     return replace(curve, points=points, baseline=_on_best_path(curve.baseline) if curve.baseline else None)
 
 

@@ -274,16 +274,19 @@ def test_no_verdict_rests_on_a_guessed_processor(run, options, ms, code):
 
 
 def gpu_sweep(us, printed):
-    """Return a sweep of 1 GiB on 8 H100, in which NCCL takes `us` and the ring on its best path twice as long."""
+    """Return a sweep of 1 GiB on 8 H100, in which NCCL takes `us` and the ring on its best path twice as long.
+
+    Out of place, which a sweep's summary does not compare, all others are as fast as NCCL.
+    """
     head, records = read_json(GPU_SWEEP)
     head = json.loads(json.dumps(head).replace("Emulated GPU", "NVIDIA H100 80GB HBM3"))
     head["machine"]["ranks"] = 8
     head["config"]["collective"] = "allreduce"
-    factors = {"nccl": 1, "aware": 2, "staged": 20}
+    factors = {("aware", "in_place"): 2, ("staged", "in_place"): 20}
     records = [
-        replace(record, ranks=8, nodes=1, nbytes=1 << 30, time_us_p50=us * factors[record.path])
-        for record in records
-        if record.collective == "allreduce"
+        replace(row, ranks=8, nodes=1, nbytes=1 << 30, time_us_p50=us * factors.get((row.path, row.placement), 1))
+        for row in records
+        if row.collective == "allreduce"
     ]
     if not printed:
         return json.dumps(head | {"results": [asdict(record) for record in records]})
