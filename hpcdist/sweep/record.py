@@ -271,8 +271,8 @@ def ranked(records: Iterable[Record]) -> list[Record]:
 
 
 def leaders(ranking: Sequence[Record]) -> list[Record]:
-    """Return the first result of a `ranking`, and those that tie with it."""
-    return [record for record in ranking if not ranking[0].spread.beats(record.spread)]
+    """Return the first result of a `ranking`, and those that tie with it, because no result beats them."""
+    return [record for record in ranking if not any(rival.spread.beats(record.spread) for rival in ranking)]
 
 
 def is_paired(records: Sequence[Record]) -> bool:

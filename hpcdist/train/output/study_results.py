@@ -88,7 +88,7 @@ class StudyResults:
 
     def _leaders(self, ranks: int) -> list[Point]:
         ranking = self._ranking(ranks)
-        return [point for point in ranking if not ranking[0].spread.beats(point.spread)]
+        return [point for point in ranking if not any(rival.spread.beats(point.spread) for rival in ranking)]
 
     def _row(self, point: Point) -> dict[str, Any]:
         step = point.spread

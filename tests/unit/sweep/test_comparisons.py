@@ -1,5 +1,7 @@
 """The rank counts of a study, and when a comparison names a winner."""
 
+import csv
+
 import numpy as np
 import pytest
 from sweep_records import record
@@ -7,6 +9,7 @@ from sweep_records import record
 from hpcdist.sweep import merge, report
 from hpcdist.sweep.record import Report, short_names, write_json
 from hpcdist.sweep.shapes import as_options, shapes_of
+from hpcdist.train.output.study_results import Point, StudyResults
 from hpcdist.util.sampling import Spread
 
 
@@ -53,6 +56,19 @@ def test_the_summary_has_every_named_algorithm():
     text = summary(rows, ["ring", "tree", "explicit:ring", "direct", "shared"])
     assert "1 MiB tie " in text
     assert "ring =1.00, tree =1.02, explicit:ring x3.00, direct WRONG, shared skipped" in text
+
+
+def test_a_noisy_leader_does_not_tie_with_what_another_algorithm_beats():
+    rows = [record("ring", time_us_high=4000.0), record("tree", us=300), record("direct", us=3000)]
+    assert "ring =1.00, tree =3.00, direct x30.00" in summary(rows, ["ring", "tree", "direct"])
+
+
+def test_a_training_study_calls_an_algorithm_slower_if_any_other_beats_it(tmp_path):
+    seconds = {"ring": [1, 1, 40], "tree": [3, 3, 3], "direct": [30, 30, 30]}
+    points = [Point(1, 1, "ring", [1, 1, 1]), *(Point(2, 1, name, times) for name, times in seconds.items())]
+    StudyResults(tmp_path, 10, "", points=points).save()
+    rows = csv.DictReader((tmp_path / "training.csv").read_text().splitlines())
+    assert [row["verdict"] for row in rows if row["ranks"] == "2"] == ["tie", "tie", "slower"]
 
 
 def test_the_summary_names_no_winner_from_other_rounds():
