@@ -57,7 +57,7 @@ generated-programs: $(STAMP) $(MPICH)/.installed
 	cd tests && $(abspath $(MPICH))/bin/python -m generated_programs $$(((2 * $(SEED) - 1) * $(PROGRAMS))) $(PROGRAMS)
 
 .PHONY: release-behaviour
-release-behaviour: $(RELEASES)/$(RELEASE)/.installed slurm
+release-behaviour: $(RELEASES)/$(RELEASE)/.installed slurm $(FASHION)
 	PYTHONPATH=tests:tests/slurm $(TORCH)/bin/python -m release_behaviour $(RELEASES)/$(RELEASE) $(OPTIONS)
 
 large-jobs: compiled-code
