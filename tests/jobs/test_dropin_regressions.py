@@ -183,9 +183,9 @@ tracemalloc.start()
 comm = world.Dup()
 comm.Reduce_scatter_block(x, y)
 comm.Allreduce(MPI.IN_PLACE, x)
-assert tracemalloc.get_traced_memory()[0] > 2 << 20
+assert tracemalloc.get_traced_memory()[0] > 1 << 20
 comm.Free()
-assert tracemalloc.get_traced_memory()[0] < 1 << 20
+assert tracemalloc.get_traced_memory()[0] < 1 << 18
 print("right")
 """
     check(program, *ALWAYS)

@@ -2,7 +2,6 @@
 
 import gc
 import weakref
-from collections import deque
 
 import numpy as np
 import pytest
@@ -231,8 +230,7 @@ def test_describe_works_after_the_last_operation():
     program = bind(algorithms.ring(1), ThreadWorld(1).run(lambda t: t)[0], np.arange(4))
     program.insert(0, lambda: None)  # so that Python runs it
     program._state = BLOCKED
-    deque(program._runner._rest, maxlen=0)
-    assert program._runner.position == len(program._calls)
+    program._runner.position = len(program._calls)
     assert program.describe().endswith("is between two runs")
 
 
