@@ -201,7 +201,7 @@ test-torch: $(TORCH)/.installed
 	    -p no:cacheprovider --with-mpi $(MARKS) $(WITHOUT_MPI); done
 	$(TORCH)/bin/pytest -q --durations=5 --numprocesses 2 $(MARKS) tests/adapters
 	$(TORCH)/bin/python -m pytest -q tests/jobs/test_pages.py -k torch_programs
-	$(TORCH)/bin/python -m pytest -q --numprocesses 2 tests/compat/test_released_programs.py -k 'their_own_checks and torch_'
+	$(TORCH)/bin/python -m pytest -q --numprocesses 2 tests/compat/test_released_programs.py -k their_own_checks
 	$(TORCH)/bin/python -m pytest -q tests/unit/checkpoint/test_checkpoint_export.py tests/unit/checkpoint/test_export_companion.py
 
 # More rank counts, the compiler, PyTorch's own suite, Fashion-MNIST, and a Hugging Face model, which is downloaded.
