@@ -32,7 +32,12 @@ TERMINAL = pytest.StashKey[int]()
 FOLDER = pytest.StashKey[str]()
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config):
+    if config.getoption("--with-mpi", False):  # here, because without a path pytest reads the other conftest.py later
+        from support.ranks import prepare_rank
+
+        prepare_rank(config)
     config.addinivalue_line("markers", "limit(seconds): time limit of the test; 0 disables it")
     config.stash[TERMINAL] = os.dup(2)  # while a test runs, file descriptor 2 belongs to pytest's capture
     config.stash[FOLDER] = os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="hpcdist-")

@@ -4,9 +4,9 @@ import os
 from importlib.util import find_spec
 
 import pytest
-from support.ranks import pytest_collection_finish, pytest_configure, pytest_runtest_makereport
+from support.ranks import pytest_collection_finish, pytest_runtest_makereport
 
-__all__ = ["pytest_collection_finish", "pytest_configure", "pytest_runtest_makereport"]
+__all__ = ["pytest_collection_finish", "pytest_runtest_makereport"]
 
 collect_ignore_glob = [] if find_spec("torch") else ["*.py"]
 

@@ -5,10 +5,10 @@ import sys
 import cuda_emulation
 import pytest
 from support.memories import on_path
-from support.ranks import comm, pytest_collection_finish, pytest_configure, pytest_runtest_makereport
+from support.ranks import comm, pytest_collection_finish, pytest_runtest_makereport
 from support.train_folders import shared
 
-__all__ = ["comm", "pytest_collection_finish", "pytest_configure", "pytest_runtest_makereport", "shared"]
+__all__ = ["comm", "pytest_collection_finish", "pytest_runtest_makereport", "shared"]
 
 
 def pytest_generate_tests(metafunc):

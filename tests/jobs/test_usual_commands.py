@@ -31,6 +31,7 @@ def test_plain_pytest_selects_the_tests_for_one_process():
 def test_pytest_under_a_launcher_selects_the_tests_for_several_ranks():
     code, output = run_in(ROOT, *ON_TWO, *COLLECT, "--with-mpi")
     assert (code, folders(output)) == (0, {"mpi"})
+    assert output.count("tests/mpi/test_explicit.py") == 1  # only rank 0 reports
     assert not folders(run_in(ROOT, *ON_TWO, *COLLECT, "--with-mpi", __file__)[1])
     assert "run `python -m pytest --with-mpi`" in run_in(ROOT, *ON_TWO, *COLLECT)[1]
 

@@ -4,10 +4,10 @@ import sys
 
 import pytest
 from support.memories import HostMemory
-from support.ranks import comm, pytest_collection_finish, pytest_configure, pytest_runtest_makereport
+from support.ranks import comm, pytest_collection_finish, pytest_runtest_makereport
 from support.train_folders import shared
 
-__all__ = ["comm", "pytest_collection_finish", "pytest_configure", "pytest_runtest_makereport", "shared"]
+__all__ = ["comm", "pytest_collection_finish", "pytest_runtest_makereport", "shared"]
 
 
 @pytest.fixture

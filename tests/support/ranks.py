@@ -32,8 +32,8 @@ def comm():
     duplicate.Free()
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_configure(config):
+def prepare_rank(config):
+    """Keep the ranks' files and output apart. Call this before pytest configures its own plugins."""
     if WORLD.size > 1:
         _own_folder(config)
     if WORLD.rank > 0:
