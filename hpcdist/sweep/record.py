@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -270,7 +270,15 @@ def ranked(records: Iterable[Record]) -> list[Record]:
     return [rows[0] for rows in grouped(by_time, lambda record: record.algorithm).values()]
 
 
-def leaders(ranking: Sequence[Record]) -> list[Record]:
+class _HasSpread(Protocol):
+    @property
+    def spread(self) -> Spread: ...
+
+
+Timed = TypeVar("Timed", bound=_HasSpread)
+
+
+def leaders(ranking: Sequence[Timed]) -> list[Timed]:
     """Return the first result of a `ranking`, and those that tie with it, because no result beats them."""
     return [record for record in ranking if not any(rival.spread.beats(record.spread) for rival in ranking)]
 

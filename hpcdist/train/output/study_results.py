@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcdist.errors import SettingError
-from hpcdist.sweep.record import grouped, short_names
+from hpcdist.sweep.record import grouped, leaders, short_names
 from hpcdist.sweep.timing import LEAST_SAMPLES
 from hpcdist.train.output.results import LOG
 from hpcdist.util import atomic_files
@@ -86,17 +86,13 @@ class StudyResults:
             (point for point in self._measured if point.ranks == ranks), key=lambda point: point.spread.median
         )
 
-    def _leaders(self, ranks: int) -> list[Point]:
-        ranking = self._ranking(ranks)
-        return [point for point in ranking if not any(rival.spread.beats(point.spread) for rival in ranking)]
-
     def _row(self, point: Point) -> dict[str, Any]:
         step = point.spread
-        leaders = self._leaders(point.ranks)
+        fastest = leaders(self._ranking(point.ranks))
         if point.ranks == 1 or step.count < LEAST_SAMPLES or len(self._ranking(point.ranks)) == 1:
             verdict = "undecided"
-        elif point in leaders:
-            verdict = "fastest" if len(leaders) == 1 else "tie"
+        elif point in fastest:
+            verdict = "fastest" if len(fastest) == 1 else "tie"
         else:
             verdict = "slower"
         return {
@@ -108,7 +104,7 @@ class StudyResults:
             "step_s_high": step.high,
             "samples_per_s": point.ranks * self.batch / step.median,
             "efficiency": self.points[0].spread.median / step.median,
-            "over_fastest": step.median / leaders[0].spread.median,
+            "over_fastest": step.median / fastest[0].spread.median,
             "verdict": verdict,
             "rounds": step.count,
             "batch_per_rank": self.batch,
@@ -122,16 +118,16 @@ class StudyResults:
 
     def verdict(self, ranks: int) -> str:
         """Return a line that names the fastest algorithm on `ranks` ranks, or those that tie."""
-        leaders = self._leaders(ranks)
-        if not leaders or leaders[0].spread.count < LEAST_SAMPLES:
+        fastest = leaders(self._ranking(ranks))
+        if not fastest or fastest[0].spread.count < LEAST_SAMPLES:
             return f"{plural(ranks, 'rank')}: no result"
-        step = f"{digits(1e3 * leaders[0].spread.median)} ms per step"
+        step = f"{digits(1e3 * fastest[0].spread.median)} ms per step"
         if ranks == 1:
             return f"1 rank: {step}"
-        names = ", ".join(point.algorithm for point in leaders)
+        names = ", ".join(point.algorithm for point in fastest)
         if len(self._ranking(ranks)) == 1:
             return f"{ranks} ranks: only {names} was measured, with {step}"
-        return f"{ranks} ranks: {names} {'is the fastest' if len(leaders) == 1 else 'tie'}, with {step}"
+        return f"{ranks} ranks: {names} {'is the fastest' if len(fastest) == 1 else 'tie'}, with {step}"
 
     def summary(self) -> Iterator[str]:
         """Yield a table of all points, the skipped ones included."""
@@ -189,8 +185,8 @@ class StudyResults:
             charts.with_band(efficiency, counts, [point.spread.rate(100 * alone) for point in points], **styles[name])
         nodes = {point.ranks: point.nodes for point in self._measured}
         for ranks in nodes:
-            if len(leaders := self._leaders(ranks)) == 1 < len(self._ranking(ranks)):
-                efficiency.plot(ranks, 100 * alone / leaders[0].spread.median, **RING | {"label": "clearly fastest"})
+            if len(fastest := leaders(self._ranking(ranks))) == 1 < len(self._ranking(ranks)):
+                efficiency.plot(ranks, 100 * alone / fastest[0].spread.median, **RING | {"label": "clearly fastest"})
         if max(nodes) > charts.MOST_LINEAR:
             logarithmic(throughput, "throughput [samples/s]")
         else:
