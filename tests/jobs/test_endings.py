@@ -192,6 +192,7 @@ Store(comm, "saved").save(1, {{"x": PerRank(x)}}, {{}})
 
 
 @pytest.mark.long
+@pytest.mark.sampled
 @pytest.mark.parametrize("example", ["explicit", "optimizer"])
 def test_a_finished_example_reports_that_it_trains_nothing(tmp_path, data, example):
     def train(*options):

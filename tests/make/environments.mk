@@ -181,11 +181,12 @@ $(MPIO)/.installed: $(PROJECT)
 $(FASHION):
 	$(APT_INSTALL) dataset-fashion-mnist
 
-.PHONY: test-environment other-environments clang slurm file-systems parallel-hdf5 extensions
+.PHONY: test-environment lint-environment other-environments clang slurm file-systems parallel-hdf5 extensions
 test-environment: $(STAMP)
+lint-environment: $(VENV)/.installed-lint
 parallel-hdf5: $(MPIO)/.installed
 
-# What every sample of .ci/run needs after `make test` and `make checks`.
+# What every sample of .ci/run needs after `make test` and the static checks.
 other-environments: $(CUPY)/.torch $(TORCH)/.installed $(MPICH)/.installed slurm
 
 clang:

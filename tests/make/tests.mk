@@ -200,8 +200,8 @@ test-torch: $(TORCH)/.installed
 	    HPCDIST_TEST_NODE_SIZE=$$size timeout -k 10 $(MPI_SECONDS) $(TORCH)/bin/hpcdist run -n 3 -- python -m pytest -q --color=no \
 	    -p no:cacheprovider --with-mpi $(MARKS) $(WITHOUT_MPI); done
 	$(TORCH)/bin/pytest -q --durations=5 --numprocesses 2 $(MARKS) tests/adapters
-	$(TORCH)/bin/python -m pytest -q tests/jobs/test_pages.py -k torch_programs
-	$(TORCH)/bin/python -m pytest -q --numprocesses 2 tests/compat/test_released_programs.py -k their_own_checks
+	$(TORCH)/bin/python -m pytest -q --durations=5 --numprocesses 2 --dist worksteal -k "torch_programs or their_own_checks" \
+	    tests/jobs/test_pages.py tests/compat/test_released_programs.py
 	$(TORCH)/bin/python -m pytest -q tests/unit/checkpoint/test_checkpoint_export.py tests/unit/checkpoint/test_export_companion.py
 
 # More rank counts, the compiler, PyTorch's own suite, Fashion-MNIST, and a Hugging Face model, which is downloaded.

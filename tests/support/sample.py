@@ -31,6 +31,7 @@ SAMPLED_FILES = (
     *paths("mpi/test_", "experts graphs mesh pipeline"),
     *paths("mpi/test_", "reproducible sums"),
     *paths("adapters_mpi/test_", "compression_hook distributed pipelined_modules presets sharded_experts stage"),
+    *paths("adapters_mpi/test_", "late_weights"),
     # The trainer's inputs and folders, and the outputs of a sweep.
     *paths("unit/", "cli/test_schedule_commands data/tables/ data/test_reading_rules models/"),
     *paths("unit/train/test_", "earlier_run lasting_files other_data purged_run run_histories stored_reading"),
@@ -41,9 +42,10 @@ SAMPLED_FILES = (
     *paths("unit/", "kernels/test_cuda_sources algorithms/test_multilevel test_full_nodes test_pure_imports"),
     *paths("unit/", "collectives/test_table_levels"),
     *paths("jobs/test_", "faults first_steps guard job_outcomes progress_jobs restarts shared_memory_jobs"),
-    *paths("jobs/test_", "strict_sends"),
+    *paths("jobs/test_", "child_processes no_hang old_packages readers_of_a_live_run recorded_jobs strict_sends"),
+    *paths("jobs/test_", "training_imports"),
     *paths("mpi/test_", "life_cycle racks selection_tables"),
-    *paths("adapters/test_", "backend_strict_sends launching scientific_models without_mpi"),
+    *paths("adapters/test_", "backend_strict_sends generated_runs launching scientific_models without_mpi"),
     *paths("slurm/test_", "gpu_scripts jobscripts place slurm slurm_pages spare_gpu_host"),
 )
 
