@@ -15,6 +15,7 @@ from support.released import (
     EIGHTH,
     FIFTH,
     FOURTH,
+    NINTH,
     SEVENTH,
     SIXTH,
     THIRD,
@@ -85,6 +86,12 @@ def seventh_release(tmp_path, monkeypatch):
 @pytest.fixture
 def eighth_release(tmp_path, monkeypatch):
     copy_files(EIGHTH, tmp_path, monkeypatch)
+    monkeypatch.setenv("HPCDIST_INTERFACE", "lo")
+
+
+@pytest.fixture
+def ninth_release(tmp_path, monkeypatch):
+    copy_files(NINTH, tmp_path, monkeypatch)
     monkeypatch.setenv("HPCDIST_INTERFACE", "lo")
 
 
@@ -279,3 +286,12 @@ def test_loops_without_a_seed_and_with_adapters_continue(eighth_release):
 @soak
 def test_a_run_in_bfloat16_finishes(eighth_release):
     check_finishes_on_its_own_nodes("reduced/torch-bfloat16", EIGHTH)
+
+
+@soak
+def test_a_loop_with_a_loss_scale_and_the_compression_hook_continues_and_is_verified(ninth_release):
+    assert "verified the resume" in check_loops_continue("torch", 2, ["scaled"])
+
+
+def test_a_new_export_of_a_loop_has_the_stored_extra_state(ninth_release):
+    check_export("own-loops/torch-scaled", "torch-scaled.safetensors")

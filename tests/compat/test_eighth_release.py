@@ -1,18 +1,17 @@
 """The kinds of file that release d8a0e0f added give the results that it recorded in its folder expected/."""
 
-import csv
-import json
 from pathlib import Path
 
 import numpy as np
 import pytest
-from release_behaviour.comparison import Comparison
 from support.released import (
     EIGHTH,
     check_finishes_on_its_own_nodes,
     check_loops_continue,
     check_new_launch,
     check_recorded,
+    check_same_cases,
+    check_same_rows,
     hpcdist,
     on_ranks,
     resume,
@@ -27,13 +26,6 @@ soak = pytest.mark.soak
 def release_files(stored, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(stored(EIGHTH) / "cache"))
     monkeypatch.setenv("HPCDIST_INTERFACE", "lo")
-
-
-def check_same_rows(stored, written):
-    old, new = (list(csv.DictReader(Path(file).read_text().splitlines())) for file in (stored, written))
-    assert old[0].keys() <= new[0].keys()
-    keys = "collective", "algorithm", "nbytes", "placement", "memory", "path", "node_path", "through_host", "wrong"
-    assert {tuple(row[key] for key in keys) for row in old} <= {tuple(row[key] for key in keys) for row in new}
 
 
 @pytest.mark.parametrize(
@@ -88,10 +80,7 @@ def test_a_merged_sweep_has_the_stored_rows(sweep):
 
 def test_a_new_table_has_the_stored_cases_and_names_no_explicit_code():
     hpcdist("merge", "sweeps/gpu.json", "--tune", "new.json")
-    old, new = (json.loads(Path(file).read_text())["rules"] for file in ("tables/gpu.json", "new.json"))
-    cases = [{key: rule[key] for key in rule if key != "choose"} for rule in old]
-    assert list(Comparison(0).differences(cases, new)) == []
-    assert "explicit:" not in json.dumps(new)
+    check_same_cases("tables/gpu.json", "new.json")
 
 
 @soak

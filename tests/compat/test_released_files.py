@@ -30,7 +30,9 @@ from hpcdist.train.synchronous import Synchronous
 from hpcdist.util.stop_request import StopRequest
 
 COMM = MPI.COMM_SELF
-RUNS = found("runs/*") + found("stopped/*") + found("reduced/*") + found("nodes/*")
+RUNS = found("runs/*") + found("stopped/*") + found("reduced/*") + found("nodes/*") + found("unfinished/*")
+SWEEPS = found("sweeps/*.json") + found("study/sweep.json") + found("studies/sweep/sweep.json")
+TABLES = found("tables/*.json") + found("study/selection.json") + found("studies/sweep/selection.json")
 # test_recorded_results.py has the runs and stores of the third release, which come with their expected results.
 EARLY = FIRST, SECOND
 # The other runs need several ranks; releases/*/examples.md resumes them.
@@ -203,7 +205,7 @@ def test_data_sets_are_checked_and_trained_on(stored, release, file):
         train(data=file, epochs=1, warmup=1)
 
 
-@pytest.mark.parametrize(("release", "file"), found("sweeps/*.json") + found("study/sweep.json"))
+@pytest.mark.parametrize(("release", "file"), SWEEPS)
 def test_sweeps_are_merged_without_loss_and_compared(stored, monkeypatch, release, file):
     monkeypatch.setenv("HPCDIST_ALLOW_CODE", "algorithm.py:star")
     stored(release)
@@ -225,7 +227,7 @@ def test_records_of_an_old_merged_sweep_find_their_sweeps(stored):
     assert set(ranks) == {2, 3}
 
 
-@pytest.mark.parametrize(("release", "file"), found("tables/*.json") + found("study/selection.json"))
+@pytest.mark.parametrize(("release", "file"), TABLES)
 def test_selection_tables_make_their_stored_choices(stored, monkeypatch, release, file):
     monkeypatch.setenv("HPCDIST_ALLOW_CODE", "algorithm.py:star")
     stored(release)

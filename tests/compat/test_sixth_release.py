@@ -1,6 +1,5 @@
 """The kinds of file that release 0279a36 added give the results that it recorded in its folder expected/."""
 
-import csv
 import re
 import sys
 from pathlib import Path
@@ -18,6 +17,7 @@ from support.released import (
     check_rerun,
     check_resume,
     check_same_files,
+    check_study_grew,
     flags,
     hpcdist,
     newest_arrays,
@@ -27,8 +27,6 @@ from support.released import (
     run_record,
     summary,
 )
-
-from hpcdist.sweep.record import read_json
 
 long = pytest.mark.long
 soak = pytest.mark.soak
@@ -48,10 +46,6 @@ def release_files(stored, monkeypatch):
 
 def submit(command, **environment):
     return pages.run(f"exec 2>&1; bash submit.sh {command}", Path.cwd(), environment)
-
-
-def sweep_results(file):
-    return set(read_json(Path(file))[1])
 
 
 def check_stored_result(out):
@@ -139,13 +133,7 @@ def test_the_job_script_requeues_on_exit_code_85_and_keeps_the_stored_progress()
 def test_the_sweep_script_adds_to_the_study():
     options = "--algorithms ring --min-bytes 1KiB --max-bytes 1KiB --time-limit 0.01"
     submit(f"sweep.sbatch {options}", OUT="study", HPCDIST_TOPOLOGY="node=1")
-    assert sweep_results("study/sweep.json") > sweep_results(ORIGINALS / "study/sweep.json")
-    old = list(csv.DictReader((ORIGINALS / "study/sweep.csv").read_text().splitlines()))
-    new = list(csv.DictReader(Path("study/sweep.csv").read_text().splitlines()))
-    assert len(new) > len(old)
-    assert old[0].keys() <= new[0].keys()
-    for name in ("selection.json", "scaling.png", "scaling.svg", "busbw.png", "busbw.svg"):
-        assert Path("study", name).stat().st_size, name
+    check_study_grew(ORIGINALS / "study", "study")
 
 
 @soak

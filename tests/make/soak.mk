@@ -1,7 +1,7 @@
 # Long seeded runs. Most write a report to results/.
 
 SEED ?= 1
-RELEASE ?= d8a0e0f
+RELEASE ?= 30bd6ac
 # These override a target's own options, for fewer trials or only some parts. OPTIONS=--help lists them.
 OPTIONS ?=
 SOAK = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
@@ -10,6 +10,7 @@ SOAK = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
 soak: test-soak builds-soak site-stack-soak native-soak torch-soak generated-runs cupy-soak torch-cuda-soak outside-suites random-calls crash-report replica-trials fault-report \
     worker-trials island-kills large-jobs generated-programs host-trials cluster-trials slow-host-trials storage-soak storage-trials \
     test-site-stack test-cupy13 generated-loops planted-study planted-timelines test-rdma test-nfs release-behaviour
+	$(MAKE) --no-print-directory release-behaviour RELEASE=d8a0e0f
 	$(MAKE) --no-print-directory release-behaviour RELEASE=b3a75ae
 	$(MAKE) --no-print-directory release-behaviour RELEASE=0279a36
 	$(MAKE) --no-print-directory release-behaviour RELEASE=0b673a2

@@ -24,10 +24,11 @@ from hpcdist.cli.main import main
 from support import pages
 
 RELEASES = Path(__file__).parents[1] / "compat" / "releases"
-ALL = ("ccea8a9", "89905e5", "1e1522c", "f32bfe4", "0b673a2", "0279a36", "b3a75ae", "d8a0e0f")
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH = ALL
+ALL = ("ccea8a9", "89905e5", "1e1522c", "f32bfe4", "0b673a2", "0279a36", "b3a75ae", "d8a0e0f", "30bd6ac")
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH = ALL
 REMOVED = set((RELEASES / "removed.txt").read_text().split())
 OPTIONAL = ("torch", "numba", "simgrid", "harness", "google")  # what some modules need and may not find
+SWEEP_CASE = "collective", "algorithm", "nbytes", "placement", "memory", "path", "node_path", "through_host", "wrong"
 
 old_names_allowed = pytest.mark.filterwarnings("ignore::hpcdist.compat.deprecation.HpcdistDeprecationWarning")
 
@@ -172,6 +173,41 @@ def check_export(checkpoints, file):
     check_same_files("exports", "new", 1e-12)
 
 
+# --- sweeps and studies ---
+
+
+def csv_rows(file):
+    return list(csv.DictReader(Path(file).read_text().splitlines()))
+
+
+def check_same_rows(stored, written, keys=SWEEP_CASE):
+    """Check that a new CSV file has all columns of the stored one, and all its rows as far as `keys` identify them."""
+    old, new = csv_rows(stored), csv_rows(written)
+    assert old[0].keys() <= new[0].keys()
+    assert {tuple(row[key] for key in keys) for row in old} <= {tuple(row[key] for key in keys) for row in new}
+
+
+def check_same_cases(stored, written):
+    """Check that a new selection table has rules for the stored one's cases, and chooses only plans."""
+    old, new = (json.loads(Path(file).read_text())["rules"] for file in (stored, written))
+    cases = [{key: rule[key] for key in rule if key != "choose"} for rule in old]
+    assert list(Comparison(0).differences(cases, new)) == []
+    assert not re.search('explicit:|"auto|"call:', json.dumps(new))
+
+
+def check_study_grew(original, study):
+    """Check that a sweep's study keeps the results and columns of `original`, has more, and has its figures."""
+    from hpcdist.sweep.record import read_json
+
+    old, new = (set(read_json(Path(folder, "sweep.json"))[1]) for folder in (original, study))
+    assert new > old
+    old, new = (csv_rows(Path(folder, "sweep.csv")) for folder in (original, study))
+    assert len(new) > len(old)
+    assert old[0].keys() <= new[0].keys()
+    for name in ("selection.json", "scaling.png", "scaling.svg", "busbw.png", "busbw.svg"):
+        assert Path(study, name).stat().st_size, name
+
+
 # --- training runs ---
 
 
@@ -180,7 +216,7 @@ def summary(run):
 
 
 def log(run):
-    return list(csv.DictReader(Path(run, "log.csv").read_text().splitlines()))
+    return csv_rows(Path(run, "log.csv"))
 
 
 def train(console=None, **settings):
@@ -337,8 +373,11 @@ def check_loop_results(library, ranks, loops, output):
 
 
 def check_loops_continue(library, ranks, loops):
+    """Continue the stored loops, compare their results with the release's, and return the output."""
     command = f"python {library}_loops.py own-loops {' '.join(loops)} 2>&1"
-    check_loop_results(library, ranks, loops, on_ranks(ranks, command, GLOO_SOCKET_IFNAME="lo"))
+    output = on_ranks(ranks, command, GLOO_SOCKET_IFNAME="lo")
+    check_loop_results(library, ranks, loops, output)
+    return output
 
 
 def check_more_steps(run, ranks, steps):
