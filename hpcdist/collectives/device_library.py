@@ -10,8 +10,6 @@ from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Future
 from functools import partial
 from itertools import pairwise
-from queue import SimpleQueue
-from threading import Thread
 
 import numpy as np
 from mpi4py import MPI
@@ -31,6 +29,7 @@ from hpcdist.mpi.collective_errors import format_rank_messages
 from hpcdist.mpi.library import probed_awareness
 from hpcdist.schedule.layout import near_equal
 from hpcdist.transport.mpi import MpiTransport
+from hpcdist.util.call_thread import CallThread
 
 Step = Callable[[], object]
 
@@ -62,34 +61,23 @@ class _Worker:
     def __init__(self, comm: MPI.Intracomm) -> None:
         self.comm = comm.Dup()
         self.order = StartOrder(comm)
-        self._queue: SimpleQueue[Step | None] = SimpleQueue()
-        Thread(target=self._loop, name="hpcdist MPI calls", daemon=True).start()  # a stuck call must not block the exit
+        self._thread = CallThread("hpcdist MPI calls")
 
     def submit(self, tag: int, steps: Sequence[Step]) -> Future[None]:
         """Run `steps` in the thread, once `order` finds that all ranks have submitted the plan with `tag`."""
         outcome: Future[None] = Future()
 
         def run() -> None:
-            try:
-                use_rank_gpu()
-                for step in steps:
-                    step()
-            except Exception as error:
-                outcome.set_exception(error)
-            else:
-                outcome.set_result(None)
+            use_rank_gpu()
+            for step in steps:
+                step()
 
-        self.order.start(tag, partial(self._queue.put, run))
+        self.order.start(tag, partial(self._thread.submit, run, outcome))
         return outcome
-
-    def _loop(self) -> None:
-        while run := self._queue.get():
-            run()
-            del run  # keep no array alive while waiting
 
     def close(self) -> None:
         """End the thread and free the communicators."""
-        self._queue.put(None)
+        self._thread.close()
         self.order.close()
         self.comm.Free()
 

@@ -2,11 +2,19 @@
 
 hpcdist lets each rank choose whether it works in place, but MPI wants MPI_IN_PLACE on all ranks or on none. So each
 collective uses one fixed form of its MPI call, with local copies before or after it.
+
+A plan is often the baseline of a comparison, so it must be no slower than the blocking call. Libraries tune their
+nonblocking collectives far less: Open MPI's all-reduce and reduce-scatter mostly send whole arrays along a binomial
+tree. So a plan makes the blocking call, unless `is_as_fast_nonblocking` knows better.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+import os
+import time
+import weakref
+from collections.abc import Callable, Hashable, Sequence
+from concurrent.futures import Future
 from functools import cache, partial
 from typing import Any
 
@@ -22,9 +30,15 @@ from hpcdist.collectives.signature import REDUCING
 from hpcdist.collectives.tuning.choice import LIBRARY
 from hpcdist.device.buffers import is_read_only
 from hpcdist.device.paths import HOST
+from hpcdist.mpi import cvars
 from hpcdist.transport.mpi import MpiTransport
+from hpcdist.util.call_thread import CallThread
 
 MAX_COMMUNICATORS = 64  # for the plans of one communicator; MPICH has about 2,000 for the whole process
+# Open MPI's MPI_Iallreduce runs Rabenseifner's algorithm from these limits on, and only with a send buffer.
+OPEN_MPI_LEAST_RANKS = 4
+OPEN_MPI_LEAST_NBYTES = 1 << 16
+MPICH_TUNING = "MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM", "MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE"
 
 # Indices into `ValidCall.starts`.
 _INPUT = 0
@@ -40,6 +54,26 @@ def opaque_datatype(itemsize: int) -> MPI.Datatype:
     return MPI.BYTE.Create_contiguous(itemsize).Commit()
 
 
+def needs_send_buffer(ranks: int, nbytes: int) -> bool:
+    """Return whether the library's MPI_Iallreduce has a better algorithm with a send buffer than in place."""
+    vendor, _ = MPI.get_vendor()
+    return vendor == "Open MPI" and ranks >= OPEN_MPI_LEAST_RANKS and nbytes >= OPEN_MPI_LEAST_NBYTES
+
+
+def is_as_fast_nonblocking(collective: str, topology: Sequence[int], nbytes: int) -> bool:
+    """Return whether the nonblocking collective is known to match the blocking one. It overlaps at a lower cost."""
+    if collective != "allreduce":
+        return collective == "allgather" and len(set(topology)) == 1
+    vendor, _ = MPI.get_vendor()
+    has_one_rank_per_node = len(set(topology)) == len(topology)  # only Open MPI's blocking call uses the levels
+    return vendor == "MPICH" or (has_one_rank_per_node and needs_send_buffer(len(topology), nbytes))
+
+
+def _is_tuned() -> bool:
+    """Return whether the user has chosen algorithms for the library, which its nonblocking calls would ignore."""
+    return bool(cvars.value_of("coll_tuned_use_dynamic_rules")) or any(map(os.environ.get, MPICH_TUNING))
+
+
 def _copy(pairs: list[tuple[NDArray, NDArray]]) -> None:
     for target, source in pairs:
         np.copyto(target.view(np.uint8), source.view(np.uint8))  # does nothing if both are the same memory
@@ -52,9 +86,10 @@ class LibraryCall:
         name: The blocking method of the communicator, such as "Allgatherv".
     """
 
-    def __init__(self, comm: MPI.Intracomm, call: ValidCall) -> None:
+    def __init__(self, comm: MPI.Intracomm, call: ValidCall, is_nonblocking: bool = False) -> None:
         self._comm = comm
         self._call = call
+        self._is_nonblocking = is_nonblocking
         self._before: list[tuple[NDArray, NDArray]] = []  # copies, as (target, source)
         self._after: list[tuple[NDArray, NDArray]] = []
         self._is_even = not call.starts and call.count % comm.size == 0
@@ -106,6 +141,10 @@ class LibraryCall:
             overlaps = not is_allreduce and np.may_share_memory(source, target)
             if overlaps or not target.flags.aligned:
                 target = self._temporary_output(target)
+        if is_allreduce and self._is_nonblocking and needs_send_buffer(self._comm.size, source.nbytes):
+            if is_read_only(source) or not source.flags.aligned or np.may_share_memory(source, target):
+                source = self._temporary_input(source)
+            return "Allreduce", self._whole(source), self._whole(target), op
         if is_allreduce:
             self._before.append((target, source))
             return "Allreduce", MPI.IN_PLACE, self._whole(target), op
@@ -171,21 +210,35 @@ class LibraryCall:
         return [array.view(np.uint8), (np.diff(starts).tolist(), starts[:-1].tolist()), self._datatype]
 
 
-class LibraryRun(Bound):
-    """A plan's executor that runs the nonblocking collective, so that some ranks may block while others poll."""
+class _LibraryBound(Bound):
+    """Base class of the plan executors that make the call `function` of the MPI library."""
 
     executor = LIBRARY
 
+    def __init__(self, comm: MPI.Intracomm, call: ValidCall, function: str) -> None:
+        self._where = f"rank {comm.rank} of {comm.size} in {function} ({call.count} elements of {call.dtype})"
+        self.requests = []
+        super().__init__()
+
+    def _position(self) -> Hashable:
+        return 0  # MPI does not report how far a collective has advanced
+
+    def describe(self) -> str:
+        """Return the MPI call that this rank is waiting for."""
+        state = "waits for the MPI library" if self.running else "is between two runs"
+        return f"{self._where} {state}"
+
+
+class LibraryRun(_LibraryBound):
+    """A plan's executor that runs the nonblocking collective, so that some ranks may block while others poll."""
+
     def __init__(self, comm: MPI.Intracomm, call: ValidCall) -> None:
         """Bind `call`. No other collective may be in flight on `comm` while this one runs."""
-        prepared = LibraryCall(comm, call)
+        prepared = LibraryCall(comm, call, is_nonblocking=True)
         self._start: Callable[[], MPI.Request] = prepared.start
         self._finish: Callable[[], object] = prepared.finish
         self._request = MPI.REQUEST_NULL
-        mpi_call = f"MPI_I{prepared.name.lower()} ({call.count} elements of {call.dtype})"
-        self._where = f"rank {comm.rank} of {comm.size} in {mpi_call}"
-        self.requests = []
-        super().__init__()
+        super().__init__(comm, call, f"MPI_I{prepared.name.lower()}")
 
     def _begin(self) -> None:
         self._request = self._start()
@@ -205,17 +258,51 @@ class LibraryRun(Bound):
         self._start = MPI.Request
         self._finish = lambda: None
 
-    def _position(self) -> Hashable:
-        return 0  # MPI does not report how far a collective has advanced
 
-    def describe(self) -> str:
-        """Return the MPI call that this rank is waiting for."""
-        state = "waits for the MPI library" if self.running else "is between two runs"
-        return f"{self._where} {state}"
+class BlockingLibraryRun(_LibraryBound):
+    """A plan's executor that makes the blocking call: in the caller's thread, or after `start` in one of its own."""
+
+    blocks = True
+
+    def __init__(self, comm: MPI.Intracomm, call: ValidCall) -> None:
+        """Bind `call`. No other collective may be in flight on `comm` while this one runs."""
+        prepared = LibraryCall(comm, call)
+        self._call: Callable[[], object] = prepared
+        self._thread: CallThread | None = None
+        super().__init__(comm, call, f"MPI_{prepared.name}")
+
+    def _run_whole(self) -> None:
+        self._call()
+
+    def _begin(self) -> None:
+        if self._thread is None:
+            self._thread = CallThread("hpcdist MPI call")
+            self._end_thread = weakref.finalize(self, self._thread.close)
+            self._end_thread.atexit = False
+        self._outcome: Future[None] = Future()
+        self._thread.submit(self._call, self._outcome)
+
+    def _attempt(self) -> bool:
+        if not self._outcome.done():
+            time.sleep(0)  # a caller that polls must let the thread take the GIL
+            return False
+        self._outcome.result()
+        return True
+
+    def _complete(self) -> None:
+        if self._outcome.cancel():  # the thread has not woken up yet
+            self._call()
+        else:
+            self._outcome.result()
+
+    def _forget(self) -> None:
+        self._call = lambda: None
+        if self._thread:
+            self._end_thread()
 
 
-# MPI matches the nonblocking collectives of a communicator in the order of their starts, and plans may start in any
-# order. So each plan has a duplicate. It is reserved with the plan's tag, which all ranks take and release together.
+# MPI matches the collectives of a communicator in the order of their starts, and plans may start in any order.
+# So each plan has a duplicate. It is reserved with the plan's tag, which all ranks take and release together.
 _DUPLICATES: dict[MpiTransport, dict[int, MPI.Intracomm]] = {}
 
 
@@ -236,7 +323,7 @@ def _free_duplicates(transport: MpiTransport) -> None:
 
 
 class LibraryPlans(PlanExecutor):
-    """Runs plans with the MPI library's nonblocking collectives."""
+    """Runs plans with the MPI library's collectives."""
 
     def __init__(self, set_up: SetUp) -> None:
         """Reserve a duplicate of the transport's communicator until the tag is released. Collective."""
@@ -252,12 +339,20 @@ class LibraryPlans(PlanExecutor):
             else:
                 duplicates[tag] = transport.comm.Dup()
         self._comm = duplicates[tag]
+        # This also lets the library set up its subcommunicators now, and not in several threads at once.
+        answers = np.array([MPI.Query_thread() < MPI.THREAD_MULTIPLE, _is_tuned()], np.int32)
+        self._comm.Allreduce(MPI.IN_PLACE, answers, MPI.MAX)
+        lacks_threads, is_tuned = answers.tolist()
+        signature = self.decision.signature
+        is_faster = is_tuned or not is_as_fast_nonblocking(signature.call, transport.topology, signature.nbytes)
+        self._blocks = is_faster and not lacks_threads
 
     @staticmethod
     def takes(decision: Decision) -> bool:
         """See `PlanExecutor`."""
         return decision.signature.algorithm == LIBRARY and decision.path == HOST
 
-    def bind(self, buffer: NDArray, out: NDArray | None) -> LibraryRun:
+    def bind(self, buffer: NDArray, out: NDArray | None) -> Bound:
         """See `PlanExecutor`."""
-        return LibraryRun(self._comm, self._host_call(buffer, out))
+        run = BlockingLibraryRun if self._blocks else LibraryRun
+        return run(self._comm, self._host_call(buffer, out))

@@ -44,14 +44,18 @@ class BucketQueue:
         plans: A plan of each bucket.
         watch: Is told when a transfer starts and completes, possibly in the progress thread.
         waits_in_engine: Whether a wait may block in the oldest plan, instead of polling all that have started.
+        one_at_a_time: Whether a transfer starts only after the previous one has completed.
     """
 
-    def __init__(self, plans: Sequence[Plan], watch: Watch | None, waits_in_engine: bool) -> None:
+    def __init__(
+        self, plans: Sequence[Plan], watch: Watch | None, waits_in_engine: bool, one_at_a_time: bool = False
+    ) -> None:
         self._topologies = {tuple(plan.topology) for plan in plans}
         self._device = plans[0].accelerator if plans else None
         self._spins = bool(self._device) and plans[0].bound.spins
         self._watch = watch
         self._waits_in_engine = waits_in_engine
+        self._most_active = 1 if one_at_a_time else math.inf
         self._lock = Lock()  # held by the thread that starts and polls transfers
         self._waiting: deque[tuple[Transfer, Event | None]] = deque()  # each with the end of the GPU's work on it
         self._active: dict[int, Transfer] = {}  # by slot, the oldest first
@@ -146,7 +150,7 @@ class BucketQueue:
 
     def _start_waiting(self, in_background: bool, just_recorded: Event | None = None) -> None:
         """Start the oldest transfers, as far as their slots are free and their inputs are ready."""
-        while self._waiting and len(self._active) < self._window:
+        while self._waiting and len(self._active) < min(self._window, self._most_active):
             transfer, input_ready = self._waiting[0]
             run = transfer.run
             if transfer.slot in self._active or (in_background and run.has_local_work):

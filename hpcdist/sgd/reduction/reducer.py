@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 
 from hpcdist.algorithms import is_reproducible
 from hpcdist.algorithms.custom import is_explicit
+from hpcdist.collectives.tuning.choice import LIBRARY
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.device.accelerator import ScratchMemory, accelerator_of
 from hpcdist.optim.layers import Layer
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 # The slots of scratch memory, and so the most buckets in flight. A GPU's buckets are larger, and its memory is scarcer.
 HOST_SLOTS = 8
 DEVICE_SLOTS = 4
+LEAST_FOR_A_THREAD = 1 << 16  # bytes; a smaller bucket takes about as long as handing it to a thread
 
 
 def _mpi_calls() -> Any:
@@ -110,10 +112,16 @@ class Reducer:
             and device is None
             and any(len(set(plan.topology)) == 1 for plan in plans[:1])
         )
-        self._queue = BucketQueue(plans, watch, self._waits_in_order)
+        # The MPI library's collectives slow each other down, and MPI's own wait ends sooner than polls would.
+        is_library = (
+            method is uncompressed_reducer and device is None and all(plan.algorithm == LIBRARY for plan in plans)
+        )
+        self._queue = BucketQueue(plans, watch, self._waits_in_order or is_library, one_at_a_time=is_library)
         # Nothing overlaps with the last bucket, and a blocking run of a plan takes less Python.
         last_is_blocking = self._waits_in_order and watch is None
         self._overlapped = len(buckets) - 1 if last_is_blocking else len(buckets)  # the buckets that are queued
+        if is_library and all(plan.bound.blocks for plan in plans) and not self._is_worth_a_thread():
+            self._overlapped = 0
         if any(is_explicit(plan.algorithm) for plan in plans):  # it blocks, and `ready` must not wait for other ranks
             self._overlapped = 0
         self._watch = watch
@@ -125,6 +133,11 @@ class Reducer:
         self._layers = [{layer.name: layer for layer in bucket.layers} for bucket in buckets]
         self._communicates = True
         self._reset()
+
+    def _is_worth_a_thread(self) -> bool:
+        """Return whether blocking calls gain from a thread. On one node, it takes the core from the backward pass."""
+        sizes = [(bucket.stop - bucket.start) * self.gradient.itemsize for bucket in self.buckets]
+        return not self._waits_in_order and len(sizes) > 1 and max(sizes) >= LEAST_FOR_A_THREAD
 
     def _plan(
         self,

@@ -394,7 +394,7 @@ class Trainer:
             return {}
         if self.config.reproducible:
             return {"algorithm": REPRODUCIBLE}
-        if is_explicit(self.config.algorithm):
+        if is_explicit(self.config.algorithm) or self.plan.bound.blocks:
             return {"algorithm": "recursive_doubling"}  # its order depends only on the number of ranks
         topology = self.plan.collective.decision.hierarchy
         return {"algorithm": self.plan.algorithm, "topology": topology, "path": self.config.path}

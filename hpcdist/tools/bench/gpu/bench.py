@@ -106,6 +106,7 @@ class DeviceBench(Bench):
     def _record(self, case: Case, floor: NDArray[np.float64], times: Times) -> Record:
         ours = times[case.algorithm, case.path]
         us = Spread.of(1e6 * ours)
+        library = min((key for key in times if key[0] == LIBRARY), key=lambda key: float(np.median(times[key])))
         return Record(
             ranks=self.comm.size,
             nbytes=self.point.nbytes,
@@ -116,7 +117,7 @@ class DeviceBench(Bench):
             busbw=bandwidths(self.point.nbytes, 1e-6 * us.median, self.comm.size)[1],
             share=Spread.of(floor / ours) if self.comm.size > 1 else None,
             to_staged=_ratio(times, (case.algorithm, STAGED), (case.algorithm, case.path)),
-            to_library=_ratio(times, (LIBRARY, STAGED), (case.algorithm, case.path)),
+            to_library=_ratio(times, library, (case.algorithm, case.path)),
             wrong=case.bad.wrong if case.bad else 0,
         )
 

@@ -62,7 +62,7 @@ class Record(saved.Row, tag="record"):
         busbw: Bus bandwidth at the median time, in decimal GB/s.
         share: Efficiency: the time to copy the buffers once, divided by the measured time. None for a single rank.
         to_staged: Speedup over the same algorithm on the staged path, paired by round; None on that path.
-        to_library: Speedup over the MPI library on the staged path, paired by round; None for that baseline itself.
+        to_library: Speedup over the MPI library on its fastest path, paired by round; None for that baseline itself.
         wrong: Number of incorrect result elements, summed over all ranks.
     """
 
@@ -137,7 +137,7 @@ class Tables:
         title = "speedup over the same algorithm on the staged path"
         yield from self._table(title, compared, lambda r: _times(r.to_staged), fastest)
         others = [record for record in records if record.to_library is not None]
-        yield from self._table(f"speedup over the staged {LIBRARY}", others, lambda r: _times(r.to_library))
+        yield from self._table(f"speedup over {LIBRARY} on its fastest path", others, lambda r: _times(r.to_library))
 
     def _table(
         self, title: str, records: Sequence[Record], cell: Callable[[Record], str], *more: list[str]

@@ -19,6 +19,7 @@ from threadpoolctl import threadpool_limits
 
 from hpcdist.collectives import calls
 from hpcdist.collectives.executor.progress_thread import CALLS, THREAD
+from hpcdist.collectives.library import needs_send_buffer
 from hpcdist.collectives.plan import Plan
 from hpcdist.tools.bench.harness import rank_results
 from hpcdist.tools.bench.harness.rank_results import ResultCollector
@@ -71,9 +72,10 @@ class _MpiIallreduce:
 
     def __init__(self, comm: MPI.Intracomm, buffer: NDArray) -> None:
         self._comm, self._buffer, self._request = comm, buffer, MPI.REQUEST_NULL
+        self._source = buffer.copy() if needs_send_buffer(comm.size, buffer.nbytes) else MPI.IN_PLACE
 
     def start(self) -> None:
-        self._request = self._comm.Iallreduce(MPI.IN_PLACE, self._buffer, MPI.MAX)
+        self._request = self._comm.Iallreduce(self._source, self._buffer, MPI.MAX)
 
     def test(self) -> None:
         self._request.Test()

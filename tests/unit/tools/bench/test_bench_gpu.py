@@ -174,7 +174,7 @@ def test_peer_path_is_compared_with_staged_per_algorithm_and_at_its_fastest():
     )
     found = rows(told, "4 ranks: speedup over the same algorithm on the staged path")
     assert found == {("ring", "peer"): ["3.00"], ("fastest", "peer"): ["4.00"]}
-    beside = rows(told, "4 ranks: speedup over the staged MPI_Allreduce")
+    beside = rows(told, "4 ranks: speedup over MPI_Allreduce on its fastest path")
     assert ("MPI_Allreduce", "staged") not in beside
     assert beside["MPI_Allreduce", "aware"] == ["4.00"]
 
