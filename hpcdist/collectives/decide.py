@@ -9,6 +9,9 @@ The choice depends only on information gathered from all ranks, so every rank ma
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -17,7 +20,7 @@ from hpcdist.algorithms import SHARED, multilevel
 from hpcdist.algorithms.table import HIERARCHICAL, ON_RAILS, Trait, family_of, has_trait, parse
 from hpcdist.collectives.call_info import CallInfo, is_shared, warn_once
 from hpcdist.collectives.decision import Decision
-from hpcdist.collectives.signature import REDUCING
+from hpcdist.collectives.signature import REDUCING, Signature
 from hpcdist.collectives.situation import Situation
 from hpcdist.collectives.tuning import levels, racks, reproducible
 from hpcdist.collectives.tuning.auto import choose_by_cost_model, choose_messages
@@ -47,6 +50,9 @@ MOST_DEVICE_SEGMENTS = 256  # per array; programs for device arrays list each se
 LARGEST_MESSAGE = 1 << 30  # bytes; many MPI libraries limit counts to 2**31 - 1
 LEAST_ON_RAILS = 1 << 14  # bytes per rank; rails take one message per node, and smaller ones would be all latency
 
+_WARNS = ContextVar("warns of a replaced algorithm", default=True)
+_WARNED: set[tuple[str, str]] = set()  # (algorithm, reason)
+
 
 def decide(info: CallInfo, table: Selection | None) -> Decision:
     """Choose the algorithm, data path and segment sizes for a call.
@@ -62,7 +68,7 @@ def decide(info: CallInfo, table: Selection | None) -> Decision:
 
 
 def decide_together(transport: Members, info: CallInfo, table: Selection | None) -> Decision:
-    """Like `decide`, but log unrequested staging and what is not used of `table`.
+    """Like `decide`, but log unrequested staging, a replaced algorithm, and what is not used of `table`.
 
     Collective, but communicates only to compare a custom algorithm of `table` between the ranks.
     """
@@ -75,10 +81,33 @@ def decide_together(transport: Members, info: CallInfo, table: Selection | None)
         table_checks.agree_on_rule(transport, situation)
         decision = decide_in(situation)
         table_checks.log_unused(transport.rank, table, decision)
+    warn_if_replaced(transport.rank, info.signature, decision)
     is_staged = STAGED in (decision.path, decision.node_path) and decision.signature.algorithm != NCCL
     if is_staged and info.signature.path == AUTO and transport.rank == 0 and transport.size > 1:
         warn_once(f"hpcdist: GPU data takes a slow path: {decision.why_path}")
     return decision
+
+
+def warn_if_replaced(rank: int, asked: Signature, decision: Decision) -> None:
+    """Warn on rank 0 if `decision` does not run the algorithm that the caller has named, once for each reason."""
+    key = asked.algorithm, decision.refusal
+    if rank or asked.algorithm == AUTO or not decision.refusal or key in _WARNED or not _WARNS.get():
+        return
+    _WARNED.add(key)
+    warn_once(
+        f'hpcdist: algorithm="{asked.algorithm}" is not used, because {decision.refusal}. Such calls run as with '
+        f'"auto", and this {asked.call} runs {decision.signature.algorithm}'
+    )
+
+
+@contextmanager
+def checking_replacement() -> Iterator[None]:
+    """Silence `warn_if_replaced` within the block, for a caller that reports `Decision.refusal` itself."""
+    token = _WARNS.set(False)
+    try:
+        yield
+    finally:
+        _WARNS.reset(token)
 
 
 @in_default_mode  # all ranks must break ties between predicted times alike
@@ -291,6 +320,7 @@ def _completed(situation: Situation, choice: Choice) -> Decision:
         node_path=_node_path(info, name),
         model=choice.model,
         per_round=per_round,
+        requested_segment_nbytes=requested,
     )
 
 

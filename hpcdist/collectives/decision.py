@@ -40,6 +40,7 @@ class Decision:
         unused: The parts of `why` about a request or a rule that was passed over, or about a table without a rule.
         per_round: As in `Sizes`.
         is_blocking: Whether the plans serve blocking calls on GPUs, whose kernels need not leave room for other work.
+        requested_segment_nbytes: The segment size that the caller or a table has named, or None for the default.
     """
 
     signature: Signature
@@ -62,6 +63,7 @@ class Decision:
     unused: tuple[str, ...] = ()
     per_round: int = 0
     is_blocking: bool = False
+    requested_segment_nbytes: int | None = None
 
     @property
     def title(self) -> str:

@@ -11,7 +11,7 @@ from hpcdist import algorithms
 from hpcdist.algorithms.custom import is_custom
 from hpcdist.algorithms.reproducible import EXCHANGE
 from hpcdist.collectives.call_info import CallInfo, without_order
-from hpcdist.collectives.decide import decide
+from hpcdist.collectives.decide import decide, warn_if_replaced
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.executor.averaged import AccumulatorFormat
 from hpcdist.collectives.executor.host.arguments import Elements, TypedProgram
@@ -234,7 +234,9 @@ class SizeClasses:
             serves_smaller=True,
         )
         if not (self.table and kind.uses_table):
-            return decide(info, None)
+            decision = decide(info, None)
+            warn_if_replaced(transport.rank, signature, decision)
+            return decision
         from hpcdist.collectives.table_checks import log_unused
 
         decision = decide(info, load_selection(self.table))

@@ -22,7 +22,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives.call_info import FAULT_TOLERANT_JOB, CallInfo, engine_here
-from hpcdist.collectives.decide import decide
+from hpcdist.collectives.decide import decide, warn_if_replaced
 from hpcdist.collectives.plan import Collective, Plan
 from hpcdist.collectives.signature import problem_of, signature_of
 from hpcdist.collectives.table_checks import agree_on_custom_algorithms, log_unused
@@ -130,6 +130,7 @@ class QuorumGroup(FaultTolerantGroup):
             signature, nodes, nodes, None, compiled, FAULT_TOLERANT_JOB, FAULT_TOLERANT_JOB, tolerates_failures=True
         )
         decision = decide(info, self._table)
+        warn_if_replaced(transport.rank, signature, decision)
         if self._table and algorithm == "auto":
             log_unused(transport.rank, self._table, decision)
         return _IsolatedAllReduce(Plan(Collective(transport, decision), memory, None), memory, buffer)

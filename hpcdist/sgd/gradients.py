@@ -11,6 +11,7 @@ import numpy as np
 from hpcdist.algorithms.custom import is_explicit
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives import calls
+from hpcdist.collectives.decide import checking_replacement
 from hpcdist.collectives.plan import Plan
 from hpcdist.collectives.tuning.choice import LIBRARIES
 from hpcdist.errors import AgreedError, ArgumentError
@@ -66,16 +67,17 @@ class Gradients:
         if plans and is_explicit(algorithm := plans[0].get("algorithm", "")):
             method = partial(explicit_reducer, algorithm)
         comms = [group.comm for group in partition.groups]
-        self.reducer = Reducer(
-            partition.comm,
-            reduced,
-            layout.buckets,
-            plans,
-            sharded,
-            comms=comms,
-            method=method,
-            calls=getattr(partition.comm, "calls", None),
-        )
+        with checking_replacement():  # see `require_library`
+            self.reducer = Reducer(
+                partition.comm,
+                reduced,
+                layout.buckets,
+                plans,
+                sharded,
+                comms=comms,
+                method=method,
+                calls=getattr(partition.comm, "calls", None),
+            )
         self.reducer.shifts = layout.shifts
         self.reducer.model_size = partition.model_size
 

@@ -17,6 +17,7 @@ from hpcdist.algorithms import ONE_KERNEL, SHARED, layered, names_code
 from hpcdist.algorithms.custom import is_explicit
 from hpcdist.algorithms.table import family_of
 from hpcdist.collectives import calls
+from hpcdist.collectives.decide import checking_replacement
 from hpcdist.collectives.device_library import why_not_on_device
 from hpcdist.collectives.explicit_code import HOW_TO_STAGE, stages
 from hpcdist.collectives.tuning.choice import NCCL
@@ -112,7 +113,7 @@ def _refusal(comm: MPI.Intracomm, buffer: Any, algorithm: str, path: str, **call
 def _why_no_nccl(comm: MPI.Intracomm, buffer: Any, path: str) -> str:
     """Return why a plan cannot use NCCL, or "". Collective."""
     try:
-        with calls.plan(comm, buffer, algorithm=NCCL, path=path) as plan:
+        with checking_replacement(), calls.plan(comm, buffer, algorithm=NCCL, path=path) as plan:
             return plan.collective.decision.refusal
     except AgreedError as error:
         return f"it does not start: {error}"
