@@ -37,6 +37,7 @@ IN_TABLE = "table:"  # followed by an index into `DIGESTS`, in place of a piece'
 PROVENANCE = "hpcdist_run"  # the metadata with the ID of a training run and the digests of its code
 LOOP = "hpcdist_loop"  # the metadata of a checkpoint of `hpcdist.Run`
 TABLE_LEVELS = "table_levels"  # how a run reads selection tables; releases would refuse this key in "execution"
+DEFAULT_SEGMENTS = "default_segments"  # likewise: the plans of "execution" whose segment size was derived
 STATE_DICT = "state_dict"  # the fact that maps the keys of a trained PyTorch module to the arrays
 TORCH_DTYPES = "torch_dtypes"  # key in the metadata: the true dtype of each array that is stored as another
 STATE, MANIFEST = "state.h5", "manifest.json"

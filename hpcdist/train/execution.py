@@ -37,6 +37,7 @@ class Execution:
         nics: The number of NICs of a node.
         racks: The rack of each rank, if that affects the order.
         table_levels: Whether a selection table holds only at its own level. False in the runs of earlier releases.
+        default_segments: The indices of the `plans` whose segment size neither the user nor a table has named.
     """
 
     ranks: int
@@ -49,6 +50,7 @@ class Execution:
     nics: int = 1
     racks: tuple[int, ...] | None = None
     table_levels: bool = field(default=True, compare=False)
+    default_segments: tuple[int, ...] = field(default=(), compare=False)
 
     @property
     def uses_shared_memory(self) -> bool:
@@ -58,16 +60,17 @@ class Execution:
     def undecided(self, config: Config) -> Execution:
         """Return a copy that has only what the user's settings say about the all-reduce."""
         plans = ((config.algorithm, config.segment_nbytes),)
-        return replace(self, algorithm=config.algorithm, plans=plans, topology=None, domains=None, nics=1, racks=None)
+        plain = replace(self, topology=None, domains=None, nics=1, racks=None)
+        return replace(plain, algorithm=config.algorithm, plans=plans, default_segments=())
 
     def without_segments(self) -> Execution:
         """Return a copy without the segment sizes, which do not affect the results."""
-        return replace(self, plans=tuple((algorithm, None) for algorithm, _ in self.plans))
+        return replace(self, plans=tuple((algorithm, None) for algorithm, _ in self.plans), default_segments=())
 
     def to_metadata(self) -> dict[str, Any]:
         """Return the entry of a checkpoint. It has racks only if they matter, because they need a newer format."""
         entry = asdict(self)
-        del entry["table_levels"]
+        del entry["table_levels"], entry["default_segments"]
         if not self.racks:
             del entry["racks"]
         return entry
@@ -75,6 +78,7 @@ class Execution:
     def decided(self, buckets: Sequence[Plan], over_all_ranks: Plan, device: str) -> Execution:
         """Return a copy that has the choices of the buckets' plans, and the topology of a plan over all ranks."""
         plans = tuple((plan.algorithm, plan.segment_nbytes) for plan in buckets)
+        named = [plan.collective.decision.requested_segment_nbytes for plan in buckets]
         names = ", ".join(dict.fromkeys(algorithm for algorithm, _ in plans))
         topology = tuple(over_all_ranks.topology)
         levels = over_all_ranks.collective.decision.hierarchy
@@ -96,6 +100,7 @@ class Execution:
             domains=domains,
             nics=nics,
             racks=racks,
+            default_segments=tuple(index for index, segment in enumerate(named) if segment is None),
         )
 
     def plan_options(self, config: Config, partition: Partition) -> list[dict[str, Any]]:
@@ -118,8 +123,13 @@ class Execution:
         if self.topology and self.topology != transport_of(partition.comm).topology:
             plans = tuple((algorithm, config.segment_nbytes) for algorithm, _ in plans)  # the stored ones were tuned
         return [
-            {"algorithm": algorithm, "segment_nbytes": segment, "topology": levels, **common}
-            for algorithm, segment in plans
+            {
+                "algorithm": algorithm,
+                "segment_nbytes": None if index in self.default_segments else segment,
+                "topology": levels,
+                **common,
+            }
+            for index, (algorithm, segment) in enumerate(plans)
         ]
 
     def _with_stored_network(self, group: MPI.Intracomm, comm: MPI.Intracomm) -> Hierarchy:

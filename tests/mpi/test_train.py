@@ -101,6 +101,21 @@ def test_resume_on_a_different_world_size(shared: Path) -> None:
     assert [row.loss for row in after] == pytest.approx([row.loss for row in before[10:]], rel=2e-5)
 
 
+@pytest.mark.parametrize(("settings", "requested"), [({}, None), ({"segment": "4KiB"}, 4096)])
+def test_a_resume_requests_only_a_segment_size_that_was_named(shared, monkeypatch, settings, requested) -> None:
+    train(shared / "before", algorithm="ring", checkpoint_every=10, keep=99, **settings)
+    seen = set()
+    close = Trainer.close
+
+    def note(trainer):
+        seen.update(plan.collective.decision.requested_segment_nbytes for plan in trainer.gradients.plans)
+        close(trainer)
+
+    monkeypatch.setattr(Trainer, "close", note)
+    train(shared / "after", resume=str(shared / "before" / "checkpoints" / "step-00000010"))
+    assert seen == {requested}
+
+
 def test_resume_reuses_the_stored_algorithm(shared: Path) -> None:
     train(shared, checkpoint_every=10)
     chosen = json.loads((shared / "summary.json").read_text())["execution"]

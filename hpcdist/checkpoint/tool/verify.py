@@ -14,7 +14,16 @@ import h5py
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.layout import PROVENANCE, STATE, TABLE_LEVELS, ArrayEntry, Piece, digest, piece_nbytes
+from hpcdist.checkpoint.layout import (
+    DEFAULT_SEGMENTS,
+    PROVENANCE,
+    STATE,
+    TABLE_LEVELS,
+    ArrayEntry,
+    Piece,
+    digest,
+    piece_nbytes,
+)
 from hpcdist.checkpoint.reader import (
     UNREADABLE,
     Checkpoint,
@@ -199,9 +208,8 @@ def metadata_differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> It
 
     The provenance is left out, because equal runs have different IDs. So is a fact that only tells releases apart.
     """
-    left, right = (
-        flat({key: facts[key] for key in facts if key not in (PROVENANCE, TABLE_LEVELS)}) for facts in (one, other)
-    )
+    ignored = PROVENANCE, TABLE_LEVELS, DEFAULT_SEGMENTS
+    left, right = (flat({key: facts[key] for key in facts if key not in ignored}) for facts in (one, other))
     for name in dict.fromkeys([*left, *right]):
         if left.get(name) != right.get(name):
             yield f"fact {name}: {left.get(name, 'missing')} and {right.get(name, 'missing')}"

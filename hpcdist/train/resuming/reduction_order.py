@@ -7,7 +7,7 @@ from dataclasses import asdict, replace
 from hpcdist.algorithms import REPRODUCIBLE, SHADOWED, names_code
 from hpcdist.algorithms.custom import without_digest
 from hpcdist.algorithms.racks import uplink_load
-from hpcdist.checkpoint.layout import TABLE_LEVELS
+from hpcdist.checkpoint.layout import DEFAULT_SEGMENTS, TABLE_LEVELS
 from hpcdist.collectives.plan import Plan
 from hpcdist.train.execution import Execution
 from hpcdist.train.resuming.identity import Saved, stored_settings
@@ -50,6 +50,7 @@ def stored_execution(checkpoint: Saved) -> Execution:
     return Execution(
         **{**stored, "topology": tuple(stored["topology"]), "plans": plans, "domains": domains, "racks": racks},
         table_levels=bool(checkpoint.metadata.get(TABLE_LEVELS)),
+        default_segments=tuple(checkpoint.metadata.get(DEFAULT_SEGMENTS, ())),
     )
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from hpcdist.checkpoint.extra_state import EXTRA_STATE, UNSAVED, decode, encode_supported
-from hpcdist.checkpoint.layout import PROVENANCE, STATE_DICT, TABLE_LEVELS, TORCH_DTYPES
+from hpcdist.checkpoint.layout import DEFAULT_SEGMENTS, PROVENANCE, STATE_DICT, TABLE_LEVELS, TORCH_DTYPES
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.device.transfers import restore_into
 from hpcdist.models.model import Model
@@ -75,6 +75,7 @@ def run_metadata(state: RunState) -> dict[str, Any]:
         PROVENANCE: state.provenance,
         "execution": state.execution.to_metadata(),
         TABLE_LEVELS: state.execution.table_levels,
+        DEFAULT_SEGMENTS: [*state.execution.default_segments],
         **model_metadata(state.model),
         **({LAST: state.last.to_metadata()} if state.last else {}),
         **({IS_FINAL: state.samples_seen >= config.total_samples(state.epoch_samples)} if config.steps else {}),
