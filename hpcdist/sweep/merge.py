@@ -5,8 +5,9 @@ from __future__ import annotations
 import shlex
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import datetime
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,8 +23,10 @@ from hpcdist.sweep.record import (
     Record,
     gpus_of,
     grouped,
+    is_schedule,
     on_default_route,
     point,
+    point_as_run,
     read_json,
     write_csv,
 )
@@ -148,12 +151,15 @@ def collect(
         OSError: If a file cannot be read.
         ValueError: If a file is not a sweep result.
     """
-    reports = [report for path in paths for report in _reports(path)]
+    reports = [(head, _with_defaults_marked(head, own)) for path in paths for head, own in _reports(path)]
     reports.sort(key=lambda report: _merge_order(report[0]))
     latest = {point(record): (record, number) for number, (_, records) in enumerate(reports) for record in records}
+    newest = {point_as_run(record): number for record, number in sorted(latest.values(), key=itemgetter(1))}
+    latest = {key: pair for key, pair in latest.items() if newest[point_as_run(pair[0])] == pair[1]}
     records = [record for record, _ in latest.values()]
+    kept = set(records)
     for head, own in reports:
-        if replaced := sum(latest[point(record)][0] != record for record in own):
+        if replaced := sum(record not in kept for record in own):
             note(
                 f"note: {replaced} of the {len(own)} results of {head['file']} are left out, for those of a later sweep"
             )
@@ -164,6 +170,13 @@ def collect(
     if mixed := sum(len({owner for _, owner in pairs}) > 1 for pairs in rivals):
         note(f"warning: at {plural(mixed, 'size')}, the algorithms are from different sweeps, so drift may decide")
     return [head for head, _ in reports], records, [owner for _, owner in latest.values()]
+
+
+def _with_defaults_marked(head: dict[str, Any], records: list[Record]) -> list[Record]:
+    """Set `is_default_segment` from a sweep's options, because files up to 0.9.0 lack that field."""
+    if head.get("config", {}).get("segment_bytes") != []:
+        return records
+    return [replace(row, is_default_segment=bool(row.segment_nbytes) and is_schedule(row.algorithm)) for row in records]
 
 
 def _comparison(record: Record) -> tuple:

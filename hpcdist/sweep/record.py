@@ -35,6 +35,7 @@ LIBRARY = COLLECTIVES[ALLREDUCE].library  # algorithm name of the MPI library's 
 CALL = "MPI_"  # name prefix of the MPI library's calls
 FIXED = "library:"  # name prefix of the MPI library's individually forced algorithms
 FIGURES = (".png", ".svg")
+FASTEST, TIE, UNDECIDED, SLOWER = "fastest", "tie", "undecided", "slower"
 
 
 TIMES = tuple(f"time_us_{what}" for what in ("min", "p50", "mean", "p95", "p99", "max"))
@@ -84,6 +85,7 @@ class Record:
         time_us_low: The lower end of the samples' spread [us]; see `Spread.central`. None in files up to 0.8.0.
         time_us_high: Its upper end. With several runs, the spread includes the median of each.
         rounds: The start of the sweep. The results of one size that share it were timed in the same rounds.
+        is_default_segment: Whether hpcdist has derived `segment_nbytes`, because the user has named none.
     """
 
     algorithm: str
@@ -126,6 +128,7 @@ class Record:
     time_us_low: float | None = None
     time_us_high: float | None = None
     rounds: str | None = None
+    is_default_segment: bool = False
 
     @classmethod
     def of_runs(cls, runs: Sequence[Record]) -> Record:
@@ -163,6 +166,11 @@ class Record:
             least = _LEAST.get(name, 0)
             if isinstance(value, int | float) and not least <= value < 2**63:
                 yield name, f"expected a number from {least:g} to 2**63; found {value!r:.60}"
+
+    @property
+    def named_segment(self) -> int | None:
+        """The segment size that the user has named, or None. A default may differ in another release."""
+        return None if self.is_default_segment else self.segment_nbytes
 
     @property
     def route(self) -> str:
@@ -279,8 +287,29 @@ Timed = TypeVar("Timed", bound=_HasSpread)
 
 
 def leaders(ranking: Sequence[Timed]) -> list[Timed]:
-    """Return the first result of a `ranking`, and those that tie with it, because no result beats them."""
+    """Return the first result of a `ranking`, and the others that no result beats."""
     return [record for record in ranking if not any(rival.spread.beats(record.spread) for rival in ranking)]
+
+
+def verdicts(ranking: Sequence[Timed]) -> list[str]:
+    """Return the verdict on each result of a `ranking`. Unbeaten ones tie only if they are close to the first."""
+    unbeaten = leaders(ranking)
+    close = [result for result in unbeaten if result.spread.is_close(ranking[0].spread)]
+
+    def verdict(result: Timed) -> str:
+        if result not in unbeaten:
+            return SLOWER
+        if len(unbeaten) == 1:
+            return FASTEST
+        return TIE if result in close and len(close) > 1 else UNDECIDED
+
+    return [*map(verdict, ranking)]
+
+
+def outcome(ranking: Sequence[Timed]) -> str:
+    """Return whether a `ranking` has a `FASTEST` result, ends in a `TIE`, or is `UNDECIDED`."""
+    found = verdicts(ranking)
+    return UNDECIDED if UNDECIDED in found else found[0]
 
 
 def is_paired(records: Sequence[Record]) -> bool:
@@ -292,9 +321,14 @@ def point(record: Record) -> tuple:
     """Return a key for what `record` measured (algorithm, size, dtype, ranks and so on), to match repetitions."""
     return (
         record.ranks, record.nodes, record.dtype, record.op, record.nbytes,
-        record.algorithm, record.segment_nbytes, record.placement, record.timing, record.memory, record.path,
+        record.algorithm, record.named_segment, record.placement, record.timing, record.memory, record.path,
         record.collective, record.node_path,
     )  # fmt: skip
+
+
+def point_as_run(record: Record) -> tuple:
+    """Return `point` with the segment size that ran, under which a default matches the same size by name."""
+    return point(replace(record, is_default_segment=False))
 
 
 def grouped(records: Iterable[T], key: Callable[[T], Any]) -> dict[Any, list[T]]:

@@ -7,13 +7,25 @@ import textwrap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from hpcdist.algorithms.custom import is_explicit
+from hpcdist.algorithms.custom import EXPLICIT_MAIN, is_explicit
 from hpcdist.collectives.tuning.table import Rule
 from hpcdist.device.paths import AWARE, HOST
 from hpcdist.sweep import deviation, tune
-from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, NCCL_CALLS, OUT_OF_PLACE, PINGPONG, has_algorithm
+from hpcdist.sweep.collectives import (
+    ALLREDUCE,
+    COLLECTIVES,
+    IN_PLACE,
+    NCCL_CALLS,
+    OUT_OF_PLACE,
+    PINGPONG,
+    has_algorithm,
+)
 from hpcdist.sweep.record import (
     CALL,
+    FASTEST,
+    FIXED,
+    TIE,
+    UNDECIDED,
     Record,
     Report,
     by_route,
@@ -21,11 +33,12 @@ from hpcdist.sweep.record import (
     grouped,
     is_paired,
     labels,
-    leaders,
     named,
     of_library,
+    outcome,
     ranked,
     segment_name,
+    verdicts,
 )
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import format_bytes
@@ -125,12 +138,13 @@ def foot(records: Sequence[Record]) -> Iterator[str]:
 def fastest_summary(records: Sequence[Record], asked: Sequence[str] = ()) -> Iterator[str]:
     """Yield the summary that ends a sweep's output: the fastest hpcdist algorithm per size, and the libraries' times.
 
-    A second line has the algorithms that tie, explicit code, and those that the user has `asked` for.
+    A second line has the unbeaten algorithms, explicit code, and those that the user has `asked` for.
     """
     wrong = {(record.collective, record.algorithm) for record in records if record.wrong}
     results = compared(tune.correct_records(records))
+    of_mpi = grouped((row for row in results if row.algorithm.startswith((CALL, FIXED))), _place)
     remarks = set()
-    for block in by_route(results, lambda r: (r.collective, r.ranks, r.nodes, r.dtype, r.op, r.timing)):
+    for block in by_route(results, _conditions):
         first = block[0]
         has_nccl = any(record.algorithm in NCCL_CALLS.values() for record in block)
         if all(of_library(record.algorithm) for record in block):
@@ -147,9 +161,11 @@ def fastest_summary(records: Sequence[Record], asked: Sequence[str] = ()) -> Ite
         ]
         absent = {name: "WRONG" if (first.collective, name) in wrong else "skipped" for name in wanted}
         for _, rows in sorted(grouped(block, lambda r: r.nbytes).items()):
-            yield from _best(ranked(rows), has_nccl, absent)
+            yield from _best(ranked(rows), of_mpi.get(_place(rows[0]), ()), has_nccl, absent)
             remarks |= {KEY} if is_paired(rows) else {KEY, UNPAIRED_KEY}
     for remark in sorted(remarks, reverse=True):
+        yield from comment(remark)
+    for remark in _what_was_timed(results) if remarks else ():
         yield from comment(remark)
     measured = {record.algorithm for record in records}
     if skipped := [name for name in asked if name not in measured]:
@@ -158,43 +174,99 @@ def fastest_summary(records: Sequence[Record], asked: Sequence[str] = ()) -> Ite
         yield from comment(f"Not compared, because of WRONG results: {', '.join(sorted({name for _, name in wrong}))}")
 
 
+def _conditions(record: Record) -> tuple:
+    return record.collective, record.ranks, record.nodes, record.dtype, record.op, record.timing
+
+
+def _place(record: Record) -> tuple:
+    return _conditions(record), record.memory, record.nbytes
+
+
 ANSWER = "# {:>10}  {:<28}  {:>9}  {:>12}  {:>12}  {:>13}"
+OF_MPI = "# {:>10}  {:<53}  {:>12}  {:>13}"
 WITH_NCCL = "  {:>12}  {:>14}"
-KEY = "Times are in place, if possible. x: time over the fastest; =: a tie, within the spread or 5 %"
+KEY = (
+    "Times are in place, if possible. x: time over the fastest; =: a tie, within 5 %; ~: undecided, a larger "
+    "difference within the spread"
+)
 UNPAIRED_KEY = "?: not known to be timed in the same rounds, so drift may have decided; sweep them together"
+MARKS = {TIE: "=", UNDECIDED: "~"}
+SPACE = "\N{NO-BREAK SPACE}"  # keeps an entry on one line
 
 
-def _best(ranking: Sequence[Record], has_nccl: bool, absent: Mapping[str, str]) -> Iterator[str]:
-    """Yield the lines of one size. `absent` has what to say of each named algorithm if it has no result."""
+def _best(
+    ranking: Sequence[Record], of_mpi: Sequence[Record], has_nccl: bool, absent: Mapping[str, str]
+) -> Iterator[str]:
+    """Yield the lines of one size.
+
+    Args:
+        ranking: The results on one data path.
+        of_mpi: Those of the MPI library, with all its algorithms and on all paths.
+        has_nccl: Whether the table has NCCL's columns.
+        absent: What to say of each named algorithm if it has no result.
+    """
     ours = [row for row in ranking if not of_library(row.algorithm)]
     if not ours:
         return
     best = ours[0]
-    tied = leaders(ours) if is_paired(ours) else []
-
-    def against(library: str | None) -> tuple[str, str]:
-        for row in ranking:
-            if row.algorithm == library:
-                mark = "=" if len(leaders(ranked([best, row]))) > 1 else ""
-                return digits(
-                    row.time_us_p50
-                ), f"{mark if is_paired([best, row]) else '?'}{best.time_us_p50 / row.time_us_p50:.2f}"
-        return "-", "-"
-
-    winner = {0: "?", 1: best.algorithm}.get(len(tied), "tie")
+    if not is_paired(ours):
+        winner = "?"
+    elif outcome(ours) == FASTEST:
+        winner = best.algorithm
+    else:
+        winner = outcome(ours)
+    by_name = {row.algorithm: row for row in ranking}
     columns = format_bytes(best.nbytes), winner, segment_name(best.segment_nbytes), digits(best.time_us_p50)
-    line = ANSWER.format(*columns, *against(COLLECTIVES[best.collective].library))
-    yield line + WITH_NCCL.format(*against(NCCL_CALLS.get(best.collective))) if has_nccl else line
-    entries = [
-        f"{row.algorithm}\N{NO-BREAK SPACE}{'=' if row in tied else 'x'}{row.time_us_p50 / best.time_us_p50:.2f}"
-        for row in ours
-        if row.algorithm != winner
-        and (row in tied or not tied or row.algorithm in absent or is_explicit(row.algorithm))
-    ]
-    present = {row.algorithm for row in ours}
-    entries += [f"{name}\N{NO-BREAK SPACE}{why}" for name, why in absent.items() if name not in present]
+    line = ANSWER.format(*columns, *_against(best, by_name.get(COLLECTIVES[best.collective].library)))
+    if has_nccl:
+        line += WITH_NCCL.format(*_against(best, by_name.get(NCCL_CALLS.get(best.collective, ""))))
+    yield line
+
+    entries = []
+    for row, verdict in zip(ours, verdicts(ours), strict=True):
+        mark = "x" if winner == "?" else MARKS.get(verdict, "x")
+        is_shown = mark != "x" or winner == "?" or row.algorithm in absent or is_explicit(row.algorithm)
+        if is_shown and row.algorithm != winner:
+            entries.append(f"{row.algorithm}{SPACE}{mark}{row.time_us_p50 / best.time_us_p50:.2f}")
+    entries += [f"{name}{SPACE}{why}" for name, why in absent.items() if name not in by_name]
     for line in textwrap.wrap(", ".join(entries), WIDTH - 16, break_long_words=False, break_on_hyphens=False):
-        yield f"#{'':15}{line}".replace("\N{NO-BREAK SPACE}", " ")
+        yield f"#{'':15}{line}".replace(SPACE, " ")
+
+    if len(of_mpi) > 1 or any(row.algorithm.startswith(FIXED) for row in of_mpi):
+        fastest = min(of_mpi, key=lambda row: row.time_us_p50)
+        label = f"MPI's fastest, {_with_path(fastest.algorithm, fastest)}"
+        yield OF_MPI.format("", label, *_against(best, fastest))
+
+
+def _against(ours: Record, theirs: Record | None) -> tuple[str, str]:
+    """Return the cells of a library's time, and of hpcdist's time over it."""
+    if theirs is None:
+        return "-", "-"
+    pair = ranked([ours, theirs])
+    mark = MARKS.get(outcome(pair), "") if is_paired(pair) else "?"
+    return digits(theirs.time_us_p50), f"{mark}{ours.time_us_p50 / theirs.time_us_p50:.2f}"
+
+
+def _what_was_timed(results: Sequence[Record]) -> Iterator[str]:
+    """Yield what a reader of the summary must know about its baselines and its explicit code."""
+    names = {row.algorithm for row in results}
+    calls = [row for row in results if row.algorithm.startswith(CALL)]
+    if calls:
+        yield (
+            "MPI is the library's default algorithm, called through mpi4py: small arrays take about a microsecond "
+            "longer than from C. Times are the slowest rank's, whereas OSU prints the mean."
+        )
+    if calls and not any(name.startswith(FIXED) for name in names):
+        is_measurable = all((row.collective, row.memory) == (ALLREDUCE, HOST) for row in calls)
+        limit = "" if is_measurable else ", for the all-reduce of host arrays"
+        yield f"The library's other algorithms may be faster. --library-algorithms times them{limit}."
+    if names & {*NCCL_CALLS.values()}:
+        yield "NCCL chooses its own algorithm, unless NCCL_ALGO is set, and is called through CuPy."
+    if phases := [name for name in EXPLICIT_MAIN if name in names]:
+        yield (
+            f"{', '.join(phases)}: only the phases are timed. hpcdist.explicit.allreduce, and so a copy of it, adds "
+            "the same-call check, which matters for small arrays."
+        )
 
 
 def _where(ranks: int, nodes: int, dtype: str, memory: str, path: str) -> str:
@@ -210,7 +282,8 @@ def format_rules(rules: Sequence[Rule]) -> Iterator[str]:
         unbounded = "larger sizes" if len(rule.choose) > 1 else "all sizes"
         for bracket in rule.choose:
             sizes = unbounded if bracket.max_bytes is None else f"up to {format_bytes(bracket.max_bytes)}"
-            yield f"#   {sizes:<16}  {bracket.algorithm}, segments: {segment_name(bracket.segment_nbytes)}"
+            segments = "default" if bracket.segment_nbytes is None else segment_name(bracket.segment_nbytes)
+            yield f"#   {sizes:<16}  {bracket.algorithm}, segments: {segments}"
 
 
 LIVE_ROW = "# {:>12}  {:>8}  {:>4}  {:<28}  {:>9}  {:>9}  {:>8}  {:>5}"

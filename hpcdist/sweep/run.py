@@ -120,6 +120,11 @@ class Sweep:
         )
         self._links = tune.links_of(self.report.machine)
 
+    @property
+    def results(self) -> list[record.Record]:
+        """What has been measured so far."""
+        return self.report.results
+
     def _find_paths(self) -> dict[str, paths.Paths]:
         """Return the data paths of each collective."""
         if not self.accelerator:
@@ -338,6 +343,7 @@ class Sweep:
         seconds = cost.predict(schedule, point.nbytes, self.model, self.topology, counts) if by_messages else None
         return {
             "segment_nbytes": case.plan.segment_nbytes,
+            "is_default_segment": not self.options.segment_bytes,
             "sent_bytes": float(np.mean(sent)),
             "sent_bytes_max": float(np.max(sent)),
             "predicted_us": None if seconds is None else seconds * 1e6,

@@ -19,7 +19,10 @@ from hpcdist.sweep.collectives import COLLECTIVES, WITH_PHASES
 from hpcdist.sweep.figure import BANDS, UNPAIRED, label_of, logarithmic, routes_of
 from hpcdist.sweep.record import (
     CALL,
+    FASTEST,
     FIXED,
+    TIE,
+    UNDECIDED,
     Record,
     compared,
     figure_paths,
@@ -29,6 +32,7 @@ from hpcdist.sweep.record import (
     leaders,
     named,
     on_default_route,
+    outcome,
     ranked,
     short_names,
 )
@@ -40,7 +44,9 @@ from hpcdist.util.sizes import format_bytes, plural
 BEST_OTHER = "fastest other algorithm"
 MPI_CELL = "0.55"  # the black of its curves would hide the numbers
 MOST_STRIPES = 4  # algorithms that a tied cell shows
-HATCH = "//"
+HATCHES = {TIE: "//", UNDECIDED: ".."}
+KEYS = {TIE: "or (ratio): a tie, within 5 %", UNDECIDED: "or ~ratio: undecided, within the spread"}
+SAME = "on a power of two, binary_blocks\nis halving_doubling"
 OPACITY = 0.65
 WIDE_RANGE = 5  # bandwidths this far above the link's rate, as within a node, need a logarithmic axis
 
@@ -243,25 +249,30 @@ def _speedup(rows: Sequence[Record], libraries: Sequence[str]) -> str:
     text = f"{speedup:.1f}" if speedup >= 1 else f"{speedup:.2g}"
     if not is_paired(pair):
         return f"{text}?"
-    if len(leaders(ranked(pair))) == 1:
+    result = outcome(ranked(pair))
+    if result == FASTEST:
         return text
+    if result == UNDECIDED:
+        return f"~{text}"
     return f"({text})" if libraries else "tie"
 
 
 def _winners(
     axes: Axes, cells: Cells, names: Sequence[str], libraries: Sequence[str], colours: Mapping[str, str]
 ) -> None:
-    """Colour each cell by the fastest of `names`, or in hatched stripes by those that tie."""
+    """Colour each cell by the fastest of `names`, or in hatched stripes by those that are unbeaten."""
     counts = sorted({ranks for ranks, _ in cells})
     sizes = sorted({nbytes for _, nbytes in cells})
     short = short_names(colours)
     shown = set()
-    remarks = {"or (ratio): a tie, within the spread or 5 %": Patch(facecolor="0.7", edgecolor="white", hatch=HATCH)}
+    remarks = {key: Patch(facecolor="0.7", edgecolor="white", hatch=HATCHES[result]) for result, key in KEYS.items()}
     for (ranks, nbytes), results in cells.items():
         rows = ranking(results, names)
         x = counts.index(ranks)
         y = sizes.index(nbytes)
         axes.text(x, y, _speedup(rows, libraries), ha="center", va="center_baseline", fontsize="small")
+        if len(rows) < len(results.keys() & set(names)):
+            remarks[SAME] = Patch(facecolor="none")
         if not is_paired(rows):
             remarks[f"?: {UNPAIRED}"] = Patch(facecolor="white", edgecolor="0.7")
             continue
@@ -271,7 +282,7 @@ def _winners(
         for number, colour in enumerate(stripes):
             corner = x - 0.48 + 0.96 * number / len(stripes), y - 0.47
             stripe = Rectangle(corner, 0.96 / len(stripes), 0.94, facecolor=(colour, OPACITY), linewidth=0)
-            stripe.set(edgecolor="white", hatch=HATCH if len(tied) > 1 else None)
+            stripe.set(edgecolor="white", hatch=HATCHES.get(outcome(rows)))
             axes.add_patch(stripe)
     axes.set_yticks(range(len(sizes)), [*map(format_bytes, sizes)], fontsize="small")
     axes.set(xlim=(-0.5, len(counts) - 0.5), ylim=(-0.5, len(sizes) - 0.5))

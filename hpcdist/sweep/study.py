@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from itertools import count, filterfalse
@@ -12,20 +13,23 @@ import click
 from mpi4py import MPI
 
 from hpcdist.device import Accelerator
-from hpcdist.mpi.collective_errors import agree
+from hpcdist.mpi.collective_errors import agree, on_root
 from hpcdist.mpi.machine import library_name
 from hpcdist.sweep.collectives import BLOCKING
 from hpcdist.sweep.interrupt import Interrupt
 from hpcdist.sweep.merge import ONLY_WHOLE_NODES, Outputs, collect
 from hpcdist.sweep.options import Options
+from hpcdist.sweep.record import Record
 from hpcdist.sweep.report import comment
 from hpcdist.sweep.run import Sweep
 from hpcdist.sweep.shapes import Shape, as_options, run_on, shapes_of
+from hpcdist.sweep.shared_folder import job_label
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util import atomic_files
 from hpcdist.util.storage import exists, matching, patiently
 
 BY_SIGNAL = 128  # exit codes above this
+MOST_MERGES = 3  # a job that is still saving will merge again itself
 TABLE = "selection.json"
 MAIN_FILES = "scaling.png", "busbw.png", "sweep.csv", "sweep.json", TABLE
 
@@ -55,7 +59,8 @@ class Study:
         self.named_outputs = Outputs(options.json, options.csv, options.tune, options.figure, options.ratios)
         self._figure_notes: list[str] = []
         self._merge_notes: list[str] = []
-        self._has_results = False
+        self._label = ""  # in the names of this job's files, if another job is using the folder
+        self.results: list[Record] = []  # of this job
 
     def run(self) -> int:
         """Run the sweeps until one is stopped, and return the exit code. Collective.
@@ -63,8 +68,15 @@ class Study:
         Raises:
             AgreedError: On all ranks, if a sweep cannot run. The results of the earlier ones have been written.
         """
-        problem = self._problem() if self.comm.rank == 0 else None
-        agree(self.comm, problem is None, problem or "")
+        with ExitStack() as reserved:
+            problem = self._problem() if self.comm.rank == 0 else None
+            agree(self.comm, problem is None, problem or "")
+            self._label = on_root(self.comm, lambda: reserved.enter_context(job_label(self.folder)))
+            if self._label:
+                self._echo(f"note: another job is using {self.folder}, so this one's files are named {self._label}")
+            return self._run()
+
+    def _run(self) -> int:
         self._echo(f"Scaling study of {as_options(self.shapes)}")
         code = 0
         left = [*self.shapes]
@@ -74,7 +86,7 @@ class Study:
                 code = self.comm.allreduce(max(code, sweep_code, interrupt.exit_code), MPI.MAX)
                 if is_complete:
                     del left[0]
-        if not self.comm.bcast(self._has_results):
+        if not self.comm.bcast(bool(self.results)):
             self._echo("Nothing was measured: " + ("raise the job's time limit" if left else "see the notes above"))
             return code or 1
         if left:
@@ -117,16 +129,17 @@ class Study:
         if comm.rank == 0 and options.json and exists(options.json):
             self._set_aside(options.json)
         code = sweep.run(interrupt)
-        self._has_results |= bool(sweep.report.results)
+        self.results += sweep.results
         return code, not sweep.report.interrupted
 
     def _set_aside(self, path: Path) -> None:
         """Copy an earlier sweep to another name, under which it is still merged."""
-        names = (path.with_name(path.name.replace("-", f"-earlier-{number}-")) for number in count(1))
+        names = (path.with_name(path.name.replace("-", f"-earlier-{number}-", 1)) for number in count(1))
         atomic_files.write_text(next(filterfalse(exists, names)), patiently(path.read_text))
 
     def _options_for(self, shape: Shape) -> Options:
-        stem = self.folder / (f"{shape.nodes}-nodes" if shape.is_whole else f"{shape.ranks}-ranks")
+        number, unit = (shape.nodes, "nodes") if shape.is_whole else (shape.ranks, "ranks")
+        stem = self.folder / "-".join(filter(None, (str(number), self._label, unit)))
         options = replace(self.options, json=stem.with_suffix(".json"), figure=stem, csv=None, tune=None, ratios=None)
         return replace(options, splits_node=not shape.is_whole)
 
@@ -151,17 +164,23 @@ class Study:
         return (*matching(self.folder, "*-nodes.json"), *matching(self.folder, "*-ranks.json"))
 
     def _merge(self, figures: bool) -> None:
-        """Write the figures, or else the tables, for all sweeps in the folder."""
-        files = self._sweep_files()
-        if not files:
-            return
-        self._merge_notes.clear()
-        heads, records, owners = collect(files, self._merge_notes.append)
-        if figures:
-            self._figure_notes = self.outputs.draw(heads, records) + self.named_outputs.draw(heads, records)
-        else:
-            self.outputs.write_tables(heads, records, owners)
-            self.named_outputs.write_tables(heads, records, owners)
+        """Write the figures, or else the tables, for all sweeps in the folder.
+
+        If another job has saved meanwhile, these outputs may have replaced newer ones, so they are written again.
+        """
+        written = None
+        for _ in range(MOST_MERGES):
+            files = self._sweep_files()
+            self._merge_notes.clear()
+            heads, records, owners = collect(files, self._merge_notes.append)
+            if not files or records == written:
+                return
+            if figures:
+                self._figure_notes = self.outputs.draw(heads, records) + self.named_outputs.draw(heads, records)
+            else:
+                self.outputs.write_tables(heads, records, owners)
+                self.named_outputs.write_tables(heads, records, owners)
+            written = records
 
     def _echo(self, text: str) -> None:
         if self.comm.rank == 0:

@@ -38,7 +38,7 @@ CLEAR_GAIN = 1.1  # the least speed-up for which a table departs from the choice
 ONLY_LATENCY = 4096  # bytes; a result up to this size also holds for smaller ones
 PATHS_KEY = "algorithm_paths"  # in a sweep's "config": each FILE.py:FUNCTION, with FILE as an absolute path
 
-Case = tuple[str, int | None]  # (algorithm, segment size in bytes)
+Case = tuple[str, int | None]  # (algorithm, segment size in bytes or None for the default)
 
 
 class Links(NamedTuple):
@@ -261,7 +261,7 @@ def times_of(records: Sequence[Record]) -> dict[Case, float]:
     found: dict[Case, dict[tuple, float]] = defaultdict(dict)
     for record in records:
         circumstance = record.op, record.placement, record.timing
-        found[record.algorithm, record.segment_nbytes][circumstance] = record.time_us_p50
+        found[record.algorithm, record.named_segment][circumstance] = record.time_us_p50
     counts = Counter(circumstance for times in found.values() for circumstance in times)
     least = min(len(found) // 2 + 1, max(counts.values(), default=0))
     common = [circumstance for circumstance, count in counts.items() if count >= least]

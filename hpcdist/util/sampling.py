@@ -55,14 +55,31 @@ class Spread:
         outer = max(0, (len(ordered) - 3) // 4)
         return cls(float(np.median(ordered)), ordered[outer], ordered[-1 - outer], len(ordered))
 
+    @classmethod
+    def of_totals(cls, seconds: Sequence[float], counts: Sequence[int]) -> Spread:
+        """Summarize rounds of `counts[i]` operations in `seconds[i]`, so that a rare slow one counts in full.
+
+        The mean time per operation takes the median's place. The range is its 90 % confidence interval, but no wider
+        than that of the rounds.
+        """
+        totals, weights = np.array(seconds), np.array(counts)
+        mean = float(totals.sum() / weights.sum())
+        error = margin((totals - mean * weights) / weights.mean()) if len(totals) > 1 else 0.0
+        low = max(mean - error, float(min(totals / weights)))
+        high = min(mean + error, float(max(totals / weights)))
+        return cls(mean, min(low, mean), max(high, mean), len(totals))
+
     def rate(self, work: float) -> Spread:
         """Return `work` divided by these times."""
         return Spread(work / self.median, work / self.high, work / self.low, self.count)
 
     def beats(self, other: Spread) -> bool:
         """Return whether these times are clearly lower than `other`, which are from the same rounds."""
-        is_apart = self.high < other.low and CLEAR_LEAD * self.median < other.median
-        return is_apart and min(self.count, other.count) >= 3
+        return self.high < other.low and not self.is_close(other) and min(self.count, other.count) >= 3
+
+    def is_close(self, other: Spread) -> bool:
+        """Return whether the two times differ by at most `CLEAR_LEAD`."""
+        return max(self.median, other.median) <= CLEAR_LEAD * min(self.median, other.median)
 
     @classmethod
     def paired(cls, limit: Sequence[float], ours: Sequence[float]) -> Spread:

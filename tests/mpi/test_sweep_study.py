@@ -4,6 +4,7 @@ import itertools
 import json
 import os
 import signal
+from contextlib import nullcontext
 
 import pytest
 from support.sweep_cases import options
@@ -16,6 +17,7 @@ from hpcdist.sweep import figure, limits, memory, model, run, scaling
 from hpcdist.sweep.measure import Bench
 from hpcdist.sweep.run import Sweep
 from hpcdist.sweep.shapes import node_counts
+from hpcdist.sweep.shared_folder import job_label
 from hpcdist.sweep.study import Study
 
 __all__ = ["folder"]  # fixtures
@@ -70,6 +72,16 @@ def test_a_study_merges_every_node_count_up_to_the_largest_size(comm, folder, dr
     assert capsys.readouterr().out.endswith(f"HPCDIST_SELECTION={folder}/selection.json\n") == (WORLD.rank == 0)
     assert [rule["nodes"] for rule in json.loads((folder / "selection.json").read_text())["rules"]] == [*COUNTS]
     assert drawn[-1:] == ([wanted] if WORLD.rank == 0 else [])
+
+
+def test_a_study_leaves_the_files_of_a_running_one_alone(comm, folder):
+    Study(comm, options(study=folder, nodes=(2,), min_bytes=8, max_bytes=8)).run()
+    with job_label(folder) if comm.rank == 0 else nullcontext():
+        for nbytes in (16, 32):
+            Study(comm, options(study=folder, nodes=(2,), min_bytes=nbytes, max_bytes=nbytes)).run()
+    assert measured(folder / "2-nodes.json") == {(2, 8)}
+    assert measured(folder / "2-job-2-nodes.json") == {(2, 32)}
+    assert measured(folder / "sweep.json") == {(2, 8), (2, 16), (2, 32)}
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])

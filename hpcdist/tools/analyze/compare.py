@@ -10,9 +10,10 @@ from statistics import geometric_mean
 
 import click
 
+from hpcdist.device.paths import AUTO
 from hpcdist.sweep.collectives import ALLREDUCE, OF_NCCL
 from hpcdist.sweep.merge import REPORT, collect
-from hpcdist.sweep.record import Record, grouped, point, segment_name
+from hpcdist.sweep.record import UNDECIDED, Record, grouped, is_schedule, point, point_as_run, segment_name
 from hpcdist.tools.analyze import logs
 from hpcdist.tools.analyze.logs import comparison
 from hpcdist.util.parameters import reported
@@ -33,13 +34,15 @@ def compare(before: Path, after: Path) -> None:
 
     Between two files of `hpcdist sweep --json`, a measurement counts as faster or slower if the medians differ by more
     than 5 % and by more than the noise of both sweeps. The noise is the ratio of the median to the fastest sample, or
-    the run-to-run spread of a sweep with --repeat. In logs, the times must differ by more than 10 %. The exit code is 1
-    if any measurement is slower.
+    the run-to-run spread of a sweep with --repeat. A larger difference within the noise is undecided. In logs, the
+    times must differ by more than 10 %. The exit code is 1 if any measurement is slower.
     """
     if not (logs.is_sweep_json(before) and logs.is_sweep_json(after)):
         sys.exit(_compare_logs(before, after))
-    (_, old, _), (_, new, _) = collect((before,)), collect((after,))
-    pairs = _pairs(old, new)
+    old_heads, old, _ = collect((before,))
+    new_heads, new, _ = collect((after,))
+    names_no_path = all(head.get("config", {}).get("path") == [AUTO] for head in (*old_heads, *new_heads))
+    pairs = _pairs(old, new, names_no_path)
     if not pairs:
         raise click.ClickException(
             f"{before} and {after} have no case in common; compare sweeps with the same ranks, algorithms, sizes "
@@ -56,17 +59,24 @@ def compare(before: Path, after: Path) -> None:
     sys.exit(int(any(verdict(*pair) == "slower" for pair in pairs)))
 
 
-def _pairs(old: Sequence[Record], new: Sequence[Record]) -> list[tuple[Record, Record]]:
-    """Match the same measurements. Up to release b3a75ae, a sweep had no `node_path`, and gave NCCL hpcdist's paths."""
+def _pairs(old: Sequence[Record], new: Sequence[Record], names_no_path: bool = False) -> list[tuple[Record, Record]]:
+    """Match the same measurements, also if a default has changed between the sweeps.
+
+    Up to release b3a75ae, a sweep had no `node_path`, and gave NCCL hpcdist's paths.
+    """
 
     def loosely(record: Record) -> tuple:
-        return point(replace(record, node_path=None, path="" if record.algorithm in OF_NCCL else record.path))
+        is_derived = record.algorithm in OF_NCCL or (names_no_path and is_schedule(record.algorithm))
+        return point(replace(record, node_path=None, path="" if is_derived else record.path))
 
-    known = {point(each): each for each in old}
-    exact = [known.pop(point(each), None) for each in new]
-    others = {loosely(each): each for each in known.values()}
-    partners = [partner or others.pop(loosely(each), None) for partner, each in zip(exact, new, strict=True)]
-    return [(partner, each) for partner, each in zip(partners, new, strict=True) if partner]
+    partners: dict[Record, Record] = {}
+    for key in (point, point_as_run, loosely):
+        taken = set(partners.values())
+        free = {key(each): each for each in old if each not in taken}
+        for each in new:
+            if each not in partners and key(each) in free:
+                partners[each] = free.pop(key(each))
+    return [(partners[each], each) for each in new if each in partners]
 
 
 def _compare_logs(before: Path, after: Path) -> int:
@@ -85,7 +95,7 @@ def text(pairs: Sequence[tuple[Record, Record]]) -> Iterator[str]:
     """Yield the output of `hpcdist compare`: a line per (before, after) pair that differs, then one per algorithm."""
     yield ROW.format("algorithm, segment", "size", "before (us)", "after (us)", "ratio", "")
     for old, new in pairs:
-        if (change := verdict(old, new)) != "even":
+        if (change := verdict(old, new)) in ("faster", "slower"):
             what = f"{_name(new)}, {segment_name(new.segment_nbytes)}"
             us = (each.time_us_p50 for each in (old, new))
             where = f"{change}: {new.ranks} ranks, {new.dtype}, {new.op}, {new.placement}"
@@ -94,6 +104,8 @@ def text(pairs: Sequence[tuple[Record, Record]]) -> Iterator[str]:
         mean = geometric_mean(ratio(*pair) for pair in group)
         verdicts = [verdict(*pair) for pair in group]
         counts = ", ".join(f"{verdicts.count(each)} {each}" for each in ("faster", "even", "slower"))
+        if UNDECIDED in verdicts:
+            counts += f", {verdicts.count(UNDECIDED)} {UNDECIDED}"
         yield f"{name}: after / before = {mean:.3f} (geometric mean of {len(group)} cases): {counts}"
 
 
@@ -108,9 +120,11 @@ def ratio(old: Record, new: Record) -> float:
 
 
 def verdict(old: Record, new: Record) -> str:
-    """Return whether `new` is "faster" or "slower" than `old`, or "even" if they differ only by measurement noise."""
+    """Return whether `new` is "faster" or "slower" than `old`, "even", or "undecided" because of the noise."""
     noise = max(old.scatter, new.scatter)
     change = ratio(old, new)
-    if 1 / max(noise, 1 + LEAST) <= change <= max(noise, 1 + LEAST):
+    if 1 / (1 + LEAST) <= change <= 1 + LEAST:
         return "even"
+    if 1 / noise <= change <= noise:
+        return UNDECIDED
     return "slower" if change > 1 else "faster"

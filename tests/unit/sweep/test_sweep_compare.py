@@ -27,8 +27,8 @@ def scattered(us, least):
         ((10, 10), (10.4, 10.4), "even"),
         ((10, 10), (10.6, 10.6), "slower"),
         ((10, 10), (9.4, 9.4), "faster"),
-        ((10, 8), (12.4, 12.4), "even"),  # the samples before scatter by a quarter
-        ((10, 10), (12.4, 9.5), "even"),  # and those after by more
+        ((10, 8), (12.4, 12.4), "undecided"),  # the samples before scatter by a quarter
+        ((10, 10), (12.4, 9.5), "undecided"),  # and those after by more
         ((10, 8), (12.6, 12.6), "slower"),
         ((10, 8), (7.9, 7.9), "faster"),
     ],
@@ -40,7 +40,7 @@ def test_a_case_is_slower_if_the_medians_differ_by_more_than_the_noise(before, a
 def test_repeated_runs_use_the_run_to_run_spread_as_noise():
     steady, shaky = (Record.of_runs([scattered(us, 1) for us in runs]) for runs in ((10, 10, 10.1), (8, 10, 12.4)))
     assert verdict(steady, scattered(11, 11)) == "slower", "whatever the samples of a run do"
-    assert verdict(shaky, scattered(12.3, 12.3)) == "even"
+    assert verdict(shaky, scattered(12.3, 12.3)) == "undecided"
     assert verdict(shaky, scattered(12.6, 12.6)) == "slower"
 
 

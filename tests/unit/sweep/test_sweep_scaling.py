@@ -83,11 +83,19 @@ def test_a_loss_to_the_library_shows_as_its_ratio():
     assert winners(scaling.draw(rows, HEAD).axes[3]) == [("MPI_Allreduce", "0.25")]
 
 
-def test_a_lead_within_the_spread_is_a_tie():
-    rows = [record("ring", us=10, time_us_high=400.0), record("halving_doubling", us=293)]
+@pytest.mark.parametrize(("us", "said", "hatch"), [(10.4, "tie", "//"), (293, "~29.3", "..")])
+def test_a_lead_within_the_spread_is_a_tie_only_if_it_is_small(us, said, hatch):
+    rows = [record("ring", us=10, time_us_high=400.0), record("halving_doubling", us=us)]
     cells = scaling.draw(rows, HEAD).axes[2]
-    assert [text.get_text() for text in cells.texts] == ["tie"]
-    assert [stripe.get_hatch() for stripe in cells.patches] == [scaling.HATCH] * 2
+    assert [text.get_text() for text in cells.texts] == [said]
+    assert [stripe.get_hatch() for stripe in cells.patches] == [hatch] * 2
+
+
+@pytest.mark.parametrize("ranks", [6, 8])
+def test_the_legend_says_where_binary_blocks_is_halving_doubling(ranks):
+    rows = [record(name, ranks=ranks) for name in ("halving_doubling", "binary_blocks")]
+    legend = scaling.draw(rows, HEAD).axes[2].get_legend()
+    assert any("power of two" in text.get_text() for text in legend.get_texts()) == (ranks == 8)
 
 
 def test_results_of_other_rounds_are_compared_without_a_winner():

@@ -21,6 +21,7 @@ CLASSICS = ("ring", "halving_doubling", "recursive_doubling")  # algorithms that
 EVEN = 0.05  # relative time differences up to this are a tie
 
 EXPLANATION = f"""\
+- The library runs its default algorithm. `hpcdist sweep --library-algorithms` times its others, which may be faster.
 - Link utilization is the time to send 2(p-1)/p of the buffer at the link rate, divided by the measured time.
 - Predicted times come from the cost model, which the first job fits and which `auto` uses to choose an algorithm.
 - {CLAIMED} is compared with the fastest classic algorithm ({", ".join(CLASSICS)})
@@ -33,7 +34,7 @@ def tables(group: Group) -> Iterator[str]:
     """Yield the Markdown tables that compare the all-reduce algorithms on one virtual cluster."""
     names = cases(group)
     algorithms = [name for name in names if name not in (RAW, LIBRARY, AUTO)]
-    yield from [f"Time divided by that of {OPEN_MPI}'s all-reduce:", ""]
+    yield from [f"Time divided by that of {OPEN_MPI}'s default all-reduce:", ""]
     yield from cells.table(group, [(name, cells.over_own(OPEN_MPI, name)) for name in algorithms])
     yield from ["Link utilization:", ""]
     yield from cells.table(group, [(case_label(name), _share(name)) for name in names])

@@ -9,6 +9,7 @@ from pathlib import Path
 from matplotlib.figure import Figure
 from matplotlib.ticker import PercentFormatter
 
+from hpcdist.sweep.styles import Style, styles_of
 from hpcdist.tools.bench.allreduce import by_algorithm
 from hpcdist.tools.bench.allreduce.compare import LIMIT, Group, Point, groups
 from hpcdist.tools.bench.allreduce.ratios import TIE, Side
@@ -61,13 +62,14 @@ def network(group: Group) -> Figure:
 def algorithms(group: Group) -> Figure:
     """Plot the link utilization of each hpcdist algorithm, `MPI_Allreduce` and raw TCP."""
     names = [name for name in by_algorithm.cases(group) if name != RAW]
-    return _shares(group, {case_label(name): methodcaller("share", Side(OPEN_MPI, name)) for name in names})
+    values = {case_label(name): methodcaller("share", Side(OPEN_MPI, name)) for name in names}
+    return _shares(group, values, styles_of(values) | {RAW: {"color": "0.5", "linestyle": ":"}})
 
 
-def _shares(group: Group, values: Mapping[str, Value]) -> Figure:
+def _shares(group: Group, values: Mapping[str, Value], styles: Mapping[str, Style] | None = None) -> Figure:
     axes = charts.panels(1, PANEL, MARGIN)[0, 0]
     points = [point for point in group.points if point.nbytes >= SMALLEST] or group.points
-    charts.draw(axes, _curves(points, {**values, RAW: lambda p: p.share(LIMIT)}), RAW)
+    charts.draw(axes, _curves(points, {**values, RAW: lambda p: p.share(LIMIT)}), RAW, styles)
     axes.set_ylabel("link utilization")
     axes.set_ylim(0, TOP)
     axes.yaxis.set_major_formatter(PercentFormatter(1, decimals=0))
