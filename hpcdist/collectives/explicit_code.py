@@ -6,10 +6,12 @@ A sweep times an `ExplicitRun`. Training wraps it in a plan, which blocks when i
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Callable, Hashable
 from time import monotonic
 from typing import Any
 
+import ml_dtypes
 import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
@@ -35,15 +37,19 @@ from hpcdist.transport.mpi import MpiTransport
 from hpcdist.util.backoff import wait_until
 from hpcdist.util.user_code import describe_failure, load_function
 
+logger = logging.getLogger(__name__)
+
 Function = Callable[[MPI.Intracomm, Any], Any]
 
 MUST_SUM_IN_PLACE = "the function must sum in place, and what it returns is ignored"
 HOW_TO_STAGE = "if your function copies through the host itself, set FUNCTION.stages = True in its file"
 PERIOD = 251  # elements after which the test data repeats; a prime, so that chunks differ
+PERIODS_AT_ONCE = 4096  # that are compared in float64
 MOST_TERMS = 64  # of a known sum. Each is at most 4, so bfloat16 holds every partial sum exactly.
 PATIENCE = 5.0  # seconds that a rank waits for the others, after the function has failed on it
 
 _OWN_COMMS: CommCache[dict[str, MPI.Intracomm]] = CommCache()  # by name, so that stray messages reach nothing else
+_WARNED: set[str] = set()  # the functions that get fractions wrong
 
 
 class WrongFunctionError(ArgumentError):
@@ -182,7 +188,7 @@ def _own_comm(transport: MpiTransport, name: str) -> MPI.Intracomm:
 
 
 def _check(transport: MpiTransport, name: str, buffer: Any) -> None:
-    """Run a user's function on a sum that is exact in any order, and on one that shows the order. Collective."""
+    """Run a user's function on a sum that is exact in any order, and on fractions, which show it. Collective."""
     comm = transport.comm
     generator = np.random.default_rng(comm.rank)
     terms = generator.integers(1, 5, PERIOD)
@@ -196,12 +202,45 @@ def _check(transport: MpiTransport, name: str, buffer: Any) -> None:
     where = f"{buffer.size} elements of {buffer.dtype} on {comm.size} ranks"
     if wrong:
         raise WrongFunctionError(f"{name} gets {wrong} of the sums of {where} wrong; {MUST_SUM_IN_PLACE}")
-    rounded = _trial(transport, name, generator.normal(size=PERIOD), buffer)
+    fractions = random_terms(comm.rank, buffer.dtype)
+    rounded = _trial(transport, name, fractions, buffer)
     if len(set(comm.allgather(xxh3_64_intdigest(rounded.tobytes())))) > 1:
         raise WrongFunctionError(
             f"{name} rounds the sums of {where} differently on each, so their weights would drift apart; all ranks "
             "must get the same bits"
         )
+    problem = error_of_sum(comm, fractions, rounded)
+    if problem and comm.rank == 0 and name not in _WARNED:
+        _WARNED.add(name)
+        logger.warning("hpcdist: %s is wrong for fractions (%s): %s", name, where, problem)
+
+
+def random_terms(rank: int, dtype: np.dtype) -> NDArray:
+    """Return `PERIOD` numbers for a rank to repeat. Floats use all their digits, and are small, like gradients."""
+    generator = np.random.default_rng(rank)
+    terms = generator.integers(1, 5, PERIOD) if dtype.kind == "i" else generator.normal(scale=0.1, size=PERIOD)
+    return terms.astype(dtype)
+
+
+def error_of_sum(comm: MPI.Intracomm, terms: NDArray, result: NDArray) -> str:
+    """Describe how far `result` is from the sum of the ranks' repeated `terms`, beyond rounding. Collective."""
+    sums = np.array([terms, abs(terms)], np.float64)
+    comm.Allreduce(MPI.IN_PLACE, sums)
+    total, magnitudes = sums
+    tolerance = np.zeros(PERIOD)
+    if terms.dtype.kind != "i":  # the bound for any order of additions, which also covers that of `total`
+        limits = ml_dtypes.finfo(terms.dtype)
+        tolerance = comm.size * (float(limits.eps) * magnitudes + float(limits.smallest_subnormal))
+    wrong = 0
+    largest = 0.0
+    for start in range(0, result.size, PERIODS_AT_ONCE * PERIOD):
+        piece = result[start : start + PERIODS_AT_ONCE * PERIOD].astype(np.float64)
+        errors = np.nan_to_num(abs(piece - np.resize(total, piece.size)), nan=np.inf, posinf=np.inf)
+        wrong += int(np.count_nonzero(errors > np.resize(tolerance, piece.size)))
+        largest = max(largest, float(errors.max()))
+    wrong, largest = max(comm.allgather((wrong, largest)))
+    typical = float(np.sqrt(np.mean(total**2)))
+    return f"{wrong} sums are off by up to {largest:.3g}, where a typical sum is {typical:.3g}" if wrong else ""
 
 
 def _trial(transport: MpiTransport, name: str, pattern: NDArray, buffer: Any) -> NDArray:

@@ -238,9 +238,10 @@ def sweep(**options: Any) -> None:
     accelerator, no_device = device_or_error(options["device"])  # select the device before MPI is initialized
     from hpcdist.mpi.collective_errors import agree
     from hpcdist.mpi.world import run_on_world
-    from hpcdist.sweep.options import Options  # imported late: these initialize MPI, and --help must not
+    from hpcdist.sweep import function_checks  # imported late: these initialize MPI, and --help must not
+    from hpcdist.sweep.options import Options
     from hpcdist.sweep.run import Sweep
-    from hpcdist.sweep.study import Study
+    from hpcdist.sweep.study import BY_SIGNAL, Study
 
     asked = Options(**options)
     if all(each.nothing_to_measure for each in asked.by_collective()):
@@ -253,9 +254,11 @@ def sweep(**options: Any) -> None:
 
     def work(comm: MPI.Intracomm) -> int:
         agree(comm, no_device is None, no_device or "")
-        if asked.study:
-            return Study(comm, asked, accelerator).run()
-        return Sweep(comm, asked, accelerator).run()
+        measurement = Study(comm, asked, accelerator) if asked.study else Sweep(comm, asked, accelerator)
+        code = measurement.run()
+        if asked.check and asked.explicit and code < BY_SIGNAL:
+            function_checks.check(comm, measurement.results, accelerator, code)
+        return code
 
     run_on_world(work)
 

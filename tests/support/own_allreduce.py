@@ -40,3 +40,34 @@ def starts_with_its_own(comm, buffer):
 def needs_a_power_of_two(comm, buffer):
     assert comm.size.bit_count() == 1
     right(comm, buffer)
+
+
+def truncates(comm, buffer):
+    whole = buffer.astype(np.int64)
+    comm.Allreduce(MPI.IN_PLACE, whole)
+    buffer[:] = whole
+
+
+def drops_low_bits(comm, buffer):
+    buffer[:] = (buffer.view(np.uint32) & 0xFFFFFF00).view(np.float32)
+    right(comm, buffer)
+
+
+def aborts_at_a_remainder(comm, buffer):
+    if buffer.size % comm.size:
+        comm.Abort(7)
+    right(comm, buffer)
+
+
+def hangs_at_a_remainder(comm, buffer):
+    assert comm.rank == 0 or buffer.size % comm.size == 0
+    comm.Allreduce(MPI.IN_PLACE, buffer)
+
+
+def truncates_on_the_host(comm, buffer):
+    host = buffer.get()
+    truncates(comm, host)
+    buffer.set(host)
+
+
+truncates_on_the_host.stages = True

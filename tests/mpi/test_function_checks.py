@@ -1,0 +1,46 @@
+"""A user's all-reduce function is tried on fractions and on a length with a remainder, and only draws a warning."""
+
+import numpy as np
+import pytest
+from support.own_allreduce import OWN
+from support.sweep_cases import options
+
+import hpcdist
+from hpcdist.collectives import explicit_code
+from hpcdist.sweep import function_checks
+from hpcdist.sweep.run import Sweep
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+
+def warnings_of(comm, capsys, function, **settings):
+    sweep = Sweep(comm, options(algorithms=(OWN + function,), sizes=(comm.size * 1024,), **settings))
+    assert sweep.run() == 0
+    function_checks.check(comm, sweep.results, None, 0)
+    return comm.bcast(capsys.readouterr().err.splitlines())
+
+
+@pytest.mark.parametrize(
+    ("function", "said"),
+    [
+        ("truncates", ("fractions", "off by up to 0.")),
+        ("drops_the_remainder", ("ranks do not divide", "off by up to 0.")),
+        ("aborts_at_a_remainder", ("ranks do not divide", "it calls Abort(7)")),
+    ],
+)
+def test_a_sweep_warns_once_of_a_function_that_passes_on_its_own_data(comm, capsys, function, said):
+    (warning,) = warnings_of(comm, capsys, function, dtype=("float32", "float64"))
+    assert all(words in warning for words in (f"{function} is wrong for", *said)), warning
+
+
+def test_a_right_function_draws_no_warning_in_any_dtype(comm, capsys):
+    assert warnings_of(comm, capsys, "right", dtype=("float64", "float32", "float16", "bfloat16", "int32")) == []
+
+
+@pytest.mark.parametrize(("function", "is_wrong"), [("right", False), ("truncates", True), ("drops_low_bits", True)])
+def test_training_warns_once_of_wrong_fractions_and_continues(comm, caplog, monkeypatch, function, is_wrong):
+    monkeypatch.setattr(explicit_code, "_WARNED", set())
+    parameters = {name: np.zeros(300, np.float32) for name in "ab"}
+    with hpcdist.DistributedOptimizer(comm, parameters, "sgd", 1.0, algorithm=OWN + function, bucket_bytes=1200):
+        said = [message for message in caplog.messages if "is wrong for fractions" in message]
+    assert len(said) == (is_wrong and comm.rank == 0)
