@@ -127,6 +127,7 @@ class Prefetcher:
         self.depth = len(readers)
         self._idle = deque(readers)
         self._pending: deque[tuple[tuple[str, bytes, int], _Reader]] = deque()
+        self._finished: dict[_Reader, Reply] = {}
 
     def prepare_with(self, prepare: Prepare) -> None:
         """Pass the batches through `prepare` in a thread, ahead of their use. Call this before the first `fetch`."""
@@ -159,7 +160,13 @@ class Prefetcher:
     def _take(self) -> Reply:
         _, reader = self._pending.popleft()
         self._idle.append(reader)
-        return reader.result()
+        return self._finished.pop(reader, None) or reader.result()
+
+    def settle(self) -> None:
+        """Wait for the batches that are being read ahead. Nothing then runs until the next `fetch`."""
+        for _, reader in self._pending:
+            if reader not in self._finished:
+                self._finished[reader] = reader.result()
 
     def read(self, indices: np.ndarray, draw: int = 0) -> Samples:
         """Return `Dataset.read` of these training samples."""

@@ -76,9 +76,16 @@ after Ctrl-C or SIGTERM, and srun -K may return the exit code of a rank that it 
     "--study",
     type=click.Path(file_okay=False, path_type=Path),
     help="Compare the algorithms of --algorithm A,B,C in training steps, on one rank and on several rank counts of "
-    "this job. Write training.csv and training.png into this folder, and no checkpoint. --batch is then per rank.",
+    "this job. Write training.csv, its figure and its raw rounds into this folder, and no checkpoint. --batch is "
+    "then per rank.",
 )
 @study_counts
+@click.option(
+    "--rounds",
+    type=click.IntRange(min=3),
+    help="Rounds in which the algorithms of --study take turns. More rounds narrow the spread, and meet rarer stalls. "
+    "Up to 6 longer ones follow if the steps are uneven.  [default: 9]",
+)
 def train(file: Path | None, fallbacks: tuple[str, ...], explain: bool, dry_run: bool, **flags: Any) -> None:
     """Train a model on all ranks, with data parallelism and checkpoints.
 
@@ -87,9 +94,9 @@ def train(file: Path | None, fallbacks: tuple[str, ...], explain: bool, dry_run:
 
     mpirun and srun work too; without a launcher it trains on one rank. Give the same command again to resume.
     """  # noqa: D301 - click reads \b
-    study = flags.pop("study"), flags.pop("nodes"), flags.pop("ranks")
+    study = flags.pop("study"), flags.pop("nodes"), flags.pop("ranks"), flags.pop("rounds")
     if any(study) and not study[0]:
-        raise click.UsageError("--nodes and --ranks select the counts of a study: add --study FOLDER")
+        raise click.UsageError("--nodes, --ranks and --rounds apply to a study: add --study FOLDER")
     flags = without_old_flags(flags)
     with StopRequest() as stop:  # installed first, because a signal may arrive during MPI initialization
         choose_device(file, flags)
@@ -101,7 +108,7 @@ def _train(
     fallbacks: tuple[str, ...],
     explain: bool,
     dry_run: bool,
-    study: tuple[Path | None, Sequence[int], Sequence[int]],
+    study: tuple[Path | None, Sequence[int], Sequence[int], int | None],
     stop: StopRequest,
     flags: dict[str, Any],
     comm: MPI.Intracomm,
@@ -120,12 +127,12 @@ def _train(
     settings = in_file | given
     defaults = config_file.parse("\n".join(fallbacks), "--fallback")
     agree_on(comm, settings_of_all(comm, defaults | settings))
-    folder, nodes, ranks = study
+    folder, nodes, ranks, rounds = study
     if folder:
         from hpcdist.train.study import TrainingStudy
 
         on_root(comm, lambda: _check_files({**settings, "algorithm": AUTO}))
-        planned = TrainingStudy(comm, without_replaced(defaults, settings) | settings, folder, nodes, ranks)
+        planned = TrainingStudy(comm, without_replaced(defaults, settings) | settings, folder, nodes, ranks, rounds)
         with substitute_cache(folder / CACHE):
             return (0, "nothing was started") if dry_run else planned.run(stop)
     settings |= on_root(comm, lambda: missing_settings(defaults, settings))

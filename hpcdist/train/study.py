@@ -1,17 +1,19 @@
 """`hpcdist train --study`: time real training steps with several all-reduce algorithms, on several rank counts.
 
 Each algorithm has a trainer of its own, built as for a run. The trainers take turns in rounds, so that drift in the
-machine's speed affects all of them equally.
+machine's speed affects all of them equally; see `study_rounds`.
 """
 
 from __future__ import annotations
 
 import gc
 import signal
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -24,16 +26,19 @@ from hpcdist.algorithms.table import canonical_name
 from hpcdist.collectives.explicit_code import WrongFunctionError, functions_of
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.data.dataset import Dataset, as_note
-from hpcdist.device.clock import clock_of
-from hpcdist.device.host import CPU
+from hpcdist.device.host import CPU, Host
+from hpcdist.device.kinds import by_name
 from hpcdist.errors import ArgumentError
+from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import on_all, on_root, plain_message
 from hpcdist.mpi.library import probed_awareness
+from hpcdist.mpi.network import Observation
 from hpcdist.mpi.threads import threads_per_rank
 from hpcdist.sweep.interrupt import Interrupt, StoppedError
 from hpcdist.sweep.shapes import Shape, run_on, shapes_of
-from hpcdist.sweep.timing import LONG_CALL, SamplingBudget, sample
+from hpcdist.sweep.shared_folder import job_label
 from hpcdist.train.inputs import open_data
+from hpcdist.train.output import gpu_paths
 from hpcdist.train.output.study_results import Point, StudyResults
 from hpcdist.train.resuming.recovery import RecoveryState
 from hpcdist.train.resuming.situation import Start
@@ -41,17 +46,17 @@ from hpcdist.train.settings.combinations import Feature
 from hpcdist.train.settings.config import AUTO, Config, ConfigError, blaming, flag
 from hpcdist.train.step.batches import check_batch_size
 from hpcdist.train.step.trainer import Trainer
+from hpcdist.train.study_rounds import ROUNDS, WARMUP, Rounds
 from hpcdist.train.synchronous import Synchronous
 from hpcdist.transport.mpi import transport_of
-from hpcdist.util.display import Progress
-from hpcdist.util.sampling import order
+from hpcdist.util.sampling import now
 from hpcdist.util.sizes import format_bytes, plural
 from hpcdist.util.stop_request import StopRequest
 from hpcdist.util.text_files import printable
 
-BUDGET = SamplingBudget(samples=9, iterations=20, seconds=2.0, warmup=3)  # every round is run, however long it takes
 # Every batch is full, and the run outlasts the study.
 FIXED = {"drop_last": True, "policy": "constant", "steps": 1 << 30}
+OPTIONAL = "h5py", "torch", "jax"  # libraries whose versions are stored if they are loaded
 REFUSED = "preset", "pp", "ep", "dp", "shadow", "spares", "reproducible", "replay", "profile"
 
 
@@ -92,8 +97,10 @@ class TrainingStudy:
         folder: Path,
         nodes: Sequence[int] = (),
         ranks: Sequence[int] = (),
+        rounds: int | None = None,
     ) -> None:
         self._comm = comm
+        self._rounds = rounds or ROUNDS
         # A rank keeps its share of the cores when its neighbours are idle, or else one rank would have a whole node.
         threads = settings.get("threads") or threads_per_rank(comm)
         self._configs = on_all(comm, lambda: configs_of({**settings, "threads": threads}))
@@ -105,26 +112,28 @@ class TrainingStudy:
         self._results = StudyResults(
             folder, config.batch, ", ".join(f"{name}={value}" for name, value in given.items())
         )
+        # Each trainer reads other samples, so that none finds them in a cache that another has filled.
+        self._seeds = count(config.seed)
         self._has_wrong_function = False
         self._printed: set[str] = set()
         self._echo(
             f"training study of {', '.join(self._configs)} on {_as_option(self._shapes)}: "
-            f"{BUDGET.samples} rounds after {BUDGET.warmup} steps of warm-up, whatever --steps and --epochs say"
+            f"at least {self._rounds} rounds after {WARMUP} steps of warm-up, whatever --steps and --epochs say"
         )
-        if transport_of(comm).any_oversubscribed:
-            self._echo("note: the ranks share cores, which lowers the efficiency")
 
     def run(self, stop: StopRequest) -> tuple[int, str]:
         """Measure all rank counts, or stop at a signal. Return the exit code and the closing summary."""
         comm = self._comm
         if self._config.device != CPU:
             probed_awareness(comm)
+        self._describe_job()
         left = [*self._shapes]
-        with open_data(comm, self._config) as data, Interrupt(comm) as interrupt:
+        with open_data(comm, self._config) as data, Interrupt(comm) as interrupt, ExitStack() as reserved:
             if stop.requested:
                 interrupt.number = signal.SIGUSR1
             on_all(comm, lambda: check_batch_size(self._config, data.sizes["train"], 1))
-            self._echo(on_root(comm, self._results.prepare))
+            label = on_root(comm, lambda: reserved.enter_context(job_label(self._results.folder)))
+            self._echo(on_root(comm, partial(self._results.prepare, label)))
             with threadpool_limits(self._config.threads, "blas"), suppress(StoppedError):
                 while left:
                     interrupt.poll()
@@ -136,6 +145,28 @@ class TrainingStudy:
         has_failed = self._has_wrong_function or (len(self._shapes) > 1 and not self._results.has_comparison)
         return comm.bcast(interrupt.exit_code if left else int(has_failed)), "\n".join(lines)
 
+    def _describe_job(self) -> None:
+        """Give the results the hardware and the software, and print what lowers the efficiency."""
+        comm = self._comm
+        device = on_all(comm, lambda: by_name(self._config.device))
+        accelerator = None if isinstance(device, Host) else device
+        limits = machine.check_gpu_sharing(comm, device)
+        if transport_of(comm).any_oversubscribed:
+            limits.append("the ranks share cores, which lowers the efficiency")
+        described = machine.describe(comm, transport_of(comm).topology, accelerator)
+        described["network"] = Observation(comm).network.to_json()
+        self._results.header = {"start_time": now(), "command": ["hpcdist", *sys.argv[1:]], "machine": described}
+        self._results.limits = limits
+        for limit in limits:
+            self._echo(f"note: {limit}")
+
+    def _note_versions(self) -> None:
+        """Add the versions of the libraries that the data, the model and the algorithms have loaded."""
+        described = self._results.header["machine"]
+        described["versions"] |= {name: str(sys.modules[name].__version__) for name in OPTIONAL if name in sys.modules}
+        if "devices" in described:
+            described["devices"]["versions"] = machine.device_versions()
+
     def _measure(self, shape: Shape, data: Dataset, interrupt: Interrupt, team: MPI.Intracomm) -> bool:
         """Time all algorithms on the ranks `team` of `shape`. Return False if a signal has stopped that."""
         points = {name: Point(shape.ranks, shape.nodes, name) for name in self._configs}
@@ -145,17 +176,23 @@ class TrainingStudy:
             first = next(iter(points.values()))
             configs = {first.algorithm: self._config}
             for point in points.values():
-                point.seconds = first.seconds
+                point.turns = first.turns
         trainers = {}
         is_complete = False
         with suppress(StoppedError):
             for name, config in configs.items():
                 interrupt.poll(team)
-                if trainer := self._build(team, replace(config, batch=config.batch * team.size), data, points[name]):
+                own = replace(config, batch=config.batch * team.size, seed=team.bcast(next(self._seeds)))
+                if trainer := self._build(team, own, data, points[name]):
                     trainers[name] = trainer
-            self._time(
-                team, shape, [(trainers[name], points[name]) for name in trainers], partial(interrupt.poll, team)
-            )
+            for point in points.values():
+                point.reads_ahead = any(trainer.loader.depth for trainer in trainers.values())
+            self._note_versions()
+            if trainers:
+                save = partial(on_root, team, self._results.save)
+                cases = [(trainers[name], points[name]) for name in trainers]
+                Rounds(team, cases, partial(interrupt.poll, team)).run(self._rounds, str(shape), save)
+                cases.clear()
             is_complete = True
         trainer = None
         while trainers:
@@ -195,37 +232,10 @@ class TrainingStudy:
             self._echo(self._results.title)
         else:
             point.runs = trainer.execution.algorithm
+            point.path = NCCL if trainer.plan.executor == NCCL else gpu_paths.summary(trainer.plan)
         for note in (*data.notes, *trainer.model.notes, *trainer.notes):
             self._echo(as_note(note))
         return trainer
-
-    def _time(
-        self, team: MPI.Intracomm, shape: Shape, cases: Sequence[tuple[Trainer, Point]], poll: Callable[[], None]
-    ) -> None:
-        config = self._config
-        warmup = BUDGET.warmup + (2 * config.warmup if config.codec else 0)  # a codec starts late
-        # Where a step leaves work running, an untimed step must leave the same for the first timed one.
-        leaves_work = config.split or config.device != CPU
-
-        def seconds_of(trainer: Trainer, steps: int, warm: bool) -> float:
-            poll()
-            seconds = sample(team, trainer.step, steps, warm=warm)
-            trainer.updater.settle()
-            clock_of(trainer.device).synchronize()
-            return max(team.allgather(seconds))
-
-        with Progress(team.rank, [warmup, *[1] * BUDGET.samples]) as progress:
-            progress.show(0, f"{shape}, warm-up")
-            estimates = [min(seconds_of(trainer, 1, warm=False) for _ in range(warmup)) for trainer, _ in cases]
-            longest = max(estimates, default=LONG_CALL)
-            _, steps = BUDGET.divide(longest)
-            for number in range(BUDGET.samples):
-                progress.show(number + 1, f"{shape}, round {number + 1}")
-                in_turn = order(cases, number)
-                times = [seconds_of(trainer, steps, leaves_work or longest < LONG_CALL) for trainer, _ in in_turn]
-                for (_, point), seconds in zip(in_turn, times, strict=True):  # only whole rounds count
-                    point.seconds.append(seconds)
-                on_root(team, self._results.save)
 
     def _echo(self, text: str) -> None:
         if self._comm.rank == 0 and text and text not in self._printed:

@@ -28,7 +28,7 @@ $(CLIENT_PEERS): $(BENCH)/%/.installed:
 bench-peers: $(BENCH_PEERS) $(TORCH)/.installed
 
 # The main figures of docs/results.md. Everything is installed first, so that the measurements have the machine to themselves.
-HEADLINE := bench-calls bench-algorithms bench-own-loop bench-step bench-checkpoints
+HEADLINE := bench-calls bench-algorithms bench-library bench-own-loop bench-step bench-checkpoints
 .PHONY: bench-headline $(HEADLINE) traffic-control
 bench-headline: $(STAMP) bench-peers $(TORCH)/.transformers $(FASHION) traffic-control
 	$(MAKE) --no-print-directory --keep-going --jobs=1 $(HEADLINE)
@@ -174,18 +174,30 @@ bench-scaling: $(STAMP) slurm
 	git rev-parse --short HEAD > results/scaling/commit.txt
 	cd build/scaling && cp scaling.png sweep.csv selection.json 7-nodes.json ../../results/scaling/
 
-.PHONY: bench-training-study planted-study
+.PHONY: bench-training-study planted-study mpi-baseline
 STUDY_HOSTS = $(HPCDIST) cluster up --name study --hosts 6 --lossless --rate $(1) && \
     trap '$(HPCDIST) cluster down --name study' EXIT
+TRAINING_STUDY = $(HPCDIST) cluster run --name study -n 6 -- env PARAMETERS=2097152 LAYERS=8 COMPUTE_SECONDS=0.6 $(1) \
+    $(abspath $(HPCDIST)) train --data teacher --model jobscripts/synthetic_model.py:make --study
+LIBRARY_RING := OMPI_MCA_coll_tuned_use_dynamic_rules=1 OMPI_MCA_coll_tuned_priority=100 \
+    OMPI_MCA_coll_tuned_allreduce_algorithm=ring
 bench-training-study: $(STAMP) traffic-control
 	rm -rf results/training
-	$(call STUDY_HOSTS,200mbit) && $(HPCDIST) cluster run --name study -n 6 -- env PARAMETERS=2097152 LAYERS=8 \
-	    COMPUTE_SECONDS=0.6 $(abspath $(HPCDIST)) train --study results/training --data teacher \
-	    --model jobscripts/synthetic_model.py:make
+	$(call STUDY_HOSTS,200mbit) && $(call TRAINING_STUDY) results/training && \
+	    $(call TRAINING_STUDY,$(LIBRARY_RING)) results/training/library-ring --ranks 2,3,4,5,6 --algorithm ring,mpi
+	rm results/training/training.svg results/training/library-ring/training.png results/training/library-ring/training.svg
 
-# Whether a study finds the known times of a model without overlap, and no difference between two copies of the ring.
+# Whether studies of generated jobs agree with the models' own clocks in plain runs.
 planted-study: $(STAMP) traffic-control
-	$(call STUDY_HOSTS,50mbit) && $(BIN)/python tests/soak/planted_study.py
+	$(SOAK) soak.planted_study --seed $(SEED) --out results/training-checks/planted.md $(OPTIONS)
+
+# Whether a step with `mpi` is as fast as one with a plain blocking Allreduce.
+mpi-baseline: $(STAMP) $(MPICH)/.installed traffic-control
+	$(SOAK) soak.mpi_baseline $(MPICH) results/training-checks/mpi-baseline.md
+
+# The three algorithms against each algorithm of Open MPI and MPICH.
+bench-library: $(STAMP) $(MPICH)/.installed traffic-control
+	$(SOAK) soak.library_speed $(MPICH) results/algorithms/library.md
 
 .PHONY: bench-timeline
 TIMELINE_TRIAL = env PYTHONPATH=$(CURDIR)/tests $(abspath $(BIN))/python -m soak.timeline_trials

@@ -143,9 +143,29 @@ def test_one_job_compares_the_algorithms_in_training_with_a_cuda_aware_mpi(slurm
 
 
 @soak
-def test_explicit_code_trains_across_a_time_limit_with_a_cuda_aware_mpi(slurm):
+def test_one_job_studies_the_default_algorithms_on_fashion_mnist_with_a_cuda_aware_mpi(slurm):
+    arguments = f"hpcdist train --study out --data {FASHION} --batch 32 --ranks 4,6".split()
+    env = emulated(slurm, 2) | aware_library()
+    job = completed(slurm, slurm.submit(SCRIPTS / "job.sbatch", *flags_for(2, 3), arguments=arguments, env=env))
+    rows = csv.DictReader((slurm.folder / "out" / "training.csv").read_text().splitlines())
+    ran = {(int(row["ranks"]), row["algorithm"], row["runs"], row["path"].split()[0]) for row in rows if row["runs"]}
+    assert ran >= {(ranks, name, name, "aware") for ranks in (4, 6) for name in (*MAIN, "mpi")}, slurm.story(job)
+    machine = json.loads((slurm.folder / "out" / "training.json").read_text())["machine"]
+    assert {"cupy", "cuda", "nccl"} <= machine["devices"]["versions"].keys()
+
+
+@soak
+def test_a_function_that_hangs_at_a_remainder_leaves_a_sweep_its_success(slurm):
+    arguments = f"hpcdist sweep --algorithms {OWN}hangs_at_a_remainder -b 1K -e 1K".split()
+    job = completed(slurm, slurm.submit(SCRIPTS / "job.sbatch", "--nodes=2", arguments=arguments))
+    assert "it hangs" in slurm.story(job)
+
+
+@soak
+@pytest.mark.parametrize("algorithm", ["binary_blocks", "explicit:binary_blocks"])
+def test_training_continues_across_a_time_limit_with_a_cuda_aware_mpi(slurm, algorithm):
     def submit(out, *flags):
-        arguments = f"hpcdist train --data {FASHION} --steps 400 --batch 192 --algorithm explicit:binary_blocks"
+        arguments = f"hpcdist train --data {FASHION} --steps 400 --batch 192 --algorithm {algorithm}"
         env = emulated(slurm, 2) | aware_library() | {"OUT": str(out)}
         return slurm.submit(SCRIPTS / "job.sbatch", *flags_for(2, 3), *flags, arguments=arguments.split(), env=env)
 

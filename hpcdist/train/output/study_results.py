@@ -1,79 +1,139 @@
-"""The results of a training study: training.csv, training.png and the closing summary."""
+"""The results of a training study: its table, its raw rounds, its figure and the closing summary."""
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from itertools import count
 from pathlib import Path
+from statistics import fmean, median
 from typing import Any
 
 from hpcdist.errors import SettingError
-from hpcdist.sweep.record import grouped, leaders, short_names
+from hpcdist.sweep.record import (
+    FASTEST,
+    SLOWER,
+    TIE,
+    UNDECIDED,
+    figure_paths,
+    grouped,
+    outcome,
+    short_names,
+    verdicts,
+)
 from hpcdist.sweep.timing import LEAST_SAMPLES
 from hpcdist.train.output.results import LOG
-from hpcdist.util import atomic_files
+from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import plural
 from hpcdist.util.storage import exists
 
 TABLE = "training.csv"
-FIGURE = "training.png"
+RAW = "training.json"
+FIGURES = [path.name for path in figure_paths(Path("training"))]
+FILES = TABLE, *FIGURES, RAW
+VERSION = 1  # of `RAW`
 COLUMNS = (
     *("ranks", "nodes", "algorithm", "step_s", "step_s_low", "step_s_high", "samples_per_s", "efficiency"),
     *("over_fastest", "verdict", "rounds", "batch_per_rank", "runs", "settings"),
+    *("step_s_median", "steps", "loading_s", "path"),
 )
 EFFICIENCY = "Efficiency is against one rank, which was timed in other rounds"
+TITLE_WIDTH = 110  # characters
 ROW = "{:>5}  {:>5}  {:<{width}}  {:>24}  {:>10}  {:>10}  {}"
+# The shares of a step from which loading is the limit. A loader that reads ahead and keeps up takes almost none.
+LOADING_AHEAD = 0.1
+LOADING_IN_STEP = 1 / 3
+
+
+@dataclass
+class Turn:
+    """The seconds of each timed step of a round, their longest waits for samples, and the steps before them."""
+
+    seconds: list[float]
+    loading: list[float]
+    untimed: list[float]
 
 
 @dataclass
 class Point:
-    """An algorithm on some ranks: the seconds per step of each round, what it `runs` if it is "auto", or why not."""
+    """An algorithm on some ranks.
+
+    Attributes:
+        turns: Its steps in each round.
+        runs: The algorithms of its buckets.
+        path: Their data path.
+        reads_ahead: Whether its loader works during the steps.
+        skipped: Why it has not run, or "".
+    """
 
     ranks: int
     nodes: int
     algorithm: str
-    seconds: list[float] = field(default_factory=list)
+    turns: list[Turn] = field(default_factory=list)
     runs: str = ""
+    path: str = ""
+    reads_ahead: bool = False
     skipped: str = ""
 
     @property
     def spread(self) -> Spread:
-        """The median of `seconds`, and their spread."""
-        return Spread.central(self.seconds)
+        """The mean seconds of all timed steps, and their confidence interval."""
+        return Spread.of_totals([sum(turn.seconds) for turn in self.turns], [len(turn.seconds) for turn in self.turns])
+
+    @property
+    def loading(self) -> float:
+        """The mean seconds of a timed step in which a rank waits for its samples."""
+        return fmean(seconds for turn in self.turns for seconds in turn.loading)
+
+    @property
+    def is_limited_by_loading(self) -> bool:
+        """Whether a faster loader would clearly shorten the steps."""
+        return self.loading >= (LOADING_AHEAD if self.reads_ahead else LOADING_IN_STEP) * self.spread.median
 
 
 @dataclass
 class StudyResults:
-    """The points of a study with `batch` samples per rank, and the user's `settings`. The first is that of one rank."""
+    """The points of a study with `batch` samples per rank, and the user's `settings`. The first is that of one rank.
+
+    Attributes:
+        title: The model, its gradients and the devices.
+        header: The entries of `RAW` that describe the job.
+        limits: What lowers the efficiency on this job's hardware, such as shared cores.
+    """
 
     folder: Path
     batch: int
     settings: str
     title: str = ""
     points: list[Point] = field(default_factory=list)
+    header: dict[str, Any] = field(default_factory=dict)
+    limits: list[str] = field(default_factory=list)
 
-    def prepare(self) -> str:
-        """Create the folder. Return a note if an earlier study has been moved out of the way."""
+    def prepare(self, label: str) -> str:
+        """Make room for the files, in the subfolder `label` if there is one. Return notes on where files are."""
         if exists(self.folder / LOG):
-            raise SettingError(f"--study {self.folder} holds a run, which has its own {FIGURE}; name another folder")
-        note = ""
-        if earlier := [name for name in (TABLE, FIGURE) if exists(self.folder / name)]:
+            raise SettingError(f"--study {self.folder} holds a run, which has its own figure; name another folder")
+        notes = []
+        if label:
+            notes.append(f"note: another job is using {self.folder}, so this one writes into {self.folder / label}")
+            self.folder /= label
+            self.folder.mkdir(exist_ok=True)
+        if earlier := [name for name in FILES if exists(self.folder / name)]:
             place = next(path for number in count(1) if not exists(path := self.folder / f"previous-{number}"))
             place.mkdir()
             for name in earlier:
                 (self.folder / name).rename(place / name)
-            note = f"note: the earlier study was moved to {place}"
-        self.folder.mkdir(parents=True, exist_ok=True)
-        return note
+            notes.append(f"note: the earlier study was moved to {place}")
+        return "\n".join(notes)
 
     @property
     def _measured(self) -> list[Point]:
         """The points with times. An algorithm that ran nowhere else does not share those of one rank."""
         absent = {point.algorithm for point in self.points if point.skipped}
-        absent -= {point.algorithm for point in self.points if point.seconds and point.ranks > 1}
-        measured = (point for point in self.points if point.seconds and point.algorithm not in absent)
+        absent -= {point.algorithm for point in self.points if point.turns and point.ranks > 1}
+        measured = (point for point in self.points if point.turns and point.algorithm not in absent)
         return sorted(measured, key=lambda point: point.ranks)
 
     @property
@@ -86,15 +146,23 @@ class StudyResults:
             (point for point in self._measured if point.ranks == ranks), key=lambda point: point.spread.median
         )
 
-    def _row(self, point: Point) -> dict[str, Any]:
+    def _verdicts(self, ranks: int) -> dict[str, str]:
+        """Return the verdict on each algorithm on `ranks` ranks, the fastest first."""
+        ranking = self._ranking(ranks)
+        names = [point.algorithm for point in ranking]
+        if ranks == 1 or len(ranking) < 2 or len(ranking[0].turns) < LEAST_SAMPLES:
+            return dict.fromkeys(names, UNDECIDED)
+        return dict(zip(names, verdicts(ranking), strict=True))
+
+    def _rows(self, ranks: int) -> dict[str, dict[str, Any]]:
+        """Return the table's rows for `ranks` ranks by algorithm, in the user's order."""
+        points = [point for point in self._measured if point.ranks == ranks]
+        judged = self._verdicts(ranks)
+        return {point.algorithm: self._row(point, points, judged[point.algorithm]) for point in points}
+
+    def _row(self, point: Point, rivals: list[Point], verdict: str) -> dict[str, Any]:
         step = point.spread
-        fastest = leaders(self._ranking(point.ranks))
-        if point.ranks == 1 or step.count < LEAST_SAMPLES or len(self._ranking(point.ranks)) == 1:
-            verdict = "undecided"
-        elif point in fastest:
-            verdict = "fastest" if len(fastest) == 1 else "tie"
-        else:
-            verdict = "slower"
+        steps = [seconds for turn in point.turns for seconds in turn.seconds]
         return {
             "ranks": point.ranks,
             "nodes": point.nodes,
@@ -104,30 +172,63 @@ class StudyResults:
             "step_s_high": step.high,
             "samples_per_s": point.ranks * self.batch / step.median,
             "efficiency": self.points[0].spread.median / step.median,
-            "over_fastest": step.median / fastest[0].spread.median,
+            "over_fastest": step.median / min(rival.spread.median for rival in rivals),
             "verdict": verdict,
             "rounds": step.count,
             "batch_per_rank": self.batch,
             "runs": point.runs,
             "settings": self.settings,
+            "step_s_median": median(steps),
+            "steps": len(steps),
+            "loading_s": point.loading,
+            "path": point.path,
         }
 
+    @property
+    def _nodes(self) -> dict[int, int]:
+        """The number of nodes of each measured rank count."""
+        return {point.ranks: point.nodes for point in self._measured}
+
     def save(self) -> None:
-        """Write the table."""
-        atomic_files.write_csv(self.folder / TABLE, COLUMNS, [*map(self._row, self._measured)])
+        """Write the table and the raw rounds."""
+        rows = [row for ranks in self._nodes for row in self._rows(ranks).values()]
+        atomic_files.write_csv(self.folder / TABLE, COLUMNS, rows)
+        raw = {
+            "version": VERSION,
+            **self.header,
+            "title": self.title,
+            "notes": self._notes(),
+            "points": [*map(asdict, self.points)],
+        }
+        atomic_files.write_text(self.folder / RAW, typed_json.text(raw))
 
     def verdict(self, ranks: int) -> str:
-        """Return a line that names the fastest algorithm on `ranks` ranks, or those that tie."""
-        fastest = leaders(self._ranking(ranks))
-        if not fastest or fastest[0].spread.count < LEAST_SAMPLES:
+        """Return a line that names the fastest algorithm on `ranks` ranks, or those that none beats."""
+        ranking = self._ranking(ranks)
+        if not ranking or len(ranking[0].turns) < LEAST_SAMPLES:
             return f"{plural(ranks, 'rank')}: no result"
-        step = f"{digits(1e3 * fastest[0].spread.median)} ms per step"
+        step = f"{digits(1e3 * ranking[0].spread.median)} ms per step"
         if ranks == 1:
             return f"1 rank: {step}"
-        names = ", ".join(point.algorithm for point in fastest)
-        if len(self._ranking(ranks)) == 1:
+        names = ", ".join(name for name, verdict in self._verdicts(ranks).items() if verdict != SLOWER)
+        if len(ranking) == 1:
             return f"{ranks} ranks: only {names} was measured, with {step}"
-        return f"{ranks} ranks: {names} {'is the fastest' if len(fastest) == 1 else 'tie'}, with {step}"
+        lines = {
+            FASTEST: f"{names} is the fastest, with {step}",
+            TIE: f"{names} tie, with {step}",
+            UNDECIDED: f"undecided between {names}, from {step}; more --rounds may decide",
+        }
+        return f"{ranks} ranks: {lines[outcome(ranking)]}"
+
+    def _notes(self) -> list[str]:
+        """Return what limits the throughput, apart from the model and the all-reduce."""
+        limited = [point for point in self._measured if point.is_limited_by_loading]
+        if not limited:
+            return self.limits
+        counts = ", ".join(str(ranks) for ranks in dict.fromkeys(point.ranks for point in limited))
+        share = max(point.loading / point.spread.median for point in limited)
+        where = "1 rank" if counts == "1" else f"{counts} ranks"
+        return [*self.limits, f"loading is the limit on {where}: it takes up to {min(share, 1):.0%} of a step"]
 
     def summary(self) -> Iterator[str]:
         """Yield a table of all points, the skipped ones included."""
@@ -142,12 +243,13 @@ class StudyResults:
             "over the fastest",
             width=width,
         )
+        rows = {ranks: self._rows(ranks) for ranks in self._nodes}
         for point in sorted(self.points, key=lambda point: point.ranks):
-            if not point.seconds:
+            if not point.turns:
                 why = point.skipped or "stopped"
                 yield f"{point.ranks:5}  {point.nodes:5}  {point.algorithm:{width}}  skipped: {why}"
             elif point.ranks > 1 or point in self._measured[:1]:
-                row = self._row(point)
+                row = rows[point.ranks][point.algorithm]
                 step = "{} ({}-{})".format(
                     *(digits(1e3 * row[name]) for name in ("step_s", "step_s_low", "step_s_high"))
                 )
@@ -157,11 +259,18 @@ class StudyResults:
                 name = point.algorithm if point.ranks > 1 else "any"
                 rates = digits(row["samples_per_s"]), f"{row['efficiency']:.0%}"
                 yield ROW.format(point.ranks, point.nodes, name, step, *rates, result, width=width).rstrip()
-        yield f"A tie is a lead within the spread or 5 %. {EFFICIENCY}."
+        yield "Times are means, stalls included. A tie is within 5 %; a larger lead within the spread is undecided."
+        yield f"{EFFICIENCY}."
+        if any(point.runs == "mpi" for point in self._measured):
+            yield "mpi is the algorithm that the MPI library chooses; another of its algorithms may be faster."
+        for note in self._notes():
+            yield f"note: {note}"
+        if any(point.is_limited_by_loading for point in self._measured):
+            yield "More --data-workers may remove that limit."
         if not self.has_comparison:
             yield "Nothing was compared, because nothing was timed on several ranks."
         if self._measured:
-            yield f"The results are in {self.folder}: {TABLE}, {FIGURE}"
+            yield f"The results are in {self.folder}: {', '.join(FILES)}"
 
     def draw(self) -> None:
         """Write the figure: throughput and efficiency over ranks, with a ring around each clear winner."""
@@ -171,7 +280,7 @@ class StudyResults:
         from hpcdist.sweep.styles import styles_of
         from hpcdist.util import charts
 
-        ((throughput, efficiency),) = charts.panels(2, (4.4, 3.6), (2.4, 0.7))
+        ((throughput, efficiency),) = charts.panels(2, (4.4, 3.6), (2.4, 1.0))
         alone = self.points[0].spread.median
         curves = grouped(self._measured, lambda point: point.algorithm)
         styles = styles_of(curves)
@@ -183,10 +292,11 @@ class StudyResults:
             rates = [point.spread.rate(point.ranks * self.batch) for point in points]
             charts.with_band(throughput, counts, rates, label=label, **styles[name])
             charts.with_band(efficiency, counts, [point.spread.rate(100 * alone) for point in points], **styles[name])
-        nodes = {point.ranks: point.nodes for point in self._measured}
+        nodes = self._nodes
         for ranks in nodes:
-            if len(fastest := leaders(self._ranking(ranks))) == 1 < len(self._ranking(ranks)):
-                efficiency.plot(ranks, 100 * alone / fastest[0].spread.median, **RING | {"label": "clearly fastest"})
+            if FASTEST in self._verdicts(ranks).values():
+                best = 100 * alone / self._ranking(ranks)[0].spread.median
+                efficiency.plot(ranks, best, **RING | {"label": "clearly fastest"})
         if max(nodes) > charts.MOST_LINEAR:
             logarithmic(throughput, "throughput [samples/s]")
         else:
@@ -194,7 +304,20 @@ class StudyResults:
         ideal = [ranks * self.batch / alone for ranks in nodes]
         throughput.plot([*nodes], ideal, color="0.5", linestyle=":", label="linear scaling")
         efficiency.set(ylabel="efficiency [%]", ylim=(0, None))
+        is_virtual = self.header["machine"]["network"]["virtual"]
         for axes in (throughput, efficiency):
-            charts.over_ranks(axes, nodes, "nodes")
-        title = f"{self.title}\nBands show the spread of the rounds. {EFFICIENCY}"
-        charts.save(charts.finish(throughput.figure, title), [self.folder / FIGURE], bbox_inches="tight")
+            charts.over_ranks(axes, nodes, "virtual hosts" if is_virtual else "nodes")
+        figure = charts.finish(throughput.figure, "\n".join(self._title_lines()))
+        charts.save(figure, [self.folder / name for name in FIGURES], bbox_inches="tight")
+
+    def _title_lines(self) -> Iterator[str]:
+        yield self.title
+        software = [f"hpcdist {self.header['machine']['versions']['hpcdist']}", self.header["machine"]["mpi"]]
+        if any(point.runs == "mpi" for point in self._measured):
+            software.append("mpi is the library's own choice of algorithm")
+        if paths := sorted({point.path for point in self._measured} - {"", "host"}):
+            software.append(f"paths: {'; '.join(paths)}")
+        yield ", ".join(software)
+        yield f"Bands show 90 % confidence intervals. {EFFICIENCY}"
+        for note in self._notes():
+            yield from textwrap.wrap(f"Note: {note}", TITLE_WIDTH)

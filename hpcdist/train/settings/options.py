@@ -26,7 +26,7 @@ TOPICS = {
     "Precision and memory": "precision loss_scale accumulate split overlap_gather",
     "Pipeline and expert parallelism": "dp pp ep schedule rebalance_every",
     "Gradient all-reduce": "algorithm segment selection bucket_bytes codec",
-    "Comparing algorithms": "study nodes ranks",
+    "Comparing algorithms": "study nodes ranks rounds",
     "Reproducibility": "reproducible micro_batches legacy_arithmetic",
     "Asynchronous training": "preset rules servers replay",
     "Hardware": "device path threads back_end",

@@ -51,6 +51,11 @@ class StragglerDetector:
         self._times.append(step)
 
     @property
+    def last(self) -> StepTime:
+        """The latest step since the last report."""
+        return self._times[-1]
+
+    @property
     def wants_report(self) -> bool:
         """Whether this is rank 0, and it is time for a progress line."""
         return self._comm.rank == 0 and time.monotonic() - self._since >= progress.INTERVAL

@@ -9,7 +9,7 @@ from sweep_records import record
 from hpcdist.sweep import merge, report
 from hpcdist.sweep.record import Report, short_names, write_json
 from hpcdist.sweep.shapes import as_options, shapes_of
-from hpcdist.train.output.study_results import Point, StudyResults
+from hpcdist.train.output.study_results import Point, StudyResults, Turn
 from hpcdist.util.sampling import Spread
 
 
@@ -58,17 +58,59 @@ def test_the_summary_has_every_named_algorithm():
     assert "ring =1.00, tree =1.02, explicit:ring x3.00, direct WRONG, shared skipped" in text
 
 
-def test_a_noisy_leader_does_not_tie_with_what_another_algorithm_beats():
+def test_a_large_lead_within_the_spread_is_undecided():
     rows = [record("ring", time_us_high=4000.0), record("tree", us=300), record("direct", us=3000)]
-    assert "ring =1.00, tree =3.00, direct x30.00" in summary(rows, ["ring", "tree", "direct"])
+    text = summary([*rows, record("MPI_Allreduce", us=500)], ["ring", "tree", "direct"])
+    assert "1 MiB undecided 64KiB 100 500 ~0.20 # ring ~1.00, tree ~3.00, direct x30.00" in text
 
 
-def test_a_training_study_calls_an_algorithm_slower_if_any_other_beats_it(tmp_path):
-    seconds = {"ring": [1, 1, 40], "tree": [3, 3, 3], "direct": [30, 30, 30]}
-    points = [Point(1, 1, "ring", [1, 1, 1]), *(Point(2, 1, name, times) for name, times in seconds.items())]
-    StudyResults(tmp_path, 10, "", points=points).save()
+@pytest.mark.parametrize(
+    ("seconds", "verdicts", "line"),
+    [
+        ([[1, 1, 1], [1.04] * 3, [2, 2, 2]], ["tie", "tie", "slower"], "0, 1 tie"),
+        ([[1, 1, 1], [1.06] * 3, [2, 2, 2]], ["fastest", "slower", "slower"], "0 is the fastest"),
+        ([[1, 1, 40], [3, 3, 3], [30, 30, 30]], ["undecided", "undecided", "slower"], "undecided between 1, 0"),
+        ([[1, 1, 1], [1, 1, 1], [0.5, 0.5, 9]], ["tie", "tie", "undecided"], "undecided between 0, 1, 2"),
+    ],
+)
+def test_the_verdicts_of_a_training_study(tmp_path, seconds, verdicts, line):
+    def point(ranks, number, times):
+        return Point(ranks, 1, str(number), [Turn([step], [0], []) for step in times])
+
+    points = [point(1, 0, [1, 1, 1]), *(point(2, number, times) for number, times in enumerate(seconds))]
+    results = StudyResults(tmp_path, 10, "", points=points)
+    results.save()
     rows = csv.DictReader((tmp_path / "training.csv").read_text().splitlines())
-    assert [row["verdict"] for row in rows if row["ranks"] == "2"] == ["tie", "tie", "slower"]
+    assert [row["verdict"] for row in rows if row["ranks"] == "2"] == verdicts
+    assert line in results.verdict(2)
+
+
+def test_the_interval_of_a_mean_covers_it_in_nine_of_ten_cases():
+    generator = np.random.default_rng(0)
+    counts = [1, 2, 2, 1, 2, 1, 1, 2, 2]
+    spreads = [Spread.of_totals(generator.gamma(np.multiply(counts, 25), 0.04), counts) for _ in range(1000)]
+    assert 850 < sum(spread.low < 1 < spread.high for spread in spreads) < 950
+
+
+def test_the_summary_says_what_its_baseline_is():
+    rows = [record("ring"), record("MPI_Allreduce", us=300)]
+    text = summary(rows)
+    assert all(words in text for words in ("default algorithm", "mpi4py", "--library-algorithms"))
+    assert "MPI's fastest" not in text
+    text = summary([*rows, record("library:ring", us=101), record("library:tree", us=50, wrong=1)])
+    assert "100 300 0.33 # MPI's fastest, library:ring 101 =0.99" in text
+    assert "--library-algorithms" not in text
+
+
+def test_on_gpus_the_summary_has_the_faster_path_of_mpi():
+    cases = ("ring", "peer", 100), ("MPI_Allreduce", "aware", 400), ("MPI_Allreduce", "staged", 200)
+    text = summary([record(name, us=us, memory="cuda", path=path) for name, path, us in cases])
+    assert "100 400 0.25 # MPI's fastest, MPI_Allreduce, staged 200 0.50" in text
+
+
+def test_the_summary_says_what_the_built_in_explicit_code_omits():
+    assert "same-call check" in summary([record("explicit:ring")])
+    assert "same-call check" not in summary([record("ring"), record("explicit:mine.py:f")])
 
 
 def test_the_summary_names_no_winner_from_other_rounds():
