@@ -17,7 +17,7 @@ from mpi4py import MPI
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.collectives.executor.stream_order import InputReady
-from hpcdist.collectives.library import opaque_datatype
+from hpcdist.collectives.library import opaque_datatype, thread_for_mpi
 from hpcdist.collectives.plan_executor import PlanExecutor
 from hpcdist.collectives.start_order import StartOrder
 from hpcdist.collectives.tuning.choice import LIBRARY
@@ -29,7 +29,6 @@ from hpcdist.mpi.collective_errors import format_rank_messages
 from hpcdist.mpi.library import probed_awareness
 from hpcdist.schedule.layout import near_equal
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.util.call_thread import CallThread
 
 Step = Callable[[], object]
 
@@ -61,7 +60,7 @@ class _Worker:
     def __init__(self, comm: MPI.Intracomm) -> None:
         self.comm = comm.Dup()
         self.order = StartOrder(comm)
-        self._thread = CallThread("hpcdist MPI calls")
+        self._thread = thread_for_mpi()
 
     def submit(self, tag: int, steps: Sequence[Step]) -> Future[None]:
         """Run `steps` in the thread, once `order` finds that all ranks have submitted the plan with `tag`."""

@@ -49,7 +49,7 @@ MOST_TERMS = 64  # of a known sum. Each is at most 4, so bfloat16 holds every pa
 PATIENCE = 5.0  # seconds that a rank waits for the others, after the function has failed on it
 
 _OWN_COMMS: CommCache[dict[str, MPI.Intracomm]] = CommCache()  # by name, so that stray messages reach nothing else
-_WARNED: set[str] = set()  # the functions that get fractions wrong
+WARNINGS: dict[str, str] = {}  # for each function that gets fractions wrong
 
 
 class WrongFunctionError(ArgumentError):
@@ -210,9 +210,9 @@ def _check(transport: MpiTransport, name: str, buffer: Any) -> None:
             "must get the same bits"
         )
     problem = error_of_sum(comm, fractions, rounded)
-    if problem and comm.rank == 0 and name not in _WARNED:
-        _WARNED.add(name)
-        logger.warning("hpcdist: %s is wrong for fractions (%s): %s", name, where, problem)
+    if problem and comm.rank == 0 and name not in WARNINGS:
+        WARNINGS[name] = f"{name} is wrong for fractions ({where}): {problem}"
+        logger.warning("hpcdist: %s", WARNINGS[name])
 
 
 def random_terms(rank: int, dtype: np.dtype) -> NDArray:

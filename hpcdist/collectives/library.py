@@ -10,7 +10,6 @@ tree. So a plan makes the blocking call, unless `is_as_fast_nonblocking` knows b
 
 from __future__ import annotations
 
-import os
 import time
 import weakref
 from collections.abc import Callable, Hashable, Sequence
@@ -31,18 +30,20 @@ from hpcdist.collectives.tuning.choice import LIBRARY
 from hpcdist.device.buffers import is_read_only
 from hpcdist.device.paths import HOST
 from hpcdist.mpi import cvars
+from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.util.call_thread import CallThread
+from hpcdist.util.call_thread import CallThread, await_calls
 
 MAX_COMMUNICATORS = 64  # for the plans of one communicator; MPICH has about 2,000 for the whole process
 # Open MPI's MPI_Iallreduce runs Rabenseifner's algorithm from these limits on, and only with a send buffer.
 OPEN_MPI_LEAST_RANKS = 4
 OPEN_MPI_LEAST_NBYTES = 1 << 16
-MPICH_TUNING = "MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM", "MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE"
 
 # Indices into `ValidCall.starts`.
 _INPUT = 0
 _OUTPUT = 1
+
+_AT_FINALIZE: CommCache[Callable[[], None]] = CommCache(lambda function: function())
 
 
 @cache
@@ -67,11 +68,6 @@ def is_as_fast_nonblocking(collective: str, topology: Sequence[int], nbytes: int
     vendor, _ = MPI.get_vendor()
     has_one_rank_per_node = len(set(topology)) == len(topology)  # only Open MPI's blocking call uses the levels
     return vendor == "MPICH" or (has_one_rank_per_node and needs_send_buffer(len(topology), nbytes))
-
-
-def _is_tuned() -> bool:
-    """Return whether the user has chosen algorithms for the library, which its nonblocking calls would ignore."""
-    return bool(cvars.value_of("coll_tuned_use_dynamic_rules")) or any(map(os.environ.get, MPICH_TUNING))
 
 
 def _copy(pairs: list[tuple[NDArray, NDArray]]) -> None:
@@ -210,6 +206,12 @@ class LibraryCall:
         return [array.view(np.uint8), (np.diff(starts).tolist(), starts[:-1].tolist()), self._datatype]
 
 
+def thread_for_mpi() -> CallThread:
+    """Start a thread for blocking MPI calls."""
+    _AT_FINALIZE.store(MPI.COMM_SELF, await_calls)  # a call of MPI.Finalize frees this communicator first
+    return CallThread("hpcdist MPI calls")
+
+
 class _LibraryBound(Bound):
     """Base class of the plan executors that make the call `function` of the MPI library."""
 
@@ -276,7 +278,7 @@ class BlockingLibraryRun(_LibraryBound):
 
     def _begin(self) -> None:
         if self._thread is None:
-            self._thread = CallThread("hpcdist MPI call")
+            self._thread = thread_for_mpi()
             self._end_thread = weakref.finalize(self, self._thread.close)
             self._end_thread.atexit = False
         self._outcome: Future[None] = Future()
@@ -340,10 +342,11 @@ class LibraryPlans(PlanExecutor):
                 duplicates[tag] = transport.comm.Dup()
         self._comm = duplicates[tag]
         # This also lets the library set up its subcommunicators now, and not in several threads at once.
-        answers = np.array([MPI.Query_thread() < MPI.THREAD_MULTIPLE, _is_tuned()], np.int32)
+        answers = np.array([MPI.Query_thread() < MPI.THREAD_MULTIPLE, cvars.is_tuned()], np.int32)
         self._comm.Allreduce(MPI.IN_PLACE, answers, MPI.MAX)
         lacks_threads, is_tuned = answers.tolist()
         signature = self.decision.signature
+        # The nonblocking calls ignore the user's tuning.
         is_faster = is_tuned or not is_as_fast_nonblocking(signature.call, transport.topology, signature.nbytes)
         self._blocks = is_faster and not lacks_threads
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from ctypes import byref, c_int, c_void_p, create_string_buffer
@@ -15,6 +16,7 @@ from hpcdist._version import require
 require("mpi4py")  # here, because every use of MPI but the drop-in imports this module
 
 TEXT = 1 << 14  # buffer size in bytes for names, descriptions and string values
+MPICH_TUNING = "MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM", "MPIR_CVAR_COLL_SELECTION_TUNING_JSON_FILE"
 
 
 @cache
@@ -107,6 +109,11 @@ def value_of(name: str) -> int | None:
         return Control(name).value
     except (LookupError, OSError):
         return None
+
+
+def is_tuned() -> bool:
+    """Return whether a tuning file or a forced algorithm may override Open MPI's or MPICH's choice of all-reduce."""
+    return bool(value_of("coll_tuned_use_dynamic_rules")) or any(map(os.environ.get, MPICH_TUNING))
 
 
 def text_of(name: str) -> str | None:

@@ -19,6 +19,7 @@ from hpcdist._version import __version__
 from hpcdist.device import Accelerator
 from hpcdist.device.kinds import Device
 from hpcdist.errors import AgreedError
+from hpcdist.mpi import cvars
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.world import topology_of
 from hpcdist.util.host.placement import read_attribute
@@ -48,6 +49,7 @@ def describe(comm: MPI.Intracomm, topology: Sequence[int], accelerator: Accelera
         "ranks_per_node": per_node,
         "oversubscribed": max(per_node) > min(cores.values()),
         "mpi": library_name(),
+        "mpi_is_tuned": cvars.is_tuned(),
         "versions": {
             "python": platform.python_version(),
             "numpy": np.__version__,

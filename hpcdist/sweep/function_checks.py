@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from operator import attrgetter
 from threading import Timer
+from time import monotonic
 from typing import NamedTuple, NoReturn
 
 import click
@@ -27,6 +28,7 @@ from hpcdist.sweep.interrupt import Interrupt, StoppedError
 from hpcdist.sweep.record import Record, grouped
 from hpcdist.sweep.shapes import Shape, run_on
 from hpcdist.sweep.tune import correct_records
+from hpcdist.util.backoff import wait_until
 from hpcdist.util.text_files import printable
 from hpcdist.util.user_code import describe_failure
 from hpcdist.util.watchdog import WATCHDOG
@@ -34,7 +36,7 @@ from hpcdist.util.watchdog import WATCHDOG
 LARGEST = 4 << 20  # bytes; the checks take the largest measured size up to this, because small ones may be special
 PATIENCE = 10.0  # seconds for a check, in addition to `SLOWER` times the function's measured time
 SLOWER = 10
-GRACE = 2.0  # seconds by which rank 0's deadline comes first, so that it can print
+GRACE = 2.0  # seconds by which ranks may be apart. Rank 0's deadline comes so much sooner, so that it can print.
 OF_MPIRUN = ("OMPI_COMM_WORLD_RANK", "MPI_LOCALRANKID")  # srun sets neither
 
 
@@ -80,18 +82,24 @@ def check(comm: MPI.Intracomm, records: Sequence[Record], accelerator: Accelerat
     buffers = DeviceBuffers(accelerator) if accelerator else Buffers()
     reported = set()
     with Interrupt(comm) as interrupt, suppress(StoppedError):
-        for trial in comm.bcast(trials_of(records)):
+        trials = comm.bcast(trials_of(records))
+        for number, trial in enumerate(trials):
             interrupt.poll()
             row = trial.measured
             if row.algorithm in reported:
                 continue
             seconds = PATIENCE + SLOWER * 1e-6 * row.time_us_max
-            give_up = partial(_give_up, comm.rank, trial, seconds, code)
+            unchecked = {later.measured.algorithm for later in trials[number:]} - {row.algorithm, *reported}
+            hangs = f"it hangs, or fails on only some ranks, so the job ends after at most {seconds:.0f} s"
+            if unchecked:
+                hangs += f", before the last check of {', '.join(sorted(unchecked))}"
+            give_up = partial(_give_up, comm.rank, trial, hangs, code)
             with _deadline(seconds + (GRACE if comm.rank else 0), give_up):
                 problem = run_on(comm, Shape(row.ranks, row.nodes, False), partial(_problem, trial, buffers))
             if problem:
                 reported.add(row.algorithm)
-                _warn(comm.rank, trial, problem)
+                if comm.rank == 0:
+                    _warn(trial, problem)
 
 
 def _problem(trial: Trial, buffers: Buffers, team: MPI.Intracomm) -> str:
@@ -105,13 +113,18 @@ def _problem(trial: Trial, buffers: Buffers, team: MPI.Intracomm) -> str:
         ExplicitRun(name, own_comm, values)()
     except RuntimeError as error:
         failure = f"it fails with {describe_failure(error.__cause__ or error, name.removeprefix(EXPLICIT))}"
+    all_returned = team.Ibarrier()
+    deadline = monotonic() + GRACE
+    wait_until(lambda: all_returned.Test() or monotonic() > deadline)
+    if failure and not all_returned.Test():  # the others may wait for this rank, and never learn the cause
+        _warn(trial, f"on rank {team.rank}, {failure}")
+    all_returned.Wait()
     failure = next(filter(None, team.allgather(failure)), "")
     return failure or error_of_sum(team, terms, buffers.get(values, terms.dtype))
 
 
-def _warn(rank: int, trial: Trial, problem: str) -> None:
-    if rank == 0:
-        click.echo(printable(f"warning: {trial.measured.algorithm} is wrong for {trial}: {problem}"), err=True)
+def _warn(trial: Trial, problem: str) -> None:
+    click.echo(printable(f"# warning: {trial.measured.algorithm} is wrong for {trial}: {problem}"))
 
 
 @contextmanager
@@ -129,9 +142,15 @@ def _deadline(seconds: float, give_up: Callable[[], None]) -> Iterator[None]:
         WATCHDOG.abort = usual_abort
 
 
-def _give_up(rank: int, trial: Trial, seconds: float, code: int) -> None:
+def _give_up(rank: int, trial: Trial, problem: str, code: int) -> None:
     """End this rank with the exit code `code`, although its main thread is stuck, and MPI cannot be finalized."""
-    _warn(rank, trial, f"it hangs, or fails on only some ranks, so the job ends after at most {seconds:.0f} s")
+    if rank == 0:
+        _warn(trial, problem)
     if any(name in os.environ for name in OF_MPIRUN):  # mpirun takes an exit without MPI_Finalize for a failure
         abort_job(code)
-    os._exit(code)  # after an abort, srun would report the ranks that it has killed
+    # After an abort, srun reports the ranks that it has killed, and MPI aborts when a connection closes. So a shell
+    # replaces this process, and keeps the connections open until the other ranks have left MPI too.
+    for descriptor in os.listdir("/proc/self/fd"):
+        with suppress(OSError):
+            os.set_inheritable(int(descriptor), True)
+    os.execv("/bin/sh", ["sh", "-c", f"sleep {2 * GRACE:.0f}; exit {code}"])

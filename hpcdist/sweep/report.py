@@ -88,6 +88,8 @@ def head(report: Report) -> Iterator[str]:
         yield "# times are measured on the host, from the call until the result is ready"
     if machine["ranks"] == 1:
         yield "# note: a single rank sends nothing, so busbw is 0"
+    if machine.get("mpi_is_tuned"):
+        yield "# note: a tuning file or a forced algorithm is active, and takes the place of MPI's default"
     if machine["oversubscribed"]:
         most, cores = max(machine["ranks_per_node"]), machine["cores_per_host"]
         yield f"# note: {most} ranks share {cores} cores; these timings are not comparable with other runs"
@@ -256,7 +258,9 @@ def _what_was_timed(results: Sequence[Record]) -> Iterator[str]:
             "MPI is the library's default algorithm, called through mpi4py: small arrays take about a microsecond "
             "longer than from C. Times are the slowest rank's, whereas OSU prints the mean."
         )
-    if calls and not any(name.startswith(FIXED) for name in names):
+    if any(name.startswith(FIXED) for name in names):
+        yield f"{FIXED}NAME is the forced setting. The library replaces an algorithm for which an array is too small."
+    elif calls:
         is_measurable = all((row.collective, row.memory) == (ALLREDUCE, HOST) for row in calls)
         limit = "" if is_measurable else ", for the all-reduce of host arrays"
         yield f"The library's other algorithms may be faster. --library-algorithms times them{limit}."

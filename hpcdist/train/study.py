@@ -23,7 +23,7 @@ from threadpoolctl import threadpool_limits
 
 from hpcdist.algorithms.custom import MAIN, is_explicit
 from hpcdist.algorithms.table import canonical_name
-from hpcdist.collectives.explicit_code import WrongFunctionError, functions_of
+from hpcdist.collectives.explicit_code import WARNINGS, WrongFunctionError, functions_of
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.data.dataset import Dataset, as_note
 from hpcdist.device.host import CPU, Host
@@ -233,6 +233,8 @@ class TrainingStudy:
         else:
             point.runs = trainer.execution.algorithm
             point.path = NCCL if trainer.plan.executor == NCCL else gpu_paths.summary(trainer.plan)
+        if (warning := WARNINGS.get(config.algorithm)) and warning not in self._results.limits:
+            self._results.limits.append(warning)
         for note in (*data.notes, *trainer.model.notes, *trainer.notes):
             self._echo(as_note(note))
         return trainer

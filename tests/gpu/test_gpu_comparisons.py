@@ -51,4 +51,4 @@ def test_a_function_is_checked_on_fractions_in_device_memory(comm, capsys, funct
     sweep = Sweep(comm, options(algorithms=(OWN + function,), sizes=(1024,), device="cuda", library=False), gpus.GPU)
     assert sweep.run() == 0
     function_checks.check(comm, sweep.results, gpus.GPU, 0)
-    assert ("is wrong for fractions" in capsys.readouterr().err) == (is_wrong and comm.rank == 0)
+    assert ("is wrong for fractions" in capsys.readouterr().out) == (is_wrong and comm.rank == 0)

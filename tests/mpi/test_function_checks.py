@@ -17,7 +17,7 @@ def warnings_of(comm, capsys, function, **settings):
     sweep = Sweep(comm, options(algorithms=(OWN + function,), sizes=(comm.size * 1024,), **settings))
     assert sweep.run() == 0
     function_checks.check(comm, sweep.results, None, 0)
-    return comm.bcast(capsys.readouterr().err.splitlines())
+    return comm.bcast([line for line in capsys.readouterr().out.splitlines() if "warning" in line])
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def test_a_right_function_draws_no_warning_in_any_dtype(comm, capsys):
 
 @pytest.mark.parametrize(("function", "is_wrong"), [("right", False), ("truncates", True), ("drops_low_bits", True)])
 def test_training_warns_once_of_wrong_fractions_and_continues(comm, caplog, monkeypatch, function, is_wrong):
-    monkeypatch.setattr(explicit_code, "_WARNED", set())
+    monkeypatch.setattr(explicit_code, "WARNINGS", {})
     parameters = {name: np.zeros(300, np.float32) for name in "ab"}
     with hpcdist.DistributedOptimizer(comm, parameters, "sgd", 1.0, algorithm=OWN + function, bucket_bytes=1200):
         said = [message for message in caplog.messages if "is wrong for fractions" in message]

@@ -145,6 +145,12 @@ def test_what_cannot_run_is_named_and_has_no_row(comm, shared):
     assert text.count("skipped: ") == 3
 
 
+def test_the_results_name_a_function_that_gets_fractions_wrong(comm, shared):
+    code, text, _ = study(comm, shared, f"{OWN}drops_low_bits", [2])
+    notes = json.loads((shared / "training.json").read_text())["notes"]
+    assert (code, text.count("wrong for fractions"), sum("wrong for fractions" in note for note in notes)) == (0, 1, 1)
+
+
 def test_a_time_limit_keeps_the_whole_rounds(comm, shared, clock):
     def load(trainer):
         if (trainer.comm.size, comm.rank, trainer.completed_steps) == (2, 1, 7):

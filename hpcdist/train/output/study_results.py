@@ -100,7 +100,7 @@ class StudyResults:
     Attributes:
         title: The model, its gradients and the devices.
         header: The entries of `RAW` that describe the job.
-        limits: What lowers the efficiency on this job's hardware, such as shared cores.
+        limits: What a reader must know, such as that ranks share a GPU.
     """
 
     folder: Path
@@ -220,8 +220,13 @@ class StudyResults:
         }
         return f"{ranks} ranks: {lines[outcome(ranking)]}"
 
+    @property
+    def _baseline(self) -> str:
+        choice = "forced or tuned" if self.header["machine"]["mpi_is_tuned"] else "default"
+        return f"mpi is the library's {choice} algorithm"
+
     def _notes(self) -> list[str]:
-        """Return what limits the throughput, apart from the model and the all-reduce."""
+        """Return the `limits`, and where loading is one."""
         limited = [point for point in self._measured if point.is_limited_by_loading]
         if not limited:
             return self.limits
@@ -237,7 +242,7 @@ class StudyResults:
             "ranks",
             "nodes",
             "algorithm",
-            "ms per step (spread)",
+            "mean ms per step (90 %)",
             "samples/s",
             "efficiency",
             "over the fastest",
@@ -262,7 +267,7 @@ class StudyResults:
         yield "Times are means, stalls included. A tie is within 5 %; a larger lead within the spread is undecided."
         yield f"{EFFICIENCY}."
         if any(point.runs == "mpi" for point in self._measured):
-            yield "mpi is the algorithm that the MPI library chooses; another of its algorithms may be faster."
+            yield f"{self._baseline}; another of its algorithms may be faster."
         for note in self._notes():
             yield f"note: {note}"
         if any(point.is_limited_by_loading for point in self._measured):
@@ -314,7 +319,7 @@ class StudyResults:
         yield self.title
         software = [f"hpcdist {self.header['machine']['versions']['hpcdist']}", self.header["machine"]["mpi"]]
         if any(point.runs == "mpi" for point in self._measured):
-            software.append("mpi is the library's own choice of algorithm")
+            software.append(self._baseline)
         if paths := sorted({point.path for point in self._measured} - {"", "host"}):
             software.append(f"paths: {'; '.join(paths)}")
         yield ", ".join(software)
