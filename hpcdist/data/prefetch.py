@@ -108,7 +108,8 @@ class Prefetcher:
         workers: The number of worker processes.
 
     Attributes:
-        depth: The number of batches that can be read ahead.
+        depth: The number of batches that can be read or prepared ahead.
+        reads_ahead: Whether workers or a thread read the samples, and do not merely prepare them.
     """
 
     def __init__(self, data: Dataset, workers: int = 0) -> None:
@@ -121,6 +122,7 @@ class Prefetcher:
         else:
             _keep_if_small(data)
         self._use(self._workers or ([_InThread(_InProcess(data))] if (data.nbytes or 0) > SMALL else []))
+        self.reads_ahead = self.depth > 0
 
     def _use(self, readers: Sequence[_Reader]) -> None:
         self._readers = readers

@@ -144,7 +144,7 @@ class Options:
     def names(self) -> tuple[str, ...]:
         """The algorithms to measure: hpcdist's, then the calls of the MPI library and on GPUs of NCCL, if enabled.
 
-        Tuning also measures what a plan runs if its table selects a library: the nonblocking call, or "nccl".
+        Tuning also measures what a plan may run if its table selects a library: the nonblocking call, or "nccl".
         """
         names = [name for name in self.algorithms if not of_library(name) or name in OF_NCCL]
         if self.library:

@@ -128,7 +128,7 @@ class Record:
     time_us_low: float | None = None
     time_us_high: float | None = None
     rounds: str | None = None
-    is_default_segment: bool = False
+    is_default_segment: bool = field(default=False, compare=False)
 
     @classmethod
     def of_runs(cls, runs: Sequence[Record]) -> Record:

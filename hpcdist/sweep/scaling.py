@@ -190,7 +190,7 @@ def _draw_series(
     title = f"Fastest of {', '.join(short_names(main).values())},\nand its speed-up over the slowest"
     among_main.set_title(title, loc="left", fontsize="medium")
     _winners(among_all, cells, names, libraries if own else (), colours)
-    baseline = libraries[0] if len(libraries) == 1 else "the faster library"
+    baseline = f"the default {libraries[0]}" if len(libraries) == 1 else "the faster library's default"
     title = f"hpcdist's best speed-up over {baseline}" if libraries and own else "its speed-up over the slowest"
     among_all.set_title(f"Fastest of all,\nand {title}", loc="left", fontsize="medium")
     for axes in part.axes:

@@ -186,7 +186,7 @@ class TrainingStudy:
                 if trainer := self._build(team, own, data, points[name]):
                     trainers[name] = trainer
             for point in points.values():
-                point.reads_ahead = any(trainer.loader.depth for trainer in trainers.values())
+                point.reads_ahead = any(trainer.loader.reads_ahead for trainer in trainers.values())
             self._note_versions()
             if trainers:
                 save = partial(on_root, team, self._results.save)

@@ -16,6 +16,7 @@ from time import perf_counter
 from typing import TYPE_CHECKING, NamedTuple
 
 from hpcdist.collectives.executor.progress_thread import AUTO, PROGRESS, THREAD, PendingRun, resolve_progress_mode
+from hpcdist.collectives.tuning.choice import LIBRARY
 from hpcdist.device.accelerator import Event, use_in_background
 from hpcdist.sgd.reduction.bucket_reducers import BucketReducer
 from hpcdist.util import watchdog
@@ -184,7 +185,8 @@ class BucketQueue:
         plan = transfer.run.plan
         if self._watch:
             self._watch(plan, True)
-        if self._pending and not self._device:
+        # The steps of a library's plan are unknown, so it keeps the shortest interval.
+        if self._pending and not self._device and plan.algorithm != LIBRARY:
             self._pace.count(len(plan.schedule.steps), plan.payload)
             if len(self._unfinished) == 1:
                 self._pace.end_period(perf_counter() - self._busy_since)

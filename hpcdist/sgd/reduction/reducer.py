@@ -105,17 +105,11 @@ class Reducer:
             from hpcdist.collectives.plan import share_one_stream  # starts MPI
 
             share_one_stream(plans)
+        is_plain = method is uncompressed_reducer and device is None and all(each is comm for each in self.comms)
         # On one node, buckets gain nothing from running concurrently, and the engine's own wait does not sleep.
-        self._waits_in_order = (
-            method is uncompressed_reducer
-            and all(bucket_comm is comm for bucket_comm in self.comms)
-            and device is None
-            and any(len(set(plan.topology)) == 1 for plan in plans[:1])
-        )
+        self._waits_in_order = is_plain and any(len(set(plan.topology)) == 1 for plan in plans[:1])
         # The MPI library's collectives slow each other down, and MPI's own wait ends sooner than polls would.
-        is_library = (
-            method is uncompressed_reducer and device is None and all(plan.algorithm == LIBRARY for plan in plans)
-        )
+        is_library = is_plain and all(plan.algorithm == LIBRARY for plan in plans)
         self._queue = BucketQueue(plans, watch, self._waits_in_order or is_library, one_at_a_time=is_library)
         # Nothing overlaps with the last bucket, and a blocking run of a plan takes less Python.
         last_is_blocking = self._waits_in_order and watch is None

@@ -40,7 +40,7 @@ COLUMNS = (
     *("step_s_median", "steps", "loading_s", "path"),
 )
 EFFICIENCY = "Efficiency is against one rank, which was timed in other rounds"
-TITLE_WIDTH = 110  # characters
+TITLE_WIDTH = 120  # characters
 ROW = "{:>5}  {:>5}  {:<{width}}  {:>24}  {:>10}  {:>10}  {}"
 # The shares of a step from which loading is the limit. A loader that reads ahead and keeps up takes almost none.
 LOADING_AHEAD = 0.1
@@ -312,7 +312,8 @@ class StudyResults:
         is_virtual = self.header["machine"]["network"]["virtual"]
         for axes in (throughput, efficiency):
             charts.over_ranks(axes, nodes, "virtual hosts" if is_virtual else "nodes")
-        figure = charts.finish(throughput.figure, "\n".join(self._title_lines()))
+        title = "\n".join(textwrap.fill(line, TITLE_WIDTH) for line in self._title_lines())
+        figure = charts.finish(throughput.figure, title)
         charts.save(figure, [self.folder / name for name in FIGURES], bbox_inches="tight")
 
     def _title_lines(self) -> Iterator[str]:
@@ -325,4 +326,4 @@ class StudyResults:
         yield ", ".join(software)
         yield f"Bands show 90 % confidence intervals. {EFFICIENCY}"
         for note in self._notes():
-            yield from textwrap.wrap(f"Note: {note}", TITLE_WIDTH)
+            yield f"Note: {note}"
