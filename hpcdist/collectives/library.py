@@ -264,8 +264,6 @@ class LibraryRun(_LibraryBound):
 class BlockingLibraryRun(_LibraryBound):
     """A plan's executor that makes the blocking call: in the caller's thread, or after `start` in one of its own."""
 
-    blocks = True
-
     def __init__(self, comm: MPI.Intracomm, call: ValidCall) -> None:
         """Bind `call`. No other collective may be in flight on `comm` while this one runs."""
         prepared = LibraryCall(comm, call)

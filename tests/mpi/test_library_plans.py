@@ -103,7 +103,7 @@ def test_one_rank_decides_the_form_for_all(comm, monkeypatch, condition, blocks)
     elif comm.rank == 1:
         monkeypatch.setattr(MPI, "Query_thread", lambda: MPI.THREAD_FUNNELED)
     with hpcdist.plan(comm, np.ones(4), algorithm="mpi") as plan:
-        assert plan.bound.blocks == blocks
+        assert isinstance(plan.bound, library.BlockingLibraryRun) == blocks
 
 
 @pytest.mark.parametrize("shard", [False, True])
@@ -114,7 +114,7 @@ def test_the_buckets_of_an_optimizer_run_one_at_a_time(monkeypatch, nonblocking,
     settings = {"weight_decay": 0, "bucket_bytes": 80 * KIB, "shard": shard}
     with hpcdist.DistributedOptimizer(comm, parameters, "sgd", 1.0, algorithm="mpi", **settings) as optimizer:
         plans = optimizer._gradients.plans
-        assert [plan.bound.blocks for plan in plans] == [not nonblocking] * 3
+        assert [isinstance(plan.bound, library.BlockingLibraryRun) for plan in plans] == [not nonblocking] * 3
         if comm.rank:
             comm.Barrier()
         for name in reversed(parameters):

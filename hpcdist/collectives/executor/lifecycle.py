@@ -37,7 +37,6 @@ class Bound(ABC):
         payload: Bytes that this rank sends in messages per run.
         needed: Describes a run for the watchdog's search for deadlocks, or is None.
         spins: Whether a wait that polls does so without sleeping.
-        blocks: Whether a started run occupies a thread with a blocking call.
         is_graph: Whether it runs a device graph. Unless that maps peer memory, it then takes a `loan`.
         loan: The arrays for the next run, or None for its own.
         has_own_span: Whether its interpreter records each run, besides the details.
@@ -48,7 +47,6 @@ class Bound(ABC):
     payload = 0
     needed: Need | None = None
     spins = False
-    blocks = False
     is_graph = False
     loan: Loan | None = None
     has_own_span = False

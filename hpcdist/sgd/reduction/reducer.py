@@ -114,7 +114,7 @@ class Reducer:
         # Nothing overlaps with the last bucket, and a blocking run of a plan takes less Python.
         last_is_blocking = self._waits_in_order and watch is None
         self._overlapped = len(buckets) - 1 if last_is_blocking else len(buckets)  # the buckets that are queued
-        if is_library and all(plan.bound.blocks for plan in plans) and not self._is_worth_a_thread():
+        if is_library and not self._is_worth_a_thread():
             self._overlapped = 0
         if any(is_explicit(plan.algorithm) for plan in plans):  # it blocks, and `ready` must not wait for other ranks
             self._overlapped = 0
@@ -129,7 +129,7 @@ class Reducer:
         self._reset()
 
     def _is_worth_a_thread(self) -> bool:
-        """Return whether blocking calls gain from a thread. On one node, it takes the core from the backward pass."""
+        """Return whether the library's calls gain from a thread. On one node, it would only slow the backward pass."""
         sizes = [(bucket.stop - bucket.start) * self.gradient.itemsize for bucket in self.buckets]
         return not self._waits_in_order and len(sizes) > 1 and max(sizes) >= LEAST_FOR_A_THREAD
 

@@ -26,6 +26,7 @@ from hpcdist.checkpoint.shards import Shard
 from hpcdist.collectives import calls
 from hpcdist.collectives.executor.progress_thread import THREAD, resolve_progress_mode
 from hpcdist.collectives.plan import Plan
+from hpcdist.collectives.tuning.choice import LIBRARY
 from hpcdist.compat.deprecation import Renamed, renamed_arguments
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.prefetch import Prefetcher, Request
@@ -394,7 +395,7 @@ class Trainer:
             return {}
         if self.config.reproducible:
             return {"algorithm": REPRODUCIBLE}
-        if is_explicit(self.config.algorithm) or self.plan.bound.blocks:
+        if is_explicit(self.config.algorithm) or (self.plan.algorithm == LIBRARY and not self.plan.accelerator):
             return {"algorithm": "recursive_doubling"}  # its order depends only on the number of ranks
         topology = self.plan.collective.decision.hierarchy
         return {"algorithm": self.plan.algorithm, "topology": topology, "path": self.config.path}
