@@ -80,7 +80,7 @@ def check(comm: MPI.Intracomm, records: Sequence[Record], accelerator: Accelerat
     If a function does not return, the job ends here with the exit code `code`.
     """
     buffers = DeviceBuffers(accelerator) if accelerator else Buffers()
-    reported = set()
+    reported: set[str] = set()
     with Interrupt(comm) as interrupt, suppress(StoppedError):
         trials = comm.bcast(trials_of(records))
         for number, trial in enumerate(trials):
