@@ -36,7 +36,7 @@ from hpcdist.util.watchdog import WATCHDOG
 LARGEST = 4 << 20  # bytes; the checks take the largest measured size up to this, because small ones may be special
 PATIENCE = 10.0  # seconds for a check, in addition to `SLOWER` times the function's measured time
 SLOWER = 10
-GRACE = 2.0  # seconds by which ranks may be apart. Rank 0's deadline comes so much sooner, so that it can print.
+GRACE = 2.0  # seconds by which ranks may be apart. Rank 0's deadline is earlier by this, so that it can print.
 OF_MPIRUN = ("OMPI_COMM_WORLD_RANK", "MPI_LOCALRANKID")  # srun sets neither
 
 

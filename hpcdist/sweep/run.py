@@ -122,7 +122,7 @@ class Sweep:
 
     @property
     def results(self) -> list[record.Record]:
-        """What has been measured so far."""
+        """The results so far."""
         return self.report.results
 
     def _find_paths(self) -> dict[str, paths.Paths]:

@@ -75,7 +75,7 @@ class Rounds:
             parts = trainer.batches.parts
             leaves_work = trainer.config.split or trainer.config.device != CPU
             untimed = max(math.ceil(depth / parts), int(is_short or leaves_work))
-            period = max(1, depth // math.gcd(depth, parts))  # workers deliver their batches in waves of so many steps
+            period = max(1, depth // math.gcd(depth, parts))  # steps between two waves of the workers' batches
             # The lengths follow no period, so that a regular stall cannot always fall on the untimed steps.
             periods = math.ceil(steps / period) + number.bit_count() % 2
             turns.append((point, self._turn(trainer, untimed, periods * period)))
