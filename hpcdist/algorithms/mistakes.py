@@ -22,6 +22,7 @@ import numpy as np
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.ir import ALLREDUCE, Contract, Rows, Schedule, Step, StoredRows
 from hpcdist.schedule.verify import StepError, check_rank_views, verify
+from hpcdist.util.text_files import printable_lines
 
 _PACKAGE = f"{Path(__file__).parents[1]}/"
 _LIBRARIES = (_PACKAGE, "<frozen ", *(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "purelib", "platlib")))
@@ -163,4 +164,5 @@ def verify_guarded(schedule: Schedule, source: Source) -> None:
         raise source.error(f"there is too little memory to verify {schedule.chunks} chunks") from error
     except StepError as error:
         place = source.at(schedule.steps[error.step].make) if schedule.steps else source
-        raise StepError(f"{place.prefix}{error}", error.step) from None
+        reason, *listing = str(error).split("\n")
+        raise StepError(printable_lines(f"{place.prefix}{reason}", *listing), error.step) from None

@@ -86,11 +86,11 @@ def _verify(name: str, schedule: Schedule) -> None:
 
 @contextmanager
 def _schedule_errors_shown() -> Iterator[None]:
-    """Print a `ScheduleError` and exit with 1. Unlike `reported`, this keeps the lines that list the schedule."""
+    """Print a `ScheduleError` and exit with 1, where `reported` would treat it as a usage error."""
     try:
         yield
     except ScheduleError as error:
-        click.ClickException("\n".join(map(printable, str(error).split("\n")))).show()
+        click.ClickException(printable(error)).show()
         sys.exit(1)
 
 

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.ir import Ints, Rows, Schedule, each_chunk
+from hpcdist.util.text_files import printable_lines
 
 EXACT_CELLS = 1 << 25  # exact tokens are used up to this number of counters, random tokens above it
 ONE = 1 << 16  # counter value of one token; the low 16 bits hold the token's chunk index
@@ -227,7 +228,8 @@ def _apply_step(held: NDArray, rows: Rows) -> None:
 
 def _error(schedule: Schedule, step: int, what: str) -> StepError:
     printed = schedule.text(step) if len(schedule.steps) * schedule.size <= 2048 else f"{step}: {schedule.steps[step]}"
-    return StepError(f"{schedule.name} on {schedule.size} ranks, step {step}: {what}.\n{printed}", step)
+    reason = f"{schedule.name} on {schedule.size} ranks, step {step}: {what}."
+    return StepError(printable_lines(reason, *printed.split("\n")), step)
 
 
 def _blame(schedule: Schedule, rank: int, chunk: int) -> None:

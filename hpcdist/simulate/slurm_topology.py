@@ -74,7 +74,7 @@ def query() -> list[list[str]]:
     if NO_PLUGIN in done.stdout + done.stderr or re.match(r"\s*(Ring|Torus)Name=", done.stdout):
         return []
     if done.returncode:
-        cause = printable(done.stderr.strip()) or f"exit status {done.returncode}"
+        cause = printable("; ".join(done.stderr.strip().splitlines())) or f"exit status {done.returncode}"
         raise ValueError(f"cannot get the topology from Slurm ({cause}); {advice}")
     return racks_of(done.stdout, f"`{COMMAND}`") if done.stdout.strip() else []
 

@@ -106,10 +106,10 @@ def options(*each: Callable) -> Callable[[Callable], Callable]:
 
 
 def reported(*kinds: type[Exception], words: Callable[[Any], str] = str) -> Callable[[Callable], Callable]:
-    """Return a decorator that reports a command's exceptions as one-line errors.
+    """Return a decorator that reports a command's exceptions as errors without a traceback.
 
     Exceptions of the types `kinds` are formatted by `words` and exit with status 1. Any other `ValueError` is a usage
-    error and exits with status 2. Control characters in a message are escaped. Running out of memory is reported too.
+    error and exits with status 2. Messages pass through `printable`. Running out of memory is reported too.
     """
 
     def decorated(function: Callable) -> Callable:

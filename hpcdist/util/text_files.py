@@ -167,9 +167,26 @@ def suggestion(word: str, known: Iterable[str]) -> str:
     return f"choose from {', '.join(names[:20])}{', ...' if len(names) > 20 else ''}"
 
 
+class _Lines(str):
+    """Escaped lines. The type marks their line breaks as intended, also as the message of an exception."""
+
+    def __str__(self) -> str:
+        return self
+
+
 def printable(text: object) -> str:
-    """Return text for one line of a terminal, with newlines, escape sequences and other control characters escaped."""
+    """Return text for one line of a terminal, with newlines, escape sequences and other control characters escaped.
+
+    A result of `printable_lines`, or an exception with it as its message, keeps its lines.
+    """
+    text = str(text)
+    if isinstance(text, _Lines):
+        return text
     return "".join(
-        character if character.isprintable() or character == "\xa0" else ascii(character)[1:-1]
-        for character in str(text)
+        character if character.isprintable() or character == "\xa0" else ascii(character)[1:-1] for character in text
     )
+
+
+def printable_lines(*lines: object) -> str:
+    """Return a message of several lines, each of them escaped. Within a longer string, it counts as one line again."""
+    return _Lines("\n".join(map(printable, lines)))

@@ -75,7 +75,7 @@ def test_profile_reports_the_time_breakdown(shared: Path) -> None:
     train(shared, console=Console(file=said, width=500), epochs=1, profile=True)
     if COMM.rank == 0:
         assert "a step takes" in said.getvalue()
-        assert "waiting for later ranks" in said.getvalue()
+        assert "\n  waiting for later ranks" in said.getvalue()
         events = [event for event in json.loads((shared / "profile.json").read_text())["traceEvents"] if "dur" in event]
         assert {event["pid"] for event in events} == {*range(COMM.size)}
         assert min(event["dur"] for event in events) >= 0

@@ -22,6 +22,7 @@ from hpcdist.util.lazy_group import CONTEXT
 from hpcdist.util.parameters import Parsed, reported
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import BYTES
+from hpcdist.util.text_files import printable_lines
 
 RECOVERY = "recovery"
 EVICT_TIMEOUT = 1.0  # seconds after which the watchdog evicts a stopped rank
@@ -224,7 +225,7 @@ def run_with_faults(
         except subprocess.TimeoutExpired:
             raise click.ClickException(f"the surviving ranks did not finish within {timeout:g} s (--timeout)") from None
         if not found.exists():
-            why = f"no rank finished; mpirun exited with {done.returncode}:\n{done.stderr.strip()}"
-            raise click.ClickException(why)
+            why = f"no rank finished; mpirun exited with {done.returncode}:"
+            raise click.ClickException(printable_lines(why, *done.stderr.strip().splitlines()))
         reports = dict.fromkeys(re.findall(r"^hpcdist: (rank .* is stopped.*)$", done.stderr, re.MULTILINE))
         return {**json.loads(found.read_text()), "said": [*reports]}

@@ -21,6 +21,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
+from hpcdist.util.text_files import printable_lines
+
 ALL_NAMESPACES = ("--mount", "--uts", "--ipc", "--net", "--pid")
 
 EXITING = 0x4  # PF_EXITING in the flags field of /proc/PID/stat
@@ -241,7 +243,9 @@ def call(
     except subprocess.TimeoutExpired:
         raise NamespaceError(f"`{' '.join(command)}` timed out after {TIMEOUT:.0f} s") from None
     if done.returncode:
-        raise NamespaceError(f"`{' '.join(command)}` failed with exit code {done.returncode}: {done.stderr.strip()}")
+        first_line, *rest = done.stderr.strip().split("\n")
+        reason = f"`{' '.join(command)}` failed with exit code {done.returncode}: {first_line}"
+        raise NamespaceError(printable_lines(reason, *rest))
     return done.stdout
 
 

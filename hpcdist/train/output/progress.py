@@ -67,7 +67,8 @@ class Display:
 
     def note(self, text: str) -> None:
         """Print `text` as a note or a warning."""
-        print_line(self._console, as_note(text))
+        for line in as_note(printable(text)).split("\n"):
+            print_line(self._console, line)
 
     def close(self) -> None:
         """Remove the progress bar."""

@@ -28,6 +28,7 @@ from hpcdist.util import atomic_files, typed_json
 from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import plural
 from hpcdist.util.storage import exists
+from hpcdist.util.text_files import printable_lines
 
 TABLE = "training.csv"
 RAW = "training.json"
@@ -137,7 +138,7 @@ class StudyResults:
             for name in earlier:
                 (self.folder / name).rename(place / name)
             notes.append(f"note: the earlier study was moved to {place}")
-        return "\n".join(notes)
+        return printable_lines(*notes)
 
     @property
     def _measured(self) -> list[Point]:

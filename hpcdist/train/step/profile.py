@@ -22,6 +22,7 @@ from hpcdist.timeline.text import account_in_words
 from hpcdist.util.recorder import RECORDER, Kind, RankRecord, fields_of, note_of
 from hpcdist.util.sampling import digits
 from hpcdist.util.storage import retried
+from hpcdist.util.text_files import printable_lines
 
 STEPS = 20  # number of most recent steps kept in the timeline
 WARM_UP = 3  # steps that do not count, unless the run has hardly more
@@ -134,7 +135,7 @@ class Profile:
             return f"could not write the profile: {error}"
         step = f"a step takes {digits(self.numbers['step_seconds'] * 1e3)} ms"
         heading = f"{step}; the last {steps} took {digits(summary['seconds'])} s. The mean of a rank:"
-        return "\n".join([heading, *account_in_words(summary)])
+        return printable_lines(heading, *account_in_words(summary))
 
 
 @retried

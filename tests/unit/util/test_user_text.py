@@ -8,6 +8,7 @@ from click.testing import CliRunner
 
 from hpcdist.util.atomic_files import write_csv
 from hpcdist.util.parameters import reported
+from hpcdist.util.text_files import printable_lines
 
 
 @pytest.mark.parametrize(
@@ -43,3 +44,13 @@ def test_text_in_a_csv_cell_is_no_formula_and_numbers_stay_numbers(tmp_path, val
     write_csv(tmp_path / "a.csv", ["x"], [{"x": value}])
     with open(tmp_path / "a.csv", newline="") as file:
         assert [*csv.reader(file)] == [["x"], [cell]]
+
+
+@pytest.mark.parametrize("kind", [OSError, ValueError, click.ClickException])
+def test_a_message_of_several_lines_keeps_them_and_escapes_each(kind):
+    @click.command()
+    @reported(OSError)
+    def failing():
+        raise kind(printable_lines("a\nb:", printable_lines("c\x1b[2J", "d")))
+
+    assert CliRunner().invoke(failing).output.splitlines() == [r"Error: a\nb:", r"c\x1b[2J", "d"]
