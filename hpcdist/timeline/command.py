@@ -21,31 +21,63 @@ from hpcdist.timeline.trace import write_trace
 from hpcdist.util.atomic_files import replacing
 from hpcdist.util.parameters import reported
 from hpcdist.util.recorder import VARIABLE
-from hpcdist.util.sizes import plural
+from hpcdist.util.sizes import abridged, plural
+from hpcdist.util.text_files import printable, printable_lines
 
 MOST_EVENTS = 4_000_000  # spans of all ranks together, and as many details
 SHOWN_LAUNCHES = 10
+NO_RECORD = "it was killed, is still running, or could not write"
+NOT_ENDED = "they were killed, are still running, or could not write"
 
 
 def _warn(text: str) -> None:
-    click.echo(f"hpcdist: {text}", err=True)
+    click.echo(printable(f"hpcdist: {text}"), err=True)
 
 
 def load(path: Path) -> Timeline:
-    """Return the aligned timeline of the launch that has written the file `path`, and print any others.
+    """Return the aligned timeline of the launch that `_choose` takes."""
+    launch, _ = _choose(path)
+    return _timeline_of(launch, path)
 
-    In a folder, that is the newest launch of those with the most ranks.
+
+def _choose(path: Path) -> tuple[Launch, bool]:
+    """Return the launch that has written the file `path`, and whether it is the newest. Print any others.
+
+    In a folder, that is the newest launch of those with a record and the most ranks. It does not stand in for a rerun
+    without a record, but a job or a helper process that began beside it is no rerun.
     """
     folder = path if path.is_dir() else path.parent
     launches = launches_in(folder, _warn)
-    wanted = [each for each in launches if path == folder or any(path == file.path for file in each.files.values())]
+    recorded = [launch for launch in launches if launch.files]
+    wanted = [each for each in recorded if path == folder or any(path == file.path for file in each.files.values())]
     chosen = max(reversed(wanted), key=lambda launch: launch.size, default=None)
-    ranks = [*_ranks_of(chosen)] if chosen else []
+    if path == folder and launches and not launches[-1].files:
+        problem = f"the newest launch in {folder} ({_describe(launches[-1])}) has left no record: {NO_RECORD}"
+        if launches[-1].began > max((launch.last_write for launch in recorded), default=0):
+            advice = ["To explain an earlier launch, name its file:", *_listed(recorded)] if recorded else []
+            raise ValueError(printable_lines(problem, *advice))
+        _warn(problem)
+    if not chosen:
+        raise _no_events(path)
+    is_newest = chosen is launches[-1]
+    if len(launches) > 1:
+        which = _describe(chosen) if is_newest else f"{_describe(chosen)}, which is not the newest"
+        heading = f"This is the launch of {which}. To explain another, name its file:"
+        click.echo(printable_lines(heading, *_listed([each for each in launches if each is not chosen])))
+    if chosen.unended:
+        _warn(f"ranks without a record of their end: {abridged(sorted(chosen.unended), 16)}; {NOT_ENDED}")
+    return chosen, is_newest
+
+
+def _no_events(path: Path) -> ValueError:
+    setting = f"{VARIABLE}={shlex.quote(str(path if path.is_dir() else path.parent))}"
+    return ValueError(f"{path} has no recorded events; run a program that uses hpcdist with {setting}")
+
+
+def _timeline_of(launch: Launch, path: Path) -> Timeline:
+    ranks = [*_ranks_of(launch)]
     if not any(len(rank.events) for rank in ranks):
-        setting = f"{VARIABLE}={shlex.quote(str(folder))}"
-        raise ValueError(f"{path} has no recorded events; run a program that uses hpcdist with {setting}")
-    if chosen and len(launches) > 1:
-        click.echo("\n".join(_launches_in_words(chosen, [each for each in launches if each is not chosen])))
+        raise _no_events(path)
     result = Timeline(ranks)
     align(result)
     return result
@@ -61,15 +93,15 @@ def _ranks_of(launch: Launch) -> Iterator[RankEvents]:
             yield condensed(record, MOST_EVENTS // len(launch.files))
 
 
-def _launches_in_words(chosen: Launch, others: list[Launch]) -> Iterator[str]:
-    def describe(launch: Launch) -> str:
-        return f"{plural(launch.size, 'rank')}, from {time.strftime('%F %T', time.localtime(launch.began / 1e9))}"
+def _describe(launch: Launch) -> str:
+    return f"{plural(launch.size, 'rank')}, from {time.strftime('%F %T', time.localtime(launch.began / 1e9))}"
 
-    yield f"This is the launch of {describe(chosen)}. To explain another, name its file:"
-    for launch in others[-SHOWN_LAUNCHES:]:
-        yield f"  {launch.files[min(launch.files)].path}: {describe(launch)}"
-    if len(others) > SHOWN_LAUNCHES:
-        yield f"  and {len(others) - SHOWN_LAUNCHES} earlier ones"
+
+def _listed(launches: list[Launch]) -> Iterator[str]:
+    for launch in launches[-SHOWN_LAUNCHES:]:
+        yield f"  {launch.files[min(launch.files)].path if launch.files else 'no record'}: {_describe(launch)}"
+    if len(launches) > SHOWN_LAUNCHES:
+        yield f"  and {len(launches) - SHOWN_LAUNCHES} earlier ones"
 
 
 @click.command()
@@ -81,9 +113,11 @@ def timeline(folder: Path) -> None:
     Prints where its time has gone, and writes timeline.json for Perfetto, timeline.png and summary.json to FOLDER. Of
     several launches, it takes the newest with the most ranks; for another, name one of its files in place of FOLDER.
     """
-    recorded = load(folder)
+    launch, is_newest = _choose(folder)
+    recorded = _timeline_of(launch, folder)
     folder = folder if folder.is_dir() else folder.parent
     summary = summarize(recorded)
+    summary["launch"] = {"began": launch.began / 1e9, "is_newest": is_newest, "unended_ranks": sorted(launch.unended)}
     click.echo("\n".join(in_words(summary)))
     path = folder / "summary.json"
     if path.exists() and b'"late_rank"' not in path.read_bytes():  # such as that of `hpcdist train`

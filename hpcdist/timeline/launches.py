@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import zipfile
 from collections.abc import Callable, Iterator
@@ -12,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcdist.util.recorder import FORMAT_VERSION, RankRecord
+from hpcdist.util.recorder import FORMAT_VERSION, Marker, RankRecord, launch_digest
 
 FILE_NAME = re.compile(r"rank-\d+(\.\d+)?\.npz")
 CLOCKS_APART_NS = 60 * 10**9  # the most by which the wall clocks of two hosts are taken to differ
@@ -23,14 +24,12 @@ class RankFile(NamedTuple):
 
     Attributes:
         record: Its header, without the events.
-        launch: What the launcher has told all ranks alike, or None in a file of 0.9.0.
-        began: The wall clock when the rank imported hpcdist, or 0 in such a file.
+        process: The marker that its process has or had. In a file of 0.9.0, `began` is 0 and `launch` is -1.
     """
 
     path: Path
     record: RankRecord
-    launch: str | None
-    began: int
+    process: Marker
 
     def read(self) -> RankRecord:
         """Return the record with its events. Raise ValueError if the file is damaged."""
@@ -42,30 +41,35 @@ class Launch:
     """The files of one launch.
 
     Attributes:
-        files: By rank.
+        files: By rank. A launch that has left only markers has none.
+        unended: The ranks that have left a marker, and so no record of their end.
         size: The number of its ranks, with those that have left no file.
+        last_write: The wall clock of its latest record, or 0.
     """
 
-    def __init__(self, first: RankFile) -> None:
+    def __init__(self, first: Marker) -> None:
         self.files: dict[int, RankFile] = {}
-        self.size = first.record.size
-        self.began = first.began or first.record.wall
+        self.unended: set[int] = set()
+        self.size = first.size
+        self.began = first.began
+        self.last_write = 0
         self._id = first.launch
-        self._first_end = first.record.wall
+        self._first_end = math.inf
         self._first_ends: dict[str, int] = {}  # by host
-        self.add(first)
 
-    def takes(self, file: RankFile) -> bool:
-        """Return whether `file` can be one of these. IDs may repeat, but all ranks begin before any has ended."""
-        record = file.record
-        latest = self._first_ends.get(record.host, self._first_end + CLOCKS_APART_NS)
-        is_like = (file.launch, record.size) == (self._id, self.size)
-        return is_like and record.rank not in self.files and file.began <= latest
+    def takes(self, process: Marker) -> bool:
+        """Return whether `process` can be a further rank. IDs may repeat, but all ranks begin before any has ended."""
+        latest = self._first_ends.get(process.host, self._first_end + CLOCKS_APART_NS)
+        is_like = (process.launch, process.size) == (self._id, self.size)
+        is_known = process.rank in self.files or process.rank in self.unended
+        return is_like and not is_known and process.began <= latest
 
     def add(self, file: RankFile) -> None:
         """Make `file` one of these."""
         record = file.record
         self.files[record.rank] = file
+        self.began = self.began or record.wall
+        self.last_write = max(self.last_write, record.wall)
         self._first_end = min(self._first_end, record.wall)
         self._first_ends[record.host] = min(self._first_ends.get(record.host, record.wall), record.wall)
 
@@ -73,19 +77,33 @@ class Launch:
 def launches_in(folder: Path, warn: Callable[[str], object]) -> list[Launch]:
     """Return the launches that have files in `folder`, the oldest first. Call `warn` for each unreadable file."""
     files = []
+    markers = []
     for path in sorted(folder.iterdir()):
-        if FILE_NAME.fullmatch(path.name):
+        if marker := Marker.parse(path.name):
+            markers.append(marker)
+        elif FILE_NAME.fullmatch(path.name):
             try:
                 files.append(_rank_file(path))
             except ValueError as error:
                 warn(str(error))
     launches: list[Launch] = []
-    for file in sorted(files, key=lambda file: file.began):
-        if launch := next((launch for launch in reversed(launches) if launch.takes(file)), None):
-            launch.add(file)
-        else:
-            launches.append(Launch(file))
+    launch_of: dict[Marker, Launch] = {}
+    for file in sorted(files, key=lambda file: file.process.began):
+        launch = launch_of[file.process] = _join(launches, file.process)
+        launch.add(file)
+    # Markers come last and the newest first, because they have no end that would keep a later launch's ranks out.
+    for marker in sorted(markers, key=lambda marker: -marker.began):
+        launch = launch_of.get(marker) or _join(launches, marker)
+        launch.unended.add(marker.rank)
     return sorted(launches, key=lambda launch: launch.began)
+
+
+def _join(launches: list[Launch], process: Marker) -> Launch:
+    """Return the launch that takes `process` and began nearest to it. If there is none, append one."""
+    fitting = [launch for launch in launches if launch.takes(process)]
+    if not fitting:
+        launches.append(Launch(process))
+    return min(reversed(fitting), key=lambda launch: abs(launch.began - process.began), default=launches[-1])
 
 
 class _LaterFormatError(Exception):
@@ -124,4 +142,6 @@ def _header(arrays: Any) -> RankRecord:
 def _rank_file(path: Path) -> RankFile:
     with _opened(path) as arrays:
         launch = json.loads(str(arrays.get("launch", "{}")))
-        return RankFile(path, _header(arrays), launch.get("id"), launch.get("began", 0))
+        record = _header(arrays)
+        digest = launch_digest(launch["id"]) if "id" in launch else -1
+        return RankFile(path, record, Marker(record.rank, record.size, launch.get("began", 0), digest, record.host))

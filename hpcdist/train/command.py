@@ -33,6 +33,7 @@ from hpcdist.train.settings.config import (
 from hpcdist.train.settings.options import COMMON, TOPICS, options, without_old_flags
 from hpcdist.util.caches import substitute_cache
 from hpcdist.util.parameters import GroupedCommand, study_counts
+from hpcdist.util.recorder import RECORDER
 from hpcdist.util.stop_request import STOPPED, StopRequest
 from hpcdist.util.storage import TRANSIENT, exists
 from hpcdist.util.text_files import printable
@@ -160,6 +161,8 @@ def _train(
             Console(),
         )
         return 0, "nothing was started"
+    if RECORDER.folder:
+        RECORDER.open()  # leaves the marker now, because a memory limit may kill the job while it loads
     if comm.rank == 0:  # importing PyTorch or a table can take many seconds
         click.echo("loading the data and the model")
     with substitute_cache(cache):

@@ -12,11 +12,13 @@ import itertools
 import json
 import logging
 import os
+import re
 import signal
 import struct
 import sys
 import threading
 import time
+import zlib
 from array import array
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -250,6 +252,39 @@ class RankRecord(NamedTuple):
     events: Any
 
 
+class Marker(NamedTuple):
+    """An empty file that exists from a rank's first use of hpcdist until it has written its record at its end.
+
+    The name holds the fields, so that a kill or a full disk cannot leave half of them.
+
+    Attributes:
+        began: The wall clock when the rank imported hpcdist.
+        launch: The `launch_digest`.
+    """
+
+    rank: int
+    size: int
+    began: int
+    launch: int
+    host: str
+
+    @property
+    def name(self) -> str:
+        """The name of the file."""
+        return "rank-{}-of-{}.{}.{}.{}.started".format(*self)
+
+    @classmethod
+    def parse(cls, name: str) -> Marker | None:
+        """Return the marker with the file name `name`, or None for any other file."""
+        match = re.fullmatch(r"rank-(\d+)-of-(\d+)\.(\d{1,19})\.(\d+)\.(.*)\.started", name)
+        return cls(int(match[1]), int(match[2]), int(match[3]), int(match[4]), match[5]) if match else None
+
+
+def launch_digest(launch: str) -> int:
+    """Return a result of `launch_of` as a number that fits into a file name."""
+    return zlib.crc32(ascii(launch).encode())
+
+
 class Recorder:
     """The events of this process. Nothing is allocated before the first of them.
 
@@ -273,6 +308,7 @@ class Recorder:
         self._launch = launch_of(os.environ)
         self._began = time.time_ns()
         self._path: Path | None = None
+        self._marker: Path | None = None
         self._reserving = threading.RLock()
         self._process = 0
         self._has_warned = False
@@ -296,6 +332,12 @@ class Recorder:
 
                 self.nvtx = nvtx
             self._arrange_writes(self.folder)
+
+    def set_rank(self, rank: int, size: int) -> None:
+        """Set this process's place in a job that MPI has not started."""
+        self.rank, self.size = rank, size
+        if self.folder and self._process == os.getpid():
+            self._mark(self.folder)
 
     def name(self, text: str) -> int:
         """Return the index of a span's name."""
@@ -379,14 +421,23 @@ class Recorder:
     # --- the file ---
 
     def _arrange_writes(self, folder: Path) -> None:
-        with self._warning_once():
-            folder.mkdir(parents=True, exist_ok=True)
+        self._mark(folder)
         atexit.register(self.write)
         if (processes := sys.modules.get("multiprocessing")) and processes.parent_process():
             processes.util.Finalize(None, self.write, exitpriority=0)  # a forked rank skips `atexit`
         if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             with suppress(ValueError):  # only the main thread may set a handler
                 signal.signal(signal.SIGTERM, self._write_and_terminate)
+
+    def _mark(self, folder: Path) -> None:
+        """Create this process's `Marker`, in place of any that it has."""
+        path = folder / Marker(self.rank, self.size, self._began, launch_digest(self._launch), os.uname().nodename).name
+        with self._warning_once():
+            folder.mkdir(parents=True, exist_ok=True)
+            path.touch()
+            if self._marker and self._marker != path:
+                self._marker.unlink(missing_ok=True)
+            self._marker = path
 
     def _write_and_terminate(self, number: int, frame: object) -> None:
         if signal.getsignal(number) == self._write_and_terminate:  # else the program's own handler has called this
@@ -396,8 +447,8 @@ class Recorder:
                 time.sleep(LINGER_SECONDS)
             signal.raise_signal(number)
 
-    def write(self) -> None:
-        """Write this rank's file, if it has one."""
+    def write(self, is_last: bool = True) -> None:
+        """Write this rank's file, if it has one. Unless that `is_last`, the marker says that the rank continues."""
         if not self.folder or self._process != os.getpid():
             return
         import numpy as np
@@ -407,8 +458,11 @@ class Recorder:
         header = {"version": FORMAT_VERSION, **self.record()._asdict()}
         events = header.pop("events")
         launch = {"id": self._launch, "began": self._began}  # not in the header, where 0.9.0 would call it damage
-        with self._warning_once(), replacing(self._own_path(self.folder)) as draft, draft.open("wb") as file:
-            np.savez(file, header=json.dumps(header), launch=json.dumps(launch), events=events)
+        with self._warning_once():
+            with replacing(self._own_path(self.folder)) as draft, draft.open("wb") as file:
+                np.savez(file, header=json.dumps(header), launch=json.dumps(launch), events=events)
+            if is_last and self._marker:
+                self._marker.unlink(missing_ok=True)
 
     def _own_path(self, folder: Path) -> Path:
         """Return this process's file. The first call reserves a name that no other launch has taken."""
@@ -423,11 +477,11 @@ class Recorder:
                     self._path = path
             return self._path
 
-    def write_in_time(self) -> None:
+    def write_in_time(self, is_last: bool = True) -> None:
         """Like `write`, but return after `WRITE_SECONDS` at the latest."""
         if self.folder and self._process:
             with suppress(RuntimeError):  # no thread starts once Python is exiting, which writes the file too
-                map_within(Recorder.write, [self], WRITE_SECONDS, 1)
+                map_within(self.write, [is_last], WRITE_SECONDS, 1)
 
     @contextmanager
     def _warning_once(self) -> Iterator[None]:

@@ -63,7 +63,7 @@ class StopRequest(ExitStack):
         if not self.requested:
             self.requested = True
             atexit.register(_ignore_further_requests)
-            RECORDER.write_in_time()
+            RECORDER.write_in_time(is_last=False)
 
 
 def _ignore_further_requests() -> None:

@@ -291,7 +291,7 @@ class Watchdog:
         if not warnings:
             return
         _report("\n".join(warnings))
-        RECORDER.write_in_time()
+        RECORDER.write_in_time(is_last=self._action == "abort")
         evicts = self._action == "evict"
         diagnosis = map_within(self.blame, [evicts], DIAGNOSIS_SECONDS, 1)
         if cause := diagnosis.get(evicts, f"the cause was not found within {DIAGNOSIS_SECONDS:g} s"):

@@ -61,3 +61,13 @@ def test_later_launches_keep_the_earlier_recordings(tmp_path, capsys):
     assert {path: path.read_bytes() for path in first} == first
     assert [row["unfinished"] for row in summarize(load(tmp_path / "record"))["ranks"]] == [None, None]
     assert re.findall(r"npz: (\d) rank", capsys.readouterr().out) == ["2", "1"]
+
+
+def test_an_earlier_launch_does_not_stand_in_for_a_killed_one(tmp_path):
+    job(tmp_path, "pass", HPCDIST_TIMELINE="record")
+    assert sorted(path.name for path in (tmp_path / "record").iterdir()) == ["rank-0.npz", "rank-1.npz"]
+    killed = PROGRAM.replace('"checkpoints"', '"others"').format("pass") + "os.kill(os.getpid(), signal.SIGKILL)"
+    run_in(tmp_path, sys.executable, "-c", killed, HPCDIST_TIMELINE="record")
+    with pytest.raises(ValueError, match=r"newest launch .*\(1 rank, .* has left no record"):
+        load(tmp_path / "record")
+    assert [*load(tmp_path / "record" / "rank-0.npz").records] == [0, 1]

@@ -56,7 +56,7 @@ class GlooLink:
     def __init__(self, request: Any) -> None:
         self.rank, self.size = rank, size = request.group_rank, request.group_size
         if not request.global_ranks_in_group:
-            RECORDER.rank, RECORDER.size = rank, size
+            RECORDER.set_rank(rank, size)
         store, names = meet(request, node_name())
         self._everyone = everyone = Gloo(dist.PrefixStore("everyone", store), rank, size, request.timeout)
         self._neighbors = [other for other in range(size) if names[other] == names[rank]]

@@ -13,7 +13,20 @@ from hpcdist.timeline.events import Timeline, since
 from hpcdist.timeline.stretches import condensed
 from hpcdist.timeline.summary import summarize
 from hpcdist.timeline.text import in_words
-from hpcdist.util.recorder import FORMAT_VERSION, INPUT_KERNELS, LOADING, SAVING, Kind, Phase, RankRecord, Ring, note_of
+from hpcdist.util.recorder import (
+    FORMAT_VERSION,
+    INPUT_KERNELS,
+    LOADING,
+    SAVING,
+    Kind,
+    Marker,
+    Phase,
+    RankRecord,
+    Recorder,
+    Ring,
+    launch_digest,
+    note_of,
+)
 
 MS = 1_000_000
 LATENCY = 50_000
@@ -308,6 +321,73 @@ def test_launches_are_kept_apart_even_if_their_ids_repeat_and_ranks_are_missing(
     for part in ("launch of 3 ranks", "rank-0.2.npz: 3 ranks", "rank-0.4.npz: 2 ranks", "Missing ranks: 0.", "3 calls"):
         assert part in output
     assert "4 calls" in cli_output(command.timeline, tmp_path / "rank-1.4.npz")
+
+
+def leave(folder, launches, ids):
+    """Store launches that began a second apart. A rank has left its [r]ecord, its [m]arker, [b]oth, or nothing."""
+    for number, ranks in enumerate(launches.split()):
+        began = 10**18 + number * 10**9
+        for record, left in zip(ring_records(np.ones((2, len(ranks)))), ranks, strict=True):
+            own = began - record.rank
+            if left in "rb":
+                written = record._replace(wall=began + 10**8, host="n.x")
+                store([written], folder, suffix=f".{number + 2}", id=ids[number], began=own)
+            if left in "mb":
+                (folder / Marker(record.rank, record.size, own, launch_digest(ids[number]), "n.x").name).touch()
+
+
+@pytest.mark.parametrize("ids", ["aaa", "abc"])
+@pytest.mark.parametrize("launches", ["mm", "rr mm", "rr -m", "rrr mm", "rr mmm", "r- -m", "mm rr mm"])
+def test_the_command_fails_if_the_newest_launch_has_no_record(tmp_path, launches, ids):
+    leave(tmp_path, launches, ids)
+    output = cli_output(command.timeline, tmp_path, code=2)
+    assert "has left no record" in output
+    assert (f"\n  {tmp_path}/rank-0." in output) == ("r" in launches)
+    assert not (tmp_path / "summary.json").exists()
+
+
+@pytest.mark.parametrize("ids", ["aaa", "abc"])
+@pytest.mark.parametrize(
+    ("launches", "chosen", "unended", "missing"),
+    [
+        ("mm rr", 1, [], []),
+        ("m- rr", 1, [], []),
+        ("mmm rr", 1, [], []),
+        ("mm rm", 1, [1], [1]),
+        ("rr bb", 1, [0, 1], []),
+        ("rr rrr", 1, [], []),
+        ("rrr rr", 0, [], []),
+    ],
+)
+def test_the_summary_says_which_launch_it_describes(tmp_path, monkeypatch, launches, ids, chosen, unended, missing):
+    monkeypatch.setattr(command, "draw", lambda *_: None)
+    leave(tmp_path, launches, ids)
+    output = cli_output(command.timeline, tmp_path)
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    began = pytest.approx(10**9 + chosen, abs=0.1)
+    assert summary["launch"] == {"began": began, "is_newest": chosen == 1, "unended_ranks": unended}
+    assert summary["missing_ranks"] == missing
+    assert ("not the newest" in output, "without a record of their end" in output) == (chosen == 0, bool(unended))
+
+
+def test_a_job_that_began_beside_the_recorded_one_only_gives_a_warning(tmp_path):
+    leave(tmp_path, "rr", "a")
+    (tmp_path / Marker(0, 2, 10**18 + 10**7, launch_digest("b"), "n.x").name).touch()
+    assert "has left no record" in cli_output(command.timeline, tmp_path)
+    assert json.loads((tmp_path / "summary.json").read_text())["launch"]["is_newest"] is False
+
+
+def test_a_marker_follows_the_rank_and_lasts_until_the_last_write(tmp_path):
+    recorder = Recorder()
+    recorder.folder = None
+    recorder.open()  # without a folder, it installs no handlers
+    recorder.folder = tmp_path
+    recorder.set_rank(0, 1)
+    recorder.set_rank(1, 2)
+    recorder.write(is_last=False)
+    assert [Marker.parse(path.name)[:2] for path in tmp_path.glob("*.started")] == [(1, 2)]
+    recorder.write()
+    assert [path.name for path in tmp_path.iterdir()] == ["rank-1.npz"]
 
 
 def test_the_summary_of_a_training_run_is_not_replaced(tmp_path):
