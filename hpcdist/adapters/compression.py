@@ -100,6 +100,9 @@ class CompressionState:
         how, calls = ({}, comm) if mpi is None else ({"algorithm": group.engine.collectives.algorithm}, None)
         self._make_reducer = partial(Reducer, comm, flat, buckets, [how], calls=calls)
         self._method = partial(methods.method_of, codec, warmup, output_axis=FIRST_AXIS)
+        # DDP drops the gradient of a parameter that no rank has used, with what the codec sends of its earlier ones.
+        self._tracked = [*trained] if ddp.find_unused_parameters or ddp.static_graph else []
+        self._unused: set[str] = set()  # those whose gradient is zero on this rank in this step
         self._plan(is_legacy=False)
         if comm.rank == 0:
             for warning in codec_warnings(codec, 1, None, comm.size):
@@ -107,8 +110,6 @@ class CompressionState:
         codec_state.gather(self._reducer, 0)  # gives each rank its own random numbers for stochastic rounding
         self._pending: list[tuple[Any, Future]] = []
         self._is_finite = True
-        # DDP drops the gradient of a parameter that no rank has used, with what the codec sends of its earlier ones.
-        self._is_zero = dict.fromkeys(trained, False) if ddp.find_unused_parameters or ddp.static_graph else {}
         self._has_residuals = any(each.per_rank_state for each in self._reducer.bucket_reducers)
         self._scaler = scaler if self._has_residuals else None  # the scale keeps float16 from underflowing
         self._scale = 1.0
@@ -118,8 +119,12 @@ class CompressionState:
         self._is_legacy = is_legacy
         self._reducer = self._make_reducer(method=self._method(is_legacy=is_legacy))
         self._reducer.enable_rollback()
+        if self._tracked:
+            for reducer in self._reducer.bucket_reducers:
+                reducer.watch_use(self._unused)
 
     def _begin_step(self) -> None:
+        self._unused.clear()
         self._scale = 1.0 if self._scaler is None else self._scaler.get_scale()
         for reducer in self._reducer.bucket_reducers:
             reducer.prepare(self.step, self._momentum)
@@ -142,8 +147,8 @@ class CompressionState:
                 if not place.sum().isfinite():  # a codec might hide this from GradScaler
                     self._is_finite = False
                     place.zero_()
-                if self._is_zero:
-                    self._is_zero[name] = not place.any()
+                if self._tracked and not place.any():
+                    self._unused.add(name)
                 self._reducer.ready(name)
             self._pending.append((bucket, future))
         else:  # sparse or complex gradients
@@ -154,14 +159,14 @@ class CompressionState:
         return future
 
     def _finish(self) -> None:
-        flags = torch.tensor([self._is_finite, *self._is_zero.values()], device="cpu")
+        flags = torch.tensor([self._is_finite, *(name in self._unused for name in self._tracked)], device="cpu")
         dist.all_reduce(flags, dist.ReduceOp.MIN, self._group)  # this also enforces the group's timeout
         is_finite, *is_zero = flags.tolist()
         self._reducer.wait()
         pending, self._pending, self._is_finite = self._pending, [], True
         if is_finite:
             self.step += 1
-            if unused := set(compress(self._is_zero, is_zero)):
+            if unused := set(compress(self._tracked, is_zero)):
                 for reducer in self._reducer.bucket_reducers:
                     reducer.take_back(unused)
             if self._scale != 1:

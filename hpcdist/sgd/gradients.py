@@ -210,6 +210,14 @@ class Gradients:
         """Return the gradient norm of each layer if the reduced gradient does not show it, and otherwise None."""
         return None
 
+    def watch_use(self, missed: Collection[str], unused: Container[str]) -> None:
+        """Prepare a codec for a step in which no rank may use some layers. Collective.
+
+        Args:
+            missed: The layers that any earlier step has left out. Only their buckets pay for the watch.
+            unused: Gets each layer that this rank has not used, before the layer is `ready`.
+        """
+
     def take_back(self, unused: Collection[str]) -> None:
         """Keep for a later step what a codec has delivered of the earlier gradients of the `unused` layers."""
 
@@ -368,6 +376,12 @@ class CompressedGradients(Gradients):
         for bucket, reducer in zip(self.partition.buckets, self.reducer.bucket_reducers, strict=True):
             norms[bucket.layers[0].number : bucket.layers[-1].number + 1] = reducer.norms
         return norms
+
+    def watch_use(self, missed: Collection[str], unused: Container[str]) -> None:
+        """See `Gradients.watch_use`."""
+        for bucket in self.reducer.bucket_reducers:
+            is_watched = missed and any(layer.name in missed for layer in bucket.task.layers)
+            bucket.watch_use(unused if is_watched else None)
 
     def take_back(self, unused: Collection[str]) -> None:
         """See `Gradients.take_back`."""

@@ -274,6 +274,8 @@ class DistributedOptimizer:
         self._updater.settle()
         self._parameters.publish()
         self._packer.begin()
+        if self._codec:
+            self._gradients.watch_use(self._updater.optimizer.missed, self._packer.unused)
         if self._position:
             self._position.advance()
         if self._sampler is None:
@@ -432,8 +434,7 @@ class DistributedOptimizer:
             agree_on(self._comm, compared, ArgumentError)
         if ranks_that_used_all:
             return squares, []
-        is_unused = np.zeros(len(self._weights.layers), np.int8)
-        is_unused[own_unused] = 1
+        is_unused = np.fromiter(map(own_unused.__contains__, self._weights.layers), np.int8)
         is_unused_everywhere = self._calls.allreduce(self._comm, is_unused, op="min")
         return squares, [*compress(self._weights.layers, is_unused_everywhere.tolist())]
 

@@ -33,7 +33,7 @@ class Packer:
     Attributes:
         has_seen_jax: Whether a gradient has ever been a JAX array.
         problem: What is wrong with this step's gradients, or "".
-        unused: The numbers of the layers for which this rank has passed None.
+        unused: The names of the layers for which this rank has passed None.
         taken: The names of the layers that `add` has got.
     """
 
@@ -58,7 +58,7 @@ class Packer:
     def begin(self) -> None:
         """Prepare for the next step."""
         self.problem = ""
-        self.unused: list[int] = []
+        self.unused: set[str] = set()
         self.taken: set[str] = set()
 
     def add(self, path: str, gradient: Any, share: float) -> None:
@@ -124,7 +124,7 @@ class Packer:
             self._note(problem_with_gradient(self._layers[number].name, gradient, target))
         if gradient is None or self.problem or not share:  # the mean of no samples may be NaN
             target[...] = 0
-            self.unused.append(number)
+            self.unused.add(self._layers[number].name)
         else:
             if self._gpu_buckets and gradient.device != target.device:
                 gradient = like(target, on_host(gradient))  # this GPU's stream does not wait for the other's

@@ -5,6 +5,7 @@ import io
 
 import pytest
 import torch
+from support import unused_cases
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch_models import LAST, RANK, assert_same_on_all_ranks, batch, flat, loss_of, mlp
@@ -144,3 +145,53 @@ def test_error_feedback_loses_nothing_of_a_parameter_that_is_seldom_used(codec):
     state.close()
     share = -(ddp.module.seldom.detach() * direction).sum() / (50 * direction.square().sum())
     assert share.item() == pytest.approx(1, abs=0.1)
+
+
+class Quadratics(nn.Module):
+    """The layers of `unused_cases`, of which each pass uses those that `pattern` names."""
+
+    def __init__(self, pattern):
+        super().__init__()
+        self.pattern = pattern
+        self.layers = nn.ParameterDict({name: torch.zeros(shape) for name, shape in unused_cases.SHAPES.items()})
+
+    def forward(self, step):
+        used = [name for name in self.layers if self.pattern(name, step, RANK)]
+        return sum((self.layers[name] - torch.from_numpy(unused_cases.BEST[name])).square().sum() for name in used) / 2
+
+
+def hooked_quadratics(codec, pattern, group, **options):
+    ddp = DDP(Quadratics(pattern), process_group=group, find_unused_parameters=True)
+    state = CompressionState(ddp, codec, **options)
+    ddp.register_comm_hook(state, compression_hook)
+    return ddp, state
+
+
+def descend(ddp, steps):
+    optimizer = torch.optim.SGD(ddp.parameters(), lr=unused_cases.RATE)
+    for step in steps:
+        optimizer.zero_grad()
+        ddp(step).backward()
+        optimizer.step()
+    return {name: values.detach().numpy().copy() for name, values in ddp.module.layers.items()}
+
+
+@pytest.mark.parametrize("codec", unused_cases.CODECS)
+def test_learning_continues_while_layers_are_frozen(codec, world):
+    ddp, state = hooked_quadratics(codec, unused_cases.frozen(10), world)
+    unused_cases.assert_head_has_learned(descend(ddp, range(210)), codec)
+    state.close()
+
+
+@pytest.mark.parametrize(("seed", "codec"), [*enumerate(["topk", "dgc:0.01", "levels", "onebit", "powersgd"])])
+def test_a_run_with_unused_parameters_resumes_bit_for_bit(codec, seed, group):
+    pattern = unused_cases.generated(seed, LAST + 1, 36)
+    (ddp, state), (resumed, again) = (hooked_quadratics(codec, pattern, group, bucket_bytes=50) for _ in range(2))
+    for first in range(0, 36, 4):
+        resumed.load_state_dict(ddp.state_dict())
+        again.load_state_dict(state.state_dict())
+        for each in (ddp, resumed):
+            descend(each, range(first, first + 4))
+        assert torch.equal(flat(ddp.parameters()), flat(resumed.parameters()))
+    assert_same_on_all_ranks(flat(ddp.parameters()))
+    state.close(), again.close()

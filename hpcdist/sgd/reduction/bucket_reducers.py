@@ -7,7 +7,7 @@ Subclasses write that sequence as the generator `BucketReducer.steps`. docs/meth
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.collectives.executor.progress_thread import CALLS
-from hpcdist.device.transfers import like
+from hpcdist.device.transfers import like, on_host
 from hpcdist.optim.layers import Layer, is_on_gpu
 from hpcdist.optim.optimizer import clip
 
@@ -44,10 +44,14 @@ class BucketTask:
     layers: Sequence[Layer]
     plan: Planned
 
+    def place_of(self, layer: Layer) -> slice:
+        """Return the range of a layer within the flat bucket."""
+        first = self.layers[0].start
+        return slice(layer.start - first, layer.stop - first)
+
     def views(self) -> list[Floats]:
         """Return a view of each layer's gradient within the flat bucket, in the layer's shape."""
-        first = self.layers[0].start
-        return [self.values[each.start - first : each.stop - first].reshape(each.shape) for each in self.layers]
+        return [self.values[self.place_of(layer)].reshape(layer.shape) for layer in self.layers]
 
     def squared_norms_on_gpu(self) -> Callable[[Floats], NDArray] | None:
         """On a GPU, return a function that gives the squared norm of all layers of an array like `values` at once."""
@@ -114,13 +118,19 @@ class BucketReducer:
         """The compression state that is identical on all ranks and persists between training steps, by name."""
         return {}
 
+    def watch_use(self, unused: Container[str] | None) -> None:
+        """Keep the state of layers that no rank uses from displacing the other layers in the messages. Collective.
+
+        Args:
+            unused: Holds the layers that this rank has not used, whenever the bucket starts. None ends the watch.
+        """
+
     def take_back(self, names: Collection[str]) -> None:
         """Move the sums of these layers into the error-feedback residual, because the optimizer will not apply them."""
         lost = self.per_rank_state.get("lost")
-        first = self.task.layers[0].start
         for layer in self.task.layers:
             if lost is not None and layer.name in names:
-                place = slice(layer.start - first, layer.stop - first)
+                place = self.task.place_of(layer)
                 lost[place] += like(lost, self._in_order_of_residual(place)) / self.task.comm.size
                 self.values[place] = 0
 
@@ -140,8 +150,11 @@ class BucketReducer:
         """Start reducing the bucket without blocking."""
         if self._before is not None:
             self._before = [kept.copy() for kept in self._kept]
-        self._steps = iter([self._plain_plan]) if self._plain_plan else self.steps()
+        self._steps = iter([self._plain_plan]) if self._plain_plan else self._watched_steps()
         self._advance()
+
+    def _watched_steps(self) -> Iterator[Plan]:
+        return self.steps()
 
     def _advance(self) -> None:
         self._current = next(self._steps, None)
@@ -247,6 +260,45 @@ class CodecReducer(BucketReducer):
 
     def __init__(self, task: BucketTask, codec: str, allows_hops: bool = False) -> None:
         super().__init__(task, task.plan(task.values, codec=codec, allows_hops=allows_hops))
+        self._unused: Container[str] = ()
+        self._users = np.zeros_like(task.values, shape=len(task.layers))  # the number of ranks that use each layer
+        self._users_plan: Plan | None = None
+
+    def watch_use(self, unused: Container[str] | None) -> None:
+        """See `BucketReducer.watch_use`. The watch costs a small all-reduce before the bucket's own."""
+        has_state = self.applies_momentum or (self.plan.coded and self.plan.coded.codec.feedback)
+        if unused is not None and has_state:
+            self._unused = unused
+            self._users_plan = self._users_plan or self.extra_plan(self._users)
+        elif self._users_plan:
+            self._users_plan.close()
+            self._users_plan = None
+
+    def _watched_steps(self) -> Iterator[Plan]:
+        """Yield `steps`, with the state of the layers that no rank has used set aside.
+
+        Their residuals are never applied, so they would take the top places, or set a block's scale, in every step.
+        A rank cannot decide this alone, because its residual also holds parts of the other ranks' gradients.
+        """
+        held = []
+        if self._users_plan:
+            is_used = [layer.name not in self._unused for layer in self.task.layers]
+            self._users[...] = like(self._users, np.array(is_used, np.float32))
+            yield self._users_plan
+            users = is_used if all(is_used) else on_host(self._users).tolist()  # the copy waits for the GPU
+            places = [self.task.place_of(layer) for layer, n in zip(self.task.layers, users, strict=True) if not n]
+            views = [state[place] for state in self.per_rank_state.values() for place in places]
+            held = [(view, view.copy()) for view in views]
+        for view, _ in held:
+            view[...] = 0
+        yield from self.steps()
+        for view, values in held:
+            view += values
+
+    @property
+    def plans(self) -> list[Plan]:
+        """The all-reduce plans for the gradients and, under `watch_use`, for the number of each layer's users."""
+        return [self.plan, *([self._users_plan] if self._users_plan else [])]
 
     @property
     def per_rank_state(self) -> dict[str, Floats]:
@@ -384,7 +436,7 @@ class DeepCompression(CodecReducer):
     @property
     def plans(self) -> list[Plan]:
         """The all-reduce plans for the sparse velocities (momentum buffers) and for the per-layer gradient norms."""
-        return [self.plan, self._stats_plan, *([self._sample.plan] if self._sample else [])]
+        return [*super().plans, self._stats_plan, *([self._sample.plan] if self._sample else [])]
 
     @property
     def per_rank_state(self) -> dict[str, Floats]:
