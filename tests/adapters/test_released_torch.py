@@ -18,11 +18,13 @@ from support.released import (
     NINTH,
     SEVENTH,
     SIXTH,
+    TENTH,
     THIRD,
     check_api,
     check_evaluation,
     check_export,
     check_finished,
+    check_finishes_by_its_own_rules,
     check_finishes_on_its_own_nodes,
     check_loop_results,
     check_loops_continue,
@@ -92,6 +94,12 @@ def eighth_release(tmp_path, monkeypatch):
 @pytest.fixture
 def ninth_release(tmp_path, monkeypatch):
     copy_files(NINTH, tmp_path, monkeypatch)
+    monkeypatch.setenv("HPCDIST_INTERFACE", "lo")
+
+
+@pytest.fixture
+def tenth_release(tmp_path, monkeypatch):
+    copy_files(TENTH, tmp_path, monkeypatch)
     monkeypatch.setenv("HPCDIST_INTERFACE", "lo")
 
 
@@ -295,3 +303,12 @@ def test_a_loop_with_a_loss_scale_and_the_compression_hook_continues_and_is_veri
 
 def test_a_new_export_of_a_loop_has_the_stored_extra_state(ninth_release):
     check_export("own-loops/torch-scaled", "torch-scaled.safetensors")
+
+
+@soak
+def test_a_run_with_powersgd_on_a_convolution_finishes(tenth_release):
+    check_finishes_by_its_own_rules("methods/torch-powersgd")
+
+
+def test_a_loop_with_onebit_and_accumulation_continues_and_is_verified(tenth_release):
+    assert "verified the resume" in check_loops_continue("torch", 2, ["hook"])

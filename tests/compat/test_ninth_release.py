@@ -1,6 +1,5 @@
 """The kinds of file that release 30bd6ac added give the results that it recorded in its folder expected/."""
 
-import gzip
 import json
 import re
 from pathlib import Path
@@ -19,6 +18,8 @@ from support.released import (
     check_rerun,
     check_same_cases,
     check_same_rows,
+    check_same_summary,
+    check_same_trace,
     check_study_grew,
     csv_rows,
     hpcdist,
@@ -93,46 +94,6 @@ def test_a_loop_continues_on_two_groups_of_three_replicas():
 
 
 # --- timelines and profiles ---
-
-
-def calls(report):
-    rows = [row for row in report["collectives"] if row["nbytes"]]
-    return sorted((row["name"], row["nbytes"], row["ranks"], row["calls"]) for row in rows)
-
-
-def check_same_summary(old, new):
-    """Compare the keys and the recorded facts. Waits and medians are left out, so that their analysis can improve."""
-    assert old.keys() <= new.keys()
-    assert old["collectives"][0].keys() <= new["collectives"][0].keys()
-    assert (new["is_whole_run"], new["missing_ranks"]) == (old["is_whole_run"], old["missing_ranks"])
-    assert old["late_rank"] in (None, new["late_rank"])
-    assert calls(new) == calls(old)
-    for old_rank, new_rank in zip(old["ranks"], new["ranks"], strict=True):
-        assert old_rank.keys() <= new_rank.keys()
-        for key in ("rank", "host", "bytes_sent"):
-            assert new_rank[key] == old_rank[key], key
-        assert bool(new_rank["unfinished"]) == bool(old_rank["unfinished"])
-        assert new_rank["summing_seconds"] == pytest.approx(old_rank["summing_seconds"], rel=0.05, abs=1e-7)
-
-
-def parse_trace(content):
-    """Return the sorted messages of a trace, the keys of their arguments, and the number of arrows."""
-    events = json.loads(content)["traceEvents"]
-    transfers = [event for event in events if "peer" in event.get("args", ()) and event["args"]["bytes"]]
-    messages = [
-        (event["pid"], event["cat"], *(event["args"][key] for key in ("peer", "bytes", "phase"))) for event in transfers
-    ]
-    keys = {key for event in transfers for key in event["args"]}
-    return sorted(messages), keys, sum(event["ph"] == "s" for event in events)
-
-
-def check_same_trace(folder):
-    old_messages, old_keys, old_arrows = parse_trace(gzip.decompress(Path(folder, "timeline.json.gz").read_bytes()))
-    new_messages, new_keys, new_arrows = parse_trace(Path(folder, "timeline.json").read_bytes())
-    assert old_messages
-    assert new_messages == old_messages
-    assert old_keys <= new_keys
-    assert old_arrows <= new_arrows
 
 
 @pytest.mark.parametrize(

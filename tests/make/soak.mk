@@ -1,7 +1,7 @@
 # Long seeded runs. Most write a report to results/.
 
 SEED ?= 1
-RELEASE ?= 30bd6ac
+RELEASE ?= 8c58aee
 # These override a target's own options, for fewer trials or only some parts. OPTIONS=--help lists them.
 OPTIONS ?=
 SOAK = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
@@ -11,6 +11,7 @@ soak: test-soak builds-soak site-stack-soak native-soak torch-soak generated-run
     worker-trials island-kills large-jobs generated-programs host-trials cluster-trials slow-host-trials storage-soak storage-trials \
     test-site-stack test-cupy13 generated-loops planted-study mpi-baseline bench-explicit-overlap bench-data planted-timelines test-rdma test-nfs stops-soak \
     release-behaviour
+	$(MAKE) --no-print-directory release-behaviour RELEASE=30bd6ac
 	$(MAKE) --no-print-directory release-behaviour RELEASE=d8a0e0f
 	$(MAKE) --no-print-directory release-behaviour RELEASE=b3a75ae
 	$(MAKE) --no-print-directory release-behaviour RELEASE=0279a36

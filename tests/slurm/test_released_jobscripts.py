@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from support.released import ALL, EIGHTH, FIRST, NINTH, SEVENTH, SIXTH, THIRD, check_out
+from support.released import ALL, EIGHTH, FIRST, NINTH, SEVENTH, SIXTH, TENTH, THIRD, check_out
 from test_gpu_scripts import SMALL, TRAIN, completed, emulated, flags_for, needs_emulation
 from test_jobscripts import with_torch
 from virtual_slurm import RING_FENCE
@@ -11,7 +11,7 @@ from virtual_slurm import RING_FENCE
 pytestmark = [pytest.mark.soak, pytest.mark.limit(400)]
 
 
-@pytest.mark.parametrize("release", [FIRST, THIRD, SIXTH, SEVENTH, EIGHTH, NINTH])
+@pytest.mark.parametrize("release", [FIRST, THIRD, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH])
 @pytest.mark.parametrize(
     ("name", "flags", "arguments", "result"),
     [

@@ -2,6 +2,7 @@
 
 import csv
 import enum
+import gzip
 import importlib
 import inspect
 import io
@@ -24,8 +25,8 @@ from hpcdist.cli.main import main
 from support import pages
 
 RELEASES = Path(__file__).parents[1] / "compat" / "releases"
-ALL = ("ccea8a9", "89905e5", "1e1522c", "f32bfe4", "0b673a2", "0279a36", "b3a75ae", "d8a0e0f", "30bd6ac")
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH = ALL
+ALL = ("ccea8a9", "89905e5", "1e1522c", "f32bfe4", "0b673a2", "0279a36", "b3a75ae", "d8a0e0f", "30bd6ac", "8c58aee")
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH = ALL
 REMOVED = set((RELEASES / "removed.txt").read_text().split())
 OPTIONAL = ("torch", "numba", "simgrid", "harness", "google")  # what some modules need and may not find
 SWEEP_CASE = "collective", "algorithm", "nbytes", "placement", "memory", "path", "node_path", "through_host", "wrong"
@@ -208,6 +209,49 @@ def check_study_grew(original, study):
         assert Path(study, name).stat().st_size, name
 
 
+# --- timelines ---
+
+
+def calls(report):
+    rows = [row for row in report["collectives"] if row["nbytes"]]
+    return sorted((row["name"], row["nbytes"], row["ranks"], row["calls"]) for row in rows)
+
+
+def check_same_summary(old, new):
+    """Compare the keys and the recorded facts. Waits and medians are left out, so that their analysis can improve."""
+    assert old.keys() <= new.keys()
+    assert old["collectives"][0].keys() <= new["collectives"][0].keys()
+    assert (new["is_whole_run"], new["missing_ranks"]) == (old["is_whole_run"], old["missing_ranks"])
+    assert old["late_rank"] in (None, new["late_rank"])
+    assert calls(new) == calls(old)
+    for old_rank, new_rank in zip(old["ranks"], new["ranks"], strict=True):
+        assert old_rank.keys() <= new_rank.keys()
+        for key in ("rank", "host", "bytes_sent"):
+            assert new_rank[key] == old_rank[key], key
+        assert bool(new_rank["unfinished"]) == bool(old_rank["unfinished"])
+        assert new_rank["summing_seconds"] == pytest.approx(old_rank["summing_seconds"], rel=0.05, abs=1e-7)
+
+
+def parse_trace(content):
+    """Return the sorted messages of a trace, the keys of their arguments, and the number of arrows."""
+    events = json.loads(content)["traceEvents"]
+    transfers = [event for event in events if "peer" in event.get("args", ()) and event["args"]["bytes"]]
+    messages = [
+        (event["pid"], event["cat"], *(event["args"][key] for key in ("peer", "bytes", "phase"))) for event in transfers
+    ]
+    keys = {key for event in transfers for key in event["args"]}
+    return sorted(messages), keys, sum(event["ph"] == "s" for event in events)
+
+
+def check_same_trace(folder):
+    old_messages, old_keys, old_arrows = parse_trace(gzip.decompress(Path(folder, "timeline.json.gz").read_bytes()))
+    new_messages, new_keys, new_arrows = parse_trace(Path(folder, "timeline.json").read_bytes())
+    assert old_messages
+    assert new_messages == old_messages
+    assert old_keys <= new_keys
+    assert old_arrows <= new_arrows
+
+
 # --- training runs ---
 
 
@@ -334,7 +378,7 @@ def check_new_launch(run, action, output, release=SIXTH):
     assert not re.search("warning.*(changed|other data)", output)
 
 
-def check_finished(run, output, release=SIXTH):
+def check_finished(run, output, release=SIXTH, rel=1e-4):
     """Check that an unfinished run has continued from its checkpoint to the release's losses and final state."""
     saved = max((RELEASES / release / run).glob("checkpoints/step-*"))
     new = summary(run)
@@ -346,16 +390,16 @@ def check_finished(run, output, release=SIXTH):
         assert used["topology"] == stored["topology"]
     check_new_launch(run, "continue", output, release)
     losses = [float(row["loss"]) for row in log(run)]
-    rel = 5e-3 if run.endswith("float16") else 1e-4
+    rel = 5e-3 if run.endswith("float16") else rel
     check_recorded(run, rel, losses=losses, test_loss=new["test_loss"], **newest_arrays(f"{run}/checkpoints"))
     assert list(Path(run).rglob("previous-*")) == []
 
 
-def check_finishes_on_its_own_nodes(run, release=SIXTH):
+def check_finishes_on_its_own_nodes(run, release=SIXTH, rel=1e-4):
     ranks, ranks_per_node = map(int, Path(run, "shape").read_text().split())
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HPCDIST_TOPOLOGY", f"node={ranks_per_node}")
-        check_finished(run, resume(run, ranks), release)
+        check_finished(run, resume(run, ranks), release, rel)
 
 
 # --- loops under hpcdist.Run, and runs that ended in mid-epoch, which the seventh release added ---
@@ -394,3 +438,23 @@ def check_same_weights(run, ranks, options):
     for name in names:
         atol = 1e-4 * np.abs(old[name]).max() + 1e-7
         np.testing.assert_allclose(new[name], old[name], rtol=0, atol=atol, err_msg=name)
+
+
+# --- runs with the corrected methods and automatic copies, which the tenth release added ---
+
+
+def newest_facts(run):
+    return json.loads(max(Path(run).glob("checkpoints/*/manifest.json")).read_text())["manifest"]["facts"]
+
+
+def check_finishes_by_its_own_rules(run, rel=1e-4):
+    """Finish a run, which must keep its methods, order of samples and classes, and report its codec's share."""
+    old = newest_facts(run)
+    check_finishes_on_its_own_nodes(run, TENTH, rel)
+    new = newest_facts(run)
+    for key in ("codec", "legacy_methods"):
+        assert new["configuration"][key] == old["configuration"][key], key
+    for key in {"digest", "shuffle_windows", "datasets", "names"} & old["data"].keys():
+        assert new["data"][key] == old["data"][key], key
+    if old["configuration"]["codec"]:
+        assert 0 < summary(run)["codec_share_last_step"] <= summary(run)["codec_share"]
