@@ -33,6 +33,8 @@ from hpcdist.util.storage import NO_SPACE, exists, is_transient, make_folder, ma
 T = TypeVar("T")
 
 OWNER, LOCK = "OWNER", "LOCK"
+F_OFD_GETLK = 36  # from <linux/fcntl.h>; a Python that was built against an old C library lacks these
+F_OFD_SETLK = 37
 WHOLE_FILE = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)  # Linux's struct flock
 UNLOCKED = struct.pack("hhqqi4x", fcntl.F_UNLCK, os.SEEK_SET, 0, 0, 0)
 PATIENCE = 60.0  # lock timeout in seconds; the lock is normally held only for a rename
@@ -241,7 +243,7 @@ def lock(directory: Path, patience: float = PATIENCE) -> Iterator[None]:
             yield
         finally:  # closing is not enough: a data worker that was forked meanwhile has the file open too
             with suppress(OSError):
-                fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, UNLOCKED)
+                fcntl.fcntl(descriptor, F_OFD_SETLK, UNLOCKED)
             with suppress(OSError):
                 fcntl.flock(descriptor, fcntl.LOCK_UN)
 
@@ -267,7 +269,7 @@ def acquired(descriptor: int, directory: Path) -> bool:
 def _lock(descriptor: int) -> None:
     """Take an fcntl lock or, on a file system without those, a flock. GPFS keeps a flock local to its node."""
     try:
-        fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, WHOLE_FILE)  # unlike lockf, this also excludes other threads
+        fcntl.fcntl(descriptor, F_OFD_SETLK, WHOLE_FILE)  # unlike lockf, this also excludes other threads
     except OSError as error:
         if error.errno in (errno.EAGAIN, errno.EACCES):
             raise BlockingIOError from None

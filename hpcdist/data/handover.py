@@ -5,19 +5,22 @@ Each large array gets shared memory without a name. So it needs no space in /dev
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 import pickle
+import socket
 import sys
 from collections.abc import Sequence
+from contextlib import ExitStack
 from multiprocessing.connection import Connection
-from multiprocessing.reduction import recv_handle, send_handle
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.transport.node_memory import Block
+from hpcdist.util.host.anonymous_files import create_anonymous
 
 LEAST_SHARED = 128 << 10  # bytes; a smaller array is faster in the pipe, and keeping it then keeps no large one
 
@@ -78,26 +81,54 @@ def pack(value: object) -> Packed:
 
 
 def send(pipe: Connection, packed: Packed) -> None:
-    """Send a value. Its buffers share one block of memory, in which each starts on a cache line."""
-    with open(os.memfd_create("hpcdist batch"), "wb") as memory:
-        places = []
-        for buffer in packed.buffers:
+    """Send a value. Its buffers share one block of memory, or are copied through the pipe if there is none."""
+    with ExitStack() as stack:
+        try:
+            descriptor, places = _share(packed.buffers, stack) if packed.buffers else (-1, [])
+        except OSError:  # such as a sandbox without the system call, or `ulimit -f`
+            pipe.send((packed.pickled, [*map(bytearray, packed.buffers)], []))
+            return
+        pipe.send((packed.pickled, [], places))
+        if places:
+            with _as_socket(pipe) as channel:
+                socket.send_fds(channel, [b"\0"], [descriptor])
+
+
+def _share(buffers: Sequence[memoryview], stack: ExitStack) -> tuple[int, list[slice]]:
+    """Copy `buffers` to cache lines of new shared memory, and return its descriptor and their places."""
+    descriptor = create_anonymous("hpcdist batch")
+    stack.callback(os.close, descriptor)
+    places = []
+    with open(descriptor, "wb", closefd=False) as memory:
+        for buffer in buffers:
             start = memory.seek(-memory.tell() % 64, os.SEEK_CUR)
             places.append(slice(start, start + memory.write(buffer)))
-        memory.flush()
-        pipe.send((packed.pickled, places))
-        if places:
-            send_handle(pipe, memory.fileno(), os.getppid())
+    return descriptor, places
+
+
+def _as_socket(pipe: Connection) -> socket.socket:
+    channel = socket.fromfd(pipe.fileno(), socket.AF_UNIX, socket.SOCK_STREAM)
+    channel.setblocking(True)  # after `socket.setdefaulttimeout`, a new socket makes the pipe nonblocking
+    return channel
 
 
 def receive(pipe: Connection) -> Any:
-    """Return the next value. Its large arrays are views of the shared memory, which is freed with the last of them."""
-    pickled, places = pipe.recv()
+    """Return the next value. Its large arrays are views of the shared memory, which is freed with the last of them.
+
+    Raises:
+        EOFError: The sender has closed its end.
+    """
+    pickled, buffers, places = pipe.recv()
     if not places:
-        return pickle.loads(pickled)
-    descriptor = recv_handle(pipe)
+        return pickle.loads(pickled, buffers=buffers)
+    with _as_socket(pipe) as channel:
+        message, descriptors, _, _ = socket.recv_fds(channel, 1, 1)
+    if not message:
+        raise EOFError
+    if not descriptors:
+        raise OSError(errno.EMFILE, "no file descriptor is free for its shared memory; check ulimit -n")
     try:
-        memory = Block(descriptor, places[-1].stop, 1).segment(0)
+        memory = Block(descriptors[0], places[-1].stop, 1).segment(0)
     finally:
-        os.close(descriptor)
+        os.close(descriptors[0])
     return pickle.loads(pickled, buffers=[memory[place] for place in places])

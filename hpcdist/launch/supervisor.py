@@ -88,7 +88,9 @@ def _count_death() -> str:
 
 def death_counter() -> dict[str, str]:
     """Return the variable that names an empty file for `_count_death`. It lasts as long as this process."""
-    return {DEATHS: f"/proc/{os.getpid()}/fd/{os.memfd_create('deaths', 0)}"}
+    from hpcdist.util.host.anonymous_files import create_anonymous  # only the launcher gets here
+
+    return {DEATHS: f"/proc/{os.getpid()}/fd/{create_anonymous('deaths')}"}
 
 
 def run(command: list[str]) -> int:

@@ -47,7 +47,7 @@ class Failure(str):
     agreed_as: type[AgreedError]
 
     @classmethod
-    def of(cls, error: Exception, text: str = "") -> Failure:
+    def of(cls, error: BaseException, text: str = "") -> Failure:
         """Return the description of `error`, which reads `text`, or by default "Class: message"."""
         chain: list[BaseException] = []
         cause: BaseException | None = error
@@ -100,7 +100,7 @@ class Failure(str):
         return error
 
 
-def plain_message(error: Exception) -> str:
+def plain_message(error: BaseException) -> str:
     """Return an error as one line for the user of a command: without class names, or a list of all ranks."""
     if isinstance(error, AgreedError) and error.problems:
         texts = [problem.plain if isinstance(problem, Failure) else problem for problem in error.problems]

@@ -23,6 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.mpi.collective_errors import Failure
+from hpcdist.util.host.anonymous_files import create_anonymous
 from hpcdist.util.host.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
@@ -166,14 +167,10 @@ def _failure(what: str, error: OSError) -> str:
 
 
 def _create(nbytes: int, stack: ExitStack) -> int:
-    create = getattr(_libc, "memfd_create", None)  # some builds of Python lack os.memfd_create
-    if create is None:
-        raise OSError(errno.ENOSYS, "the C library has no memfd_create")
-    if (descriptor := create(b"hpcdist", 1)) < 0:  # MFD_CLOEXEC
-        raise _last_error()
+    descriptor = create_anonymous("hpcdist")
     stack.callback(os.close, descriptor)
     os.ftruncate(descriptor, nbytes)
-    return int(descriptor)
+    return descriptor
 
 
 def _send(channel: socket.socket, descriptor: int, own: _Offer, addresses: Sequence[bytes]) -> None:

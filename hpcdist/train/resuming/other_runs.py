@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from hpcdist.checkpoint.fence import INVALID_OWNER, OWNER, WHOLE_FILE, Fence, acquired, identity
+from hpcdist.checkpoint.fence import F_OFD_GETLK, INVALID_OWNER, OWNER, WHOLE_FILE, Fence, acquired, identity
 from hpcdist.checkpoint.reader import DamagedCheckpoint, committed, read_manifest
 from hpcdist.train.output.record import RunRecord, read_record
 from hpcdist.train.resuming.situation import ResumeError
@@ -68,7 +68,7 @@ def _evidence_of_live_run(launch: Config) -> str:
             return ""
         who = f"the run in {owner.get('out', 'another folder')} (process {owner['process']} on {owner['host']})"
         with suppress(OSError):  # the file system has only flock
-            if fcntl.fcntl(file, fcntl.F_OFD_GETLK, WHOLE_FILE)[:2] == WHOLE_FILE[:2]:
+            if fcntl.fcntl(file, F_OFD_GETLK, WHOLE_FILE)[:2] == WHOLE_FILE[:2]:
                 return f"{who}, which holds its lock"
     # A job that waits in the queue holds no lock, and neither does one of 0.7.0 or earlier, whose OWNER has no `out`.
     record = read_record(Path(owner.get("out", launch.out)))
