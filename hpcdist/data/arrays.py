@@ -372,8 +372,13 @@ def _checked(what: str, values: Any, role: str) -> NDArray | Stream:
             first += len(block)
             yield block
 
+    def rows(rows: slice) -> NDArray:
+        block = values[rows]
+        check_finite(what, block, rows.start, role)
+        return block
+
     if not isinstance(values, np.ndarray):
-        return Stream(values.shape, values.dtype, blocks)
+        return Stream(values.shape, values.dtype, blocks, rows=rows)
     deque(blocks(), maxlen=0)
     return values
 

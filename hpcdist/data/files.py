@@ -14,15 +14,18 @@ from pathlib import Path, PurePosixPath
 
 import h5py
 
+from hpcdist.checkpoint.fence import acquired
 from hpcdist.checkpoint.hdf5 import open_hdf5
 from hpcdist.data.chunks import Chunking, missing_filters, require_filters
-from hpcdist.util.storage import TRANSIENT, error_number, is_file, retried
+from hpcdist.util.atomic_files import DIGITS, opened
+from hpcdist.util.storage import TRANSIENT, error_number, is_file, matching, retried
 from hpcdist.util.text_files import printable
 
 HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
 SMALLEST_USER_BLOCK = 512  # bytes; the signature may follow a block of this size times a power of two
 SPARE_DESCRIPTORS = 512
 MOST_LINKS = 64  # a longer chain of links and virtual datasets is taken for a cycle
+COPY_NAME = "data-copy-{}.h5"  # with random digits; see `data.copies`
 
 Checked = Mapping[tuple[str, str, int, int], Chunking]  # by a source's file, dataset, size and modification time
 
@@ -79,6 +82,14 @@ def open_file(path: Path, cache: int = 0) -> h5py.File:
     except OSError as error:
         raise_if_outage(error, path)
         raise OSError(f"{path} cannot be read as an HDF5 file, or is still being written: {error}") from error
+
+
+def remove_abandoned_copies(folder: Path) -> None:
+    """Delete the automatic copies that killed launches have left in `folder`. An empty one may not be locked yet."""
+    for path in matching(folder, COPY_NAME.format("[0-9a-f]" * DIGITS)):
+        with suppress(OSError), opened(path, os.O_RDWR) as descriptor:
+            if os.fstat(descriptor).st_size and acquired(descriptor, folder):
+                path.unlink()
 
 
 def unwritten_note(array: h5py.Dataset) -> str:
@@ -155,8 +166,8 @@ class SourceFiles:
         """Raise the limit on open files, because HDF5 keeps all sources open."""
         from hpcdist.util.host.open_files import allow_open_files
 
-        opened = [os.path.realpath(path) for path in Path("/proc/self/fd").glob("*")]
-        needed = len(opened) + len({os.path.realpath(path) for path, _ in self._entered} - {*opened})
+        present = [os.path.realpath(path) for path in Path("/proc/self/fd").glob("*")]
+        needed = len(present) + len({os.path.realpath(path) for path, _ in self._entered} - {*present})
         if allow_open_files(needed + SPARE_DESCRIPTORS) < needed:
             raise OSError(f"{file.filename} and its sources need at least {needed} open files; raise `ulimit -Hn`")
 

@@ -25,6 +25,7 @@ from hpcdist.data.reading_rules import FROM_HDF5, LEFT_PACKED, MARKED, UNPACKED,
 from hpcdist.data.source import ALL, Source, blocks_of, rows_per_block
 from hpcdist.data.tables.table_options import TableOptions
 from hpcdist.util.display import ByteProgress
+from hpcdist.util.storage import stamp
 from hpcdist.util.text_files import printable, suggestion
 
 MOST_LISTED = 20
@@ -34,8 +35,8 @@ BARE_DIMENSION = "This is a netCDF dimension but not a netCDF variable"
 class _OpenFile:
     """Keeps an HDF5 file open while any of its datasets is in use."""
 
-    def __init__(self, path: Path) -> None:
-        self.file = open_hdf5(path)
+    def __init__(self, path: Path, cache: int = 0) -> None:
+        self.file = open_hdf5(path, cache)
         weakref.finalize(self, close_file, self.file)
 
 
@@ -54,8 +55,8 @@ class _Rows:
     def __len__(self) -> int:
         return self.shape[0]
 
-    def read_by_chunks(self, name: str, chunking: Chunking, scratch: Path | None) -> None:
-        """Prepare for reading the rows in order. `name` is the dataset's, and `scratch` the `RowReader`'s."""
+    def read_by_chunks(self, name: str, chunking: Chunking, scratch: Path | None, keeps_bands: bool) -> None:
+        """Prepare for reading rows. `name` is the dataset's, and `scratch` the `RowReader`'s."""
         dataset = self._dataset = with_bounded_caches(self._dataset, self._owner.file, name, chunking)
         is_reversed = self._is_reversed
         where = f"{self._owner.file.filename}: {name}"
@@ -65,7 +66,7 @@ class _Rows:
                 return dataset[selection[::-1]].T if is_reversed else dataset[selection]
 
         chunking = chunking.transposed() if is_reversed else chunking
-        self._reader = RowReader(read, self.shape, dataset.dtype, chunking, scratch)
+        self._reader = RowReader(read, self.shape, dataset.dtype, chunking if keeps_bands else Chunking(), scratch)
 
     def __getitem__(self, rows: slice) -> NDArray:
         return self._reader[rows].astype(self.dtype, copy=False)
@@ -139,7 +140,9 @@ class _Decoded:
         return np.concatenate([self._rows[run[0] : run[-1] + 1][run - run[0]] for run in runs])
 
 
-def _select(path: Path, options: TableOptions) -> tuple[h5py.File, dict[str, _Rows], dict[arrays.Key, str], list[str]]:
+def _select(
+    path: Path, options: TableOptions, cache: int = 0
+) -> tuple[h5py.File, dict[str, _Rows], dict[arrays.Key, str], list[str]]:
     """Return the open file, its datasets, the names of the chosen ones, and the names of the other variables."""
     items: dict[str, h5py.Dataset] = {}
 
@@ -147,7 +150,7 @@ def _select(path: Path, options: TableOptions) -> tuple[h5py.File, dict[str, _Ro
         if isinstance(item, h5py.Dataset) and item.shape and not name.startswith("#"):  # MATLAB's own are in #refs#
             items[name] = item
 
-    owner = _OpenFile(path)
+    owner = _OpenFile(path, cache)
     file = owner.file
     file.visititems(note)
     own_names = [f"{split}/{role}" for split in (*SPLITS, VALIDATION) for role in "xy"]
@@ -180,16 +183,18 @@ def chosen_bytes(path: Path, options: TableOptions) -> int:
     return sum(math.prod(datasets[name].shape) * datasets[name].dtype.itemsize for name in chosen.values())
 
 
-def read(path: Path, options: TableOptions, scratch: Path | None = None) -> Source:
+def read(path: Path, options: TableOptions, scratch: Path | None = None, cache: int = 0) -> Source:
     """Read an HDF5 file. Its samples stay in the file until they are used. `scratch` is for temporary files.
+
+    The samples are to be read in order, or else in any order through a `cache` of that many bytes of chunks.
 
     Raises:
         OSError: The file cannot be read.
         DataError: It holds no usable samples and labels, or it is unclear which they are.
     """
-    file, datasets, chosen, unused = _select(path, options)
+    file, datasets, chosen, unused = _select(path, options, cache)
     for name, chunking in SourceFiles(file, chosen.values()).chunking.items():
-        datasets[name].read_by_chunks(name, chunking, scratch)
+        datasets[name].read_by_chunks(name, chunking, scratch, keeps_bands=not cache)
     notes = [f"read {', '.join(chosen.values())} {FROM_HDF5}"]
     if options.datasets and not {*chosen.values()} <= {*options.datasets}:
         notes = [f"warning: read {', '.join(chosen.values())} in place of {', '.join(options.datasets)}"]
@@ -230,7 +235,7 @@ def describe_sources(path: Path) -> str:
     for name in _names(owner.file):
         try:
             sources = SourceFiles(owner.file, [name]).status.values()
-            lines += [f"{status.st_ino} {status.st_size} {status.st_mtime_ns}" for status in sources]
+            lines += [str(stamp(status)) for status in sources]
         except OSError as error:  # `read` reports it, if the dataset is needed
             raise_if_outage(error, path)
             lines.append(name)

@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import msgspec
 import numpy as np
@@ -207,9 +207,10 @@ def store(path: Path, source: Source) -> None:
     write(path, _contents_of(source), "importing the samples")
 
 
-def contents_for_training(path: Path, options: TableOptions, scratch: Path | None = None) -> Contents:
-    """Return what the import of `path` holds, split as `hpcdist train` does."""
-    return _contents_of(_split_for_training(read(path, options=options, scratch=scratch), path))
+def contents_of_hdf5(path: Path, options: TableOptions, cache: int = 0) -> Contents:
+    """Return what the import of an HDF5 file holds, split as `hpcdist train` does. See `hdf5_arrays.read`."""
+    source = replace(hdf5_arrays.read(path, options, cache=cache), rules=options.rules)
+    return _contents_of(_split_for_training(source, path))
 
 
 def _contents_of(source: Source) -> Contents:
@@ -247,21 +248,27 @@ def _contents_of(source: Source) -> Contents:
 
 def write(path: Path, contents: Contents, activity: str) -> None:
     """Write the HDF5 file `path`, atomically and in bounded memory, and show the progress as that of `activity`."""
-    layout = contents.layout
     with replacing(path) as draft:
-        check_space(path, layout.nbytes)
-        for name, values in contents.arrays.items():
-            check_size(name, values.shape)
-        with open(draft, "wb") as file, ByteProgress(activity, layout.nbytes) as progress:
-            for offset, structure in layout.structures.items():
-                file.seek(offset)
-                file.write(structure)
-            ends = defaultdict(int, layout.offsets)  # an empty array has no offset
-            for name, block in blocks_by_name(contents.arrays):
-                file.seek(ends[name])
-                ends[name] += file.write(np.ascontiguousarray(block).reshape(-1).view(np.uint8).data)
-                progress.add(block.nbytes)
-            file.truncate(layout.nbytes)
+        check_space(path, contents.layout.nbytes)
+        with open(draft, "wb") as file:
+            write_to(file, contents, activity)
+
+
+def write_to(file: BinaryIO, contents: Contents, activity: str) -> None:
+    """Act like `write`, on an empty file that is open."""
+    layout = contents.layout
+    for name, values in contents.arrays.items():
+        check_size(name, values.shape)
+    with ByteProgress(activity, layout.nbytes) as progress:
+        for offset, structure in layout.structures.items():
+            file.seek(offset)
+            file.write(structure)
+        ends = defaultdict(int, layout.offsets)  # an empty array has no offset
+        for name, block in blocks_by_name(contents.arrays):
+            file.seek(ends[name])
+            ends[name] += file.write(np.ascontiguousarray(block).reshape(-1).view(np.uint8).data)
+            progress.add(block.nbytes)
+        file.truncate(layout.nbytes)
 
 
 def nearest_folder(path: Path) -> Path:
@@ -301,7 +308,8 @@ def cached(path: Path, options: TableOptions = DETECTED) -> Path:
     """
 
     def convert(target: Path) -> None:
-        write(target, contents_for_training(path, options, nearest_folder(target)), f"importing {path}")
+        source = read(path, options=options, scratch=nearest_folder(target))
+        write(target, _contents_of(_split_for_training(source, path)), f"importing {path}")
 
     return in_cache(_cache_name(path, options), convert)
 

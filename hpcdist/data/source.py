@@ -8,7 +8,7 @@ import tempfile
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +33,7 @@ class Stream:
 
     `select`, if given, does the same for the rows that a mask chooses, without computing the others.
     `selection`, if given, is a larger array and the mask that chooses this one's rows from it.
+    `rows`, if given, returns some consecutive rows. The streams of an HDF5 source have it.
     """
 
     shape: tuple[int, ...]
@@ -40,6 +41,11 @@ class Stream:
     blocks: Callable[[], Iterator[NDArray]]
     select: Callable[[NDArray[np.bool_]], Iterator[NDArray]] | None = None
     selection: tuple[NDArray | Stream, NDArray[np.bool_]] | None = None
+    rows: Callable[[slice], NDArray] | None = None
+
+    def __getitem__(self, rows: slice) -> NDArray:
+        assert self.rows
+        return self.rows(rows)
 
 
 class Spool:
@@ -119,7 +125,12 @@ def blocks_of(x: NDArray | Stream) -> Iterator[NDArray]:
 
 def converted(x: NDArray | Stream, dtype: Any) -> Stream:
     """Return a stream that casts each block of `x` to `dtype`."""
-    return Stream(x.shape, np.dtype(dtype), lambda: (block.astype(dtype, copy=False) for block in blocks_of(x)))
+    return Stream(
+        x.shape,
+        np.dtype(dtype),
+        lambda: (block.astype(dtype, copy=False) for block in blocks_of(x)),
+        rows=lambda rows: x[rows].astype(dtype, copy=False),
+    )
 
 
 def split(source: Source, path: Path, test: float, seed: int) -> Source:
@@ -214,7 +225,13 @@ def _selected(x: NDArray | Stream, chosen: NDArray[np.bool_]) -> Stream:
             yield block[chosen[first : first + len(block)]]
             first += len(block)
 
-    return Stream(shape, x.dtype, blocks, selection=(x, chosen))
+    places = cache(partial(np.flatnonzero, chosen))
+
+    def rows(rows: slice) -> NDArray:
+        wanted = places()[rows]
+        return x[wanted[0] : wanted[-1] + 1][wanted - wanted[0]]
+
+    return Stream(shape, x.dtype, blocks, selection=(x, chosen), rows=rows)
 
 
 def blocks_by_name(arrays: Mapping[str, NDArray | Stream]) -> Iterator[tuple[str, NDArray]]:

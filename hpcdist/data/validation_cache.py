@@ -1,6 +1,6 @@
 """Remember what was found by reading large data files, so that a resumed or repeated run need not read them again.
 
-A file is recognised by its path, inode, size and modification time.
+A file is recognised by its path, inode, size, modification time and change time.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from xxhash import xxh3_128_hexdigest
 from hpcdist.data.dataset import BlockSummary, Dataset
 from hpcdist.util.atomic_files import write_text
 from hpcdist.util.caches import cached_file, is_trusted, user_cache, why_unwritable
-from hpcdist.util.storage import patiently, resolved, retried
+from hpcdist.util.storage import patiently, resolved, stamp
 
 logger = logging.getLogger(__name__)
 
@@ -27,20 +27,8 @@ SMALLEST = 4 << 20  # bytes; smaller data is read each time
 COARSE_CLOCK = 2.0  # seconds; some file systems round times, so a very new file can change without showing it
 
 
-def stamp(status: os.stat_result) -> tuple[int, int, int]:
-    """Return what changes with a file's contents."""
-    return status.st_ino, status.st_size, status.st_mtime_ns
-
-
 def _is_too_new(status: os.stat_result) -> bool:
-    return status.st_mtime_ns % 10**9 == 0 and time.time() - status.st_mtime < COARSE_CLOCK
-
-
-@retried
-def wait_for_clock(paths: Sequence[Path]) -> None:
-    """Wait until any further change of these files would show in their `stamp`."""
-    if any(_is_too_new(path.stat()) for path in paths):
-        time.sleep(COARSE_CLOCK)
+    return status.st_ctime_ns % 10**9 == 0 and time.time() - status.st_ctime < COARSE_CLOCK
 
 
 def _entry(key: object, files: Sequence[os.stat_result]) -> Path | None:
@@ -54,13 +42,13 @@ def entry_for(data: Dataset) -> Path | None:
 
     Call this before the validation, so that a change during it leads to another entry.
     """
+    if data.copy:  # it lasts for one launch, and its source may be another node's file of this name
+        return None
     try:
         status = patiently(data.path.stat)
-        if data.identity[1:3] != (status.st_size, status.st_mtime_ns):
+        if data.identity[:4] != stamp(status):
             return None
-        key = data.path.resolve(), data.identity, data.form, data.blocks()
-        if data.copy:  # its source may be another node's file of this name
-            return _entry((*key, data.copy.name), [patiently(data.copy.stat)])
+        key = data.path.resolve(), data.identity, data.reading, data.form, data.blocks()
         return _entry(key, [status, *data.sources.values()])
     except OSError:
         return None

@@ -33,7 +33,7 @@ from hpcdist.util import watchdog
 from hpcdist.util.host.placement import numbered
 from hpcdist.util.import_hooks import after_import
 from hpcdist.util.recorder import RECORDER
-from hpcdist.util.shutdown import finish_work
+from hpcdist.util.shutdown import clean_up, finish_work
 
 logger = logging.getLogger(__name__)
 
@@ -189,6 +189,7 @@ def _finish_saves() -> None:
         finish_work()
         RECORDER.write_in_time()
         OUT_OF_BAND.finish_work_of_others()
+    clean_up()
 
 
 def abort_job(code: int) -> None:
@@ -227,6 +228,7 @@ def exit_with_launcher(every: float = 0.5) -> None:
             time.sleep(every)
         with contextlib.suppress(OSError):  # the launcher's end of the stderr pipe is closed too
             logger.error("hpcdist: the launcher has exited, so this rank is exiting too.")
+        clean_up()
         os._exit(70)
 
     threading.Thread(target=watch, name="hpcdist launcher watch", daemon=True).start()

@@ -1,107 +1,133 @@
-"""Give all ranks a contiguous copy of an HDF5 file that cannot be shuffled cheaply, or that has other names."""
+"""Give all ranks a contiguous copy of an HDF5 file that cannot be shuffled cheaply, or that has other names.
+
+The order of the samples depends on the file alone. A launch without its copy reads the file itself in that order.
+"""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TypeVar
 
 from mpi4py import MPI
 
 from hpcdist.checkpoint.visibility import outsiders_of
-from hpcdist.data import copies
-from hpcdist.data.copies import Copy, NoCopyError, OverLimitError
+from hpcdist.data import copies, hdf5_arrays, importing
+from hpcdist.data.copies import Copy, NoCopyError
 from hpcdist.data.dataset import Dataset, import_command
+from hpcdist.data.imported import ImportedDataset
+from hpcdist.data.importing import Contents
 from hpcdist.data.tables.table_options import TableOptions
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.mpi.world import topology_of
 from hpcdist.util.attribute_cache import refresh_name
-from hpcdist.util.caches import other_cache
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.storage import is_file, patiently, retried
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+FolderCheck = Callable[[Path], None]  # raises `ValueError` if the run must not read from a folder
 
 
 def read_from_copy(
-    comm: MPI.Intracomm, data: Dataset, check_folder: Callable[[Path], None], is_fully_shuffled: bool
+    comm: MPI.Intracomm, data: Dataset, folder: Path, check_folder: FolderCheck, is_fully_shuffled: bool
 ) -> None:
-    """Make `data` read from its copy, which is written if necessary, or else warn of the harm. Collective.
+    """Make `data` read from a new copy, which lasts until it is closed, or else warn of the harm. Collective.
 
     Args:
         comm: All ranks.
         data: A data set whose layout is costly.
-        check_folder: Raises `ValueError` if the run must not read from a folder.
-        is_fully_shuffled: Whether a stored run shuffles all samples even without a copy.
+        folder: The folder for the copy.
+        check_folder: The check of that folder on each rank.
+        is_fully_shuffled: Whether a stored run shuffles all samples even above the limit.
     """
-    copy = on_all(comm, lambda: None if comm.rank else Copy.of_dataset(data))
+    contents = Contents({f"{split}/{name}": data.rows(split, name) for split in data.sizes for name in "xy"}, {})
     try:
-        folder = _on_root(comm, copies.usual_folder)
-        if refusal := next(filter(None, comm.allgather(_refusal(check_folder, folder))), ""):
-            raise NoCopyError(refusal)
-        path = _shared(comm, copy, folder)
+        if excess := on_root(comm, lambda: copies.excess(contents.layout.nbytes)):
+            raise NoCopyError(excess)
+        data.block = data.window = 1
+        copy = _written(comm, data.path, lambda: contents, folder, check_folder)
     except NoCopyError as error:
         if comm.rank == 0:
-            _warn_once(
-                f"{data.path}: {data.harm(is_fully_shuffled)}. It is not copied, because {error}. To avoid this, run "
-                f"`{import_command(data.path, data.is_regression)}`, and train on NEW.h5"
-            )
+            _warn_once(data.path, data.harm(is_fully_shuffled), str(error), data.is_regression)
         return
-    on_all(comm, lambda: data.read_from(path))
-    data.notes.append(on_root(comm, lambda: _note(data.path, path, "its chunks cannot be shuffled cheaply")))
+    _hand_over(comm, copy, data, "its chunks cannot be shuffled cheaply")
+    on_all(comm, lambda: data.read_from(copy.path))
 
 
-def read_from_present_copy(comm: MPI.Intracomm, data: Dataset) -> None:
-    """Make `data` read from its copy if all ranks see one, because training has validated that. Collective."""
-    copy = on_all(comm, lambda: None if comm.rank else Copy.of_dataset(data))
-    try:
-        path = _shared(comm, copy, _on_root(comm, copies.usual_folder), may_write=False)
-    except NoCopyError:
-        return
-    on_all(comm, lambda: data.read_from(path))
+def open_imported(
+    comm: MPI.Intracomm, source: Path, options: TableOptions, folder: Path | None, check_folder: FolderCheck
+) -> Dataset:
+    """Open an HDF5 file with other names, through a new copy in `folder` if one is given and has space. Collective.
 
-
-def imported(comm: MPI.Intracomm, source: Path, options: TableOptions, is_stored_run: bool) -> tuple[Path, str]:
-    """Import an HDF5 file with other names on first use, and return the copy and a note on it. Collective.
-
-    If the user's cache cannot take the copy, the run's own folder does. A new run is refused above the limit.
+    Raises:
+        AgreedError: On all ranks, if the file holds no data set, or its copy would exceed the limit.
     """
-    copy = on_all(comm, lambda: None if comm.rank else Copy.of_import(source, options))
+    if folder is None:
+        return on_all(comm, lambda: ImportedDataset(source, options))
     try:
-        try:
-            path = _shared(comm, copy, _on_root(comm, copies.usual_folder))
-        except NoCopyError as error:
-            if isinstance(error, OverLimitError) and not is_stored_run:
-                raise
-            reason = str(error)
-            path = _shared(comm, copy, on_root(comm, lambda: other_cache(reason)))
+        copy = _written(comm, source, partial(_import, source, options), folder, check_folder)
     except NoCopyError as error:
-        raise AgreedError(
-            f"{source} lacks train/x, train/y, test/x or test/y, and is not imported, because {error}; run "
-            f"`{import_command(source)}`, and train on NEW.h5"
-        ) from None
-    return path, on_root(comm, lambda: _note(source, path, "its datasets have other names"))
+        data = on_all(comm, lambda: ImportedDataset(source, options))
+        if comm.rank == 0:
+            harm = "its datasets have other names, so each sample is imported whenever it is read, which is slow"
+            _warn_once(source, harm, str(error), is_regression=False)
+        return data
+    try:
+        data = on_all(comm, lambda: ImportedDataset(source, options, copy.path))
+    except BaseException:
+        copy.remove()
+        raise
+    _hand_over(comm, copy, data, "its datasets have other names")
+    return data
 
 
-def _shared(comm: MPI.Intracomm, copy: Copy | None, folder: Path, may_write: bool = True) -> Path:
-    """Return the path of rank 0's `copy` in `folder` once all ranks see it, or raise `NoCopyError` on all."""
-    name, is_there = on_root(comm, lambda: (copy.name, copy.is_in(folder)) if copy else ("", False))
-    unshared = NoCopyError(f"not all nodes see {folder} (XDG_CACHE_HOME)")
-    if may_write and not is_there:
-        _on_root(comm, lambda: copy.prepare(folder) if copy else None)
+def _import(source: Path, options: TableOptions) -> Contents:
+    def require_within_limit(nbytes: int) -> None:
+        if excess := copies.excess(nbytes):
+            raise AgreedError(
+                f"{source} lacks train/x, train/y, test/x or test/y, and is not imported, because {excess}; run "
+                f"`{import_command(source)}`, and train on NEW.h5"
+            )
+
+    with importing.advising_import():
+        require_within_limit(hdf5_arrays.chosen_bytes(source, options))  # before any sample is read
+        contents = importing.contents_of_hdf5(source, options)
+    require_within_limit(contents.layout.nbytes)
+    return contents
+
+
+def _written(
+    comm: MPI.Intracomm, source: Path, contents: Callable[[], Contents], folder: Path, check_folder: FolderCheck
+) -> Copy:
+    """Write rank 0's `contents` into `folder`. Return the copy once all ranks see it, or raise `NoCopyError` on all."""
+    if refusal := next(filter(None, comm.allgather(_refusal(check_folder, folder))), ""):
+        raise NoCopyError(refusal)
+    unshared = NoCopyError(f"not all nodes see {folder}")
+    copy = Copy(on_root(comm, lambda: copies.new_path(folder)))
+    try:
+        _on_root(comm, copy.prepare)
         if outsiders_of(comm, folder, topology_of(comm)):
             raise unshared
-        _on_root(comm, lambda: copy.write(folder) if copy else None)
-    elif not is_there:
-        raise NoCopyError("there is none")
-    if not all(comm.allgather(on_all(comm, lambda: _sees(folder / name)))):
-        raise unshared
-    return folder / name
+        _on_root(comm, lambda: copy.write(contents(), source))
+        if not all(comm.allgather(on_all(comm, lambda: _sees(copy.path)))):
+            raise unshared
+    except BaseException:
+        copy.remove()
+        raise
+    return copy
+
+
+def _hand_over(comm: MPI.Intracomm, copy: Copy, data: Dataset, reason: str) -> None:
+    """Let rank 0 delete `copy` when it closes `data`. Another rank may close its data set while the rest still read."""
+    if comm.rank == 0:
+        data.at_close = copy.remove
+    size = on_root(comm, lambda: format_bytes(patiently(copy.path.stat).st_size))
+    data.notes.insert(0, f"{data.path} is read from its copy {copy.path} ({size}), because {reason}")
 
 
 def _on_root(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
@@ -130,7 +156,7 @@ def _sees(path: Path) -> bool:
     return True
 
 
-def _refusal(check_folder: Callable[[Path], None], folder: Path) -> str:
+def _refusal(check_folder: FolderCheck, folder: Path) -> str:
     try:
         check_folder(folder)
     except ValueError as error:
@@ -138,11 +164,10 @@ def _refusal(check_folder: Callable[[Path], None], folder: Path) -> str:
     return ""
 
 
-def _note(source: Path, copy: Path, reason: str) -> str:
-    return f"{source} is read from its copy {copy} ({format_bytes(patiently(copy.stat).st_size)}), because {reason}"
-
-
 @cache
-def _warn_once(text: str) -> None:
-    """Log a warning. A launch may open its data set several times."""
-    logger.warning("hpcdist: warning: %s", text)
+def _warn_once(source: Path, harm: str, reason: str, is_regression: bool) -> None:
+    """Warn that `source` has no copy. A launch may open its data set several times."""
+    logger.warning(
+        "hpcdist: warning: %s: %s. It is not copied, because %s. To avoid this, run `%s`, and train on NEW.h5",
+        *(source, harm, reason, import_command(source, is_regression)),
+    )

@@ -10,6 +10,7 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -32,6 +33,7 @@ from hpcdist.data.dataset import (
     is_foreign_hdf5,
     needs_import,
 )
+from hpcdist.data.files import remove_abandoned_copies
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
 from hpcdist.data.matching import (
     ENCODING,
@@ -81,7 +83,7 @@ def open_data(
     config: Config,
     before: Dataset | None = None,
     stored: Mapping[str, Any] | None = None,
-    is_shuffled: bool = True,
+    copy_folder: Path | None = None,
 ) -> Dataset:
     """Open and validate the data set on every rank. Collective over `comm`.
 
@@ -91,16 +93,18 @@ def open_data(
         before: A data set that was validated earlier. If it is the same file, it is not validated again.
         stored: The metadata of the checkpoint being resumed or evaluated, if any. Features and targets are then scaled
             exactly as they were when that checkpoint was written.
-        is_shuffled: Whether the samples will be read in random order, which may be worth a copy of the file.
+        copy_folder: The folder for a copy of the file, which may pay if the samples will be read in random order.
+            The copy lasts until the data set is closed.
     """
+    if copy_folder:
+        on_root(comm, lambda: remove_abandoned_copies(copy_folder))
     if config.label and stored is None:
         on_root(comm, lambda: _require_table(config.data))
     if names_code(config.data):
         data = _open_code(comm, config, stored)
     else:
-        path, notes = _file_for_all(comm, config, stored)
-        data = _open_file(comm, config, path, before, stored, is_shuffled=is_shuffled)
-        data.notes[:0] = notes
+        path = on_root(comm, lambda: _file_of(config, stored))
+        data = _open_file(comm, config, path, before, stored, copy_folder)
     with closed_on_error(data):
         on_all(comm, lambda: _check_task(config, data))
         if stored and not names_code(config.data):
@@ -121,13 +125,13 @@ def open_for_evaluation(
             table encoding of the training data.
     """
     if not is_other_data:
-        return open_data(comm, config, stored=metadata, is_shuffled=False), []
+        return open_data(comm, config, stored=metadata), []
     config = replace(config, validation=0.0)
     if names_code(config.data):
         return _open_code(comm, config, metadata), []
     path = on_root(comm, lambda: _file_for_evaluation(config, metadata))
     is_imported = path != Path(config.data)
-    data = _open_file(comm, config, path, None, metadata, is_shuffled=False, test_only=is_imported)
+    data = _open_file(comm, config, path, None, metadata, test_only=is_imported)
     with closed_on_error(data):
         notes = on_all(comm, lambda: _match(data, metadata, config.data, ["test"]))
     if on_root(comm, lambda: _is_table(config.data)) and ENCODING in metadata["data"]:
@@ -260,19 +264,16 @@ def _open_file(
     path: Path,
     before: Dataset | None,
     stored: Mapping[str, Any] | None,
-    is_shuffled: bool,
+    copy_folder: Path | None = None,
     test_only: bool = False,
 ) -> Dataset:
     if config.back_end:
         on_all(comm, lambda: check_back_end_unused(config.back_end, {"data": path, "out": Path(config.out)}))
-    first = on_all(comm, lambda: None if comm.rank else Dataset(path, test_only))
-    # Only rank 0 opens all files behind a virtual dataset to check them.
-    checked, is_costly = comm.bcast((first.checked, first.is_costly) if first else None)
-    with closed_on_error(first) if first else nullcontext():
-        data = on_all(comm, lambda: first or Dataset(path, test_only, checked))
+    if path == Path(config.data) and on_root(comm, lambda: is_foreign_hdf5(path)):
+        data = _open_foreign(comm, config, copy_folder)
+    else:
+        data = _open_own_format(comm, config, path, stored, copy_folder, test_only)
     with closed_on_error(data):
-        if is_costly:
-            _avoid_costly_layout(comm, config, data, stored, is_shuffled)
         validate_dataset(comm, data, before)
         if config.validation > 0:
             on_all(comm, lambda: data.hold_out(config.validation))
@@ -292,20 +293,38 @@ def _open_file(
     return data
 
 
-def _avoid_costly_layout(
-    comm: MPI.Intracomm, config: Config, data: Dataset, stored: Mapping[str, Any] | None, is_shuffled: bool
-) -> None:
+def _open_own_format(
+    comm: MPI.Intracomm,
+    config: Config,
+    path: Path,
+    stored: Mapping[str, Any] | None,
+    copy_folder: Path | None,
+    test_only: bool,
+) -> Dataset:
+    first = on_all(comm, lambda: None if comm.rank else Dataset(path, test_only))
+    # Only rank 0 opens all files behind a virtual dataset to check them.
+    checked, is_costly = comm.bcast((first.checked, first.is_costly) if first else None)
+    with closed_on_error(first) if first else nullcontext():
+        data = on_all(comm, lambda: first or Dataset(path, test_only, checked))
+    if is_costly and copy_folder:
+        from hpcdist.train import data_copies
+
+        is_fully_shuffled = stored is not None and stored["data"].get(WINDOWS) == [1, 1]
+        with closed_on_error(data):
+            data_copies.read_from_copy(comm, data, copy_folder, partial(_check_copy_folder, config), is_fully_shuffled)
+    return data
+
+
+def _open_foreign(comm: MPI.Intracomm, config: Config, copy_folder: Path | None) -> Dataset:
     from hpcdist.train import data_copies
 
-    def check_folder(folder: Path) -> None:
-        if config.back_end:
-            check_back_end_unused(config.back_end, {"data": folder})
+    options = on_root(comm, lambda: _detection(config, RULE_SETS[config.reading_rules or CURRENT.number]))
+    return data_copies.open_imported(comm, Path(config.data), options, copy_folder, partial(_check_copy_folder, config))
 
-    if is_shuffled:
-        is_fully_shuffled = stored is not None and stored["data"].get(WINDOWS) == [1, 1]
-        data_copies.read_from_copy(comm, data, check_folder, is_fully_shuffled)
-    else:
-        data_copies.read_from_present_copy(comm, data)
+
+def _check_copy_folder(config: Config, folder: Path) -> None:
+    if config.back_end:
+        check_back_end_unused(config.back_end, {"data": folder})
 
 
 def _array_target_notes(config: Config, data: Dataset) -> list[str]:
@@ -387,19 +406,6 @@ def _require_table(data: str) -> None:
         )
     if (data in BUILTIN_DATASETS or names_code(data) or exists(Path(data))) and not _is_table(data):
         raise DataSettingError(f"--label chooses a column of a table, but {data} has its labels already")
-
-
-def _file_for_all(comm: MPI.Intracomm, config: Config, stored: Mapping[str, Any] | None) -> tuple[Path, list[str]]:
-    """Return the HDF5 data set of the run, and notes on it. Collective."""
-    path = on_root(comm, lambda: _file_of(config, stored))
-    if path != Path(config.data) or not on_root(comm, lambda: is_foreign_hdf5(path)):
-        return path, []
-    from hpcdist.train import data_copies
-
-    rules = RULE_SETS[config.reading_rules or CURRENT.number]
-    options = on_root(comm, lambda: _detection(config, rules))
-    copy, note = data_copies.imported(comm, path, options, is_stored_run=stored is not None)
-    return copy, [note]
 
 
 def _file_of(config: Config, stored: Mapping[str, Any] | None) -> Path:
@@ -544,7 +550,7 @@ def validate_dataset(comm: MPI.Intracomm, data: Dataset, before: Dataset | None 
     """Validate every sample and label, and check that all ranks see the same data. Collective over `comm`.
 
     Ranks that opened the same file split the work. Separate copies, such as on node-local disks, are each validated,
-    and their digests are compared. The result for a large file is cached until its size or modification time changes.
+    and their digests are compared. The result for a large file is cached until its `stamp` changes.
 
     Args:
         comm: All ranks.
@@ -555,7 +561,7 @@ def validate_dataset(comm: MPI.Intracomm, data: Dataset, before: Dataset | None 
         AgreedError: On all ranks, if a sample or label is invalid, or the data differs between ranks.
     """
     agree_on(comm, {"the data set": data.form, "the number of samples": data.sizes})
-    known: Sequence[BlockSummary] = before.found if before and before.identity == data.identity else ()
+    known: Sequence[BlockSummary] = before.found if before and before.has_samples_of(data) else ()
     entry = None if known else validation_cache.entry_for(data)
     known = known or validation_cache.load(entry)
     if not all(comm.allgather(bool(known))):

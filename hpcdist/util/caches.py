@@ -141,13 +141,8 @@ def in_cache(name: str, make: Callable[[Path], object]) -> Path:
         if not (status and is_trusted(status)) and (refusal := why_unwritable(path.parent)):
             raise refusal
     except OSError as error:
-        path = other_cache(error.strerror) / name
+        path = _other_cache(_substitute.get(), Path.cwd(), error.strerror) / name
     return cached_file(path, make)
-
-
-def other_cache(reason: str | None) -> Path:
-    """Return the folder that takes the place of the user's cache, and log the `reason` for that once."""
-    return _other_cache(_substitute.get(), Path.cwd(), reason)
 
 
 @contextmanager

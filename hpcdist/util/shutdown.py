@@ -23,12 +23,22 @@ _MODULES: dict[str, ModuleType] = {}
 UNFINISHED: dict[Callable[[], None], str] = {}
 os.register_at_fork(after_in_child=UNFINISHED.clear)
 
+CLEANUPS: set[Callable[[], None]] = set()  # each deletes a temporary file, and raises nothing
+os.register_at_fork(after_in_child=CLEANUPS.clear)
+
 
 def finish_work(directory: str | None = None) -> None:
     """Wait for this process's background saves, or for those to `directory`. This makes no MPI calls."""
     for finish, target in UNFINISHED.copy().items():
         if directory in (None, target):
             finish()
+
+
+@atexit.register
+def clean_up() -> None:
+    """Delete the job's temporary files, because it is about to end. This makes no MPI calls."""
+    for cleanup in CLEANUPS.copy():
+        cleanup()
 
 
 @atexit.register

@@ -192,6 +192,11 @@ def make_folder(path: Path) -> None:
         raise OSError(errno.ESTALE, "it exists, but this host does not see it yet", error.filename) from None
 
 
+def stamp(status: os.stat_result) -> tuple[int, int, int, int]:
+    """Return what changes with a file's contents, as the key of a cache. `cp -p` sets the mtime, but not the ctime."""
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
 def days_old(path: Path) -> float:
     """Return the days since a file was written, which is what a purge goes by, or 0 if that is unknown."""
     with suppress(OSError):

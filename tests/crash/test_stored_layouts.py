@@ -1,8 +1,10 @@
 """However a file stores its samples, a run on 3 ranks learns the same bits, also across a kill."""
 
 import json
+import os
 import shutil
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support import stored_layouts
@@ -29,16 +31,30 @@ def log_or_die(self, row):
 Reporter.log = log_or_die
 main()
 """
+WITHOUT_SPACE = f"""
+import errno
+from hpcdist.data import importing
+
+def exceed_quota(arrays):
+    raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+importing.blocks_by_name = exceed_quota
+{PROGRAM}"""
+GZIP = {"chunks": (20, 4, 4, 3), "compression": "gzip"}
 TRAIN = "train --batch 30 --epochs 2 --warmup 2 --algorithm ring --checkpoint-every 4 --checkpoint-mode wait"
 
 
-def launch(folder, line, cache="cache", kill_at=0):
-    command = [sys.executable, "-m", "hpcdist", "run", "-n", "3", "--", sys.executable, "-c", PROGRAM, *line.split()]
-    return run_in(folder, *command, XDG_CACHE_HOME=str(folder / cache), KILL_AT=str(kill_at))
+def launch(folder, line, kill_at=0, program=PROGRAM):
+    command = [sys.executable, "-m", "hpcdist", "run", "-n", "3", "--", sys.executable, "-c", program, *line.split()]
+    return run_in(folder, *command, XDG_CACHE_HOME=str(folder / "cache"), KILL_AT=str(kill_at))
 
 
-def train(folder, kill_at=0):
-    return launch(folder, f"{TRAIN} --data data.h5 --out run --resume auto", kill_at=kill_at)
+def train(folder, kill_at=0, program=PROGRAM):
+    return launch(folder, f"{TRAIN} --data data.h5 --out run --resume auto", kill_at, program)
+
+
+def copies_in(folder):
+    return [*folder.rglob("data-copy-*")]
 
 
 def learned(folder):
@@ -53,7 +69,7 @@ def contiguous(tmp_path_factory):
     stored_layouts.write(folder / "data.h5")
     code, output = train(folder)
     assert code == 0, output
-    assert not (folder / "cache" / "hpcdist" / "copies").exists()
+    assert "copy" not in output
     return learned(folder)
 
 
@@ -63,23 +79,61 @@ def contiguous(tmp_path_factory):
 def test_a_stored_layout_trains_to_the_bits_of_the_contiguous_file(tmp_path, contiguous, seed):
     stored_layouts.write(tmp_path / "data.h5", **stored_layouts.draw(seed))
     assert train(tmp_path, kill_at=6 + seed)[0] != 0
-    if seed % 2:
-        shutil.rmtree(tmp_path / "cache")
     code, output = train(tmp_path)
     assert code == 0, output
     assert "resumed from" in output
     assert "warning" not in output
     assert learned(tmp_path) == contiguous
+    assert not copies_in(tmp_path)
+
+
+ENDINGS = {
+    "stop": "os.kill(os.getpid(), signal.SIGTERM)",
+    "exception on one rank": "1 / (__import__('mpi4py').MPI.COMM_WORLD.rank != 2)",
+}
+
+
+@pytest.mark.parametrize("ending", [pytest.param(name, marks=pytest.mark.long) for name in ENDINGS])
+def test_a_job_that_ends_early_deletes_its_copy(tmp_path, ending):
+    stored_layouts.write(tmp_path / "data.h5", **GZIP)
+    program = PROGRAM.replace("os.kill(os.getpid(), signal.SIGKILL)", ENDINGS[ending])
+    code, output = train(tmp_path, kill_at=6, program=program)
+    assert code != 0
+    assert "is read from its copy" in output
+    assert not copies_in(tmp_path)
 
 
 @pytest.mark.soak
-def test_a_replay_has_the_order_of_its_run_with_and_without_a_copy(tmp_path):
-    stored_layouts.write(tmp_path / "data.h5", chunks=(20, 4, 4, 3), compression="gzip")
-    (tmp_path / "file").touch()
+@pytest.mark.parametrize("names", ["{split}/{name}", "{name}_{split}"])
+def test_jobs_on_staged_data_learn_the_same_bits_and_leave_no_copy(tmp_path, contiguous, names):
+    shared = stored_layouts.write(tmp_path / "data.h5", names=names, **GZIP)
+
+    def job(number):
+        folder = tmp_path / str(number)
+        folder.mkdir()
+        (os.symlink if number % 2 else shutil.copy)(shared, folder / "data.h5")
+        if number == 2:
+            assert train(folder, kill_at=9)[0] != 0
+        code, output = train(folder, program=WITHOUT_SPACE if number == 5 else PROGRAM)
+        assert code == 0, output
+        assert output.count("It is not copied") == (number == 5)
+        return learned(folder)
+
+    with ThreadPoolExecutor(4) as pool:
+        assert all(result == contiguous for result in pool.map(job, range(8)))
+    assert not copies_in(tmp_path)
+
+
+@pytest.mark.soak
+def test_a_replay_has_the_order_of_its_run_below_and_above_the_limit(tmp_path):
+    stored_layouts.write(tmp_path / "data.h5", **GZIP)
+    programs = {"below": PROGRAM, "above": f"from hpcdist.data import copies; copies.LIMIT = 0\n{PROGRAM}"}
     digests = {}
-    for first, second in (("cache", "file"), ("file", "cache")):
-        assert launch(tmp_path, f"train --preset local-sgd --data data.h5 --out {first}-run", first)[0] == 0
-        assert launch(tmp_path, f"train --replay {first}-run/decisions.jsonl --out {first}-again", second)[0] == 0
+    for first, second in (("below", "above"), ("above", "below")):
+        line = f"train --preset local-sgd --data data.h5 --out {first}-run"
+        assert launch(tmp_path, line, program=programs[first])[0] == 0
+        line = f"train --replay {first}-run/decisions.jsonl --out {first}-again"
+        assert launch(tmp_path, line, program=programs[second])[0] == 0
         paths = (tmp_path / f"{first}-{name}" / "summary.json" for name in ("run", "again"))
         (digests[first],) = {json.loads(path.read_text())["digest"] for path in paths}
-    assert digests["cache"] != digests["file"]
+    assert digests["below"] != digests["above"]

@@ -1,23 +1,29 @@
-"""The automatic copies of HDF5 files: their limit, their replacement, and the order of a stored run."""
+"""The automatic copy of an HDF5 file: its one launch, its limit, and the order of the samples without it."""
 
 import errno
 import json
 import os
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import h5py
+import numpy as np
 import pytest
+from mpi4py import MPI
 from support import stored_layouts
 from train_commands import folder, hpcdist  # noqa: F401
 
 from hpcdist.data import copies, importing
-from hpcdist.data.dataset import Dataset
-from hpcdist.train import data_copies
+from hpcdist.train import data_copies, run
+from hpcdist.train.inputs import data_metadata, open_data
+from hpcdist.train.reporter import Reporter
+from hpcdist.train.settings.config import Config
 
 TRAIN = "train --model softmax --batch 30 --warmup 2 --learning-rate 0.05 --lr-schedule constant --resume auto"
 GZIP = {"chunks": (20, 4, 4, 3), "compression": "gzip"}
-COPIES = Path("cache/hpcdist/copies")
+OWN, OTHER = "{split}/{name}", "{name}_{split}"
+each_naming = pytest.mark.parametrize("names", [OWN, OTHER])
 
 
 @pytest.fixture(autouse=True)
@@ -40,50 +46,84 @@ def loss(out):
 
 
 def stored_copies():
-    return sorted(COPIES.glob("*.h5"))
+    return sorted(Path().rglob("*data-copy-*"))
 
 
-def test_a_copy_is_made_once_and_named_in_a_note(monkeypatch):
-    write()
+@pytest.fixture
+def seen(monkeypatch):
+    """The copies that existed at any step."""
+    found, log = set(), Reporter.log
+    monkeypatch.setattr(Reporter, "log", lambda *row: (found.update(stored_copies()), log(*row))[1])
+    return found
+
+
+@each_naming
+def test_a_copy_lies_beside_the_checkpoints_while_its_launch_lasts(seen, names):
+    write(names=names, **GZIP).chmod(0o600)
     output = train()
-    (copy,) = stored_copies()
+    (copy,) = seen
+    assert copy.parent == Path("run/checkpoints")
     assert copy.name in output.replace(" ", "")
-    assert "KiB), because its chunks cannot be shuffled cheaply" in output
-    monkeypatch.setattr(importing, "write", None)
-    monkeypatch.setattr(Dataset, "validate_block", None)
-    train("again")
-    hpcdist("evaluate run/checkpoints")
+    assert not stored_copies()
+    assert not [*Path("cache").rglob("*.h5")]
+
+
+@each_naming
+@pytest.mark.parametrize("error", [RuntimeError, KeyboardInterrupt])
+def test_an_error_deletes_the_copy(monkeypatch, names, error):
+    def fail(*arguments):
+        assert stored_copies()[0].stat().st_mode & 0o777 == 0o600, "it must be as private as its source"
+        raise error
+
+    write(names=names, **GZIP).chmod(0o600)
+    monkeypatch.setattr(Reporter, "log", fail)
+    with pytest.raises(error):
+        run.train(MPI.COMM_SELF, {"data": "data.h5", "out": "run", "model": "softmax", "batch": 30})
+    assert not stored_copies()
+
+
+@each_naming
+def test_a_dry_run_and_a_refused_run_leave_nothing(names):
+    write(names=names, **GZIP)
+    assert "is read from its copy" in " ".join(hpcdist(f"{TRAIN} --data data.h5 --out runs/dry --dry-run").split())
+    hpcdist(f"{TRAIN} --data data.h5 --out runs/refused --validation 0.0001", code=1)
+    assert not Path("runs").exists()
+
+
+@each_naming
+def test_a_study_has_a_copy_of_its_own(names):
+    write(names=names, **GZIP)
+    hpcdist("train --model softmax --batch 30 --data data.h5 --study study --rounds 3")
+    assert Path("study/training.csv").exists()
+    assert not stored_copies()
+
+
+@each_naming
+def test_an_evaluation_writes_no_copy(monkeypatch, names):
+    write(names=names, **GZIP)
+    train()
+    monkeypatch.setattr(importing, "write_to", None)
+    assert f"test loss {loss('run'):.4f}" in " ".join(hpcdist("evaluate run").split())
+
+
+def test_a_launch_deletes_the_copy_of_a_killed_one_but_not_of_a_live_one():
+    write(chunks=(1, 4, 4, 3))  # this launch needs no copy itself
+    checkpoints = Path("run/checkpoints")
+    live = copies.Copy(copies.new_path(checkpoints))
+    live.prepare()
+    live.write(importing.Contents({"x": np.zeros(3)}, {}), Path("data.h5"))
+    shutil.copy(live.path, copies.new_path(checkpoints))
+    train()
+    assert stored_copies() == [live.path]
+    live.remove()
 
 
 @pytest.mark.parametrize("options", [{"chunks": (50, 4, 4, 3)}, {"chunks": (1, 4, 4, 3), "compression": "gzip"}])
-def test_a_file_that_shuffles_cheaply_is_not_copied(options, caplog):
+def test_a_file_that_shuffles_cheaply_is_not_copied(options, caplog, seen):
     write(**options)
     assert "copy" not in train()
-    assert not stored_copies()
+    assert not seen
     assert not caplog.text
-
-
-@pytest.mark.parametrize("names", ["{split}/{name}", "{name}_{split}"])
-def test_a_new_copy_replaces_that_of_the_changed_source_and_drafts_of_killed_jobs(monkeypatch, names):
-    write(names=names, **GZIP)
-    train()
-    (old,) = stored_copies()
-    monkeypatch.setattr(copies, "LIMIT", old.stat().st_size + 100)
-    shutil.copy(old, COPIES / ".data.0123456789ab.h5")
-    with h5py.File("data.h5", "a") as file:
-        file[names.format(split="train", name="x")][0] = 0
-    train("other")
-    assert len(stored_copies()) == 1
-    assert not old.exists()
-    assert loss("other") != loss("run")
-
-
-def test_a_damaged_copy_is_made_again():
-    write()
-    train()
-    os.truncate(stored_copies()[0], 5000)
-    train("again")
-    assert loss("again") == loss("run")
 
 
 def no_space(*arguments):
@@ -94,23 +134,37 @@ def unshared(comm, directory, topology):
     return {1: "n1"}
 
 
+@each_naming
 @pytest.mark.parametrize(
     ("name", "value", "reason"),
     [
-        ("data.copies.LIMIT", 200_000, "which you may delete"),
         ("data.importing.blocks_by_name", no_space, "quota exceeded"),
+        ("data.copies.shutil.disk_usage", lambda path: SimpleNamespace(free=1000), "free in run/checkpoints"),
         ("train.data_copies.outsiders_of", unshared, "not all nodes see"),
     ],
 )
-def test_without_a_copy_a_file_trains_in_windows_with_one_warning(monkeypatch, caplog, name, value, reason):
-    write()
-    train("first", write("first.h5"))
+def test_without_a_copy_a_file_trains_to_the_same_bits_with_one_warning(
+    monkeypatch, caplog, names, name, value, reason
+):
+    write(names=names, **GZIP)
+    train("first")
     monkeypatch.setattr(f"hpcdist.{name}", value)
     train()
     (warning,) = caplog.messages
-    for part in ("shuffled only in windows of 40", reason, "`hpcdist data import data.h5 -o NEW.h5`"):
+    for part in ("which is slow", reason, "`hpcdist data import data.h5 -o NEW.h5`"):
         assert part in warning
-    assert len(stored_copies()) == 1
+    assert not stored_copies()
+    assert loss("run") == loss("first")
+
+
+def test_above_the_limit_a_file_trains_in_windows_with_one_warning(monkeypatch, caplog):
+    write()
+    train("first")
+    monkeypatch.setattr(copies, "LIMIT", 100_000)
+    train()
+    (warning,) = caplog.messages
+    assert "shuffled only in windows of 40" in warning
+    assert "for an automatic copy" in warning
     assert loss("run") != loss("first")
 
 
@@ -120,7 +174,6 @@ def test_a_run_keeps_its_order_when_a_copy_appears_or_is_lost(monkeypatch, limit
     monkeypatch.setattr(copies, "LIMIT", limits[0])
     train("whole", epochs=2)
     train()
-    shutil.rmtree("cache")
     monkeypatch.setattr(copies, "LIMIT", limits[1])
     assert "as in the stored run" in train(epochs=2)
     assert loss("run") == loss("whole")
@@ -137,28 +190,58 @@ def test_a_run_that_recorded_no_order_keeps_the_windows_of_its_file(monkeypatch)
     assert loss("run") == loss("whole")
 
 
-def test_a_reader_returns_to_the_source_if_its_copy_disappears():
-    path = write()
-    with Dataset(path) as data:
-        copy = copies.Copy.of_dataset(data)
-        copy.prepare(COPIES)
-        copy.write(COPIES)
-        data.read_from(COPIES / copy.name)
+@each_naming
+def test_a_reader_returns_to_the_source_if_its_copy_disappears(names):
+    write(names=names, **GZIP)
+    with open_data(MPI.COMM_SELF, Config(data="data.h5"), copy_folder=Path("run")) as data:
         expected = data.representative()
         data.copy.unlink()
+        os.chmod("data.h5", 0o400)  # a new ctime must not end the run
         data._must_reopen = True  # as after a stale file handle
         assert (data.representative() == expected).all()
         assert data.copy is None
 
 
-def test_other_names_are_refused_above_the_limit_but_a_stored_run_resumes(monkeypatch):
-    write(names="{name}_{split}")
-    train("whole", epochs=2)
-    train()
-    shutil.rmtree("cache")
-    COPIES.mkdir(parents=True)
-    with open(COPIES / "other.h5", "wb") as file:
-        file.truncate(copies.LIMIT)
-    assert "`hpcdist data import data.h5 -o NEW.h5`" in train("new", code=1)
-    train(epochs=2)
-    assert loss("run") == loss("whole")
+def test_other_names_are_refused_above_the_limit(monkeypatch):
+    write(names=OTHER)
+    monkeypatch.setattr(copies, "LIMIT", 100_000)
+    assert "`hpcdist data import data.h5 -o NEW.h5`" in train(code=1)
+    assert not Path("run").exists()
+
+
+def write_other_names(rng):
+    """Write a file as other programs do: split or not, packed, with missing values, and with any kind of target."""
+    count = int(rng.integers(20, 200))
+    shape = [(3,), (300,), (5, 7)][rng.integers(3)]
+    targets = [
+        rng.integers(0, 3, count) * 5,
+        rng.normal(size=count),
+        np.eye(3)[rng.integers(0, 3, count)],
+        rng.normal(size=(count, 2, 4)).astype(">f4"),
+    ][rng.integers(4)]
+    x = (50 * rng.normal(size=(count, *shape))).astype(rng.choice(["f4", ">f8", "i2", "?"]))
+    parts = {"": slice(None)} if rng.random() < 0.5 else {"_train": slice(8, None), "_test": slice(8)}
+    chunks = (
+        {"chunks": (4, *(1 + length // 3 for length in shape)), "compression": "gzip"} if rng.random() < 0.7 else {}
+    )
+    attributes = {"scale_factor": 0.5, "_FillValue": x.flat[0]} if x.dtype == "i2" else {}
+    with h5py.File("data.h5", "w") as file:
+        for suffix, rows in parts.items():
+            file.create_dataset(f"x{suffix}", data=x[rows], **chunks).attrs.update(attributes)
+            file[f"y{suffix}"] = targets[rows]
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_a_file_with_other_names_gives_the_samples_of_its_copy_in_any_order(seed):
+    rng = np.random.default_rng(seed)
+    write_other_names(rng)
+    config = Config(data="data.h5")
+    with open_data(MPI.COMM_SELF, config, copy_folder=Path("run")) as copied, open_data(MPI.COMM_SELF, config) as data:
+        assert copied.copy
+        assert not data.copy
+        assert data_metadata(data) == data_metadata(copied)
+        for split, size in data.sizes.items():
+            for count in (1, min(size, 5), size):
+                indices = rng.permutation(size)[:count]
+                for values, expected in zip(data.read(split, indices), copied.read(split, indices), strict=True):
+                    np.testing.assert_array_equal(values, expected, strict=True)
