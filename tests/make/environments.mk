@@ -8,9 +8,10 @@ CUPY   ?= .venv-cupy
 CUPY13 ?= .venv-cupy13
 OUTSIDE ?= .venv-outside
 AWARE  ?= .venv-cuda-aware
+FORGE  ?= .venv-conda
 BUILDS ?= .venv-builds
 RELEASES ?= .venv-releases
-ENVIRONMENTS := $(VENV) $(TORCH) $(BENCH) $(MPIO) $(MPICH) $(CUPY) $(CUPY13) $(OUTSIDE) $(AWARE) $(BUILDS) $(RELEASES)
+ENVIRONMENTS := $(VENV) $(TORCH) $(BENCH) $(MPIO) $(MPICH) $(CUPY) $(CUPY13) $(OUTSIDE) $(AWARE) $(FORGE) $(BUILDS) $(RELEASES)
 FASHION := /usr/share/datasets/fashion-mnist
 SLURM := slurm-wlm slurmctld slurmd slurm-client munge libpmi2-0 libpmix-dev
 
@@ -138,6 +139,15 @@ endef
 # conda-forge builds Open MPI with CUDA, unlike the wheel.
 $(AWARE)/.installed:
 	$(call conda,openmpi=5.0.11)
+
+# The manual's conda recipe, with conda-forge's Python, which lacks functions such as os.memfd_create.
+$(FORGE)/.created:
+	$(call conda,python=3.11 pip openmpi mpi4py h5py)
+
+# $(STAMP) goes first, so that the shared C extensions are never built with conda's flags and library path.
+$(FORGE)/.installed: $(PROJECT) $(FORGE)/.created | $(STAMP)
+	$(FORGE)/bin/python $(PIP) --no-compile --root-user-action=ignore --editable '.[digits,test]'
+	touch $@
 
 # The tools of tests/builds. Each test has its own environment, which uv fills in seconds.
 TOOLS_newest := python=3.14 uv

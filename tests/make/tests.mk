@@ -199,6 +199,15 @@ test-mpich: $(MPICH)/.installed
 	$(MPICH)/bin/python -m pytest -q $(or $(TESTS),$(MARKS) tests/crash/test_lost_ranks.py)
 	$(if $(TESTS),,$(MPICH)/bin/python -m pytest -q tests/jobs/test_generated_programs.py)
 
+# The host part of `make test`, data workers and --restarts, in the environment that docs/gpu.md describes.
+IN_CONDA = PATH="$(abspath $(FORGE))/bin:$$PATH" OMPI_MCA_opal_cuda_support=true \
+    $(MAKE) --no-print-directory BIN=$(FORGE)/bin SAMPLE=all
+.PHONY: test-conda
+test-conda: $(FORGE)/.installed
+	$(IN_CONDA) test-main
+	$(IN_CONDA) test-local TESTS='-m "not soak" tests/unit/data/test_handover.py tests/jobs/test_restarts.py'
+	$(IN_CONDA) test-mpi SIZES=3 TESTS='-m "not soak" tests/mpi/test_train_loading.py'
+
 TORCH_SIZES ?= 2
 TORCH_NODES ?= 2
 WITHOUT_MPI ?= tests/adapters_mpi/test_backend_calls.py
