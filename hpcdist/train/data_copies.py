@@ -137,7 +137,7 @@ def _on_root(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
         try:
             return patiently(action)
         except NoCopyError as error:
-            return error
+            return NoCopyError(*error.args)  # its traceback keeps the source open, and so fixes HDF5's cache for it
 
     result = on_root(comm, attempt)
     if isinstance(result, NoCopyError):

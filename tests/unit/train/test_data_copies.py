@@ -14,7 +14,7 @@ from mpi4py import MPI
 from support import stored_layouts
 from train_commands import folder, hpcdist  # noqa: F401
 
-from hpcdist.data import copies, importing
+from hpcdist.data import copies, dataset, importing
 from hpcdist.train import data_copies, run
 from hpcdist.train.inputs import data_metadata, open_data
 from hpcdist.train.reporter import Reporter
@@ -245,3 +245,12 @@ def test_a_file_with_other_names_gives_the_samples_of_its_copy_in_any_order(seed
                 indices = rng.permutation(size)[:count]
                 for values, expected in zip(data.read(split, indices), copied.read(split, indices), strict=True):
                     np.testing.assert_array_equal(values, expected, strict=True)
+
+
+def test_after_a_failed_copy_the_source_is_read_through_a_large_cache(monkeypatch):
+    write(names=OTHER, **GZIP)
+    monkeypatch.setattr(importing, "blocks_by_name", no_space)
+    with open_data(MPI.COMM_SELF, Config(data="data.h5"), copy_folder=Path("run")):
+        arrays = [h5py.Dataset(handle) for handle in h5py.h5f.get_obj_ids(types=h5py.h5f.OBJ_DATASET)]
+        sources = [array for array in arrays if array.name == "/x_train"]
+        assert {array.id.get_access_plist().get_chunk_cache()[1] for array in sources} == {dataset.CACHE}
