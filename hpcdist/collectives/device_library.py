@@ -15,7 +15,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.collectives.decision import Decision
-from hpcdist.collectives.executor.lifecycle import Bound
+from hpcdist.collectives.executor.lifecycle import Bound, in_flight
 from hpcdist.collectives.executor.stream_order import InputReady
 from hpcdist.collectives.library import opaque_datatype, thread_for_mpi
 from hpcdist.collectives.plan_executor import PlanExecutor
@@ -75,7 +75,9 @@ class _Worker:
         return outcome
 
     def close(self) -> None:
-        """End the thread and free the communicators."""
+        """End the thread and free the communicators, unless a run still needs them."""
+        if any(isinstance(run, DeviceLibraryRun) and run.worker is self for run in in_flight()):
+            return
         self._thread.close()
         self.order.close()
         self.comm.Free()
@@ -173,9 +175,10 @@ class DeviceLibraryRun(Bound):
     """A plan's executor. It hands its steps to the thread once the caller's stream has produced the input."""
 
     executor = LIBRARY
+    outlives_free = True
 
     def __init__(self, worker: _Worker, tag: int, input_ready: InputReady, steps: list[Step], where: str) -> None:
-        self._worker = worker
+        self.worker = worker
         self._tag = tag
         self._input_ready = input_ready
         self._steps = steps
@@ -190,8 +193,8 @@ class DeviceLibraryRun(Bound):
 
     def _attempt(self) -> bool:
         if self._outcome is None and self._input_ready.test():
-            self._outcome = self._worker.submit(self._tag, self._steps)
-        self._worker.order.poll()
+            self._outcome = self.worker.submit(self._tag, self._steps)
+        self.worker.order.poll()
         if self._outcome is None or not self._outcome.done():
             return False
         self._outcome.result()

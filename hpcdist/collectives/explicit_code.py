@@ -9,6 +9,7 @@ import inspect
 import logging
 import traceback
 from collections.abc import Callable, Hashable, Sequence
+from functools import partial
 from time import monotonic
 from typing import Any, cast
 
@@ -147,7 +148,10 @@ class ExplicitRun(Bound):
 
     def _begin(self) -> None:
         assert self._thread, "without a thread, a run cannot be started, only called"
-        self._outcome = self._thread.submit(self._call_functions, self._own_spans)
+        call = self._call_functions
+        if self._run == 1 or not self._is_built_in:  # the built-in code blocks only to meet new partners
+            call = partial(self._thread.after_barrier, call)
+        self._outcome = self._thread.submit(call, self._own_spans)
 
     def _call_functions(self) -> None:
         try:

@@ -25,10 +25,7 @@ from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.mpi.partners import partners_of
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.util.backoff import Backoff
 from hpcdist.util.recorder import RECORDER, THIS_THREAD, CallSpans, Kind
-
-LONGEST_SLEEP = 1e-3  # seconds between two polls
 
 _THREADS: CommCache[list[ExplicitThread]] = CommCache()
 _UNFINISHED: list[MPI.Request] = []  # they keep their buffers alive, because data may still arrive
@@ -107,6 +104,7 @@ class ExplicitThread:
         if RECORDER.is_on:
             _ = self._partners.track  # now, because all ranks must create their tracks in one order
         self._error: BaseException | None = None
+        self._is_awaited = threading.Event()
         self._thread = thread_for_mpi()
         transport.on_free.append(self._close)
 
@@ -120,22 +118,24 @@ class ExplicitThread:
     def wait(self, outcome: Future[None]) -> None:
         """Block until a call has ended, and raise its error. Meanwhile, the thread no longer sleeps."""
         self._partners.in_background = False
+        self._is_awaited.set()
         try:
             with RECORDER.span("waiting for a plan", Kind.WAIT):
                 outcome.result()
         finally:
+            self._is_awaited.clear()
             self._partners.in_background = True
 
     def poll(self, test: Callable[[], bool]) -> bool:
         """Return True once `test` does, or False once the program waits for this thread, which may then block."""
-        backoff = Backoff(awake=0, longest=LONGEST_SLEEP)
-        while not test():
-            if not self._partners.in_background:
-                return False
-            if self._thread.is_abandoned:
-                raise RuntimeError("the other ranks have not joined this all-reduce, and the program is ending")
-            backoff.rest()
-        return True
+        return self._thread.poll(test, self._is_awaited)
+
+    def after_barrier(self, call: Callable[[], object]) -> None:
+        """In the thread, sleep until all ranks have arrived, and then make `call`, whose own waits may spin."""
+        barrier = self.comm.Ibarrier()
+        self.poll(barrier.Test)
+        call()
+        _complete([barrier])
 
     def _run(self, call: Callable[[], object], input_ready: Event | None, spans: CallSpans | None) -> None:
         if self._error:  # the other ranks would take the next call's messages for those of the failed one

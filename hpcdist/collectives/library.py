@@ -6,6 +6,9 @@ collective uses one fixed form of its MPI call, with local copies before or afte
 A plan is often the baseline of a comparison, so it must be no slower than the blocking call. Libraries tune their
 nonblocking collectives far less: Open MPI's all-reduce and reduce-scatter mostly send whole arrays along a binomial
 tree. So a plan makes the blocking call, unless `is_as_fast_nonblocking` knows better.
+
+A blocking call spins until all ranks have arrived. So the thread of a started plan first sleeps until an MPI_Ibarrier
+is complete. A rank that waits for the plan joins that barrier too, but makes its call at once, and loses no latency.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import weakref
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Future
 from functools import cache, partial
+from threading import Event
 from typing import Any
 
 import numpy as np
@@ -23,27 +27,25 @@ from numpy.typing import NDArray
 
 from hpcdist.collectives.arguments import ValidCall
 from hpcdist.collectives.decision import Decision
-from hpcdist.collectives.executor.lifecycle import Bound
+from hpcdist.collectives.executor.lifecycle import Bound, in_flight
 from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
 from hpcdist.collectives.signature import REDUCING
 from hpcdist.collectives.tuning.choice import LIBRARY
 from hpcdist.device.buffers import is_read_only
 from hpcdist.device.paths import HOST
 from hpcdist.mpi import cvars
-from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.util.call_thread import CallThread, await_calls
+from hpcdist.util.call_thread import CallThread
 
 MAX_COMMUNICATORS = 64  # for the plans of one communicator; MPICH has about 2,000 for the whole process
 # Open MPI's MPI_Iallreduce runs Rabenseifner's algorithm from these limits on, and only with a send buffer.
 OPEN_MPI_LEAST_RANKS = 4
 OPEN_MPI_LEAST_NBYTES = 1 << 16
+MOST_EAGER_NBYTES = 1 << 16  # up to here, a sender may not have to wait for a late receiver
 
 # Indices into `ValidCall.starts`.
 _INPUT = 0
 _OUTPUT = 1
-
-_AT_FINALIZE: CommCache[Callable[[], None]] = CommCache(lambda function: function())
 
 
 @cache
@@ -63,6 +65,8 @@ def needs_send_buffer(ranks: int, nbytes: int) -> bool:
 
 def is_as_fast_nonblocking(collective: str, topology: Sequence[int], nbytes: int) -> bool:
     """Return whether the nonblocking collective is known to match the blocking one. It overlaps at a lower cost."""
+    if collective in ("bcast", "scatter", "gather"):  # the blocking call's barrier would make the senders wait
+        return nbytes <= MOST_EAGER_NBYTES
     if collective != "allreduce":
         return collective == "allgather" and len(set(topology)) == 1
     vendor, _ = MPI.get_vendor()
@@ -208,7 +212,6 @@ class LibraryCall:
 
 def thread_for_mpi() -> CallThread:
     """Start a thread for blocking MPI calls."""
-    _AT_FINALIZE.store(MPI.COMM_SELF, await_calls)  # a call of MPI.Finalize frees this communicator first
     return CallThread("hpcdist MPI calls")
 
 
@@ -216,8 +219,10 @@ class _LibraryBound(Bound):
     """Base class of the plan executors that make the call `function` of the MPI library."""
 
     executor = LIBRARY
+    outlives_free = True
 
     def __init__(self, comm: MPI.Intracomm, call: ValidCall, function: str) -> None:
+        self.comm = comm
         self._where = f"rank {comm.rank} of {comm.size} in {function} ({call.count} elements of {call.dtype})"
         self.requests = []
         super().__init__()
@@ -269,10 +274,23 @@ class BlockingLibraryRun(_LibraryBound):
         prepared = LibraryCall(comm, call)
         self._call: Callable[[], object] = prepared
         self._thread: CallThread | None = None
+        self._has_barrier = True
+        self._is_awaited = Event()
         super().__init__(comm, call, f"MPI_{prepared.name}")
 
-    def _run_whole(self) -> None:
+    def expect_only_calls(self) -> None:
+        """Leave out the barrier. See `Bound`."""
+        self._has_barrier = False
+
+    def _run_whole(self, thread: CallThread | None = None) -> None:
+        if not self._has_barrier:
+            self._call()
+            return
+        barrier = self.comm.Ibarrier()
+        if thread:
+            thread.poll(barrier.Test, self._is_awaited)
         self._call()
+        barrier.Wait()
 
     def _begin(self) -> None:
         if self._thread is None:
@@ -280,7 +298,8 @@ class BlockingLibraryRun(_LibraryBound):
             self._end_thread = weakref.finalize(self, self._thread.close)
             self._end_thread.atexit = False
         self._outcome: Future[None] = Future()
-        self._thread.submit(self._call, self._outcome)
+        self._is_awaited.clear()
+        self._thread.submit(partial(self._run_whole, self._thread), self._outcome)
 
     def _attempt(self) -> bool:
         if not self._outcome.done():
@@ -291,8 +310,9 @@ class BlockingLibraryRun(_LibraryBound):
 
     def _complete(self) -> None:
         if self._outcome.cancel():  # the thread has not woken up yet
-            self._call()
+            self._run_whole()
         else:
+            self._is_awaited.set()
             self._outcome.result()
 
     def _forget(self) -> None:
@@ -318,8 +338,10 @@ def why_no_plan(transport: MpiTransport) -> str | None:
 
 
 def _free_duplicates(transport: MpiTransport) -> None:
+    in_use = [run.comm for run in in_flight() if isinstance(run, _LibraryBound)]
     for comm in _DUPLICATES.pop(transport).values():
-        comm.Free()
+        if comm not in in_use:
+            comm.Free()
 
 
 class LibraryPlans(PlanExecutor):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Self, cast
 
@@ -14,8 +15,9 @@ from hpcdist.algorithms import ONE_KERNEL
 from hpcdist.algorithms.custom import is_explicit
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.decision import Decision
+from hpcdist.collectives.ending import complete_runs_at_exit
 from hpcdist.collectives.executor.lifecycle import Bound
-from hpcdist.collectives.executor.progress_thread import AUTO, BackgroundRun
+from hpcdist.collectives.executor.progress_thread import AUTO, PROGRESS, BackgroundRun
 from hpcdist.collectives.host_plans import HostPlans
 from hpcdist.collectives.library import LibraryPlans
 from hpcdist.collectives.plan_executor import PlanExecutor, Scratch, SetUp
@@ -122,6 +124,7 @@ class Plan:
         self._dropping = weakref.finalize(self.bound, drop, collective.transport, tag, self.bound.requests)
         self._dropping.atexit = False
         self._closed = False
+        complete_runs_at_exit()
         open_plans(collective.transport).add(self)
 
     def __call__(self) -> None:
@@ -219,7 +222,8 @@ class Plan:
         """Release this rank's requests and buffers without communicating. The plan cannot run again."""
         self._dropping.detach()
         open_plans(self.collective.transport).discard(self)
-        self.bound.free()
+        with PROGRESS.polling if self.bound.is_unattended else nullcontext():
+            self.bound.free()
 
     def close(self) -> None:
         """Free the plan's requests, scratch memory and message tag. Collective over the plan's communicator.

@@ -262,6 +262,11 @@ class OutOfBand:
     def _has_ended(self, peer: Peer) -> bool:
         return self.ask(peer, "ping")[0] == DEAD
 
+    def is_running(self, rank: int) -> bool:
+        """Return whether the world rank `rank` is known to be still in its program."""
+        peer = self.known.get(rank)
+        return peer is not None and self.ask(peer, "ping")[0] in (WAITS, MUTE)
+
     def confirmed_deadlock(self) -> str:
         """Return why the main thread's wait can never end, or "" if it still may."""
         states = self._find_deadlock()

@@ -6,11 +6,15 @@ import atexit
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from queue import SimpleQueue
-from threading import Thread
+from threading import Event, Thread
+from time import perf_counter
 from weakref import WeakSet
+
+from hpcdist.util.backoff import GROWTH, NAP
 
 EXIT_PATIENCE = 5.0  # seconds
 GIVING_UP = 0.5  # seconds for an abandoned call to notice
+LONGEST_SLEEP = 2e-3  # seconds between two polls
 
 _OPEN: WeakSet[CallThread] = WeakSet()
 
@@ -36,7 +40,22 @@ class CallThread(Thread):
 
     def drain(self) -> bool:
         """Give the queued calls a little time to end, and return whether they have."""
-        return _drain([self])
+        return _drain([self], EXIT_PATIENCE)
+
+    def poll(self, test: Callable[[], bool], is_awaited: Event) -> bool:
+        """Sleep between polls. Return True once `test` does, or False once the program waits, and the call may block.
+
+        Raises:
+            RuntimeError: If the thread is abandoned.
+        """
+        began = perf_counter()
+        while not test():
+            if self.is_abandoned:
+                raise RuntimeError("the other ranks have not joined this collective, and the program is ending")
+            nap = max(NAP, GROWTH * (perf_counter() - began))
+            if is_awaited.wait(min(nap, LONGEST_SLEEP)):
+                return False
+        return True
 
     def close(self) -> None:
         """Let the thread end after the queued calls."""
@@ -51,18 +70,18 @@ class CallThread(Thread):
 
 
 @atexit.register
-def await_calls() -> None:
-    """Give the calls of all threads a little time to end. One that is still in MPI can crash MPI_Finalize."""
-    _drain([*_OPEN])
+def await_calls(patience: float = EXIT_PATIENCE) -> bool:
+    """Abandon the calls of all threads after `patience` seconds, and return whether they have ended."""
+    return _drain([*_OPEN], patience)
 
 
-def _drain(threads: Sequence[CallThread]) -> bool:
+def _drain(threads: Sequence[CallThread], patience: float) -> bool:
     markers = []
     for thread in threads:
         if thread.is_alive():  # not in a forked child
             markers.append(marker := Future[None]())
             thread.submit(lambda: None, marker)
-    if not wait(markers, EXIT_PATIENCE).not_done:
+    if not wait(markers, patience).not_done:
         return True
     for thread in threads:
         thread.is_abandoned = True

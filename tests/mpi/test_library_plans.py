@@ -34,6 +34,8 @@ def nonblocking(request, monkeypatch):
         ("MPICH", "allreduce", range(2), 4, True),
         ("MPICH", "reduce_scatter", range(6), 1024 * KIB, False),
         ("Intel MPI", "allreduce", range(4), 1024 * KIB, False),
+        ("Open MPI", "bcast", range(4), 64 * KIB, True),
+        ("MPICH", "gather", range(4), 65 * KIB, False),
     ],
 )
 def test_a_plan_is_nonblocking_only_where_that_is_as_fast(
@@ -76,6 +78,43 @@ def test_some_ranks_may_block_while_others_poll(comm, nonblocking, count, has_ou
             plan.wait()
             np.testing.assert_array_equal(out if has_out else values, comm.size * (np.arange(count) + number))
     assert not has_out or values[0] == 2
+
+
+@pytest.mark.parametrize("collective", ["allreduce", "reduce_scatter", "allgather"])
+def test_the_thread_makes_no_blocking_call_before_all_ranks_have_arrived(comm, monkeypatch, collective):
+    calls = []
+    naps = threading.Semaphore(0)
+
+    class CountedEvent(threading.Event):
+        def wait(self, timeout):
+            naps.release()
+            return super().wait(timeout)
+
+    call = library.LibraryCall.__call__
+    monkeypatch.setattr(library.LibraryCall, "__call__", lambda self: calls.append(call(self)))
+    monkeypatch.setattr(library, "is_as_fast_nonblocking", lambda *_: False)
+    monkeypatch.setattr(library, "Event", CountedEvent)
+    with hpcdist.plan(comm, np.ones(KIB * comm.size), algorithm="mpi", collective=collective) as plan:
+        if comm.rank == 0:
+            plan.start("calls")
+            for _ in range(5):
+                naps.acquire()
+        comm.Barrier()
+        if comm.rank:
+            plan()
+        while not plan.test():
+            pass
+    assert len(calls) == 1
+
+
+def test_a_lone_bucket_needs_no_barrier(comm, monkeypatch):
+    monkeypatch.setattr(library, "is_as_fast_nonblocking", lambda *_: False)
+    parameters = {"w": np.zeros(KIB, np.float32)}
+    with hpcdist.DistributedOptimizer(comm, parameters, "sgd", 1.0, algorithm="mpi", weight_decay=0) as optimizer:
+        [plan] = optimizer._gradients.plans
+        monkeypatch.setattr(plan.bound, "comm", None)  # only the barrier uses this attribute
+        optimizer.step({"w": np.ones(KIB, np.float32)})
+    assert set(parameters["w"]) == {-1}
 
 
 @pytest.mark.usefixtures("nonblocking")

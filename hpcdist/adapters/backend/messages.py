@@ -53,7 +53,7 @@ class Messages:
                 if not self._is_polled:
                     self._is_polled = True
                     PROGRESS.begin()
-                    PROGRESS.take(PendingRun(self._poll))
+                    PROGRESS.take(PendingRun(self._poll, position=self._position))
         return message
 
     def _poll(self) -> bool:
@@ -62,6 +62,9 @@ class Messages:
         with self._lock:
             self._is_polled = bool(self.pending)
             return not self._is_polled
+
+    def _position(self) -> frozenset[int]:
+        return frozenset(map(id, self.pending.copy()))
 
     def obstacle_to_wait(self, peer: int) -> str | None:
         """Test all pending messages, and return the reason why a wait for `peer` must end, or None."""

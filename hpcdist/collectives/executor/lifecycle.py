@@ -24,6 +24,11 @@ Loan = tuple[Sequence[DeviceArray], DeviceArray]
 _IN_FLIGHT: set[Bound] = set()  # keeps programs and their buffers alive while data may still arrive
 
 
+def in_flight() -> list[Bound]:
+    """Return the executors whose runs have been started and not completed, including failed and freed ones."""
+    return [*_IN_FLIGHT.copy()]
+
+
 class Bound(ABC):
     """Base class for one rank's operations of a collective or graph, bound to buffers and ready to run repeatedly.
 
@@ -39,6 +44,7 @@ class Bound(ABC):
         spins: Whether a wait that polls does so without sleeping.
         is_graph: Whether it runs a device graph. Unless that maps peer memory, it then takes a `loan`.
         loan: The arrays for the next run, or None for its own.
+        outlives_free: Whether a started run cannot be withdrawn, and so continues after `free`.
         has_own_span: Whether its interpreter records each run, besides the details.
     """
 
@@ -49,6 +55,7 @@ class Bound(ABC):
     spins = False
     is_graph = False
     loan: Loan | None = None
+    outlives_free = False
     has_own_span = False
     _spans: CallSpans | None = None
     _inner: Bound | None = None  # the executor that this one wraps
@@ -114,14 +121,13 @@ class Bound(ABC):
 
         `rest` may sleep, or raise an exception to abandon the collective.
         """
-        self.start()
+        self._launch(BLOCKED)
         if not self.running:
             return
-        self._state = BLOCKED
         try:
             with RECORDER.span("waiting for a plan", Kind.WAIT):
                 while not self._attempt():
-                    rest((self._run, self._position()))
+                    rest(self.whereabouts())
         except BaseException as error:
             self._fail(error)
             raise
@@ -133,10 +139,13 @@ class Bound(ABC):
 
     def start(self) -> None:
         """Start the collective or graph, and make as much progress as possible without blocking."""
+        self._launch(STARTED)
+
+    def _launch(self, state: int) -> None:
         if self._state != IDLE:
             self._refuse()
         self._run += 1
-        self._state = STARTED
+        self._state = state
         _IN_FLIGHT.add(self)
         if self._spans:
             self._spans.begin(Kind.STARTED)
@@ -160,6 +169,11 @@ class Bound(ABC):
         """Finish the set-up of a device graph, once all ranks have bound theirs. Collective."""
         if self._inner:
             self._inner.connect()
+
+    def expect_only_calls(self) -> None:
+        """Note that the ranks will call this object, and not start it. All ranks must do this, or none."""
+        if self._inner:
+            self._inner.expect_only_calls()
 
     def hand_over(self, is_wanted: bool = True) -> bool:
         """Give the started run to a thread that needs no GIL, or take it back. Return whether such a thread has it."""
@@ -209,6 +223,17 @@ class Bound(ABC):
         return self._state in (STARTED, BLOCKED, FAILED)
 
     @property
+    def is_unattended(self) -> bool:
+        """Whether a run has been started, and no thread waits for it."""
+        return self._state == STARTED
+
+    def abandon(self, error: BaseException) -> None:
+        """End the started run as a failure. Its buffers are kept alive."""
+        if self._inner and self._inner.running:
+            self._inner.abandon(error)
+        self._fail(error)
+
+    @property
     def failed(self) -> bool:
         """Whether an execution of the collective or graph raised an exception. Its messages may still arrive."""
         return self._state == FAILED
@@ -218,6 +243,9 @@ class Bound(ABC):
 
         If it is still in flight, the buffers are kept alive, because data may still arrive.
         """
+        if self.outlives_free and self.is_unattended:
+            self._unusable = "it was closed"  # `_end` then frees it
+            return
         if self._inner:
             self._inner.free()
         while self.requests:  # a wrapper shares the list
@@ -229,24 +257,30 @@ class Bound(ABC):
         self._unusable = "it was closed"
         self._state = CLOSED
 
+    def whereabouts(self) -> Hashable:
+        """Return a value that changes with each run, and as a run advances."""
+        return self._run, self._position()
+
     def progress(self) -> Hashable | None:
         """Return (execution count, current position), which the watchdog samples to detect a hang.
 
         Return None unless the caller is blocked waiting for the collective or graph.
         """
-        return (self._run, self._position()) if self._state == BLOCKED else None
+        return self.whereabouts() if self._state == BLOCKED else None
 
     def need(self) -> Need | None:
         """Return `needed` with the position of the current run, or None between runs."""
         if self.needed is None or self._state not in (STARTED, BLOCKED):
             return None
-        return self.needed._replace(position=(self._run, self._position()), blocks=self._state == BLOCKED)
+        return self.needed._replace(position=self.whereabouts(), blocks=self._state == BLOCKED)
 
     def _end(self) -> None:
         if self._spans:
             self._spans.end()
         self._state = IDLE
         _IN_FLIGHT.discard(self)
+        if self._unusable:
+            self.free()
 
     def _fail(self, error: BaseException) -> None:
         self._unusable = f"its last run ended with {error!r}"
@@ -267,12 +301,13 @@ class BoundWrapper(Bound):
         self._inner: Bound = inner
         self.executor = inner.executor
         self.is_graph = inner.is_graph
+        self.outlives_free = inner.outlives_free
         self.requests = inner.requests
         self.payload = inner.payload
         super().__init__()
 
     def _position(self) -> Hashable:
-        return self._inner.progress()
+        return self._inner.whereabouts() if self._inner.running else None
 
     def describe(self) -> str:
         """Describe what the wrapped collective is waiting for."""

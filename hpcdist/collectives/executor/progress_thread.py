@@ -10,17 +10,19 @@ import atexit
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 
 from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.compat.deprecation import Renamed
 from hpcdist.device.accelerator import Accelerator, use_in_background, use_rank_gpu
-from hpcdist.util.backoff import SHORTEST_INTERVAL, Pace
+from hpcdist.util.backoff import LONGEST_INTERVAL, SHORTEST_INTERVAL, Pace
 
 AUTO, CALLS, THREAD = "auto", "calls", "thread"  # progress modes: polled by the caller, or by the thread
 INTERVAL = SHORTEST_INTERVAL  # seconds between two polls of a run, unless it asks for more
 HANDED_OVER_INTERVAL = 1e-3  # the same if compiled code advances the run, and a poll only has to notice its end
+STALLED_AFTER = 0.02  # seconds at one position, after which a run probably waits for a late rank
+STALLED_GROWTH = 1 / 64  # its interval is then this fraction of the time at that position
 
 
 class PendingRun:
@@ -33,8 +35,15 @@ class PendingRun:
         interval: The longest sleep between two polls, in seconds.
     """
 
-    def __init__(self, poll: Callable[[], bool], interval: float = INTERVAL) -> None:
+    def __init__(
+        self, poll: Callable[[], bool], interval: float = INTERVAL, position: Callable[[], Hashable] | None = None
+    ) -> None:
+        """If `position` is given, the polls become rare while its value stays the same."""
         self.interval = interval
+        self._usual_interval = interval
+        self._position = position
+        self._last_position: Hashable = None
+        self._moved_at = time.perf_counter()
         self.lock = threading.Lock()
         self.over = False
         self.error: BaseException | None = None
@@ -47,6 +56,8 @@ class PendingRun:
         try:
             if not self.over and self._poll():
                 self.over = True
+            if not self.over and self._position and time.perf_counter() - self._moved_at >= STALLED_AFTER:
+                self._fit_interval(self._position())
         except BaseException as error:
             self.over = True
             self.error = error  # re-raised in the caller's thread
@@ -55,11 +66,26 @@ class PendingRun:
 
     go_on = Renamed("advance")
 
+    def _fit_interval(self, position: Hashable) -> None:
+        now = time.perf_counter()
+        if position == self._last_position:  # each poll now checks, so the first step restores the interval
+            stalled_interval = min(STALLED_GROWTH * (now - self._moved_at), LONGEST_INTERVAL)
+            self.interval = max(self._usual_interval, stalled_interval)
+        else:
+            self.interval = self._usual_interval
+            self._last_position = position
+            self._moved_at = now
+
 
 class ProgressThread:
-    """Background thread that polls all pending non-blocking operations in round-robin order."""
+    """Background thread that polls all pending non-blocking operations in round-robin order.
+
+    Attributes:
+        polling: Held during the polls. Another thread takes it to free what they use.
+    """
 
     def __init__(self) -> None:
+        self.polling = threading.RLock()
         self._change = threading.Condition()
         self._runs: list[PendingRun] = []
         self._thread: threading.Thread | None = None
@@ -75,7 +101,7 @@ class ProgressThread:
             thread = threading.Thread(target=self._loop, name="hpcdist progress", daemon=True)
             thread.start()
             self._thread = thread
-            atexit.register(self._end, os.getpid())  # the thread must stop before MPI is finalized
+            atexit.register(self.end, os.getpid())  # the thread must stop before MPI is finalized
 
     def take(self, run: PendingRun) -> None:
         """Have the progress thread poll the non-blocking operation `run` until it finishes."""
@@ -87,11 +113,13 @@ class ProgressThread:
         while interval := self._wait_for_runs():
             time.sleep(interval)  # first, because starting a run has just polled it
             use_rank_gpu()
-            self._advance_runs()
+            self.advance_runs()
 
-    def _advance_runs(self) -> None:
-        for run in self._runs.copy():
-            run.advance()
+    def advance_runs(self) -> None:
+        """Poll each unfinished operation once."""
+        with self.polling:
+            for run in self._runs.copy():
+                run.advance()
 
     def _wait_for_runs(self) -> float:
         """Block until there are unfinished operations, and return their shortest interval, or 0 at shutdown."""
@@ -101,7 +129,8 @@ class ProgressThread:
                 self._change.wait()
             return 0.0 if self._ended else min(run.interval for run in self._runs)
 
-    def _end(self, process: int) -> None:
+    def end(self, process: int) -> None:
+        """Stop the thread for good, if this is the process with the ID `process`."""
         if self._thread is None or process != os.getpid():  # a forked child does not inherit the thread
             return
         with self._change:
@@ -220,7 +249,10 @@ class BackgroundRun:
         if mode == THREAD and self._program.running:
             self._began = time.perf_counter()
             interval = self._pace.interval if self._pace else INTERVAL
-            self._pending = PendingRun(self._poll, HANDED_OVER_INTERVAL if self._program.hand_over() else interval)
+            if self._program.hand_over():
+                self._pending = PendingRun(self._poll, HANDED_OVER_INTERVAL)
+            else:
+                self._pending = PendingRun(self._poll, interval, self._program.whereabouts)
             PROGRESS.take(self._pending)
 
     def _poll(self) -> bool:

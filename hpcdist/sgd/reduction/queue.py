@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import nullcontext
 from functools import cached_property
 from threading import Lock
@@ -206,8 +206,11 @@ class BucketQueue:
         self._detach()
         if self._unfinished and self.uses_thread:
             PROGRESS.begin()
-            self._pending = PendingRun(self._poll_in_background, self._pace.interval)
+            self._pending = PendingRun(self._poll_in_background, self._pace.interval, self._position)
             PROGRESS.take(self._pending)
+
+    def _position(self) -> Hashable:
+        return tuple(plan.bound.whereabouts() for transfer in [*self._active.values()] for plan in transfer.run.plans)
 
     def _detach(self) -> None:
         if self._pending:

@@ -119,6 +119,8 @@ class Reducer:
         self._overlapped = len(buckets) - 1 if last_is_blocking else len(buckets)  # the buckets that are queued
         if is_library and not self._is_worth_a_thread():
             self._overlapped = 0
+            for plan in plans:
+                plan.bound.expect_only_calls()
         if any(is_explicit(plan.algorithm) for plan in plans):
             from hpcdist.collectives.explicit_code import share_one_thread  # starts MPI
 

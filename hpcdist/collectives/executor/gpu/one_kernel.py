@@ -50,6 +50,8 @@ class _InUse:
             if not self.control[MISSING]:
                 self.stream.record().wait()
         except BaseException:
+            if self.control[ABORT]:  # the kernel's end on request is an error of CUDA
+                return
             self.control[ABORT] = 1
             raise
         self.workspaces.clear()
@@ -155,6 +157,7 @@ class OneKernelProgram(Bound):
     """
 
     executor = "gpu_one_kernel"
+    outlives_free = True
 
     def __init__(self, group: OneKernel, op: str, buffer: DeviceArray, out: DeviceArray) -> None:
         self.group = group

@@ -3,6 +3,7 @@
 import os
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 from mpi4py import MPI
@@ -13,6 +14,7 @@ from hpcdist.collectives.executor.progress_thread import (
     CALLS,
     THREAD,
     BackgroundRun,
+    PendingRun,
     ProgressThread,
     resolve_progress_mode,
 )
@@ -45,6 +47,9 @@ class Program:
         while self.running:
             Program.test(self)
 
+    def whereabouts(self):
+        return self.left
+
     def hand_over(self, is_wanted=True):
         return False
 
@@ -69,7 +74,7 @@ def thread(monkeypatch):
     made = ProgressThread()
     monkeypatch.setattr(progress_thread, "PROGRESS", made)
     yield made
-    made._end(os.getpid())
+    made.end(os.getpid())
 
 
 def failing():
@@ -176,12 +181,27 @@ def test_other_runs_continue_when_one_fails():
     assert (bad.lookers, good.lookers) == ([ITS_NAME], [ITS_NAME] * 50)
 
 
+def test_polls_are_rare_only_while_a_run_stands_still(monkeypatch):
+    state = SimpleNamespace(now=0.0, position=0)
+    monkeypatch.setattr(progress_thread, "time", SimpleNamespace(perf_counter=lambda: state.now))
+    run = PendingRun(lambda: False, position=lambda: state.position)
+    polls = 0
+    while state.now < 2:
+        state.now += run.interval
+        run.advance()
+        polls += 1
+    assert polls < 1000
+    state.position = 1
+    run.advance()
+    assert run.interval == progress_thread.INTERVAL
+
+
 def test_thread_drops_completed_runs_and_shuts_down(thread):
     plan = Plan()
     plan.start(THREAD)
     until(lambda: not plan.running)
     until(lambda: not thread._runs)
-    thread._end(os.getpid())
+    thread.end(os.getpid())
     assert not thread._thread.is_alive()
 
 
@@ -189,7 +209,7 @@ def test_forked_child_does_not_join_the_parents_thread(thread):
     plan = Plan(looks=ENDLESS)
     plan.start(THREAD)
     with thread._change:  # the thread may hold this lock at the time of the fork
-        thread._end(os.getpid() + 1)
+        thread.end(os.getpid() + 1)
     assert not thread._ended
 
 
