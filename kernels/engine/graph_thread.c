@@ -5,7 +5,10 @@
 
 #include "graph.h"
 
-enum { LONGEST_WAIT_NS = 2000000 }; /* a wait then begins anew, which keeps its naps short */
+enum {
+    LONGEST_WAIT_NS = 2000000, /* a wait then begins anew, which keeps its naps short */
+    STALLED_NAP_SHARE = 64,    /* naps grow to this part of the time in which no graph has moved, as for a late rank */
+};
 
 static struct {
     pthread_mutex_t lock; /* for these fields and the graphs' `next`; never held during a call of MPI or CUDA */
@@ -72,6 +75,8 @@ static void *advance_started(void *unused) {
         if (is_over || !rest_after_poll(&pacing, &wait)) {
             wait = new_wait;
             pacing.deadline = 0;
+            int64_t longer = pacing.nap_ns + LONGEST_WAIT_NS / STALLED_NAP_SHARE;
+            pacing.nap_ns = is_over ? 0 : longer < LONGEST_WAIT_NS / 2 ? longer : LONGEST_WAIT_NS / 2;
         }
         lock_list();
     }
