@@ -19,8 +19,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.transport.node_memory import Block
-from hpcdist.util.host.anonymous_files import create_anonymous
+from hpcdist.transport.node_memory import Block, create_anonymous
 
 LEAST_SHARED = 128 << 10  # bytes; a smaller array is faster in the pipe, and keeping it then keeps no large one
 

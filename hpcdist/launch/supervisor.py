@@ -19,6 +19,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
 from types import FrameType
@@ -88,9 +89,8 @@ def _count_death() -> str:
 
 def death_counter() -> dict[str, str]:
     """Return the variable that names an empty file for `_count_death`. It lasts as long as this process."""
-    from hpcdist.util.host.anonymous_files import create_anonymous  # only the launcher gets here
-
-    return {DEATHS: f"/proc/{os.getpid()}/fd/{create_anonymous('deaths')}"}
+    with tempfile.TemporaryFile() as file:
+        return {DEATHS: f"/proc/{os.getpid()}/fd/{os.dup(file.fileno())}"}
 
 
 def run(command: list[str]) -> int:

@@ -23,7 +23,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.mpi.collective_errors import Failure
-from hpcdist.util.host.anonymous_files import create_anonymous
 from hpcdist.util.host.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes
 
@@ -164,6 +163,16 @@ def _last_error() -> OSError:
 
 def _failure(what: str, error: OSError) -> str:
     return Failure.of(error, f"shared memory for {what} cannot be set up: {error}")
+
+
+def create_anonymous(label: str) -> int:
+    """Return the descriptor of a new, empty file in memory, or raise `OSError`. `label` shows in /proc."""
+    create = getattr(_libc, "memfd_create", None)  # some builds of Python lack `os.memfd_create`
+    if create is None:
+        raise OSError(errno.ENOSYS, "the C library has no memfd_create")
+    if (descriptor := create(label.encode(), 1)) < 0:  # MFD_CLOEXEC
+        raise _last_error()
+    return int(descriptor)
 
 
 def _create(nbytes: int, stack: ExitStack) -> int:

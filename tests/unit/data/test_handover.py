@@ -14,7 +14,6 @@ import pytest
 
 from hpcdist.data import handover
 from hpcdist.data.workers import Worker
-from hpcdist.util.host import anonymous_files
 
 IMAGES = np.arange(8 * 3 * 64 * 64, dtype=np.float32).reshape(8, 3, 64, 64)
 
@@ -75,7 +74,7 @@ def worker_of(read, become_worker=lambda *place: None):
 
 
 def test_without_shared_memory_a_batch_crosses_the_pipe(monkeypatch):
-    monkeypatch.setattr(anonymous_files, "_libc", None)
+    monkeypatch.setattr("hpcdist.transport.node_memory._libc", None)
     worker = worker_of(lambda *request: IMAGES)
     received = worker.result().batch
     worker.close()
