@@ -5,19 +5,15 @@ A sweep times an `ExplicitRun`. Training wraps it in a plan, which `share_one_th
 
 from __future__ import annotations
 
-import inspect
-import logging
 import traceback
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Hashable, Sequence
 from functools import partial
 from time import monotonic
 from typing import Any, cast
 
-import ml_dtypes
 import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
-from xxhash import xxh3_64_intdigest
 
 from hpcdist import explicit
 from hpcdist.algorithms.custom import EXPLICIT, EXPLICIT_MAIN, check_explicit, is_explicit
@@ -33,6 +29,8 @@ from hpcdist.device import Accelerator, accelerator_of
 from hpcdist.device.paths import AWARE, HOST, STAGED
 from hpcdist.device.transfers import like, on_gpu_of, on_host
 from hpcdist.errors import ArgumentError, NotCudaAwareError
+from hpcdist.functions.known_sums import WrongFunctionError, check_sums
+from hpcdist.functions.loading import Function, load_own_function
 from hpcdist.mpi import ucx_comm
 from hpcdist.mpi.collective_errors import agree, waiting_for_all
 from hpcdist.mpi.comm_cache import CommCache
@@ -42,27 +40,13 @@ from hpcdist.mpi.recording_comm import RecordingComm
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.util.backoff import wait_until
 from hpcdist.util.recorder import CallSpans
-from hpcdist.util.user_code import describe_failure, load_function
+from hpcdist.util.user_code import describe_failure
 from hpcdist.util.watchdog import current_frames
 
-logger = logging.getLogger(__name__)
-
-Function = Callable[[MPI.Intracomm, Any], Any]
-
-MUST_SUM_IN_PLACE = "the function must sum in place, and what it returns is ignored"
-MUST_WAIT_FOR_GPU = "on a GPU, it must also wait for the current stream before MPI reads what it has computed"
 HOW_TO_STAGE = "if your function copies through the host itself, set FUNCTION.stages = True in its file"
-PERIOD = 251  # elements after which the test data repeats; a prime, so that chunks differ
-PERIODS_AT_ONCE = 4096  # that are compared in float64
-MOST_TERMS = 64  # of a known sum. Each is at most 4, so bfloat16 holds every partial sum exactly.
 PATIENCE = 5.0  # seconds that a rank waits for the others, after the function has failed on it
 
 _OWN_COMMS: CommCache[dict[str, MPI.Intracomm]] = CommCache()  # by name, so that stray messages reach nothing else
-WARNINGS: dict[str, str] = {}  # for each function that gets fractions wrong
-
-
-class WrongFunctionError(ArgumentError):
-    """A user's function has failed the check against a known sum."""
 
 
 def functions_of(name: str, collective: str = "allreduce") -> tuple[Function, ...]:
@@ -75,26 +59,12 @@ def functions_of(name: str, collective: str = "allreduce") -> tuple[Function, ..
     if name in EXPLICIT_MAIN:
         phases = explicit.ALGORITHMS[own_name]
         return {"allreduce": phases, "reduce_scatter": phases[:1], "allgather": phases[1:]}[collective]
-    try:
-        function = load_function(own_name)
-    except SystemExit:
-        raise ValueError(f"{name}: the file exits as it is imported; guard its main program by __name__") from None
-    signature = inspect.signature(function)
-    try:
-        signature.bind("comm", "buffer")
-    except TypeError:
-        raise ValueError(f"{name} must be a function of (comm, buffer), not of {signature}") from None
-    return (function,)
+    return (load_own_function(name),)
 
 
 def stages(name: str) -> bool:
     """Return whether the function `name` declares that it passes only host memory to MPI."""
     return getattr(functions_of(name)[0], "stages", False) is True
-
-
-def usual_mistakes(buffer: Any) -> str:
-    """Return the advice for a function that sums an array like `buffer` wrongly."""
-    return f"{MUST_SUM_IN_PLACE}; {MUST_WAIT_FOR_GPU}" if accelerator_of(buffer) else MUST_SUM_IN_PLACE
 
 
 def _asks_to_overlap(name: str) -> bool:
@@ -228,7 +198,7 @@ def decision_for(transport: MpiTransport, name: str, buffer: Any) -> Decision:
     agree(transport.comm, not problem, problem, NotCudaAwareError)
     if name not in EXPLICIT_MAIN:
         with on_gpu_of(buffer):
-            _check(transport, name, buffer)
+            check_sums(transport.comm, name, buffer, partial(_trial, transport, name, buffer))
     signature = Signature("allreduce", buffer.size, buffer.dtype.name, "sum", name)
     obstacle = _why_no_overlap(name, transport, accelerator_of(buffer))
     why = (
@@ -270,63 +240,7 @@ def _own_comm(transport: MpiTransport, name: str) -> MPI.Intracomm:
     return comms[name]
 
 
-def _check(transport: MpiTransport, name: str, buffer: Any) -> None:
-    """Run a user's function on a sum that is exact in any order, and on fractions, which show it. Collective."""
-    comm = transport.comm
-    generator = np.random.default_rng(comm.rank)
-    terms = generator.integers(1, 5, PERIOD)
-    terms[(np.arange(PERIOD) + comm.rank) % -(-comm.size // MOST_TERMS) != 0] = 0
-    total = np.empty_like(terms)
-    comm.Allreduce(terms, total)
-    wrong = np.count_nonzero(
-        _trial(transport, name, terms, buffer) != np.resize(total.astype(buffer.dtype), buffer.size)
-    )
-    wrong = max(comm.allgather(wrong))
-    where = f"{buffer.size} elements of {buffer.dtype} on {comm.size} ranks"
-    if wrong:
-        raise WrongFunctionError(f"{name} gets {wrong} of the sums of {where} wrong; {usual_mistakes(buffer)}")
-    fractions = random_terms(comm.rank, buffer.dtype)
-    rounded = _trial(transport, name, fractions, buffer)
-    if len(set(comm.allgather(xxh3_64_intdigest(rounded.tobytes())))) > 1:
-        raise WrongFunctionError(
-            f"{name} rounds the sums of {where} differently on each, so their weights would drift apart; all ranks "
-            "must get the same bits"
-        )
-    problem = error_of_sum(comm, fractions, rounded)
-    if problem and comm.rank == 0 and name not in WARNINGS:
-        WARNINGS[name] = f"{name} is wrong for fractions ({where}): {problem}"
-        logger.warning("hpcdist: %s", WARNINGS[name])
-
-
-def random_terms(rank: int, dtype: np.dtype) -> NDArray:
-    """Return `PERIOD` numbers for a rank to repeat. Floats use all their digits, and are small, like gradients."""
-    generator = np.random.default_rng(rank)
-    terms = generator.integers(1, 5, PERIOD) if dtype.kind == "i" else generator.normal(scale=0.1, size=PERIOD)
-    return terms.astype(dtype)
-
-
-def error_of_sum(comm: MPI.Intracomm, terms: NDArray, result: NDArray) -> str:
-    """Describe how far `result` is from the sum of the ranks' repeated `terms`, beyond rounding. Collective."""
-    sums = np.array([terms, abs(terms)], np.float64)
-    comm.Allreduce(MPI.IN_PLACE, sums)
-    total, magnitudes = sums
-    tolerance = np.zeros(PERIOD)
-    if terms.dtype.kind != "i":  # the bound for any order of additions, which also covers that of `total`
-        limits = ml_dtypes.finfo(terms.dtype)
-        tolerance = comm.size * (float(limits.eps) * magnitudes + float(limits.smallest_subnormal))
-    wrong = 0
-    largest = 0.0
-    for start in range(0, result.size, PERIODS_AT_ONCE * PERIOD):
-        piece = result[start : start + PERIODS_AT_ONCE * PERIOD].astype(np.float64)
-        errors = np.nan_to_num(abs(piece - np.resize(total, piece.size)), nan=np.inf, posinf=np.inf)
-        wrong += int(np.count_nonzero(errors > np.resize(tolerance, piece.size)))
-        largest = max(largest, float(errors.max()))
-    wrong, largest = max(comm.allgather((wrong, largest)))
-    typical = float(np.sqrt(np.mean(total**2)))
-    return f"{wrong} sums are off by up to {largest:.3g}, where a typical sum is {typical:.3g}" if wrong else ""
-
-
-def _trial(transport: MpiTransport, name: str, pattern: NDArray, buffer: Any) -> NDArray:
+def _trial(transport: MpiTransport, name: str, buffer: Any, pattern: NDArray) -> NDArray:
     """Return the function's result for an array like `buffer` that repeats `pattern`. Collective."""
     values = like(buffer, np.resize(pattern.astype(buffer.dtype), buffer.size))
     failure = None

@@ -19,8 +19,9 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.algorithms.custom import EXPLICIT, EXPLICIT_MAIN, is_explicit
-from hpcdist.collectives.explicit_code import ExplicitRun, error_of_sum, random_terms
+from hpcdist.collectives.explicit_code import ExplicitRun
 from hpcdist.device import Accelerator
+from hpcdist.functions.known_sums import error_of_sum, random_terms
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.mpi.world import abort_job
 from hpcdist.sweep.buffers import Buffers, DeviceBuffers

@@ -23,13 +23,13 @@ from hpcdist.collectives import nccl
 from hpcdist.collectives.call_info import agreed_on_engine, engine_here, is_shared
 from hpcdist.collectives.executor.gpu.device_run import DeviceRun
 from hpcdist.collectives.executor.python import PythonRunner
-from hpcdist.collectives.explicit_code import usual_mistakes
 from hpcdist.collectives.preview import resolve
 from hpcdist.collectives.tuning.choice import LIBRARIES
 from hpcdist.collectives.tuning.table import Choice, Selection
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import HOST, STAGED
 from hpcdist.errors import AgreedError
+from hpcdist.functions.known_sums import usual_mistakes
 from hpcdist.kernels.extension import COST, remedy
 from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import agree, format_ranks

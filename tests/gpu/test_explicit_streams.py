@@ -37,7 +37,7 @@ def streams(monkeypatch):
 
     kept = []
     allreduce.stages = allreduce.overlaps = True
-    monkeypatch.setattr(explicit_code, "load_function", lambda _: allreduce)
+    monkeypatch.setattr(explicit_code, "load_own_function", lambda _: allreduce)
     return seen
 
 

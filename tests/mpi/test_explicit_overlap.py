@@ -54,7 +54,7 @@ class Spy:
 @pytest.fixture
 def spy(monkeypatch):
     function = Spy()
-    monkeypatch.setattr(explicit_code, "load_function", lambda _: function)
+    monkeypatch.setattr(explicit_code, "load_own_function", lambda _: function)
     return function
 
 

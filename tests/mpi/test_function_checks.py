@@ -6,7 +6,7 @@ from support.own_allreduce import OWN
 from support.sweep_cases import options
 
 import hpcdist
-from hpcdist.collectives import explicit_code
+from hpcdist.functions import known_sums
 from hpcdist.sweep import function_checks
 from hpcdist.sweep.run import Sweep
 
@@ -39,7 +39,7 @@ def test_a_right_function_draws_no_warning_in_any_dtype(comm, capsys):
 
 @pytest.mark.parametrize(("function", "is_wrong"), [("right", False), ("truncates", True), ("drops_low_bits", True)])
 def test_training_warns_once_of_wrong_fractions_and_continues(comm, caplog, monkeypatch, function, is_wrong):
-    monkeypatch.setattr(explicit_code, "WARNINGS", {})
+    monkeypatch.setattr(known_sums, "WARNINGS", {})
     parameters = {name: np.zeros(300, np.float32) for name in "ab"}
     with hpcdist.DistributedOptimizer(comm, parameters, "sgd", 1.0, algorithm=OWN + function, bucket_bytes=1200):
         said = [message for message in caplog.messages if "is wrong for fractions" in message]
