@@ -11,15 +11,14 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
 from functools import partial
-from typing import Any
 from weakref import WeakSet
 
 import numpy as np
-from mpi4py import MPI
 
 from hpcdist.collectives.library import thread_for_mpi
 from hpcdist.device.accelerator import Accelerator, Event, use_in_background, use_rank_gpu
 from hpcdist.device.shared_streams import high_priority_stream
+from hpcdist.functions.sleeping import SLEEPER, SleepingComm, complete
 from hpcdist.kernels.float_mode import in_present_mode
 from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.mpi.failures import revoke_with_parent
@@ -28,61 +27,6 @@ from hpcdist.transport.mpi import MpiTransport
 from hpcdist.util.recorder import RECORDER, THIS_THREAD, CallSpans, Kind
 
 _THREADS: CommCache[list[ExplicitThread]] = CommCache()
-_UNFINISHED: list[MPI.Request] = []  # they keep their buffers alive, because data may still arrive
-
-
-class _Current(threading.local):
-    thread: ExplicitThread | None = None
-
-
-_CURRENT = _Current()
-
-
-class SleepingComm(MPI.Intracomm):
-    """A communicator whose blocking point-to-point calls sleep between polls while the program computes.
-
-    MPI's own waits spin, and would take half of a core from the backward pass. Other threads get those unchanged.
-    """
-
-    def Send(self, buf: Any, dest: int, tag: int = 0) -> None:
-        """See `MPI.Comm.Send`."""
-        _complete([self.Isend(buf, dest, tag)])
-
-    def Recv(self, buf: Any, source: int = MPI.ANY_SOURCE, tag: int = MPI.ANY_TAG, status: Any = None) -> None:
-        """See `MPI.Comm.Recv`."""
-        _complete([self.Irecv(buf, source, tag)], status)
-
-    def Sendrecv(
-        self,
-        sendbuf: Any,
-        dest: int,
-        sendtag: int = 0,
-        recvbuf: Any = None,
-        source: int = MPI.ANY_SOURCE,
-        recvtag: int = MPI.ANY_TAG,
-        status: Any = None,
-    ) -> None:
-        """See `MPI.Comm.Sendrecv`."""
-        # A late rank that received first would get its answer to the rendezvous only after the partner's whole message.
-        send = self.Isend(sendbuf, dest, sendtag)
-        try:
-            receive = self.Irecv(recvbuf, source, recvtag)
-        except BaseException:
-            _UNFINISHED.append(send)
-            raise
-        _complete([receive, send], status)
-
-
-def _complete(requests: list[MPI.Request], status: MPI.Status | None = None) -> None:
-    """Wait for `requests`, of which the first fills `status`. Unlike `Waitall`, this raises a request's own error."""
-    try:
-        for request in requests:
-            if not (_CURRENT.thread and _CURRENT.thread.poll(partial(request.Test, status))):
-                request.Wait(status)
-            status = None
-    except BaseException:
-        _UNFINISHED.extend(requests)
-        raise
 
 
 class ExplicitThread:
@@ -95,7 +39,7 @@ class ExplicitThread:
     """
 
     def __init__(self, transport: MpiTransport, device: Accelerator | None) -> None:
-        self.comm = revoke_with_parent(SleepingComm(transport.comm.Dup()), transport.comm)
+        self.comm = revoke_with_parent(SleepingComm.over(transport.comm.Dup()), transport.comm)
         self.users: WeakSet[object] = WeakSet()
         self.device = device
         self._stream = high_priority_stream(device) if device else None
@@ -135,12 +79,12 @@ class ExplicitThread:
         barrier = self.comm.Ibarrier()
         self.poll(barrier.Test)
         call()
-        _complete([barrier])
+        complete(barrier)
 
     def _run(self, call: Callable[[], object], input_ready: Event | None, spans: CallSpans | None) -> None:
         if self._error:  # the other ranks would take the next call's messages for those of the failed one
             raise self._error
-        _CURRENT.thread = self
+        SLEEPER.poll = self.poll
         THIS_THREAD.in_background = True
         try:
             with ExitStack() as stack:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from enum import Enum
-from typing import Any, NamedTuple
+from functools import cached_property
+from typing import Any
 
 
 class Form(Enum):
@@ -24,7 +26,8 @@ class Mode(Enum):
     READY = "r"
 
 
-class Call(NamedTuple):
+@dataclass(frozen=True)
+class Call:
     """A method of `MPI.Comm`.
 
     Attributes:
@@ -66,23 +69,28 @@ class Call(NamedTuple):
             TypeError: If mpi4py would refuse them for their number or their names.
         """
         given = dict(zip(self.parameters, arguments, strict=False), **keywords)
-        if len(given) != len(arguments) + len(keywords) or not given.keys() <= {*self.parameters}:
+        if len(given) != len(arguments) + len(keywords) or not given.keys() <= self._roles.keys():
             raise TypeError(f"{self.name}() takes the arguments {', '.join(self.parameters)}, each at most once")
-        bound = {role: value for name, value in given.items() for role in self._roles(name)}
-        if self.mode and not bound.keys() >= {"sendbuf", "dest"}:
-            raise TypeError(f"{self.name}() needs the arguments {self.parameters[0]} and dest")
-        if not given.keys() >= {"buf"} & {*self.parameters} and not self.is_pickled:
-            raise TypeError(f"{self.name}() needs the argument buf")
-        return bound
+        if not given.keys() >= self._required:
+            raise TypeError(f"{self.name}() needs the argument {min(self._required - given.keys())}")
+        return {role: value for name, value in given.items() for role in self._roles[name]}
 
-    def _roles(self, parameter: str) -> tuple[str, ...]:
-        if parameter == "tag":
-            return ("sendtag",) if self.mode else ("recvtag",)
-        if parameter not in ("buf", "obj", "sendobj"):
-            return (parameter,)
-        if self.replaces:
-            return "sendbuf", "recvbuf"
-        return ("sendbuf",) if self.mode else ("recvbuf",)
+    def keywords(self, bound: Mapping[str, Any]) -> dict[str, Any]:
+        """Return this call's share of what any call's `bind` has returned, under its own names."""
+        return {name: bound[roles[0]] for name, roles in self._roles.items() if roles[0] in bound}
+
+    @cached_property
+    def _required(self) -> set[str]:
+        if self.mode:
+            return {self.parameters[0], "dest"}
+        return {"buf"} if self.receives and not self.is_pickled else set()
+
+    @cached_property
+    def _roles(self) -> dict[str, tuple[str, ...]]:
+        tag = ("sendtag",) if self.mode else ("recvtag",)
+        buffer = ("sendbuf", "recvbuf") if self.replaces else ("sendbuf",) if self.mode else ("recvbuf",)
+        renamed = {"tag": tag, "buf": buffer, "obj": buffer, "sendobj": buffer}
+        return {name: renamed.get(name, (name,)) for name in self.parameters}
 
 
 def _sends() -> Iterator[Call]:
@@ -129,3 +137,10 @@ def _probes() -> Iterator[Call]:
 
 
 CALLS = {call.name: call for call in (*_sends(), *_receives(), *_exchanges(), *_probes())}
+
+# The calls that only send, by their form, their mode and whether they are pickled.
+SENDS = {
+    (call.form, call.mode, call.is_pickled): call
+    for call in CALLS.values()
+    if call.mode and not call.receives and "partitions" not in call.parameters
+}
