@@ -70,7 +70,7 @@ class Copy:
             with suppress(OSError):  # without locks, no other launch can take the file for abandoned either
                 acquired(self._descriptor, folder)
             with open(self._descriptor, "wb", closefd=False) as file:
-                importing.write_to(file, contents, f"copying the samples to {folder}")
+                importing.write_to(file, contents, f"copying the samples to {folder}", may_stop=True)
             return os.fsync(self._descriptor)  # other nodes read it next, and NFS reports a full quota only here
         except OSError as error:
             if error.errno not in (*NO_SPACE, errno.EFBIG, errno.ENOENT):

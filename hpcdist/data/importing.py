@@ -59,12 +59,14 @@ from hpcdist.data.source import (
 )
 from hpcdist.data.tables.parquet_parts import parts_of
 from hpcdist.data.tables.table_options import TableOptions
+from hpcdist.errors import WaitStoppedError
 from hpcdist.mpi.collective_errors import Failure
 from hpcdist.util import text_files
 from hpcdist.util.atomic_files import replacing
 from hpcdist.util.caches import in_cache
 from hpcdist.util.display import ByteProgress
 from hpcdist.util.sizes import format_bytes
+from hpcdist.util.stop_request import ENDED_WAIT, is_stop_requested
 from hpcdist.util.storage import exists, is_dir, is_file, retried
 
 VERSION = 6  # in the names of cached files; increase it whenever the same source would be imported differently
@@ -254,8 +256,8 @@ def write(path: Path, contents: Contents, activity: str) -> None:
             write_to(file, contents, activity)
 
 
-def write_to(file: BinaryIO, contents: Contents, activity: str) -> None:
-    """Act like `write`, on an empty file that is open."""
+def write_to(file: BinaryIO, contents: Contents, activity: str, may_stop: bool = False) -> None:
+    """Act like `write`, on an empty file that is open. If it `may_stop`, a stop request raises `WaitStoppedError`."""
     layout = contents.layout
     for name, values in contents.arrays.items():
         check_size(name, values.shape)
@@ -266,6 +268,8 @@ def write_to(file: BinaryIO, contents: Contents, activity: str) -> None:
         ends = defaultdict(int, layout.offsets)  # an empty array has no offset
         for name, block in blocks_by_name(contents.arrays):
             file.seek(ends[name])
+            if may_stop and is_stop_requested():
+                raise WaitStoppedError(f"{ENDED_WAIT}: {activity}")
             ends[name] += file.write(np.ascontiguousarray(block).reshape(-1).view(np.uint8).data)
             progress.add(block.nbytes)
         file.truncate(layout.nbytes)

@@ -34,6 +34,7 @@ from hpcdist.train.settings.options import COMMON, TOPICS, options, without_old_
 from hpcdist.util.caches import substitute_cache
 from hpcdist.util.parameters import GroupedCommand, study_counts
 from hpcdist.util.recorder import RECORDER
+from hpcdist.util.signals import cleaning_up_at_hangup
 from hpcdist.util.stop_request import STOPPED, StopRequest
 from hpcdist.util.storage import TRANSIENT, exists
 from hpcdist.util.text_files import printable
@@ -99,10 +100,23 @@ def train(file: Path | None, fallbacks: tuple[str, ...], explain: bool, dry_run:
     if any(study) and not study[0]:
         raise click.UsageError("--nodes, --ranks and --rounds apply to a study: add --study FOLDER")
     flags = without_old_flags(flags)
-    with StopRequest() as stop:  # installed first, because a signal may arrive during MPI initialization
+    # These are installed first, because a signal may arrive during MPI initialization.
+    with StopRequest() as stop, cleaning_up_at_hangup():
         choose_device(file, flags)
         stop.initialize_mpi()
-        run_on_all_ranks(partial(_train, file, fallbacks, explain, dry_run, study, stop, flags))
+        run_on_all_ranks(partial(_stoppable, partial(_train, file, fallbacks, explain, dry_run, study, stop, flags)))
+
+
+def _stoppable(work: Callable[[MPI.Intracomm], Ending], comm: MPI.Intracomm) -> Ending:
+    """Return the ending of `work`, or that of a stop if a request has ended a wait or a copy before training."""
+    from hpcdist.mpi.collective_errors import Failure, plain_message
+
+    try:
+        return work(comm)
+    except AgreedError as error:
+        if not Failure.of(error).stems_from(WaitStoppedError):
+            raise
+        return STOPPED, f"stopped before training; {plain_message(error)}"
 
 
 def _train(
@@ -115,7 +129,7 @@ def _train(
     flags: dict[str, Any],
     comm: MPI.Intracomm,
 ) -> Ending:
-    from hpcdist.mpi.collective_errors import Failure, agree_on, on_root, plain_message
+    from hpcdist.mpi.collective_errors import agree_on, on_root
     from hpcdist.train import run  # imported late: these initialize MPI, which --help must not do
     from hpcdist.train.inputs import rules_of_config_file
     from hpcdist.train.resuming.survey import missing_settings
@@ -166,12 +180,7 @@ def _train(
     if comm.rank == 0:  # importing PyTorch or a table can take many seconds
         click.echo("loading the data and the model")
     with substitute_cache(cache):
-        try:
-            outcome = run.train(comm, settings, Console(), explain, stop)
-        except AgreedError as error:
-            if not Failure.of(error).stems_from(WaitStoppedError):
-                raise
-            return STOPPED, f"stopped before training; {plain_message(error)}"
+        outcome = run.train(comm, settings, Console(), explain, stop)
     return (0 if outcome.completed else STOPPED), final_message(outcome)
 
 

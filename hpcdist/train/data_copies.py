@@ -168,6 +168,6 @@ def _refusal(check_folder: FolderCheck, folder: Path) -> str:
 def _warn_once(source: Path, harm: str, reason: str, is_regression: bool) -> None:
     """Warn that `source` has no copy. A launch may open its data set several times."""
     logger.warning(
-        "hpcdist: warning: %s: %s. It is not copied, because %s. To avoid this, run `%s`, and train on NEW.h5",
+        "hpcdist: warning: %s: %s. It is not copied, because %s. To avoid this, run `%s`, and start new runs on NEW.h5",
         *(source, harm, reason, import_command(source, is_regression)),
     )

@@ -7,8 +7,10 @@ import ctypes
 import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from types import FrameType
+
+from hpcdist.util.shutdown import clean_up
 
 Handler = Callable[[int, FrameType | None], object] | signal.Handlers
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -40,6 +42,17 @@ def interrupt_on_termination() -> Iterator[None]:
 
     with handled(ENDINGS, end):
         yield
+
+
+def cleaning_up_at_hangup() -> AbstractContextManager[None]:
+    """Delete the job's temporary files before SIGHUP ends this process, as when its terminal is closed."""
+
+    def end(number: int, frame: FrameType | None) -> None:
+        clean_up()
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+
+    return handled([signal.SIGHUP] if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL else [], end)
 
 
 class DeferredSignals:

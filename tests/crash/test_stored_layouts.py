@@ -89,6 +89,7 @@ def test_a_stored_layout_trains_to_the_bits_of_the_contiguous_file(tmp_path, con
 
 ENDINGS = {
     "stop": "os.kill(os.getpid(), signal.SIGTERM)",
+    "hangup": "os.kill(os.getpid(), signal.SIGHUP)",
     "exception on one rank": "1 / (__import__('mpi4py').MPI.COMM_WORLD.rank != 2)",
 }
 

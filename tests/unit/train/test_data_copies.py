@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import shutil
+import signal
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,6 +16,7 @@ from support import stored_layouts
 from train_commands import folder, hpcdist  # noqa: F401
 
 from hpcdist.data import copies, dataset, importing
+from hpcdist.data.source import blocks_by_name
 from hpcdist.train import data_copies, run
 from hpcdist.train.inputs import data_metadata, open_data
 from hpcdist.train.reporter import Reporter
@@ -254,3 +256,15 @@ def test_after_a_failed_copy_the_source_is_read_through_a_large_cache(monkeypatc
         arrays = [h5py.Dataset(handle) for handle in h5py.h5f.get_obj_ids(types=h5py.h5f.OBJ_DATASET)]
         sources = [array for array in arrays if array.name == "/x_train"]
         assert {array.id.get_access_plist().get_chunk_cache()[1] for array in sources} == {dataset.CACHE}
+
+
+@each_naming
+def test_a_stop_request_ends_the_copying(monkeypatch, names):
+    def stopping(arrays):
+        signal.raise_signal(signal.SIGTERM)
+        return blocks_by_name(arrays)
+
+    write(names=names, **GZIP)
+    monkeypatch.setattr(importing, "blocks_by_name", stopping)
+    assert "stopped before training" in train(code=85)
+    assert not Path("run").exists()
