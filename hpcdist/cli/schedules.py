@@ -1,4 +1,4 @@
-"""The subcommands `show`, `verify` and `predict`, which analyse schedules without MPI."""
+"""The subcommands `show`, `verify` and `predict`, which analyse schedules and explicit code without MPI."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from hpcdist.collectives.executor.host.interleavings import MESSAGES, check_host
 from hpcdist.collectives.tuning.auto import ENVIRONMENT
 from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import ScheduleError
+from hpcdist.functions.simulated.process import schedule_of, verify_function
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.summation_order import has_canonical_order
 from hpcdist.schedule.verify import StepError, check_form, verify
@@ -38,6 +39,7 @@ from hpcdist.util.text_files import printable
 
 WIDEST_GRID = 24  # the table of received chunks is printed only up to this number of ranks
 MOST_RANKS = 2**17  # largest number of ranks to verify; beyond any real MPI all-reduce
+SHOWN_NBYTES = 1 << 12  # the buffer on which `show` calls explicit code
 FIGURES = (".png", ".svg", ".pdf")
 
 
@@ -75,6 +77,12 @@ def _make(name: str, size: int, topology: tuple[int, ...] | None) -> Schedule:
 def _builder(name: str, nodes: tuple[int, ...] | None) -> limits.Builder:
     """Return a function from a rank count n to the schedule of algorithm `name`, with the topology `nodes[:n]`."""
     return lambda size: _make(name, size, nodes and nodes[:size])
+
+
+def _recovered(name: str, size: int, nodes: tuple[int, ...] | None, nbytes: int) -> tuple[Schedule, str]:
+    """Return the schedule of explicit code, and a remark on where it comes from."""
+    schedule, length = schedule_of(name, nodes or range(size), nbytes)
+    return schedule, f"the messages of {name} are those that it sends for {format_bytes(4 * length)} of float32"
 
 
 def _verify(name: str, schedule: Schedule) -> None:
@@ -126,9 +134,15 @@ def show(algorithm: str, ranks: int, ranks_per_node: int | None, topology: str |
 
     ALGORITHM is a name such as ring or hierarchical:tree+ring, a phase such as ring:scatter_reduce, or FILE.py:FUNCTION
     for a function that takes the number of ranks and returns a Schedule. If that schedule is wrong, the faulty step is
-    marked and the exit code is 1.
+    marked and the exit code is 1. For mpi4py code, give explicit:FILE.py:FUNCTION, or a name such as explicit:ring.
     """
     nodes = _topology(ranks, ranks_per_node, topology)
+    if custom.is_explicit(algorithm):
+        schedule, remark = _recovered(algorithm, ranks, nodes, SHOWN_NBYTES)
+        click.echo(schedule.text())
+        _show_traffic(schedule, nodes, figure)
+        click.echo(printable(remark))
+        return
     limits.check_show(_builder(algorithm, nodes), ranks)
     schedule = _make(algorithm, ranks, nodes)
     fault = _fault_of(algorithm, schedule, nodes) if custom.is_custom(algorithm) else None
@@ -199,17 +213,24 @@ def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> N
 
     A phase such as ring:scatter_reduce or ring:all_gather is verified as a reduce-scatter or an all-gather. Rank counts
     that a custom algorithm does not declare with `hpcdist.algorithms.supports` are skipped.
+
+    explicit:FILE.py:FUNCTION is mpi4py code of (comm, buffer). It runs on simulated ranks that buffer no send, and its
+    messages and sums are checked. The exit code is 1 if an algorithm is wrong, and 2 if it cannot be verified.
     """
     asked = _sizes(ranks)
     names = names or (*algorithms.ALLREDUCE, algorithms.SHARED, "one_shot", "two_shot:3", REPRODUCIBLE)
     variants = [f"{REPRODUCIBLE}:{variant}" for variant in VARIANTS]
     names = tuple(each for name in names for each in (variants if name == REPRODUCIBLE else [name]))
-    supported = {name: [size for size in asked if custom.is_supported(name, size)] for name in names}
+    schedules = [name for name in names if not custom.is_explicit(name)]
+    supported = {name: [size for size in asked if custom.is_supported(name, size)] for name in schedules}
     for name, sizes in supported.items():
         if not sizes:
             raise custom.source_of(name, asked[0]).error(f"the algorithm supports none of the rank counts -n {ranks}")
         limits.check_verify(_builder(name, _topology(max(sizes), ranks_per_node, None)), sizes, cost.MAX_TRANSFERS)
     for name in names:
+        if custom.is_explicit(name):
+            _verify_explicit(name, asked, ranks, ranks_per_node)
+            continue
         begun, checked, canonical, sizes = time.perf_counter(), 0, [], supported[name]
         for size in sizes:
             topology = _topology(size, ranks_per_node, None)
@@ -225,6 +246,15 @@ def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> N
         )
         if schedule.contract.kind != "allgather":
             click.echo(f"    canonical order: {_which(canonical, sizes)}")
+
+
+def _verify_explicit(name: str, sizes: list[int], written: str, ranks_per_node: int | None) -> None:
+    begun = time.perf_counter()
+    lines = verify_function(name, sizes, ranks_per_node)
+    took = time.perf_counter() - begun
+    click.echo(printable(f"{name}: verified for {len(sizes)} sizes ({written}), in {took:.1f} s"))
+    for line in lines:
+        click.echo(f"    {line}")
 
 
 def _check_interleavings(schedule: Schedule, nodes: tuple[int, ...]) -> int:
@@ -325,7 +355,8 @@ def predict(
     nodes = _topology(ranks, ranks_per_node, topology)
     _warn_about_bandwidths(parameters)
     for name in (*names, *(algorithms.ALLREDUCE if explain or not names else ())):
-        limits.check_predict(_builder(name, nodes), ranks)
+        if not custom.is_explicit(name):
+            limits.check_predict(_builder(name, nodes), ranks)
     given = model is not None or any(value is not None for value in parameters.values())
     path = os.environ.get(ENVIRONMENT) if explain and not given else None
     try:
@@ -353,18 +384,22 @@ def predict(
     grid = Table("algorithm")
     for head in ("steps", "messages", "sent [x nbytes]", "time [us]", "busbw [GB/s]"):
         grid.add_column(head, justify="right")
-    rows, skipped = [], []
+    rows, remarks = [], []
     for name in names or algorithms.ALLREDUCE:
         if name == "hierarchical" and nodes is None:
-            skipped.append("hierarchical: skipped: it needs --ranks-per-node or --topology")
+            remarks.append("hierarchical: skipped: it needs --ranks-per-node or --topology")
             continue
         try:
-            schedule = algorithms.allreduce(name, ranks, nodes)
+            if custom.is_explicit(name):
+                schedule, remark = _recovered(name, ranks, nodes, nbytes)
+                remarks.append(remark)
+            else:
+                schedule = algorithms.allreduce(name, ranks, nodes)
             counts = cost.count(schedule)
             seconds = cost.predict(schedule, nbytes, fitted, nodes, counts)
             rows.append((seconds, name, counts, schedule.chunks))
         except ValueError as error:
-            skipped.append(f"{name}: skipped: {error}")
+            remarks += f"{name}: skipped: {printable(error)}".split("\n")
     for seconds, name, counts, chunks in sorted(rows, key=lambda row: row[0]):
         busbw = bandwidths(nbytes, seconds, ranks)[1] if seconds else 0.0
         sent = counts.sent.max() / chunks
@@ -378,7 +413,7 @@ def predict(
         )
     width = 90 + max((len(printable(name)) for _, name, _, _ in rows), default=20)  # fits every name
     Console(width=width, markup=False, emoji=False).print(grid)
-    for line in skipped:
+    for line in remarks:
         click.echo(printable(line))
     click.echo(f"{ranks} ranks, {format_bytes(nbytes)}; messages and bytes are the maximum over all ranks")
     if explain:

@@ -62,6 +62,11 @@ def _module(path: Path, _changed: int) -> Any:
     return module
 
 
+def forget_files() -> None:
+    """Make `load_function` execute each file again."""
+    _module.cache_clear()
+
+
 def load_seeded(name: str) -> Callable[..., Any]:
     """Return the result of `load_function`. Random values that the file draws as it runs are equal on all ranks."""
     seed_generators(0)

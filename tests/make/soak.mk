@@ -9,7 +9,7 @@ SOAK = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
 .PHONY: soak generated-runs large-jobs mutants outside-suites random-calls crash-report replica-trials fault-report worker-trials island-kills
 soak: test-soak builds-soak site-stack-soak native-soak torch-soak generated-runs cupy-soak torch-cuda-soak outside-suites random-calls crash-report replica-trials fault-report \
     worker-trials island-kills large-jobs generated-programs host-trials cluster-trials slow-host-trials storage-soak storage-trials \
-    test-site-stack test-cupy13 generated-loops planted-study mpi-baseline bench-explicit-overlap bench-data planted-timelines test-rdma test-nfs stops-soak \
+    test-site-stack test-cupy13 generated-loops planted-study mpi-baseline bench-explicit-overlap bench-data planted-timelines mutated-functions test-rdma test-nfs stops-soak \
     release-behaviour
 	$(MAKE) --no-print-directory release-behaviour RELEASE=30bd6ac
 	$(MAKE) --no-print-directory release-behaviour RELEASE=d8a0e0f
@@ -70,6 +70,10 @@ large-jobs: compiled-code
 
 mutants: $(STAMP)
 	$(SOAK) soak.mutants --seed $(SEED) --out results/mutants
+
+.PHONY: mutated-functions
+mutated-functions: $(STAMP)
+	$(SOAK) soak.mutated_functions --seed $(SEED) $(OPTIONS)
 
 outside-suites: $(OUTSIDE)/.installed
 	$(OUTSIDE)/bin/python tests/soak/outside_suites.py --ranks 2 3 $(OPTIONS)

@@ -1,0 +1,38 @@
+"""The child process of `process.py`. It reads a pickled request, and writes the pickled result or error."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import signal
+import sys
+import warnings
+
+from hpcdist.errors import ScheduleError
+from hpcdist.functions.simulated import modules
+from hpcdist.functions.simulated.recovery import recover
+from hpcdist.functions.simulated.verification import verify
+from hpcdist.functions.simulated.world import NoVerdictError
+from hpcdist.launch.supervisor import end_with_parent
+
+
+def main() -> None:
+    """Serve one request."""
+    parent, action, arguments = pickle.load(sys.stdin.buffer)
+    end_with_parent(parent, signal.SIGKILL)
+    with open(os.dup(1), "wb") as reply, open(os.devnull, "w") as null:
+        os.dup2(null.fileno(), 1)  # the function runs hundreds of times, and may print each time
+        warnings.simplefilter("ignore")
+        modules.install()
+        result: tuple[object, object]
+        try:
+            result = {"verify": verify, "recover": recover}[action](*arguments), None
+        except NoVerdictError as error:
+            result = None, str(error)
+        except (ScheduleError, ValueError) as error:
+            result = None, error
+        pickle.dump(result, reply)
+    os._exit(0)  # a rank's thread may still be running
+
+
+main()

@@ -1,0 +1,217 @@
+"""Replace `mpi4py.MPI`, CuPy and the parts of hpcdist that need them, for the rest of this process."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from functools import partial, wraps
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+import mpi4py
+import numpy as np
+from numpy.typing import NDArray
+
+from hpcdist.errors import ArgumentError
+from hpcdist.functions.places import is_users_file, place_in
+from hpcdist.functions.simulated import collectives, messages, requests
+from hpcdist.functions.simulated.buffers import Datatype, poison
+from hpcdist.functions.simulated.collectives import Intracomm
+from hpcdist.functions.simulated.rank_modules import share_loaded_modules
+from hpcdist.functions.simulated.stubs import Stub, stub_in_mpi
+from hpcdist.functions.simulated.world import current, unsupported
+
+DATATYPES = {
+    **dict.fromkeys(("BYTE", "UNSIGNED_CHAR"), "B"),
+    **dict.fromkeys(("CHAR", "SIGNED_CHAR"), "b"),
+    **dict.fromkeys(("BOOL", "C_BOOL"), "?"),
+    **dict.fromkeys(("FLOAT", "REAL", "REAL4"), "f"),
+    **dict.fromkeys(("DOUBLE", "DOUBLE_PRECISION", "REAL8"), "d"),
+    **dict.fromkeys(("INT", "INTEGER"), "i"),
+    **dict.fromkeys(("COMPLEX", "C_FLOAT_COMPLEX"), "F"),
+    **dict.fromkeys(("DOUBLE_COMPLEX", "C_DOUBLE_COMPLEX"), "D"),
+    **{"SHORT": "h", "LONG": "l", "LONG_LONG": "q", "UNSIGNED_SHORT": "H", "UNSIGNED": "I", "UNSIGNED_LONG": "L"},
+    **{f"{kind.upper()}{bits}_T": f"{kind}{bits}" for kind in ("int", "uint") for bits in (8, 16, 32, 64)},
+}
+# Importing any other part of hpcdist would need the real MPI.
+USABLE = ("algorithms", "compat", "errors", "explicit", "functions", "graph", "kernels", "schedule", "simulate", "util")
+
+
+def _nothing(*arguments: object, **keywords: object) -> None:
+    pass
+
+
+def _mpi() -> dict[str, Any]:
+    return {
+        **{name: Datatype(code) for name, code in DATATYPES.items()},
+        **collectives.OPS,
+        **{name: getattr(requests, name) for name in ("ANY_SOURCE", "ANY_TAG", "PROC_NULL", "UNDEFINED")},
+        **{kind.__name__: kind for kind in (messages.Comm, Intracomm, Datatype, collectives.Op)},
+        **{kind.__name__: kind for kind in (requests.Request, requests.Prequest, requests.Status)},
+        **dict.fromkeys(("Init", "Init_thread", "Finalize"), _nothing),
+        "Exception": requests.MpiError,
+        "COMM_WORLD": Intracomm(messages.WORLD),
+        "COMM_SELF": Intracomm(messages.SELF),
+        "COMM_NULL": Intracomm(),
+        "REQUEST_NULL": requests.Request(),
+        "IN_PLACE": collectives.IN_PLACE,
+        "COMM_TYPE_SHARED": collectives.COMM_TYPE_SHARED,
+        "Is_initialized": lambda: True,
+        "Is_finalized": lambda: False,
+        "Wtime": time.perf_counter,
+        "Get_processor_name": lambda: f"node{current().world.nodes[current().number]}",
+        "_typedict": {code: Datatype(code) for code in "?bBhHiIlLqQfdFD"},
+        "__getattr__": stub_in_mpi,
+    }
+
+
+class _Idle:
+    """Stands for a GPU, a stream or an event. NumPy has finished its work when a call returns."""
+
+    id = 0
+    done = True
+    null: _Idle
+    __init__ = synchronize = use = wait_event = __exit__ = _nothing
+
+    def __enter__(self) -> _Idle:
+        return self
+
+    def record(self, *arguments: object) -> _Idle:
+        return self
+
+    def __getattr__(self, name: str) -> Stub:
+        return getattr(Stub("cupy.cuda"), name)
+
+
+_Idle.null = _Idle()
+
+
+class DeviceArray(np.ndarray):
+    """Stands for `cupy.ndarray`."""
+
+    device = _Idle.null
+
+    @property
+    def data(self) -> Any:
+        """Give no verdict, because there is no device memory."""
+        unsupported("the address of a CuPy array")
+
+    def get(self, stream: object = None, order: str = "C", out: NDArray | None = None, **keywords: object) -> NDArray:
+        """Return a copy on the host."""
+        if out is None:
+            return np.array(self)
+        out[...] = self
+        return out
+
+    def set(self, arr: NDArray, stream: object = None) -> None:
+        """Copy from the host."""
+        self[...] = arr
+
+
+def _of_cupy(name: str) -> Any:
+    """Return NumPy's attribute `name`. A function returns a `DeviceArray` in place of an array."""
+    if not hasattr(np, name) or name.startswith("__"):
+        return getattr(Stub("cupy"), name)
+    function = getattr(np, name)
+    if isinstance(function, type | np.ufunc) or not callable(function):
+        return function
+
+    def on_device(*arguments: Any, **keywords: Any) -> Any:
+        result = function(*arguments, **keywords)
+        return result.view(DeviceArray) if type(result) is np.ndarray else result
+
+    return on_device
+
+
+def _to_device(a: Any, dtype: Any = None, **keywords: object) -> NDArray:
+    return (np.asarray if isinstance(a, DeviceArray) else np.array)(a, dtype).view(DeviceArray)
+
+
+@contextmanager
+def _watched(comm: Intracomm, buffer: NDArray, *labels: object) -> Iterator[tuple[Intracomm, NDArray]]:
+    yield comm, buffer.reshape(-1)
+
+
+def _require_same_call(comm: Intracomm, buffer: NDArray, algorithm: str, known: Collection[str], tag: int) -> None:
+    calls = {*comm.allgather((algorithm, buffer.size))}
+    if algorithm not in known or len(calls) > 1:
+        raise ArgumentError(f"all ranks must make the same valid call, got {sorted(calls)}")
+
+
+def _contents() -> dict[str, dict[str, Any]]:
+    """Return the names in each module that is replaced."""
+    return {
+        "mpi4py.MPI": _mpi(),
+        "mpi4py.util.dtlib": {"from_numpy_dtype": Datatype, "to_numpy_dtype": lambda datatype: datatype.dtype},
+        "cupy": {
+            "ndarray": DeviceArray,
+            "asarray": _to_device,
+            "asnumpy": lambda a, *arguments, **keywords: np.array(a) if isinstance(a, DeviceArray) else np.asarray(a),
+            "get_array_module": lambda *arrays: sys.modules["cupy"] if DeviceArray in map(type, arrays) else np,
+            "is_available": lambda: True,
+            "__getattr__": lambda name: _submodule(f"cupy.{name}") if name == "cuda" else _of_cupy(name),
+        },
+        "cupy.cuda": {
+            **dict.fromkeys(("Device", "Stream", "Event", "get_current_stream"), _Idle),
+            "is_available": lambda: True,
+            "__getattr__": lambda name: (
+                _submodule("cupy.cuda.runtime") if name == "runtime" else getattr(_Idle.null, name)
+            ),
+        },
+        "cupy.cuda.runtime": {"deviceSynchronize": _nothing, "setDevice": _nothing, "getDeviceCount": lambda: 1},
+        "hpcdist.mpi.watched": {"watched": _watched, "require_same_call": _require_same_call},
+        "hpcdist.device.local": {"select_gpu": _nothing},
+    }
+
+
+def _submodule(name: str) -> ModuleType:
+    __import__(name)
+    return sys.modules[name]
+
+
+class _Replacer(MetaPathFinder, Loader):
+    """Creates the replaced modules as they are imported. Whatever else they are asked for is a `Stub`."""
+
+    def __init__(self) -> None:
+        self._contents = _contents()
+
+    def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        package, part, *_ = [*fullname.split("."), ""]
+        is_replaced = {"cupy": True, "cupyx": True, "mpi4py": part != "", "hpcdist": part not in USABLE}
+        return ModuleSpec(fullname, self, is_package=True) if is_replaced.get(package) else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        stubs = partial(getattr, Stub(module.__name__))
+        vars(module).update({"__getattr__": stubs} | self._contents.get(module.__name__, {}))
+
+
+def _poisoning(allocate: Callable[..., NDArray]) -> Callable[..., NDArray]:
+    """Return a variant of `np.empty` whose contents cannot be right by chance."""
+
+    @wraps(allocate)
+    def allocate_poisoned(*arguments: Any, **keywords: Any) -> NDArray:
+        array = allocate(*arguments, **keywords)
+        caller = sys._getframe(1)
+        is_asked_for = is_users_file(caller.f_code.co_filename) or caller.f_code.co_filename == __file__
+        if is_asked_for and array.dtype.kind == "f":
+            poison(
+                np.asarray(array),
+                f"a part of the array from {allocate.__name__} at {place_in(caller)} is never written",
+            )
+        return array
+
+    return allocate_poisoned
+
+
+def install() -> None:
+    """Make this process one for simulated ranks."""
+    assert "mpi4py.MPI" not in sys.modules
+    sys.meta_path.insert(0, _Replacer())
+    vars(mpi4py)["MPI"] = _submodule("mpi4py.MPI")
+    vars(np).update(empty=_poisoning(np.empty), empty_like=_poisoning(np.empty_like))
+    time.sleep = _nothing  # a loop of polls then soon counts as blocked
+    share_loaded_modules()

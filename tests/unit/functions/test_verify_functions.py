@@ -1,0 +1,256 @@
+"""`hpcdist verify` on plain mpi4py code: correct functions pass, and a fault is named and located."""
+
+import re
+from pathlib import Path
+
+import pytest
+from support.commands import cli_output
+from support.function_styles import HEAD, SENDRECV, STYLES, ring
+
+from hpcdist.cli.main import main
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def verify(text, ranks="3", code=1, *options):
+    Path("mine.py").write_text(text)
+    return cli_output(main, "verify", "explicit:mine.py:allreduce", "-n", ranks, *options, code=code)
+
+
+def function(*lines):
+    return f"{HEAD}def allreduce(comm, buffer):\n" + "".join(f"    {line}\n" for line in lines)
+
+
+SUM = "comm.Allreduce(MPI.IN_PLACE, buffer)"
+CORRECT = STYLES | {
+    "persistent": ring(
+        "requests = [comm.Send_init(outgoing, right), comm.Recv_init(incoming, left)]",
+        "MPI.Prequest.Startall(requests)",
+        "MPI.Request.Waitall(requests)",
+        "for request in requests: request.Free()",
+    ),
+    "probe": ring(
+        "request = comm.Isend(outgoing.tobytes(), right)",
+        "status = MPI.Status()",
+        "while not comm.Iprobe(left, status=status): __import__('time').sleep(1)",
+        "incoming = np.empty(status.Get_count(MPI.FLOAT), 'f')",
+        "comm.Recv(incoming, left)",
+        "request.Wait()",
+    ),
+    "freed request": ring("comm.Isend(outgoing, right).Free()", "comm.Recv(incoming, left)", "comm.Barrier()"),
+    "sum in float64": function("wide = buffer.astype(float)", "comm.Allreduce(MPI.IN_PLACE, wide)", "buffer[:] = wide"),
+    "padded": function(
+        "count = -(-buffer.size // comm.size)",
+        "padded = np.empty(count * comm.size, 'f')",
+        "padded[: buffer.size] = buffer",
+        "parts = np.empty((comm.size, count), 'f')",
+        "comm.Ialltoall(padded, parts).Wait()",
+        "comm.Allgather(parts.sum(0), padded)",
+        "buffer[:] = padded[: buffer.size]",
+    ),
+    "through a root": function(
+        "parts = comm.gather(buffer)", "buffer[:] = comm.bcast(sum(parts) if comm.rank == 0 else None)"
+    ),
+    "script": f"{SENDRECV}\nworld = MPI.COMM_WORLD.Dup()\nallreduce(world, np.ones(9))\nprint(world.allreduce(1))",
+    "phases of explicit": "from hpcdist.explicit import allreduce",
+    "annotated": f"{SENDRECV}\ndef unused(comm: MPI.Cartcomm | None, window: MPI.Win): ...",
+}
+
+
+@pytest.mark.parametrize("style", CORRECT)
+def test_a_correct_function_is_verified(style):
+    output = verify(CORRECT[style], "1,3,4", 0)
+    assert "verified for 3 sizes (1,3,4)" in output
+    assert "not checked" not in output
+
+
+# The text, and what the report must say. HERE stands for the file and the line with that comment.
+WRONG = {
+    "sends first": (
+        ring("comm.Send(outgoing, right, 4)  # HERE", "comm.Recv(incoming, left)"),
+        "rank 2 waits in Send to rank 0, tag 4, at HERE",
+        "only while MPI buffers",
+    ),
+    "other tags": (
+        ring("comm.Sendrecv(outgoing, right, 1, incoming, left, 2)  # HERE"),
+        "rank 0 waits in Sendrecv from rank 2, tag 2, at HERE",
+    ),
+    "polls for ever": (
+        ring("request = comm.Irecv(incoming, left)", "while not request.Test(): pass  # HERE"),
+        "rank 1 waits in a loop of Test at HERE for its Irecv from rank 0",
+    ),
+    "one rank leaves": (
+        function("if comm.rank:", "    comm.Barrier()  # HERE"),
+        "Barrier, at HERE",
+        "rank 0 has returned",
+    ),
+    "other collectives": (
+        function("comm.Bcast(buffer, root=comm.rank)  # HERE"),
+        "rank 1 calls Bcast with root 1 at HERE, but rank 0 calls Bcast with root 0",
+    ),
+    "open request": (
+        ring("comm.Isend(outgoing.copy(), right)  # HERE", "comm.Recv(incoming, left)"),
+        "without a Wait for its Isend to rank .*, at HERE",
+    ),
+    "one Test": (
+        ring("request = comm.Isend(outgoing.copy(), right)  # HERE", "comm.Recv(incoming, left)", "request.Test()"),
+        "without a Wait .* HERE",
+    ),
+    "send buffer changed": (
+        ring(
+            "copy = outgoing.copy()",
+            "request = comm.Isend(copy, right)  # HERE",
+            "comm.Recv(incoming, left)",
+            "copy += 1",
+            "request.Wait()",
+        ),
+        "changes the buffer of its Isend .* at HERE",
+    ),
+    "read too early": (
+        ring(
+            "late = np.zeros_like(incoming)",
+            "request = comm.Irecv(late, left)  # HERE",
+            "comm.Send(outgoing, right)",
+            "incoming[:] = late",
+            "request.Wait()",
+        ),
+        "the buffer of the Irecv at HERE is read before a Wait",
+    ),
+    "one buffer twice": (
+        function("comm.Sendrecv(buffer, comm.rank, recvbuf=buffer)  # HERE"),
+        "overlapping buffers to Sendrecv at HERE",
+    ),
+    "never written": (
+        function(SUM, "scratch = np.empty(buffer.size, 'f')  # HERE", "buffer += 0 * scratch"),
+        "the array from empty at HERE is never written",
+    ),
+    "float64 scratch": (
+        ring("incoming = np.empty(target.size)", "comm.Sendrecv(outgoing, right, recvbuf=incoming)  # HERE"),
+        "sends float32 .* at HERE takes float64",
+    ),
+    "truncated": (ring("comm.Sendrecv(buffer.copy(), right, recvbuf=incoming)  # HERE"), "at HERE takes at most"),
+    "long pickle": (
+        ring("request = comm.irecv(source=left)  # HERE", "comm.send(outgoing, right)", "incoming = request.wait()"),
+        "irecv .* at HERE takes at most 32768",
+        "but not with long buffers",
+    ),
+    "rank -1": (ring("comm.Sendrecv(outgoing, right, 0, incoming, rank - 1)  # HERE"), "HERE: .*no rank -1 among 3"),
+    "typo": (function("comm.Sendrcv(buffer)  # HERE"), "HERE: AttributeError"),
+    "exception": (function("raise ValueError('no')  # HERE"), "rank 0 raises an exception at HERE: ValueError: no"),
+    "abort": (function("comm.Abort(3)  # HERE"), r"calls Abort\(3\) at HERE"),
+    "missing rank": (function("buffer *= comm.rank != 1", SUM), r"buffer\[0:66\] lacks rank 1\n"),
+    "doubled ranks": (function("buffer[5:9] *= 1 + (comm.rank > 0)", SUM), r"buffer\[5:9\] has ranks 1, 2 twice\n"),
+    "shifted": (
+        function(SUM, "buffer[:] = np.roll(buffer, -7)"),
+        r"the sums that belong to the elements from buffer\[7\]",
+    ),
+    "half precision": (function("buffer[:] = buffer.astype('e')", SUM), "is off by up to 0.00"),
+    "mean": (function(SUM, "buffer /= comm.size"), "gives the mean"),
+    "copy": (function("return comm.allreduce(buffer)"), "returns the sums in another array"),
+    "rounding": (function("buffer[:] = sum(np.roll(comm.allgather(buffer), comm.rank, 0))"), "round differently"),
+    "remainder": (
+        SENDRECV.replace("array_split(buffer,", "split(buffer[: len(buffer) // size * size],"),
+        r"buffer\[66:68\] lacks ranks 1, 2",
+        "only with lengths that the ranks divide",
+    ),
+    "short": (function("assert buffer.size >= comm.size", SUM), "but not with fewer elements than ranks"),
+    "order of arrival": (
+        function(
+            "if comm.rank:",
+            "    comm.Send(buffer, 0)",
+            "else:",
+            "    rows = np.empty((2, buffer.size), 'f')",
+            "    for row in rows: comm.Recv(row)",
+            "    buffer += rows[0]",
+            "    comm.Send(buffer, 1)",
+            "if comm.rank == 1: comm.Recv(buffer, 0)",
+            "buffer *= comm.rank > 0",
+            SUM,
+        ),
+        "only if the messages arrive in another order",
+    ),
+    "kept scratch": (
+        function("global room", "room = globals().get('room') or [np.empty_like(buffer)]", "room[0][:] = buffer", SUM),
+        "only after earlier calls",
+    ),
+}
+
+
+@pytest.mark.parametrize("fault", WRONG)
+def test_a_fault_is_named_and_located(fault):
+    text, *expected = WRONG[fault]
+    output = verify(text)
+    line = next((number for number, line in enumerate(text.splitlines(), 1) if "# HERE" in line), 0)
+    for pattern in expected:
+        assert re.search(pattern.replace("HERE", f"mine.py:{line}"), output)
+    assert len(output.splitlines()) <= 12
+    for advice, causes in {"MPI buffers": "sends first", "in place": "copy", "the mean": "mean"}.items():
+        assert advice not in output or fault == causes
+
+
+def test_the_report_says_which_rank_counts_work():
+    text = SENDRECV.replace("    parts =", "    assert size & (size - 1) == 0\n    parts =")
+    assert "It works only for powers of two (1, 2, 4 ranks)." in verify(text, "1-5")
+
+
+def test_each_rank_has_its_own_sibling_modules_and_a_fault_is_located_in_them():
+    Path("package").mkdir()
+    Path("package/ranks.py").write_text(f"{HEAD}RANK = MPI.COMM_WORLD.Dup().rank")
+    text = SENDRECV.replace("    rank = comm.Get_rank()", "    from package.ranks import RANK as rank")
+    Path("coursework.py").write_text(text)
+    adapter = "import coursework\ndef allreduce(comm, buffer):\n    coursework.allreduce(comm, buffer)"
+    verify(adapter, "3", 0)
+    Path("coursework.py").write_text(text.replace("left, 3)", "left, 44)"))
+    assert "tag 44, at coursework.py:14" in verify(adapter)
+
+
+def test_numpy_stands_in_for_cupy():
+    text = "import cupy as cp\n" + ring(
+        "cp.cuda.get_current_stream().synchronize()",
+        "incoming = cp.asarray(comm.sendrecv(outgoing.get(), right, source=left))",
+    )
+    assert "waits for the stream were not checked" in verify(text, "3", 0)
+
+
+def test_the_ranks_of_a_node_share_a_communicator():
+    text = function("comm.Split_type(MPI.COMM_TYPE_SHARED).Allreduce(MPI.IN_PLACE, buffer)")
+    verify(text, "4", 0)
+    assert "lacks ranks 2, 3" in verify(text, "4", 1, "--ranks-per-node", "2")
+
+
+NO_VERDICT = {
+    "window": (
+        function("try: MPI.Win.Create(buffer, comm=comm)", "except BaseException: pass"),
+        "MPI.Win.Create at mine.py:4",
+    ),
+    "topology": (function("comm.Create_cart([comm.size])"), "it uses Create_cart at mine.py:4"),
+    "kernel": (function("import cupy", "cupy.RawKernel('', 'add')"), "cupy.RawKernel"),
+    "hpcdist": (function("import hpcdist", "hpcdist.allreduce(comm, buffer)"), "is not simulated"),
+    "thread": (
+        function(
+            "import threading", "thread = threading.Thread(target=comm.Barrier)", "thread.start()", "thread.join()"
+        ),
+        "a thread of its own",
+    ),
+    "crash": (function("import ctypes", "ctypes.string_at(0)"), "signal 11"),
+    "signature": ("def allreduce(send, recv, comm, op): ...", "must be a function of (comm, buffer)"),
+    "syntax": ("def allreduce(", "SyntaxError"),
+    "endless messages": (function("while True: comm.sendrecv(0, comm.rank)"), "has not ended within the limit"),
+    "endless loop": (function("while True: pass"), "does not end: rank 0 has been at mine.py:4"),
+}
+
+
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, marks=[pytest.mark.soak] * ("endless" in case)) for case in NO_VERDICT]
+)
+def test_other_code_gets_no_verdict(case):
+    text, expected = NO_VERDICT[case]
+    assert expected in verify(text, "2", 2)
+
+
+@pytest.mark.parametrize(("ranks", "limit"), [("5000", "at most 1024 ranks"), ("1000", "the limit is 1,000,000")])
+def test_too_large_a_job_is_refused_with_the_limit(ranks, limit):
+    assert limit in verify(SENDRECV, ranks, 2)
