@@ -42,22 +42,22 @@ class Call:
     mode: Mode | None = None
     receives: bool = False
 
-    @property
+    @cached_property
     def is_pickled(self) -> bool:
         """Whether its messages are Python objects."""
         return self.name.islower()
 
-    @property
+    @cached_property
     def is_probe(self) -> bool:
         """Whether it only looks for a message."""
         return not (self.mode or self.receives)
 
-    @property
+    @cached_property
     def matches(self) -> bool:
         """Whether it is a probe that returns an `MPI.Message`, from which alone the message can be received."""
         return self.name.lower().endswith("mprobe")
 
-    @property
+    @cached_property
     def replaces(self) -> bool:
         """Whether it sends from and receives into one buffer."""
         return self.name.endswith("_replace")

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from functools import partial
-from numbers import Integral
 from time import monotonic_ns
 from typing import Any
 
+import numpy as np
 from mpi4py import MPI
 
 from hpcdist.functions.calls import Call, Form
@@ -145,8 +145,8 @@ class RecordingComm(StandIn, intercepts=lambda call: call.matches or not call.is
 def _nbytes(message: Any) -> int:
     """Return the size of a message in any of mpi4py's notations, or 0 if it is unknown."""
     array, *layout = parts_of(message)
-    counts = [each[0] if isinstance(each, tuple) else each for each in layout if isinstance(each, Integral | tuple)]
-    if counts and counts[0] is not None:
+    counts = [each[0] if isinstance(each, tuple) else each for each in layout]
+    if counts and isinstance(counts[0], int | np.integer):
         sizes = [each.size for each in layout if isinstance(each, MPI.Datatype)]
         return int(counts[0] * (sizes[0] if sizes else getattr(array, "itemsize", 1)))
     return len(array) if isinstance(array, bytes | bytearray) else int(getattr(array, "nbytes", 0))

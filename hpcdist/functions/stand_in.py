@@ -42,11 +42,13 @@ class StandIn(MPI.Intracomm):
         raise NotImplementedError
 
 
-@cache
-def _combined(upper: type, lower: type) -> Any:
+def _combine(upper: type, lower: type) -> type:
     if issubclass(upper, lower):
         return upper
     return lower if issubclass(lower, upper) else type(upper.__name__, (upper, lower), {})
+
+
+_combined: Callable[[type, type], Any] = cache(_combine)
 
 
 def _intercepted(cls: type[StandIn], call: Call) -> Callable[..., Any]:
@@ -63,7 +65,7 @@ def _deriving(name: str) -> Callable[..., Any]:
     def method(comm: StandIn, *arguments: Any, **keywords: Any) -> Any:
         result = getattr(MPI.Intracomm, name)(comm, *arguments, **keywords)
         if isinstance(result, tuple):  # mpi4py has chosen the class, and MPI may still write the handle
-            vars(result[0]).update(vars(comm))
+            result[0].__dict__.update(vars(comm))
             return result
         if sys._getframe(1).f_globals.get("__name__", "").startswith("hpcdist."):  # for a collective's own messages
             return MPI.Intracomm(result)

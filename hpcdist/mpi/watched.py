@@ -16,7 +16,6 @@ from hpcdist.device.kernel_spans import record_input
 from hpcdist.errors import ArgumentError, NotCudaAwareError
 from hpcdist.mpi.library import problem_with_device_memory
 from hpcdist.mpi.partners import RecordedPhase, partners_of
-from hpcdist.mpi.recording_comm import LabelledPhase, RecordingComm
 from hpcdist.util.recorder import RECORDER, Phase
 
 Array = Any  # a NumPy or CuPy array
@@ -32,7 +31,8 @@ class WatchedComm:
     Its messages all pass through the communicator's `Sendrecv`. Any other method is the communicator's own.
     """
 
-    _recorded: RecordedPhase | LabelledPhase | None = None
+    _recorded: RecordedPhase | None = None
+    _messages: Any = None  # the `messages` of a communicator that records them itself
 
     def __init__(self, comm: MPI.Comm, buffer: Array, algorithm: str, phase: Phase) -> None:
         self.rank = comm.rank
@@ -44,8 +44,9 @@ class WatchedComm:
             self._record(algorithm, phase)
 
     def _record(self, algorithm: str, phase: Phase) -> None:
-        if isinstance(self._comm, RecordingComm):  # within a user's function, which is recorded as one call
-            self._recorded = LabelledPhase(self._comm, phase)
+        self._messages = getattr(self._comm, "messages", None)
+        if self._messages:  # within a user's function, which is recorded as one call
+            self._messages.phase = phase
             return
         record_input(accelerator_of(self._flat))
         self._recorded = RecordedPhase(self._comm, self._partners, algorithm, phase, self._flat.nbytes)
@@ -59,6 +60,8 @@ class WatchedComm:
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
         if self._recorded:
             self._recorded.end()
+        elif self._messages:
+            self._messages.phase = Phase.OTHER
 
     def Sendrecv(self, sendbuf: Array, dest: int, sendtag: int, recvbuf: Array, source: int, recvtag: int) -> None:
         """Send one array while receiving another, and let the watchdog notice a partner that has left."""
@@ -66,7 +69,8 @@ class WatchedComm:
         partners.awaited = dest, source, self._flat.nbytes
         try:
             if dest not in partners.met or source not in partners.met:
-                partners.meet(self._comm, {dest, source}, sendtag)
+                unrecorded = MPI.Intracomm(self._comm) if self._messages else self._comm
+                partners.meet(unrecorded, {dest, source}, sendtag)
             sendrecv = self._recorded.sendrecv if self._recorded else self._comm.Sendrecv
             sendrecv(sendbuf, dest, sendtag, recvbuf, source, recvtag)
         finally:

@@ -92,6 +92,7 @@ NEED_MPI = (
     *("sgd.loop.batches", "sgd.loop.driver", "sgd.loop.saver", "sgd.loop.storage"),
     *("sgd.loop.contents", "sgd.loop.loader_timeout", "sgd.loop.resume", "sgd.loop.variables", "sgd.loop.verification"),
     *("sgd.loop.torch_loader", "sgd.loop.torch_parts", "sgd.loop.torch_step"),  # they need torch
+    *("functions.checking", "functions.recording", "functions.sleeping", "functions.stand_in", "functions.ucx_guard"),
     "mpi.collective_errors",
     "mpi.cvars",
     "mpi.failures",
@@ -101,9 +102,7 @@ NEED_MPI = (
     "mpi.out_of_band",
     "mpi.partners",
     "mpi.quirks",
-    "mpi.recording_comm",
     "mpi.threads",
-    "mpi.ucx_comm",
     "mpi.watched",
     "mpi.world",
     "parallel.pipeline.run",
