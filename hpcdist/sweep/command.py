@@ -257,7 +257,7 @@ def sweep(**options: Any) -> None:
         measurement = Study(comm, asked, accelerator) if asked.study else Sweep(comm, asked, accelerator)
         code = measurement.run()
         if asked.check and asked.explicit and code < BY_SIGNAL:
-            function_checks.check(comm, measurement.results, accelerator, code)
+            function_checks.check(comm, measurement.results, accelerator, code, measurement.store_warning)
         return code
 
     run_on_world(work)

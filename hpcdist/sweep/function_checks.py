@@ -1,4 +1,4 @@
-"""Try a user's all-reduce function on what a sweep's own data lacks: fractions, and a length with a remainder.
+"""Try a user's all-reduce function on what a sweep lacks: fractions, a remainder, unbuffered sends and a busy GPU.
 
 The function may never have been meant for those. So these checks follow the saved results, and can only warn.
 """
@@ -10,18 +10,24 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from operator import attrgetter
-from threading import Timer
+from threading import Timer, main_thread
 from time import monotonic
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple
 
 import click
 import numpy as np
 from mpi4py import MPI
+from xxhash import xxh3_64_intdigest
 
-from hpcdist.algorithms.custom import EXPLICIT, EXPLICIT_MAIN, is_explicit
+from hpcdist.algorithms.custom import is_own_function
 from hpcdist.collectives.explicit_code import ExplicitRun
 from hpcdist.device import Accelerator
+from hpcdist.errors import FunctionError
+from hpcdist.functions.checking import CheckedComm
+from hpcdist.functions.failures import cause_of, how_to_verify
 from hpcdist.functions.known_sums import error_of_sum, random_terms
+from hpcdist.functions.places import place_in
+from hpcdist.kernels.device import cupy_with_gpu
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.mpi.world import abort_job
 from hpcdist.sweep.buffers import Buffers, DeviceBuffers
@@ -31,14 +37,34 @@ from hpcdist.sweep.shapes import Shape, run_on
 from hpcdist.sweep.tune import correct_records
 from hpcdist.util.backoff import wait_until
 from hpcdist.util.text_files import printable
-from hpcdist.util.user_code import describe_failure
-from hpcdist.util.watchdog import WATCHDOG
+from hpcdist.util.watchdog import WATCHDOG, current_frames
+
+Store = Callable[[int, str], None]  # saves a warning with the results of a number of ranks
 
 LARGEST = 4 << 20  # bytes; the checks take the largest measured size up to this, because small ones may be special
 PATIENCE = 10.0  # seconds for a check, in addition to `SLOWER` times the function's measured time
 SLOWER = 10
 GRACE = 2.0  # seconds by which ranks may be apart. Rank 0's deadline is earlier by this, so that it can print.
 OF_MPIRUN = ("OMPI_COMM_WORLD_RANK", "MPI_LOCALRANKID")  # srun sets neither
+DELAY = 0.5  # seconds for which a stream is busy, in addition to `SLOWER` times the function's measured time
+MOST_NOTES = 4  # about single ranks, in the report of a hang
+
+# The kinds of trials, in their order. The first has the sweep's own data, so that only the delay can explain an error.
+BUSY = "a busy stream"
+FRACTIONS = "fractions"
+REMAINDER = "a length that the ranks do not divide"
+UNBUFFERED = "unbuffered sends"
+
+MUST_WAIT = "call cupy.cuda.get_current_stream().synchronize() before MPI uses an array that the GPU works on"
+SPIN = r"""
+extern "C" __global__ void spin(unsigned long long nanoseconds) {
+    unsigned long long begin, now;
+    asm volatile("mov.u64 %0, %%globaltimer;" : "=l"(begin));
+    do {
+        asm volatile("mov.u64 %0, %%globaltimer;" : "=l"(now));
+    } while (now - begin < nanoseconds);
+}
+"""
 
 
 class Trial(NamedTuple):
@@ -48,34 +74,44 @@ class Trial(NamedTuple):
     length: int
     kind: str
 
-    def __str__(self) -> str:
-        return f"{self.kind} ({self.length} elements of {self.measured.dtype} on {self.measured.ranks} ranks)"
+    def longer_than(self, seconds: float) -> float:
+        """Return `seconds`, and far more than the function takes."""
+        return seconds + SLOWER * 1e-6 * self.measured.time_us_max
+
+    def warning(self, problem: str, is_unsafe: bool = False) -> str:
+        """Return the report of a `problem`. One that `is_unsafe` lies in the messages, whatever the kind of trial."""
+        row = self.measured
+        verdict = "is unsafe" if is_unsafe else f"is wrong for {self.kind}"
+        text = f"{row.algorithm} {verdict} ({self.length} elements of {row.dtype} on {row.ranks} ranks): {problem}"
+        # `verify` has no GPU, and only float32.
+        can_verify = is_unsafe or (self.kind != BUSY and (self.kind != FRACTIONS or row.dtype == "float32"))
+        return f"{text}; {how_to_verify(row.algorithm, row.ranks)}" if can_verify else text
 
 
-class _WithoutAbort(MPI.Intracomm):
-    """A function that refuses a length must not end the job with its own exit code."""
-
-    def Abort(self, errorcode: int = 0) -> NoReturn:
-        raise RuntimeError(f"it calls Abort({errorcode})")
-
-
-def trials_of(records: Sequence[Record]) -> list[Trial]:
+def trials_of(records: Sequence[Record], is_on_gpu: bool = False) -> list[Trial]:
     """Return the checks for the users' functions that `records` has found correct. Those that may hang come last."""
-    own = [row for row in correct_records(records) if is_explicit(row.algorithm) and row.algorithm not in EXPLICIT_MAIN]
-    with_fractions = []
-    with_remainder = []
+    own = [row for row in correct_records(records) if is_own_function(row.algorithm)]
+    trials = []
     for rows in grouped(own, attrgetter("algorithm", "dtype", "ranks")).values():
         by_size = sorted(rows, key=attrgetter("nbytes"))
         row = next((row for row in reversed(by_size) if row.nbytes <= LARGEST), by_size[0])
         if "float" in row.dtype:
-            with_fractions.append(Trial(row, row.count, "fractions"))
+            trials.append(Trial(row, row.count, FRACTIONS))
         if row.ranks > 1:
-            length = max(2, row.count // row.ranks) * row.ranks - 1
-            with_remainder.append(Trial(row, length, "a length that the ranks do not divide"))
-    return with_fractions + with_remainder
+            trials.append(Trial(row, max(2, row.count // row.ranks) * row.ranks - 1, REMAINDER))
+            trials.append(Trial(row, row.count, UNBUFFERED))
+            if is_on_gpu:
+                trials.append(Trial(row, row.count, BUSY))
+    return sorted(trials, key=lambda trial: (BUSY, FRACTIONS, REMAINDER, UNBUFFERED).index(trial.kind))
 
 
-def check(comm: MPI.Intracomm, records: Sequence[Record], accelerator: Accelerator | None, code: int) -> None:
+def check(
+    comm: MPI.Intracomm,
+    records: Sequence[Record],
+    accelerator: Accelerator | None,
+    code: int,
+    store: Store = lambda ranks, warning: None,
+) -> None:
     """Warn once of each function in rank 0's `records` that fails a check. Collective.
 
     If a function does not return, the job ends here with the exit code `code`.
@@ -83,70 +119,150 @@ def check(comm: MPI.Intracomm, records: Sequence[Record], accelerator: Accelerat
     buffers = DeviceBuffers(accelerator) if accelerator else Buffers()
     reported: set[str] = set()
     with Interrupt(comm) as interrupt, suppress(StoppedError):
-        trials = comm.bcast(trials_of(records))
+        trials = comm.bcast(trials_of(records, bool(accelerator)))
+        notes = _Notes(comm)
         for number, trial in enumerate(trials):
             interrupt.poll()
             row = trial.measured
             if row.algorithm in reported:
                 continue
-            seconds = PATIENCE + SLOWER * 1e-6 * row.time_us_max
+            seconds = trial.longer_than(PATIENCE) + (trial.longer_than(DELAY) if trial.kind == BUSY else 0)
             unchecked = {later.measured.algorithm for later in trials[number:]} - {row.algorithm, *reported}
             hangs = f"it hangs, or fails on only some ranks, so the job ends after at most {seconds:.0f} s"
             if unchecked:
                 hangs += f", before the last check of {', '.join(sorted(unchecked))}"
-            give_up = partial(_give_up, comm.rank, trial, hangs, code)
-            with _deadline(seconds + (GRACE if comm.rank else 0), give_up):
-                problem = run_on(comm, Shape(row.ranks, row.nodes, False), partial(_problem, trial, buffers))
-            if problem:
+            notes.number = number
+            end = partial(_end_hang, notes, trial, hangs, store, code)
+            with _deadline(seconds + (GRACE if comm.rank else 0), end):
+                work = partial(_warning, trial, buffers, notes, seconds - GRACE)
+                warning = run_on(comm, Shape(row.ranks, row.nodes, False), work)
+            if warning:
                 reported.add(row.algorithm)
                 if comm.rank == 0:
-                    _warn(trial, problem)
+                    _warn(trial, warning, store)
 
 
-def _problem(trial: Trial, buffers: Buffers, team: MPI.Intracomm) -> str:
-    """Run `trial` on the ranks `team`, and return what is wrong, or "". Collective."""
-    name = trial.measured.algorithm
-    terms = random_terms(team.rank, np.dtype(DTYPES[trial.measured.dtype]))
+class _Notes:
+    """Tells rank 0 where the ranks are in the trial `number`, in case that hangs. Creating it is collective."""
+
+    number = 0
+
+    def __init__(self, comm: MPI.Intracomm) -> None:
+        self.rank = comm.rank
+        self.can_send = MPI.Query_thread() == MPI.THREAD_MULTIPLE  # the main thread may be stuck within MPI
+        self._comm = comm.Dup()
+        self._sends: list[MPI.Request] = []
+        self._own: list[tuple[int, bool, int, str]] = []
+
+    def add(self, text: str, is_cause: bool = False) -> None:
+        """Add a note. Causes come first."""
+        note = self.number, not is_cause, self.rank, f"on rank {self.rank}, {text}"
+        if self.rank == 0:
+            self._own.append(note)
+        elif self.can_send:
+            self._sends.append(self._comm.isend(note, 0))
+        elif is_cause:
+            click.echo(printable(f"# warning: {note[-1]}"))
+
+    def add_place(self) -> None:
+        """From another thread, add the user's line at which the function stands."""
+        if place := place_in(current_frames()[main_thread().ident or 0]):
+            self.add(f"it stands at {place}")
+
+    def first(self) -> list[str]:
+        """On rank 0, return the first of the notes that have arrived."""
+        while self.can_send and (message := self._comm.improbe()):
+            self._own.append(message.recv())
+        return [text for number, *_, text in sorted(self._own) if number == self.number][:MOST_NOTES]
+
+
+class _DelayedRun(ExplicitRun):
+    """Queues a kernel after the wait for the input. So MPI gets stale data from a function that does not wait."""
+
+    delay: Callable[[], object]
+
+    def _call_functions(self) -> None:
+        self.delay()
+        super()._call_functions()
+
+
+def _warning(trial: Trial, buffers: Buffers, notes: _Notes, seconds: float, team: MPI.Intracomm) -> str:
+    """Run `trial` on the ranks `team`, and return what is wrong, or "". After `seconds`, it is about to be given up."""
+    dtype = np.dtype(DTYPES[trial.measured.dtype])
+    terms = random_terms(team.rank, np.dtype(int) if trial.kind == BUSY else dtype).astype(dtype)
     values = buffers.put(np.resize(terms, trial.length))
-    own_comm = _WithoutAbort(team.Dup())  # never freed, so that no later communicator gets its stray messages
+    # It is never freed, so that no later communicator gets its stray messages.
+    own_comm = CheckedComm.of(team.Dup(), seconds / 2 if trial.kind == UNBUFFERED else 0)
+    run = (_DelayedRun if trial.kind == BUSY else ExplicitRun)(trial.measured.algorithm, own_comm, values)
+    if isinstance(run, _DelayedRun):
+        spin = cupy_with_gpu().RawKernel(SPIN, "spin")
+        spin.compile()
+        run.delay = partial(spin, (1,), (1,), (np.uint64(1e9 * trial.longer_than(DELAY)),))
+        team.Barrier()
     failure = ""
     try:
-        ExplicitRun(name, own_comm, values)()
-    except RuntimeError as error:
-        failure = f"it fails with {describe_failure(error.__cause__ or error, name.removeprefix(EXPLICIT))}"
+        with _timer(seconds, notes.add_place):
+            run()
+    except FunctionError as error:
+        failure = f"it fails with {cause_of(error.__cause__ or error, values)}"
+    unsafe = own_comm.problem(team.rank)
     all_returned = team.Ibarrier()
     deadline = monotonic() + GRACE
     wait_until(lambda: all_returned.Test() or monotonic() > deadline)
     if failure and not all_returned.Test():  # the others may wait for this rank, and never learn the cause
-        _warn(trial, f"on rank {team.rank}, {failure}")
+        notes.add(failure, is_cause=True)
     all_returned.Wait()
-    failure = next(filter(None, team.allgather(failure)), "")
-    return failure or error_of_sum(team, terms, buffers.get(values, terms.dtype))
+    result = buffers.get(values, dtype)
+    failures, unsafes, digests = zip(
+        *team.allgather((failure, unsafe, xxh3_64_intdigest(result.tobytes()))), strict=True
+    )
+    if any(failures):
+        return trial.warning(next(filter(None, failures)))
+    if any(unsafes):
+        return trial.warning(next(filter(None, unsafes)), is_unsafe=True)
+    if problem := error_of_sum(team, terms, result):
+        return trial.warning(f"{problem}; {MUST_WAIT}" if trial.kind == BUSY else problem)
+    if other := next((rank for rank, digest in enumerate(digests) if digest != digests[0]), 0):
+        return trial.warning(f"ranks 0 and {other} round the sums differently, and training needs the same bits on all")
+    return ""
 
 
-def _warn(trial: Trial, problem: str) -> None:
-    click.echo(printable(f"# warning: {trial.measured.algorithm} is wrong for {trial}: {problem}"))
+def _warn(trial: Trial, warning: str, store: Store) -> None:
+    click.echo(printable(f"# warning: {warning}"))
+    try:
+        store(trial.measured.ranks, warning)
+    except (OSError, ValueError) as error:
+        click.echo(printable(f"# warning: this could not be saved with the results: {error}"))
 
 
 @contextmanager
-def _deadline(seconds: float, give_up: Callable[[], None]) -> Iterator[None]:
-    """Call `give_up` in another thread if the block takes `seconds`, or if the watchdog would abort the job."""
-    timer = Timer(seconds, give_up)
+def _timer(seconds: float, call: Callable[[], None]) -> Iterator[None]:
+    """Make `call` in another thread if the block takes `seconds`."""
+    timer = Timer(seconds, call)
     timer.daemon = True
-    usual_abort = WATCHDOG.abort
-    WATCHDOG.abort = give_up
     timer.start()
     try:
         yield
     finally:
         timer.cancel()
+
+
+@contextmanager
+def _deadline(seconds: float, give_up: Callable[[], None]) -> Iterator[None]:
+    """Call `give_up` in another thread if the block takes `seconds`, or if the watchdog would abort the job."""
+    usual_abort = WATCHDOG.abort
+    WATCHDOG.abort = give_up
+    try:
+        with _timer(seconds, give_up):
+            yield
+    finally:
         WATCHDOG.abort = usual_abort
 
 
-def _give_up(rank: int, trial: Trial, problem: str, code: int) -> None:
+def _end_hang(notes: _Notes, trial: Trial, problem: str, store: Store, code: int) -> None:
     """End this rank with the exit code `code`, although its main thread is stuck, and MPI cannot be finalized."""
-    if rank == 0:
-        _warn(trial, problem)
+    if notes.rank == 0:
+        _warn(trial, trial.warning("; ".join([problem, *notes.first()])), store)
     if any(name in os.environ for name in OF_MPIRUN):  # mpirun takes an exit without MPI_Finalize for a failure
         abort_job(code)
     # After an abort, srun reports the ranks that it has killed, and MPI aborts when a connection closes. So a shell

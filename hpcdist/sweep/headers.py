@@ -41,6 +41,7 @@ class _Sweep(msgspec.Struct):
     version: int | None = None
     config: dict[str, Any] = {}
     left_out: list[str] = []
+    warnings: list[str] = []
     file: str = ""
 
 

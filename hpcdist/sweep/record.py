@@ -398,6 +398,7 @@ class Report:
     interrupted: bool = False
     left_out: list[str] = field(default_factory=list)
     results: list[Record] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
 
 def gpus_of(machines: Iterable[Mapping[str, Any]]) -> list[str]:
@@ -412,7 +413,10 @@ def figure_paths(path: Path) -> list[Path]:
 
 def write_json(path: Path, report: Report) -> None:
     """Write `report` atomically as JSON, with one entry per record in the list `results`."""
-    atomic_files.write_text(path, typed_json.text({"version": VERSION, **asdict(report)}))
+    document = {"version": VERSION, **asdict(report)}
+    if not report.warnings:  # releases up to 0.10.0 refuse to merge a file with this key
+        del document["warnings"]
+    atomic_files.write_text(path, typed_json.text(document))
 
 
 INVALID_FILE = "not a valid result file of `hpcdist sweep --json`"

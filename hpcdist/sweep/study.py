@@ -61,6 +61,7 @@ class Study:
         self._merge_notes: list[str] = []
         self._label = ""  # in the names of this job's files, if another job is using the folder
         self.results: list[Record] = []  # of this job
+        self._sweeps: dict[int, Sweep] = {}  # by their number of ranks
 
     def run(self) -> int:
         """Run the sweeps until one is stopped, and return the exit code. Collective.
@@ -99,6 +100,10 @@ class Study:
             self._print_files()
         return code
 
+    def store_warning(self, ranks: int, warning: str) -> None:
+        """On rank 0, add a warning to the saved sweep of `ranks` ranks, and to the merged results."""
+        self._sweeps[ranks].store_warning(ranks, warning)
+
     def _print_files(self) -> None:
         names = [name for name in MAIN_FILES if exists(self.folder / name)]
         self._echo(f"The results are in {self.folder}: {', '.join(names)}")
@@ -130,6 +135,7 @@ class Study:
             self._set_aside(options.json)
         code = sweep.run(interrupt)
         self.results += sweep.results
+        self._sweeps[comm.size] = sweep
         return code, not sweep.report.interrupted
 
     def _set_aside(self, path: Path) -> None:

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 from support.own_allreduce import OWN
+from support.unsafe_allreduce import RINGS
 
 WITH_SHORT_DEADLINE = """
 from hpcdist.cli.main import main
@@ -15,12 +16,29 @@ main()
 """
 
 
+def sweep(folder, arguments, ranks=2):
+    launch = [sys.executable, "-m", "hpcdist", "run", "-n", str(ranks), "--", sys.executable, "-c", WITH_SHORT_DEADLINE]
+    command = [*launch, *f"sweep {arguments} --samples 3".split()]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+
+
 @pytest.mark.parametrize(("others", "code"), [("", 0), pytest.param(f",{OWN}multiplies", 1, marks=pytest.mark.soak)])
 def test_the_job_ends_with_the_sweeps_own_code(tmp_path, others, code):
-    sweep = f"sweep --algorithms {OWN}hangs_at_a_remainder{others} -b 1K -e 1K --samples 3 --json sweep.json"
-    launch = [sys.executable, "-m", "hpcdist", "run", "-n", "2", "--", sys.executable, "-c", WITH_SHORT_DEADLINE]
-    done = subprocess.run([*launch, *sweep.split()], cwd=tmp_path, capture_output=True, text=True, check=False)
+    done = sweep(tmp_path, f"--algorithms {OWN}hangs_at_a_remainder{others} -b 1K -e 1K --json sweep.json")
     assert done.returncode == code, done.stderr
-    assert "it hangs, or fails on only some ranks" in done.stdout
-    assert "on rank 1, it fails with" in done.stdout
-    assert not json.loads((tmp_path / "sweep.json").read_text())["interrupted"]
+    stored = json.loads((tmp_path / "sweep.json").read_text())
+    (warning,) = stored["warnings"]
+    assert warning in done.stdout
+    assert "it hangs, or fails on only some ranks" in warning
+    assert "on rank 1, it fails with" in warning
+    assert not stored["interrupted"]
+
+
+def test_a_study_stores_each_warning_with_its_sweep(tmp_path):
+    functions = f"{RINGS}never_waits,{RINGS}waits_for_all_first"
+    done = sweep(tmp_path, f"--algorithms {functions} -b 128 -e 128 --study out --ranks 2")
+    assert done.returncode == 0, done.stderr
+    (head,) = json.loads((tmp_path / "out/sweep.json").read_text())["sweeps"]
+    left_open, hang = head["warnings"]
+    assert "never waits" in left_open
+    assert all(words in hang for words in ("unbuffered sends", "on rank 1, it stands at", "unsafe_allreduce.py:35"))
