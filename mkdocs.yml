@@ -46,6 +46,7 @@ nav:
   - Start:
       - tutorial.md
       - three-algorithms.md
+      - verify.md
       - concepts.md
   - All-reduce:
       - collectives.md

@@ -34,7 +34,7 @@ LIMIT = 400  # time limit per command, in seconds
 
 # The groups of these patterns are not compared: they are measured, or depend on the machine.
 VARYING = (
-    r"interleavings checked, in (\S+) s$",  # verify
+    r"(?:interleavings checked|sizes \(\S+\)), in (\S+) s$",  # verify
     r"^recovered (\S+) ms",  # faults run
     r" (\d+ samples/s .*)",  # train
     r"^\d+ \d+ float \w+ -?\d+ (\S+ \S+ \S+) \S+ (\S+ \S+ \S+) \S+$",  # sweep: times and bandwidths

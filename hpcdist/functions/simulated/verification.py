@@ -193,7 +193,7 @@ class Verification:
         several = {*working} - {1}
         powers = [size for size in self._sizes if size.bit_count() == 1]
         if not several:
-            return f"  It fails on {'more than one rank' if working else 'each of these rank counts'}."
+            return f"  It fails on each of these rank counts{' above 1' if working else ''}."
         if working == self._sizes:
             counts = "on each of these rank counts"
         elif working == powers:
