@@ -61,6 +61,10 @@ class WaitStoppedError(AgreedError):
     """A stop request has ended a wait. Internal: the commands turn it into the exit code `STOPPED`."""
 
 
+class FunctionError(RuntimeError):
+    """A user's all-reduce function has raised an exception on this rank. Internal: it ends a job with one line."""
+
+
 class LaunchError(RuntimeError):
     """The processes were started by a launcher that does not match the loaded MPI library."""
 

@@ -113,6 +113,11 @@ def is_explicit(name: object) -> bool:
     return isinstance(name, str) and name.startswith(EXPLICIT)
 
 
+def is_own_function(name: str) -> bool:
+    """Return whether `name` is a user's function of (comm, buffer)."""
+    return is_explicit(name) and name not in EXPLICIT_MAIN
+
+
 def check_explicit(name: str) -> str:
     """Return the name of explicit code, or raise `ValueError` if it is malformed. No file is opened."""
     if not (name in EXPLICIT_MAIN or names_code(name)):

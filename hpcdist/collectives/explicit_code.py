@@ -5,13 +5,13 @@ A sweep times an `ExplicitRun`. Training wraps it in a plan, which `share_one_th
 
 from __future__ import annotations
 
+import threading
 import traceback
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
-from time import monotonic
-from typing import Any, cast
+from types import FrameType
+from typing import Any, TypeVar, cast
 
-import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
@@ -27,26 +27,28 @@ from hpcdist.collectives.signature import Signature
 from hpcdist.collectives.tuning.choice import Source
 from hpcdist.device import Accelerator, accelerator_of
 from hpcdist.device.paths import AWARE, HOST, STAGED
-from hpcdist.device.transfers import like, on_gpu_of, on_host
-from hpcdist.errors import ArgumentError, NotCudaAwareError
-from hpcdist.functions.known_sums import WrongFunctionError, check_sums
+from hpcdist.device.transfers import on_gpu_of
+from hpcdist.errors import ArgumentError, FunctionError, NotCudaAwareError
+from hpcdist.functions.failures import cause_of, how_to_verify, only_within, together
+from hpcdist.functions.known_sums import check_sums
 from hpcdist.functions.loading import Function, load_own_function
-from hpcdist.mpi import ucx_comm
-from hpcdist.mpi.collective_errors import agree, waiting_for_all
+from hpcdist.functions.places import place_in
+from hpcdist.functions.recording import Messages, RecordingComm
+from hpcdist.functions.ucx_guard import guarded
+from hpcdist.mpi.collective_errors import agree
 from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.library import problem_with_device_memory
-from hpcdist.mpi.recording_comm import RecordingComm
 from hpcdist.transport.mpi import MpiTransport
-from hpcdist.util.backoff import wait_until
 from hpcdist.util.recorder import CallSpans
-from hpcdist.util.user_code import describe_failure
-from hpcdist.util.watchdog import current_frames
+from hpcdist.util.watchdog import PACKAGE, WATCHDOG, current_frames
+
+T = TypeVar("T")
 
 HOW_TO_STAGE = "if your function copies through the host itself, set FUNCTION.stages = True in its file"
-PATIENCE = 5.0  # seconds that a rank waits for the others, after the function has failed on it
 
 _OWN_COMMS: CommCache[dict[str, MPI.Intracomm]] = CommCache()  # by name, so that stray messages reach nothing else
+_LAST_FAILURES: dict[str, BaseException] = {}  # their frames keep the arrays alive, into which data may still arrive
 
 
 def functions_of(name: str, collective: str = "allreduce") -> tuple[Function, ...]:
@@ -84,23 +86,30 @@ class ExplicitRun(Bound):
         self._name = name
         self._buffer = buffer
         self._device = accelerator_of(buffer)
-        self._comm = ucx_comm.guarded(comm) if self._device and not self._is_built_in else comm
+        self._use(comm, None)
         self._thread: ExplicitThread | None = None
         self._own_spans: CallSpans | None = None
         self._call = f"{name} on {buffer.size} elements of {buffer.dtype}"
         self._rank = f"rank {comm.rank} of {comm.size}"
+        self._advice = how_to_verify(name, comm.size)
         super().__init__()
+
+    def _use(self, comm: MPI.Intracomm, spans: CallSpans | None) -> None:
+        self._comm = guarded(comm) if self._device and not self._is_built_in else comm
+        self._messages = Messages(comm, spans.track) if spans else None
+        if self._messages:
+            self._comm = RecordingComm.over(self._comm, messages=self._messages)
 
     def record_with(self, spans: CallSpans) -> None:
         """See `Bound`. The built-in code records its phases itself."""
         if not self._is_built_in:
             super().record_with(spans)
-            self._comm = RecordingComm.of(self._comm, spans.track)
+            self._use(self._comm, spans)
 
     def move_to(self, thread: ExplicitThread) -> None:
         """Let `start` hand each run to `thread`. That records the run too, because nothing polls for its end."""
         self._thread = thread
-        self._comm = RecordingComm.of(thread.comm, self._spans.track) if self._spans else thread.comm
+        self._use(thread.comm, self._spans)
         self._own_spans = self._spans
         self._spans = None
         thread.users.add(self)
@@ -125,15 +134,35 @@ class ExplicitRun(Bound):
 
     def _call_functions(self) -> None:
         try:
-            if isinstance(self._comm, RecordingComm):
-                self._comm.step = 0
+            if self._messages:
+                self._messages.begin_call()
             for function in self._functions:
                 function(self._comm, self._buffer)
         except (Exception, SystemExit) as error:  # a caller would take some of these for an end on all ranks
             if isinstance(error, MPI.Exception) and survives():
                 raise
-            cause = describe_failure(error, self._name.removeprefix(EXPLICIT))
-            raise RuntimeError(f"{self._call} has failed: {cause}") from error
+            problem = f"{self._call} has failed: {cause_of(error, self._buffer)}"
+            if self._is_built_in:
+                raise RuntimeError(problem) from error
+            raise FunctionError(f"{problem}; {self._advice}") from error
+        finally:
+            if self._messages:
+                self._messages.end_call()
+
+    def call_for_result(self) -> Any:
+        """Call a user's function as usual, and return what it returns."""
+        returned = []
+        (function,) = self._functions
+        self._functions = (lambda comm, buffer: returned.append(function(comm, buffer)),)
+        self()
+        self._functions = (function,)
+        return returned[0]
+
+    def _fail(self, error: BaseException) -> None:
+        super()._fail(error)
+        if not (self._thread or self._is_built_in):  # a sweep goes on, and must not keep the buffer of each failure
+            _LAST_FAILURES[self._name] = error
+            self._buffer = None
 
     def _attempt(self) -> bool:
         return self._outcome.done() and not self._outcome.exception()
@@ -155,11 +184,31 @@ class ExplicitRun(Bound):
 
     def describe(self) -> str:
         """See `Bound`. It names the line at which a user's function stands, in whichever thread."""
-        file = getattr(getattr(self._functions[0], "__code__", None), "co_filename", None)
-        stacks = (traceback.walk_stack(frame) for frame in current_frames().values())
-        lines = [line for stack in stacks for frame, line in stack if frame.f_code.co_filename == file]
-        where = f", at line {lines[0]}" if lines and not self._is_built_in else ""
-        return f"{self._rank} is in {self._call}{where}"
+        running = None if self._is_built_in else _running_function()
+        return f"{self._rank} is {running[0] if running else f'in {self._call}'}"
+
+
+def _running_function() -> tuple[str, str] | None:
+    """Return the user's innermost line in the function that some thread runs, and how to check that function."""
+    frames = current_frames()
+    stacks = {thread: [frame for frame, _ in traceback.walk_stack(frames[thread])] for thread in frames}
+    frames.clear()  # it includes this frame, and that cycle would keep the arrays of all threads alive
+    stacks.pop(threading.get_ident())
+    for thread, stack in stacks.items():
+        calls = [frame for frame in stack if frame.f_code is ExplicitRun._call_functions.__code__]
+        if calls and not (run := calls[0].f_locals["self"])._is_built_in:
+            helpers = [stacks[other] for other in stacks.keys() - {thread, threading.main_thread().ident}]
+            own, *others = (_users_place(each) for each in (stack, *helpers))
+            elsewhere = f", and another thread is at {max(others)}" if any(others) else ""
+            return f"in {run._call}, at {own or 'a line of an installed package'}{elsewhere}", run._advice
+    return None
+
+
+def _users_place(stack: Sequence[FrameType]) -> str:
+    return place_in(next((frame for frame in stack if not frame.f_code.co_filename.startswith(PACKAGE)), None))
+
+
+WATCHDOG.own_function = _running_function
 
 
 class ExplicitPlans(PlanExecutor):
@@ -198,7 +247,7 @@ def decision_for(transport: MpiTransport, name: str, buffer: Any) -> Decision:
     agree(transport.comm, not problem, problem, NotCudaAwareError)
     if name not in EXPLICIT_MAIN:
         with on_gpu_of(buffer):
-            check_sums(transport.comm, name, buffer, partial(_trial, transport, name, buffer))
+            check_sums(transport.comm, name, buffer, partial(trial, transport, name))
     signature = Signature("allreduce", buffer.size, buffer.dtype.name, "sum", name)
     obstacle = _why_no_overlap(name, transport, accelerator_of(buffer))
     why = (
@@ -240,24 +289,20 @@ def _own_comm(transport: MpiTransport, name: str) -> MPI.Intracomm:
     return comms[name]
 
 
-def _trial(transport: MpiTransport, name: str, buffer: Any, pattern: NDArray) -> NDArray:
-    """Return the function's result for an array like `buffer` that repeats `pattern`. Collective."""
-    values = like(buffer, np.resize(pattern.astype(buffer.dtype), buffer.size))
-    failure = None
-    try:
-        ExplicitRun(name, _own_comm(transport, name), values)()
-    except RuntimeError as error:
-        if isinstance(error, MPI.Exception):
-            raise
-        failure = error
-    barrier = transport.comm.Ibarrier()
-    deadline = monotonic() + PATIENCE
-    with waiting_for_all(transport.comm, f"return from {name}"):
-        wait_until(lambda: barrier.Test() or (failure is not None and monotonic() > deadline))
-    if failure and not barrier.Test():
-        raise failure  # the other ranks wait for this one within the function, so the job must be aborted
-    problem = str(failure)
-    if buffer.itemsize == 2:
-        problem += "; MPI has no 16-bit floats, so send and receive array.view(numpy.uint16)"
-    agree(transport.comm, not failure, problem, WrongFunctionError)
-    return on_host(values)
+def guarded_call(transport: MpiTransport, name: str, work: Callable[[], T], is_first: bool = False) -> T:
+    """Return the result of `work`, which calls a user's function; see `together`. Collective.
+
+    If it `is_first`, the function is also kept from communicating with other ranks. That is too slow to be timed.
+    """
+
+    def first_call() -> T:
+        with only_within(transport.comm, name):
+            return work()
+
+    return together(_own_comm(transport, "failures"), name, first_call if is_first else work)
+
+
+def trial(transport: MpiTransport, name: str, values: Any, is_first: bool = True) -> Any:
+    """Call a user's function on `values`, and return what it returns. Collective."""
+    run = ExplicitRun(name, _own_comm(transport, name), values)
+    return guarded_call(transport, name, run.call_for_result, is_first)

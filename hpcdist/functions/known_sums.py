@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import ml_dtypes
@@ -13,12 +14,19 @@ from numpy.typing import NDArray
 from xxhash import xxh3_64_intdigest
 
 from hpcdist.device import accelerator_of
-from hpcdist.errors import ArgumentError
+from hpcdist.device.transfers import like, on_host, restore_into
+from hpcdist.functions.call_sites import before_mpi_calls
+from hpcdist.functions.failures import WrongFunctionError, how_to_verify
+from hpcdist.functions.wrong_sums import Sums, first_run, named
 
 logger = logging.getLogger(__name__)
 
-MUST_SUM_IN_PLACE = "the function must sum in place, and what it returns is ignored"
-MUST_WAIT_FOR_GPU = "on a GPU, it must also wait for the current stream before MPI reads what it has computed"
+Trial = Callable[..., Any]  # calls the function on an array, on all ranks, and returns what it returns
+
+MUST_WAIT_FOR_GPU = (
+    "the sums are right if each MPI call first waits for the GPU, so call cupy.cuda.get_current_stream().synchronize() "
+    "before MPI uses an array that the GPU works on"
+)
 PERIOD = 251  # elements after which the test data repeats; a prime, so that chunks differ
 PERIODS_AT_ONCE = 4096  # that are compared in float64
 MOST_TERMS = 64  # of a known sum. Each is at most 4, so bfloat16 holds every partial sum exactly.
@@ -26,38 +34,76 @@ MOST_TERMS = 64  # of a known sum. Each is at most 4, so bfloat16 holds every pa
 WARNINGS: dict[str, str] = {}  # for each function that gets fractions wrong
 
 
-class WrongFunctionError(ArgumentError):
-    """A user's function has failed the check against a known sum."""
-
-
-def usual_mistakes(buffer: Any) -> str:
-    """Return the advice for a function that sums an array like `buffer` wrongly."""
-    return f"{MUST_SUM_IN_PLACE}; {MUST_WAIT_FOR_GPU}" if accelerator_of(buffer) else MUST_SUM_IN_PLACE
-
-
-def check_sums(comm: MPI.Intracomm, name: str, buffer: Any, trial: Callable[[NDArray], NDArray]) -> None:
+def check_sums(comm: MPI.Intracomm, name: str, buffer: Any, trial: Trial) -> None:
     """Run a user's function on a sum that is exact in any order, and on fractions, which show it. Collective."""
+
+    def repeated(pattern: NDArray) -> NDArray:
+        return np.resize(pattern.astype(buffer.dtype), buffer.size)
+
     generator = np.random.default_rng(comm.rank)
     terms = generator.integers(1, 5, PERIOD)
     terms[(np.arange(PERIOD) + comm.rank) % -(-comm.size // MOST_TERMS) != 0] = 0
     total = np.empty_like(terms)
     comm.Allreduce(terms, total)
-    wrong = np.count_nonzero(trial(terms) != np.resize(total.astype(buffer.dtype), buffer.size))
-    wrong = max(comm.allgather(wrong))
+    values = like(buffer, repeated(terms))
+    returned = trial(values)
+    wrong = max(comm.allgather(np.count_nonzero(on_host(values) != repeated(total))))
     where = f"{buffer.size} elements of {buffer.dtype} on {comm.size} ranks"
     if wrong:
-        raise WrongFunctionError(f"{name} gets {wrong} of the sums of {where} wrong; {usual_mistakes(buffer)}")
+        mistake = explain(comm, name, repeated(terms), values, returned, trial)
+        raise WrongFunctionError(f"{name} gets {wrong} of the sums of {where} wrong; {mistake}")
     fractions = random_terms(comm.rank, buffer.dtype)
-    rounded = trial(fractions)
+    values = like(buffer, repeated(fractions))
+    trial(values)
+    rounded = on_host(values)
     if len(set(comm.allgather(xxh3_64_intdigest(rounded.tobytes())))) > 1:
         raise WrongFunctionError(
             f"{name} rounds the sums of {where} differently on each, so their weights would drift apart; all ranks "
-            "must get the same bits"
+            f"must get the same bits; {how_to_verify(name, comm.size)}"
         )
     problem = error_of_sum(comm, fractions, rounded)
     if problem and comm.rank == 0 and name not in WARNINGS:
         WARNINGS[name] = f"{name} is wrong for fractions ({where}): {problem}"
         logger.warning("hpcdist: %s", WARNINGS[name])
+
+
+def explain(comm: MPI.Intracomm, name: str, terms: Any, values: Any, returned: Any, trial: Trial) -> str:
+    """Say what a function has done in place of summing the integers `terms` into `values`. Collective.
+
+    On a GPU, this may overwrite `values`, to try the function again with waits for the stream.
+    """
+    mistake, first = _compare(comm, terms, values, returned)
+    parts = [mistake or first]
+    if not mistake and (device := accelerator_of(values)):
+        restore_into(values, terms)
+        with suppress(WrongFunctionError), before_mpi_calls(lambda *_: device.current().record().wait()):
+            trial(values, is_first=False)
+            if not _compare(comm, terms, values, None)[1]:
+                parts.append(MUST_WAIT_FOR_GPU)
+    return "; ".join([*filter(None, parts), how_to_verify(name, comm.size)])
+
+
+def _compare(comm: MPI.Intracomm, terms: Any, values: Any, returned: Any) -> tuple[str, str]:
+    """Return the usual mistake that explains all elements on all ranks, and the first wrong slice. Each may be ""."""
+    is_array = isinstance(returned, np.ndarray) or accelerator_of(returned)
+    copy = on_host(returned).ravel() if is_array else np.empty(0)
+    is_float = values.dtype.kind != "i"
+    wide = np.float64 if is_float else np.int64
+    wrong = np.empty(values.size, bool)
+    mistakes = set()
+    for start in range(0, values.size, PERIODS_AT_ONCE * PERIOD):
+        part = slice(start, start + PERIODS_AT_ONCE * PERIOD)
+        given, result = (on_host(array[part]).astype(wide) for array in (terms, values))
+        total = np.empty_like(given)
+        comm.Allreduce(given, total)
+        wrong[part] = result != total
+        rounding = 2 * float(ml_dtypes.finfo(values.dtype).eps) * np.abs(total) if is_float else comm.size - 1
+        with np.errstate(all="ignore"):
+            mistakes.add(Sums(total, rounding, comm.size).usual_mistake(given, result, copy[part]))
+    first = f"on rank {comm.rank}, the first wrong slice is {named(first_run(wrong))}" if wrong.any() else ""
+    everywhere = comm.allgather((mistakes, first))
+    mistakes = set().union(*(each for each, _ in everywhere))
+    return mistakes.pop() if len(mistakes) == 1 else "", next((text for _, text in everywhere if text), "")
 
 
 def random_terms(rank: int, dtype: np.dtype) -> NDArray:

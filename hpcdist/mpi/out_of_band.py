@@ -98,10 +98,14 @@ class State(NamedTuple):
             connections but does not reply), CUT (unreachable), FINISHED (its script has ended) or UNKNOWN (not
             determined in time).
         text: The operation that the rank is waiting for, or the source location that it is executing.
+        advice: How to check the user's all-reduce function in which the rank is, or "".
+        seconds_in_mpi: See `Watchdog`.
     """
 
     kind: str
     text: str = ""
+    advice: str = ""
+    seconds_in_mpi: float = 0.0
 
 
 class OutOfBand:
@@ -178,7 +182,7 @@ class OutOfBand:
         """Return the reply to another rank's hang-diagnosis request of type `question`, with arguments `about`."""
         match question:
             case "state":
-                return own_state()
+                return own_state()._replace(seconds_in_mpi=WATCHDOG.seconds_in_mpi)
             case "standstill":
                 return deadlock.own_standstill([*self.known])
             case "finish":
@@ -302,6 +306,19 @@ class OutOfBand:
 
         return deadlock.find_deadlock(self._rank, own, known, ask_all)
 
+    def deadlocked(self, ranks: Collection[int], seconds: float) -> str:
+        """Return where `ranks` are if each has been in one MPI call for `seconds`, some in a user's function, or ""."""
+        states = self._states_by_host([peer for rank, peer in sorted(self.known.items()) if rank in ranks])
+        stuck = [state for state in states.values() if state.seconds_in_mpi >= seconds]
+        return verdict(states, {}) if len(stuck) == len(ranks) and any(state.advice for state in stuck) else ""
+
+    def _states_by_host(self, peers: Sequence[Peer]) -> dict[Peer, State]:
+        states = dict.fromkeys(peers, State(UNKNOWN))
+        hosts = [tuple(peers) for peers in _by_host(states).values()]
+        for host_states in map_within(self._states_of_host, hosts, 6.5 * LIMIT, MAX_CONCURRENT_REQUESTS).values():
+            states |= host_states
+        return states
+
     def state(self, peer: Peer) -> State:
         """Return the status of `peer`. If the peer does not reply, ask ranks on its host to inspect its process."""
         if peer.space == _space() and (status := _process(peer.process)):
@@ -390,10 +407,7 @@ class OutOfBand:
 
         With `evict`, stopped ranks are also killed.
         """
-        states = {peer: State(UNKNOWN) for _, peer in sorted(self.known.items())}
-        hosts = [tuple(peers) for peers in _by_host(states).values()]
-        for host_states in map_within(self._states_of_host, hosts, 6.5 * LIMIT, MAX_CONCURRENT_REQUESTS).values():
-            states |= host_states
+        states = self._states_by_host([peer for _, peer in sorted(self.known.items())])
         text = verdict(states, self._reached(states))
         if action() == "abort":
             report_cause(_suspects(states))
@@ -433,7 +447,9 @@ def own_state() -> State:
     """Return this rank's status: the operation it is waiting for, or the line of user code it is running."""
     if function := WATCHDOG.busy():
         return State(BUSY, function)
-    if waits := WATCHDOG.waits():
+    if in_function := WATCHDOG.own_function():
+        return State(WAITS, *in_function)
+    if waits := WATCHDOG.waits() or [need.call for need in WATCHDOG.needs(())]:  # such as an idle rank's barrier
         return State(WAITS, waits[0])
     frame = current_frames().get(threading.main_thread().ident or 0)
     while frame and frame.f_back and frame.f_code.co_filename.startswith(LIBRARY_PATHS):
@@ -478,8 +494,15 @@ def verdict(states: Mapping[Peer, State], reached: Mapping[Peer, str]) -> str:
     if findings:
         return "; ".join(findings)
     busy = [f"{peer} is busy in other code: {state.text}" for peer, state in states.items() if state.kind == BUSY]
+    advice = next((state.advice for state in states.values() if state.advice), "")
+    ranks_at: dict[str, list[int]] = defaultdict(list)
+    for peer in of[WAITS] if advice else ():
+        ranks_at[states[peer].text if states[peer].advice else "waiting outside of the function"].append(peer.rank)
+    places = _first([f"{format_ranks(ranks)}: {text}" for text, ranks in ranks_at.items()], 4)
     if busy:
-        return "; ".join(_first(busy, 4))
+        return "; ".join([*_first(busy, 4), *places])
+    if advice:
+        return "; ".join([*places, advice])
     if len(states) < 2:
         if from_launcher(os.environ).get("WORLD_SIZE", "1") != "1":
             return "the other ranks cannot be asked, because not all of them have reached their first call of hpcdist"

@@ -10,6 +10,7 @@ import fcntl
 import functools
 import io
 import logging
+import math
 import os
 import stat
 import sys
@@ -23,7 +24,7 @@ from typing import Any, NoReturn
 
 from mpi4py import MPI
 
-from hpcdist.errors import FATAL, HUNG, AgreedError, LaunchError, NotCudaAwareError
+from hpcdist.errors import FATAL, HUNG, AgreedError, FunctionError, LaunchError, NotCudaAwareError
 from hpcdist.launch.restarts.reports import AGENT, EXITED, send
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.mpi.comm_cache import WORLD_RANKS, CommCache, ranks_in, world_ranks_of
@@ -41,6 +42,9 @@ ALLOW = "HPCDIST_ALLOW_SINGLETON"
 PAUSE = 0.001  # polling interval in seconds
 DRAIN_TIMEOUT = 2.0  # seconds
 RANK_0_TIMEOUT = 10.0  # seconds in which rank 0 can report an error that all ranks are likely to have
+HEAD_START = 0.3  # seconds that a rank has over one with twice its number, to report an error
+REPORTING = 32749  # the tag of the notice that a rank does so
+PROBES = 100  # because each lets MPI make only a little progress
 
 watchdog.WATCHDOG.abort = lambda: abort_job(HUNG)
 
@@ -174,6 +178,9 @@ def _abort(kind: type[BaseException], error: BaseException, trace: TracebackType
         if issubclass(kind, NotCudaAwareError):
             time.sleep(RANK_0_TIMEOUT if rank else 0)
             logger.error("%s%s", FATAL, error)
+        elif issubclass(kind, FunctionError):
+            _let_one_rank_report()
+            logger.error("%s%s", FATAL, error)
         else:
             logger.error("hpcdist: rank %d ends the job:\n%s", rank, text)
         if _REPLACED_HOOKS:
@@ -182,6 +189,17 @@ def _abort(kind: type[BaseException], error: BaseException, trace: TracebackType
         sys.stdout.flush()
     finally:  # abort even if the output streams are closed
         abort_job(130 if issubclass(kind, KeyboardInterrupt) else 1)
+
+
+def _let_one_rank_report() -> None:
+    """Return at once on about one of the ranks that fail together, and on the others only if it fails to abort."""
+    comm = MPI.COMM_WORLD
+    with contextlib.suppress(MPI.Exception):
+        time.sleep(HEAD_START * math.log2(1 + comm.rank))
+        if any(comm.Iprobe(tag=REPORTING) for _ in range(PROBES)):
+            time.sleep(RANK_0_TIMEOUT)
+        for rank in range(comm.size):
+            comm.Isend(b"", rank, REPORTING).Free()
 
 
 def _finish_saves() -> None:

@@ -11,23 +11,24 @@ copies that it needs. All times are host wall-clock times from the call until th
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import Any, Self
+from typing import Any, Self, TypeVar, cast
 
 import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.algorithms import ONE_KERNEL
-from hpcdist.algorithms.custom import is_explicit
+from hpcdist.algorithms.custom import is_explicit, is_own_function
 from hpcdist.collectives import calls
 from hpcdist.collectives.arguments import Arguments, validated_for_plan
-from hpcdist.collectives.explicit_code import ExplicitRun, functions_of
+from hpcdist.collectives.explicit_code import ExplicitRun, functions_of, guarded_call, trial
 from hpcdist.collectives.library import LibraryRun
 from hpcdist.collectives.library_limits import supports, why_unsupported_by_nccl
 from hpcdist.collectives.plan import Plan
@@ -36,6 +37,8 @@ from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import AUTO, AWARE, ENVIRONMENT, HOST, STAGED, asked_for
 from hpcdist.errors import AgreedError
+from hpcdist.functions.failures import NeedsAllRanksError, WrongFunctionError
+from hpcdist.functions.known_sums import explain
 from hpcdist.kernels.allreduce import why_unsupported
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.world import sleeping_barrier
@@ -53,6 +56,8 @@ from hpcdist.sweep.timing import LEAST_SAMPLES, LONG_CALL, SamplingBudget, colle
 from hpcdist.sweep.validation import Expected, Mismatch, bits, expected_result, gather_mismatches, load
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util.sampling import order
+
+T = TypeVar("T")
 
 ONLY_BLOCKING_ON_GPUS = ("gather", "scatter")  # these have no plans there
 MPI_DTYPES = ("float64", "float32", "int64", "int32")
@@ -88,6 +93,9 @@ class Case:
     node_path: str | None = None  # see `Record`
     own_comm: MPI.Intracomm | None = None
     own_part: slice | None = None
+    has_run: bool = False  # these three concern a user's function
+    failure: AgreedError | None = None
+    advice: str = ""
 
     def close(self) -> None:
         """Release the plan and the memory that the call holds. Collective."""
@@ -343,11 +351,16 @@ class Bench:
         """Run each of `cases`, by default all, once on the test input, and record wrong elements in its `bad`."""
         for case in self.cases if cases is None else cases:
             self._poll()
-            case.bad = gather_mismatches(self.comm, self._mismatch(case))
+            returned = self._run_on_test_input(case)
+            case.bad = None if case.failure else gather_mismatches(self.comm, self._mismatch(case))
+            if case.bad and is_own_function(case.algorithm):
+                again = partial(trial, transport_of(self.comm), case.algorithm)
+                case.advice = explain(self.comm, case.algorithm, self.source, self.target, returned, again)
             if case.bad:
                 self._input = None  # the case may have overwritten it
 
-    def _mismatch(self, case: Case) -> Mismatch | None:
+    def _run_on_test_input(self, case: Case) -> object:
+        """Run `case` once, and return what a user's function returns."""
         rank = self.comm.rank
         if self._input is None:
             self._input = load(self.buffers, self.source, self.contents.before(rank))
@@ -359,8 +372,27 @@ class Bench:
             self.buffers.copy(self.target, self.source)
         else:
             self.buffers.fill(self.target, POISON)
+        if is_own_function(case.algorithm):
+            return self._guarded(case, cast("ExplicitRun", case.call).call_for_result, None)
         with case.chosen():
             sample(self.comm, case.call, 1, case.finish)
+        return None
+
+    def _guarded(self, case: Case, work: Callable[[], T], if_failed: T) -> T:
+        """Return the result of `work`, which calls a user's function, unless that function fails or has failed."""
+        if not case.failure:
+            is_first = not case.has_run
+            case.has_run = True
+            try:
+                return guarded_call(transport_of(self.comm), case.algorithm, work, is_first)
+            except (WrongFunctionError, NeedsAllRanksError) as error:
+                case.failure = type(error)(str(error))  # the traceback would keep the buffers alive
+                case.own_comm = None  # never freed, so that no later communicator gets its stray messages
+        return if_failed
+
+    def _mismatch(self, case: Case) -> Mismatch | None:
+        assert self._input
+        rank = self.comm.rank
         expected, where = self._result, case.result
         if (peer := case.peer_of(rank)) is not None:
             expected = Expected.of(self.contents.before(peer))
@@ -432,6 +464,10 @@ class Bench:
         For a ping-pong, return the one-way time. With `warm`, an untimed call comes first.
         """
         self._poll()
+        if is_own_function(case.algorithm):
+            if warm:
+                self._guarded(case, case.call, None)
+            return self._guarded(case, partial(sample, self.comm, case.call, iterations), math.inf)
         with case.chosen():
             seconds = sample(self.comm, case.call, iterations, case.finish, warm)
         if case.pair:

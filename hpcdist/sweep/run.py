@@ -6,10 +6,11 @@ import shlex
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from datetime import datetime
 from itertools import chain, groupby, product
 from pathlib import Path
+from threading import Lock
 from time import monotonic
 from typing import Any
 
@@ -18,7 +19,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.algorithms import SPARING
-from hpcdist.algorithms.custom import is_explicit
+from hpcdist.algorithms.custom import is_own_function
 from hpcdist.collectives import nccl
 from hpcdist.collectives.call_info import agreed_on_engine, engine_here, is_shared
 from hpcdist.collectives.executor.gpu.device_run import DeviceRun
@@ -29,7 +30,7 @@ from hpcdist.collectives.tuning.table import Choice, Selection
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import HOST, STAGED
 from hpcdist.errors import AgreedError
-from hpcdist.functions.known_sums import usual_mistakes
+from hpcdist.functions.failures import NeedsAllRanksError
 from hpcdist.kernels.extension import COST, remedy
 from hpcdist.mpi import machine
 from hpcdist.mpi.collective_errors import agree, format_ranks
@@ -40,6 +41,7 @@ from hpcdist.simulate import cost
 from hpcdist.sweep import baselines, deviation, library, limits, memory, model, paths, pingpong, record, report, tune
 from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, OF_NCCL, PINGPONG
 from hpcdist.sweep.contents import Point
+from hpcdist.sweep.deadlocks import ending_deadlocks, patience
 from hpcdist.sweep.interrupt import Interrupt, StoppedError
 from hpcdist.sweep.measure import Bench, Case, skip_reason
 from hpcdist.sweep.options import Options
@@ -48,7 +50,9 @@ from hpcdist.sweep.timing import check_seconds
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util.display import Progress
 from hpcdist.util.sampling import now
+from hpcdist.util.shutdown import UNFINISHED
 from hpcdist.util.sizes import format_bytes
+from hpcdist.util.text_files import printable
 
 REDRAW = 15.0  # the least seconds between two versions of the figures
 LIVE_AFTER = 20.0  # seconds after which a sweep also prints each result as it is measured, as a study always does
@@ -74,6 +78,9 @@ class Sweep:
         self._next_drawing = monotonic() + REDRAW
         self._live_from = monotonic() + (0 if options.study else LIVE_AFTER)
         self._live_lines: list[str] = []  # not printed yet; a short sweep prints only its tables
+        self._failed: set[str] = set()  # users' functions that have raised an exception
+        self._need_all_ranks: set[str] = set()  # those that cannot run on these ranks of the job
+        self._aborting = Lock()
         racks = tuple(rank * min(options.racks, comm.size) // comm.size for rank in range(comm.size))
         self.topology = racks if options.racks > 1 else transport_of(comm).topology
         asked = {each.collective: each for each in options.by_collective()}
@@ -163,8 +170,9 @@ class Sweep:
                     self._finish()
                 raise
             self._finish()
-        is_all_skipped = bool(self.options.explicit) and not self.report.results
-        return interrupt.exit_code or int(is_all_skipped or any(row.wrong for row in self.report.results))
+        is_all_skipped = bool(self.options.explicit) and not (self.report.results or self._need_all_ranks)
+        has_failed = is_all_skipped or self._failed or any(row.wrong for row in self.report.results)
+        return interrupt.exit_code or int(bool(has_failed))
 
     def _points_that_fit(self) -> list[Point]:
         """Check the memory for all points. Of a study's default sizes, return only those that fit."""
@@ -192,7 +200,30 @@ class Sweep:
         notes = self._draw()
         self._echo(notes)
         self._print_summary(notes)
+        self._echo(f"# FAILED: {name} has raised an exception; see above" for name in sorted(self._failed))
         sleeping_barrier(self.comm)  # the launcher may kill rank 0 when another rank exits with an error
+
+    @contextmanager
+    def _watching_functions(self, point: Point) -> Iterator[None]:
+        """End the job if a user's function deadlocks in the block. Any abort first lets rank 0 write the outputs."""
+        seconds = patience(self.model, point.nbytes, self.comm.size, len(set(transport_of(self.comm).topology)))
+        UNFINISHED[self._finish_before_abort] = ""
+        with ending_deadlocks(self.comm, seconds, str(point)):
+            try:
+                yield
+            except (AgreedError, StoppedError):
+                del UNFINISHED[self._finish_before_abort]
+                raise
+        del UNFINISHED[self._finish_before_abort]
+
+    def _finish_before_abort(self) -> None:
+        """Print and write the results so far, from any thread. This makes no MPI calls."""
+        with self._aborting:
+            if not self.report.interrupted and self.report.results:
+                self.report.interrupted = True
+                self._save()
+                self._print()
+                self._draw()
 
     def _names(self, collective: str) -> tuple[str, ...]:
         """The names to measure: hpcdist algorithms, the MPI call and its forced algorithms, or ping-pong pairs."""
@@ -244,6 +275,7 @@ class Sweep:
         """Check and time all applicable algorithms at `point`, and yield the results of each batch."""
         names = self._names(point.collective)
         names = tuple(name for name in names if not skip_reason(name, point) and self._in_time(name, point))
+        names = tuple(name for name in names if name not in self._need_all_ranks)
         if not names:
             return
         effort = self.options.effort.beyond_bursts(point.nbytes, self.model)
@@ -262,11 +294,14 @@ class Sweep:
         ) as bench:
             for number in range(bench.passes):
                 for batch in bench.batches([case for case in bench.cases if number == 0 or number < case.samples]):
-                    if self.options.check and number == 0:
-                        bench.check(batch)
-                        self._report_wrong(bench, batch)
-                    bench.time(batch, effort, number)
-                    yield [self._record(point, case, bench.seconds(case)) for case in batch]
+                    has_function = any(is_own_function(case.algorithm) for case in batch)
+                    with self._watching_functions(point) if has_function else nullcontext():
+                        if self.options.check and number == 0:
+                            bench.check(batch)
+                            self._report_wrong(bench, batch)
+                        bench.time(batch, effort, number)
+                    self._report_failures(batch)
+                    yield [self._record(point, case, bench.seconds(case)) for case in batch if not case.failure]
 
     def _least(self, point: Point) -> float:
         """Return a lower bound on the seconds per call at the size of `point`, from the fitted link bandwidth alone."""
@@ -364,8 +399,17 @@ class Sweep:
             if case.bad:
                 path = f", path {case.path}" if self.accelerator else ""
                 name = self._qualified(bench.point.collective, case.algorithm)
-                advice = f"; {usual_mistakes(bench.target)}" if is_explicit(case.algorithm) else ""
+                advice = f"; {case.advice}" if case.advice else ""
                 self._echo([f"{name}, {bench.point}, {case.placement}{path}: {case.bad}{advice}"], err=True)
+
+    def _report_failures(self, cases: Iterable[Case]) -> None:
+        for case in cases:
+            note = f"skipped: {case.failure}"
+            if case.failure and note not in self.report.left_out:
+                is_correct = isinstance(case.failure, NeedsAllRanksError)
+                (self._need_all_ranks if is_correct else self._failed).add(case.algorithm)
+                self.report.left_out.append(note)
+                self._echo([printable(f"# {note}")])
 
     def _print(self) -> None:
         for collective, results in record.grouped(self.report.results, lambda row: row.collective).items():
@@ -477,6 +521,13 @@ class Sweep:
             record.write_csv(options.csv, self.report.results)
         if options.tune:
             self._selection().write(options.tune)
+        self._on_save(False)
+
+    def store_warning(self, ranks: int, warning: str) -> None:
+        """On rank 0, add a warning to the saved results. It calls no MPI, in which the main thread may be stuck."""
+        self.report.warnings.append(warning)
+        if self.options.json:
+            self._write_json(self.options.json)
         self._on_save(False)
 
     def _write_json(self, path: Path) -> None:

@@ -7,17 +7,22 @@ warm the caches for short steps, and leave the work that one step leaves to the 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from time import perf_counter
 
 import numpy as np
 from mpi4py import MPI
 
+from hpcdist.algorithms.custom import is_own_function
+from hpcdist.collectives.explicit_code import guarded_call
 from hpcdist.device.clock import clock_of
 from hpcdist.device.host import CPU
+from hpcdist.functions.failures import WrongFunctionError
 from hpcdist.sweep.timing import LONG_CALL
 from hpcdist.train.output.study_results import Point, Turn
 from hpcdist.train.step.trainer import Trainer
+from hpcdist.transport.mpi import transport_of
 from hpcdist.util.display import Progress
 from hpcdist.util.sampling import order
 
@@ -40,27 +45,47 @@ class Rounds:
         team: The ranks that train.
         cases: Each trainer, and the point that gets its turns.
         poll: Called before each turn. It may raise on all ranks, to stop.
+        skip: Called with the point of a user's function that has raised an exception, which gets no further turn.
     """
 
-    def __init__(self, team: MPI.Intracomm, cases: Sequence[Case], poll: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        team: MPI.Intracomm,
+        cases: Sequence[Case],
+        poll: Callable[[], None],
+        skip: Callable[[Point, WrongFunctionError], None],
+    ) -> None:
         self._team = team
         self._cases = cases
         self._poll = poll
+        self._skip = skip
 
     def run(self, rounds: int, label: str, save: Callable[[], object]) -> None:
         """Warm up, and run at least `rounds` rounds. `save` is called after each."""
         with Progress(self._team.rank, [1] * (1 + rounds)) as progress:
             progress.show(0, f"{label}, warm-up")
-            longest = max(self._warm_up(trainer) for trainer, _ in self._cases)
+            seconds = []
+            for trainer, point in self._cases:
+                with self._skipping(point):
+                    seconds.append(self._warm_up(trainer))
             for number in range(rounds + EXTRA_ROUNDS):
-                if number >= rounds and not any(_is_uncertain(point) for _, point in self._cases):
+                if not any(number < rounds or _is_uncertain(point) for _, point in self._cases):
                     return
+                longest = max(seconds)
                 progress.show(min(number + 1, rounds), f"{label}, round {number + 1}")
                 length = 1 if number < rounds else EXTRA_LENGTH
                 steps = max(1, int(length * min(MOST_STEPS, TURN_SECONDS / longest)))
                 self._round(number, steps, is_short=longest < LONG_CALL)
                 save()
-                longest = max(point.spread.median for _, point in self._cases)
+                seconds = [point.spread.median for _, point in self._cases]
+
+    @contextmanager
+    def _skipping(self, point: Point) -> Iterator[None]:
+        try:
+            yield
+        except WrongFunctionError as error:
+            self._cases = [case for case in self._cases if case[1] is not point]
+            self._skip(point, error)
 
     def _warm_up(self, trainer: Trainer) -> float:
         """Return the seconds of the shortest step of the warm-up."""
@@ -78,7 +103,8 @@ class Rounds:
             period = max(1, depth // math.gcd(depth, parts))  # steps between two waves of the workers' batches
             # The lengths follow no period, so that a regular stall cannot always fall on the untimed steps.
             periods = math.ceil(steps / period) + number.bit_count() % 2
-            turns.append((point, self._turn(trainer, untimed, periods * period)))
+            with self._skipping(point):
+                turns.append((point, self._turn(trainer, untimed, periods * period)))
         for point, turn in turns:  # only whole rounds count
             point.turns.append(turn)
 
@@ -87,12 +113,19 @@ class Rounds:
         self._poll()
         ends = np.empty(untimed + timed)
         loading = np.empty(untimed + timed)
-        self._team.Barrier()
-        began = perf_counter()
-        for step in range(untimed + timed):
-            trainer.step()
-            ends[step] = perf_counter() - began
-            loading[step] = trainer.stragglers.last.loading
+
+        def take_steps() -> None:
+            self._team.Barrier()
+            began = perf_counter()
+            for step in range(untimed + timed):
+                trainer.step()
+                ends[step] = perf_counter() - began
+                loading[step] = trainer.stragglers.last.loading
+
+        if is_own_function(name := trainer.config.algorithm):
+            guarded_call(transport_of(self._team), name, take_steps)
+        else:
+            take_steps()
         trainer.updater.settle()
         trainer.loader.settle()
         clock_of(trainer.device).synchronize()

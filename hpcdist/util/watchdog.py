@@ -209,6 +209,9 @@ class Watchdog:
             evicts stopped ranks.
         busy: Callback that returns the user's function that a watched operation is executing, or "" if there is none.
         deadlock: Callback that returns why the main thread's wait can never end, or "" if it still may.
+        own_function: Callback that returns where this rank is in a user's all-reduce function and how to check that
+            function, or None if it is in none.
+        seconds_in_mpi: For how long the main thread has been in one MPI call. Only a sweep counts that.
     """
 
     def __init__(self) -> None:
@@ -216,6 +219,8 @@ class Watchdog:
         self.blame: Callable[[bool], str] = lambda evict: ""
         self.busy: Callable[[], str] = lambda: ""
         self.deadlock: Callable[[], str] = lambda: ""
+        self.own_function: Callable[[], tuple[str, str] | None] = lambda: None
+        self.seconds_in_mpi = 0.0
         self._watched: weakref.WeakKeyDictionary[Watched, _Observation | None] = weakref.WeakKeyDictionary()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None

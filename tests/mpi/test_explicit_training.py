@@ -54,7 +54,7 @@ def test_ready_does_not_wait_and_step_calls_the_code_for_each_bucket(comm, monke
 @pytest.mark.parametrize(
     ("function", "said"),
     [
-        ("returns_the_sum", "must sum in place"),
+        ("returns_the_sum", "returns the sums in another array"),
         ("multiplies", "wrong"),
         ("drops_the_remainder", "gets 2 of the sums of 32 elements"),
         ("starts_with_its_own", "the same bits"),

@@ -8,6 +8,7 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
+from support.failing_functions import FAILING
 from support.own_allreduce import OWN
 from support.train_folders import cache
 
@@ -143,6 +144,19 @@ def test_what_cannot_run_is_named_and_has_no_row(comm, shared):
     assert code == 1
     assert {key for key in rows if key[1] != "ring"} == {(ranks, f"{OWN}needs_a_power_of_two") for ranks in (1, 2)}
     assert text.count("skipped: ") == 3
+
+
+def test_a_function_that_fails_in_a_later_step_costs_only_its_rows(comm, shared):
+    code, text, rows = study(comm, shared, f"ring,{FAILING}fails_later", [2, 3])
+    assert code == 1
+    assert {key for key in rows if key[0] > 1} == {(2, "ring"), (3, "ring")}
+    assert text.count("ValueError: the seventh call") == 2
+
+
+def test_a_function_on_the_world_is_skipped_on_fewer_ranks(comm, shared):
+    code, text, rows = study(comm, shared, f"{FAILING}on_a_global_world", [2, comm.size])
+    assert (code, {ranks for ranks, _ in rows}) == (0, {1, comm.size})
+    assert text.count("communicates on MPI.COMM_WORLD") == 1
 
 
 def test_the_results_name_a_function_that_gets_fractions_wrong(comm, shared):
