@@ -41,7 +41,7 @@ def _call_at(frame: FrameType) -> ast.Call | None:
 
 def _value_of(node: ast.expr, frame: FrameType) -> Any:
     """Return the value of an expression such as `self.requests[0].Wait`, or None if that would need a call."""
-    if not any(isinstance(part, ast.Call | ast.NamedExpr) for part in ast.walk(node)):
+    if not any(isinstance(part, ast.Call | ast.NamedExpr | ast.comprehension) for part in ast.walk(node)):
         with suppress(Exception):
             return eval(compile(ast.Expression(node), "", "eval"), frame.f_globals, frame.f_locals)
     return None

@@ -7,6 +7,7 @@ import shlex
 import traceback
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar
 from pathlib import Path
 from time import monotonic
 from types import FrameType
@@ -27,6 +28,8 @@ T = TypeVar("T")
 
 PATIENCE = 5.0  # seconds that a rank waits for the others after a failure, in addition to the time of its own work
 LOCAL_CALLS = re.compile(r"Get_|Set_|Is_|Compare|Abort|Create_group|py2f|toint")
+# A study sets this. In a program of its own, the other groups of ranks may well join a call on COMM_WORLD.
+OTHERS_ARE_IDLE = ContextVar("the other ranks of the job are idle", default=False)
 REFUSED_TYPE = re.compile(r"dtype|data ?type|format|DLPack|MPI_ERR_OP|MPI_Op")  # in an error of mpi4py or MPI
 
 
@@ -58,7 +61,7 @@ def cause_of(error: BaseException, buffer: Any) -> str:
 
 
 def only_within(comm: MPI.Intracomm, name: str) -> AbstractContextManager[None]:
-    """Return a context for `together`'s work, which stops the function before it communicates beyond `comm`."""
+    """Return a context for `together`'s work, which stops the function before it communicates with idle ranks."""
 
     def observe(frame: FrameType, call: str, operands: list[Any]) -> None:
         used = [each for each in operands if isinstance(each, MPI.Comm) and each and not LOCAL_CALLS.match(call)]
@@ -68,7 +71,7 @@ def only_within(comm: MPI.Intracomm, name: str) -> AbstractContextManager[None]:
                 f"job's {MPI.COMM_WORLD.size} ranks; use only the communicator that it is given"
             )
 
-    return before_mpi_calls(observe) if comm.size < MPI.COMM_WORLD.size else nullcontext()
+    return before_mpi_calls(observe) if OTHERS_ARE_IDLE.get() else nullcontext()
 
 
 def together(comm: MPI.Intracomm, name: str, work: Callable[[], T]) -> T:

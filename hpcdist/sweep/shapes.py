@@ -10,6 +10,7 @@ from typing import NamedTuple, TypeVar
 from mpi4py import MPI
 
 from hpcdist.errors import AgreedError
+from hpcdist.functions.failures import OTHERS_ARE_IDLE
 from hpcdist.mpi.collective_errors import plain_message
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.transport.mpi import transport_of
@@ -99,10 +100,13 @@ def run_on(comm: MPI.Intracomm, shape: Shape, work: Callable[[MPI.Intracomm], T]
     takes_part = comm.rank in shape.members(transport_of(comm).topology)
     team = MPI.Intracomm(comm.Split(int(takes_part), comm.rank))
     result = problem = None
+    token = OTHERS_ARE_IDLE.set(team.size < comm.size)
     try:
         result = work(team) if takes_part else None
     except AgreedError as error:
         problem = f"on {shape}: {plain_message(error)}"
+    finally:
+        OTHERS_ARE_IDLE.reset(token)
     team.Free()
     sleeping_barrier(comm, IDLE_PAUSE)
     if problem := comm.bcast(problem):

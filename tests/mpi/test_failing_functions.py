@@ -73,3 +73,20 @@ def test_each_wrong_sum_has_its_own_report(comm, capsys, name, said, dtype):
 )
 def test_advice_on_16_bit_floats_follows_only_a_refusal_by_mpi(comm, name, applies):
     assert ("uint16" in swept(comm, name, dtype=("bfloat16",))[2][0]) == applies
+
+
+def test_groups_of_ranks_may_meet_on_the_world_within_their_functions(comm, tmp_path):
+    (tmp_path / "meeting.py").write_text(
+        "from mpi4py import MPI\n"
+        "def allreduce(comm, buffer):\n"
+        "    MPI.COMM_WORLD.Barrier()\n"
+        "    comm.Allreduce(MPI.IN_PLACE, buffer)\n"
+    )
+    name = comm.bcast(f"explicit:{tmp_path}/meeting.py:allreduce")
+    group = comm.Split(comm.rank % 2)
+    weights = {"w": np.zeros(4, np.float32)}
+    with hpcdist.DistributedOptimizer(group, weights, "sgd", 1.0, algorithm=name) as optimizer:
+        optimizer.step({"w": np.ones(4, np.float32)})
+    assert weights["w"].tolist() == [-1.0] * 4
+    comm.Barrier()
+    group.Free()

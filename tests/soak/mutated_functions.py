@@ -38,6 +38,7 @@ FORBIDDEN = {
     "a request that is left open": "without a Wait",
     "a buffer that is touched too early": "before a Wait",
     "buffers in use twice": "overlapping buffers|is still using",
+    "a count or datatype that does not fit": "has room for only|sends .* takes",
     "a rank or tag out of range": "MPI_ERR_RANK|MPI_ERR_TAG",
     "a send that needs buffering": "only while MPI buffers",
     "an order of arrival that MPI allows": "in another order",
