@@ -215,7 +215,8 @@ def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> N
     that a custom algorithm does not declare with `hpcdist.algorithms.supports` are skipped.
 
     explicit:FILE.py:FUNCTION is mpi4py code of (comm, buffer). It runs on simulated ranks that buffer no send, and its
-    messages and sums are checked. The exit code is 1 if an algorithm is wrong, and 2 if it cannot be verified.
+    messages and sums are checked. All ranks must get the same bits. The exit code is 1 if an algorithm is wrong, and 2
+    if it cannot be verified.
     """
     asked = _sizes(ranks)
     names = names or (*algorithms.ALLREDUCE, algorithms.SHARED, "one_shot", "two_shot:3", REPRODUCIBLE)
@@ -337,6 +338,7 @@ def _sizes(text: str) -> list[int]:
 )
 @click.option("--explain", is_flag=True, help='Also report which algorithm "auto" would choose, and why.')
 @reported()
+@_schedule_errors_shown()
 def predict(
     names: tuple[str, ...],
     ranks: int,
@@ -399,6 +401,8 @@ def predict(
             seconds = cost.predict(schedule, nbytes, fitted, nodes, counts)
             rows.append((seconds, name, counts, schedule.chunks))
         except ValueError as error:
+            if names == (name,) and custom.is_explicit(name):
+                raise
             remarks += f"{name}: skipped: {printable(error)}".split("\n")
     for seconds, name, counts, chunks in sorted(rows, key=lambda row: row[0]):
         busbw = bandwidths(nbytes, seconds, ranks)[1] if seconds else 0.0

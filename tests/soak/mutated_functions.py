@@ -71,6 +71,7 @@ def changes(tree):
                 for index, statement in enumerate(body):
                     if isinstance(statement, ast.Expr | ast.AugAssign | ast.While):
                         yield lambda body=body, index=index: body.__setitem__(index, ast.Pass())
+                    yield lambda body=body, index=index: body.insert(index, ast.parse("comm.Barrier()").body[0])
                     if index and not isinstance(body[index - 1], ast.Assign):
                         yield lambda body=body, index=index: body.insert(index - 1, body.pop(index))
 

@@ -109,7 +109,8 @@ class Receive(Operation):
             self.has_peer = False
             self.envelope = PROC_NULL, ANY_TAG, 0
             return
-        world.is_racy |= source == ANY_SOURCE
+        if source == ANY_SOURCE:
+            world.note_race(f"{call} from any rank")
         if world.observe:
             world.observe(self, False)
         rank = context.ranks[self.rank.number]
@@ -367,7 +368,8 @@ class Comm(Imitation):
         probe = _Probe(call, self._context, source, tag)
         rank = probe.rank
         sends = self._context.sends[self.rank]
-        rank.world.is_racy |= source == ANY_SOURCE or call == "Iprobe"
+        if source == ANY_SOURCE or call == "Iprobe":
+            rank.world.note_race(call)
         if call == "Probe":
             rank.block(Wait(call, [probe]), lambda: any(send.matches(source, tag) for send in sends))
         found = next((send for send in sends if send.matches(source, tag)), None)

@@ -175,8 +175,7 @@ def _find_reductions(order: Sequence[tuple[Message, bool]], size: int, cuts: NDA
         earlier, masks = replaced.get(message.src, (message, masks))
         if (earlier.start, earlier.stop, masks[0].bit_count()) != (message.start, message.stop, message.terms):
             raise NoVerdictError(
-                f"the message of rank {message.src} at {message.place} is not what its own buffer holds by then, as "
-                "when a rank passes on a copy"
+                f"rank {message.src} sends a copy of earlier data at {message.place}, but a step sends from the buffer"
             )
         sent[id(message)] = masks
         message.step = earlier.step
@@ -222,7 +221,7 @@ def recover(name: str, nodes: Sequence[int], nbytes: int) -> tuple[Schedule, int
     try:
         verify(schedule)
     except StepError:
-        raise NoVerdictError("its messages do not go from buffer to buffer, as when a rank passes on a copy") from None
+        raise NoVerdictError("it sends a copy of earlier data, but a step sends from the buffer") from None
     if np.ptp(np.diff(cuts)) > 1:  # a schedule's chunks are near-equal
         schedule = _schedule(name, size, messages, cuts // np.gcd.reduce(cuts), cuts)
     return schedule, length

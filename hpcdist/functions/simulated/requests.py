@@ -97,10 +97,7 @@ class Operation:
         if (self.call, self.place) == (other.call, other.place) and other._earlier is None:
             text = f"passes overlapping buffers to {self.call} at {self.place}; receive into another array"
         else:
-            text = (
-                f"passes a buffer to {self.call} at {self.place} that its {other}, of {other.place}, is still using; "
-                "wait for that first, or use another array"
-            )
+            text = f"passes a buffer to {self.call} at {self.place} that its {other}, of {other.place}, is still using"
         self.rank.fail(f"overlap {self.place}", f"{self.rank} {text}")
 
     def leave_pending(self) -> None:
@@ -268,7 +265,8 @@ def _finish(
         raise TypeError(f"{call} takes only requests, which nonblocking calls return")
     active = {index: request._operations for index, request in enumerate(requests) if request._operations}
     is_poll = call.lower().startswith("test")
-    rank.world.is_racy |= is_poll or not is_all
+    if is_poll or not is_all:
+        rank.world.note_race(call)
 
     def completable(is_done: Callable[[Operation], bool]) -> list[int]:
         return [index for index, operations in active.items() if all([*map(is_done, operations)])]

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from enum import Enum
+from itertools import groupby
 from typing import NamedTuple
 
 from hpcdist.algorithms.custom import EXPLICIT_MAIN
@@ -129,7 +130,7 @@ class Verification:
         for case in cases:
             self._try(case)
             traffic = traffic or self._present.world.nbytes / (4 * size * case.length)
-        is_racy = self._present.world.is_racy
+        is_racy = bool(self._present.world.race)
         if size <= QUICK_RANKS and size not in self._failed[Lengths.DIVIDED] and not self._why_not_long:
             length = even_length(size, int(LONG_TOTAL / max(2, size) / max(1, traffic / 8)))
             self._try_long(Case(size, length + (size not in self._failed[Lengths.UNDIVIDED]), Lengths.LONG))
@@ -165,7 +166,8 @@ class Verification:
     def _explanations(self) -> Iterator[str]:
         for case, fault in [*self._faults.values()][:SHOWN_FAULTS]:
             remarks = []
-            again = _fault_in(self._job(case.size), case, explains=True)
+            job = self._job(case.size)
+            again = _fault_in(job, case, explains=True)
             if again is None:  # so it depends on the calls before it
                 job = self._job(case.size)
                 earlier = [each for each in self._passed if each.size == case.size]
@@ -174,9 +176,12 @@ class Verification:
             elif case.seed is not None:
                 remarks.append("this happens only if the messages arrive in another order, or belong to the next call")
             elif fault.kind == "deadlock" and self._works_if_buffered(case):
-                remarks.append(
-                    "it works only while MPI buffers the sends, as it does for small ones; use Sendrecv or Isend"
+                remedy = (
+                    "sendrecv or isend" if any(" in send " in line for line in fault.lines) else "Sendrecv or Isend"
                 )
+                remarks.append(f"it works only while MPI buffers the sends, as it does for small ones; use {remedy}")
+            if job.world.race and (case.seed is not None or "from any rank" in job.world.race):
+                remarks.append(f"the order of arrival decides what its {job.world.race} gets")
             first, *others = (again or fault).lines
             yield f"  on {plural(case.size, 'rank')}, with {plural(case.length, 'element')}: {first}"
             yield from (f"    {line}" for line in (*others, *remarks))
@@ -199,11 +204,11 @@ class Verification:
         elif working == powers:
             counts = f"only for powers of two ({abridged(working, 12)} ranks)"
         else:
-            counts = f"only on {abridged(working, 12)} ranks"
+            counts = f"only on {_in_ranges(working)} ranks"
         exceptions = []
         for kind in (Lengths.UNDIVIDED, Lengths.SHORT, Lengths.LONG):
             if failed := sorted(self._failed[kind] & {*working}):
-                where = "" if several <= {*failed} else f" on {abridged(failed)} ranks"
+                where = "" if several <= {*failed} else f" on {_in_ranges(failed)} ranks"
                 exceptions.append(f"{kind.value}{where}")
         if self._failed[Lengths.UNDIVIDED] >= several and self._failed[Lengths.LONG].isdisjoint(working):
             return f"  It works {counts}, but only with {Lengths.DIVIDED.value}."
@@ -220,6 +225,12 @@ class Verification:
             yield f"long buffers were not checked, because {self._why_not_long}"
         if self._mentions_cupy:
             yield "NumPy stood in for CuPy, so waits for the stream were not checked; sweep with --device cuda"
+
+
+def _in_ranges(sizes: Sequence[int]) -> str:
+    """Return increasing rank counts as in "2-4, 8"."""
+    runs = [[size for _, size in run] for _, run in groupby(enumerate(sizes), lambda pair: pair[1] - pair[0])]
+    return abridged([f"{run[0]}-{run[-1]}" if run[1:] else run[0] for run in runs], 12)
 
 
 def _fault_in(job: Job, case: Case, explains: bool = False) -> Fault | None:

@@ -201,7 +201,7 @@ class World:
         outcome: What has ended the present call early, if anything.
         luck: In a random run, it decides the order of the ranks, and which sends are buffered.
         buffered_share: The probability that a standard send is buffered.
-        is_racy: Whether a call was made whose result can depend on timing.
+        race: The first call whose result can depend on timing, with its place, or "".
         observe: Gets each operation when it is started, and when it is completed, with True.
         messages: The messages and collectives of the last call.
         nbytes: Their size.
@@ -217,7 +217,7 @@ class World:
         self.outcome: Fault | NoVerdictError | None = None
         self.luck: random.Random | None = None
         self.buffered_share = 0.0
-        self.is_racy = False
+        self.race = ""
         self.observe: Callable[[Any, bool], None] | None = None
         self.messages = self.nbytes = self.progress = 0
         self.polling: deque[Rank] = deque()
@@ -235,6 +235,10 @@ class World:
         self.luck = luck = random.Random(seed)
         self.buffered_share = (1.0, 1.0, 0.5, 0.0)[seed // 2 % 4]
         self._priorities = [luck.random() for _ in self.ranks] if seed % 2 else []
+
+    def note_race(self, call: str) -> None:
+        """Note that the result of the present `call` can depend on timing."""
+        self.race = self.race or f"{call} at {place_in(sys._getframe())}"
 
     def count_message(self, nbytes: int) -> None:
         """Count a message, and end a call that has too many."""

@@ -97,7 +97,7 @@ def test_show_and_predict_give_what_they_give_for_the_schedule():
     ("text", "code", "reason"),
     [
         (STYLES["collectives"], 2, "the messages of its Reduce_scatter at mine.py:7 are MPI's own"),
-        (HEAD + PASSING, 2, "passes on a copy"),
+        (HEAD + PASSING, 2, "sends a copy of earlier data"),
         (STRIDED, 2, "at mine.py:14 is not one slice of the buffer"),
         (STYLES["odd_even"].replace("rank % 2 == 0", "True"), 1, "deadlock"),
     ],
@@ -107,3 +107,4 @@ def test_otherwise_they_say_why_not(text, code, reason):
     Path("mine.py").write_text(text)
     assert reason in cli_output(main, "show", NAME, "-n", 4, code=code)
     assert reason in cli_output(main, "predict", "ring", NAME, "-n", 4)
+    assert reason in cli_output(main, "predict", NAME, "-n", 4, code=code)

@@ -74,6 +74,7 @@ WRONG = {
         "rank 2 waits in Send to rank 0, tag 4, at HERE",
         "only while MPI buffers",
     ),
+    "pickles first": (ring("comm.send(outgoing, right)", "incoming = comm.recv(source=left)"), "use sendrecv or isend"),
     "other tags": (
         ring("comm.Sendrecv(outgoing, right, 1, incoming, left, 2)  # HERE"),
         "rank 0 waits in Sendrecv from rank 2, tag 2, at HERE",
@@ -171,6 +172,7 @@ WRONG = {
             SUM,
         ),
         "only if the messages arrive in another order",
+        "its Recv from any rank at mine.py:8",
     ),
     "kept scratch": (
         function("global room", "room = globals().get('room') or [np.empty_like(buffer)]", "room[0][:] = buffer", SUM),
@@ -187,13 +189,14 @@ def test_a_fault_is_named_and_located(fault):
     for pattern in expected:
         assert re.search(pattern.replace("HERE", f"mine.py:{line}"), output)
     assert len(output.splitlines()) <= 12
-    for advice, causes in {"MPI buffers": "sends first", "in place": "copy", "the mean": "mean"}.items():
-        assert advice not in output or fault == causes
+    for advice, causes in {"MPI buffers": "first", "in place": "copy", "the mean": "mean"}.items():
+        assert advice not in output or fault.endswith(causes)
 
 
 def test_the_report_says_which_rank_counts_work():
     text = SENDRECV.replace("    parts =", "    assert size & (size - 1) == 0\n    parts =")
     assert "It works only for powers of two (1, 2, 4 ranks)." in verify(text, "1-5")
+    assert "It works only on 1-2, 4-5 ranks." in verify(function("assert comm.size != 3", SUM), "1-5")
 
 
 def test_each_rank_has_its_own_sibling_modules_and_a_fault_is_located_in_them():
