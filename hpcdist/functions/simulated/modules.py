@@ -164,6 +164,7 @@ def _contents() -> dict[str, dict[str, Any]]:
         },
         "cupy.cuda.runtime": {"deviceSynchronize": _nothing, "setDevice": _nothing, "getDeviceCount": lambda: 1},
         "hpcdist.mpi.watched": {"watched": _watched, "require_same_call": _require_same_call},
+        "hpcdist.adapters.backend.entry": {"register": _nothing},  # importing PyTorch calls it
         "hpcdist.device.local": {"select_gpu": _nothing},
     }
 

@@ -198,9 +198,9 @@ class Verification:
         several = {*working} - {1}
         powers = [size for size in self._sizes if size.bit_count() == 1]
         if not several:
-            return f"  It fails on each of these rank counts{' above 1' if working else ''}."
+            return f"  It fails on each rank count that was tried{', except 1' if working else ''}."
         if working == self._sizes:
-            counts = "on each of these rank counts"
+            counts = "on each rank count that was tried"
         elif working == powers:
             counts = f"only for powers of two ({abridged(working, 12)} ranks)"
         else:
