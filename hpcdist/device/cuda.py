@@ -284,7 +284,7 @@ class CudaAccelerator:
     def _open(self, allocation: IpcAllocation) -> int:
         if reason := self.unreachable(allocation.device):
             raise NoPeerAccessError(reason)
-        with self._device:  # open on the reading GPU; the owning GPU may not be visible to this process
+        with self._context():  # open on the reading GPU; the owning GPU may not be visible to this process
             try:
                 return self._open_handle(allocation.handle)
             except self._runtime.CUDARuntimeError as error:
@@ -299,13 +299,13 @@ class CudaAccelerator:
 
         If CUDA reports that it is already mapped, run the garbage collector to release the old mapping, and retry once.
         """
-        try:
-            return self._runtime.ipcOpenMemHandle(handle)
-        except self._runtime.CUDARuntimeError as error:
-            if error.status != ALREADY_MAPPED:
-                raise
+        status, address = self._driver.open_handle(handle)
+        if status == ALREADY_MAPPED:
             gc.collect()
-            return self._runtime.ipcOpenMemHandle(handle)
+            status, address = self._driver.open_handle(handle)
+        if status:
+            raise self._runtime.CUDARuntimeError(status)  # the driver and the runtime share their codes
+        return address
 
     def _close(self, address: int) -> None:
         with self._driver.in_context(self.number):  # the garbage collector calls this in any thread

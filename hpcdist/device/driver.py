@@ -22,6 +22,7 @@ NO_DEVICE = "CUDA_ERROR_NO_DEVICE"  # the driver is loaded, but no GPU is visibl
 # CUpointer_attribute
 BUFFER_ID, IS_MANAGED, IS_LEGACY_CUDA_IPC_CAPABLE, MEMPOOL_HANDLE = 7, 8, 10, 17
 NON_BLOCKING = 1  # CU_STREAM_NON_BLOCKING
+LAZY_PEER_ACCESS = 1  # CU_IPC_MEM_LAZY_ENABLE_PEER_ACCESS
 CAPTURES_OF_THIS_THREAD = 1  # CU_STREAM_CAPTURE_MODE_THREAD_LOCAL
 
 
@@ -137,6 +138,21 @@ def unshareable(address: int) -> str | None:
     if _attribute(address, MEMPOOL_HANDLE):
         return "memory of a stream-ordered pool (cudaMallocAsync)"
     return "memory of another allocator than cudaMalloc (or any memory, on a system without CUDA IPC)"
+
+
+class _IpcHandle(ctypes.Structure):
+    _fields_ = [("reserved", ctypes.c_ubyte * 64)]
+
+
+def open_handle(handle: bytes) -> tuple[int, int]:
+    """Map a CUDA IPC handle into this thread's context. Return CUDA's status and the address.
+
+    CuPy 14.3's `ipcOpenMemHandle` raises OverflowError if the handle has a byte above 127.
+    """
+    address = ctypes.c_uint64()
+    by_value = _IpcHandle.from_buffer_copy(handle)
+    status = _library().cuIpcOpenMemHandle_v2(ctypes.byref(address), by_value, ctypes.c_uint(LAZY_PEER_ACCESS))
+    return status, address.value
 
 
 def unique_name(number: int) -> str:

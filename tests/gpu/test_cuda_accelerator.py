@@ -363,9 +363,9 @@ def test_already_mapped_error_is_retried_once(gpu, monkeypatch):
 
     def refuse(handle):
         tries.append(handle)
-        raise cupy.cuda.runtime.CUDARuntimeError(208)
+        return 208, 0
 
-    monkeypatch.setattr(cupy.cuda.runtime, "ipcOpenMemHandle", refuse)
+    monkeypatch.setattr(driver, "open_handle", refuse)
     with pytest.raises(RuntimeError, match="cudaErrorAlreadyMapped"):
         gpu.opened(foreign(gpu), np.float64)
     assert len(tries) == 2
