@@ -1,7 +1,8 @@
 """Install the CUDA emulation into the virtual environment whose Python runs this script. It must have CuPy and NVRTC.
 
-CuPy's wheel links the CUDA runtime statically into one module, which needs undocumented calls of the driver. That
-module is therefore compiled again from its unchanged source. The rest of the wheel is used as it is.
+NVIDIA's CUDA runtime needs undocumented calls of the driver, and is linked statically. Up to 14.2, it is in one module
+of CuPy, which is therefore compiled again from its unchanged source. Later versions call it through `cuda-bindings`,
+which `bindings/cyruntime.py` redirects. The rest of the wheels is used as it is.
 """
 
 import os
@@ -24,6 +25,8 @@ RUNTIME = PACKAGES / f"cupy_backends/cuda/api/runtime{SUFFIX}"
 CUBLAS = PACKAGES / f"cupy_backends/cuda/libs/cublas{SUFFIX}"
 NCCL = PACKAGES / f"cupy_backends/cuda/libs/nccl{SUFFIX}"
 CUPY = next(each for each in distributions() if each.name.startswith("cupy-cuda"))
+USES_BINDINGS = any(each.startswith("cuda-bindings") for each in CUPY.requires or [])
+BINDINGS = PACKAGES / "cuda/bindings/cyruntime"
 CUDA = int(CUPY.name.removeprefix("cupy-cuda").removesuffix("x"))
 TOOLKIT = ["nvidia/cu13/include"] if CUDA >= 13 else ["nvidia/cuda_runtime/include", "nvidia/cuda_nvcc/include"]
 HEADERS = (*TOOLKIT, "nvidia/nccl/include", "cupy/_core/include/cupy/_cccl/libcudacxx")
@@ -38,10 +41,6 @@ START_UP = {
     "CUDA_CACHE_DISABLE": "1",
     "CUPY_CACHE_DIR": str(BUILT / "cupy"),
     "CUDA_EMULATION": str(BUILT),
-    # UCX cannot hook the emulated cudaMalloc and cudaFree, so its caches would go stale.
-    "UCX_MEM_CUDA_HOOK_MODE": "none",
-    "UCX_MEMTYPE_CACHE": "n",
-    "UCX_RCACHE_ENABLE": "n",
 }
 # The cached result of the probe for a CUDA-aware MPI depends on this variable, which Open MPI and MPICH ignore.
 IN_PROBE_KEY = "os.environ['MV2_USE_CUDA'] = os.environ.get('EMULATED_CUDA_AWARE_MPI', '0')"
@@ -108,15 +107,35 @@ def link(soname, *inputs):
     return BUILT / soname
 
 
+def link_for_bindings(parts):
+    """Link the driver with the address of each runtime call. As with a direct call, LD_PRELOAD can replace it."""
+    names = set(re.findall(r" (cuda[A-Z]\w+)\(", BINDINGS.with_suffix(".pxd").read_text()))
+    emulated = cuda_symbols("--defined-only", *parts)
+    symbols = {name: f"{name}_v2" if f"{name}_v2" in emulated else name for name in sorted(names)}
+    lines = (f"int {symbol}(); auto* address_of_{name} = {symbol};" for name, symbol in symbols.items())
+    (addresses := BUILT / "addresses.cpp").write_text("\n".join(['extern "C" {', *lines, "}"]))
+    BINDINGS.mkdir(exist_ok=True)  # Python prefers a package to the module of the same name
+    shutil.copy(HERE / "bindings/cyruntime.py", BINDINGS / "__init__.py")
+    return link("libcuda.so.1", *parts, addresses, write_stubs(set(symbols.values()) - emulated))
+
+
+def link_for_cupy_runtime(parts, runtime):
+    """Link the driver, and CuPy's runtime module against it."""
+    driver = link("libcuda.so.1", *parts, write_stubs(cuda_symbols(runtime) - cuda_symbols("--defined-only", *parts)))
+    RUNTIME.unlink()
+    run(*COMPILE, runtime, driver, f"-Wl,-rpath={BUILT}", "-o", RUNTIME)
+    return driver
+
+
 def main():
     shutil.rmtree(BUILT / "kernels", ignore_errors=True)
     (BUILT / "kernels").mkdir(parents=True)
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        compiling = pool.submit(compile_cupy_runtime)
+        runtime = None if USES_BINDINGS else pool.submit(compile_cupy_runtime)
         parts = {source.stem: pool.submit(compile_part, source) for source in (HERE / "library").glob("*.cpp")}
-    runtime, blas, nccl = compiling.result(), parts.pop("blas").result(), parts.pop("nccl").result()
+    blas, nccl = parts.pop("blas").result(), parts.pop("nccl").result()
     rest = [each.result() for each in parts.values()]
-    driver = link("libcuda.so.1", *rest, write_stubs(cuda_symbols(runtime) - cuda_symbols("--defined-only", *rest)))
+    driver = link_for_cupy_runtime(rest, runtime.result()) if runtime else link_for_bindings(rest)
     missing = cuda_symbols("-D", CUBLAS) - cuda_symbols(blas)
     libraries = [
         driver,
@@ -125,8 +144,6 @@ def main():
         link("libnccl.so.2", nccl, write_stubs(cuda_symbols("-D", NCCL) - cuda_symbols(nccl)), driver),
         link("libnvidia-ml.so.1", write_stubs(NVML, "return 9;")),  # UCX links it
     ]
-    RUNTIME.unlink()
-    run(*COMPILE, runtime, driver, f"-Wl,-rpath={BUILT}", "-o", RUNTIME)
     if CUDA < 13:  # CuPy 13 does not find NVIDIA's wheels by itself
         libraries += sorted((PACKAGES / "nvidia/cuda_nvrtc/lib").glob("libnvrtc*.so.*"))
         START_UP["CUDA_PATH"] = str(PACKAGES / "nvidia/cuda_runtime")

@@ -42,7 +42,8 @@ def replace_nvidia_libraries():
 def install_plugin():
     source = HERE / "pytorch/operators.cpp"
     built = BUILT / "operators.so"
-    if not built.exists() or built.stat().st_mtime < source.stat().st_mtime:
+    changed = max(each.stat().st_mtime for each in (source, HERE / "library/emulation.h"))
+    if not built.exists() or built.stat().st_mtime < changed:
         libraries = f"-L{TORCH}/lib", "-lc10", "-lc10_cuda", "-ltorch_cpu", "-ltorch_cuda", DRIVER
         run(*COMPILE, "-std=c++20", f"-I{TORCH}/include", source, *libraries, "-o", built)
     shutil.copy(HERE / "pytorch/plugin.py", PACKAGES / "emulated_torch.py")

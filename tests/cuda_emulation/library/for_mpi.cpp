@@ -79,11 +79,6 @@ CUresult cuIpcGetEventHandle(CUipcEventHandle *handle, CUevent) {
 
 // --- memory ---
 
-CUresult cuMemAlloc(CUdeviceptr *address, size_t size) {
-    REQUIRE_CONTEXT;
-    return CUresult(cudaMalloc(reinterpret_cast<void **>(address), size));
-}
-CUresult cuMemFree(CUdeviceptr address) { return CUresult(cudaFree(pointer(address))); }
 CUresult cuMemHostRegister(void *, size_t, unsigned) { return CUDA_SUCCESS; }
 CUresult cuMemHostUnregister(void *) { return CUDA_SUCCESS; }
 CUresult cuPointerSetAttribute(const void *, CUpointer_attribute, CUdeviceptr) { return CUDA_SUCCESS; }

@@ -54,8 +54,7 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, 
                                              cudaDriverEntryPointQueryResult* result) {
     static void* driver = dlopen("libcuda.so.1", RTLD_NOW);
     *function = dlsym(driver, (std::string("torch_") + name).c_str());
-    if (!*function) *function = dlsym(driver, (name + std::string("_v2")).c_str());
-    if (!*function) *function = dlsym(driver, name);
+    if (!*function) cuGetProcAddress(name, function, CUDA_VERSION, 0, nullptr);
     if (!*function) *function = dlsym(driver, "emulation_not_supported");
     if (result) *result = cudaDriverEntryPointSuccess;
     return cudaSuccess;

@@ -10,10 +10,15 @@ CUresult cuDeviceTotalMem(size_t* nbytes, CUdevice) {
     return CUresult(cudaMemGetInfo(&available, nbytes));
 }
 
-CUresult cuDeviceGetUuid(CUuuid* uuid, CUdevice gpu) {
-    memset(uuid, gpu + 1, sizeof *uuid);
-    return CUDA_SUCCESS;
+// The UUID follows the physical GPU, whatever CUDA_VISIBLE_DEVICES says.
+CUresult cuDeviceGetUuid_v2(CUuuid* uuid, CUdevice gpu) {
+    *uuid = {};
+    return cuDeviceGetPCIBusId(uuid->bytes, sizeof uuid->bytes, gpu);
 }
+
+#if CUDA_VERSION < 13000
+CUresult cuDeviceGetUuid(CUuuid* uuid, CUdevice gpu) { return cuDeviceGetUuid_v2(uuid, gpu); }
+#endif
 
 CUresult cuDeviceGetName(char* name, int length, CUdevice) {
     strncpy(name, "emulated", length);
@@ -32,17 +37,18 @@ CUresult cuMemcpyDtoDAsync(CUdeviceptr target, CUdeviceptr source, size_t size, 
 }
 
 CUresult cuMemcpyHtoD(CUdeviceptr target, const void* source, size_t size) {
-    const CUresult error = cuMemcpyAsync(target, reinterpret_cast<CUdeviceptr>(source), size, nullptr);
-    return error ? error : CUresult(cudaStreamSynchronize(nullptr));
+    REQUIRE_CONTEXT;
+    return CUresult(emulation::copy_on_default_stream(reinterpret_cast<void*>(target), source, size, "mpi_"));
 }
 
 int emulation_not_supported() { return CUDA_ERROR_NOT_SUPPORTED; }
 
-#define NOT_SUPPORTED(name) asm(".globl " #name "\n.set " #name ", emulation_not_supported");
-NOT_SUPPORTED(cuGetProcAddress_v2)
+// Each is a function of its own, because UCX hooks some of them.
+#define NOT_SUPPORTED(name)                \
+    int unsupported_##name() asm(#name); \
+    HOOKABLE int unsupported_##name() { return CUDA_ERROR_NOT_SUPPORTED; }
 NOT_SUPPORTED(cuMemAddressFree)
 NOT_SUPPORTED(cuMemAddressReserve)
-NOT_SUPPORTED(cuMemAllocManaged)
 NOT_SUPPORTED(cuMemCreate)
 NOT_SUPPORTED(cuMemExportToShareableHandle)
 NOT_SUPPORTED(cuMemGetAllocationGranularity)
