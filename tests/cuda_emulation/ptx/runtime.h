@@ -87,7 +87,7 @@ static _Alignas(64) char shared_memory[1 << 17];
 // Returns the host's pointer for an access of `size` bytes; see DEVICE_WINDOW in the library.
 static inline void* access_at(u64 address, int size) {
     if (address & (size - 1)) fail("misaligned address");
-    return (void*)(address >> 40 == 0x20 ? address + (1ull << 40) : address & ~(1ull << 55));
+    return (void*)(address >> 40 == 0x20 ? address + (1ull << 40) : address);
 }
 
 // --- threads ---
