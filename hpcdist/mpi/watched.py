@@ -14,6 +14,7 @@ from xxhash import xxh3_128_digest
 from hpcdist.device import accelerator_of
 from hpcdist.device.kernel_spans import record_input
 from hpcdist.errors import ArgumentError, NotCudaAwareError
+from hpcdist.mpi.large_messages import LARGEST_COUNT, InPieces
 from hpcdist.mpi.library import problem_with_device_memory
 from hpcdist.mpi.partners import RecordedPhase, partners_of
 from hpcdist.util.recorder import RECORDER, Phase
@@ -40,6 +41,8 @@ class WatchedComm:
         self._comm = comm
         self._partners = partners_of(comm)
         self._flat = buffer if buffer.ndim == 1 else buffer.reshape(-1)
+        self._nbytes = buffer.nbytes
+        self._sender: Any = comm if self._nbytes <= LARGEST_COUNT else InPieces(comm)
         if RECORDER.is_on and self._partners.track:
             self._record(algorithm, phase)
 
@@ -49,7 +52,7 @@ class WatchedComm:
             self._messages.phase = phase
             return
         record_input(accelerator_of(self._flat))
-        self._recorded = RecordedPhase(self._comm, self._partners, algorithm, phase, self._flat.nbytes)
+        self._recorded = RecordedPhase(self._sender, self._partners, algorithm, phase, self._nbytes)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._comm, name)
@@ -66,12 +69,12 @@ class WatchedComm:
     def Sendrecv(self, sendbuf: Array, dest: int, sendtag: int, recvbuf: Array, source: int, recvtag: int) -> None:
         """Send one array while receiving another, and let the watchdog notice a partner that has left."""
         partners = self._partners
-        partners.awaited = dest, source, self._flat.nbytes
+        partners.awaited = dest, source, self._nbytes
         try:
             if dest not in partners.met or source not in partners.met:
                 unrecorded = MPI.Intracomm(self._comm) if self._messages else self._comm
                 partners.meet(unrecorded, {dest, source}, sendtag)
-            sendrecv = self._recorded.sendrecv if self._recorded else self._comm.Sendrecv
+            sendrecv = self._recorded.sendrecv if self._recorded else self._sender.Sendrecv
             sendrecv(sendbuf, dest, sendtag, recvbuf, source, recvtag)
         finally:
             partners.awaited = None

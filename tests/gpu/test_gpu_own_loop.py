@@ -148,3 +148,9 @@ def test_a_function_is_refused_before_a_collective_of_the_ucx_wheel_crashes(comm
     monkeypatch.setattr("hpcdist.launch.ucx.is_selected", lambda _: True)
     with pytest.raises(hpcdist.ArgumentError, match=r"line \d+: .*Allreduce crashes on GPU arrays"):
         Problem(gpu).train(comm, "sgd", algorithm=OWN + "of_the_library")
+
+
+@needs_aware_mpi
+@pytest.mark.parametrize("algorithm", explicit.ALGORITHMS)
+def test_explicit_splits_large_messages(gpu, known_awareness, algorithm, monkeypatch):
+    explicit_cases.test_messages_above_the_largest_count_are_split(gpu, algorithm, monkeypatch)

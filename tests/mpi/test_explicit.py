@@ -3,10 +3,12 @@
 import numpy as np
 import pytest
 from support.explicit_cases import *  # noqa: F403
-from support.explicit_cases import COMM, assert_same_bits_as_the_engine
+from support.explicit_cases import COMM, assert_same_bits_as_the_engine, with_largest_count
+from support.timelines import assert_messages_of_schedule, recording
 
 from hpcdist import ArgumentError, explicit
 from hpcdist.device.host import Host
+from hpcdist.kernels.reduce import HOST_DTYPES
 
 pytestmark = pytest.mark.mpi
 
@@ -57,3 +59,26 @@ def test_a_wrong_argument_on_one_rank_raises_on_all(buffer, algorithm, message):
     with pytest.raises(ArgumentError, match=message):
         explicit.allreduce(COMM, *arguments)
     assert explicit.allreduce(COMM, np.ones(1)) == COMM.size
+
+
+@pytest.mark.parametrize("algorithm", explicit.ALGORITHMS)
+@pytest.mark.parametrize("dtype", ["bfloat16", "float32", "complex128", "clongdouble"])
+def test_pieces_match_if_only_some_ranks_send_bytes(algorithm, dtype, monkeypatch):
+    values = (np.arange(3001) % 7).astype(HOST_DTYPES.get(dtype, dtype))
+    offset = COMM.rank % 2  # an unaligned array is sent as bytes
+    buffer = np.empty(values.nbytes + offset, np.uint8)[offset:].view(values.dtype)
+    buffer[:] = values
+    explicit.allreduce(with_largest_count(COMM, 1001, monkeypatch), buffer, algorithm)
+    assert (buffer == COMM.size * values).all()
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("algorithm", explicit.ALGORITHMS)
+def test_the_timeline_shows_the_pieces_as_one_message(algorithm, monkeypatch):
+    scatter_reduce, all_gather = explicit.ALGORITHMS[algorithm]
+    buffer = np.ones(3001, np.float32)
+    with recording(COMM) as (comm, timeline):
+        limited = with_largest_count(comm, 100, monkeypatch)
+        scatter_reduce(limited, buffer)
+        all_gather(limited, buffer)
+        assert_messages_of_schedule(timeline(), algorithm, buffer.size, has_steps=algorithm == "ring")

@@ -7,6 +7,7 @@ from queue import SimpleQueue
 import numpy as np
 import pytest
 from mpi4py import MPI
+from support.explicit_cases import with_largest_count
 from support.float_modes import float_mode
 from support.own_allreduce import OWN, right
 from support.own_loop import Problem, assert_resumes
@@ -218,3 +219,14 @@ def test_the_threads_communicator_sends_as_a_plain_one(comm, seed):
             own.Barrier()
 
     assert [*exchanges(SleepingComm(comm))] == [*exchanges(comm)]
+
+
+@pytest.mark.parametrize("name", MAIN)
+def test_the_thread_sends_large_buckets_in_pieces(comm, monkeypatch, name):
+    with_largest_count(comm, 1000, monkeypatch)
+    weights = {layer: np.zeros(500 * comm.size + 1, np.float32) for layer in LAYERS}
+    with hpcdist.DistributedOptimizer(comm, weights, "sgd", 1.0, algorithm=f"explicit:{name}", bucket_bytes=1) as sgd:
+        assert sgd._gradients.reducer.overlaps
+        backward(sgd, comm.rank)
+        sgd.step()
+    assert all(layer == pytest.approx((1 - comm.size) / 2) for layer in sgd.weights.values())

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
+from hpcdist import explicit
 from hpcdist.checkpoint.spreading import spread_bytes
 from hpcdist.mpi import large_messages
 from hpcdist.transport.exchange import exchange_sparsely, exchanging
@@ -57,3 +58,13 @@ def test_checkpoint_piece(comm, array):
     piece = array if comm.rank == 0 else np.zeros_like(array)
     spread_bytes(comm, [(0, piece)], is_reading=lambda: True)
     assert np.array_equal(piece, array)
+
+
+@pytest.mark.soak
+@pytest.mark.limit(300)
+def test_explicit_code(comm):
+    """On 3 ranks, halving-doubling sends the whole buffer."""
+    buffer = np.zeros(2**31 + 5, np.int8)
+    buffer[[0, -1]] = 1
+    explicit.allreduce(comm, buffer, "halving_doubling")
+    assert (buffer[0], buffer[-1], np.count_nonzero(buffer)) == (comm.size, comm.size, 2)

@@ -7,9 +7,23 @@ from mpi4py import MPI
 import hpcdist
 from hpcdist import explicit
 from hpcdist.kernels.reduce import HOST_DTYPES
+from hpcdist.mpi import large_messages, watched
 
 COMM = MPI.COMM_WORLD
 DTYPES = ("float32", "float64", "float16", "bfloat16", "int32", "complex64")
+
+
+def with_largest_count(comm, largest, monkeypatch):
+    """Lower the limit on a message, and return a communicator that refuses longer ones, as MPI does above 2^31 - 1."""
+
+    class Limited(MPI.Intracomm):
+        def Sendrecv(self, sendbuf, dest, sendtag, recvbuf, source, recvtag):
+            assert max(sendbuf.size, recvbuf.size) <= largest
+            super().Sendrecv(sendbuf, dest, sendtag, recvbuf, source, recvtag)
+
+    for module in (large_messages, watched):
+        monkeypatch.setattr(module, "LARGEST_COUNT", largest)
+    return Limited(comm)
 
 
 def assert_same_bits_as_the_engine(comm, device, algorithm, seed, dtypes=DTYPES):
@@ -39,3 +53,17 @@ def test_a_parameter_update_between_the_phases_reaches_all_ranks(device, algorit
     weights[part] -= gradient.reshape(-1)[part]
     all_gather(COMM, weights)
     assert (device.get(weights) == np.arange(35) - COMM.size * (COMM.size + 1) / 2).all()
+
+
+@pytest.mark.parametrize("algorithm", explicit.ALGORITHMS)
+def test_messages_above_the_largest_count_are_split(device, algorithm, monkeypatch):
+    comm = with_largest_count(COMM, 1000, monkeypatch)
+    scatter_reduce, all_gather = explicit.ALGORITHMS[algorithm]
+    for dtype in ("int8", "float16", "float32", "float64"):
+        piece = 992 // np.dtype(dtype).itemsize
+        for count in (piece + 9, COMM.size * piece + 1, 2 * COMM.size * piece - 1):  # chunks of unequal piece counts
+            values = (np.arange(count) % 7).astype(dtype)
+            buffer = device.put(values.copy())
+            scatter_reduce(comm, buffer)
+            all_gather(comm, buffer)
+            assert (device.get(buffer) == COMM.size * values).all()
