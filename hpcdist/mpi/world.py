@@ -31,6 +31,7 @@ from hpcdist.mpi.comm_cache import WORLD_RANKS, CommCache, ranks_in, world_ranks
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.util import watchdog
+from hpcdist.util.host.open_files import reserve_sockets
 from hpcdist.util.host.placement import numbered
 from hpcdist.util.import_hooks import after_import
 from hpcdist.util.recorder import RECORDER
@@ -56,11 +57,13 @@ def guard(comm: object) -> None:
     """Install the safeguards of a job when hpcdist first sees `comm`. This does not communicate.
 
     Every public entry that takes a communicator calls this. An uncaught exception then aborts the job, a wrong launcher
-    is reported, and the watchdog knows the ranks of `comm`. Objects other than MPI communicators are ignored.
+    is reported, the watchdog knows the ranks of `comm`, and the limit on open files allows connections to all of them.
+    Objects other than MPI communicators are ignored.
     """
     if not isinstance(comm, MPI.Intracomm) or not comm or WORLD_RANKS.lookup(comm) is not None:
         return
     abort_on_error()
+    reserve_sockets(max(comm.size, MPI.COMM_WORLD.size))
     warn_of_wrong_launcher()
     _guard_spawned_workers()
     _AT_FINALIZE.store(MPI.COMM_SELF, OUT_OF_BAND.close)  # a call of MPI.Finalize frees this communicator first

@@ -23,6 +23,7 @@ from hpcdist.launch.torch_variables import HOW_TO_LAUNCH
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.world import abort_on_error, check_launcher
 from hpcdist.util.host.interfaces import chosen_address, tcp_server
+from hpcdist.util.host.open_files import reserve_sockets
 from hpcdist.util.listener import Listener, connect
 
 
@@ -30,6 +31,7 @@ def mpi_world() -> MPI.Intracomm:
     """Return MPI.COMM_WORLD, without the drop-in's wrapper, after checking that the launcher matches the library."""
     world: MPI.Intracomm = getattr(MPI.COMM_WORLD, "unwrapped", MPI.COMM_WORLD)
     check_launcher(world.size, dict(os.environ))
+    reserve_sockets(world.size)  # all ranks also connect to rank 0's store
     return world
 
 
