@@ -35,6 +35,7 @@ TRANSPORTS = (
     "FI_MR_CUDA", "UCX_TLS", "UCX_CUDA", "UCX_MEMTYPE", "UCX_MODULE", "UCX_RNDV", "UCX_IB_GPU_DIRECT_RDMA",
     "OMPI_MCA_pml", "OMPI_MCA_btl", "OMPI_MCA_mtl", "OMPI_MCA_opal_cuda", "OMPI_MCA_accelerator", "OMPI_MCA_smsc",
     "OMPI_MCA_coll", "MVP_ENABLE_GPU", "MVP_USE_CUDA", "MVP_GPU", "MVP_CUDA", "LD_PRELOAD",
+    "MPI4PY_RC_THREAD",  # a UCX without threads is used only below MPI_THREAD_MULTIPLE
 )  # fmt: skip
 OF_HPCDIST_RUN = re.compile(r"\w+_backing_directory=.*|OMPI_MCA_btl=\^ofi")  # these say nothing about GPUs
 NETWORK_LIBRARIES = ("libucp.so.0", "libfabric.so.1")  # LD_LIBRARY_PATH may select other builds of these
@@ -159,7 +160,7 @@ def key(library: str, environment: Mapping[str, str], call: str = MESSAGES) -> s
     It consists of the paths and modification times of the MPI library and CuPy, the NVIDIA driver version, and the
     settings of MPI's transports. It is the same under every launcher.
     """
-    variables = {**_parameter_files(library, environment), **environment}
+    variables = {**parameter_files(library, environment), **environment}
     settings = [f"{name}={variables[name]}" for name in sorted(variables) if name.startswith(TRANSPORTS)]
     settings = [setting for setting in settings if not OF_HPCDIST_RUN.fullmatch(setting)]
     folders = [os.path.realpath(folder) for folder in environment.get("LD_LIBRARY_PATH", "").split(":") if folder]
@@ -170,7 +171,7 @@ def key(library: str, environment: Mapping[str, str], call: str = MESSAGES) -> s
     return " ".join([_stamped(library), driver_version(), CUPY + _stamped(cupy), *settings, *{call} - {MESSAGES}])
 
 
-def _parameter_files(library: str, environment: Mapping[str, str]) -> dict[str, str]:
+def parameter_files(library: str, environment: Mapping[str, str]) -> dict[str, str]:
     """Return the settings in Open MPI's parameter files of the installation and of the user, as variables."""
     prefix = Path(library).parent.parent
     text = ""

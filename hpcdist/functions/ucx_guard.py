@@ -16,7 +16,7 @@ from hpcdist.device import accelerator_of, cuda_aware
 from hpcdist.functions.calls import CALLS, Call, Mode
 from hpcdist.functions.stand_in import Below, Bound, StandIn, copy_of, parts_of
 from hpcdist.launch import ucx
-from hpcdist.mpi.library import libraries
+from hpcdist.mpi.library import is_from_conda, libraries, missing_variables
 
 
 @cache
@@ -35,9 +35,12 @@ def _checked(name: str, collective: str) -> Callable[..., Any]:
         given = (*arguments, *keywords.values())
         arrays = (parts_of(each)[0] for each in given)
         if any(map(accelerator_of, arrays)) and _crashes(collective):
+            remedy = "conda-forge's Open MPI also has Allreduce"
+            if is_from_conda():
+                remedy = f"export {missing}" if (missing := missing_variables()) else "use those"
             raise RuntimeError(
                 f"this MPI's {name} crashes on GPU arrays. --cuda-aware covers only messages, such as Sendrecv; "
-                "conda-forge's Open MPI also has Allreduce. See docs/gpu.md"
+                f"{remedy}. See docs/gpu.md"
             )
         return method(comm, *arguments, **keywords)
 

@@ -30,8 +30,10 @@ def package() -> str:
 
 def is_selected(environment: Mapping[str, str]) -> bool:
     """Return whether `environment` has the result of `variables`."""
+    if not (SELECT_UCX.items() <= environment.items() and (libraries := folder())):
+        return False
     search_path = environment.get("LD_LIBRARY_PATH", "").split(os.pathsep)
-    return str(folder()) in search_path and SELECT_UCX.items() <= environment.items()
+    return os.path.realpath(libraries) in map(os.path.realpath, search_path)
 
 
 def variables(launcher: Launcher, environment: Mapping[str, str]) -> dict[str, str]:

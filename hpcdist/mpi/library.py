@@ -18,6 +18,13 @@ if TYPE_CHECKING:
 # Matches each vendor's name for the C library, but not the Fortran or C++ bindings.
 LIBMPI = re.compile(r"/lib(mpi|mpich|mpi_abi|mpi_cray|mpi_gnu_\d+|mpi_intel_\d+)\.so[.\d]*$")
 
+# What conda-forge's Open MPI needs for GPU buffers, with the other spellings of each value. Without CUDA's runtime
+# library, the memory type cache of its UCX takes GPU memory for host memory.
+CONDA_VARIABLES = {
+    "OMPI_MCA_opal_cuda_support": ("true", "1", "t", "yes", "y", "enabled"),
+    "UCX_MEMTYPE_CACHE": ("n", "0", "no", "off"),
+}
+
 
 def libraries() -> list[str]:
     """Return the paths of the MPI libraries loaded in this process. More than one indicates a broken setup."""
@@ -80,14 +87,33 @@ def problem_with_device_memory() -> str:
     return ""
 
 
+def is_from_conda() -> bool:
+    """Return whether the MPI library is a conda package of Open MPI."""
+    return any(any(Path(library).parents[1].glob("conda-meta/openmpi-[0-9]*")) for library in libraries())
+
+
+def missing_variables() -> str:
+    """Return the assignments of `CONDA_VARIABLES` that are not in effect."""
+    from hpcdist.device.cuda_aware import parameter_files
+
+    given = {**parameter_files(next(iter(libraries()), ""), os.environ), **os.environ}
+    missing = (name for name, values in CONDA_VARIABLES.items() if given.get(name, "").lower() not in values)
+    return " ".join(f"{name}={CONDA_VARIABLES[name][0]}" for name in missing)
+
+
 def how_to_get_aware() -> str:
-    """Return a sentence with the two easy ways to a CUDA-aware MPI."""
+    """Return a sentence with the steps toward a CUDA-aware MPI that the user has not taken yet."""
     from hpcdist.launch import ucx
 
+    missing = missing_variables()
+    transports = f"UCX_TLS={os.environ['UCX_TLS']} allows cuda_copy, and that " if os.environ.get("UCX_TLS") else ""
+    if is_from_conda():  # its RPATH outranks the wheel's UCX
+        step = f"Export {missing}" if missing else f"Its variables are set, so check that {transports}CuPy works here"
+        return f"This is conda's Open MPI. {step}; see docs/gpu.md"
     if ucx.is_selected(os.environ):
-        wheel = "--cuda-aware is in effect, so check that UCX_TLS is unset and that libucx suits the driver's CUDA"
+        wheel = f"--cuda-aware is in effect, so check that {transports}libucx suits the driver's CUDA"
     elif ucx.folder():
         wheel = "Start the job with `hpcdist run --cuda-aware`"
     else:
         wheel = f"Run `pip install {ucx.package()}` and start the job with `hpcdist run --cuda-aware`"
-    return f"{wheel}, or use conda-forge's Open MPI with OMPI_MCA_opal_cuda_support=true; see docs/gpu.md"
+    return f"{wheel}, or use conda-forge's Open MPI{f' with {missing}' if missing else ''}; see docs/gpu.md"

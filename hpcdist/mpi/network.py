@@ -103,10 +103,14 @@ class Network:
     @property
     def remedy(self) -> str:
         """The advice for idle ports."""
+        from hpcdist.launch import ucx  # it loads click
+
         if hosts := self.hosts_without_rdma:
             return f"no RDMA port is active on {abridged(hosts, 4)}: check `rdma link` there, or use --exclude"
         if self.fault_tolerant:
             return "Open MPI's fault tolerance excludes UCX: for RDMA, launch without --survive and use checkpoints"
+        if ucx.is_selected(os.environ):
+            return "the UCX wheel of --cuda-aware has only TCP: for RDMA, use the site's MPI or conda-forge's Open MPI"
         libraries = dict.fromkeys(REMEDIES.get(fabric, _WITH_UCX) for fabric in self.idle_ports.values())
         remedy = f"use {'; or '.join(libraries)}"
         if settings := " ".join(f"{name}={value}" for name, value in self.settings.items()):

@@ -7,6 +7,7 @@ import socket
 import time
 from itertools import takewhile
 
+from hpcdist.launch import ucx
 from hpcdist.launch.checks import check_timeout
 from hpcdist.launch.job import state as notes
 from hpcdist.launch.job.state import State
@@ -128,5 +129,7 @@ def _nearest_nics(cores: set[int], gpus: list[PciDevice]) -> dict[str, str]:
     nearest = [port for gpu in gpus for port in locality.nearest_ports(ports, cores, gpu)]
     names = dict.fromkeys(port.name for port in nearest or locality.nearest_ports(ports, cores, None))
     if len(names) == len(ports) or "UCX_NET_DEVICES" in os.environ:
+        return {}
+    if ucx.is_selected(os.environ):  # the wheel has no RDMA transport, and would be left without any network
         return {}
     return {"UCX_NET_DEVICES": ",".join(names)}

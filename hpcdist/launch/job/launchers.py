@@ -137,6 +137,8 @@ def _problem_of(launcher: Sequence[str], ranks: int) -> str | None:
 
 def cause_in(output: str) -> str:
     """Return the part of a failed launcher's output that most likely names the cause, in one line."""
+    if "does not support MPI_THREAD_MULTIPLE" in output:
+        return "this UCX was built without threads; export MPI4PY_RC_THREAD_LEVEL=serialized"
     if box := OPEN_MPI_HELP.search(output):
         return textwrap.shorten(box[1], CAUSE_LENGTH)
     lines = [line.strip() for line in output.splitlines() if re.search("[a-z]", line)]

@@ -22,7 +22,7 @@ from mpi4py import MPI
 from hpcdist.device import cuda_aware, driver
 from hpcdist.launch.checks import CHECK_TIMEOUT, check_timeout
 from hpcdist.mpi import cvars
-from hpcdist.mpi.library import how_to_get_aware, libraries, query
+from hpcdist.mpi.library import how_to_get_aware, is_from_conda, libraries, missing_variables, query
 from hpcdist.tools.doctor.finding import FAIL, OK, SKIP, WARN, Finding
 from hpcdist.tools.doctor.job import Job
 from hpcdist.util.launcher_variables import singleton_environment
@@ -150,11 +150,17 @@ def judge(reported: Mapping[str, bool], verdict: Verdict | None, is_switched_off
         NAME,
         found,
         "passing a device buffer crashes this MPI" + (", although it reports CUDA support" if promised else ""),
-        "this Open MPI was built with CUDA, but its support is switched off: set OMPI_MCA_opal_cuda_support=true"
-        if is_switched_off
-        else f"only explicit code needs one. {how_to_get_aware()}. On a cluster, load its CUDA-aware MPI and check "
-        "that UCX_TLS has cuda_copy; on a Cray, set MPICH_GPU_SUPPORT_ENABLED=1 and load its GTL library",
+        _remedy(is_switched_off),
     )
+
+
+def _remedy(is_switched_off: bool) -> str:
+    if is_switched_off:
+        return f"this Open MPI was built with CUDA, but its support is switched off: set {missing_variables()}"
+    remedy = f"only explicit code needs one. {how_to_get_aware()}"
+    if "CRAY" in MPI.Get_library_version().upper():
+        return f"{remedy}. Cray MPICH needs both MPICH_GPU_SUPPORT_ENABLED=1 and its GTL library"
+    return remedy if is_from_conda() else f"{remedy}. A cluster may also have a module with a CUDA-aware MPI"
 
 
 BEFORE_SENDING = "before sending"

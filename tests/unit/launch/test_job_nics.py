@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 
+from hpcdist.launch import ucx
 from hpcdist.launch.job import devices
 from hpcdist.util.host.locality import PciDevice
 
@@ -27,3 +28,13 @@ def test_the_nics_of_local_rank_1(cores_of_gpus, gpu, nics, listed, monkeypatch)
         found = devices.variables_for(devices.NEAREST, mock.Mock(read=lambda _: ""), "0", 0)
     assert (found["HPCDIST_GPU"], found["UCX_NET_DEVICES"]) == (gpu, nics)
     assert "CUDA_VISIBLE_DEVICES" not in found
+
+
+def test_the_ucx_wheel_gets_no_rdma_port(monkeypatch, tmp_path):
+    ports = [PciDevice("near", frozenset(os.sched_getaffinity(0)), ()), PciDevice("far", frozenset([-1]), ())]
+    monkeypatch.setattr(devices.locality, "fastest_ports", lambda: ports)
+    monkeypatch.setattr(ucx, "folder", lambda: tmp_path)
+    with mock.patch.dict(os.environ, ucx.SELECT_UCX):
+        assert devices.variables_for(devices.NEAREST, None, "0", 0)["UCX_NET_DEVICES"] == "near"
+        os.environ["LD_LIBRARY_PATH"] = f"{tmp_path}/:/site"
+        assert "UCX_NET_DEVICES" not in devices.variables_for(devices.NEAREST, None, "0", 0)

@@ -7,9 +7,12 @@ import pytest
 from click.testing import CliRunner
 
 from hpcdist.launch import command, ucx
+from hpcdist.launch.job.launchers import cause_in
 from hpcdist.launch.launcher import Launcher
 from hpcdist.launch.launcher_output import RULE, Relay
+from hpcdist.mpi import library
 from hpcdist.mpi.library import how_to_get_aware
+from hpcdist.mpi.network import TCP, Network
 
 ABORT = (
     RULE + b"MPI_ABORT was invoked on rank 0 in communicator MPI_COMM_WORLD\n  Errorcode: 1\n\nNOTE: ...\n" + RULE
@@ -42,6 +45,33 @@ def test_only_the_flag_selects_the_wheels_ucx(dry_run):
         "OMPI_MCA_opal_common_ucx_devices=any",
     }
     assert "--cuda-aware is in effect" in how_to_get_aware()
+    assert "UCX_TLS" not in how_to_get_aware()
+    assert "the UCX wheel" in Network(TCP, idle_ports={"mlx5_0:1": "InfiniBand"}).remedy
+
+
+@pytest.mark.parametrize(
+    ("variables", "step"),
+    [
+        ({}, "Export OMPI_MCA_opal_cuda_support=true UCX_MEMTYPE_CACHE=n;"),
+        ({"OMPI_MCA_opal_cuda_support": "1"}, "Export UCX_MEMTYPE_CACHE=n;"),
+        ({"OMPI_MCA_opal_cuda_support": "True", "UCX_MEMTYPE_CACHE": "no"}, "check that CuPy works"),
+        ({"OMPI_MCA_opal_cuda_support": "1", "UCX_MEMTYPE_CACHE": "n", "UCX_TLS": "rc"}, "UCX_TLS=rc allows cuda_copy"),
+    ],
+)
+def test_under_condas_open_mpi_the_advice_has_only_the_missing_steps(monkeypatch, tmp_path, variables, step):
+    (tmp_path / "conda-meta").mkdir()
+    (tmp_path / "conda-meta/openmpi-5.0.11-0.json").touch()
+    monkeypatch.setattr(library, "libraries", lambda: [f"{tmp_path}/lib/libmpi.so.40"])
+    monkeypatch.setattr("os.environ", variables)
+    advice = how_to_get_aware()
+    assert step in advice
+    assert "--cuda-aware" not in advice
+    assert "use conda" not in advice
+
+
+def test_a_job_names_the_remedy_for_a_ucx_without_threads():
+    output = "pml_ucx.c:335  Warning: UCP worker does not support MPI_THREAD_MULTIPLE. PML UCX could not be selected"
+    assert "MPI4PY_RC_THREAD_LEVEL=serialized" in cause_in(output)
 
 
 @pytest.mark.parametrize(
