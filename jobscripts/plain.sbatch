@@ -4,6 +4,7 @@
 #SBATCH --ntasks-per-node=1
 #SBATCH --time=01:00:00
 #SBATCH --signal=USR1@120
+#SBATCH --open-mode=append
 #SBATCH --output=plain-%j.out
 # For GPUs: add --gpus-per-node, with as many tasks per node, and give the program --gpu.
 
@@ -13,4 +14,4 @@ source .venv/bin/activate
 export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1}
 
 # MPICH needs --mpi=pmi2; `srun --mpi=list` shows the choices.
-srun --mpi=pmix python jobscripts/sgd_optimizer.py data.h5 --algorithm binary_blocks --checkpoints plain "$@"
+srun --export=ALL --mpi=pmix python jobscripts/sgd_optimizer.py data.h5 --algorithm binary_blocks --checkpoints plain "$@"

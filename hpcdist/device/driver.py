@@ -7,6 +7,7 @@ queries that CuPy lacks: which allocation contains an address, and whether CUDA 
 from __future__ import annotations
 
 import ctypes
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -49,6 +50,14 @@ def gpus_present() -> bool:
         return bool(devices().bus_ids)
     except (OSError, RuntimeError):
         return False
+
+
+def gpus_visible() -> bool:
+    """Return whether this process may use a GPU. Device files answer if they can: CUDA does not survive a fork."""
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1", "NoDevFiles"):
+        return False
+    files = [*Path("/dev").glob("nvidia[0-9]*")]
+    return any(os.access(file, os.W_OK) for file in files) if files else gpus_present()
 
 
 def devices() -> Devices:

@@ -15,6 +15,7 @@ from rich.console import Console
 
 from hpcdist.algorithms.custom import EXPLICIT
 from hpcdist.data import reading_rules
+from hpcdist.device.driver import gpus_visible
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError, LaunchError, SettingError, WaitStoppedError
@@ -143,6 +144,8 @@ def _train(
     settings = in_file | given
     defaults = config_file.parse("\n".join(fallbacks), "--fallback")
     agree_on(comm, settings_of_all(comm, defaults | settings))
+    if comm.rank == 0 and "device" not in defaults | settings and gpus_visible():
+        click.echo("warning: training on CPUs, although a GPU is visible; give --device cuda or --device cpu", err=True)
     folder, nodes, ranks, rounds = study
     if folder:
         from hpcdist.train.study import TrainingStudy

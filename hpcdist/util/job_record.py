@@ -122,7 +122,8 @@ def foreign_request(environment: Environment, record: str, as_json: str) -> list
     per_node = gpus_in(field(record, "TresPerNode"))  # it has both --gpus-per-node and --gres
     given = gpu_count(environment.get("SLURM_GPUS_PER_NODE", ""))
     held = min(_gpus_of_nodes(record), default=given)
-    if given not in map(gpu_count, [per_node, *per_node.split(",")]) or given > held:
+    is_cancelled = given == 0 < gpu_count(per_node)  # in favour of --gres; srun would give its steps no GPU
+    if given not in map(gpu_count, [per_node, *per_node.split(",")]) or given > held or is_cancelled:
         names.append("GPUS_PER_NODE")
     if "per_task" in environment.get("SLURM_TRES_BIND", "") and "TresBind=" not in record:
         names.append("TRES_BIND")

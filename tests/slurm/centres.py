@@ -129,7 +129,7 @@ def centre(folder, nodes=2, settings=(), software=(), files=None):
         if not (home / cache.name).exists():
             shutil.copytree(cache, home / cache.name, copy_function=_copy_unless_gone)
     shutil.copytree(ROOT / "jobscripts", folder / "jobscripts")
-    _write_data(folder / "data.h5")
+    write_data(folder / "data.h5")
     subprocess.run(["chown", "-R", f"{USER.pw_uid}:{USER.pw_gid}", folder, home], check=True)
 
     name = f"{NAME}c{next(NUMBERS)}"
@@ -149,7 +149,7 @@ def _copy_unless_gone(source, target):
         shutil.copy(source, target)
 
 
-def _write_data(path):
+def write_data(path):
     """Write 256 samples that are easy to classify, in place of the 60,000 of Fashion-MNIST."""
     rng = np.random.default_rng(0)
     with h5py.File(path, "w") as file:

@@ -10,8 +10,8 @@ from support.pages import ROOT
 
 pytestmark = pytest.mark.limit(900)
 
-LINES = [
-    *re.findall(r"^sbatch (.*job\.sbatch .*)", (ROOT / "README.md").read_text(), re.MULTILINE),
+LINES = [  # test_gpu_scripts.py has the line for four GPUs
+    *re.findall(r"^sbatch (?!.*gpu:4)(.*job\.sbatch .*)", (ROOT / "README.md").read_text(), re.MULTILINE),
     "jobscripts/job.sbatch hpcdist sweep --max-bytes 1MiB --figure sweep",
     "jobscripts/job.sbatch hpcdist train --data digits --model mlp --epochs 4",
 ]
@@ -42,9 +42,9 @@ def test_the_readme_has_the_lines_that_ci_runs():
 @pytest.mark.parametrize(("profile", "line"), [*cases()])
 def test_a_line_of_the_readme_needs_only_account_partition_and_shape(tmp_path, profile, line):
     shape = ["--nodes=2"]
-    if profile is reversed_gpus:
+    if profile is reversed_gpus and "--gres" not in line:
         shape += GPUS_WITH_CORES
-    line = line.replace("--cpus-per-gpu=4", "--cpus-per-gpu=1")  # a virtual host has two cores
+    line = line.replace("--cpus-per-task=4", "--cpus-per-task=1")  # a virtual host has two cores
     words = [*shape, *shlex.split(line, comments=True)]
     with profile(tmp_path) as site:
         log = site.completed(site.sbatch(*words))

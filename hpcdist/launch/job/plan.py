@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import click
 
+from hpcdist.device.driver import gpus_visible
 from hpcdist.launch import slurm
 from hpcdist.launch.checks import count_in, hidden_site_library
 from hpcdist.launch.job import launchers
@@ -79,6 +80,8 @@ def make_plan(request: Request, tries_launchers: bool) -> Plan:
     launch = _launch(job, shape, given, binds_cores, tries_launchers, can_use_cores=not request.is_sweep)
     if request.is_trainer and job.has_gpus and not any(word.startswith("--device") for word in request.program):
         log("warning: this script trains on CPUs by default, and leaves the GPUs idle; add --device cuda")
+    if not (request.uses_gpus or request.is_trainer) and job.this_node and gpus_visible():
+        log("GPUs: visible, but not requested; the program runs on CPUs unless it selects one itself")
     launcher = [] if restarts else launch.on()  # with restarts, other hosts may be dead
     if request.only_launch and not restarts:
         return Plan(variables, launch, [], [*request.command])

@@ -74,8 +74,9 @@ class Request:
 
     @property
     def uses_gpus(self) -> bool:
-        """Whether the job has GPUs. Not every site says so, and the trainer's flag counts too."""
-        return self.job.has_gpus or (self.is_trainer and _last_value(self.command, "--device") == "cuda")
+        """Whether the job has GPUs. Not every site says so, and the flag of the trainer or a sweep counts too."""
+        has_flag = self.is_trainer or self.is_sweep
+        return self.job.has_gpus or (has_flag and _last_value(self.command, "--device") == "cuda")
 
     @property
     def program(self) -> list[str]:

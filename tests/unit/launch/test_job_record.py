@@ -90,3 +90,8 @@ def test_a_shells_small_step_does_not_shrink_the_job(monkeypatch):
 def test_the_gpus_of_a_scripts_header_count_beside_gres(monkeypatch):
     own_job(monkeypatch, f"{OWN} SLURM_GPUS_PER_NODE=4", RECORD.replace("gres/gpu:4", "gres/gpu:4,gres/gpu:2"))
     assert "SLURM_GPUS_PER_NODE" in os.environ
+
+
+def test_a_header_that_is_overridden_with_no_gpus_leaves_the_steps_those_of_gres(monkeypatch):
+    own_job(monkeypatch, f"{OWN} SLURM_GPUS_PER_NODE=0", RECORD.replace("gres/gpu:4", "gres/gpu:0,gres/gpu:4"))
+    assert "SLURM_GPUS_PER_NODE" not in os.environ
