@@ -9,7 +9,7 @@ from itertools import pairwise
 import cuda_emulation
 import numpy as np
 import pytest
-from gpus import cupy, peek
+from gpus import GPU, cupy, needs_two_gpus, peek
 
 from hpcdist.device import driver
 from hpcdist.launch import ucx
@@ -136,6 +136,21 @@ def test_a_small_allocation_conflicts_only_after_its_whole_block_was_freed(peer,
     peer.free_last()
     reused, new = peer.allocate(MIB)
     assert (reused, status_of_opening(new)) == (address, status)
+    runtime.ipcCloseMemHandle(mapped)
+
+
+@needs_two_gpus
+@pytest.mark.usefixtures("selects_other_gpus")
+def test_each_gpu_has_its_own_blocks_and_mappings(peer):
+    _, old = peer.allocate(LARGE)
+    _, mapped = driver.open_handle(old)
+    peer.free_last()
+    _, new = peer.allocate(LARGE)
+    here = cupy.cuda.Memory(512)
+    with cupy.cuda.Device(int(not GPU.number)):
+        assert cupy.cuda.Memory(512).ptr // BLOCK != here.ptr // BLOCK
+        assert status_of_opening(new) == 0
+    assert status_of_opening(new) == 208
     runtime.ipcCloseMemHandle(mapped)
 
 
