@@ -14,6 +14,7 @@ Terminology:
 from __future__ import annotations
 
 import importlib
+import os
 import sys
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +25,9 @@ _importer.install()
 
 from hpcdist._version import __version__
 from hpcdist.util.shutdown import restore_imports as _restore_imports
+
+if os.environ.get("HPCDIST_TIMELINE"):  # find its folder before the program can change the working directory
+    importlib.import_module("hpcdist.util.recorder")
 
 if TYPE_CHECKING:
     from hpcdist import adapters as adapters

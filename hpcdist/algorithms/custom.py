@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 import xxhash
 
 from hpcdist.schedule.ir import Schedule, Step
+from hpcdist.util.paths import named_file
 from hpcdist.util.user_code import describe_failure, load_function, names_code
 
 if TYPE_CHECKING:
@@ -136,13 +137,14 @@ def absolute(name: str, directory: str | os.PathLike[str] = "") -> str:
     file, _, function = name.rpartition(":")
     if not names_code(name):
         return name
-    path = Path(directory, file)
+    path = named_file(Path(directory, file))
     return f"{Path(os.path.realpath(path.parent), path.name)}:{function}"  # a link's target may not end in .py
 
 
 def is_defined(name: str) -> bool:
     """Return whether `name` is a registered algorithm, or FILE.py:FUNCTION of a file that exists. Nothing is run."""
-    return without_digest(name) in _registered or (names_code(name) and os.path.isfile(name.rpartition(":")[0]))
+    file = name.rpartition(":")[0]
+    return without_digest(name) in _registered or (names_code(name) and os.path.isfile(named_file(file)))
 
 
 def allow(name: str) -> None:

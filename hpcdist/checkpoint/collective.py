@@ -150,7 +150,7 @@ def _prepare(path: Path, placed: Layout, info: MPI.Info) -> Layout:
     """
     path.unlink(missing_ok=True)  # left by a failed attempt
     try:
-        MPI.File.Open(MPI.COMM_SELF, str(path), MPI.MODE_CREATE | MPI.MODE_EXCL | MPI.MODE_WRONLY, info).Close()
+        MPI.File.Open(MPI.COMM_SELF, os.fspath(path), MPI.MODE_CREATE | MPI.MODE_EXCL | MPI.MODE_WRONLY, info).Close()
     except MPI.Exception:
         path.touch()  # raises the system's error, which MPI does not pass on
         raise

@@ -28,6 +28,7 @@ from typing import Any, TypeVar
 from hpcdist.util.atomic_files import fsync, opened, write_text
 from hpcdist.util.attribute_cache import refresh_name
 from hpcdist.util.launcher_variables import job_of
+from hpcdist.util.paths import anchored
 from hpcdist.util.storage import NO_SPACE, exists, is_transient, make_folder, matching, may_write, retried
 
 T = TypeVar("T")
@@ -74,7 +75,7 @@ class Fence:
         self._take_over()
 
     def _open(self, directory: Path) -> None:
-        self.directory = directory
+        self.directory = anchored(directory)
         self.token = uuid.uuid4().hex[:12]
         self._tokens = {self.token}  # those in OWNER that mean no later takeover: its own, and the one it found
         self._opened = time.time_ns()

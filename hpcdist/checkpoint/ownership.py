@@ -12,6 +12,7 @@ from hpcdist.checkpoint.layout import step_of
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed, is_damaged, read_manifest
 from hpcdist.checkpoint.writer import check_step, remove_leftovers, set_aside
 from hpcdist.mpi.collective_errors import on_root
+from hpcdist.util.paths import anchored
 from hpcdist.util.storage import exists, may_write, resolved
 
 
@@ -33,6 +34,7 @@ class Ownership:
         self._comm = comm
         self._directory = directory
         self.fence: Fence = fence or on_root(comm, lambda: DeferredFence(directory))
+        self.fence.directory = anchored(self.fence.directory, directory)
         self._deferred = self.fence if isinstance(self.fence, DeferredFence) else None
         self.is_owner = self._deferred is None
         self.may_be_in_use = False
@@ -64,7 +66,7 @@ class Ownership:
             return []
 
         if damaged or self.skipped:
-            self.skipped = on_root(self._comm, rename)
+            self.skipped = [anchored(path, self._directory) for path in on_root(self._comm, rename)]
 
     def _is_free(self) -> bool:
         return self._deferred is not None and self._deferred.is_abandoned() and may_write(self._directory)
@@ -83,7 +85,8 @@ class Ownership:
         """Return the checkpoints that an earlier job has committed since this one's restore."""
         if self._base is None:
             return []
-        return on_root(self._comm, lambda: [*filter(self._is_superseded, committed(self._directory))])
+        paths = on_root(self._comm, lambda: [*filter(self._is_superseded, committed(self._directory))])
+        return [self._directory / path.name for path in paths]
 
     def _is_superseded(self, path: Path) -> bool:
         if path in (self._base or ()):

@@ -16,6 +16,7 @@ from contextlib import suppress
 from hpcdist.checkpoint.layout import COMMITTED, directory_name
 from hpcdist.checkpoint.reader import committed
 from hpcdist.checkpoint.saving import FAILED, BackgroundSave
+from hpcdist.util.paths import as_given
 from hpcdist.util.shutdown import UNFINISHED, finish_work
 from hpcdist.util.storage import exists, patiently, poll_intervals, timeout
 
@@ -78,7 +79,7 @@ class PendingSave:
                         self._deadline = measured_at + self._patience
             self._problem = ""
         except Exception as error:
-            self._problem = f"{type(error).__name__}: {error}"
+            self._problem = as_given(f"{type(error).__name__}: {error}")
 
     def _is_committed(self) -> bool:
         """Return whether the checkpoint or a later one is committed. Raise the reason if it never will be."""

@@ -33,6 +33,7 @@ from hpcdist.checkpoint.layout import (
 from hpcdist.compat.formats import NewerFormatError
 from hpcdist.errors import StorageError
 from hpcdist.util import attribute_cache
+from hpcdist.util.paths import anchored
 from hpcdist.util.storage import error_number, patiently
 from hpcdist.util.text_files import printable
 
@@ -148,7 +149,8 @@ def committed(directory: Path | str) -> list[Path]:
         names = patiently(partial(os.listdir, directory))  # `glob` would take an error for an empty directory
     except (FileNotFoundError, NotADirectoryError):
         return []
-    found = {Path(directory, name): COMMITTED.fullmatch(name) for name in names}
+    folder = directory if isinstance(directory, Path) else Path(directory)
+    found = {folder / name: COMMITTED.fullmatch(name) for name in names}
     steps = {path: int(match[1]) for path, match in found.items() if match}
     return sorted(steps, key=steps.__getitem__)
 
@@ -165,7 +167,7 @@ def newest(directory: Path | str) -> tuple[Checkpoint | None, list[DamagedCheckp
     Raises:
         NewerFormatError: The checkpoint was written by a newer hpcdist.
     """
-    return newest_to_resume(Path(directory), skips_unreadable=True)
+    return newest_to_resume(anchored(directory), skips_unreadable=True)
 
 
 def newest_to_resume(
@@ -201,7 +203,7 @@ def inspect(path: Path | str) -> Checkpoint:
         DamagedCheckpoint: The manifest is invalid, or a file is missing or has the wrong size.
         NewerFormatError: The checkpoint was written by a newer hpcdist.
     """
-    path = Path(path)
+    path = anchored(path, is_public=True)
     try:
         mode = patiently(path.stat).st_mode
     except OSError as error:
@@ -314,7 +316,7 @@ class PieceReader(ExitStack):
 
     def __init__(self, checkpoint: Checkpoint) -> None:
         super().__init__()
-        self.path = checkpoint.path
+        self.path = anchored(checkpoint.path)
         self.entries = checkpoint.manifest.arrays
         self._table_digests = checkpoint.manifest.tables
         self._tables: dict[str, NDArray] = {}

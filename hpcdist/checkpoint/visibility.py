@@ -73,6 +73,7 @@ def outsiders_of(comm: MPI.Intracomm, directory: Path, topology: tuple[int, ...]
     probe = on_root(comm, lambda: _created(new_draft(directory / OWNER))) if any(topology) else None
     if probe is None:
         return {}
+    probe = directory / probe.name
     looks = comm.rank > 0 and comm.rank == topology.index(topology[comm.rank])
     is_outside = on_all(comm, lambda: looks and not _appears(probe))
     hosts = comm.allgather(socket.gethostname() if is_outside else None)

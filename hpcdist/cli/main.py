@@ -13,6 +13,7 @@ from hpcdist._version import __version__
 from hpcdist.compat.deprecation import show_deprecations
 from hpcdist.util.launcher_variables import is_shell_without_pmi, world_rank
 from hpcdist.util.lazy_group import LazyGroup
+from hpcdist.util.paths import running_command
 
 # topic -> subcommand -> (location of its click command, summary that `--help` can print without importing MPI)
 TOPICS = {
@@ -96,6 +97,7 @@ class Main(LazyGroup):
         self._is_process = True
         return super().__call__(*arguments, **given)
 
+    @running_command()
     def invoke(self, ctx: click.Context) -> Any:
         """Run the subcommand. If all ranks make the same usage error, only rank 0 prints it."""
         try:

@@ -33,6 +33,7 @@ from hpcdist.simulate.interleavings import check_all_modes
 from hpcdist.sweep.model_file import load_cost_model
 from hpcdist.sweep.record import bandwidths
 from hpcdist.util.parameters import reported
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import BYTES, format_bytes
 from hpcdist.util.text_files import printable
@@ -123,7 +124,7 @@ _nodes = click.option("--topology", help="The node of each rank, such as 0,0,1,1
 @_nodes
 @click.option(
     "--figure",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=click.Path(dir_okay=False, path_type=GivenPath),
     callback=_drawable,
     help="Draw the schedule to this .png, .svg or .pdf file.",
 )
@@ -333,7 +334,7 @@ def _sizes(text: str) -> list[int]:
 @click.option("--node-beta", type=float, help="Intra-node transfer time in seconds per byte.  [default: --beta]")
 @click.option(
     "--model",
-    type=click.Path(exists=True, path_type=Path),
+    type=click.Path(exists=True, path_type=GivenPath),
     help="Read the fitted cost model from this sweep result or selection table (JSON).",
 )
 @click.option("--explain", is_flag=True, help='Also report which algorithm "auto" would choose, and why.')

@@ -18,6 +18,7 @@ from hpcdist.checkpoint.fence import acquired
 from hpcdist.checkpoint.hdf5 import open_hdf5
 from hpcdist.data.chunks import Chunking, missing_filters, require_filters
 from hpcdist.util.atomic_files import DIGITS, opened
+from hpcdist.util.paths import GivenPath, as_given
 from hpcdist.util.storage import TRANSIENT, error_number, is_file, matching, retried
 from hpcdist.util.text_files import printable
 
@@ -108,7 +109,8 @@ def unwritten_note(array: h5py.Dataset) -> str:
     if share >= 1:
         return ""
     return (
-        f"warning: {array.file.filename}: {100 * (1 - share):.3g} % of {array.name[1:]} was never written, and is read "
+        f"warning: {as_given(array.file.filename)}: {100 * (1 - share):.3g} % of {array.name[1:]} "
+        "was never written, and is read "
         f"as the fill value {array.fillvalue}; check that the program that wrote the file has finished"
     )
 
@@ -217,7 +219,7 @@ class SourceFiles:
 
     def _find(self, file: h5py.File, name: str, prefixes: str) -> Path:
         """Search for a file in the order of HDF5, which tries only the last part of an absolute name that fails."""
-        own = Path(file.filename)
+        own = GivenPath(as_given(file.filename))
         folders = [Path(prefix) for prefix in prefixes.split(":") if prefix]
         folders += [own.parent, Path(), own.resolve().parent]
         paths = [folder / name for folder in folders]

@@ -9,6 +9,8 @@ from collections.abc import Iterable
 from functools import cache
 from types import FrameType
 
+from hpcdist.util.paths import GivenPath
+
 _HPCDIST = os.path.dirname(os.path.dirname(__file__))
 _EXPLICIT = os.path.join(_HPCDIST, "explicit.py")
 _INSTALLED = ("site-packages", "dist-packages")
@@ -44,5 +46,5 @@ def _first_place(lines: Iterable[tuple[FrameType, int]]) -> str:
 def _shortened(file: str) -> str:
     if file == _EXPLICIT:
         return "hpcdist/explicit.py"
-    relative = os.path.relpath(file)
+    relative = os.path.relpath(file, GivenPath())
     return file if relative.startswith(os.pardir) else relative

@@ -15,6 +15,7 @@ from xxhash import xxh3_64_digest
 from hpcdist.errors import AgreedError, DivergedError, StorageError, WaitStoppedError
 from hpcdist.mpi.comm_cache import world_ranks_of
 from hpcdist.util import watchdog
+from hpcdist.util.paths import as_given
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -54,9 +55,9 @@ class Failure(str):
         while cause is not None and not any(cause is seen for seen in chain):
             chain.append(cause)
             cause = cause.__cause__ or (cause.__context__ if cause.__suppress_context__ else None)
-        failure = cls.joined(text or f"{type(error).__name__}: {error}", [*map(cls._without_causes, chain)])
+        failure = cls.joined(as_given(text or f"{type(error).__name__}: {error}"), [*map(cls._without_causes, chain)])
         own = cls._without_causes(error)
-        failure.plain = text or plain_message(error)
+        failure.plain = as_given(text) or plain_message(error)
         failure.kinds = own.kinds
         failure.agreed_as = own.agreed_as
         return failure
@@ -109,7 +110,7 @@ def plain_message(error: BaseException) -> str:
         text = f"{type(error).__name__}: {error}".removesuffix(": ")
     else:
         text = str(error)
-    return " ".join(line.strip() for line in text.splitlines() if line.strip())
+    return " ".join(line.strip() for line in as_given(text).splitlines() if line.strip())
 
 
 def is_caused_by(error: Exception, kind: type[Exception]) -> bool:

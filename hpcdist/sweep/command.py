@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -18,12 +17,13 @@ from hpcdist.device.paths import AUTO, SELECTABLE_PATHS, current_name
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.sweep.collectives import ALLREDUCE, BLOCKING, COLLECTIVES, OF_NCCL, PINGPONG, has_algorithm
 from hpcdist.util.parameters import Finite, GroupedCommand, Listed, reported, study_counts
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.sizes import BYTES, parse_bytes
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-FILE = click.Path(dir_okay=False, path_type=Path)
+FILE = click.Path(dir_okay=False, path_type=GivenPath)
 ALL = "all"
 STUDY_DEFAULTS = {"min_bytes": 4, "max_bytes": 256 << 20, "step_factor": 4, "warmup": 1}
 COMMON = "min_bytes max_bytes step_factor algorithms dtype collective device figure json csv tune study"
@@ -212,7 +212,7 @@ def _algorithm(text: str) -> str:
 )
 @click.option(
     "--study",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=click.Path(file_okay=False, path_type=GivenPath),
     help="Run a scaling study: sweep several rank counts of this job, and write the merged results, the selection "
     "table and the figures into this folder. The defaults become --min-bytes 4 --max-bytes 256MiB --step-factor 4 "
     "--warmup 1.",

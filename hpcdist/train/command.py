@@ -34,6 +34,7 @@ from hpcdist.train.settings.config import (
 from hpcdist.train.settings.options import COMMON, TOPICS, options, without_old_flags
 from hpcdist.util.caches import substitute_cache
 from hpcdist.util.parameters import GroupedCommand, study_counts
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.recorder import RECORDER
 from hpcdist.util.signals import cleaning_up_at_hangup
 from hpcdist.util.stop_request import STOPPED, StopRequest
@@ -63,7 +64,7 @@ after Ctrl-C or SIGTERM, and srun -K may return the exit code of a rank that it 
 @click.option(
     "--config",
     "file",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=click.Path(exists=True, dir_okay=False, path_type=GivenPath),
     help="Read settings from this TOML file, whose keys are the flag names. Flags override the file.",
 )
 @click.option(
@@ -77,7 +78,7 @@ after Ctrl-C or SIGTERM, and srun -K may return the exit code of a rank that it 
 @click.option("--dry-run", is_flag=True, help="Validate and print the settings, data set and model without training.")
 @click.option(
     "--study",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=click.Path(file_okay=False, path_type=GivenPath),
     help="Compare the algorithms of --algorithm A,B,C in training steps, on one rank and on several rank counts of "
     "this job. Write training.csv, its figure and its raw rounds into this folder, and no checkpoint. --batch is "
     "then per rank.",
@@ -158,7 +159,7 @@ def _train(
     if comm.rank == 0 and settings.get("resume") == AUTO and file and "out" in in_file:
         _note_other_out(file, in_file["out"], given.get("out"))
     on_root(comm, lambda: _check_files(settings))
-    cache = None if dry_run else Path(launch_config(settings).out, CACHE)
+    cache = None if dry_run else GivenPath(launch_config(settings).out, CACHE)
     if in_file and reading_rules.KEY not in given:
         with substitute_cache(cache):
             number = on_root(comm, lambda: rules_of_config_file(in_file, settings))

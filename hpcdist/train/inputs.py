@@ -57,6 +57,7 @@ from hpcdist.schedule.layout import part
 from hpcdist.train.settings.config import AUTO, MOE, Config, ConfigError, flag
 from hpcdist.util.host import interfaces
 from hpcdist.util.lazy import LazyTable
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.storage import exists
 from hpcdist.util.text_files import printable
 from hpcdist.util.user_code import load_seeded, names_code
@@ -130,7 +131,7 @@ def open_for_evaluation(
     if names_code(config.data):
         return _open_code(comm, config, metadata), []
     path = on_root(comm, lambda: _file_for_evaluation(config, metadata))
-    is_imported = path != Path(config.data)
+    is_imported = path != GivenPath(config.data)
     data = _open_file(comm, config, path, None, metadata, test_only=is_imported)
     with closed_on_error(data):
         notes = on_all(comm, lambda: _match(data, metadata, config.data, ["test"]))
@@ -268,8 +269,8 @@ def _open_file(
     test_only: bool = False,
 ) -> Dataset:
     if config.back_end:
-        on_all(comm, lambda: check_back_end_unused(config.back_end, {"data": path, "out": Path(config.out)}))
-    if path == Path(config.data) and on_root(comm, lambda: is_foreign_hdf5(path)):
+        on_all(comm, lambda: check_back_end_unused(config.back_end, {"data": path, "out": GivenPath(config.out)}))
+    if path == GivenPath(config.data) and on_root(comm, lambda: is_foreign_hdf5(path)):
         data = _open_foreign(comm, config, copy_folder)
     else:
         data = _open_own_format(comm, config, path, stored, copy_folder, test_only)
@@ -319,7 +320,9 @@ def _open_foreign(comm: MPI.Intracomm, config: Config, copy_folder: Path | None)
     from hpcdist.train import data_copies
 
     options = on_root(comm, lambda: _detection(config, RULE_SETS[config.reading_rules or CURRENT.number]))
-    return data_copies.open_imported(comm, Path(config.data), options, copy_folder, partial(_check_copy_folder, config))
+    return data_copies.open_imported(
+        comm, GivenPath(config.data), options, copy_folder, partial(_check_copy_folder, config)
+    )
 
 
 def _check_copy_folder(config: Config, folder: Path) -> None:
@@ -389,7 +392,7 @@ def _check_task(config: Config, data: Dataset) -> None:
 
 
 def _is_table(data: str) -> bool:
-    path = Path(data)
+    path = GivenPath(data)
     if data in BUILTIN_DATASETS or not needs_import(path):
         return False
     from hpcdist.data import importing
@@ -398,13 +401,13 @@ def _is_table(data: str) -> bool:
 
 
 def _require_table(data: str) -> None:
-    if data not in BUILTIN_DATASETS and is_foreign_hdf5(Path(data)):
+    if data not in BUILTIN_DATASETS and is_foreign_hdf5(GivenPath(data)):
         raise DataSettingError(
             f"--label chooses a column of a table; for an HDF5 or NetCDF file, run "
             f"`hpcdist data import {shlex.quote(data)} "
             "--label NAME -o NEW.h5`, and train on NEW.h5"
         )
-    if (data in BUILTIN_DATASETS or names_code(data) or exists(Path(data))) and not _is_table(data):
+    if (data in BUILTIN_DATASETS or names_code(data) or exists(GivenPath(data))) and not _is_table(data):
         raise DataSettingError(f"--label chooses a column of a table, but {data} has its labels already")
 
 
@@ -412,7 +415,7 @@ def _file_of(config: Config, stored: Mapping[str, Any] | None) -> Path:
     """Return the HDF5 file of the run's data set, generating or importing it on first use."""
     if config.data in BUILTIN_DATASETS:
         return BUILTIN_DATASETS[config.data].cached()
-    path = Path(config.data)
+    path = GivenPath(config.data)
     if not exists(path):
         raise FileNotFoundError(f"the run needs {path}, which was not found; pass its location with --data")
     if not needs_import(path):
@@ -431,7 +434,7 @@ def _table_as_trained(config: Config, stored: Mapping[str, Any], encoding: Encod
     """Return the import of a table with which a checkpoint is resumed."""
     from hpcdist.data import importing
 
-    path = Path(config.data)
+    path = GivenPath(config.data)
     digest = stored["data"]["digest"]
     as_other_table, in_training = _readings(stored, encoding)
     for options in in_training:
@@ -453,7 +456,7 @@ def _file_for_evaluation(config: Config, stored: Mapping[str, Any]) -> Path:
     """Return the HDF5 file of a data set that the user has named to test a checkpoint on."""
     from hpcdist.data import importing
 
-    path = Path(config.data)
+    path = GivenPath(config.data)
     trained = stored["data"]
     if config.data in BUILTIN_DATASETS or not (needs_import(path) or is_foreign_hdf5(path)):
         return _file_of(config, stored)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import sys
 from dataclasses import asdict
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mpi4py import MPI
@@ -31,6 +30,7 @@ from hpcdist.train.settings.config_warnings import outcome_warnings
 from hpcdist.train.setup import open_store
 from hpcdist.train.step.accuracy import rmse_of
 from hpcdist.train.step.batches import UserCodeError, extended
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.stop_request import StopRequest
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ class Reporter:
         last = self._state.last
         if last is None or self._start.finished:
             return None
-        logged = log.last_row(Path(self._state.config.out) / LOG, last.step)
+        logged = log.last_row(GivenPath(self._state.config.out) / LOG, last.step)
         if logged and logged.step == last.step:
             return logged if self._awaits_evaluation and not logged.scores else None
         return last if logged or last.step == 1 else None  # a new log begins after the restored step

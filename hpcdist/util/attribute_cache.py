@@ -41,7 +41,7 @@ def refresh_name(path: Path) -> None:
     """
     try:
         os.listdir(path.parent)  # for GlusterFS, whose client has another cache outside the kernel
-        os.link(f"{path.parent}/.", path)  # without the dot, a symbolic link to the folder would be linked
+        os.link(os.path.join(path.parent, "."), path)  # without the dot, a symbolic link to the folder would be linked
     except OSError as error:
         if error.errno in TRANSIENT - NO_SPACE:
             raise

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import xxhash
 
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.storage import is_file, patiently, resolved
 
 
@@ -22,7 +23,7 @@ def code_digest(name: str) -> str:
     """
     file, _, function = name.rpartition(":")
     digest = xxhash.xxh64(os.fsencode(function))
-    paths = [resolved(Path(file))]
+    paths = [resolved(GivenPath(file))]
     for path in paths:  # grows while it is traversed
         source = patiently(path.read_bytes)
         try:

@@ -20,6 +20,8 @@ from functools import wraps
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
+from hpcdist.util.paths import as_given
+
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
@@ -96,7 +98,8 @@ def patiently(action: Callable[[], T]) -> T:
                     raise
                 if deadline is None:
                     deadline = time.monotonic() + seconds
-                    logger.warning("hpcdist: %s; retrying for up to %g s", " ".join(str(error).split()), seconds)
+                    message = " ".join(as_given(str(error)).split())
+                    logger.warning("hpcdist: %s; retrying for up to %g s", message, seconds)
             time.sleep(pause)
             pause = min(2 * pause, LONGEST_PAUSE)
     finally:

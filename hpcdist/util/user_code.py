@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import xxhash
 
+from hpcdist.util.paths import named_file
 from hpcdist.util.storage import patiently, resolved
 
 _torch_seed: list[int] = []  # the latest seed, which PyTorch gets if the user's code imports it later
@@ -34,7 +35,7 @@ def load_function(name: str) -> Callable[..., Any]:
         ValueError: If the file cannot be read or executed, or does not define the function.
     """
     file, _, function = name.rpartition(":")
-    path = Path(file)
+    path = named_file(file)
     try:
         changed = patiently(path.stat).st_mtime_ns
     except OSError as error:
@@ -126,7 +127,7 @@ def _seed_gpu() -> None:
 
 def describe_failure(error: BaseException, *names: str) -> str:
     """Format an exception that one of these FILE.py:FUNCTION raised, in one line; see `describe_error`."""
-    return " ".join(describe_error(error, *(Path(name.rpartition(":")[0]).resolve() for name in names)).split())
+    return " ".join(describe_error(error, *(named_file(name.rpartition(":")[0]).resolve() for name in names)).split())
 
 
 def describe_error(error: BaseException, *paths: Path) -> str:

@@ -29,6 +29,7 @@ from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all, raise_together
 from hpcdist.mpi.world import guard
 from hpcdist.transport.mpi import MpiTransport
+from hpcdist.util.paths import anchored
 
 ALONE = "there is only one rank and thus one copy: it survives a restart of the job, but not the loss of the node"
 ONE_NODE = (
@@ -93,7 +94,7 @@ class PartnerCopies:
         self.token: str = self._transport.from_rank_0(token or uuid.uuid4().hex[:12], "receive the run's token")
         self._agree_on_arguments(key, nodes)
         self._place = RankPlacement(comm.rank, nodes)
-        self._node = NodeMemory(Path(folder), key)
+        self._node = NodeMemory(anchored(folder), key)
         self._hosts = self._transport.exchange(socket.gethostname(), "exchange host names")
         self._old: set[str] | None = None  # generations to remove after the next commit; None until listed
         self._useless: set[str] = set()  # generations to remove before the next save

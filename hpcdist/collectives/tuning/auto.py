@@ -11,7 +11,6 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
 from itertools import filterfalse
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpcdist.algorithms import (
@@ -31,6 +30,7 @@ from hpcdist.collectives.tuning.choice import Choice
 from hpcdist.errors import ArgumentError
 from hpcdist.schedule.ir import Schedule
 from hpcdist.simulate import cost
+from hpcdist.util.paths import named_file
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.storage import exists
 from hpcdist.util.text_files import printable
@@ -86,7 +86,7 @@ def load_selection(table: Selection | str | os.PathLike[str] | None) -> Selectio
     path = os.environ.get(ENVIRONMENT)
     if not path:
         return None
-    if not exists(Path(path)):
+    if not exists(named_file(path)):
         raise FileNotFoundError(errno.ENOENT, f"the selection table that {ENVIRONMENT} names does not exist", path)
     return Selection.load(path)
 

@@ -44,6 +44,7 @@ from hpcdist.device.paths import AWARE, HOST, PEER, STAGED, current_name
 from hpcdist.kernels.reduce import DTYPES, HOST_DTYPES
 from hpcdist.simulate import cost
 from hpcdist.util import atomic_files, typed_json
+from hpcdist.util.paths import named_file
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import parse_json, read_text
 
@@ -180,7 +181,7 @@ class Selection:
             ValueError: If the file is not a valid table. The message names the file, the key and the expected value.
         """
         try:
-            return _parsed(parse_json(read_text(Path(path)), path), str(path))
+            return _parsed(parse_json(read_text(named_file(path)), path), str(path))
         except NewerFormatError:
             raise
         except ValueError as error:

@@ -14,8 +14,10 @@ from hpcdist.functions.simulated.recovery import recover
 from hpcdist.functions.simulated.verification import verify
 from hpcdist.functions.simulated.world import NoVerdictError
 from hpcdist.launch.supervisor import end_with_parent
+from hpcdist.util.paths import running_command
 
 
+@running_command()
 def main() -> None:
     """Serve one request."""
     parent, action, arguments = pickle.load(sys.stdin.buffer)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,6 +19,7 @@ from hpcdist.functions.simulated.messages import GIVEN
 from hpcdist.functions.simulated.modules import DeviceArray
 from hpcdist.functions.simulated.world import Fault, Limits, Rank, World
 from hpcdist.functions.wrong_sums import Sums, first_run, named
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.sizes import abridged, plural
 from hpcdist.util.user_code import forget_files
 
@@ -47,6 +49,7 @@ def random_terms(ranks: int, length: int, seed: int = 0) -> NDArray[np.float32]:
 def _load(name: str) -> Function:
     if name not in EXPLICIT_MAIN:
         forget_files()
+        os.chdir(GivenPath())  # the ranks share this process, and the file may have changed folder for the last one
         return load_own_function(name)
     from hpcdist import explicit
 

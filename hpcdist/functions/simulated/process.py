@@ -14,6 +14,7 @@ from typing import Any
 from hpcdist.algorithms.custom import check_explicit
 from hpcdist.functions.places import is_users_file
 from hpcdist.schedule.ir import Schedule
+from hpcdist.util.paths import GivenPath
 
 UNWANTED = ("HPCDIST_DROPIN", "HPCDIST_TIMELINE")
 
@@ -44,9 +45,8 @@ def _ask(failure: str, action: str, *arguments: object) -> Any:
     environment = {name: value for name, value in os.environ.items() if name not in UNWANTED}
     environment |= {"PYTHONPATH": os.pathsep.join(sys.path), "OMP_NUM_THREADS": "1", "MALLOC_ARENA_MAX": "1"}
     request = pickle.dumps((os.getpid(), action, arguments))
-    done = subprocess.run(
-        [sys.executable, "-P", "-m", __package__], input=request, env=environment, capture_output=True
-    )
+    command = [sys.executable, "-P", "-m", __package__]
+    done = subprocess.run(command, input=request, env=environment, cwd=GivenPath(), capture_output=True)
     if not done.stdout:
         raise ValueError(f"{failure}: {_why_it_ended(done.returncode, done.stderr.decode(errors='replace'))}")
     result, error = pickle.loads(done.stdout)

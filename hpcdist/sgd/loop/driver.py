@@ -36,6 +36,7 @@ from hpcdist.sgd.loop.storage import STEP_STATE, RunStore
 from hpcdist.sgd.loop.variables import Variables
 from hpcdist.sgd.loop.verification import Verification
 from hpcdist.util.child_processes import tolerating_stopped_workers
+from hpcdist.util.paths import anchored
 from hpcdist.util.recorder import LOADING, RECORDER, SAVING, SETTING_UP
 from hpcdist.util.stop_request import is_stop_requested
 
@@ -94,6 +95,7 @@ class Driver:
         verify: bool = False,
     ) -> None:
         guard(comm)
+        directory = anchored(directory)  # before any code of the parts runs
         if "torch" in sys.modules:
             check_torch()
         self._comm = comm
@@ -107,9 +109,7 @@ class Driver:
             self._poll = hooks.enter_context(Poll(comm))
             self._before_loop = hooks.enter_context(ExitStack())
             self._before_loop.enter_context(exiting_unless_polled())
-            self._store = RunStore(
-                comm, Path(directory), self._agreed_count("keep", keep, 1), contents.parts, notes.warn
-            )
+            self._store = RunStore(comm, directory, self._agreed_count("keep", keep, 1), contents.parts, notes.warn)
             checkpoint = self._store.restore_parts()
             self._hooks = hooks.pop_all()
         self._resume = Resume(self._store, checkpoint, notes.warn) if checkpoint else None  # until the loop is there

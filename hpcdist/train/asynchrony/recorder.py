@@ -10,7 +10,6 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -25,6 +24,7 @@ from hpcdist.train.output.log import Row
 from hpcdist.train.output.results import DECISIONS
 from hpcdist.train.reporter import Reporter
 from hpcdist.util.appended_file import AppendedFile
+from hpcdist.util.paths import GivenPath
 
 
 class RemoteRecorder:
@@ -66,7 +66,7 @@ class RunRecorder:
         self._warnings: set[str] = set()
         self._snapshots: dict[int, Snapshot] = {}  # the latest of each partition
         self.error: AgreedError | None = None
-        self._file = AppendedFile(Path(state.config.out) / DECISIONS, "".join(state.decisions).encode())
+        self._file = AppendedFile(GivenPath(state.config.out) / DECISIONS, "".join(state.decisions).encode())
         self._row: Row | None = None  # held back, so that an evaluation can be added to it
         self._sums = np.zeros(3)  # samples, loss sum and correct predictions since the last row
         self._samples = state.samples_seen  # in the rows so far

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import asdict
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import h5py
@@ -27,6 +26,7 @@ from hpcdist.train.output.record import RECORD, RecordWriter, Result
 from hpcdist.train.settings.config import BEST, Config
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import drafts_of, write_text
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.storage import days_old, exists
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ class Results:
         epoch_samples: int,
         record: RecordWriter,
     ) -> None:
-        self.directory = Path(config.out)
+        self.directory = GivenPath(config.out)
         self._fence = fence
         self._record = record
         self._warned: set[str] = set()

@@ -32,6 +32,7 @@ from hpcdist.train.resuming.survey import file_digests, survey
 from hpcdist.train.saving.migration import was_trained_on
 from hpcdist.train.settings.config import CODE_SETTINGS, Config, ConfigError, launch_config
 from hpcdist.util.launcher_variables import job_of, slurm_job_id
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.user_code import names_code
 
 # The settings that decide how a data set is read.
@@ -118,12 +119,14 @@ def provenance_of(command: Identity, start: Start, fence: Fence, takes_steps: bo
 
 def spare_other_runs(start: Start, fence: Fence) -> None:
     """Exempt the checkpoints of runs with another `--out` from pruning. Call on rank 0, which prunes."""
-    fence.spared = saved_by_others(fence.directory, start.record or _record_with(start.run_id, Path(start.config.out)))
+    fence.spared = saved_by_others(
+        fence.directory, start.record or _record_with(start.run_id, GivenPath(start.config.out))
+    )
 
 
 def open_record(command: Identity, start: Start, state: RunState, fence: Fence) -> RecordWriter:
     """Add this launch to the record of its run, whose state has been restored. Call on rank 0."""
-    out = Path(start.config.out)
+    out = GivenPath(start.config.out)
     run_id = state.provenance["id"]
     record = _with_killed_launch(start.record or _record_with(run_id, out), out)
     record = replace(record, id=run_id, data=state.data.digest, code=state.provenance["code"])

@@ -15,6 +15,7 @@ from hpcdist.train.output.record import RunRecord, read_record
 from hpcdist.train.resuming.situation import ResumeError
 from hpcdist.train.settings.config import Config
 from hpcdist.util.atomic_files import opened
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.storage import resolved
 
 _locked_files = ExitStack()
@@ -35,7 +36,7 @@ class RunFence(Fence):
 
     def __init__(self, launch: Config) -> None:
         self._launch = launch
-        self.details = {"out": str(resolved(Path(launch.out))), "directory": str(resolved(launch.checkpoints))}
+        self.details = {"out": str(resolved(GivenPath(launch.out))), "directory": str(resolved(launch.checkpoints))}
         super().__init__(launch.checkpoints)
 
     def _before_signing(self) -> None:
@@ -64,14 +65,14 @@ def _evidence_of_live_run(launch: Config) -> str:
     place = resolved(launch.checkpoints)
     with (launch.checkpoints / OWNER).open("rb") as file:
         owner = json.load(file)
-        if owner.get("out") == str(resolved(Path(launch.out))):
+        if owner.get("out") == str(resolved(GivenPath(launch.out))):
             return ""
         who = f"the run in {owner.get('out', 'another folder')} (process {owner['process']} on {owner['host']})"
         with suppress(OSError):  # the file system has only flock
             if fcntl.fcntl(file, F_OFD_GETLK, WHOLE_FILE)[:2] == WHOLE_FILE[:2]:
                 return f"{who}, which holds its lock"
     # A job that waits in the queue holds no lock, and neither does one of 0.7.0 or earlier, whose OWNER has no `out`.
-    record = read_record(Path(owner.get("out", launch.out)))
+    record = read_record(GivenPath(owner.get("out", launch.out)))
     outcome = {each.id: each.outcome for each in record.launches}.get(owner["token"]) if record else None
     if outcome == "complete" or ("out" not in owner and (outcome or not launch.checkpoint_dir)):
         return ""

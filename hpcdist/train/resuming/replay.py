@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 from hpcdist.data import reading_rules
 from hpcdist.train.asynchrony.log import DecisionLog, read
 from hpcdist.train.output.results import DECISIONS
 from hpcdist.train.settings.config import Config, ConfigError, flag
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.storage import resolved
 
 
@@ -19,8 +19,8 @@ def open_record(places: Config, settings: dict[str, Any]) -> tuple[Config, Decis
         ValueError: The settings do not match the recorded run, or that cannot be reproduced.
         OSError: The file cannot be read.
     """
-    record = read(Path(places.replay))
-    if resolved(Path(places.out) / DECISIONS) == resolved(Path(places.replay)):
+    record = read(GivenPath(places.replay))
+    if resolved(GivenPath(places.out) / DECISIONS) == resolved(GivenPath(places.replay)):
         raise ConfigError(f"--out {places.out} contains the run being replayed: choose another directory")
     stored = record.heads[0]["settings"]
     rules = reading_rules.of_run(record.heads[0].get(reading_rules.KEY), stored)

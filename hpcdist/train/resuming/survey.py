@@ -44,6 +44,7 @@ from hpcdist.train.settings.config import (
     launch_config,
     without_replaced,
 )
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.storage import exists, is_file, matching, patiently, resolved
 from hpcdist.util.user_code import names_code
 
@@ -77,12 +78,12 @@ def file_digests(settings: Mapping[str, Any]) -> dict[str, str]:
     for name in (*CODE_SETTINGS, "selection"):
         value = str(settings.get(name, "")).removeprefix(EXPLICIT)
         with suppress(OSError):  # loading the file reports that
-            if names_code(value) and is_file(Path(value.rpartition(":")[0])):
+            if names_code(value) and is_file(GivenPath(value.rpartition(":")[0])):
                 from hpcdist.util.code_digests import code_digest
 
                 digests[name] = code_digest(value)
-            elif name == "selection" and is_file(Path(value)):
-                digests[name] = xxhash.xxh64_hexdigest(patiently(Path(value).read_bytes))
+            elif name == "selection" and is_file(GivenPath(value)):
+                digests[name] = xxhash.xxh64_hexdigest(patiently(GivenPath(value).read_bytes))
     return digests
 
 
@@ -132,7 +133,7 @@ def open_requested_checkpoint(path: Path) -> Checkpoint:
 
 
 def _read_requested(launch: Config, run: StoredRun | None) -> Requested:
-    path = Path(launch.resume)
+    path = GivenPath(launch.resume)
     candidate: Candidate | Exception
     try:
         opened = _candidate(open_requested_checkpoint(path))
@@ -140,8 +141,8 @@ def _read_requested(launch: Config, run: StoredRun | None) -> Requested:
     except (ConfigError, DamagedCheckpoint, OSError) as error:
         candidate = error
     place = resolved(path)
-    is_in_out = place.parent.parent == resolved(Path(launch.out))
-    return Requested(candidate, place, is_in_out, began_the_run=bool(run and resolved(Path(run.resume)) == place))
+    is_in_out = place.parent.parent == resolved(GivenPath(launch.out))
+    return Requested(candidate, place, is_in_out, began_the_run=bool(run and resolved(GivenPath(run.resume)) == place))
 
 
 def _read_directory(path: Path) -> Directory:
@@ -184,7 +185,7 @@ def _results_for(candidate: Candidate, run: StoredRun | None, has_id: bool) -> I
     saved = candidate.saved
     if run and (has_id or run.wrote(candidate) or _is_extended_from(run, saved)):
         yield from run.record.results
-    directory = Path(saved.path).parent
+    directory = GivenPath(saved.path).parent
     with suppress(OSError, ValueError):  # without a result, the checkpoint is evaluated
         if has_id:
             yield read_result(directory)
@@ -203,7 +204,7 @@ def _is_extended_from(run: StoredRun, saved: Saved) -> bool:
 
 def _read_settings(launch: Config) -> dict[str, Any] | None:
     """Return all settings of the run in `launch.out`, or None if there is no run."""
-    out = Path(launch.out)
+    out = GivenPath(launch.out)
     if not (is_file(out / SETTINGS) and (is_file(out / LOG) or is_file(out / SUMMARY))):
         return None
     try:
@@ -218,12 +219,12 @@ def _read_settings(launch: Config) -> dict[str, Any] | None:
 
 def _read_run(launch: Config, named: Directory, notes: list[str]) -> StoredRun | None:
     """Return the run in `launch.out`, if any. `named` is the checkpoint directory of the command."""
-    out = Path(launch.out)
+    out = GivenPath(launch.out)
     stored = _read_current_record(out, notes)
     settings = _read_settings(launch)
     if settings is None:
         return None
-    directory = _own_directory(Path(settings["checkpoint_dir"] or out / CHECKPOINTS), launch, named)
+    directory = _own_directory(GivenPath(settings["checkpoint_dir"] or out / CHECKPOINTS), launch, named)
     lasting = {name: value for name, value in settings.items() if name not in LAUNCH_SETTINGS}
 
     def run_with(record: RunRecord) -> StoredRun:

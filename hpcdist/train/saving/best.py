@@ -19,6 +19,7 @@ from hpcdist.mpi.world import topology_of
 from hpcdist.train.method import RunState
 from hpcdist.train.output.log import Scores
 from hpcdist.train.settings.config import AUTO, BEST, PREVIOUS
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.storage import exists, make_folder, patiently
 from hpcdist.util.user_code import names_code
 
@@ -45,7 +46,7 @@ class BestCheckpoint:
         self._comm = state.comm
         self._code = state.provenance["code"]
         self._config = config = state.config
-        self._directory = Path(config.out) / BEST
+        self._directory = GivenPath(config.out) / BEST
         has_validation = "validation" in state.data.sizes
         self.is_wanted = has_validation or config.metric != AUTO
         self._split = "validation" if has_validation else "test"

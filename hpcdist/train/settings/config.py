@@ -31,6 +31,7 @@ from hpcdist.optim.precision import TYPES
 from hpcdist.sgd.reduction import methods
 from hpcdist.sgd.reduction.buckets import DEFAULT, GPU_DEFAULT
 from hpcdist.train.settings.combinations import EXCLUSIONS, PRESETS, Feature
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.ranges import Natural, Positive, Proportion, finite, one_of, violations
 from hpcdist.util.sizes import parse_bytes
 
@@ -443,7 +444,7 @@ class Config:
     @property
     def checkpoints(self) -> Path:
         """The checkpoint directory: `checkpoint_dir`, or `checkpoints` inside `out` by default."""
-        return Path(self.checkpoint_dir) if self.checkpoint_dir else Path(self.out) / CHECKPOINTS
+        return GivenPath(self.checkpoint_dir) if self.checkpoint_dir else GivenPath(self.out) / CHECKPOINTS
 
     @property
     def segment_nbytes(self) -> int | None:
