@@ -72,6 +72,7 @@ from hpcdist.mpi.collective_errors import agree, on_all, on_root
 from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.mpi.world import guard, sleeping_barrier
+from hpcdist.util.paths import anchored
 from hpcdist.util.recorder import COMPLETING, RECORDER, SAVING, SETTING_UP
 from hpcdist.util.shutdown import finish_work
 from hpcdist.util.storage import exists, matching
@@ -150,7 +151,7 @@ class Store:
         guard(comm)
         comm = cast(MPI.Intracomm, comm)  # mpi4py types the result of `Split` as its base class
         _check_communicator(comm)
-        directory = Path(directory)
+        directory = anchored(directory)
         # The save of an earlier store that was not closed must not count as superseded. Only rank 0 looks for a new
         # directory, because other nodes would remember it as missing.
         if fence is None and on_root(comm, lambda: exists(directory)):
@@ -164,7 +165,8 @@ class Store:
             OUT_OF_BAND.meet(self.comm.allgather(OUT_OF_BAND.peer_or_warning(MPI.COMM_WORLD.rank)))
         self._ownership = Ownership(self.comm, directory, fence)
         self.fence = self._ownership.fence
-        self.directory = directory
+        self._directory = directory
+        self.directory = self._public(directory)
         self.keep = keep
         self.layout = layout
         self.compression = compression
@@ -188,9 +190,13 @@ class Store:
         if not self._ownership.may_be_in_use:
             self._visibility()
 
+    def _public(self, path: Path) -> Path:
+        """Return a path that came from rank 0 as this rank's program gets it."""
+        return anchored(path, self._directory, is_public=True)
+
     def _visibility(self) -> Visibility:
         """Return the nodes that see the directory. The first call creates a file there for a moment."""
-        self._seen_by = self._seen_by or Visibility(self.comm, self.directory)
+        self._seen_by = self._seen_by or Visibility(self.comm, self._directory)
         if self.layout == "collective":
             self._seen_by.require(range(self.comm.size), "all ranks write in the collective layout")
         return self._seen_by
@@ -222,9 +228,11 @@ class Store:
                 cannot be renamed, or the save in progress fails.
         """
         self.wait()
-        checkpoint, damaged = on_root(self.comm, lambda: newest_to_resume(self.directory, self._ownership.skipped))
+        checkpoint, damaged = on_root(self.comm, lambda: newest_to_resume(self._directory, self._ownership.skipped))
+        for error in damaged:
+            error.path = self._public(error.path)
         self._ownership.set_aside([error.path for error in damaged])
-        return checkpoint, damaged
+        return checkpoint and replace(checkpoint, path=self._public(checkpoint.path)), damaged
 
     def restore(self, checkpoint: Checkpoint, into: Mapping[Any, Any]) -> None:
         """Load a checkpoint into existing arrays. Collective.
@@ -243,7 +251,7 @@ class Store:
         """
         restore(self.comm, checkpoint, into)
         self._latest_step = checkpoint.step
-        self._restored = checkpoint.path
+        self._restored = anchored(checkpoint.path)
         self._ownership.build_on(checkpoint)
 
     def put_aside(self, damaged: DamagedCheckpoint) -> None:
@@ -288,17 +296,17 @@ class Store:
                 self.restore(checkpoint, into)
                 return checkpoint
             except DamagedCheckpoint as error:
-                if pruned < MOST_PRUNED and error.path not in on_root(self.comm, lambda: committed(self.directory)):
+                if pruned < MOST_PRUNED and error.path not in on_root(self.comm, lambda: committed(self._directory)):
                     pruned += 1
                     continue
                 self.put_aside(error)
                 self._report([error])
-        if self._ownership.skipped or on_root(self.comm, lambda: matching(self.directory, "step-*.damaged-*")):
-            raise AgreedError(f"{self.directory} has only damaged checkpoints; to start from scratch, remove them")
-        if aside := on_root(self.comm, lambda: matching(self.directory, f"step-*.{SUPERSEDED}-*")):
+        if self._ownership.skipped or on_root(self.comm, lambda: matching(self._directory, "step-*.damaged-*")):
+            raise AgreedError(f"{self._directory} has only damaged checkpoints; to start from scratch, remove them")
+        if aside := on_root(self.comm, lambda: matching(self._directory, f"step-*.{SUPERSEDED}-*")):
             raise AgreedError(f"no checkpoint is left but {aside[-1]}; rename it to {aside[-1].stem}, or remove it")
         if pruned:
-            raise AgreedError(f"the checkpoints in {self.directory} were removed while they were being read")
+            raise AgreedError(f"the checkpoints in {self._directory} were removed while they were being read")
         return None
 
     def _report(self, damaged: list[DamagedCheckpoint]) -> None:
@@ -360,7 +368,7 @@ class Store:
         stored = on_root(self.comm, lambda: stored_metadata(given))
         self._ownership.claim(step)
         superseded = self._ownership.superseded()
-        draft = on_root(self.comm, lambda: self._begin(step, superseded))
+        draft = anchored(on_root(self.comm, lambda: self._begin(step, superseded)), self._directory)
         if self.layout == "collective":
             from hpcdist.checkpoint.collective import shares_of
 
@@ -420,7 +428,7 @@ class Store:
 
     def _begin(self, step: int, superseded: list[Path]) -> Path:
         restored, self._restored = self._restored, None
-        if restored and all(step > step_of(path.name) for path in committed(self.directory)):
+        if restored and all(step > step_of(path.name) for path in committed(self._directory)):
             make_room(self.fence, self.keep, restored)
         return begin(self.fence, step, superseded)
 
@@ -449,14 +457,14 @@ class Store:
         """Return whether the checkpoint of `step` exists and has these values. Warn if only its metadata differs."""
         from hpcdist.checkpoint.repeats import holds
 
-        path = self.directory / directory_name(step)
+        path = self._directory / directory_name(step)
 
         def find() -> Checkpoint | None:
             return inspect(path) if exists(path) else None
 
         is_owner = self._ownership.is_owner
         checkpoint = on_root(self.comm, lambda: self.fence.run(find, writes=False) if is_owner else find())
-        if checkpoint is None or not holds(self.comm, checkpoint, arrays, shards):
+        if checkpoint is None or not holds(self.comm, replace(checkpoint, path=path), arrays, shards):
             return False
         if on_root(self.comm, lambda: stored_metadata(metadata) != checkpoint.metadata) and self.comm.rank == 0:
             logger.warning("%s has these arrays already and keeps its metadata; not saved: %s", path, metadata)
@@ -500,7 +508,8 @@ class Store:
         from hpcdist.checkpoint.collective import write_collective
 
         arrays = on_all(self.comm, lambda: {name: in_host(values) for name, values in arrays.items()})
-        part = write_collective(spec.draft / STATE, self.comm, arrays, spec.share(self.comm.rank))
+        path = self._public(spec.draft / STATE)  # MPI takes a colon in the working directory's name for a prefix
+        part = write_collective(path, self.comm, arrays, spec.share(self.comm.rank))
         parts = self.comm.gather(part)
         on_root(self.comm, lambda: conclude(spec, parts or []))
         self._ownership.note_commit()
@@ -545,11 +554,12 @@ class Store:
             raise
         self._forget_save()
         self._ownership.note_commit()
+        path = anchored(path, self._directory)
         part = saving.part if self.incremental else None
         self._previous = PreviousCheckpoint(path, part.pieces, part.files, part.heads) if part else None
         self._shapes = saving.spec.shapes
         self.last = Timing(saving.spec.nbytes, self._blocking + time.perf_counter() - began, total)
-        return path
+        return self._public(path)
 
     def close(self) -> None:
         """Wait for the save in progress, then free the duplicated communicator. Collective."""
