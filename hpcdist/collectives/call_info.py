@@ -21,10 +21,10 @@ from hpcdist.collectives.signature import Signature, compare, signature_of
 from hpcdist.collectives.tuning.auto import load_selection
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.device import Accelerator, accelerator_of, current_gpu, paths
-from hpcdist.device.accelerator import gpu_of_program
+from hpcdist.device.accelerator import SEEN_BY_MPI, AlreadyMappedError, gpu_of_program
 from hpcdist.device.paths import AUTO, PEER
-from hpcdist.errors import ArgumentError
-from hpcdist.mpi.collective_errors import Failure, format_rank_messages, on_all, raise_together
+from hpcdist.errors import AgreedError, ArgumentError
+from hpcdist.mpi.collective_errors import Failure, format_rank_messages, on_all, plain_message, raise_together
 from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.transport.members import Members
 from hpcdist.transport.shared_memory import Place, place_of, why_not_shared
@@ -420,6 +420,13 @@ def _path_support(
     )
 
 
+def without_peer_path(info: CallInfo, error: AgreedError) -> CallInfo:
+    """Rule out the path "peer" if a plan has failed with `error` at an old mapping, or else raise it."""
+    if not (info.device and Failure.of(error).stems_from(AlreadyMappedError)):
+        raise error
+    return replace(info, device=replace(info.device, no_peer_access=plain_message(error)))
+
+
 def gpu_for_messages(comm: MPI.Intracomm, path: str = AUTO) -> Accelerator | None:
     """Return the current GPU if all ranks may pass its memory to MPI and `path` allows that, or else None. Collective.
 
@@ -442,6 +449,7 @@ def gpu_for_messages(comm: MPI.Intracomm, path: str = AUTO) -> Accelerator | Non
     info, _, _ = gather(transport, signature, problem=None, buffer=trial, out=None, table=None)
     if not info.device or paths.against_aware(info.device):
         return None
+    SEEN_BY_MPI.add(current_gpu())
     return accelerator_of(trial)
 
 

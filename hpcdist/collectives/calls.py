@@ -22,6 +22,7 @@ from hpcdist.collectives.blocking import calls_of, existing_calls_of
 from hpcdist.collectives.call_info import Table
 from hpcdist.collectives.shortcut import with_shortcut
 from hpcdist.collectives.signature import Signature, agree_on, operator_name
+from hpcdist.device.accelerator import trim
 from hpcdist.device.cuda_tensors import cupy_view, is_cuda_tensor
 from hpcdist.device.foreign import as_array
 from hpcdist.device.paths import AUTO
@@ -160,7 +161,7 @@ def release(comm: MPI.Comm) -> int:
 
     Collective over `comm`. Delete all references to the arrays first (`del x`). A plan references its arrays until it
     is closed. The scratch memory and the device workspace of blocking calls are freed too, and their next all-reduce
-    reads the selection table again.
+    reads the selection table again. So is the device memory that closed plans have left for reuse.
 
     Args:
         comm: The communicator on which the arrays and plans were created.
@@ -174,6 +175,8 @@ def release(comm: MPI.Comm) -> int:
     gc.collect()  # an array or a plan in a reference cycle would still count as referenced
     dropped_tags = transport.exchange(frozenset(transport.dropped), "release arrays")
     transport.take_back(dropped_tags)
+    for device in transport.devices:
+        trim(device)
     pool = pool_of(transport)
     pool.forget_bounce_buffers(transport.free_tags)
     return pool.collect()

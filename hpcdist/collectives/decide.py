@@ -27,6 +27,7 @@ from hpcdist.collectives.tuning import levels, racks, reproducible
 from hpcdist.collectives.tuning.auto import choose_by_cost_model, choose_messages
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL, Choice, Source
 from hpcdist.device import paths
+from hpcdist.device.accelerator import AlreadyMappedError
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER, STAGED
 from hpcdist.kernels.float_mode import in_default_mode
 from hpcdist.schedule.segments import (
@@ -85,7 +86,8 @@ def decide_together(transport: Members, info: CallInfo, table: Selection | None)
     warn_if_replaced(transport.rank, info.signature, decision)
     rounding.warn_of_hops(info.signature.codec, decision.signature.algorithm, transport.rank, transport.size)
     is_staged = STAGED in (decision.path, decision.node_path) and decision.signature.algorithm != NCCL
-    if is_staged and info.signature.path == AUTO and transport.rank == 0 and transport.size > 1:
+    is_slow = is_staged or AlreadyMappedError.CAUSE in decision.why_path
+    if is_slow and info.signature.path == AUTO and transport.rank == 0 and transport.size > 1:
         warn_once(f"hpcdist: GPU data takes a slow path: {decision.why_path}")
     return decision
 

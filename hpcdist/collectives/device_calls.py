@@ -20,7 +20,7 @@ import numpy as np
 
 from hpcdist.algorithms import ONE_KERNEL
 from hpcdist.collectives.arguments import WHOLE, DeviceCall, PlannedCall
-from hpcdist.collectives.call_info import CallInfo, gather
+from hpcdist.collectives.call_info import CallInfo, gather, without_peer_path
 from hpcdist.collectives.decide import decide, decide_together
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.device_entry import (
@@ -36,7 +36,7 @@ from hpcdist.collectives.device_entry import (
 )
 from hpcdist.collectives.executor.gpu.one_kernel import OneKernel
 from hpcdist.collectives.executor.lifecycle import Loan
-from hpcdist.collectives.peer_access import neighbors
+from hpcdist.collectives.peer_access import map_on_node
 from hpcdist.collectives.plan import Plan
 from hpcdist.collectives.plan_cache import INTERRUPTED, PlanCache
 from hpcdist.collectives.programs import chosen_schedule, identity_of
@@ -46,6 +46,7 @@ from hpcdist.device import Accelerator, DeviceArray
 from hpcdist.device.accelerator import ScratchMemory, idle, trim
 from hpcdist.device.buffers import address_of
 from hpcdist.device.kernel_spans import record_input
+from hpcdist.errors import AgreedError
 from hpcdist.kernels.device import Launch
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.schedule.layout import near_equal
@@ -89,7 +90,7 @@ class DeviceCalls:
         self._one_kernel: OneKernel | None = None
         self._launches: dict[tuple[str, np.dtype], Launch] = {}  # of `_one_kernel`, by operator and dtype
         self._one_kernel_tag = 0  # the transport keeps the memory of `_one_kernel` alive under this tag
-        transport.on_free.append(self._forget)
+        transport.on_free.append(self._free)
 
     def attempt(self, call: DeviceCall) -> bool:
         """Run `call` if all ranks make it and have made one of its kind. Return whether it ran. Collective.
@@ -134,7 +135,7 @@ class DeviceCalls:
         if needed > nbytes:
             grown = min(int(GROWTH * nbytes), LARGEST_PIECE)
             nbytes = max(needed, grown)
-        self.release()
+        self.release(is_requested=False)
         self._workspace = on_all(self._transport.comm, lambda: Workspace(call.device, nbytes))
         self.plans.scratch = self._workspace.scratch
 
@@ -181,9 +182,13 @@ class DeviceCalls:
         else:
             info, table = self._infos[_kind(signature)]
             decision = decide_together(self._transport, replace(info, signature=signature), table)
-            if decision.signature.algorithm == ONE_KERNEL:
-                return self._run_one_kernel(call, windows[0])
-            plan = self._bind(key, _within_windows(decision, len(windows), call.dtype.itemsize), planned)
+            try:
+                if decision.signature.algorithm == ONE_KERNEL:
+                    return self._run_one_kernel(call, windows[0])
+                plan = self._bind(key, _within_windows(decision, len(windows), call.dtype.itemsize), planned)
+            except AgreedError as error:
+                self._infos[_kind(signature)] = without_peer_path(info, error), table
+                return self._run_piece(call, signature, windows)
             execute = partial(self.plans.keep, key)
 
         _run_plan(plan, execute, call, planned, windows)
@@ -194,24 +199,13 @@ class DeviceCalls:
     def _bind(self, key: tuple, decision: Decision, planned: PlannedCall) -> Plan:
         """Create a plan on all ranks or on none. Collective."""
         assert self._workspace
+        if not self._workspace.peers and decision.maps_peer_memory:
+            self._workspace.peers = map_on_node(self._transport, self._workspace.device, [self._workspace.data])
         cached_before = len(self.plans.collectives)
         collective = self.plans.collective_for(key, replace(decision, is_blocking=True), planned.starts)
         if len(self.plans.collectives) < cached_before:
             self._entries.clear()  # an entry may belong to the evicted plan
-        if not self._workspace.peers and decision.maps_peer_memory:
-            self._map_peer_workspaces(self._workspace)
         return collective.bind_together(planned.buffer, planned.out, self.plans.all_true)
-
-    def _map_peer_workspaces(self, workspace: Workspace) -> None:
-        """Keep the node's workspaces mapped, so that a new plan opens no IPC handle. Collective."""
-        transport = self._transport
-        device = workspace.device
-        shares = transport.exchange(device.share(workspace.data), "share their workspaces")
-
-        def open_all() -> list[DeviceArray]:
-            return [device.opened(shares[rank], np.uint8) for rank in neighbors(transport)]
-
-        workspace.peers = on_all(transport.comm, open_all)
 
     def _run_one_kernel(self, call: DeviceCall, window: slice) -> Repeat:
         """Run an all-reduce without an entry, and wait, as its arrays may belong to another library. Collective."""
@@ -228,8 +222,8 @@ class DeviceCalls:
         kernel.wait()
         return lambda buffer, out, *_: kernel.enqueue(launch, buffer, out)
 
-    def release(self) -> None:
-        """Free the plans, and return the workspace to the device. Collective."""
+    def release(self, is_requested: bool = True) -> None:
+        """Free the plans, and return the workspace to the device; see `trim`. Collective."""
         device = self._workspace.device if self._workspace else None
         had_one_kernel = self._one_kernel is not None
         self._forget()
@@ -241,7 +235,13 @@ class DeviceCalls:
         self._workspace = None
         self.plans.scratch = None
         if device:
-            trim(device)
+            trim(device, is_requested=is_requested)
+
+    def _free(self) -> None:
+        if self._workspace and not self._workspace.peers:  # freeing is local, so a peer may still map it otherwise
+            self._workspace = None
+            self.plans.scratch = None
+        self._forget()
 
     def _forget(self) -> None:
         """Drop what refers to the other ranks' memory, except for the plans."""

@@ -20,11 +20,12 @@ from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.signature import Signature
 from hpcdist.device import Accelerator
+from hpcdist.device.accelerator import AlreadyMappedError
 from hpcdist.device.cuda import CudaAccelerator
 from hpcdist.device.paths import PEER_SUM
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.extension import cause, remedy
-from hpcdist.mpi.collective_errors import on_all, raise_together
+from hpcdist.mpi.collective_errors import Failure, on_all, raise_together
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.util import watchdog
 
@@ -85,6 +86,9 @@ def check_once(plans: PlanExecutor, device: Accelerator) -> None:
         transport.exchange(None, "unmap each other's memory")
         transport.return_tag(tag)  # after a failure, its messages may still arrive
     except AgreedError as error:
+        if Failure.of(error).stems_from(AlreadyMappedError):  # the plan takes another path
+            del transport.compiles_graphs[paths]
+            raise
         transport.compiles_graphs[paths] = False
         warn_once(
             f"hpcdist: GPU collectives use the slower Python executor, because the compiled one failed its check: "

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.device.accelerator import Accelerator, DeviceArray, NoPeerAccessError, Share, trim
+from hpcdist.device.accelerator import Accelerator, AlreadyMappedError, DeviceArray, NoPeerAccessError, Share, trim
 from hpcdist.device.local import first_shared_gpu
 from hpcdist.device.shared_streams import shared_streams
-from hpcdist.mpi.collective_errors import format_rank_messages
+from hpcdist.mpi.collective_errors import Failure, format_rank_messages, on_all
 
 if TYPE_CHECKING:
     from hpcdist.transport.mpi import MpiTransport
@@ -52,8 +52,11 @@ def find_obstacles(transport: MpiTransport, device: Accelerator, arrays: Sequenc
         return obstacles
 
     if devices not in transport.lost_peer_data:
-        transport.lost_peer_data[devices] = _probe_with_data(transport, device)
-        trim(device)
+        try:
+            transport.lost_peer_data[devices] = _probe_with_data(transport, device)
+        except AlreadyMappedError as error:
+            return Obstacles(no_peer_access=str(error))
+        trim(device, is_requested=False)
     data_loss = transport.lost_peer_data[devices]
     shared_gpu = first_shared_gpu(transport.topology, devices)
     return Obstacles(unopened=data_loss, shared_gpu=shared_gpu, loses_data=data_loss is not None)
@@ -62,6 +65,14 @@ def find_obstacles(transport: MpiTransport, device: Accelerator, arrays: Sequenc
 def neighbors(transport: MpiTransport) -> list[int]:
     """Return the ranks of this rank's node, including itself."""
     return [rank for rank, node in enumerate(transport.topology) if node == transport.topology[transport.rank]]
+
+
+def map_on_node(transport: MpiTransport, device: Accelerator, arrays: Sequence[DeviceArray]) -> list[DeviceArray]:
+    """Map the allocations of the `arrays` of the node's ranks, for as long as the result lives. Collective."""
+    own = {share.allocation: share for share in map(device.share, arrays)}
+    by_rank = transport.exchange([*own.values()], "share their memory")
+    shares = [share for rank in neighbors(transport) for share in by_rank[rank]]
+    return on_all(transport.comm, lambda: [device.opened(share, np.uint8) for share in shares])
 
 
 def _summary(problems: Sequence[str | None]) -> str | None:
@@ -117,9 +128,12 @@ def _probe_with_data(transport: MpiTransport, device: Accelerator) -> str | None
         if all(shares):
             _access_peer_tables(device, device_table, shares, local_rank)
     except Exception as error:
-        problem = f"cannot test peer access: {error}"
+        problem = Failure.of(error, f"cannot test peer access: {error}")
     # This exchange is also the barrier after which all peers have written to this rank's table.
-    failure = _summary(transport.exchange(problem, "write to each other's memory"))
+    problems = transport.exchange(problem, "write to each other's memory")
+    failure = _summary(problems)
+    if Failure.joined("", problems).stems_from(AlreadyMappedError):  # it says nothing about the GPUs
+        raise AlreadyMappedError(failure)
     if failure:
         return failure
 

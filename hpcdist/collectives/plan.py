@@ -20,14 +20,16 @@ from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.collectives.executor.progress_thread import AUTO, PROGRESS, BackgroundRun
 from hpcdist.collectives.host_plans import HostPlans
 from hpcdist.collectives.library import LibraryPlans
+from hpcdist.collectives.peer_access import map_on_node
 from hpcdist.collectives.plan_executor import PlanExecutor, Scratch, SetUp
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.tuning.choice import LIBRARIES
 from hpcdist.compat.deprecation import Renamed, warn_deprecated
 from hpcdist.device import accelerator_of
-from hpcdist.device.accelerator import trim
+from hpcdist.device.accelerator import SEEN_BY_MPI, trim
 from hpcdist.device.buffers import address_of
 from hpcdist.device.kernel_spans import record_input
+from hpcdist.device.paths import AWARE
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.extension import ENGINE, load
 from hpcdist.mpi.collective_errors import Failure, on_all, raise_together
@@ -247,7 +249,7 @@ class Plan:
                 transport.exchange(None, "unmap each other's memory")
             transport.return_tag(self.collective.tag)
         if self.accelerator:
-            trim(self.accelerator)
+            trim(self.accelerator, is_requested=False)
 
 
 def share_one_stream(plans: Sequence[Plan]) -> None:
@@ -363,6 +365,10 @@ class Collective:
             AgreedError: On all ranks, if any rank cannot bind its buffers.
         """
         plans: list[Plan] = []
+        if device := accelerator_of(buffer):
+            self.transport.devices.add(device)
+            if AWARE in (self.decision.path, self.decision.node_path) and self.transport.size > 1:
+                SEEN_BY_MPI.add(device)
 
         def bind() -> None:
             self._executor.connect(buffer)
@@ -372,6 +378,8 @@ class Collective:
             self._on_all(bind, all_true)
             if plans[0].bound.is_graph:
                 self._on_all(plans[0].bound.connect, all_true)
+            elif device and self.signature.codec and self.decision.maps_peer_memory:  # a run could not fall back
+                map_on_node(self.transport, device, self.transport.exported[self.tag])
         except AgreedError:
             for plan in plans:
                 plan.free()

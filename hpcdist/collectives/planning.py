@@ -19,7 +19,7 @@ from hpcdist.collectives.arguments import (
     refuse_function,
     validated_for_plan,
 )
-from hpcdist.collectives.call_info import Table, gather
+from hpcdist.collectives.call_info import Table, gather, without_peer_path
 from hpcdist.collectives.decide import decide_together
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.executor.lifecycle import Bound
@@ -38,7 +38,7 @@ from hpcdist.device.accelerator import Accelerator, DeviceArray, idle
 from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.foreign import as_array
 from hpcdist.device.paths import AUTO, STAGED, asked_for
-from hpcdist.errors import ArgumentError
+from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import Failure, on_all, raise_together
 from hpcdist.schedule.averages import prescale_for
 from hpcdist.schedule.hierarchy import Hierarchy
@@ -135,8 +135,10 @@ def _make_plan(transport: MpiTransport, arguments: Arguments, options: PlanOptio
         if not decision.bounced:
             raise
         info = replace(info, not_bounced=error.reason)
+    except AgreedError as error:
+        info = without_peer_path(info, error)
 
-    # The bounce buffers could not be allocated, so all ranks choose again without them.
+    # Bounce buffers or the peers' memory are not available, so all ranks choose again without them.
     decision = decide_together(transport, info, table)
     return set_up(decision).bind_together(buffer, out, wrap=wrap)
 

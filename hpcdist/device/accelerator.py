@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -21,6 +22,12 @@ DeviceArray = Any  # a contiguous array with NumPy's dtype, size, nbytes, reshap
 
 class NoPeerAccessError(RuntimeError):
     """The driver reports that one device cannot access the memory of another."""
+
+
+class AlreadyMappedError(NoPeerAccessError):
+    """A peer's new memory cannot be mapped, because the MPI library still maps freed memory at its address."""
+
+    CAUSE = "this process still maps memory that was freed at the same address, as CUDA-aware MPI libraries do"
 
 
 class Event(Protocol):
@@ -154,9 +161,29 @@ class Accelerator(Protocol):
         """Unmap all memory of other processes. Arrays returned by `opened` must not be used afterwards."""
 
 
-def trim(accelerator: Accelerator) -> None:
-    """Return unused pool memory to the device, if the backend has the optional method `trim` for that."""
-    getattr(accelerator, "trim", lambda: None)()
+# The devices whose pool MPI may have sent from. MPI keeps a peer's block mapped after it is freed. CUDA gives its
+# address to a later block, and then refuses to map that one for hpcdist.
+SEEN_BY_MPI: set[Accelerator] = set()
+_IS_MEASURING = ContextVar("is within a sweep or a study", default=False)
+
+
+def trim(accelerator: Accelerator, *, is_requested: bool = True) -> None:
+    """Return unused pool memory to the device, if the backend has the optional method `trim` for that.
+
+    A pool that MPI has seen keeps its blocks for reuse, unless the program itself has asked for the memory.
+    """
+    if accelerator not in SEEN_BY_MPI or (is_requested and not _IS_MEASURING.get()):
+        getattr(accelerator, "trim", lambda: None)()
+
+
+@contextmanager
+def keeping_blocks() -> Iterator[None]:
+    """Let no `trim` count as requested within the block, in which hpcdist frees communicators of its own."""
+    token = _IS_MEASURING.set(True)
+    try:
+        yield
+    finally:
+        _IS_MEASURING.reset(token)
 
 
 class _BoundGpu(threading.local):

@@ -6,7 +6,8 @@ import gc
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar, copy_context
 from functools import cache, cached_property, lru_cache
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -16,7 +17,14 @@ from numpy.typing import DTypeLike, NDArray
 
 from hpcdist._version import too_old
 from hpcdist.device import driver as cuda_driver
-from hpcdist.device.accelerator import DeviceArray, NoPeerAccessError, Share, use_rank_gpu
+from hpcdist.device.accelerator import (
+    SEEN_BY_MPI,
+    AlreadyMappedError,
+    DeviceArray,
+    NoPeerAccessError,
+    Share,
+    use_rank_gpu,
+)
 from hpcdist.device.cuda_streams import CudaStream
 from hpcdist.device.ipc_handles import IpcAllocation, Mapping, MappingCache, token
 from hpcdist.kernels.device import CUDA, Device, cupy_with_gpu
@@ -26,6 +34,8 @@ ALREADY_MAPPED = 208  # cudaError_t
 PORTABLE = 1  # cudaHostAllocPortable: pinned for all devices
 HIGH_PRIORITY = -1  # lower is more urgent, and the default is 0
 KNOWN_HANDLES = 1024  # local allocations whose IPC handles are remembered
+
+_MAY_GROW = ContextVar("a pool that MPI has seen may allocate a block", default=False)
 
 
 @cache
@@ -57,7 +67,7 @@ class CudaAccelerator:
         self._driver = driver
         self._runtime = cupy.cuda.runtime
         self._device = cupy.cuda.Device(number)
-        self._pool = cupy.cuda.MemoryPool()  # uses cudaMalloc, regardless of CuPy's configured allocator
+        self._pool = cupy.cuda.MemoryPool(self._new_block)
         self.name = self._runtime.getDeviceProperties(number)["name"].decode()
         self.identity = identity(cupy, number, driver)
         self._packed_handle = lru_cache(KNOWN_HANDLES)(self._pack_handle)
@@ -117,8 +127,35 @@ class CudaAccelerator:
         try:
             return self._pool.malloc(nbytes)
         except MemoryError:
-            self._trim_callers_pools()
-            return self._pool.malloc(nbytes)
+            return copy_context().run(self._grow, nbytes)
+
+    def _new_block(self, nbytes: int) -> Any:
+        """Allocate a block for the pool with cudaMalloc, regardless of CuPy's configured allocator."""
+        if self in SEEN_BY_MPI and not _MAY_GROW.get():
+            raise MemoryError  # `_grow` chooses the size
+        return self._cupy.cuda.MemoryPointer(self._cupy.cuda.Memory(nbytes), 0)
+
+    def _grow(self, nbytes: int) -> Any:
+        """Allocate what no unused block can hold. Kept blocks grow in powers of two, or rising sizes would pile up."""
+        _MAY_GROW.set(True)
+        if self in SEEN_BY_MPI:
+            with suppress(MemoryError):
+                if self._pool.free_bytes() >= nbytes:
+                    self._pool.malloc(1 << (nbytes - 1).bit_length())  # unused at once, and split below
+            with suppress(MemoryError):
+                return self._pool.malloc(nbytes)
+        self._trim_callers_pools()
+        return self._pool.malloc(nbytes)
+
+    def unused_bytes(self) -> int:
+        """Return the bytes that the pool of `empty` has allocated, and that no array uses."""
+        return self._pool.free_bytes()
+
+    def shortfall(self, nbytes: int) -> Any:
+        """Allocate the part of `nbytes` that the pools' unused blocks lack. It returns to the GPU when dropped."""
+        unused = self._pool.free_bytes() + self._cupy.get_default_memory_pool().free_bytes()
+        with self._device:
+            return self._cupy.cuda.MemoryPool().malloc(max(0, nbytes - unused))
 
     def _trim_callers_pools(self) -> None:
         """Free the cached blocks of CuPy's default pool, of the pool behind CuPy's allocator, and of PyTorch."""
@@ -288,9 +325,11 @@ class CudaAccelerator:
             try:
                 return self._open_handle(allocation.handle)
             except self._runtime.CUDARuntimeError as error:
+                what = f"GPU {self.identity} cannot open memory of another process on GPU {allocation.device}: {error}"
+                if error.status == ALREADY_MAPPED:
+                    raise AlreadyMappedError(f"{what}; {AlreadyMappedError.CAUSE}") from error
                 raise RuntimeError(
-                    f"GPU {self.identity} cannot open memory of another process on GPU {allocation.device}: {error}. "
-                    "With --gpus-per-task or --gpu-bind GPUs are in separate cgroups: use --gpus-per-node=N "
+                    f"{what}. With --gpus-per-task or --gpu-bind GPUs are in separate cgroups: use --gpus-per-node=N "
                     "--gpu-bind=none; containers need --ipc=host"
                 ) from error
 

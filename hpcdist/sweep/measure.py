@@ -28,6 +28,7 @@ from hpcdist.algorithms import ONE_KERNEL
 from hpcdist.algorithms.custom import is_explicit, is_own_function
 from hpcdist.collectives import calls
 from hpcdist.collectives.arguments import Arguments, validated_for_plan
+from hpcdist.collectives.blocking import calls_of
 from hpcdist.collectives.explicit_code import ExplicitRun, functions_of, guarded_call, trial
 from hpcdist.collectives.library import LibraryRun
 from hpcdist.collectives.library_limits import supports, why_unsupported_by_nccl
@@ -91,6 +92,7 @@ class Case:
     reopen: Callable[[], Case] | None = None
     is_long: bool = False  # whether a call takes `LONG_CALL` or more
     node_path: str | None = None  # see `Record`
+    may_fall_back: bool = False  # whether hpcdist chooses the path of its device buffers
     own_comm: MPI.Intracomm | None = None
     own_part: slice | None = None
     has_run: bool = False  # these three concern a user's function
@@ -203,7 +205,7 @@ class Bench:
         """Close all benchmark cases."""
         for case in self.cases:
             case.close()
-            case.reopen = None  # a reference cycle, which would keep the buffers until the next garbage collection
+            case.reopen = case.finish = None  # reference cycles, which would keep the buffers until a collection
 
     def _segments(self, algorithm: str, asked: Sequence[int | None]) -> Sequence[int | None]:
         if self.library and algorithm.startswith(FIXED):
@@ -257,7 +259,7 @@ class Bench:
             return self._nccl_case(algorithm, placement, given.buffer)
         if of_library(algorithm) and algorithm != NCCL:
             return self._library_case(algorithm, placement, segment_nbytes, path)
-        node_path = self._paths.node_path if path == AUTO else None
+        may_fall_back = bool(self.accelerator) and path == AUTO and algorithm.removeprefix(BLOCKING) != ONE_KERNEL
         if self._lacks_plans or algorithm.startswith(BLOCKING):
             taken = self._paths.taken[path]
             return Case(
@@ -268,7 +270,8 @@ class Bench:
                 path=taken,
                 result=result,
                 finish=self._synchronize if self.accelerator else None,
-                node_path=node_path,
+                node_path=self._paths.node_path if path == AUTO else None,
+                may_fall_back=may_fall_back,
             )
         plan = calls.plan(
             self.comm,
@@ -284,9 +287,23 @@ class Bench:
         run = partial(_start_and_wait, plan) if plan.algorithm == ONE_KERNEL else plan  # calling it would not wait
         if algorithm == NCCL:
             return Case(algorithm, placement, run, plan, path=NCCL)
-        return Case(
-            algorithm, placement, run, plan, plan.segment_nbytes, path=plan.path, result=result, node_path=node_path
-        )
+        case = Case(algorithm, placement, run, plan, plan.segment_nbytes, path=plan.path, result=result)
+        case.may_fall_back = may_fall_back
+        self._note_paths(case)
+        return case
+
+    def _note_paths(self, case: Case) -> None:
+        """Give `case` the paths that it has just taken, and drop the samples that it took on others."""
+        if not case.may_fall_back:
+            return
+        set_ups = [case.plan.collective] if case.plan else calls_of(self.comm).on_device.plans.collectives.values()
+        automatic = [set_up for set_up in set_ups if set_up.signature.path == AUTO]
+        if automatic:
+            decision = max(automatic, key=lambda set_up: set_up.last_call).decision
+            taken = decision.path, None if decision.node_path == decision.path else decision.node_path
+            if (case.path, case.node_path) != taken:
+                case.path, case.node_path = taken
+                case.times.clear()
 
     def _blocking_call(self, algorithm: str, given: Arguments) -> Callable[[], object]:
         if given.collective == ALLREDUCE:
@@ -470,6 +487,7 @@ class Bench:
             return self._guarded(case, partial(sample, self.comm, case.call, iterations), math.inf)
         with case.chosen():
             seconds = sample(self.comm, case.call, iterations, case.finish, warm)
+        self._note_paths(case)
         if case.pair:
             sleeping_barrier(self.comm)  # idle ranks sleep, which frees the cores for the pair
         return seconds / 2 if case.pair else seconds

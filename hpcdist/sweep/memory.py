@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import partial
 from itertools import product
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from mpi4py import MPI
@@ -12,7 +14,7 @@ from mpi4py import MPI
 from hpcdist.algorithms import layered
 from hpcdist.collectives.executor.averaged import accumulator_format
 from hpcdist.device import Accelerator
-from hpcdist.device.accelerator import trim
+from hpcdist.device.accelerator import SEEN_BY_MPI, trim
 from hpcdist.device.paths import HOST, STAGED
 from hpcdist.mpi.collective_errors import agree
 from hpcdist.schedule.chunk_map import ChunkMap
@@ -37,10 +39,11 @@ SAMPLE = 16  # elements per chunk; enough to determine the ratio of scratch size
 
 
 class Memory(NamedTuple):
-    """Bytes in host memory and on the GPU."""
+    """Bytes in host memory and on the GPU. Of the latter, explicit code takes `temporary` from CuPy's own pool."""
 
     host: int
     device: int = 0
+    temporary: int = 0
 
 
 def sample_program(schedule: Schedule, rank: int, staged: bool = False) -> Program:
@@ -83,7 +86,8 @@ class Footprint:
         buffers = (BUFFERS + bool(options.explicit) + workspaces) * point.nbytes
         if HOST in self._paths:
             return Memory(self._overhead + host + buffers)
-        return Memory(self._overhead + host, DEVICE_OVERHEAD + open_cases * scratch.device + buffers)
+        on_device = DEVICE_OVERHEAD + open_cases * scratch.device + buffers
+        return Memory(self._overhead + host, on_device, point.nbytes if options.explicit else 0)
 
     def _scratch(self, point: Point) -> Memory:
         """Return the most memory that one open case holds."""
@@ -132,7 +136,7 @@ def check(
     if comm.rank == neighbours[0]:
         problem = _problem_on_node([needs[rank] for rank in neighbours])
     if accelerator:
-        problem_on_gpu = _problem_on_gpu(comm, accelerator, need.device)
+        problem_on_gpu = _problem_on_gpu(comm, accelerator, need)
         problem = problem or problem_on_gpu
     agree(comm, problem is None, f"--max-bytes {format_bytes(nbytes)} needs {problem}; use a smaller --max-bytes")
 
@@ -148,15 +152,27 @@ def _problem_on_node(needs: Sequence[int]) -> str | None:
     return None
 
 
-def _problem_on_gpu(comm: MPI.Intracomm, accelerator: Accelerator, nbytes: int) -> str | None:
-    """Allocate `nbytes` on trial. All ranks hold theirs at the same time, because they may share a GPU."""
-    try:
-        trial = accelerator.empty(nbytes, np.uint8)
-    except MemoryError:
-        trial = None
-    comm.Barrier()
-    if trial is None:
-        return f"up to {format_bytes(nbytes)} on this rank's GPU, which has less than that free"
-    del trial
-    trim(accelerator)
-    return None
+def _problem_on_gpu(comm: MPI.Intracomm, accelerator: Any, need: Memory) -> str | None:
+    """Allocate the memory on trial. All ranks hold theirs at the same time, because they may share a GPU."""
+    trials = [partial(accelerator.empty, need.device, np.uint8)]
+    if accelerator in SEEN_BY_MPI and accelerator.kind == "cuda":  # a failed trial must not stay in the pool
+        trials = [partial(accelerator.shortfall, need.device), partial(_reserve, accelerator, need)]
+    for allocate in trials:
+        held = []
+        with suppress(MemoryError):
+            held.append(allocate())
+        fits = comm.allgather(bool(held))
+        held.clear()
+        if not all(fits):
+            break
+    trim(accelerator, is_requested=False)
+    if fits[comm.rank]:
+        return None
+    return f"up to {format_bytes(need.device)} on this rank's GPU, which has less than that free"
+
+
+def _reserve(accelerator: Any, need: Memory) -> object:
+    """Allocate one block in each pool, which all sizes share. A later sweep of a study adds only what it lacks."""
+    nbytes = need.device - need.temporary
+    block = accelerator.empty(nbytes if nbytes > 2 * accelerator.unused_bytes() else need.temporary, np.uint8)
+    return block, np.empty_like(block[: need.temporary])

@@ -20,7 +20,8 @@ from mpi4py import MPI
 
 from hpcdist.algorithms import SPARING
 from hpcdist.algorithms.custom import is_own_function
-from hpcdist.collectives import nccl
+from hpcdist.collectives import calls, nccl
+from hpcdist.collectives.blocking import existing_calls_of
 from hpcdist.collectives.call_info import agreed_on_engine, engine_here, is_shared
 from hpcdist.collectives.executor.gpu.device_run import DeviceRun
 from hpcdist.collectives.executor.python import PythonRunner
@@ -28,6 +29,7 @@ from hpcdist.collectives.preview import resolve
 from hpcdist.collectives.tuning.choice import LIBRARIES
 from hpcdist.collectives.tuning.table import Choice, Selection
 from hpcdist.device import Accelerator
+from hpcdist.device.accelerator import keeping_blocks
 from hpcdist.device.paths import HOST, STAGED
 from hpcdist.errors import AgreedError
 from hpcdist.functions.failures import NeedsAllRanksError
@@ -145,6 +147,7 @@ class Sweep:
             for name, options in self.by_collective.items()
         }
 
+    @keeping_blocks()
     def run(self, outer: Interrupt | None = None) -> int:
         """Measure every size, dtype and operation, write the requested outputs and return the process exit code.
 
@@ -180,7 +183,7 @@ class Sweep:
         while True:
             largest = max(point.nbytes for point in points)
             peaks = [self._footprints[point.collective].peak(point) for point in points]
-            need = memory.Memory(max(peak.host for peak in peaks), max(peak.device for peak in peaks))
+            need = memory.Memory(*map(max, zip(*peaks, strict=True)))
             try:
                 memory.check(self.comm, transport_of(self.comm).topology, need, largest, self.accelerator)
             except AgreedError:
@@ -302,6 +305,8 @@ class Sweep:
                         bench.time(batch, effort, number)
                     self._report_failures(batch)
                     yield [self._record(point, case, bench.seconds(case)) for case in batch if not case.failure]
+        if self.accelerator and existing_calls_of(self.comm):
+            calls.release(self.comm)  # their workspace would split the memory that the next size needs
 
     def _least(self, point: Point) -> float:
         """Return a lower bound on the seconds per call at the size of `point`, from the fitted link bandwidth alone."""

@@ -9,6 +9,7 @@ from typing import NamedTuple, TypeVar
 
 from mpi4py import MPI
 
+from hpcdist.device.accelerator import keeping_blocks
 from hpcdist.errors import AgreedError
 from hpcdist.functions.failures import OTHERS_ARE_IDLE
 from hpcdist.mpi.collective_errors import plain_message
@@ -91,6 +92,7 @@ def as_options(shapes: Sequence[Shape]) -> str:
     return " ".join(f"{option} {counts}" for option, counts in (("--nodes", nodes), ("--ranks", ranks)) if counts)
 
 
+@keeping_blocks()
 def run_on(comm: MPI.Intracomm, shape: Shape, work: Callable[[MPI.Intracomm], T]) -> T:
     """Call `work` on the ranks of `shape` while the others sleep, and return rank 0's result on all. Collective.
 

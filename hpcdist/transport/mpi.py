@@ -13,6 +13,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
+from hpcdist.device.accelerator import Accelerator, trim
 from hpcdist.device.buffers import address_of, flat_bytes, is_read_only
 from hpcdist.mpi.collective_errors import raise_together, waiting_for_all
 from hpcdist.mpi.comm_cache import CommCache, ranks_in, world_ranks_of
@@ -86,6 +87,7 @@ class MpiTransport(Members):
         self.free_tags: list[int] = []
         # Device arrays that other ranks may have mapped. They must not be freed before all ranks are done with the tag.
         self.exported: dict[int, list[object]] = {}
+        self.devices: set[Accelerator] = set()  # of its plans
         self.lost_peer_data: dict[tuple[str, ...], str | None] = {}  # the result of `peer_access`, by the ranks' GPUs
         self.compiles_graphs: dict[tuple[str, str], bool] = {}  # the result of `device_check`, by the data paths
         self.dropped: set[int] = set()  # tags of plans that were garbage-collected on this rank
@@ -235,6 +237,8 @@ class MpiTransport(Members):
     def free(self) -> None:
         """Release the transport and everything built on it, without waiting for other ranks."""
         super().free()
+        for device in self.devices:
+            trim(device)
         self.node.Free()
         self.comm.Free()
 

@@ -137,7 +137,7 @@ torch-cuda-soak: $(CUPY)/.torch $(AWARE)/.installed $(FASHION)
 # MATRIX=paired runs only enough combinations to cover every value, and each number of ranks in one mode.
 IS_PAIRED := $(filter paired,$(MATRIX))
 cupy-soak: export HPCDIST_TEST_MATRIX := $(or $(MATRIX),full)
-cupy-soak: $(CUPY)/.emulated $(FASHION) generated-gpu-plans
+cupy-soak: $(CUPY)/.emulated $(FASHION) generated-gpu-plans generated-gpu-memory
 	$(CUPY)/bin/$(GPU_TESTS) -m "not mpi" $(WITHOUT_TORCH)
 	set -e; for n in 1 2 3 4; do $(call emulated,$$n,mpi,$(if $(IS_PAIRED),$$((1 - n % 2)),0 1)); done
 	set -e; export HPCDIST_TEST_MATRIX=declared; for n in 5 6 7 8; do $(call emulated,$$n,mpi,0 1); done
@@ -158,6 +158,16 @@ generated-gpu-plans: $(CUPY)/.emulated $(MPICH)/.installed
 	set -e; for n in 2 3 4 5 6 7; do for aware in 0 1; do echo "== $(GENERATED_PLANS) on $$n ranks of MPICH"; \
 	    EMULATED_CUDA_AWARE_MPI=$$aware MPI4PY_LIBMPI=$(abspath $(MPICH))/lib/libmpi.so.12 timeout -k 10 7200 \
 	    $(MPICH)/bin/mpiexec -n $$n $(CUPY)/bin/$(GPU_TESTS) --with-mpi $(GENERATED_PLANS); done; done
+
+# Long programs that create, run and free plans, calls and explicit code, under both CUDA-aware MPI libraries.
+GENERATED_MEMORY := tests/gpu/test_kept_blocks.py
+.PHONY: generated-gpu-memory
+generated-gpu-memory: export GENERATED_MEMORY_SEEDS = $(SEED)1 $(SEED)2 $(SEED)3
+generated-gpu-memory: $(CUPY)/.emulated
+	set -e; for n in 2 3 4; do timeout -k 10 7200 $(CUPY)/bin/hpcdist run -n $$n --cuda-aware -- \
+	    $(GPU_TESTS) --with-mpi $(GENERATED_MEMORY); done
+	set -e; for pml in ob1 ucx; do $(MAKE) --no-print-directory test-cuda-aware AWARE_PML=$$pml AWARE_SIZES='2 3' \
+	    AWARE_MARKS=mpi TESTS=$(GENERATED_MEMORY); done
 
 test-gpu: $(STAMP)
 	$(BIN)/python -m pytest -q tests/gpu
