@@ -13,6 +13,7 @@ from hpcdist.collectives.signature import problem_of_options, signature_of
 from hpcdist.device import accelerator_of
 from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.foreign import as_array, as_operand
+from hpcdist.device.overlaps import overlapping_groups
 
 UNPACKED_FROM = 1 << 20  # bytes; copying such an array costs more than the latency of its own call
 PACK_BYTES = 16 << 20  # a pack is closed when it reaches this size
@@ -42,12 +43,14 @@ def _allreduce_members(calls: BlockingCalls, given: Arguments) -> None:
         problem = str(error)
     layout = [(member.key, member.source.dtype.str, member.source.shape) for member in members]
     calls.agree_on_layout(layout, problem)
-    for pack in _packs(members):
-        if len(pack) == 1:
+    packs = [*_packs(members)]
+    copies = {number: _joined(packs[number]) for number in _overwritten_early(packs)}
+    for number, pack in enumerate(packs):
+        if len(pack) == 1 and number not in copies:
             _, source, target = pack[0]
             calls.run(given._replace(buffer=source, out=None if target is source else target))
             continue
-        packed = np.concatenate([member.source.ravel() for member in pack])
+        packed = copies.pop(number) if number in copies else _joined(pack)
         calls.run(given._replace(buffer=packed, out=None))
         start = 0
         for member in pack:
@@ -56,6 +59,24 @@ def _allreduce_members(calls: BlockingCalls, given: Arguments) -> None:
             start = stop
         if device := accelerator_of(packed):  # as after any blocking call, every stream may use the result
             device.current().record().wait()
+
+
+def _joined(pack: list[Member]) -> Any:
+    return np.concatenate([member.source.ravel() for member in pack])
+
+
+def _overwritten_early(packs: list[list[Member]]) -> set[int]:
+    """Return the packs that must be copied before the first call, because a result may overwrite their input.
+
+    The calls themselves do not depend on it, so the arrays may share memory on only some ranks.
+    """
+    if len(packs) == 1 and len(packs[0]) > 1:  # it is copied anyway
+        return set()
+    arrays = [(number, member.source) for number, pack in enumerate(packs) for member in pack]
+    arrays += [(number, out) for number, pack in enumerate(packs) for _, source, out in pack if out is not source]
+    if len({id(array) for _, array in arrays if type(array) is np.ndarray and array.flags.owndata}) == len(arrays):
+        return set()  # the usual case, which is much faster to see than the addresses
+    return {number for group in overlapping_groups(arrays) for number in sorted(group)[1:]}
 
 
 def _by_key(collection: Any) -> Mapping[Any, Any]:

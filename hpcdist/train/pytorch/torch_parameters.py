@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter
-from types import FunctionType, SimpleNamespace
+from types import FunctionType
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from hpcdist.device.overlaps import at_address, tied_pairs
 from hpcdist.util.sizes import abridged
 
 USE_DDP = "keep your own loop, with DDP and hpcdist.Run (docs/run.md)"
@@ -141,27 +141,9 @@ class MemoryTies:
 
 def _overlapping(tensors: Mapping[str, Tensor]) -> Iterator[tuple[str, str]]:
     """Yield the pairs of names whose tensors have an element in common."""
-    spans = []
+    places = {}
     for name, tensor in tensors.items():
         if type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided and tensor.data_ptr():
-            last = sum((length - 1) * stride for length, stride in zip(tensor.shape, tensor.stride(), strict=True))
-            spans.append((tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.itemsize, name))
-    reaching: list[tuple[int, str]] = []
-    for start, end, name in sorted(spans):
-        reaching = [(other_end, other) for other_end, other in reaching if other_end > start]
-        for _, other in reaching:
-            if np.shares_memory(_addresses(tensors[other]), _addresses(tensors[name])):
-                yield other, name
-        reaching.append((end, name))
-
-
-def _addresses(tensor: Tensor) -> np.ndarray:
-    """Return an array at the addresses of `tensor`. It must not be read, because they may be a GPU's."""
-    interface = {
-        "version": 3,
-        "data": (tensor.data_ptr(), True),
-        "typestr": f"|V{tensor.itemsize}",
-        "shape": tuple(tensor.shape),
-        "strides": tuple(stride * tensor.itemsize for stride in tensor.stride()),
-    }
-    return np.asarray(SimpleNamespace(__array_interface__=interface))
+            strides = [stride * tensor.itemsize for stride in tensor.stride()]
+            places[name] = at_address(tensor.data_ptr(), tensor.shape, strides, tensor.itemsize)
+    return tied_pairs(places)

@@ -1,0 +1,36 @@
+"""Lists and dicts of NumPy arrays that share memory, in calls and in the optimizer."""
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+from support.shared_memory_laws import NumPy, holds
+
+import hpcdist
+from hpcdist.collectives import fusion
+
+pytestmark = pytest.mark.mpi
+
+COMM = MPI.COMM_WORLD
+
+
+@pytest.mark.parametrize("scale", [1, pytest.param(20, marks=[pytest.mark.soak, pytest.mark.limit(1200)])])
+@pytest.mark.parametrize(("law", "examples"), [("calls", 250), ("refusals", 40), ("steps", 50)])
+def test_each_element_gets_its_sum_once(law, examples, scale):
+    holds(law, NumPy(), examples * scale)
+
+
+def test_only_the_later_view_of_a_large_weight_is_copied(monkeypatch):
+    copied, joined = [], fusion._joined
+    monkeypatch.setattr(fusion, "_joined", lambda pack: (copied.append(pack[0].key), joined(pack))[1])
+    tied, left, right = np.ones((3, 512, 256))
+    hpcdist.allreduce(COMM, {"decoder": tied, "encoder": tied.T, "left": left, "right": right})
+    assert copied == ["encoder"]
+    assert (tied.base == COMM.size).all()
+
+
+def test_arrays_that_own_their_memory_may_swap_or_meet_their_views():
+    one, other = np.ones(1 << 17), np.full(1 << 17, 2.0)
+    hpcdist.allreduce(COMM, [one, other], out=[other, one])
+    assert (one[0], other[0]) == (2 * COMM.size, COMM.size)
+    hpcdist.allreduce(COMM, [one[:3], one])
+    assert (one == 2 * COMM.size**2).all()
