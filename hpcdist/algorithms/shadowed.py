@@ -33,3 +33,13 @@ def shadowed(scatter_reduce: Schedule, all_gather: Schedule) -> Schedule:
     give = have & (np.arange(size) < workers)[:, np.newaxis]
     steps = (*first, *merge_steps([second, to_shadow]))
     return Schedule("shadowed", size, chunks, steps, Contract("switched", holders=(give, have)))
+
+
+def shadow_warnings(algorithm: object, replicas: int) -> list[str]:
+    """Return the warning for training with `algorithm`, a name or a schedule, if it is this one."""
+    if replicas == 1 or str(getattr(algorithm, "name", algorithm)).partition(":")[0] != "shadowed":
+        return []
+    return [
+        "warning: the algorithm shadowed leaves the last rank out of each sum, so that rank's samples are dropped. "
+        "Use another, such as ring, or `hpcdist train --shadow`, which gives the last rank no samples"
+    ]

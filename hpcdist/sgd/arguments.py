@@ -13,9 +13,10 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.algorithms.custom import is_explicit
+from hpcdist.algorithms.shadowed import shadow_warnings
 from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.device import accelerator_of
-from hpcdist.device.buffers import address_of
+from hpcdist.device.overlaps import tied_pairs
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on
 from hpcdist.optim.choice import OPTIMIZERS
@@ -92,6 +93,7 @@ def setting_warnings(
     momentum = given["betas"][0] if "betas" in given else given.get("momentum")
     yield from momentum_warnings(settings.optimizer, momentum, settings.schedule, settings.codec)
     yield from layer_warnings(settings.optimizer, settings.weight_decay > 0, layers)
+    yield from shadow_warnings(settings.algorithm, ranks)
     steps = None if sampler is None else total_steps(sampler)
     if steps is not None and settings.warmup >= steps:
         yield f"warning: the warm-up of {settings.warmup} steps covers the whole run of {steps}"
@@ -117,7 +119,7 @@ def _problems_with_parameters(parameters: Any, leaves: list[tuple[str, Any]]) ->
     first, first_leaf = leaves[0]
     irreplaceable = tree.irreplaceable(parameters)
     names: set[str] = set()
-    owners: dict[int, str] = {}  # by address
+    writable: dict[str, Array] = {}
     for name, leaf in leaves:
         array = as_array(leaf)
         if name in names:
@@ -134,9 +136,11 @@ def _problems_with_parameters(parameters: Any, leaves: list[tuple[str, Any]]) ->
                 yield f"{name!r} can neither be written to nor replaced; put the parameters into a dict or a list"
         elif not getattr(array.flags, "writeable", True):
             yield f"{name!r} is read-only; pass a copy"
-        elif array.size and (owner := owners.setdefault(address_of(array), name)) != name:
-            yield f"{owner!r} and {name!r} are the same array; pass it once, with the sum of its gradients"
+        else:
+            writable[name] = array
         names.add(name)
+    for one, other in tied_pairs(writable):
+        yield f"{one!r} and {other!r} are the same array, or overlap; pass it once, with the sum of its gradients"
 
 
 def _problems_with_settings(parameters: Mapping[str, Array], settings: Settings, sampler: Any) -> Iterator[str]:
