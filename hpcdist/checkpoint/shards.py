@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
+from weakref import WeakSet
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,6 +18,7 @@ from hpcdist.schedule.layout import Layout
 Range = tuple[int, int]
 
 WHOLE_SHAPE = "_hpcdist_whole_shape"  # an attribute of a PyTorch parameter that is empty on all ranks but one
+PIPELINES: WeakSet[object] = WeakSet()  # while this process has one, the ranks' weights belong to different stages
 
 
 @dataclass(frozen=True)

@@ -35,6 +35,7 @@ def send(name):
 
 def notices_omission(case, folder):
     """Return whether a resume without a piece of the loop's state reports that it is not exact."""
+    # The drift warning has its own logger, so it still reaches stderr and fails the generator.
     with mock.patch.object(notes, "logger") as logger, mock.patch("hpcdist.sgd.loop.variables.logger"):
         for launch in range(2):
             with suppress(SystemExit):

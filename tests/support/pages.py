@@ -125,6 +125,7 @@ def run(command: str, folder: Path, environment: dict[str, str] | None = None, l
         check=False,
     )
     assert done.returncode == 0, f"{command}\nexit code {done.returncode}\n{done.stdout}{done.stderr}"
+    assert "the ranks have drifted apart" not in done.stderr, f"{command}\n{done.stderr}"
     return done.stdout
 
 

@@ -25,6 +25,7 @@ from hpcdist.checkpoint.tool import companion
 from hpcdist.checkpoint.tool.progress import Advance
 from hpcdist.checkpoint.tool.rows import entry_nbytes, placeholder_array, read_rows
 from hpcdist.util.atomic_files import replacing
+from hpcdist.util.sizes import abridged
 
 SAFETENSORS = ".safetensors"
 PROGRAMS_OWN = "/"  # a pattern for all arrays but those that hpcdist adds
@@ -169,6 +170,9 @@ def export(
         listed = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if missing[3:] else "")
         other = f", or export to .pt or {SAFETENSORS} without --only" if STATE_DICT in checkpoint.metadata else ""
         notes.append(f"{file} lacks {listed}, which the predictions also need; add --only '*'{other}")
+    differing = {*checkpoint.metadata.get(LOOP, {}).get("differing", ())}
+    if own := [name for name in names if name in differing and not INTERNAL.search(name)]:
+        notes.append(f"{file} has the values of rank 0; the ranks differ in {abridged(own)}")
     return notes
 
 

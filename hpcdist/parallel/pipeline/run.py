@@ -16,6 +16,7 @@ import xxhash
 from mpi4py import MPI
 from numpy.typing import NDArray
 
+from hpcdist.checkpoint.shards import PIPELINES
 from hpcdist.collectives.call_info import gpu_for_messages, warn_of_staged_messages
 from hpcdist.collectives.executor.progress_thread import background_progress
 from hpcdist.compat.deprecation import renamed_arguments
@@ -108,6 +109,8 @@ class Pipeline:
         row = [action for cell in order.rows[comm.rank] for action in cell]
         self._needs = {action: [*order.needs(action)] for action in row}
         self._number = {action: place for place, action in enumerate(sorted(order.actions))}
+        if comm.size > 1:
+            PIPELINES.add(self)
 
     def __call__(self, feed: Feed, loss: Loss) -> dict[int, float]:
         """Run the forward and backward passes of all micro-batches.

@@ -19,10 +19,12 @@ class Part:
         given: The program's object.
         is_plain: Whether `state` returns the program's own containers, which a restore must fill in place.
         must_be_finite: Whether NaN or an infinity in its arrays means that the run has diverged.
+        is_module: Whether it is a PyTorch module.
         has_experts: Whether it is a module with sharded experts, whose other parameters must be the same on all ranks.
     """
 
     has_experts = False
+    is_module = False
     is_plain = False
     must_be_finite = True
 
@@ -48,6 +50,10 @@ class Part:
     def can_copy(self, path: str) -> bool | None:
         """Return whether other ranks can continue from rank 0's array `path` if theirs differed. None is unknown."""
         return None
+
+    def is_replicated(self, path: str) -> bool:
+        """Return whether data-parallel training should keep the array `path` equal on all ranks."""
+        return not self.can_copy(path)
 
 
 class Absent(Part):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ import xxhash
 from mpi4py import MPI
 
 from hpcdist.checkpoint import nested
-from hpcdist.checkpoint.finite import diverged, has_nan, is_finite
+from hpcdist.checkpoint.finite import diverged, has_nan, is_finite, memory_of
 from hpcdist.checkpoint.host import in_host
 from hpcdist.checkpoint.layout import LOOP, ArrayEntry
 from hpcdist.checkpoint.reader import Checkpoint
@@ -33,6 +34,7 @@ from hpcdist.device.transfers import on_gpu_of
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.sgd.loop.destinations import FUNCTION, KEY, ExactDestinations, function_name
+from hpcdist.sgd.loop.drift import warn_of_drift
 from hpcdist.sgd.loop.parts import Absent, Part
 from hpcdist.sgd.reduction import codec_state
 
@@ -146,12 +148,13 @@ class RunStore(Store):
     ) -> None:
         self._parts = dict(sorted(parts.items(), key=lambda item: item[1].is_plain))
         self._warn = warn
+        self._has_drifted = False
         contents = self._contents(comm)  # refuses now what the first save would
         arrays = self._guarded(contents)
         self._has_nan = {name: has_nan(array) for name, array in arrays.items() if not is_finite(array)}  # masks
-        self._initial = {
-            part: contents.digests[part] for part in parts if parts[part].is_plain and _below(part, arrays)
-        }
+        memory = {part: {memory_of(arrays[name]) for name in _below(part, arrays)} for part in parts}
+        held = set().union(*(memory[part] for part in parts if not parts[part].is_plain)) - {0}  # as by an optimizer
+        self._initial = {part: contents.digests[part] for part in parts if parts[part].is_plain and memory[part] - held}
         super().__init__(comm, directory, keep, compare=False)
 
     def _contents(self, comm: MPI.Intracomm) -> _Contents:
@@ -191,8 +194,10 @@ class RunStore(Store):
         contents = self._contents(comm)
         on_all(comm, lambda: self._check(contents))
         of_rank_0 = comm.bcast(contents.whole)
-        differing = self._differing(contents, of_rank_0)
-        self._warn_of_drift(differing)
+        differing, unlike = self._differing(contents, of_rank_0)
+        if comm.rank == 0 and not self._has_drifted:
+            originals = {name: contents.originals.get(name) for name in differing}
+            self._has_drifted = warn_of_drift(self._parts, originals, unlike)
         # All ranks write the equal arrays together. Of the rest, each writes those that differ from rank 0's.
         equal = of_rank_0.keys() - differing
         replicated = {name: _contiguous_on_gpu(contents.arrays[name]) for name in of_rank_0 if name in equal}
@@ -209,11 +214,13 @@ class RunStore(Store):
         ranks = comm.gather(record)
         self.save(step, arrays, {LOOP: {"format": FORMAT, **shared, "differing": differing, "ranks": ranks}}, wait=wait)
 
-    def _differing(self, contents: _Contents, of_rank_0: Mapping[str, Any]) -> list[str]:
-        """Return the names of rank 0's arrays that have another checksum on any rank."""
-        differs = np.array([contents.whole.get(name) != checksum for name, checksum in of_rank_0.items()], np.uint8)
-        self.comm.Allreduce(MPI.IN_PLACE, differs, MPI.BOR)
-        return [name for name, flag in zip(of_rank_0, differs, strict=True) if flag]
+    def _differing(self, contents: _Contents, of_rank_0: Mapping[str, Any]) -> tuple[list[str], set[str]]:
+        """Return the names of rank 0's arrays that have another checksum on any rank, and those with another shape."""
+        pairs = [(contents.whole.get(name, [None]), checksum) for name, checksum in of_rank_0.items()]
+        flags = np.array([(own != first, own[0] != first[0]) for own, first in pairs], np.uint8).reshape(-1, 2)
+        self.comm.Allreduce(MPI.IN_PLACE, flags, MPI.BOR)
+        differs, is_unlike = flags.T.tolist()
+        return [*compress(of_rank_0, differs)], {*compress(of_rank_0, is_unlike)}
 
     def _check(self, contents: _Contents) -> None:
         for name, array in self._guarded(contents).items():
@@ -225,14 +232,6 @@ class RunStore(Store):
                 self._warn(
                     f"the part {part} still has its initial values. If the loop assigns new arrays to a variable, they "
                     "are not saved; assign them to the entries of the dict that Run was given"
-                )
-
-    def _warn_of_drift(self, differing: Collection[str]) -> None:
-        for name, part in self._parts.items():
-            if part.has_experts and not all(part.can_copy(path[len(name) + 1 :]) for path in _below(name, differing)):
-                self._warn(
-                    f"the ranks' weights in {name} have drifted apart; with sharded experts, wrap the model in DDP, "
-                    "clip with hpcdist.adapters.torch_experts.clip_grad_norm_, and use no GradScaler"
                 )
 
     def _own_arrays(self, arrays: Mapping[str, Any]) -> dict[str, Shard]:

@@ -50,6 +50,8 @@ def stored_like(parameter: Any, value: Any) -> Any:
 class Module(Part):
     """A module. It is saved without the wrappers of DDP and `torch.compile`, so that its keys are the plain ones."""
 
+    is_module = True
+
     def __init__(self, name: str, given: torch.nn.Module) -> None:
         super().__init__(given)
         self.plain = given
@@ -75,6 +77,14 @@ class Module(Part):
     def can_copy(self, path: str) -> bool:
         """See `Part`."""
         return not isinstance(self._entries.get(path), torch.nn.Parameter)
+
+    def is_replicated(self, path: str) -> bool:
+        """See `Part`."""
+        return path in self._parameter_names
+
+    @cached_property
+    def _parameter_names(self) -> set[str]:
+        return {name for name, _ in self.plain.named_parameters(remove_duplicate=False)}
 
     @cached_property
     def _entries(self) -> Mapping[str, Any]:
@@ -132,6 +142,10 @@ class Optimizer(Part):
 
     def can_copy(self, path: str) -> bool:
         """See `Part`."""
+        return False
+
+    def is_replicated(self, path: str) -> bool:
+        """Return False, because each rank may optimize its own shard. Any drift shows in the parameters."""
         return False
 
 

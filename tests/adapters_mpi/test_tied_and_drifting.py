@@ -1,0 +1,53 @@
+"""Tensors that share memory in a call, and modules that differ between the ranks of a `Run`."""
+
+import pytest
+import torch
+from mpi4py import MPI
+from support.shared_memory_laws import PyTorch, holds
+from support.train_folders import shared
+from torch import nn
+
+import hpcdist
+from hpcdist.adapters.torch import Distributed
+
+__all__ = ["shared"]
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+COMM = MPI.COMM_WORLD
+
+
+@pytest.mark.parametrize("scale", [1, pytest.param(20, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("law", "examples"), [("calls", 100), ("refusals", 20)])
+def test_each_element_gets_its_sum_once(law, examples, scale):
+    holds(law, PyTorch(), examples * scale)
+
+
+def drift_warnings(folder, caplog, **parts):
+    run = hpcdist.Run(folder, save_every=1, **parts)
+    for _ in run.enumerate(range(3)):
+        pass
+    return COMM.bcast([record.getMessage() for record in caplog.records if record.name == "hpcdist.drift"])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_parameters_that_were_not_broadcast_are_named(shared, caplog, dtype):
+    torch.manual_seed(COMM.rank)
+    (warning,) = drift_warnings(shared, caplog, model=nn.Linear(2, 2, dtype=dtype))
+    assert "in model (such as model/weight)" in warning
+
+
+def test_buffers_stages_and_local_optimizers_may_differ(shared, caplog):
+    torch.manual_seed(COMM.rank)
+    norm, stage = nn.BatchNorm1d(2), nn.Linear(2 + COMM.rank, 2)  # the biases of the stages have one shape
+    optimizer = torch.optim.Adam(norm.parameters(), 0)
+    norm(torch.randn(4, 2)).square().mul(torch.randn(4, 2)).sum().backward()
+    optimizer.step()
+    average = {name: tensor.clone() for name, tensor in norm.state_dict().items()}
+    assert not drift_warnings(shared, caplog, norm=norm, stage=stage, optimizer=optimizer, average=average)
+
+
+def test_shadowed_warns(caplog):
+    model = nn.Linear(2, 2)
+    Distributed(COMM, model, torch.optim.SGD(model.parameters(), 0.1), algorithm="shadowed").close()
+    assert caplog.text.count("samples are dropped") == (COMM.rank == 0)
