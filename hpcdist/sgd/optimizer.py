@@ -63,6 +63,8 @@ CORRECTED_CODEC = "corrected codec"  # the entry of `methods.CORRECTED`, which s
 SCALARS = struct.Struct("5d")  # what `_agree` sums
 
 Tree = Any  # an array, or a dict, list or tuple of trees
+# Each optimizer by the `id` of an array in its `state_dict`, so that `Run` sees that such a dict saves the optimizer.
+OWNERS: weakref.WeakValueDictionary[int, DistributedOptimizer] = weakref.WeakValueDictionary()
 
 
 class DistributedOptimizer:
@@ -199,6 +201,8 @@ class DistributedOptimizer:
         for_passes = views(self._weights.compute, shapes) if has_copy else self._parameters.views
         self.weights = tree.copy_with(parameters, for_passes)
         self._rate_factor = np.ones(1)
+        if not codec:  # its entries do not follow the training
+            OWNERS[id(self._rate_factor)] = self
         self._assigned_rate = np.zeros(1).view(ZeroIfAbsent)
         self._steps_entry = np.zeros(1, np.int64)  # the entry `STEPS` of the latest `state_dict`
         self._expected_steps = 0  # its value, unless a checkpoint has been restored into it

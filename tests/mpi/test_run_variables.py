@@ -218,3 +218,17 @@ def test_a_signal_in_the_last_step_of_a_stage_stops_the_next(shared):
     assert taken == [1, 2, 3, 4, 1]
     finished(stages, shared)
     assert taken == [1, 2, 3, 4, 1, 2, 3]
+
+
+@pytest.mark.parametrize("saved", ["the optimizer", "its state dict", "it and the arrays, before they change"])
+@pytest.mark.parametrize("container", [lambda params: params, dict, lambda params: [*params.values()]])
+def test_arrays_that_a_saved_optimizer_holds_are_saved(shared, caplog, saved, container):
+    params = {"w": np.zeros(3)}
+    given = container(params)
+    is_resting = saved.endswith("before they change")
+    with hpcdist.DistributedOptimizer(COMM, given, "sgd", 0.0 if is_resting else 0.1) as optimizer:
+        part = optimizer.state_dict() if saved == "its state dict" else optimizer
+        run = Run(shared, save_every=1, optimizer=part, params=given if is_resting else None)
+        for _ in run.enumerate(range(3)):
+            optimizer.step({"w": np.ones(3)} if isinstance(given, dict) else [np.ones(3)])
+    assert "not saved" not in caplog.text

@@ -32,6 +32,7 @@ from mpi4py import MPI
 from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.samples import sample_of, sample_of_text
+from hpcdist.sgd.optimizer import OWNERS
 from hpcdist.sgd.parameters import originals_of
 from hpcdist.sgd.sampler import DistributedSampler
 
@@ -354,6 +355,7 @@ def _reachable(parts: Iterable[object]) -> set[int]:
         if _is_array(value):
             found.add(_memory(value))
             pending += [value.grad] if is_tensor(value) and value.is_leaf else originals_of(value)
+            pending.append(OWNERS.get(id(value)))
         elif isinstance(value, dict | list | tuple | deque) and len(pending) < SAVED_VALUES:
             pending += islice(value.values() if isinstance(value, dict) else value, SAVED_ITEMS)
         elif _has_attributes(value) and not _is_data(value) and type(value).__module__ != "logging":
