@@ -44,9 +44,9 @@ CUresult cuMemcpyHtoD(CUdeviceptr target, const void* source, size_t size) {
 int emulation_not_supported() { return CUDA_ERROR_NOT_SUPPORTED; }
 
 // Each is a function of its own, because UCX hooks some of them.
-#define NOT_SUPPORTED(name)                \
-    int unsupported_##name() asm(#name); \
-    HOOKABLE int unsupported_##name() { return CUDA_ERROR_NOT_SUPPORTED; }
+#define NOT_SUPPORTED(name)                   \
+    CUresult unsupported_##name() asm(#name); \
+    HOOKABLE(unsupported_##name(), CUDA_ERROR_NOT_SUPPORTED)
 NOT_SUPPORTED(cuMemAddressFree)
 NOT_SUPPORTED(cuMemAddressReserve)
 NOT_SUPPORTED(cuMemCreate)
