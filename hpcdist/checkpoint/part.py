@@ -183,7 +183,7 @@ def _write_changed(
     for name, values in arrays.items():
         new = [piece for piece in pieces[name] if (name, piece.start) not in kept]
         if new:
-            changed[name] = np.concatenate(list(_rows_of(new, values))) if values.ndim else values
+            changed[name] = np.concatenate(list(_rows_of(new, values)), dtype=values.dtype) if values.ndim else values
             written[name] = tuple(_packed(file, new))
     part = _write(folder, file, changed, written, compression, rate)
     stored = kept | {(name, piece.start): piece for name, new in part.pieces.items() for piece in new}
