@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Collection
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any
 
 import numpy as np
@@ -131,8 +132,18 @@ def watched(comm: MPI.Comm, buffer: Array, algorithm: str, phase: Phase) -> Watc
         raise NotCudaAwareError(problem)
     if not isinstance(buffer, np.ndarray):
         return _OnGpu(comm, buffer, algorithm, phase)
+    if hasattr(buffer, "hardmask") and np.ma.is_masked(buffer):
+        _warn_of_masked_values()
     has_datatype = buffer.flags.aligned and buffer.itemsize != 2
     return (WatchedComm if has_datatype else _AsBytes)(comm, buffer, algorithm, phase)
+
+
+@cache
+def _warn_of_masked_values() -> None:
+    logging.getLogger(__name__).warning(
+        "hpcdist: warning: the buffer of hpcdist.explicit has masked values. Messages carry no mask, so the sums are "
+        "wrong where any rank has one; pass buffer.filled(0)"
+    )
 
 
 def require_same_call(comm: MPI.Comm, buffer: Array, algorithm: str, known: Collection[str], tag: int) -> None:
