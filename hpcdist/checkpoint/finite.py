@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcdist.checkpoint.masks import is_masked
 from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.device import accelerator_of
 from hpcdist.device.buffers import address_of
@@ -112,6 +113,7 @@ def _any(test: str, array: Any) -> bool:
 
 def _tested(test: str, array: Any) -> Iterator[Any]:
     """Yield the results of a function such as "isnan" for each block of an array."""
+    array = array.compressed() if is_masked(array) else array
     flat = (_local(array) if is_tensor(array) else array).reshape(-1)
     for start in range(0, len(flat), BLOCK):
         block = flat[start : start + BLOCK]

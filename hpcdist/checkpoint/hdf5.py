@@ -28,7 +28,7 @@ from h5py._objects import phil
 from numpy.typing import NDArray
 
 from hpcdist._version import require
-from hpcdist.checkpoint.layout import Piece
+from hpcdist.checkpoint.layout import Piece, dataset_path
 from hpcdist.util.atomic_files import opened
 from hpcdist.util.storage import TRANSIENT
 
@@ -207,11 +207,13 @@ def _compress(file: h5py.File, name: str, values: NDArray) -> None:
     """
     row = values[:1].nbytes
     shape = (max(1, min(len(values), CHUNK // row)), *values.shape[1:])
-    data = file.create_dataset(name, values.shape, values.dtype, chunks=shape, shuffle=True, compression=1)
+    path = dataset_path(name)
+    data = file.create_dataset(path, values.shape, values.dtype, chunks=shape, shuffle=True, compression=1)
     for start in range(0, len(values), shape[0]):
         chunk = values[start : start + shape[0]]
         if len(chunk) < shape[0]:  # HDF5 requires the last chunk to be full size
-            chunk = np.concatenate([chunk, np.zeros((shape[0] - len(chunk), *shape[1:]), values.dtype)])
+            padding = np.zeros((shape[0] - len(chunk), *shape[1:]), values.dtype)
+            chunk = np.concatenate([chunk, padding], dtype=values.dtype)  # the default is the native byte order
         shuffled = np.ascontiguousarray(chunk).reshape(-1, 1).view(np.uint8).T.tobytes()
         compressed = zlib.compress(shuffled, 1)
         with phil:  # h5py's lock around the HDF5 library, which h5py 3.12 does not take for this call

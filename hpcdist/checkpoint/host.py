@@ -18,6 +18,11 @@ def raw(values: NDArray) -> NDArray[np.uint8]:
     return values.reshape(-1).view(np.uint8)
 
 
+def base_view(values: Any) -> Any:
+    """Return a subclass of NumPy's array, which may reshape and index differently, as a view of the base class."""
+    return np.asarray(values) if isinstance(values, np.ndarray) else values
+
+
 def in_host(values: Any) -> NDArray:
     """Return a host copy of a device array, with the same dtype. A host array is returned unchanged."""
     device = accelerator_of(values)

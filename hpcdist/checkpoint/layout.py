@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, cast
 
@@ -29,6 +29,8 @@ TARGET_SCALING, ENCODED_FORMAT = "target_scaling", 4
 # A training run whose order of sums follows racks resumes exactly only with them (facts.execution.racks).
 RACKS_FORMAT = 5
 SPLIT_FORMAT = 6  # with arrays whose pieces follow a formula
+MASKED_FORMAT = 7  # with a masked array, whose data is wrong without its mask
+MASK, FILL = ".__mask__", ".__fill__"  # after such an array's name: its mask and its fill value
 Rule = Literal["even", "blocks"]  # of a `Split`
 EVEN: Rule = "even"
 BLOCKS: Rule = "blocks"
@@ -50,6 +52,7 @@ MAX_COMPRESSION = 1032  # deflate cannot shrink data by a larger factor
 MAX_AXES = 64  # NumPy's limit
 
 _FILE_NAME = re.compile(r"(?!\.\.?$)[^/\0]+")  # a name inside the checkpoint's directory
+_SURROGATE = re.compile("[\ud800-\udfff]")
 _DTYPE = re.compile(r"[<>|][biufcmMSUV]\d{1,9}(\[\w+\])?")  # a NumPy type string without Python objects
 
 
@@ -76,6 +79,26 @@ def shard_name(number: int, writers: int) -> str:
 def rows_file(rank: int) -> str:
     """Return the name of the file with a rank's parts of the arrays that have a `Split`."""
     return f"rows-{rank:05d}.h5"
+
+
+def dataset_path(name: str) -> str:
+    """Return the path of an array's dataset. HDF5 ends a name at a NUL, and skips the levels "" and "."."""
+    return "/".join(level for level in name.partition("\0")[0].split("/") if level not in ("", "."))
+
+
+def check_names(names: Iterable[str]) -> None:
+    """Raise ValueError unless one HDF5 file can have a dataset for each of `names`."""
+    owners: dict[str, str] = {}
+    for name in names:
+        last_level = name.partition("\0")[0].rstrip("/").rpartition("/")[2]
+        if last_level in ("", ".") or _SURROGATE.search(name):
+            raise ValueError(f"{name!a} cannot be saved: a name must be valid Unicode, and not be empty or end in /.")
+        if (other := owners.setdefault(dataset_path(name), name)) != name:
+            raise ValueError(f"{name!r} cannot be saved: in a file, it has the same path as {other!r}; rename one")
+    for path, name in owners.items():
+        while path := path.rpartition("/")[0]:
+            if path in owners:
+                raise ValueError(f"{name!r} cannot be saved below the array {owners[path]!r}; rename one of them")
 
 
 def digest(values: np.ndarray | bytes) -> str:
@@ -270,6 +293,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
             number = RACKS_FORMAT
         if self.tables:
             number = SPLIT_FORMAT
+        if any(name.endswith(FILL) for name in arrays):
+            number = MASKED_FORMAT
         outer = {"format": number, "digest": digest(canonical(body)), "manifest": body}
         return json.dumps(outer, indent=1) + "\n"
 
@@ -283,9 +308,9 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         """
         outer = parse_json(text, "manifest")
         if isinstance(outer, dict):
-            refuse_newer(outer.get("format"), SPLIT_FORMAT, "the checkpoint")
-        if not isinstance(outer, dict) or outer.get("format") not in range(FORMAT, SPLIT_FORMAT + 1):
-            raise ValueError(f"not a manifest of format {FORMAT} to {SPLIT_FORMAT}")
+            refuse_newer(outer.get("format"), MASKED_FORMAT, "the checkpoint")
+        if not isinstance(outer, dict) or outer.get("format") not in range(FORMAT, MASKED_FORMAT + 1):
+            raise ValueError(f"not a manifest of format {FORMAT} to {MASKED_FORMAT}")
         body = outer.get("manifest", {})
         try:
             intact = digest(canonical(body)) == outer.get("digest")
@@ -349,14 +374,19 @@ def stored_metadata(metadata: Mapping[str, Any]) -> dict[str, Any]:
     Raises:
         ValueError: JSON cannot hold a value, such as an array or a set.
     """
-    try:
-        return json.loads(json.dumps(metadata, default=_plain_number))
-    except (TypeError, ValueError) as error:
-        raise ValueError(f"the checkpoint metadata must be JSON-serializable: {error}") from None
+    if not isinstance(metadata, Mapping):
+        raise ValueError(f"the checkpoint metadata must be a dict, got {type(metadata).__name__}")
+    stored: dict[str, Any] = {}
+    for key, value in metadata.items():
+        try:
+            stored |= json.loads(json.dumps({key: value}, default=_plain_number))
+        except (TypeError, ValueError) as error:
+            raise ValueError(f"the checkpoint metadata must be JSON-serializable, but {key} is not: {error}") from None
+    return stored
 
 
 def _plain_number(value: object) -> Any:
-    if isinstance(value, np.generic) and isinstance(value.item(), int | float):
+    if isinstance(value, np.generic) and value.dtype.kind not in "mM" and isinstance(value.item(), int | float):
         return value.item()
     return json.JSONEncoder().default(value)  # raises the usual error
 

@@ -84,7 +84,10 @@ def walk(value: Any, leaf: Callable[[str, Any], Node], path: str = "", takes_sub
         return leaf(path, value)
     nodes = [walk(item, leaf, path_of(path, key), takes_subclasses) for key, item in items.items()]
     if isinstance(value, Mapping):
-        keys = [key if isinstance(key, str | int) else encode(key) for key in value]
+        try:
+            keys = [key if isinstance(key, str | int) else encode(key) for key in value]
+        except Unsupported as error:
+            raise Unsupported(f"{error}, as a key of {path or 'the state'}") from None
         return {"dict": [*map(list, zip(keys, nodes, strict=True))], **(details or {})}
     return {"tuple" if isinstance(value, tuple) else "list": nodes, **(details or {})}
 

@@ -20,8 +20,8 @@ import xxhash
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.host import RestoreBuffers, in_host, raw, writable
-from hpcdist.checkpoint.layout import ArrayEntry, Piece
+from hpcdist.checkpoint.host import RestoreBuffers, base_view, in_host, raw, writable
+from hpcdist.checkpoint.layout import FILL, ArrayEntry, Piece
 from hpcdist.checkpoint.partition import Block, rounds_of
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, PieceReader, UnreadableCheckpoint
 from hpcdist.checkpoint.shards import PerRank, Shard, per_rank_name, separate
@@ -33,10 +33,12 @@ from hpcdist.checkpoint.state_dicts import (
     is_flat,
     is_immutable,
     outlines_for,
+    with_inner,
     zeroed_if_absent,
 )
 from hpcdist.device import accelerator_of
 from hpcdist.device.accelerator import use_rank_gpu
+from hpcdist.device.transfers import restore_into
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all
 from hpcdist.mpi.world import guard
@@ -53,8 +55,8 @@ def restore(comm: MPI.Intracomm, checkpoint: Checkpoint, into: Mapping[Any, Any]
     Args:
         comm: The ranks that restore. Their number may differ from the number that saved.
         checkpoint: The checkpoint. It must be the same on all ranks and readable by all of them.
-        into: Destination arrays by name, in host or device memory. They must be C-contiguous and have the stored
-            shapes and dtypes. Stored arrays that are not named are skipped. All ranks must pass the same names. See
+        into: Destination arrays by name, in host or device memory. They must have the stored shapes and dtypes.
+            Stored arrays that are not named are skipped. All ranks must pass the same names. See
             `Store.restore` for sharded arrays and nested state.
 
     Raises:
@@ -67,7 +69,7 @@ def restore(comm: MPI.Intracomm, checkpoint: Checkpoint, into: Mapping[Any, Any]
     is_nested = not is_flat(into) or any(
         is_immutable(inner(value)) or f"{name}/{per_rank_name(OUTLINE, 0)}" in entries for name, value in into.items()
     )
-    if not any(comm.allgather(is_nested)):
+    if not any(comm.allgather(is_nested or any(name.endswith(FILL) for name in entries))):
         restore_arrays(comm, checkpoint, into)
         return
     outlines = outlines_for(entries, comm.rank)
@@ -91,6 +93,8 @@ def restore_arrays(comm: MPI.Intracomm, checkpoint: Checkpoint, arrays: Mapping[
     """Act like `restore`, on arrays and shards under their stored names."""
     entries = checkpoint.manifest.arrays
     arrays = {name: array for name, array in arrays.items() if not zeroed_if_absent(array, entries.get(name), name)}
+    strided = {name: inner(array) for name, array in arrays.items() if _is_strided(array)}
+    arrays |= {name: with_inner(arrays[name], np.empty(each.shape, each.dtype)) for name, each in strided.items()}
     into, shards = or_argument_error(comm, lambda: separate(arrays, comm.rank))
     per_rank = [name for name, array in arrays.items() if isinstance(array, PerRank)]
     problem = _other_rank_count(entries, per_rank, comm.size) or _misfit(entries, shards, str(checkpoint.path))
@@ -116,6 +120,15 @@ def restore_arrays(comm: MPI.Intracomm, checkpoint: Checkpoint, arrays: Mapping[
             thread.shutdown(cancel_futures=True)
         _raise_together(comm, checkpoint, reader.raise_error)  # first, or another rank's error would look like damage
         _raise_together(comm, checkpoint, lambda: reader.finish(into, shards))
+    for name, values in strided.items():
+        restore_into(base_view(values), inner(arrays[name]))
+
+
+def _is_strided(leaf: Any) -> bool:
+    """Return whether a destination is filled through a copy. On a device, a save takes only such shards."""
+    values = inner(leaf)
+    is_accepted = values.flags.writeable if isinstance(values, np.ndarray) else leaf is not values
+    return is_accepted and not values.flags.c_contiguous
 
 
 class _Reader:

@@ -200,7 +200,10 @@ def checksum_of(values: Any) -> int:
     state = xxhash.xxh3_64()
     step = max(1, PIECE * len(values) // max(1, values.nbytes)) if values.ndim else 0
     for piece in (values[at : at + step] for at in range(0, len(values), step)) if step else [values]:
-        state.update(raw(np.ascontiguousarray(in_host(piece))).data)
+        host = np.ascontiguousarray(in_host(piece))
+        if host.dtype.char in "gG" and np.finfo(host.dtype).nmant == 63:  # 6 of x86's 16 bytes are undefined
+            host = raw(host.astype(host.dtype.char)).reshape(-1, 16)[:, :10].copy()
+        state.update(raw(host).data)
     return state.intdigest()
 
 

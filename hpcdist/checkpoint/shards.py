@@ -11,7 +11,7 @@ from weakref import WeakSet
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.host import in_host
+from hpcdist.checkpoint.host import base_view, in_host
 from hpcdist.device.transfers import restore_into
 from hpcdist.schedule.layout import Layout
 
@@ -76,7 +76,7 @@ class Shard:
 
     def parts(self) -> Iterator[tuple[int, int, NDArray]]:
         """Yield the start, the stop and a flat view of each range."""
-        flat, at = self.values.reshape(-1), 0
+        flat, at = base_view(self.values).reshape(-1), 0
         for start, stop in self.ranges:
             yield start, stop, flat[at : at + stop - start]
             at += stop - start
@@ -110,7 +110,7 @@ def separate(arrays: Mapping[str, Any], rank: int) -> tuple[dict[str, NDArray], 
         elif isinstance(each, Shard):
             shards[name] = each
         else:
-            replicated[name] = each
+            replicated[name] = base_view(each)
     for name, shard in shards.items():
         inside = all(0 <= start <= stop <= math.prod(shard.shape) for start, stop in shard.ranges)
         if not inside or shard.values.size != sum(stop - start for start, stop in shard.ranges):

@@ -20,7 +20,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.checkpoint import nested
-from hpcdist.checkpoint.layout import ArrayEntry
+from hpcdist.checkpoint.host import in_host
+from hpcdist.checkpoint.layout import FILL, MASK, ArrayEntry
+from hpcdist.checkpoint.masks import is_masked, mask_and_fill, with_mask
 from hpcdist.checkpoint.nested import Node, children_of, is_tensor, items_of, path_of, values_of
 from hpcdist.checkpoint.shards import PerRank, Shard, Sharded, per_rank_name
 from hpcdist.compat.formats import refuse_newer
@@ -76,6 +78,11 @@ def _is_array(value: object) -> bool:
 def inner(leaf: Any) -> Any:
     """Return the content of a `PerRank`, `Sharded` or `Shard`, and any other value as it is."""
     return leaf.values if isinstance(leaf, PerRank | Sharded | Shard) else leaf
+
+
+def with_inner(leaf: Any, values: Any) -> Any:
+    """Return `values` in the `PerRank`, `Sharded` or `Shard` that `leaf` is, if it is one."""
+    return values if leaf is inner(leaf) else replace(leaf, values=values)
 
 
 def describe_array(array: Any) -> dict[str, Any]:
@@ -178,18 +185,31 @@ class Flattened:
         self.arrays: dict[str, Any] = {}
         self.originals: dict[str, Any] = {}
         if is_flat(state):
-            self.arrays = dict(state)
+            for name, array in state.items():
+                self._add(str.__str__(name), array)  # a manifest cannot hold a subclass, such as NumPy's
             self.originals = {name: inner(array) for name, array in state.items()}
             return
         try:
-            self.arrays[OUTLINE] = _stored(nested.walk(dict(state), self._leaf))
+            self._add(OUTLINE, _stored(nested.walk(dict(state), self._leaf)))
         except nested.Unsupported as error:
             raise TypeError(f"a dict cannot be saved, because a key is {error}; use strings or numbers") from error
+
+    def _add(self, name: str, leaf: Any, is_own: bool = False) -> None:
+        if name in self.arrays:
+            raise TypeError(f"{name} cannot be saved: in the flattened state, its name is used twice")
+        if is_masked(array := inner(leaf)):
+            mask, fill = mask_and_fill(array)
+            is_per_rank = isinstance(leaf, PerRank)  # only some ranks may have a mask
+            stored_name = per_rank_name(name, self._rank) if is_per_rank else name
+            self._add(stored_name + MASK, mask if is_per_rank else with_inner(leaf, mask), is_own or is_per_rank)
+            self._add(stored_name + FILL, fill, is_own or is_per_rank)
+            leaf = with_inner(leaf, np.asarray(array))
+        self.arrays[name] = Shard.whole(leaf) if is_own else leaf
 
     def _leaf(self, path: str, value: Any, is_own: bool = False) -> Node:
         if isinstance(value, PerRank) and not _is_array(value):
             return self._per_rank(path, value.values)
-        if isinstance(value, np.generic) and isinstance(value.item(), PLAIN_VALUES):
+        if isinstance(value, np.generic) and value.dtype.kind not in "mM" and isinstance(value.item(), PLAIN_VALUES):
             return {"value": value.item(), **({"type": value.dtype.name} if value.dtype.kind in "biufV" else {})}
         if isinstance(value, PLAIN_VALUES):
             return {"value": value}
@@ -201,13 +221,12 @@ class Flattened:
             advice = f"use {nested.SUPPORTED}; vars(x) gives the attributes of an object x"
             raise TypeError(f"{path} cannot be saved: it is {error}; {advice}") from None
         is_whole = leaf is inner(leaf)
-        if path in self.arrays:
-            raise TypeError(f"{path} cannot be saved: in the flattened state, its name is used twice")
         if is_own and not is_whole:
             raise TypeError(f"{path} cannot be saved: it is sharded or per rank itself, so move it out of PerRank")
-        self.arrays[path] = Shard.whole(leaf) if is_own else leaf
+        self._add(path, leaf, is_own)
         self.originals[path] = inner(value)
-        return {"array": path, "whole": is_whole, **describe_array(inner(value))}
+        node = {"array": path, "whole": is_whole, **describe_array(inner(value))}
+        return node | {"masked": True} if is_masked(leaf) else node
 
     def _storable(self, array: Any) -> Any:
         return _View(array).leaf
@@ -215,7 +234,7 @@ class Flattened:
     def _per_rank(self, path: str, value: Any) -> Node:
         """Add this rank's own state, with an outline of its own."""
         node = nested.walk(value, partial(self._leaf, is_own=True), path_of(per_rank_name(path, self._rank), "values"))
-        self.arrays[path_of(path, OUTLINE)] = PerRank(_stored({"dict": [["values", node]]}))
+        self._add(path_of(path, OUTLINE), PerRank(_stored({"dict": [["values", node]]})))
         return {"per_rank": path}
 
 
@@ -240,7 +259,7 @@ class _View:
         if by_rows is not None:
             self.leaf = _shard_of(by_rows, values)
         else:
-            self.leaf = values if given is inner(given) else replace(given, values=values)
+            self.leaf = with_inner(given, values)
 
         def write_back() -> None:
             if host is not local:
@@ -273,9 +292,8 @@ def _shard_of(tensor: Any, values: NDArray) -> Shard:
 def outlines_for(entries: Mapping[str, ArrayEntry], rank: int) -> dict[str, Any]:
     """Return destinations for a checkpoint's outline, and for those of one rank's nested `PerRank` values."""
     own = per_rank_name(f"/{OUTLINE}", rank)
-    arrays = {
-        name: np.empty(entries[name].shape, np.uint8) for name in entries if name == OUTLINE or name.endswith(own)
-    }
+    names = (name for name in entries if name == OUTLINE or name.endswith(own))
+    arrays = {name: np.empty(entries[name].shape, np.uint8) for name in names if entries[name].dtype == "|u1"}
     return {name: array if name == OUTLINE else Shard.whole(array) for name, array in arrays.items()}
 
 
@@ -315,12 +333,12 @@ class Destinations:
 
     def _merged(self, path: str, value: Any, node: Node) -> Pending:
         """Plan the restore of `value`, which is None if only the checkpoint has this entry."""
-        if node is None and (path in self._entries if is_immutable(value) else _is_array(value)):
-            node = {"array": path}  # the restore reports it if there is no such array
+        if node is None and (path in self._entries if value is None or is_immutable(value) else _is_array(value)):
+            node = {"array": path, "whole": True, "masked": True}  # the restore reports it if there is no such array
         if isinstance(value, PerRank) and (node is None or "array" in node):
             name = per_rank_name(path, self._rank)
             if name in self._entries and (value.values is None or is_immutable(value.values)):
-                return self._per_rank(path, value, {**(node or {}), "array": name, "whole": True})
+                return self._per_rank(path, value, {**(node or {}), "array": name, "whole": True, "masked": True})
         if node is None:
             raise ValueError(f"the checkpoint has no entry {path}")
         if "per_rank" in node:
@@ -328,7 +346,7 @@ class Destinations:
             outline = self._outlines.get(per_rank_name(name, self._rank))
             return self._per_rank(name, value, top_nodes(outline.values)["values"] if outline else {"value": None})
         if "array" in node:
-            return self._array(path, value, node)
+            return self._array_with_mask(path, value, node)
         children = children_of(node)
         if children is None:
             return partial(nested.decode, node)
@@ -361,6 +379,34 @@ class Destinations:
         for key, item in items.items():  # not `update`, which adds in a Counter
             value[key] = item
         return value
+
+    def _array_with_mask(self, path: str, value: Any, node: Node) -> Pending:
+        """Plan the restore of an array and of its mask. If none is stored, a masked destination keeps its own."""
+        is_per_rank = isinstance(value, PerRank)
+        name = per_rank_name(node["array"], self._rank) if is_per_rank else node["array"]
+        # A whole array has no mask unless its node allows it, because in a `Run` that may be another rank's.
+        has_mask = name + FILL in self._entries and node.get("masked", not node.get("whole"))
+        has_mask &= name + MASK not in self._into  # the program reads it as an array of its own
+        given = inner(value)
+        if not (has_mask or is_masked(given)):
+            return self._array(path, value, node)
+        data = np.require(given.data, None, "W") if is_masked(given) else given  # `np.ma.masked` is read-only
+        pending = self._array(path, with_inner(value, data), node)
+        extras = {}
+        if has_mask:
+            shape = self._entries[name].shape if value is given else np.shape(given)
+            extras = {MASK: np.empty(shape, bool), FILL: np.empty(2, self._entries[name + FILL].dtype)}
+            self.arrays[name + MASK] = Shard.whole(extras[MASK]) if is_per_rank else with_inner(value, extras[MASK])
+            self.arrays[name + FILL] = Shard.whole(extras[FILL]) if is_per_rank else extras[FILL]
+
+        def result() -> Any:
+            array = inner(pending())
+            if array is data and is_masked(given) and given.flags.writeable:
+                array = given
+            array = with_mask(in_host(array), extras[MASK], extras[FILL]) if has_mask else array
+            return value if array is given else with_inner(value, array)
+
+        return result
 
     def _array(self, path: str, value: Any, node: Node) -> Pending:
         entry = self._entries.get(node["array"])

@@ -15,12 +15,14 @@ time to plan a save grows with the row ranges of all ranks.
 from __future__ import annotations
 
 import logging
+import operator
 import os
 import shutil
 import time
 import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from itertools import zip_longest
 from pathlib import Path
 from types import TracebackType
 from typing import Any, cast
@@ -35,10 +37,13 @@ from hpcdist.checkpoint.host import Joined, Snapshot, in_host
 from hpcdist.checkpoint.incremental import PreviousCheckpoint
 from hpcdist.checkpoint.layout import (
     COMPRESSIONS,
+    DIGESTS,
     LAYOUTS,
     STATE,
     SUPERSEDED,
+    WHOLE,
     Shapes,
+    check_names,
     directory_name,
     shapes_of,
     shard_name,
@@ -58,11 +63,11 @@ from hpcdist.checkpoint.reader import (
     newest_to_resume,
 )
 from hpcdist.checkpoint.regular import writers_of_regular
-from hpcdist.checkpoint.restoring import restore
+from hpcdist.checkpoint.restoring import or_argument_error, restore
 from hpcdist.checkpoint.saving import BackgroundSave, SaveSpec, conclude
 from hpcdist.checkpoint.sharded_saving import ShardedWrites, gathered, plan_writes, refuse_differences
 from hpcdist.checkpoint.shards import Shard, separate
-from hpcdist.checkpoint.state_dicts import OUTLINE, Flattened, first_difference
+from hpcdist.checkpoint.state_dicts import OUTLINE, Flattened, first_difference, inner
 from hpcdist.checkpoint.visibility import Visibility
 from hpcdist.checkpoint.writer import begin, make_room, set_aside
 from hpcdist.compat.deprecation import renamed_arguments
@@ -80,7 +85,8 @@ from hpcdist.util.storage import exists, matching
 logger = logging.getLogger(__name__)
 
 MOST_PRUNED = 5  # checkpoints that may disappear during one `restore_newest`
-STORABLE = "biufc"  # NumPy dtype kinds that every HDF5 library supports
+STORABLE = frozenset(np.typecodes["AllInteger"] + np.typecodes["AllFloat"] + "?")  # what HDF5 libraries support
+MOST_AXES = 32  # HDF5's limit
 
 
 @dataclass(frozen=True)
@@ -239,8 +245,8 @@ class Store:
 
         Args:
             checkpoint: A checkpoint from `newest` or `inspect`. It may have been saved by any number of ranks.
-            into: Destination arrays by name, in host or device memory. They must be C-contiguous and have the stored
-                shapes and dtypes. Stored arrays that are not named are skipped. For a `Sharded` destination, each rank
+            into: Destination arrays by name, in host or device memory. They must have the stored shapes and dtypes,
+                and on a device be C-contiguous. Other stored arrays are skipped. For a `Sharded` destination, each rank
                 reads only its rows, whatever layout saved them. A nested state is completed in place: plain values are
                 replaced and missing entries created, so pass it to `load_state_dict` afterwards.
 
@@ -250,6 +256,9 @@ class Store:
                 of `into` are then undefined. Call `put_aside` and `newest` to fall back to an older checkpoint.
         """
         restore(self.comm, checkpoint, into)
+        self._continue_from(checkpoint)
+
+    def _continue_from(self, checkpoint: Checkpoint) -> None:
         self._latest_step = checkpoint.step
         self._restored = anchored(checkpoint.path)
         self._ownership.build_on(checkpoint)
@@ -342,6 +351,7 @@ class Store:
             StorageError: That subclass, if a write failed.
             DivergedError: That subclass, if an array violates `require_finite`, as a diverged optimizer's do.
         """
+        step = or_argument_error(self.comm, lambda: _as_integer(step))
         if step == self._interrupted_step:  # the program repeats that save
             self._give_up()
         self.wait()
@@ -349,7 +359,7 @@ class Store:
         arrays, shards = on_all(self.comm, lambda: _storable(arrays, self.comm.rank))
         given = {} if metadata is None else metadata
         self._share_outline(arrays)
-        _agree_on(self.comm, "the step and the names, shapes and dtypes of the saved arrays", (step, shapes_of(arrays)))
+        _agree_on_arrays(self.comm, step, arrays)
         if step == self._latest_step and self._is_stored(step, arrays, shards, given):
             return
         self._latest_step = step
@@ -365,6 +375,9 @@ class Store:
                 sharded = ShardedWrites({}, {}, {})
         self._require_writers(sharded)
         shapes = {**shapes_of(arrays), **sharded.shapes}
+        if shapes != self._shapes:
+            reserved = (DIGESTS, WHOLE) if sharded.regular else ()
+            or_argument_error(self.comm, lambda: check_names([*shapes, *reserved]))
         stored = on_root(self.comm, lambda: stored_metadata(given))
         self._ownership.claim(step)
         superseded = self._ownership.superseded()
@@ -612,6 +625,23 @@ def _contiguous(rows: Mapping[str, Any]) -> Mapping[str, NDArray]:
     }
 
 
+def _as_integer(step: int) -> int:
+    try:
+        return operator.index(step)
+    except TypeError:
+        raise TypeError(f"step must be an integer, got {step!r}") from None
+
+
+def _agree_on_arrays(comm: MPI.Intracomm, step: int, arrays: Mapping[str, NDArray]) -> None:
+    own = [f"step {step}", *(f"{name} as {values.dtype.str}{list(values.shape)}" for name, values in arrays.items())]
+    pairs = zip_longest(own, comm.bcast(own), fillvalue="nothing")
+    problem = next((f"it has {entry} instead of {first}" for entry, first in pairs if entry != first), "")
+    rule = "the step and the order, names, shapes and dtypes of the saved arrays must be the same on all ranks"
+    for rank, difference in enumerate(comm.allgather(problem)):
+        if difference:
+            raise AgreedError(f"{rule}, but rank {rank} differs from rank 0: {difference}")
+
+
 def _storable(state: Mapping[Any, Any], rank: int) -> tuple[dict[str, NDArray], dict[str, Shard]]:
     """Return the replicated and the sharded arrays of a state, after checking their dtypes and `require_finite`."""
     flattened = Flattened(state, rank)
@@ -624,7 +654,10 @@ def _storable(state: Mapping[Any, Any], rank: int) -> tuple[dict[str, NDArray], 
 def check_dtypes(arrays: Mapping[str, Any]) -> None:
     """Raise TypeError if HDF5 cannot hold one of the arrays or shards."""
     for name, values in arrays.items():
-        if getattr(values.dtype, "kind", "O") not in STORABLE:
+        if not hasattr(inner(values), "nbytes") or len(values.shape) > MOST_AXES:
+            raise TypeError(f"{name} cannot be saved: it must be a dense array with at most {MOST_AXES} axes")
+        dtype = values.dtype  # h5py would write a byte-swapped complex long double in the native order
+        if not isinstance(dtype, np.dtype) or dtype.char not in STORABLE or dtype.isbuiltin == 2 or dtype == ">G":
             raise TypeError(
                 f"{name} has dtype {values.dtype}, which HDF5 does not support; save it as another dtype, for example "
                 "bfloat16 as a view of uint16"

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint import hdf5
 from hpcdist.checkpoint.extra_state import EXTRA_STATE, decode, tensor_in, unsaved_warnings
-from hpcdist.checkpoint.layout import LOOP, STATE_DICT, TORCH_DTYPES, rows
+from hpcdist.checkpoint.layout import FILL, LOOP, MASK, STATE_DICT, TORCH_DTYPES, rows
 from hpcdist.checkpoint.nested import children_of
 from hpcdist.checkpoint.reader import Checkpoint, PieceReader
 from hpcdist.checkpoint.state_dicts import OUTLINE, top_nodes, torch_dtypes, with_arrays_inside
@@ -89,7 +89,8 @@ def matching(checkpoint: Checkpoint, pattern: str) -> list[str]:
     found = found or [name for name in names if fnmatchcase(name, f"{pattern}/*")]
     if not found:
         raise ValueError(f"no array of {checkpoint.path} matches --only {pattern!r}; available: {', '.join(names)}")
-    return found
+    masks = (name + end for name in found for end in (MASK, FILL) if name + end in checkpoint.manifest.arrays)
+    return [*dict.fromkeys([*found, *masks])]
 
 
 def default_pattern(checkpoint: Checkpoint) -> str | None:

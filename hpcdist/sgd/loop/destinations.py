@@ -57,7 +57,7 @@ class ExactDestinations(Destinations):
         plain: Container[str],
         kept: Sequence[Any],
     ) -> None:
-        self._addresses = {memory_of(inner(value)) for value in _members(kept)}
+        self._addresses: dict[int, Any] = {memory_of(inner(value)): inner(value) for value in _members(kept)}
         self._in_place = {id(value) for name in into if name in plain for value in _members(into[name])}
         self._in_place -= {id(value) for value in _members(kept)}
         self.other_functions: dict[str, str] = {}
@@ -98,18 +98,24 @@ class ExactDestinations(Destinations):
         if "type" in node:
             return self._viewed(path, value, node)
         fits = _fits(value, node, self._entries[node["array"]])
-        is_first = fits and memory_of(value) not in self._addresses
-        if is_first:
-            self._addresses.add(memory_of(value))
+        earlier: Any = self._addresses.get(memory_of(value))  # the longest array so far that begins there
+        is_first = fits and earlier is None
+        is_longer = fits and not is_first and not is_tensor(value) and value.nbytes > earlier.nbytes
+        if is_first or is_longer:
+            self._addresses[memory_of(value)] = value
         if is_first and (is_tensor(value) or writable(value)):
             return self._filled(node, value)
         stored = self._created(node)
+        is_part = isinstance(value, np.ndarray) and value is self._into.get(path)  # it may be read-only
+        is_alike = fits or (is_part and (value.shape, value.dtype) == (stored.shape, stored.dtype))
         self._filled(node, stored)
 
         def result() -> Any:
             if is_first:
                 restore_into(value, stored)
-            return value if fits and _bytes_of(value) == _bytes_of(stored) else _placed(stored, node)
+            elif is_longer:
+                _restore_around(earlier, value, stored)
+            return value if is_alike and _bytes_of(value) == _bytes_of(stored) else _placed(stored, node)
 
         return result
 
@@ -143,6 +149,15 @@ def _fits(value: Any, node: Node, entry: ArrayEntry) -> bool:
         return describe_array(value)["torch"] == node.get("torch") and 0 not in value.stride()
     is_read_only = isinstance(value, np.ndarray) and not value.flags.writeable
     return value.dtype.str == entry.dtype and "torch" not in node and node.get("on") != "jax" and not is_read_only
+
+
+def _restore_around(view: Any, array: Any, stored: Any) -> None:
+    """Fill `array` with `stored`, unless that changes `view`, which shares its memory and has been restored."""
+    expected = _bytes_of(view)
+    before = array.copy()
+    restore_into(array, stored)
+    if _bytes_of(view) != expected:
+        restore_into(array, before)
 
 
 def _bytes_of(array: Any) -> bytes:

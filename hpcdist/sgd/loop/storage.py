@@ -21,11 +21,11 @@ from mpi4py import MPI
 from hpcdist.checkpoint import nested
 from hpcdist.checkpoint.finite import diverged, has_nan, is_finite, memory_of
 from hpcdist.checkpoint.host import in_host
-from hpcdist.checkpoint.layout import LOOP, ArrayEntry
+from hpcdist.checkpoint.layout import FILL, LOOP, MASK, ArrayEntry, check_names
 from hpcdist.checkpoint.reader import Checkpoint
 from hpcdist.checkpoint.restoring import or_argument_error, refuse_other_rank_count, restore_arrays
 from hpcdist.checkpoint.sharded_saving import checksum_of
-from hpcdist.checkpoint.shards import Shard
+from hpcdist.checkpoint.shards import Shard, separate
 from hpcdist.checkpoint.state_dicts import OUTLINE, Flattened, inner, outlines_for, top_nodes
 from hpcdist.checkpoint.store import Store, check_dtypes
 from hpcdist.compat.formats import refuse_newer
@@ -51,7 +51,8 @@ def _own_name(rank: int, name: str) -> str:
 
 
 def _below(part: str, names: Collection[str]) -> list[str]:
-    return [name for name in names if name == part or name.startswith(f"{part}/")]
+    own = (part, part + MASK, part + FILL)
+    return [name for name in names if name in own or name.startswith(f"{part}/")]
 
 
 class _GpuTensor:
@@ -150,6 +151,8 @@ class RunStore(Store):
         self._warn = warn
         self._has_drifted = False
         contents = self._contents(comm)  # refuses now what the first save would
+        replicated, shards = or_argument_error(comm, lambda: separate(contents.arrays, comm.rank))
+        or_argument_error(comm, lambda: check_names(replicated | shards if comm.rank == 0 else shards))
         arrays = self._guarded(contents)
         self._has_nan = {name: has_nan(array) for name, array in arrays.items() if not is_finite(array)}  # masks
         memory = {part: {memory_of(arrays[name]) for name in _below(part, arrays)} for part in parts}
@@ -236,6 +239,7 @@ class RunStore(Store):
 
     def _own_arrays(self, arrays: Mapping[str, Any]) -> dict[str, Shard]:
         small = {name: np.asarray(in_host(array)) for name, array in arrays.items() if array.nbytes <= SMALL}
+        small = {name: array for name, array in small.items() if not name.endswith(FILL)}  # it sets the format number
         stored = {name: array for name, array in arrays.items() if name not in small}
         stored[PACKED] = np.frombuffer(json.dumps(nested.encode(small)).encode(), np.uint8)
         return {_own_name(self.comm.rank, name): Shard.whole(array) for name, array in stored.items()}
@@ -278,7 +282,8 @@ class RunStore(Store):
             comm, lambda: ExactDestinations(state, outlines, view.entries, comm.rank, plain, kept)
         )
         refuse_other_rank_count(comm, view.entries, destinations.per_rank)
-        super().restore(checkpoint, view.stored_form(destinations.arrays))
+        restore_arrays(comm, checkpoint, view.stored_form(destinations.arrays))
+        self._continue_from(checkpoint)
         destinations.finish()
         for path, function in destinations.other_functions.items():
             self._warn(f"{path} was the function {function}, which cannot be saved; the script must assign it again")

@@ -1,0 +1,30 @@
+"""NumPy's masked arrays in a checkpoint: the data under the array's name, and the rest in two arrays beside it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+
+def is_masked(value: object) -> bool:
+    """Return whether `value` is a masked array, without importing `numpy.ma`, which is slow."""
+    return isinstance(value, np.ndarray) and hasattr(value, "hardmask")
+
+
+def mask_and_fill(array: Any) -> tuple[NDArray, NDArray]:
+    """Return the mask, and an array of the fill value and of whether the mask is hard."""
+    fill = np.asarray(array.view(np.ma.MaskedArray).fill_value)  # `np.ma.masked` has none itself
+    return np.ma.getmaskarray(array), np.array([fill, array.hardmask], fill.dtype)
+
+
+def with_mask(array: NDArray, mask: NDArray, fill: NDArray) -> NDArray:
+    """Give a masked array the results of `mask_and_fill` in place, or return a masked view of a plain array."""
+    masked: Any = array if is_masked(array) else np.ma.asarray(array)
+    if not np.array_equal(np.ma.getmaskarray(masked), mask):
+        masked.unshare_mask().soften_mask()  # other arrays may have been created with the same mask
+        masked.mask = mask
+    if masked.fill_value != fill[0]:  # a default may be out of the dtype's range, and cannot be assigned
+        masked.fill_value = fill[0]
+    return masked.harden_mask() if fill[1] else masked.soften_mask()

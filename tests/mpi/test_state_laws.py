@@ -1,0 +1,118 @@
+"""What a save accepts, a restore returns: generated cases, and the rules of masked arrays that they do not reach."""
+
+import json
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+
+from hpcdist import ArgumentError, Run, explicit
+from hpcdist.checkpoint import Store, committed, hdf5, inspect, read
+from hpcdist.checkpoint.tool import convert, export
+from hpcdist.mpi import watched
+
+pytest.importorskip("hypothesis")
+from support import state_laws as laws
+
+pytestmark = pytest.mark.mpi
+
+COMM = MPI.COMM_WORLD
+scaled = pytest.mark.parametrize("scale", [1, pytest.param(25, marks=[pytest.mark.soak, pytest.mark.limit(1800)])])
+
+
+@scaled
+def test_a_store_returns_what_it_has_accepted(scale):
+    laws.check_on_all_ranks(laws.store_law, laws.store_cases(), 60 * scale)
+
+
+@scaled
+def test_a_run_returns_what_it_has_accepted(scale):
+    laws.check_on_all_ranks(laws.run_law, laws.run_cases(), 40 * scale)
+
+
+@scaled
+def test_an_optimizer_continues_from_its_saved_state(scale):
+    laws.check_on_all_ranks(laws.optimizer_law, laws.optimizer_cases(), 10 * scale)
+
+
+@scaled
+def test_steps_and_metadata_are_returned_or_refused_by_name(scale):
+    laws.check_on_all_ranks(laws.argument_law, laws.argument_cases(), 30 * scale)
+
+
+def test_a_masked_part_resumes_in_place_and_may_hide_nan(shared):
+    def launch(batches):
+        field = np.ma.array([1.0, 2.0, 3.0])
+        run = Run(shared, field=field, values={"mean": np.ma.masked})
+        for _ in run.epochs(batches):
+            for _ in run.enumerate(range(1)):
+                field[:] = np.nan
+                field[:] = np.ma.masked
+        return field, run.values.mean
+
+    launch(1)
+    field, mean = launch(1)
+    assert field.mask.tolist() == [True] * 3
+    assert mean.mask
+
+
+def test_a_read_only_part_resumes(shared):
+    steps = []
+    for _ in range(2):
+        run = Run(shared, table=np.broadcast_to(1.0, (3, 2)))
+        steps += [number for number, _ in run.enumerate(range(2))]
+    assert steps == [0, 1]
+
+
+def test_a_destination_keeps_its_mask_if_none_is_stored(shared):
+    into = {"field": np.ma.array([0.0, 0.0], mask=[True, False])}
+    with Store(COMM, shared) as store:
+        store.save(1, {"field": np.array([1.0, 2.0])})
+        store.restore_newest(into)
+    assert into["field"].tolist() == [None, 2.0]
+
+
+def test_a_conversion_and_an_export_keep_the_mask(shared, tmp_path):
+    with Store(COMM, shared) as store:
+        store.save(1, {"field": np.ma.masked_values([1.0, -9.0], -9.0), "other": np.ones(2)})
+    copy = convert.convert(inspect(committed(shared)[0]), tmp_path / "copy", 2, "gzip", False, lambda nbytes: None)
+    assert json.loads((copy / "manifest.json").read_text())["format"] == 7
+    export.export(inspect(copy), export.matching(inspect(copy), "field"), tmp_path / "field.npz", lambda nbytes: None)
+    with np.load(tmp_path / "field.npz") as file:
+        arrays = {name: values.tolist() for name, values in file.items()}
+    assert arrays == {"field": [1, -9], "field.__mask__": [False, True], "field.__fill__": [-9, 0]}
+    flat = {name: np.zeros_like(values) for name, values in read(inspect(copy)).items()}
+    with Store(COMM, shared) as store:
+        store.restore_newest(flat)
+    assert {name: flat[name].tolist() for name in arrays} == arrays
+
+
+@pytest.mark.skipif(np.lib.NumpyVersion(np.__version__) < "2.0.0", reason="needs more than 32 axes")
+def test_too_many_axes_are_refused_by_name(shared):
+    with Store(COMM, shared) as store, pytest.raises(RuntimeError, match="qubits cannot be saved"):
+        store.save(1, {"qubits": np.ones((1,) * 33)})
+
+
+def test_a_run_refuses_a_name_below_another_when_it_is_created(shared):
+    with pytest.raises(ArgumentError, match="'w/kernel/Adam' cannot be saved below the array 'w/kernel'"):
+        Run(shared, w={"kernel": np.ones(2), "kernel/Adam": np.ones(2)})
+
+
+def test_explicit_warns_once_and_only_of_masked_values(comm, caplog):
+    watched._warn_of_masked_values.cache_clear()
+    counts = []
+    for mask in (False, True, True):
+        explicit.allreduce(comm, np.ma.array(np.ones(4), mask=[mask, False, False, False]), "ring")
+        counts.append(caplog.text.count("has masked values"))
+    assert counts == [0, 1, 1]
+
+
+@pytest.mark.parametrize("compression", ["none", "gzip"])
+def test_byte_swapped_arrays_survive_partial_chunks_and_incremental_saves(shared, monkeypatch, compression):
+    monkeypatch.setattr(hdf5, "CHUNK", 16)
+    state = {"frozen": np.arange(999, dtype=">f4"), "changing": np.zeros(7, ">f4")}
+    with Store(COMM, shared, compression=compression) as store:
+        for step in (1, 2):
+            state["changing"] += 1
+            store.save(step, state)
+    assert [read(inspect(path))["changing"].tolist() for path in committed(shared)] == [[1] * 7, [2] * 7]
