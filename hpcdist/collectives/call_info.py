@@ -449,7 +449,7 @@ def gpu_for_messages(comm: MPI.Intracomm, path: str = AUTO) -> Accelerator | Non
     info, _, _ = gather(transport, signature, problem=None, buffer=trial, out=None, table=None)
     if not info.device or paths.against_aware(info.device):
         return None
-    SEEN_BY_MPI.add(current_gpu())
+    SEEN_BY_MPI.add(current_gpu().identity)
     return accelerator_of(trial)
 
 

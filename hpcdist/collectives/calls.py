@@ -175,7 +175,7 @@ def release(comm: MPI.Comm) -> int:
     gc.collect()  # an array or a plan in a reference cycle would still count as referenced
     dropped_tags = transport.exchange(frozenset(transport.dropped), "release arrays")
     transport.take_back(dropped_tags)
-    for device in transport.devices:
+    for device in transport.devices.values():
         trim(device)
     pool = pool_of(transport)
     pool.forget_bounce_buffers(transport.free_tags)

@@ -366,9 +366,9 @@ class Collective:
         """
         plans: list[Plan] = []
         if device := accelerator_of(buffer):
-            self.transport.devices.add(device)
+            self.transport.devices[device.identity] = device
             if AWARE in (self.decision.path, self.decision.node_path) and self.transport.size > 1:
-                SEEN_BY_MPI.add(device)
+                SEEN_BY_MPI.add(device.identity)
 
         def bind() -> None:
             self._executor.connect(buffer)

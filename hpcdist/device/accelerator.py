@@ -163,7 +163,7 @@ class Accelerator(Protocol):
 
 # The devices whose pool MPI may have sent from. MPI keeps a peer's block mapped after it is freed. CUDA gives its
 # address to a later block, and then refuses to map that one for hpcdist.
-SEEN_BY_MPI: set[Accelerator] = set()
+SEEN_BY_MPI: set[str] = set()  # by identity, because a backend need not be hashable
 _IS_MEASURING = ContextVar("is within a sweep or a study", default=False)
 
 
@@ -172,7 +172,7 @@ def trim(accelerator: Accelerator, *, is_requested: bool = True) -> None:
 
     A pool that MPI has seen keeps its blocks for reuse, unless the program itself has asked for the memory.
     """
-    if accelerator not in SEEN_BY_MPI or (is_requested and not _IS_MEASURING.get()):
+    if accelerator.identity not in SEEN_BY_MPI or (is_requested and not _IS_MEASURING.get()):
         getattr(accelerator, "trim", lambda: None)()
 
 

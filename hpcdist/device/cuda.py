@@ -131,14 +131,14 @@ class CudaAccelerator:
 
     def _new_block(self, nbytes: int) -> Any:
         """Allocate a block for the pool with cudaMalloc, regardless of CuPy's configured allocator."""
-        if self in SEEN_BY_MPI and not _MAY_GROW.get():
+        if self.identity in SEEN_BY_MPI and not _MAY_GROW.get():
             raise MemoryError  # `_grow` chooses the size
         return self._cupy.cuda.MemoryPointer(self._cupy.cuda.Memory(nbytes), 0)
 
     def _grow(self, nbytes: int) -> Any:
         """Allocate what no unused block can hold. Kept blocks grow in powers of two, or rising sizes would pile up."""
         _MAY_GROW.set(True)
-        if self in SEEN_BY_MPI:
+        if self.identity in SEEN_BY_MPI:
             with suppress(MemoryError):
                 if self._pool.free_bytes() >= nbytes:
                     self._pool.malloc(1 << (nbytes - 1).bit_length())  # unused at once, and split below

@@ -155,7 +155,7 @@ def _problem_on_node(needs: Sequence[int]) -> str | None:
 def _problem_on_gpu(comm: MPI.Intracomm, accelerator: Any, need: Memory) -> str | None:
     """Allocate the memory on trial. All ranks hold theirs at the same time, because they may share a GPU."""
     trials = [partial(accelerator.empty, need.device, np.uint8)]
-    if accelerator in SEEN_BY_MPI and accelerator.kind == "cuda":  # a failed trial must not stay in the pool
+    if accelerator.identity in SEEN_BY_MPI and accelerator.kind == "cuda":  # no failed trial may stay in the pool
         trials = [partial(accelerator.shortfall, need.device), partial(_reserve, accelerator, need)]
     for allocate in trials:
         held = []

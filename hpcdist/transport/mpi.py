@@ -87,7 +87,7 @@ class MpiTransport(Members):
         self.free_tags: list[int] = []
         # Device arrays that other ranks may have mapped. They must not be freed before all ranks are done with the tag.
         self.exported: dict[int, list[object]] = {}
-        self.devices: set[Accelerator] = set()  # of its plans
+        self.devices: dict[str, Accelerator] = {}  # of its plans, by identity
         self.lost_peer_data: dict[tuple[str, ...], str | None] = {}  # the result of `peer_access`, by the ranks' GPUs
         self.compiles_graphs: dict[tuple[str, str], bool] = {}  # the result of `device_check`, by the data paths
         self.dropped: set[int] = set()  # tags of plans that were garbage-collected on this rank
@@ -237,7 +237,7 @@ class MpiTransport(Members):
     def free(self) -> None:
         """Release the transport and everything built on it, without waiting for other ranks."""
         super().free()
-        for device in self.devices:
+        for device in self.devices.values():
             trim(device)
         self.node.Free()
         self.comm.Free()
