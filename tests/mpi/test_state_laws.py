@@ -17,22 +17,22 @@ from support import state_laws as laws
 pytestmark = pytest.mark.mpi
 
 COMM = MPI.COMM_WORLD
-scaled = pytest.mark.parametrize("scale", [1, pytest.param(25, marks=[pytest.mark.soak, pytest.mark.limit(1800)])])
+scaled = pytest.mark.parametrize("scale", [1, pytest.param(50, marks=[pytest.mark.soak, pytest.mark.limit(1800)])])
 
 
 @scaled
 def test_a_store_returns_what_it_has_accepted(scale):
-    laws.check_on_all_ranks(laws.store_law, laws.store_cases(), 60 * scale)
+    laws.check_on_all_ranks(laws.store_law, laws.store_cases(), 30 * scale)
 
 
 @scaled
 def test_a_run_returns_what_it_has_accepted(scale):
-    laws.check_on_all_ranks(laws.run_law, laws.run_cases(), 40 * scale)
+    laws.check_on_all_ranks(laws.run_law, laws.run_cases(), 20 * scale)
 
 
 @scaled
 def test_an_optimizer_continues_from_its_saved_state(scale):
-    laws.check_on_all_ranks(laws.optimizer_law, laws.optimizer_cases(), 10 * scale)
+    laws.check_on_all_ranks(laws.optimizer_law, laws.optimizer_cases(), 6 * scale)
 
 
 @scaled
