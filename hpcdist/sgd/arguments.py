@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 from numbers import Integral, Real
 from typing import Annotated, Any
 
@@ -16,6 +16,7 @@ from hpcdist.algorithms.custom import is_explicit
 from hpcdist.algorithms.shadowed import shadow_warnings
 from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.device import accelerator_of
+from hpcdist.device.buffers import address_of
 from hpcdist.device.overlaps import tied_pairs
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on
@@ -85,6 +86,16 @@ def checked_arrays(comm: MPI.Intracomm, parameters: Any, settings: Settings, sam
     return arrays
 
 
+def overlap_warnings(arrays: Mapping[str, Array]) -> Iterator[str]:
+    """Yield a warning if two parameters share elements. A program may have meant that only for their initial values."""
+    writable = {name: array for name, array in arrays.items() if getattr(array.flags, "writeable", True)}
+    for one, other in islice(tied_pairs(writable), 1):
+        yield (
+            f"warning: {one!r} and {other!r} overlap, but are trained as separate arrays, so read them from the "
+            "container. To tie them, pass the whole once, with the sum of the gradients"
+        )
+
+
 def setting_warnings(
     settings: Settings, layers: Sequence[Layer], sampler: DistributedSampler | None, ranks: int
 ) -> Iterator[str]:
@@ -119,7 +130,7 @@ def _problems_with_parameters(parameters: Any, leaves: list[tuple[str, Any]]) ->
     first, first_leaf = leaves[0]
     irreplaceable = tree.irreplaceable(parameters)
     names: set[str] = set()
-    writable: dict[str, Array] = {}
+    owners: dict[int, str] = {}  # by address
     for name, leaf in leaves:
         array = as_array(leaf)
         if name in names:
@@ -136,11 +147,9 @@ def _problems_with_parameters(parameters: Any, leaves: list[tuple[str, Any]]) ->
                 yield f"{name!r} can neither be written to nor replaced; put the parameters into a dict or a list"
         elif not getattr(array.flags, "writeable", True):
             yield f"{name!r} is read-only; pass a copy"
-        else:
-            writable[name] = array
+        elif array.size and (owner := owners.setdefault(address_of(array), name)) != name:
+            yield f"{owner!r} and {name!r} are the same array; pass it once, with the sum of its gradients"
         names.add(name)
-    for one, other in tied_pairs(writable):
-        yield f"{one!r} and {other!r} are the same array, or overlap; pass it once, with the sum of its gradients"
 
 
 def _problems_with_settings(parameters: Mapping[str, Array], settings: Settings, sampler: Any) -> Iterator[str]:

@@ -38,7 +38,7 @@ from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import ALIGNMENT, guessed_output_axis, is_on_gpu, layers_of
 from hpcdist.optim.policy import Policy
 from hpcdist.sgd import tree
-from hpcdist.sgd.arguments import Settings, checked_arrays, setting_warnings
+from hpcdist.sgd.arguments import Settings, checked_arrays, overlap_warnings, setting_warnings
 from hpcdist.sgd.buffers import allocate_buffers, table_selects_messages, uses_shared_memory
 from hpcdist.sgd.entries import problem_with_entries
 from hpcdist.sgd.gradients import CODEC, CompressedGradients, Gradients
@@ -214,7 +214,7 @@ class DistributedOptimizer:
         self._begin()
         state = self._weights.master, self._weights.compute, *self._updater.optimizer.buffers.values()
         require_finite(*state, *self._parameters.contiguous_originals())
-        for warning in setting_warnings(settings, layers, sampler, ranks.size):
+        for warning in (*setting_warnings(settings, layers, sampler, ranks.size), *overlap_warnings(arrays)):
             self._warn(f"hpcdist: {warning}")
 
     def _warn(self, note: str) -> None:
