@@ -18,7 +18,8 @@ def overlapping_groups(labelled: Iterable[tuple[T, Any]]) -> list[list[T]]:
     """Return the labels of each group of arrays whose address ranges overlap. Their elements may only interleave."""
     groups: list[list[T]] = []
     reach = 0
-    for start, stop, label in sorted((*_span(array), label) for label, array in labelled if array.size):
+    spans = [(_span(array), label) for label, array in labelled if array.size]
+    for (start, stop), label in sorted(spans):
         if start >= reach:
             groups.append([])
         groups[-1].append(label)
@@ -29,9 +30,9 @@ def overlapping_groups(labelled: Iterable[tuple[T, Any]]) -> list[list[T]]:
 def tied_pairs(arrays: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield the pairs of names whose arrays have an element in common."""
     for group in overlapping_groups(arrays.items()):
-        tied = {name: arrays[name] for name in group}
-        places = {name: at_address(address_of(a), a.shape, a.strides, a.itemsize) for name, a in tied.items()}
-        yield from (pair for pair in combinations(group, 2) if np.shares_memory(*map(places.get, pair)))
+        members = [(name, arrays[name]) for name in group]
+        at = {name: at_address(address_of(each), each.shape, each.strides, each.itemsize) for name, each in members}
+        yield from ((one, other) for one, other in combinations(group, 2) if np.shares_memory(at[one], at[other]))
 
 
 def at_address(start: int, shape: Sequence[int], strides: Sequence[int], itemsize: int) -> np.ndarray:
