@@ -386,7 +386,7 @@ def stored_metadata(metadata: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _plain_number(value: object) -> Any:
-    if isinstance(value, np.generic) and value.dtype.kind not in "mM" and isinstance(value.item(), int | float):
+    if isinstance(value, np.generic) and isinstance(value.item(), int | float):
         return value.item()
     return json.JSONEncoder().default(value)  # raises the usual error
 

@@ -330,7 +330,7 @@ METADATA = [
     (OrderedDict(best=float("inf"), text="\ud800"), {"best": float("inf"), "text": "\ud800"}),
     ({1: 2**70}, {"1": 2**70}),
     ({"fine": 1, "history": [np.zeros(2)]}, "history"),
-    ({"fine": 1, "began": np.datetime64(5, "ns")}, "began"),
+    ({"fine": 1, "began": np.datetime64(5, "D")}, "began"),
     ({"classes": {np.int64(1): "cat"}}, "classes"),
     (["a list"], "metadata"),
     ("a string", "metadata"),
