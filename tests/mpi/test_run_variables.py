@@ -232,3 +232,25 @@ def test_arrays_that_a_saved_optimizer_holds_are_saved(shared, caplog, saved, co
         for _ in run.enumerate(range(3)):
             optimizer.step({"w": np.ones(3)} if isinstance(given, dict) else [np.ones(3)])
     assert "not saved" not in caplog.text
+
+
+def test_arrays_that_a_part_saves_through_a_closure_draw_no_warning_at_a_resume(shared, caplog):
+    def launch(epochs):
+        params = {"w": np.ones(3)}
+        with hpcdist.DistributedOptimizer(COMM, params, "adam", 0.1) as optimizer:
+
+            class Trainer:
+                def state_dict(self):
+                    return {"optimizer": optimizer.state_dict()}
+
+                def load_state_dict(self, state):
+                    optimizer.load_state_dict(state["optimizer"])
+
+            run = Run(shared, trainer=Trainer())
+            for _ in run.epochs(epochs):
+                for _ in run.enumerate(range(2)):
+                    optimizer.step({"w": np.ones(3)})
+        return run.step
+
+    assert [launch(1), launch(2)] == [2, 4]
+    assert "warning" not in caplog.text

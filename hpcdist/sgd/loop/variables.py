@@ -84,6 +84,7 @@ class Variables:
         self._first_paths: dict[bool, set[tuple]] = {}  # of the outer and the inner loop
         self._clocks = [clock() for clock in CLOCKS]
         self._visits: Counter[str] = Counter()  # by variable, in one summary
+        self._in_state: set[str] = set()  # variables whose arrays only a save has shown to belong to a part
         self.named: list[str] = []
 
     @diagnostic("the variables", lambda: None)
@@ -123,7 +124,8 @@ class Variables:
         digests: dict[str, str] = {}
         for path, mark in chain.from_iterable(loop.before.items() for loop in self._loops if not loop.is_inner):
             name = path[0]
-            if isinstance(mark, _Sample) and name not in self.named and name.rpartition(".")[2] not in self._values:
+            is_known = name in self.named or name in self._in_state
+            if isinstance(mark, _Sample) and not is_known and name.rpartition(".")[2] not in self._values:
                 digests[name] = xxhash.xxh3_64_hexdigest(f"{digests.get(name)} {mark.shape} {mark.digest}".encode())
         return digests
 
@@ -155,6 +157,8 @@ class Variables:
         changed = []
         for code, before, _ in (loop for loop in self._loops if loop.code in frames):
             now = self._summary(frames[code], reachable, {path[0].partition(".")[0] for path in before})
+            present = {*frames[code].f_globals, *_locals_of(frames[code])}
+            self._in_state.update(path[0] for path in before.keys() - now.keys() if path[0] in present)
             for path, mark in before.items():
                 has_changed = now.get(path, mark) != mark and not self._is_time(mark, now[path])
                 if has_changed and not is_copy(path[0].rpartition(".")[2], now[path]):
