@@ -3,12 +3,16 @@
 import csv
 import json
 import os
+import re
+import shlex
+from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
 import psutil
 import pytest
+from centres import write_data
 from cuda_emulation import aware_library
 from support.own_allreduce import OWN
 from support.waiting import eventually
@@ -16,6 +20,7 @@ from virtual_slurm import NAME, Slurm, hpcdist, up
 
 from hpcdist import checkpoint
 from hpcdist.algorithms.custom import EXPLICIT_MAIN, MAIN
+from hpcdist.launch.ucx import SELECT_UCX
 from hpcdist.sweep.collectives import COLLECTIVES, NCCL_CALLS, WITH_PHASES
 from hpcdist.train.output.log import read
 
@@ -30,6 +35,9 @@ RESNET = [
     *("--steps", "20", "--batch", "128", "--warmup", "5", "--checkpoint-every", "5", "--bucket-bytes", "256KiB"),
 ]
 SRUN = "srun -K --mpi=pmix --cpu-bind=cores"
+# What shortens the README's sweep, and its training study.
+FULL = "-b 64K -e 16M -f 256 --ranks 2,4,5,8", ""
+BRIEF = "-b 1K -e 1K --ranks 8 --algorithms ring", "--ranks 4 --algorithm ring"
 
 soak = pytest.mark.soak
 needs_emulation = pytest.mark.skipif(not CUPY_VENV, reason="`make test-slurm` provides the CUDA emulation")
@@ -152,6 +160,70 @@ def test_one_job_studies_the_default_algorithms_on_fashion_mnist_with_a_cuda_awa
     assert ran >= {(ranks, name, name, "aware") for ranks in (4, 6) for name in (*MAIN, "mpi")}, slurm.story(job)
     machine = json.loads((slurm.folder / "out" / "training.json").read_text())["machine"]
     assert {"cupy", "cuda", "nccl"} <= machine["devices"]["versions"].keys()
+
+
+def ucx_wheel():
+    """Return the manual's variables for the UCX wheel."""
+    [libraries] = Path(CUPY_VENV).glob("lib/python3*/site-packages/libucx/lib")
+    return {"LD_LIBRARY_PATH": str(libraries), **SELECT_UCX}
+
+
+def assert_constant_paths(rows):
+    """Check that an algorithm has the same paths at all rank counts on as many nodes. Only MPI's own may be staged."""
+    paths = defaultdict(lambda: defaultdict(set))
+    for row in rows:
+        paths[row["algorithm"], int(row["nodes"])][row["ranks"]].add(row["path"].split()[0])
+    assert set().union(*paths["ring", 2].values()) == {"aware"}
+    for (name, _), by_ranks in paths.items():
+        first, *others = by_ranks.values()
+        assert all(other == first for other in others), (name, by_ranks)
+        assert "staged" not in first or name == "MPI_Allreduce", name
+
+
+@pytest.fixture
+def large_hosts(gpu_request, tmp_path):
+    """Yield two hosts with the cores of the README's lines. Slurm knows their four GPUs only if it takes requests."""
+    up("--hosts=2", "--rate=10gbit", f"--gpus={4 if gpu_request else 0}", name=f"{NAME}r", cores=32)
+    (tmp_path / "jobscripts").symlink_to(SCRIPTS)
+    write_data(tmp_path / "data.h5")
+    yield Slurm(f"{NAME}r", tmp_path)
+    hpcdist("down", name=f"{NAME}r")
+
+
+@soak
+@pytest.mark.limit(3000)
+@pytest.mark.parametrize(
+    ("library", "gpu_request", "extent"),
+    [
+        pytest.param(ucx_wheel, "--gres=gpu:", FULL, id="wheel-gres"),
+        pytest.param(aware_library, "--gres=gpu:", FULL, id="conda-gres"),
+        pytest.param(ucx_wheel, "--gpus-per-node=", BRIEF, id="wheel-per_node"),
+        pytest.param(ucx_wheel, "", BRIEF, id="wheel-no_request"),
+    ],
+)
+def test_the_readmes_lines_run_and_keep_their_paths_with_a_cuda_aware_mpi(large_hosts, library, gpu_request, extent):
+    slurm = large_hosts
+    env = emulated(slurm, 4) | library() | {"OMP_NUM_THREADS": "1"}
+    lines = re.findall(r"^sbatch (.*)", (SCRIPTS.parent / "README.md").read_text(), re.MULTILINE)
+    shorter = [f"{extent[0]} --samples 3 --time-limit 0.001", f"{extent[1]} --rounds 3", "", ""]
+    logs = []
+    for line, options in zip(lines, shorter, strict=True):
+        words = shlex.split(re.sub(r"--gres=gpu:(\d)", gpu_request and rf"{gpu_request}\1", f"{line} {options}"))
+        job = slurm.exec("sbatch", "--parsable", "--nodes=2", *words, env=env).stdout.strip()
+        log = slurm.folder / f"job-{job}.out"
+        eventually(lambda job=job: slurm.job_state(job) in DONE, 1500, log.read_text)
+        assert slurm.job_state(job) == "COMPLETED", log.read_text()
+        logs.append(log.read_text())
+    assert [re.search(r"ranks: (\d+) on 2 nodes", log)[1] for log in logs] == ["8", "4", "4", "2"]
+    assert all(float(re.search(r"test accuracy (\S+) %", log)[1]) > 90 for log in logs[2:])
+    assert not any("AlreadyMapped" in log or "staged through" in log for log in logs)
+
+    rows = json.loads((slurm.folder / "gpu-sweep/sweep.json").read_text())["results"]
+    assert not any(row["wrong"] for row in rows)
+    assert max(row["ranks"] for row in rows) == 8
+    steps = csv.DictReader((slurm.folder / "gpu-study/training.csv").read_text().splitlines())
+    for table in (rows, [step for step in steps if step["runs"] and step["ranks"] != "1"]):
+        assert_constant_paths(table)
 
 
 @soak
