@@ -20,7 +20,6 @@ from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.collectives.executor.progress_thread import AUTO, PROGRESS, BackgroundRun
 from hpcdist.collectives.host_plans import HostPlans
 from hpcdist.collectives.library import LibraryPlans
-from hpcdist.collectives.peer_access import map_on_node
 from hpcdist.collectives.plan_executor import PlanExecutor, Scratch, SetUp
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.tuning.choice import LIBRARIES
@@ -379,6 +378,8 @@ class Collective:
             if plans[0].bound.is_graph:
                 self._on_all(plans[0].bound.connect, all_true)
             elif device and self.signature.codec and self.decision.maps_peer_memory:  # a run could not fall back
+                from hpcdist.collectives.peer_access import map_on_node  # loads the CUDA backend
+
                 map_on_node(self.transport, device, self.transport.exported[self.tag])
         except AgreedError:
             for plan in plans:
