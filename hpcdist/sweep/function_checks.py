@@ -182,8 +182,17 @@ class _DelayedRun(ExplicitRun):
     delay: Callable[[], object]
 
     def _call_functions(self) -> None:
-        self.delay()
-        super()._call_functions()
+        # Open MPI's own copies happen to wait for the default stream. Code that waits for it by name is right too.
+        cuda = cupy_with_gpu().cuda
+        default = cuda.Stream.null
+        with cuda.Stream(non_blocking=True) as stream:
+            cuda.Stream.null = stream
+            try:
+                self.delay()
+                super()._call_functions()
+            finally:
+                cuda.Stream.null = default
+                stream.synchronize()
 
 
 def _warning(trial: Trial, buffers: Buffers, notes: _Notes, seconds: float, team: MPI.Intracomm) -> str:

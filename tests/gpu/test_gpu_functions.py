@@ -32,7 +32,8 @@ def test_each_call_works_or_is_refused(comm, name):
 
 @pytest.mark.gpu_sample
 def test_only_a_function_that_ignores_the_stream_draws_a_warning(comm, known_awareness):
-    settings = options(algorithms=(RINGS + "waits_for_the_stream",), sizes=(1024,), device="cuda", library=False)
+    correct = RINGS + "waits_for_the_stream", RINGS + "waits_for_the_default_stream"
+    settings = options(algorithms=correct, sizes=(1024,), device="cuda", library=False)
     sweep = Sweep(comm, settings, gpus.GPU)
     assert sweep.run() == 0
     lucky = [replace(row, algorithm=RINGS + "ignores_the_stream") for row in sweep.results]

@@ -1,5 +1,7 @@
 """Rings as users write them. All sum correctly in a sweep of small arrays on the host, and only some do so always."""
 
+import sys
+
 import numpy as np
 from mpi4py import MPI
 
@@ -67,3 +69,11 @@ def sendrecv(comm, outgoing, right, incoming, left):
 
 waits_for_the_stream = ring_with(sendrecv)
 ignores_the_stream = ring_with(sendrecv, waits=False)
+
+
+def waits_for_the_default_stream(comm, buffer):
+    def exchange(comm, outgoing, right, incoming, left):
+        sys.modules["cupy"].cuda.Stream.null.synchronize()
+        comm.Sendrecv(outgoing, right, recvbuf=incoming, source=left)
+
+    ring_with(exchange, waits=False)(comm, buffer)
