@@ -1,12 +1,15 @@
 """Fixtures for tests with GPU buffers on one or more ranks. They run on real GPUs, or on `cuda_emulation`."""
 
 import sys
+from contextlib import nullcontext
 
 import cuda_emulation
 import pytest
 from support.memories import on_path
 from support.ranks import comm, pytest_collection_finish, pytest_runtest_makereport
 from support.train_folders import shared
+
+from hpcdist.device.accelerator import keeping_blocks
 
 __all__ = ["comm", "pytest_collection_finish", "pytest_runtest_makereport", "shared"]
 
@@ -60,3 +63,19 @@ def contexts_only_on_the_selected_gpu(request):
         return
     stray = cuda_emulation.forget_contexts(keep=sys.modules["gpus"].GPU.number)
     assert not stray or "selects_other_gpus" in request.fixturenames, f"there are contexts on the other GPUs {stray}"
+
+
+# A CUDA-aware MPI keeps freed memory mapped, which would close the peer path to all later tests of the process.
+FREEING = ("test_counts.py", "test_faulty_gpus.py", "test_kept_blocks.py")
+
+
+def pytest_collection_modifyitems(items):
+    """Run the tests that return memory to the GPU last."""
+    items.sort(key=lambda item: item.path.name in FREEING)
+
+
+@pytest.fixture(autouse=True)
+def blocks_kept_between_tests(request):
+    """Keep the blocks that MPI has seen when a test frees a communicator, as a study does."""
+    with nullcontext() if request.path.name in FREEING else keeping_blocks():
+        yield

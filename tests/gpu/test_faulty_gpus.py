@@ -87,6 +87,8 @@ def test_unused_memory_of_the_callers_pool_is_taken_back(gpu, monkeypatch, is_de
     pool, own = cupy.get_default_memory_pool() if is_default else cupy.cuda.MemoryPool(), gpu._pool
 
     class Full:
+        free_bytes = own.free_bytes
+
         def malloc(self, nbytes):
             if pool.free_bytes() >= 1 << 24:
                 raise cupy.cuda.memory.OutOfMemoryError(nbytes, 0)
