@@ -13,7 +13,7 @@ from hpcdist._version import __version__
 from hpcdist.compat.deprecation import show_deprecations
 from hpcdist.util.launcher_variables import is_shell_without_pmi, world_rank
 from hpcdist.util.lazy_group import LazyGroup
-from hpcdist.util.paths import running_command
+from hpcdist.util.paths import as_given, running_command
 
 # topic -> subcommand -> (location of its click command, summary that `--help` can print without importing MPI)
 TOPICS = {
@@ -102,13 +102,15 @@ class Main(LazyGroup):
         """Run the subcommand. If all ranks make the same usage error, only rank 0 prints it."""
         try:
             return super().invoke(ctx)
-        except click.UsageError as error:
-            if self._is_process and world_rank(os.environ) and ctx.invoked_subcommand in (*START_MPI, None):
+        except click.ClickException as error:
+            error.message = as_given(error.message)
+            is_usage = isinstance(error, click.UsageError) and ctx.invoked_subcommand in (*START_MPI, None)
+            if is_usage and self._is_process and world_rank(os.environ):
                 _leave_to_rank_0(error)
             raise
 
 
-def _leave_to_rank_0(error: click.UsageError) -> None:
+def _leave_to_rank_0(error: click.ClickException) -> None:
     """Exit without a message, unless there is reason to think that rank 0 does not have this error."""
     if "mpi4py.MPI" not in sys.modules:  # otherwise the exit waits for rank 0
         time.sleep(PATIENCE)  # a launcher may kill rank 0 as soon as any rank fails

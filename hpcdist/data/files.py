@@ -174,7 +174,7 @@ class SourceFiles:
             raise OSError(f"{file.filename} and its sources need at least {needed} open files; raise `ulimit -Hn`")
 
     def _missing(self, source: str) -> OSError:
-        return OSError(f"{self._where} needs {printable(source)}")
+        return OSError(as_given(f"{self._where} needs {printable(source)}"))
 
     def _follow(self, file: h5py.File, name: str, depth: int) -> Chunking:
         if depth > MOST_LINKS:
