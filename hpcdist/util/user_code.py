@@ -134,4 +134,4 @@ def describe_error(error: BaseException, *paths: Path) -> str:
     """Format an exception from the user's files, including the line number where it was raised."""
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if Path(frame.filename) in paths]
     where = f"{frames[-1].filename}, line {frames[-1].lineno}: " if frames else ""
-    return f"{where}{type(error).__name__}: {error}"
+    return f"{where}{type(error).__name__}: {error}".removesuffix(": ")
