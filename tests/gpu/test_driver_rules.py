@@ -78,8 +78,6 @@ class Peer:
 
 @pytest.fixture
 def peer(comm):
-    if comm.size != 2:
-        pytest.skip("needs 2 ranks")
     yield (made := Peer(comm))
     comm.Barrier()
     made.own.clear()

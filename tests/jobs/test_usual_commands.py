@@ -37,9 +37,9 @@ def test_pytest_under_a_launcher_selects_the_tests_for_several_ranks():
 
 
 @pytest.mark.parametrize("fault", ["raise KeyError", pytest.param("sys.exit(0)", marks=pytest.mark.long)])
-def test_a_function_that_fails_on_one_rank_ends_the_sweep_with_its_traceback(tmp_path, fault):
+def test_a_function_that_fails_on_one_rank_ends_the_sweep_and_names_its_line(tmp_path, fault):
     (tmp_path / "mine.py").write_text(FAULTY.format(fault=fault))
     options = "--algorithms", "ring,explicit:mine.py:allreduce", "-b", "4K", "-e", "16K", "-f", "4"
     code, output = run_in(tmp_path, *ON_TWO, HPCDIST, "sweep", *options)
     assert code == 1
-    assert 'mine.py", line 5, in allreduce' in output
+    assert "mine.py, line 5: " in output
