@@ -6,6 +6,7 @@ from mpi4py import MPI
 from support.shared_memory_laws import PyTorch, holds
 from support.train_folders import shared
 from torch import nn
+from torch.distributed.pipelining import PipelineStage
 
 import hpcdist
 from hpcdist.adapters.torch import Distributed
@@ -45,6 +46,15 @@ def test_buffers_stages_and_local_optimizers_may_differ(shared, caplog):
     optimizer.step()
     average = {name: tensor.clone() for name, tensor in norm.state_dict().items()}
     assert not drift_warnings(shared, caplog, norm=norm, stage=stage, optimizer=optimizer, average=average)
+
+
+def test_equally_shaped_stages_of_pytorch_may_differ_but_its_import_hides_nothing(shared, caplog):
+    torch.manual_seed(COMM.rank)
+    model = nn.Linear(2, 2)
+    stage = PipelineStage.__new__(PipelineStage)  # a whole one needs a process group
+    assert not drift_warnings(shared / "stages", caplog, model=model)
+    del stage
+    assert drift_warnings(shared / "replicas", caplog, model=model)
 
 
 def test_shadowed_warns(caplog):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import re
 import sys
@@ -27,15 +28,13 @@ WITH_EXPERTS = (
 
 
 def warn_of_drift(parts: Mapping[str, Part], differing: Mapping[str, Any], unlike: Collection[str]) -> bool:
-    """Name the parts whose weights differ, and return whether there are any.
+    """Name the parts whose weights differ, unless they are a pipeline's stages. Return whether there are any.
 
     Args:
         parts: The parts by name.
         differing: Rank 0's version of each array that differs between the ranks, by its name in the checkpoint.
         unlike: The names of those that have another shape on any rank, or that it lacks.
     """
-    if PIPELINES or "torch.distributed.pipelining" in sys.modules:
-        return False
     drifted: dict[str, str] = {}  # the first such array of each part
     for name, part in parts.items():
         paths = [path for path in differing if f"{path}/".startswith(f"{name}/")]
@@ -45,11 +44,19 @@ def warn_of_drift(parts: Mapping[str, Part], differing: Mapping[str, Any], unlik
         for path in paths:
             if path not in unlike and _is_floating(differing[path]) and not PER_RANK.search(path):
                 drifted.setdefault(name, path)
-    if drifted:
+    if drifted and not _has_pipeline():
         listed = ", ".join(name if name == path else f"{name} (such as {path})" for name, path in drifted.items())
         cause = WITH_EXPERTS if any(parts[name].has_experts for name in drifted) else USUAL_CAUSE
         logger.warning("hpcdist: warning: the ranks have drifted apart in %s. %s", listed, cause)
     return bool(drifted)
+
+
+def _has_pipeline() -> bool:
+    """Return whether this process has a pipeline stage. PyTorch keeps no list of its own, so this search is slow."""
+    gc.collect()
+    module = sys.modules.get("torch.distributed.pipelining.stage")
+    stage = getattr(module, "_PipelineStageBase", None)
+    return bool(PIPELINES) or (stage is not None and any(stage in type(each).__mro__ for each in gc.get_objects()))
 
 
 def _is_floating(array: Any) -> bool:
