@@ -210,9 +210,14 @@ class Comm(Imitation):
 
     def Free(self) -> None:
         """Make this `COMM_NULL`."""
+        if self._origin in (None, WORLD, SELF):
+            raise MpiError("MPI_ERR_COMM: the communicator is predefined, or has been freed")
         self._origin = None
 
-    free = Free
+    def free(self) -> None:
+        """Call `Free` if that is allowed."""
+        if self._origin not in (None, WORLD, SELF):
+            self.Free()
 
     def _checked(self, peer: int, tag: int, *wildcards: int) -> tuple[int, int]:
         peer = operator.index(peer)

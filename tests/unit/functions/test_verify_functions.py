@@ -41,6 +41,7 @@ CORRECT = STYLES | {
         "request.Wait()",
     ),
     "freed request": ring("comm.Isend(outgoing, right).Free()", "comm.Recv(incoming, left)", "comm.Barrier()"),
+    "frees if it can": function(SUM, "own = comm.Dup()", "own.free()", "own.free()", "MPI.COMM_WORLD.free()"),
     "sum in float64": function("wide = buffer.astype(float)", "comm.Allreduce(MPI.IN_PLACE, wide)", "buffer[:] = wide"),
     "padded": function(
         "count = -(-buffer.size // comm.size)",
@@ -83,6 +84,8 @@ WRONG = {
         ring("request = comm.Irecv(incoming, left)", "while not request.Test(): pass  # HERE"),
         "rank 1 waits in a loop of Test at HERE for its Irecv from rank 0",
     ),
+    "frees twice": (function(SUM, "own = comm.Dup()", "own.Free()", "own.Free()  # HERE"), "HERE", "MPI_ERR_COMM"),
+    "frees the world": (function(SUM, "MPI.COMM_WORLD.Free()  # HERE"), "HERE", "MPI_ERR_COMM"),
     "one rank leaves": (
         function("if comm.rank:", "    comm.Barrier()  # HERE"),
         "Barrier, at HERE",
