@@ -103,7 +103,7 @@ class Main(LazyGroup):
         try:
             return super().invoke(ctx)
         except click.ClickException as error:
-            error.message = as_given(error.message)
+            error.message = as_given(error.message)  # type: ignore[misc]  # a copy would lose its class
             is_usage = isinstance(error, click.UsageError) and ctx.invoked_subcommand in (*START_MPI, None)
             if is_usage and self._is_process and world_rank(os.environ):
                 _leave_to_rank_0(error)
