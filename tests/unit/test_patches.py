@@ -8,7 +8,7 @@ from support.pages import ROOT
 SOURCE = ROOT / "hpcdist"
 # A file that matches one of these changes a module or a class that is not its own.
 PATCHES = re.compile(
-    r"^\s*(?:sys\.(?:excepthook|exit)|(?:c10d|torch|dist|MPI|cupy|h5py|np|multiprocessing|threading)\.[\w.]+"
+    r"^\s*(?:sys\.(?:excepthook|exit)|(?:c10d|torch|dist|MPI|cupy|cuda|h5py|np|multiprocessing|threading)\.[\w.]+"
     r"|\w+\.__(?:next|iter|call|new|init)__|vars\(module\)\[\"_[a-z]\w+\"\]) = "
     r"|setattr\((?:owner|kind|sys\.modules)|PyType_Modified",
     re.MULTILINE,
