@@ -41,4 +41,4 @@ def test_a_study_stores_each_warning_with_its_sweep(tmp_path):
     (head,) = json.loads((tmp_path / "out/sweep.json").read_text())["sweeps"]
     left_open, hang = head["warnings"]
     assert "never waits" in left_open
-    assert all(words in hang for words in ("unbuffered sends", "on rank 1, it stands at", "unsafe_allreduce.py:35"))
+    assert all(words in hang for words in ("unbuffered sends", "on rank 1, it stands at", "unsafe_allreduce.py:37"))

@@ -41,10 +41,10 @@ def test_a_sweep_warns_once_of_a_function_that_passes_on_its_own_data(comm, caps
 @pytest.mark.parametrize(
     ("function", "said"),
     [
-        ("sends_first", r"the send to rank \d+ at \S*unsafe_allreduce.py:29 is received only after it has ended"),
+        ("sends_first", r"the send to rank \d+ at \S*unsafe_allreduce.py:31 is received only after it has ended"),
         (
             "never_waits",
-            r"rank 0 never waits for \d+ requests, such as its send to rank 1 at \S*unsafe_allreduce.py:41",
+            r"rank 0 never waits for \d+ requests, such as its send to rank 1 at \S*unsafe_allreduce.py:43",
         ),
     ],
 )
