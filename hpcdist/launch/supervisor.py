@@ -90,7 +90,9 @@ def _count_death() -> str:
 def death_counter() -> dict[str, str]:
     """Return the variable that names an empty file for `_count_death`. It lasts as long as this process."""
     with tempfile.TemporaryFile() as file:
-        return {DEATHS: f"/proc/{os.getpid()}/fd/{os.dup(file.fileno())}"}
+        descriptor = os.dup(file.fileno())
+    os.set_inheritable(descriptor, True)  # this process becomes mpirun, which would otherwise reuse the number
+    return {DEATHS: f"/proc/{os.getpid()}/fd/{descriptor}"}
 
 
 def run(command: list[str]) -> int:

@@ -68,3 +68,12 @@ def test_signals_and_exit_codes_are_forwarded(number, code):
         else:
             job.communicate("\n")
         assert job.wait(20) == code
+
+
+def test_the_count_of_deaths_outlasts_the_exec_of_the_launcher():
+    program = """
+import os
+from hpcdist.launch import supervisor
+os.execve("/bin/sh", ["sh", "-c", 'printf . >> "$HPCDIST_DEATHS" && cat "$HPCDIST_DEATHS"'], supervisor.death_counter())
+"""
+    assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout == "."
