@@ -10,6 +10,7 @@ whose namespaces also serve as the head node. docs/virtual-hosts.md describes wh
 Modules:
     plan: Describes the network and generates the `ip` and `tc` commands that build it.
     namespaces: Creates, enters and destroys Linux namespaces.
+    wire: Delays the packets between hosts, for links with a latency.
     state: Stores a running cluster's state on disk.
     slurm: Configures and starts Slurm on the hosts.
     shared_folder: Mounts a directory on the hosts over the virtual network.

@@ -22,6 +22,7 @@ def _host_rate(text: str) -> tuple[str, int]:
 
 
 RATE, HOST_RATE = Parsed("rate", plan.parse_rate), Parsed("host=rate", _host_rate)
+LATENCY = Parsed("time", plan.parse_latency)
 NAME = click.option("--name", default="hpcdist", help="Name of the virtual cluster.")
 _reported = reported(StateError, NamespaceError)
 
@@ -44,6 +45,15 @@ def cluster() -> None:
 @cluster.command()
 @click.option("--hosts", "count", type=click.IntRange(min=1), required=True, help="Number of hosts (n1, n2, ...).")
 @click.option("--rate", type=RATE, required=True, help="Link rate of each host, per direction, e.g. 200mbit.")
+@click.option(
+    "--latency", type=LATENCY, help="One-way latency between hosts, e.g. 40us. Such links have no burst or loss."
+)
+@click.option(
+    "--slowdown",
+    type=click.FloatRange(min=1),
+    metavar="FACTOR",
+    help="Run links with a latency in slow motion, so that the cores hardly matter. Hosts see the nominal rate.",
+)
 @click.option("--racks", type=click.IntRange(min=1), default=1, help="Number of racks to spread the hosts over.")
 @click.option("--rack-rate", type=RATE, help="Uplink rate of each rack, per direction. Required if --racks is above 1.")
 @click.option(
@@ -77,6 +87,8 @@ def cluster() -> None:
 def up(
     count: int,
     rate: int,
+    latency: float | None,
+    slowdown: float | None,
     racks: int,
     rack_rate: int | None,
     slow: tuple[tuple[str, int], ...],
@@ -97,6 +109,10 @@ def up(
     equipment = plan.NodeResources(cores or 4, gpus or 0, slurm_topology) if with_slurm else None
     where = str(folder.absolute()) if folder else ""
     network = plan.network(count, rate, racks, rack_rate, dict(slow), front_rate, where, lossless)
+    if latency:
+        network = plan.with_latency(network, latency, slowdown or 1.0)
+    elif slowdown:
+        raise ValueError("--slowdown slows down links with a latency; add --latency, or lower --rate")
     made = hosts.up(name, network, equipment)
     _show(made)
     for address, point in shared_folder.mount_points(made).items():
@@ -118,6 +134,8 @@ def status(name: str | None) -> None:
 def _show(each: Cluster) -> None:
     network = each.network
     between = f", {network.racks} racks, {plan.format_rate(network.rack_rate)} to each" if network.rack_rate else ""
+    if network.latency:
+        between = f", latency {network.latency * 1e6:g} us, slowdown {network.slowdown:g}"
     click.echo(f"cluster {each.name}: {len(network.hosts)} hosts{between}")
     column = "  slurm" if each.slurm else ""
     click.echo(f"  {'host':<6}{'address':<15}{'rack':>4}  {'link':<10}{'state':<7}processes{column}")

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from hpcdist.tools.cluster import namespaces, plan, shared_folder, slurm, state
+from hpcdist.tools.cluster import namespaces, plan, shared_folder, slurm, state, wire
 from hpcdist.tools.cluster.namespaces import Process
 from hpcdist.tools.cluster.plan import Host, Network, NodeResources
 from hpcdist.tools.cluster.state import Cluster, StateError
@@ -60,6 +60,8 @@ def up(name: str, network: Network, equipment: NodeResources | None = None) -> C
         slurm.check_tools()
     if network.folder:
         shared_folder.check_tools()
+    if network.latency:
+        wire.check_tools()
     with state.lock():
         if state.find(name):
             raise StateError(f"cluster {name!r} is already up; stop it with: hpcdist cluster down --name {name}")
@@ -80,6 +82,8 @@ def _build(name: str, network: Network, equipment: NodeResources | None) -> Clus
         for command in plan.switch_commands(network):
             namespaces.call(switch, command)
         cluster = Cluster(name, network, switch, {}, equipment)
+        if network.latency:
+            cluster = replace(cluster, wire=wire.start(switch, network, folder))
         if network.folder:
             shared_folder.serve(cluster)
         for host in network.hosts:

@@ -173,6 +173,10 @@ def _require_hosts_up(cluster: Cluster, names: Sequence[str]) -> None:
 
     Without this check, mpirun would hang until TCP times out.
     """
+    if cluster.wire and not cluster.wire.alive():
+        raise StateError(
+            f"the switch of {cluster.name} has ended, so its hosts cannot communicate; take it down and up"
+        )
     absent = [each for each in hosts.host_statuses(cluster) if each.host.name in names and each.state != "up"]
     if absent:
         how = ", ".join(f"{each.host.name} is {each.state}" for each in absent)

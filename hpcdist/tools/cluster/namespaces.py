@@ -167,11 +167,16 @@ def start_switch(name: str, folder: Path) -> tuple[Process, IO[str]]:
 
 def start_host(switch: Process, name: str, folder: Path) -> Process:
     """Create a virtual host's namespaces, nested in those of the cluster's `switch`, and return its init process."""
-    detach = ["sh", "-c", '"$@" &', "sh"]  # reparents `unshare` to the switch's init process
     unshare = ["unshare", "--fork", *ALL_NAMESPACES, "sh", "-c", HOST, "sh", name, str(folder)]
-    first, pipe = _start([*enter(switch, *ALL_NAMESPACES), *detach, *unshare], folder)
+    return start_daemon(switch, unshare, folder)
+
+
+def start_daemon(switch: Process, command: Sequence[str], folder: Path) -> Process:
+    """Start `command` in the namespaces of the cluster's `switch`, and return the process whose PID it prints."""
+    detach = ["sh", "-c", '"$@" &', "sh"]  # reparents it to the switch's init process
+    process, pipe = _start([*enter(switch, *ALL_NAMESPACES), *detach, *command], folder)
     pipe.close()
-    return first
+    return process
 
 
 def _start(command: list[str], folder: Path) -> tuple[Process, IO[str]]:

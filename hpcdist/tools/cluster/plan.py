@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 HEAD = "head"  # host name of the head node, where mpirun runs
 HEAD_ADDRESS = "10.77.255.254"
@@ -27,15 +27,23 @@ WINDOW, LOSSLESS_WINDOW = 4 << 20, 256 << 10
 CONGESTION_CONTROL = "reno"
 
 LOSSLESS_TCP = {
-    "wmem": f"4096 {LOSSLESS_WINDOW} {LOSSLESS_WINDOW}",
-    "rmem": f"4096 {WINDOW} {WINDOW}",  # a small receive buffer would close the window while it is still growing
     "early_retrans": "0",  # tail loss probes would retransmit hundreds of queued packets per collective
     "slow_start_after_idle": "0",
 }
 
+# On links with a latency:
+WIRE = "wire"  # the device on the head node through which the packets between hosts pass
+GAP = 0.2  # the least time for which a message occupies a port, as a share of the latency
+LATENCIES = (
+    100e-6,
+    0.1,
+)  # seconds, after the slowdown; the machine's own delays would exceed less, and TCP retries at more
+
 Command = tuple[str, ...]
 
 _RATE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmg]?)bit", re.IGNORECASE)
+_LATENCY = re.compile(r"(\d+(?:\.\d+)?)\s*(ns|us|µs|ms|s)")
+_SECONDS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0}
 _FACTOR = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9}
 
 
@@ -78,6 +86,8 @@ class Network:
         folder: Directory on this machine that the hosts mount over each network, or "" for none.
         lossless: Whether to emulate a lossless fabric such as InfiniBand, with a small TCP window and queues that are
             large enough never to drop packets.
+        latency: The nominal one-way delay between two hosts in seconds, or 0 for links with token buckets.
+        slowdown: The factor by which links with a latency are slower than their nominal rate and latency.
     """
 
     hosts: tuple[Host, ...]
@@ -86,11 +96,14 @@ class Network:
     front_rate: int | None = None
     folder: str = ""
     lossless: bool = False
+    latency: float = 0.0
+    slowdown: float = 1.0
 
     @property
     def window(self) -> int:
         """Maximum number of bytes in flight per TCP connection."""
-        return LOSSLESS_WINDOW if self.lossless else WINDOW
+        round_trip_nbytes = 2 * (1 + GAP) * self.latency * max(host.rate for host in self.hosts) / 8
+        return max(LOSSLESS_WINDOW, round(4 * round_trip_nbytes)) if self.lossless else WINDOW
 
     def host(self, name: str) -> Host:
         """Return the host named `name`.
@@ -129,6 +142,18 @@ def parse_rate(text: str) -> int:
     if bits < 1000:
         raise ValueError(f"a link rate must be at least 1kbit, got {text!r}")
     return bits
+
+
+def parse_latency(text: str) -> float:
+    """Parse a latency such as "40us" or "2ms" into seconds.
+
+    Raises:
+        ValueError: If `text` is not a positive time with a unit.
+    """
+    match = _LATENCY.fullmatch(text.strip())
+    if not match or not float(match[1]):
+        raise ValueError(f"expected a time above 0 with its unit, such as 40us or 2ms, got {text!r}")
+    return float(match[1]) * _SECONDS[match[2]]
 
 
 def format_rate(bits: int) -> str:
@@ -188,6 +213,24 @@ def network(
     return laid_out
 
 
+def with_latency(plan: Network, latency: float, slowdown: float) -> Network:
+    """Return `plan` with lossless links of this nominal `latency` in seconds, which run `slowdown` times slower.
+
+    Raises:
+        ValueError: If `plan` has parts that would not be slowed down, or the machine cannot keep such a latency.
+    """
+    for option, is_given in (("--racks", plan.racks > 1), ("--front-rate", plan.front_rate), ("--folder", plan.folder)):
+        if is_given:
+            raise ValueError(f"--latency models only the links of the hosts in one rack; remove it or {option}")
+    least, most = LATENCIES
+    if not least <= round(latency * slowdown, 9) <= most:
+        raise ValueError(
+            f"--latency times --slowdown must be from {least * 1e3:g} to {most * 1e3:g} ms, got "
+            f"{latency * slowdown * 1e3:g} ms; about 2 ms is usual"
+        )
+    return replace(plan, lossless=True, latency=latency, slowdown=slowdown)
+
+
 def on_front(address: str) -> str:
     """Map a host's IPv4 address on the MPI network to its address on the second (front-end) network."""
     return FRONT_NET + address.split(".", 2)[2]
@@ -219,6 +262,21 @@ def switch_commands(plan: Network) -> list[Command]:
     if plan.front_rate:
         commands += _head_bridge(FRONT, on_front(HEAD_ADDRESS))
     return commands
+
+
+def wire_commands() -> list[Command]:
+    """Return the commands that route the packets between hosts into the device `WIRE`. Run them on the head node."""
+    settings = {"ip_forward": 1, "conf/all/rp_filter": 0, f"conf/{WIRE}/rp_filter": 0}
+    return [
+        ("ip", "link", "set", WIRE, "mtu", str(MTU), "txqueuelen", "30000", "up"),
+        ("ip", "route", "add", "default", "dev", WIRE, "table", "1"),
+        ("ip", "rule", "add", "iif", CORE, "lookup", "1"),
+        _set_ipv4(settings),
+    ]
+
+
+def _set_ipv4(settings: Mapping[str, object]) -> Command:
+    return ("sh", "-c", " && ".join(f"echo {value} > /proc/sys/net/ipv4/{name}" for name, value in settings.items()))
 
 
 def _head_bridge(name: str, address: str) -> list[Command]:
@@ -286,9 +344,20 @@ def host_commands(plan: Network, host: Host) -> list[Command]:
             ("ip", "link", "set", device, "up"),
         )
     ]
-    settings = {"congestion_control": CONGESTION_CONTROL} | (LOSSLESS_TCP if plan.lossless else {})
-    control = " && ".join(f"echo {value} > /proc/sys/net/ipv4/tcp_{name}" for name, value in settings.items())
-    return [("ip", "link", "set", "lo", "up"), *links, ("sh", "-c", control)]
+    if plan.latency:
+        # A connection starts at its full window, and does not take a long queue for a loss.
+        packets = str(2 * plan.window // MTU)
+        tuning = "initcwnd", packets, "initrwnd", packets, "rto_min", "3s"
+        links.append(("ip", "route", "add", f"10.77.{host.rack}.0/24", "via", HEAD_ADDRESS, *tuning))
+    return [("ip", "link", "set", "lo", "up"), *links, _set_ipv4(_tcp_settings(plan))]
+
+
+def _tcp_settings(plan: Network) -> dict[str, str]:
+    settings = {"congestion_control": CONGESTION_CONTROL}
+    if plan.lossless:
+        receive = max(WINDOW, 4 * plan.window)  # a small buffer would close the window while it is still growing
+        settings |= {"wmem": f"4096 {plan.window} {plan.window}", "rmem": f"4096 {receive} {receive}", **LOSSLESS_TCP}
+    return {f"tcp_{name}": value for name, value in settings.items()}
 
 
 def shape(device: str, rate: int, verb: str = "add", lossless: bool = False) -> Command:

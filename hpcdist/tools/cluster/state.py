@@ -35,6 +35,7 @@ class Cluster:
         switch: Init process of the namespaces that hold the virtual switch and act as the head node.
         hosts: Init process of each host, by host name.
         slurm: Cores and GPUs per host as declared to Slurm, or None if the cluster runs without Slurm.
+        wire: The process that delays the packets, or None if the links have no latency.
     """
 
     name: str
@@ -42,6 +43,7 @@ class Cluster:
     switch: Process
     hosts: dict[str, Process]
     slurm: NodeResources | None = None
+    wire: Process | None = None
 
     @property
     def folder(self) -> Path:
