@@ -109,7 +109,8 @@ class Slots:
             one = step.rows_of((node - first) % between.size)
             columns = leaders[one.src].T, leaders[one.dst].T, slot * between.chunks + one.src_chunk
             count, reduce = (np.tile(column, self.count) for column in (one.count, one.reduce))
-            return Rows.of(*(column.ravel() for column in columns), count=count, reduce=reduce)
+            rows = Rows.of(*(column.ravel() for column in columns), count=count, reduce=reduce)
+            return rows if one.paired is None else replace(rows, paired=np.tile(one.paired, self.count))
 
         return [by_node(self.hierarchy, rows, step, False, step.pattern) for step in between.steps]
 

@@ -25,6 +25,7 @@ from hpcdist.algorithms.halving_doubling import PHASES as HALVING_DOUBLING
 from hpcdist.algorithms.halving_doubling import halving_doubling
 from hpcdist.algorithms.hierarchical import hierarchical, layered, pipelined_hierarchical
 from hpcdist.algorithms.recursive_doubling import recursive_doubling
+from hpcdist.algorithms.recursive_multiplying import recursive_multiplying
 from hpcdist.algorithms.ring import PHASES as RING
 from hpcdist.algorithms.ring import ring
 from hpcdist.algorithms.shadowed import shadowed
@@ -43,6 +44,7 @@ NCCL = "nccl"  # NCCL's all-reduce
 SHARED = "shared"  # through shared memory within each node
 REPRODUCIBLE = reproducible.REPRODUCIBLE  # the bits depend only on the ranks' values
 HIERARCHICAL = "hierarchical"
+MULTIPLYING = "recursive_multiplying"
 RACKS = "racks"  # two levels, within and between racks
 BY_RACK = "by_rack"  # another algorithm, with the ranks sorted by rack
 ONE_KERNEL = "one_kernel"  # "shared" on the GPUs of a node, in a kernel that synchronizes them itself
@@ -82,7 +84,7 @@ class Parameters(NamedTuple):
     """The parameters in the name of an algorithm.
 
     Attributes:
-        numbers: Its counts of pieces, blocks or channels, or its slow ranks.
+        numbers: Its counts of pieces, blocks or channels, its radix, or its slow ranks.
         inner: The algorithm whose phases it uses, or that it wraps.
         outer: The algorithm between nodes, if the name has one.
     """
@@ -125,6 +127,14 @@ class Algorithm:
         """Return whether this algorithm, or one that it contains, has `trait`."""
         return trait in self.family.traits or any(part.has(trait) for part in (self.inner, self.outer) if part)
 
+    @property
+    def phases(self) -> Phases | None:
+        """Its two phases, if it has them. They take the radix of a circulant, but not the blocks of a tree."""
+        phases = self.family.phases
+        if phases is CIRCULANT and self.numbers:
+            return Phases(*(partial(build, radix=self.numbers[0]) for build in CIRCULANT))
+        return phases
+
     def allreduce(self, ranks: Ranks) -> Schedule:
         """Build the all-reduce. Raise ValueError if there is none for these ranks."""
         if self.family.build is None:
@@ -143,7 +153,7 @@ class Algorithm:
         Raises:
             ValueError: If the algorithm has no such phase for these ranks.
         """
-        if phases := self.family.phases:
+        if phases := self.phases:
             build = phases.scatter_reduce if collective == "reduce_scatter" else phases.all_gather
             return owned_in_order(build(ranks.size))
         if self.family.name not in (SHARED, RACKS, BY_RACK):
@@ -266,7 +276,7 @@ def _read_racks(text: str) -> Parameters:
 
 
 def _read_by_rack(text: str) -> Parameters:
-    sorted_ones = *names(Trait.GENERAL), *names(Trait.MULTI_NIC)
+    sorted_ones = *names(Trait.GENERAL), MULTIPLYING, *names(Trait.MULTI_NIC)
     return Parameters(inner=_one_of(text or "ring", sorted_ones, "algorithm to sort by rack"))
 
 
@@ -283,7 +293,7 @@ def _inner(algorithm: Algorithm) -> Algorithm:
 
 
 def _phases(algorithm: Algorithm) -> Phases:
-    phases = _inner(algorithm).family.phases
+    phases = _inner(algorithm).phases
     assert phases
     return phases
 
@@ -383,6 +393,7 @@ def _two_shot(algorithm: Algorithm, ranks: Ranks) -> Schedule:
 
 _PLAIN = Trait.GENERAL | Trait.FLAT | Trait.ANY_RANKS
 _SHARDING = _PLAIN | Trait.SHARDS
+_MULTIPLYING = Trait.FLAT | Trait.ANY_RANKS | Trait.REDUNDANT | Trait.REPLACEABLE
 _MULTI_NIC = Trait.MULTI_NIC | Trait.ANY_RANKS | Trait.REPLACEABLE
 _RACKS = Trait.USES_RACKS | Trait.SHARDS | Trait.ANY_RANKS | Trait.REPLACEABLE
 _ON_NODE = Trait.IN_MEMORY | Trait.ANY_RANKS | Trait.INTERNAL
@@ -392,8 +403,9 @@ _TABLE = (
     Family("ring", _SHARDING, _flat(ring), phases=RING),
     Family("halving_doubling", _SHARDING, _flat(halving_doubling), phases=HALVING_DOUBLING),
     Family("binary_blocks", _SHARDING, _flat(binary_blocks), phases=BINARY_BLOCKS),
-    Family("circulant", _SHARDING, _flat(circulant), phases=CIRCULANT),
+    Family("circulant", _SHARDING, _flat(circulant), partial(_read_counts, "circulant", 1, "4"), CIRCULANT),
     Family("recursive_doubling", _PLAIN | Trait.REDUNDANT, _flat(recursive_doubling)),
+    Family(MULTIPLYING, _MULTIPLYING, _flat(recursive_multiplying), partial(_read_counts, MULTIPLYING, 1, "4")),
     Family("double_binary_trees", _PLAIN, _flat(double_binary_trees), _read_blocks, DOUBLE_BINARY_TREES),
     Family("direct", _SHARDING, _flat(direct), phases=DIRECT),
     Family("tree", _PLAIN, _flat(tree), phases=TREE),

@@ -23,7 +23,7 @@ from hpcdist.collectives.call_info import CallInfo, is_shared, warn_once
 from hpcdist.collectives.decision import Decision
 from hpcdist.collectives.signature import REDUCING, Signature
 from hpcdist.collectives.situation import Situation
-from hpcdist.collectives.tuning import levels, racks, reproducible
+from hpcdist.collectives.tuning import levels, racks, radix, reproducible
 from hpcdist.collectives.tuning.auto import choose_by_cost_model, choose_messages
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL, Choice, Source
 from hpcdist.device import paths
@@ -305,6 +305,7 @@ def _completed(situation: Situation, choice: Choice) -> Decision:
     is_explicit = choice.source is Source.REQUEST
     is_canonical = algorithms.is_reproducible(info.signature.algorithm)
     bounced = situation.can_bounce if is_canonical else situation.sharing.bounced and is_shared(choice.algorithm)
+    choice = _with_more_partners(situation, choice)
     name, by_levels = _across_nodes(situation, choice)
 
     why = choice.why
@@ -342,6 +343,24 @@ def _completed(situation: Situation, choice: Choice) -> Decision:
         per_round=per_round,
         requested_segment_nbytes=requested,
     )
+
+
+def _with_more_partners(situation: Situation, choice: Choice) -> Choice:
+    """Return `choice` with steps of a higher radix between nodes, if it is the links' choice and they are faster."""
+    info = situation.info
+    is_open = choice.source is Source.DEFAULT and info.signature.algorithm == AUTO and not info.keeps_order
+    if not (is_open and situation.is_allreduce) or info.signature.codec:
+        return choice
+    outer = _outer_of(choice.algorithm) if is_shared(choice.algorithm) else ""
+    if not outer and situation.nodes < situation.size:
+        return choice
+    nbytes = info.nbytes // max(1, info.nics) if outer else info.nbytes
+    model = levels.nominal_model(info.nics, info.link_rate)
+    faster = radix.faster_than(outer or choice.algorithm, situation.nodes, nbytes, model, info.nbytes <= racks.SMALL)
+    if faster is None:
+        return choice
+    name, why = faster
+    return replace(choice, algorithm=f"{SHARED}:{name}" if outer else name, why=f"{choice.why}; {why}")
 
 
 def _across_nodes(situation: Situation, choice: Choice) -> tuple[str, levels.Prediction | None]:

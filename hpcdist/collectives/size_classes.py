@@ -19,7 +19,7 @@ from hpcdist.collectives.executor.host.executor import MOST_KEPT_NBYTES, Executo
 from hpcdist.collectives.programs import Format, chosen_schedule, identity_of, lowered, sizes_for
 from hpcdist.collectives.signature import REDUCING, Signature, problem_of_options
 from hpcdist.collectives.situation import busy_nics
-from hpcdist.collectives.tuning import levels
+from hpcdist.collectives.tuning import levels, radix
 from hpcdist.collectives.tuning.auto import load_selection
 from hpcdist.collectives.tuning.choice import LIBRARY, Source
 from hpcdist.device.paths import AUTO
@@ -37,7 +37,8 @@ if TYPE_CHECKING:
 SMALLEST_CLASS = 256  # bytes; the upper limits of the size classes are the powers of two from here up
 RIDING = 1 << 13  # bytes up to which "auto" sends the data with the check, if the ranks share no memory
 MAX_RIDING = 1 << 15  # bytes that can be piggybacked on the same-call check; below the eager limits of TCP transports
-CHECK_PATTERN = "recursive_doubling"
+CHECK_PATTERN = radix.DOUBLING  # within a node; between nodes, the check has the same bits in fewer steps
+RIDERS = (CHECK_PATTERN, radix.WHOLE_ARRAYS)  # the algorithms that the check can stand in for
 
 
 class CallKind(NamedTuple):
@@ -129,12 +130,14 @@ class SizeClasses:
         leaders = range(len(topology)) if self._not_bounced else list(first_ranks.values())
         banks = self._executor.banks
         own_node = banks.node if banks else None
-        return CheckPattern(own_node, leaders, algorithms.allreduce(CHECK_PATTERN, len(leaders)))
+        pattern = radix.WHOLE_ARRAYS if len(first_ranks) > 1 and len(leaders) > 2 else CHECK_PATTERN
+        return CheckPattern(own_node, leaders, algorithms.allreduce(pattern, len(leaders)))
 
     @cached_property
     def _check_is_canonical(self) -> bool:
         """Whether data that is piggybacked on the check is added in the canonical order."""
-        return len(self._check.leaders) == self._transport.size and has_canonical_order(self._check.between)
+        size = self._transport.size
+        return len(self._check.leaders) == size and has_canonical_order(algorithms.recursive_doubling(size))
 
     def bare_check(self, name: str, identity: int) -> TypedProgram:
         """Return a program that only checks that all ranks make the same call."""
@@ -265,10 +268,17 @@ class SizeClasses:
         if prediction := decision.by_levels:
             if self._transport.any_oversubscribed and signature.algorithm == AUTO:
                 return True  # each further wait would cost a round of the scheduler
-            if signature.algorithm not in (AUTO, algorithms.SHARED, f"{algorithms.SHARED}:{CHECK_PATTERN}"):
+            if signature.algorithm not in (
+                AUTO,
+                algorithms.SHARED,
+                *(f"{algorithms.SHARED}:{name}" for name in RIDERS),
+            ):
                 return False
             return levels.riding_seconds(decision.hierarchy, nbytes, decision.model) <= prediction.seconds
-        if decision.signature.algorithm == CHECK_PATTERN and leaders == self._transport.size:
-            return True  # the check sends the same messages as the chosen algorithm
+        if (
+            decision.signature.algorithm in (CHECK_PATTERN, self._check.between.name)
+            and leaders == self._transport.size
+        ):
+            return True  # the check has the bits of the chosen algorithm
         may_override = signature.algorithm == AUTO and decision.source is not Source.EXACT_RULE
         return may_override and nbytes <= RIDING and bool(self._not_bounced)

@@ -6,10 +6,10 @@ make different calls.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from hpcdist.schedule.hierarchy import groups_of
-from hpcdist.schedule.ir import Schedule
+from hpcdist.schedule.ir import Schedule, Transfer
 from hpcdist.schedule.unbound import NOWHERE, Action, Instruction, Node, Place, Region
 
 
@@ -45,23 +45,41 @@ def message_barrier(
     """Return a barrier of `ranks` that all-reduces their stamps, and the first `units` units of the CHECK region.
 
     Args:
-        pattern: An all-reduce for `len(ranks)` ranks with one chunk, in which a rank receives once per step at most.
+        pattern: An all-reduce for `len(ranks)` ranks with one chunk, in which a rank receives at most `CHECK_INBOXES`
+            messages per step.
         ranks: The ranks that take part.
         rank: The rank to generate the instructions for.
         units: Length of the payload.
-        first: The index of the first message. The barrier uses it and the next.
+        first: The index of the first message. The barrier uses it and those that follow.
     """
-    me, instructions = ranks.index(rank), []
+    me = ranks.index(rank)
+    instructions = []
     for step, rows in pattern.rows_of(me):
         received = [row for row in rows if row.dst == me]
-        messages = [(Action.RECEIVE_CHECK, row.src) for row in received]
-        messages += [(Action.SEND_CHECK, row.dst) for row in rows if row.src == me]
-        for number, (action, peer) in enumerate(messages, first):
-            instructions.append(Instruction(action, step, units, peer=ranks[peer], number=number))
+        inboxes = [Place(Region.RECEIVED, inbox) for inbox in range(len(received))]
+        messages = [
+            Instruction(Action.RECEIVE_CHECK, step, units, targets=(inbox,), peer=ranks[row.src])
+            for row, inbox in zip(received, inboxes, strict=True)
+        ]
+        # Start with the next rank, so that the first messages of a group go to different ranks.
+        receivers = sorted((row.dst for row in rows if row.src == me), key=lambda peer: (peer - me) % pattern.size)
+        messages += [Instruction(Action.SEND_CHECK, step, units, peer=ranks[peer]) for peer in receivers]
+        instructions += [message._replace(number=number) for number, message in enumerate(messages, first)]
         instructions += [Instruction(Action.WAIT, step, number=first + number) for number in range(len(messages))]
-        for row in received:
-            incoming = Place(Region.RECEIVED, 0)
-            operands = ((incoming, NOWHERE) if row.src < me else (NOWHERE, incoming)) if row.reduce else (incoming,)
-            instructions.append(Instruction(Action.COMPARE, step))
-            instructions += [Instruction(Action.COMBINE, step, units, NOWHERE, operands, (NOWHERE,))] * bool(units)
+        instructions += [Instruction(Action.COMPARE, step, operands=(inbox,)) for inbox in inboxes]
+        if units:
+            for operands, target in _payload_sums(received, inboxes):
+                instructions.append(Instruction(Action.COMBINE, step, units, NOWHERE, operands, (target,)))
     return instructions
+
+
+def _payload_sums(received: Sequence[Transfer], inboxes: Sequence[Place]) -> Iterator[tuple[tuple[Place, ...], Place]]:
+    """Yield the operands and the target of each sum or copy that takes in a step's payloads. Lower ranks come first."""
+    for index, row in enumerate(received):
+        if row.paired:
+            yield (inboxes[index - 1], inboxes[index]), inboxes[index - 1]
+    for row, inbox in zip(received, inboxes, strict=True):
+        if not row.reduce:
+            yield (inbox,), NOWHERE
+        elif not row.paired:
+            yield (inbox, NOWHERE) if row.src < row.dst else (NOWHERE, inbox), NOWHERE

@@ -28,7 +28,8 @@ Ints = NDArray[np.int64]
 class Transfer:
     """One message of `count` chunks from rank `src` to rank `dst`.
 
-    The receiver reduces the data into its chunks if `reduce` is true, and overwrites them otherwise.
+    The receiver reduces the data into its chunks if `reduce` is true, and overwrites them otherwise. See `Rows` for
+    `paired`.
     """
 
     src: int
@@ -37,6 +38,7 @@ class Transfer:
     dst_chunk: int
     count: int
     reduce: bool
+    paired: bool = field(default=False, repr=False)
 
     def __str__(self) -> str:
         def span(first: int) -> str:
@@ -45,7 +47,7 @@ class Transfer:
         where = span(self.src_chunk)
         if self.src_chunk != self.dst_chunk:
             where += f"=>{span(self.dst_chunk)}"
-        return f"{self.src}->{self.dst} {where}{'+' if self.reduce else ''}"
+        return f"{self.src}->{self.dst} {where}{'+' * self.reduce}{'+' * self.paired}"
 
 
 @dataclass(frozen=True)
@@ -59,6 +61,8 @@ class Rows:
         dst_chunk: First chunk written on the receiver.
         count: Number of consecutive chunks.
         reduce: True to reduce into the receiver's chunks, False to overwrite them.
+        paired: True if the receiver first reduces this data with that of the previous transfer into the same chunks,
+            and then reduces the result into them. It changes only the rounding. None stands for False in all rows.
     """
 
     src: Ints
@@ -67,6 +71,7 @@ class Rows:
     dst_chunk: Ints
     count: Ints
     reduce: NDArray[np.bool_]
+    paired: NDArray[np.bool_] | None = field(default=None, repr=False)
 
     @classmethod
     def of(
@@ -103,22 +108,33 @@ class Rows:
             return NO_ROWS
         if len(parts) == 1:
             return parts[0]
-        return cls(*(np.concatenate(columns) for columns in zip(*(p.columns for p in parts), strict=True)))
+        tables = [part.all_columns for part in parts]
+        if len(set(map(len, tables))) > 1:
+            tables = [
+                (*part.columns, np.zeros(len(part), bool)) if part.paired is None else part.all_columns
+                for part in parts
+            ]
+        return cls(*(np.concatenate(columns) for columns in zip(*tables, strict=True)))
 
     @property
     def columns(self) -> tuple[NDArray, ...]:
         """The six column arrays, in the order of the fields of `Transfer`."""
         return (self.src, self.dst, self.src_chunk, self.dst_chunk, self.count, self.reduce)
 
+    @property
+    def all_columns(self) -> tuple[NDArray, ...]:
+        """The `columns`, followed by `paired` unless that is None."""
+        return self.columns if self.paired is None else (*self.columns, self.paired)
+
     def __len__(self) -> int:
         return len(self.src)
 
     def __iter__(self) -> Iterator[Transfer]:
-        return (Transfer(*row) for row in zip(*(c.tolist() for c in self.columns), strict=True))
+        return (Transfer(*row) for row in zip(*(c.tolist() for c in self.all_columns), strict=True))
 
     def select(self, which: NDArray | slice) -> Rows:
         """Return the transfers selected by a boolean mask, an index array or a slice."""
-        return Rows(*(column[which] for column in self.columns))
+        return Rows(*(column[which] for column in self.all_columns))
 
     def mirrored(self) -> Rows:
         """Return the transfers with sender and receiver swapped, all overwriting instead of reducing."""
@@ -278,6 +294,7 @@ class Schedule:
         """Format the schedule with one line per step, and mark the step with index `guilty`, if given.
 
         `0->1 c2+` means that rank 0 sends chunk 2 and rank 1 reduces it. Without the `+`, rank 1 overwrites its chunk.
+        With `++`, it first reduces the data with that of its previous message.
         """
         width = len(str(max(0, len(self.steps) - 1)))
         lines = [f"{self.name}: {self.size} ranks, {self.chunks} chunks, {len(self.steps)} steps"]

@@ -249,8 +249,8 @@ class _Lowering:
                 self._fetch(number, messages, offsets)
             else:
                 self._access_directly(number, messages)
-            for index, offset in sorted(offsets.items()):  # the order of a sum must not depend on the path
-                self._consume(number, messages[index], Location(HERE, offset))
+            # In the order of the rows, because the order of a sum must not depend on the path.
+            self._consume_all(number, [(messages[index], Location(HERE, at)) for index, at in sorted(offsets.items())])
             self._divide_sums(number)
         self._copy_unwritten_chunks()
         return tuple(self.operations)
@@ -297,7 +297,25 @@ class _Lowering:
             element = message.dst_start + offset
             self._add(kind, step, start, count, before, peer=peer, row=row.dst_chunk, segment=segment, element=element)
 
-    def _consume(self, step: int, message: _Message, operand: Location) -> None:
+    def _consume_all(self, step: int, received: list[tuple[_Message, Location]]) -> None:
+        """Add the operations that move a step's messages from the inbox to their destinations; see `Rows.paired`."""
+        sums: list[list[tuple[_Message, Location]]] = []
+        latest: dict[int, list[tuple[_Message, Location]]] = {}  # by destination
+        for message, location in received:
+            if not message.row.paired:
+                latest[message.dst_start] = []
+                sums.append(latest[message.dst_start])
+            latest[message.dst_start].append((message, location))
+        for terms in sums:
+            first, total = terms[0]
+            if len(terms) > 1:
+                terms.sort(key=lambda term: term[0].row.src)
+                operands = [location for _, location in terms]
+                unscaled = [self._is_sent_unscaled(step, message) for message, _ in terms]
+                self._add_segments(OpKind.REDUCE, step, first, total, operands, first.row.src, unscaled=unscaled)
+            self._consume(step, first, total, is_scaled=len(terms) > 1)
+
+    def _consume(self, step: int, message: _Message, operand: Location, is_scaled: bool = False) -> None:
         """Add operations that reduce or copy the data at `operand` into the destination of `message`."""
         row = message.row
         target = Location(HERE, message.dst_start)
@@ -307,7 +325,8 @@ class _Lowering:
         own_is_unscaled = self._is_unscaled(step, self.rank, message)
         if not own_is_unscaled:
             self._predivide(step, message.dst_start, message.count)
-        terms = [(self._own_operand(step, message), own_is_unscaled), (operand, self._is_sent_unscaled(step, message))]
+        is_unscaled = not is_scaled and self._is_sent_unscaled(step, message)
+        terms = [(self._own_operand(step, message), own_is_unscaled), (operand, is_unscaled)]
         operands, unscaled = zip(*(terms[::-1] if row.src < row.dst else terms), strict=True)
         self._add_segments(OpKind.REDUCE, step, message, target, operands, row.src, unscaled=unscaled)
 

@@ -143,7 +143,8 @@ class _Translation:
             last = self._instructions.pop()
             self._instructions.append(last._replace(targets=(*last.targets, target)))
             return
-        extent = next(place for place in (target, *operands) if place.region is not Region.INBOX)
+        in_arrays = (place for place in (target, *operands) if place.region is not Region.INBOX)
+        extent = next(in_arrays, Place(Region.TARGET, op.element))
         self._instructions.append(
             Instruction(Action.COMBINE, op.step, op.count, extent, operands, (target,), divisor=divisor)
         )

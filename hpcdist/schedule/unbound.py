@@ -38,6 +38,7 @@ BANK_HEADER = 128  # bytes before a bank's cells, unless these fit next to the f
 CACHE_LINE = 64  # bytes; larger cells are whole lines
 LAST_PHASE = 0xFFFFFF
 CHECK_HEADER = 16  # bytes before the payload of a check message
+CHECK_INBOXES = 3  # check messages that a rank may receive in one step
 
 
 class Region(IntEnum):
@@ -48,7 +49,7 @@ class Region(IntEnum):
     WORK = 2  # scratch space with the layout of the whole array, for partial results that are not part of the output
     INBOX = 3  # scratch space for one round, mainly for received data, in which every unit takes its full capacity
     CHECK = 4  # the payload of the outgoing check message, with the layout of the whole array
-    RECEIVED = 5  # the same for the incoming one
+    RECEIVED = 5  # the same for the incoming ones; a place's unit is the number of the inbox
     BANK = 6  # the cells of the current bank
 
 
@@ -67,8 +68,8 @@ class Action(IntEnum):
     FETCH = 9  # read the chunk whose address is in a neighbor's cell, from that neighbor's process
     MEET = 10  # in an entry bank, await a neighbor's flag and compare the stamps
     SEND_CHECK = 11  # the stamp, followed by the payload
-    RECEIVE_CHECK = 12
-    COMPARE = 13  # the received stamp
+    RECEIVE_CHECK = 12  # into the inbox of its target
+    COMPARE = 13  # the stamp in the inbox of its operand
     LEAVE = 14  # skip the rest of the stage if any stamp has differed
     VERDICT = 15  # end the run if any stamp has differed
 

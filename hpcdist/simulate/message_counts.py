@@ -12,7 +12,7 @@ from hpcdist.algorithms.hierarchical import PIECES
 from hpcdist.algorithms.sparing import PARTS
 from hpcdist.algorithms.table import Algorithm, parse
 
-_ONE_PHASE = ("recursive_doubling", "one_shot", "pairwise")
+_ONE_PHASE = ("recursive_doubling", "recursive_multiplying", "one_shot", "pairwise")
 
 
 def fewest_messages(name: str, ranks: int, hosts: int, phases: int = 2, longest_run: int | None = None) -> int:
@@ -65,7 +65,7 @@ def _phase(family: str, numbers: tuple[int, ...], ranks: int, longest_run: int |
     match family:
         case "tree":
             return ranks - 1
-        case "halving_doubling" | "binary_blocks" | "circulant" | "recursive_doubling":
+        case "halving_doubling" | "binary_blocks" | "circulant" | "recursive_doubling" | "recursive_multiplying":
             return largest_power(ranks) * (ranks.bit_length() - 1)
         case "double_binary_trees":
             return 2 * (ranks - 1) * steps(pieces or best_blocks(ranks))

@@ -52,6 +52,10 @@ static inline char *bank_of(const Engine *engine, int neighbor) {
     return engine->neighbors[neighbor == HERE ? engine->me : neighbor].banks + engine->bank;
 }
 
+static inline char *check_inbox(const Engine *engine, const Place *place) {
+    return engine->checks[1] + place->unit * engine->check_nbytes;
+}
+
 /* Return the address of the unit that is `skip` units into a place. */
 static inline char *address_of(const Engine *engine, const Stage *stage, const Place *place, int64_t skip) {
     const Program *program = engine->program;
@@ -68,9 +72,10 @@ static inline char *address_of(const Engine *engine, const Stage *stage, const P
             (place->neighbor == HERE ? engine->call.arrays : engine->neighbors[place->neighbor].arrays)[place->region];
         break;
     case CHECK:
-    case RECEIVED:
-        base = engine->checks[place->region == RECEIVED] + CHECK_HEADER;
+        base = engine->checks[0] + CHECK_HEADER;
         break;
+    case RECEIVED:
+        return check_inbox(engine, place) + CHECK_HEADER;
     default:
         break;
     }
@@ -172,7 +177,7 @@ static Result execute_message(Engine *engine, const Stage *stage, const Instruct
         return start_message(engine, instruction, engine->checks[0], CHECK_HEADER + nbytes);
     }
     if (instruction->action == RECEIVE_CHECK) { /* a rank in another call may send any size */
-        return start_message(engine, instruction, engine->checks[1], engine->check_nbytes);
+        return start_message(engine, instruction, check_inbox(engine, instruction->places), engine->check_nbytes);
     }
     return nbytes ? start_message(engine, instruction, address_of(engine, stage, instruction->places, 0), nbytes)
                   : DONE;
@@ -211,7 +216,9 @@ INLINE Result execute(Engine *engine, const Stage *stage, const Instruction *ins
     case MEET:
         return engine->round && stage->cells ? DONE : meet(engine, instruction, patience);
     case COMPARE:
-        engine->stamp = memcmp(engine->checks[1], &engine->stamp, sizeof engine->stamp) ? MISMATCH : engine->stamp;
+        if (memcmp(check_inbox(engine, instruction->places), &engine->stamp, sizeof engine->stamp) != 0) {
+            engine->stamp = MISMATCH;
+        }
         return DONE;
     case LEAVE:
         return engine->stamp == MISMATCH ? LEFT_STAGE : DONE;

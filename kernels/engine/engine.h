@@ -20,7 +20,7 @@ typedef enum {
     WORK,     /* scratch space with the layout of the whole array */
     INBOX,    /* scratch space for one round */
     CHECK,    /* the payload of the outgoing check message */
-    RECEIVED, /* that of the incoming one */
+    RECEIVED, /* those of the incoming ones; a place's unit is the number of the inbox */
     BANK,     /* the cells of the current bank of shared memory */
     REGIONS,
 } Region;
@@ -38,8 +38,8 @@ typedef enum {
     FETCH,         /* read the chunk whose address is in a neighbor's cell, from that neighbor's process */
     MEET,          /* in an entry bank, await a neighbor's flag and compare the stamps */
     SEND_CHECK,    /* start a message with the stamp and the payload */
-    RECEIVE_CHECK, /* start receiving such a message, of any size */
-    COMPARE,       /* the received stamp with the own */
+    RECEIVE_CHECK, /* start receiving such a message, of any size, into the target's inbox */
+    COMPARE,       /* the stamp in the operand's inbox with the own */
     LEAVE,         /* skip the rest of the stage if any stamp has differed */
     VERDICT,       /* end the run if any stamp has differed */
     ACTIONS,
@@ -99,6 +99,7 @@ typedef struct {
 
 enum {
     CHECK_HEADER = 16, /* bytes before the payload of a check message; they start with the stamp */
+    CHECK_INBOXES = 3, /* check messages that a rank may receive in one step */
     ENTRY_BANKS = 2,
     RING_BANKS = 4,
     BANK_HEADER = 128,     /* bytes before a bank's cells, unless these fit next to the flag */
@@ -219,7 +220,7 @@ typedef struct {
     Turns *turns;
     Pacing pacing;
     char *scratch;
-    char *checks[2]; /* the outgoing and the incoming check message */
+    char *checks[2]; /* the outgoing check message, and CHECK_INBOXES incoming ones */
     int check_nbytes;
 
     /* Sized for every program that is started. */

@@ -75,7 +75,10 @@ static Ok read_instruction(PyObject *record, Instruction *instruction, ProgramOb
     } else if (action == AWAIT || action == AWAIT_BANK || action == MEET) {
         self->neighbors = Py_MAX(self->neighbors, instruction->peer + 1);
     }
+    bool has_inbox = instruction->operand_count + instruction->target_count == 1 &&
+                     (uint64_t)instruction->places->unit < CHECK_INBOXES;
     return require((unsigned)action < ACTIONS, "unknown action") &&
+           require((action != RECEIVE_CHECK && action != COMPARE) || has_inbox, "a check needs one inbox") &&
            require(action != COMBINE || (instruction->operand_count && instruction->target_count), "empty COMBINE");
 }
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcdist import algorithms
+from hpcdist.algorithms.table import MULTIPLYING
 from hpcdist.collectives.executor.host.arguments import (
     DIFFERENT,
     DONE,
@@ -34,7 +35,7 @@ from hpcdist.device.buffers import address_of
 from hpcdist.kernels.reduce import HOST_DTYPES, LOGICAL, ops_for
 from hpcdist.schedule.layout import near_equal
 from hpcdist.schedule.stages import CheckPattern, Sizes, riding_with_check
-from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CHECK_HEADER, Action
+from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CHECK_HEADER, CHECK_INBOXES, Action
 
 # In the order of the enumerations in reduce.h.
 NUMBER_TYPES = (
@@ -231,7 +232,7 @@ class Drawer:
 
 def check_of(nodes, rank):
     leaders, node = sorted({node.ranks[0] for node in nodes}), nodes[rank]
-    return CheckPattern(node if len(node.ranks) > 1 else None, leaders, algorithms.recursive_doubling(len(leaders)))
+    return CheckPattern(node if len(node.ranks) > 1 else None, leaders, algorithms.allreduce(MULTIPLYING, len(leaders)))
 
 
 # --- the reference ---
@@ -272,14 +273,17 @@ def run_reference(job):
     """Run the calls of `job`, which sets their results and final arrays."""
     size, bank_nbytes, network = len(job.nodes), job.nodes[0].bank_nbytes, defaultdict(list)
     banks, turns = np.zeros((size, BANKS * bank_nbytes), np.uint8), np.zeros((size, 2), np.int64)
-    checks, comms = np.zeros((size, 2, job.check_nbytes), np.uint8), [Comm(rank, network) for rank in range(size)]
+    checks, comms = (
+        np.zeros((size, 1 + CHECK_INBOXES, job.check_nbytes), np.uint8),
+        [Comm(rank, network) for rank in range(size)],
+    )
     for call in job.calls:
         arrays = [(address_of(run.arrays[0].after), address_of(run.arrays[-1].after)) for run in call.runs]
         scratches = [np.zeros(run.program.scratch_nbytes, np.uint8) for run in call.runs]
         engines, ring_turns = [], turns[0, 1]
         for rank, (run, node) in enumerate(zip(call.runs, job.nodes, strict=True)):
             neighbors = tuple(Neighbor(address_of(banks[other]), *arrays[other]) for other in node.ranks)
-            own = address_of(turns[rank]), False, *map(address_of, checks[rank]), checks.shape[2]
+            own = address_of(turns[rank]), False, *map(address_of, checks[rank, :2]), checks.shape[2]
             engine = ReferenceEngine(comms[rank], 0, comms[rank], Layout(neighbors, node.me, bank_nbytes, *own))
             engine.scratch, starts = scratches[rank], [*map(address_of, run.starts)] or (0, 0)
             engine.bind(run.program, RunArguments(*arrays[rank], *starts, run.count, run.largest, run.key))

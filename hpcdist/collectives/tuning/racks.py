@@ -108,7 +108,7 @@ def adapt(collective: str, name: str, hierarchy: Hierarchy, nbytes: int, model: 
     if algorithm.family.name == table.SHARED and algorithm.outer:
         algorithm, prefix = algorithm.outer, f"{table.SHARED}:"
         labels, nodes = racks, [*range(len(racks))]
-    if not algorithm.family.traits & (table.Trait.GENERAL | table.Trait.MULTI_NIC):
+    if not algorithm.family.traits & (table.Trait.GENERAL | table.Trait.FLAT | table.Trait.MULTI_NIC):
         return name
     is_ring = algorithm.family.name in ("ring", table.MULTI_RING)
     may_pipeline &= collective == "allreduce" or len(racks) == hierarchy.size

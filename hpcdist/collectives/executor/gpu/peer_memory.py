@@ -32,7 +32,7 @@ def fused_sums(program: Program) -> dict[int, int]:
         in_step = [earlier for earlier in operation.after if operations[earlier].step == operation.step]
         if operation.kind is OpKind.SEND or follows_send.intersection(in_step):
             follows_send.add(number)
-        elif operation.kind is OpKind.REDUCE:
+        elif operation.kind is OpKind.REDUCE and operation.start < program.inbox_start:  # not in place of a message
             for earlier in in_step:
                 if operations[earlier].kind is OpKind.RECV and operations[earlier].start >= program.inbox_start:
                     sums[earlier] = number

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.algorithms import recursive_doubling
+from hpcdist.algorithms.recursive_multiplying import recursive_multiplying
 from hpcdist.algorithms.table import Trait, family_of
 from hpcdist.collectives.executor.host.arguments import DONE, Elements, Layout, Neighbor, RunArguments, TypedProgram
 from hpcdist.collectives.executor.host.reference import ReferenceEngine
@@ -26,7 +26,7 @@ from hpcdist.schedule.layout import near_equal
 from hpcdist.schedule.program import HERE
 from hpcdist.schedule.reach import reach
 from hpcdist.schedule.stages import CheckPattern, Sizes, lower_unbound, lower_zero_copy, with_check
-from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CHECK_HEADER, Node, UnboundProgram
+from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CHECK_HEADER, CHECK_INBOXES, Node, UnboundProgram
 
 WORD = 8  # bytes per element
 CALLS = 3  # by each rank, so that banks are used again
@@ -184,7 +184,9 @@ def run_interleaved(
     size, count = inputs.shape[1:]
     typed = [TypedProgram(program, Elements(WORD, inputs.dtype, "sum"), "", 1) for program in programs]
     check, banks = (CHECK_HEADER + payload_nbytes) // WORD, BANKS * nodes[0].bank_nbytes // WORD
-    parts = [(count, count, banks, check, check, 2, program.scratch_nbytes // WORD) for program in typed]
+    parts = [
+        (count, count, banks, check, CHECK_INBOXES * check, 2, program.scratch_nbytes // WORD) for program in typed
+    ]
     memory = _Memory(size, sum(map(sum, parts)))
     arrays = [[*map(memory.allocate, counts)] for counts in parts]
     network: dict[tuple[int, int], deque[_Message]] = defaultdict(deque)
@@ -232,7 +234,7 @@ def programs_for(
 ) -> list[UnboundProgram]:
     """Return each rank's program in one of `MODES`, as a blocking call builds it, or as a plan does for zero-copy."""
     leaders = sorted({node.ranks[0] for node in nodes})
-    between, programs = recursive_doubling(len(leaders)), []
+    between, programs = recursive_multiplying(len(leaders)), []
     for rank, node in enumerate(nodes):
         if mode == ZERO_COPY:
             access = reach(schedule, node.ranks)

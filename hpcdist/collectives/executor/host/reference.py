@@ -263,6 +263,9 @@ class ReferenceEngine:
         starts = self._source_starts if region is Region.SOURCE else self._target_starts
         return self._stage.offset(unit, starts, self._round) * self._program.elements.itemsize
 
+    def _check_inbox(self, place: Place) -> int:
+        return self._layout.incoming + place.unit * self._layout.check_nbytes
+
     def _address(self, place: Place, skip: int = 0) -> int:
         """Return the address of the unit that is `skip` units into `place`."""
         region = place.region
@@ -283,7 +286,7 @@ class ReferenceEngine:
         elif region is Region.CHECK:
             base = layout.outgoing + CHECK_HEADER
         else:  # Region.RECEIVED
-            base = layout.incoming + CHECK_HEADER
+            return self._check_inbox(place) + CHECK_HEADER
         return base + self._offset(region, unit)
 
     def _ranges(self, instruction: Instruction) -> Iterator[tuple[int, int]]:
@@ -321,7 +324,6 @@ class ReferenceEngine:
 
     def _instruction(self, instruction: Instruction) -> Generator[bool, None, int]:
         action = instruction.action
-        layout = self._layout
         if action is Action.COMBINE:
             for skip, nbytes in self._ranges(instruction):
                 if nbytes:
@@ -337,7 +339,7 @@ class ReferenceEngine:
         elif action is Action.OFFER:
             cell = self.memory(self._address(instruction.targets[0]), 8, True)
             cell.view(np.int64)[0] = self._address(instruction.operands[0])
-        elif action is Action.COMPARE and words_at(layout.incoming, 1)[0] != self._stamp:
+        elif action is Action.COMPARE and words_at(self._check_inbox(instruction.operands[0]), 1)[0] != self._stamp:
             self._stamp = MISMATCH
         elif action in _MOVES:
             _, nbytes = next(self._ranges(instruction))
@@ -351,7 +353,8 @@ class ReferenceEngine:
             words_at(layout.outgoing, 1)[0] = self._stamp
             self._start(instruction, self._comm.Isend, self.memory(layout.outgoing, CHECK_HEADER + nbytes, False))
         elif action is Action.RECEIVE_CHECK:  # a rank in another call may send any size
-            self._start(instruction, self._comm.Irecv, self.memory(layout.incoming, layout.check_nbytes, True))
+            inbox = self.memory(self._check_inbox(instruction.targets[0]), layout.check_nbytes, True)
+            self._start(instruction, self._comm.Irecv, inbox)
         elif nbytes and action is Action.SEND:
             source = self.memory(self._address(instruction.operands[0]), nbytes, False)
             self._start(instruction, self._comm.Isend, source)
