@@ -90,7 +90,7 @@ def allreduce(
     Args:
         name: A name from `ALLREDUCE`, a name registered with `register`, "FILE.py:FUNCTION", or one of these:
             "hierarchical:INNER+OUTER" selects the intra-node and inter-node algorithms, as in "hierarchical:tree+ring".
-            "recursive_multiplying:RADIX" and "circulant:RADIX" have up to RADIX - 1 partners per step.
+            "recursive_multiplying:RADIX", "halving_doubling:RADIX" and "circulant:RADIX" have RADIX - 1 partners.
             "double_binary_trees:BLOCKS" sets the number of pipeline blocks per half of the buffer.
             "multi_ring:CHANNELS" and "multi_tree:CHANNELS+PIECES" use one ring or tree per NIC of a node.
             "pipelined:PIECES" is a hierarchical all-reduce whose phases overlap.

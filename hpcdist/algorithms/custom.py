@@ -287,6 +287,6 @@ def digest_of(schedule: Schedule) -> str:
     for step in schedule.steps:
         rows = step.rows()
         digest.update(str(len(rows)).encode())
-        for column in rows.all_columns:
+        for column in rows.columns:
             digest.update(column.tobytes())
     return digest.hexdigest()

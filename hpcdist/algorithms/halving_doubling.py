@@ -9,7 +9,7 @@ from hpcdist.schedule.algebra import Phases, mirror, relabel, then
 from hpcdist.schedule.ir import Schedule, reduce_scatter_to
 
 
-def scatter_reduce(size: int) -> Schedule:
+def scatter_reduce(size: int, radix: int = 2) -> Schedule:
     """Build the reduce-scatter phase: recursive halving among p = 2**k ranks.
 
     The other size - p ranks first reduce their whole buffer into a neighbour, and are then idle.
@@ -19,7 +19,7 @@ def scatter_reduce(size: int) -> Schedule:
     """
     p = largest_power(size)
     halving = Schedule(
-        "halving scatter_reduce", p, p, halving_steps(p), reduce_scatter_to(bit_reversed(p.bit_length() - 1))
+        "halving scatter_reduce", p, p, halving_steps(p, radix), reduce_scatter_to(bit_reversed(p.bit_length() - 1))
     )
     if size == p:
         return replace(halving, alike=True)
@@ -27,25 +27,26 @@ def scatter_reduce(size: int) -> Schedule:
     return replace(among_kept, steps=(fold(size, p), *among_kept.steps))
 
 
-def all_gather(size: int) -> Schedule:
+def all_gather(size: int, radix: int = 2) -> Schedule:
     """Build the all-gather phase by recursive doubling.
 
     If `size` is not a power of two, the ranks that do not take part receive the whole result in a last step.
 
     Steps and bytes: the same as `scatter_reduce`, with senders and receivers swapped.
     """
-    return mirror(scatter_reduce(size), "doubling all_gather")
+    return mirror(scatter_reduce(size, radix), "doubling all_gather")
 
 
-def halving_doubling(size: int) -> Schedule:
+def halving_doubling(size: int, radix: int = 2) -> Schedule:
     """Build an all-reduce by recursive halving and doubling (Rabenseifner's algorithm), for any number of ranks.
 
-    Steps: 2 log2(p), and 2 more if size != p, with p the largest power of two <= size.
+    Steps: 2 log2(p), and 2 more if size != p, with p the largest power of two <= size. With `radix` 4, a
+    rank has three partners per step, and p ranks need half as many steps.
     Bytes sent per rank: 2 (p - 1) / p * nbytes. If size != p, ranks paired with a surplus rank send nbytes more.
     Source: Thakur, Rabenseifner and Gropp, Optimization of collective communication operations in MPICH, IJHPCA 19(1),
     2005.
     """
-    return then(scatter_reduce(size), all_gather(size), "halving_doubling")
+    return then(scatter_reduce(size, radix), all_gather(size, radix), "halving_doubling")
 
 
 PHASES = Phases(scatter_reduce, all_gather)

@@ -91,7 +91,7 @@ class _GuardedRows:
             rows = self.make(rank)
         if not isinstance(rows, Rows):
             raise self.source.error(f"step {self.number} must consist of Rows, from Rows.of(...), got {_brief(rows)}")
-        for column, kind in zip(rows.columns, "iiiiib", strict=True):
+        for column, kind in zip(rows.columns, "iiiiib", strict=False):
             if not (isinstance(column, np.ndarray) and column.dtype.kind == kind and column.ndim == 1):
                 raise self.source.error(
                     f"the Rows of step {self.number} must come from Rows.of(...) with scalars or one-dimensional "

@@ -19,7 +19,17 @@ import numpy as np
 
 from hpcdist.schedule.algebra import backwards, merge_rows, mirror, not_into
 from hpcdist.schedule.hierarchy import Hierarchy, Levels, groups_of
-from hpcdist.schedule.ir import ALLTOALL, Contract, Ints, Rows, Schedule, Step, each_chunk, reduce_scatter_to
+from hpcdist.schedule.ir import (
+    ALLTOALL,
+    Contract,
+    Ints,
+    PairedRows,
+    Rows,
+    Schedule,
+    Step,
+    each_chunk,
+    reduce_scatter_to,
+)
 
 MULTILEVEL = "multilevel"
 
@@ -110,7 +120,7 @@ class Slots:
             columns = leaders[one.src].T, leaders[one.dst].T, slot * between.chunks + one.src_chunk
             count, reduce = (np.tile(column, self.count) for column in (one.count, one.reduce))
             rows = Rows.of(*(column.ravel() for column in columns), count=count, reduce=reduce)
-            return rows if one.paired is None else replace(rows, paired=np.tile(one.paired, self.count))
+            return PairedRows.marking(rows, one.paired) if isinstance(one, PairedRows) else rows
 
         return [by_node(self.hierarchy, rows, step, False, step.pattern) for step in between.steps]
 

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import numpy as np
 
 from hpcdist.algorithms.halving import largest_power
-from hpcdist.schedule.ir import Ints, Rows, Schedule, Step
+from hpcdist.schedule.ir import Ints, PairedRows, Rows, Schedule, Step
 
 RADIX = 4
 
@@ -40,8 +38,7 @@ def _exchange(parts: Ints, groups: Ints) -> Step:
         part = (first_part[group] + other)[exists]
         # The ranks of a part take turns, so that those of a short part share the further messages.
         src = parts[part] + (rank - groups[group])[exists] % np.diff(parts)[part]
-        received = Rows.of(src, rank[exists], 0, reduce=True)
-        rows.append(replace(received, paired=np.full(len(src), is_paired)))
+        rows.append(PairedRows.marking(Rows.of(src, rank[exists], 0, reduce=True), is_paired))
     return Step.of(Rows.concatenate(rows))
 
 

@@ -129,10 +129,10 @@ class Algorithm:
 
     @property
     def phases(self) -> Phases | None:
-        """Its two phases, if it has them. They take the radix of a circulant, but not the blocks of a tree."""
+        """Its two phases, if it has them. They take a radix, but not the blocks of a tree."""
         phases = self.family.phases
-        if phases is CIRCULANT and self.numbers:
-            return Phases(*(partial(build, radix=self.numbers[0]) for build in CIRCULANT))
+        if phases and self.numbers and self.family.read is _read_radix:
+            return Phases(*(partial(build, radix=self.numbers[0]) for build in phases))
         return phases
 
     def allreduce(self, ranks: Ranks) -> Schedule:
@@ -236,6 +236,12 @@ def _with_phases(text: str, what: str) -> Algorithm:
 def _read_blocks(text: str) -> Parameters:
     if text and not text.isdecimal():
         raise ValueError(f"the number of blocks must be an integer, as in double_binary_trees:16, got {text!r}.")
+    return Parameters((int(text),) if text else ())
+
+
+def _read_radix(text: str) -> Parameters:
+    if text and not text.isdecimal():
+        raise ValueError(f"the radix must be an integer, as in circulant:4, got {text!r}.")
     return Parameters((int(text),) if text else ())
 
 
@@ -401,11 +407,11 @@ _ON_NODE = Trait.IN_MEMORY | Trait.ANY_RANKS | Trait.INTERNAL
 _TABLE = (
     Family(AUTO),
     Family("ring", _SHARDING, _flat(ring), phases=RING),
-    Family("halving_doubling", _SHARDING, _flat(halving_doubling), phases=HALVING_DOUBLING),
+    Family("halving_doubling", _SHARDING, _flat(halving_doubling), _read_radix, HALVING_DOUBLING),
     Family("binary_blocks", _SHARDING, _flat(binary_blocks), phases=BINARY_BLOCKS),
-    Family("circulant", _SHARDING, _flat(circulant), partial(_read_counts, "circulant", 1, "4"), CIRCULANT),
+    Family("circulant", _SHARDING, _flat(circulant), _read_radix, CIRCULANT),
     Family("recursive_doubling", _PLAIN | Trait.REDUNDANT, _flat(recursive_doubling)),
-    Family(MULTIPLYING, _MULTIPLYING, _flat(recursive_multiplying), partial(_read_counts, MULTIPLYING, 1, "4")),
+    Family(MULTIPLYING, _MULTIPLYING, _flat(recursive_multiplying), _read_radix),
     Family("double_binary_trees", _PLAIN, _flat(double_binary_trees), _read_blocks, DOUBLE_BINARY_TREES),
     Family("direct", _SHARDING, _flat(direct), phases=DIRECT),
     Family("tree", _PLAIN, _flat(tree), phases=TREE),

@@ -21,6 +21,7 @@ from hpcdist.algorithms.mistakes import verify_guarded
 from hpcdist.algorithms.reproducible import REPRODUCIBLE, VARIANTS
 from hpcdist.algorithms.table import canonical_name
 from hpcdist.collectives.executor.host.interleavings import MESSAGES, check_host_programs, check_program
+from hpcdist.collectives.tuning import radix
 from hpcdist.collectives.tuning.auto import ENVIRONMENT
 from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import ScheduleError
@@ -220,7 +221,8 @@ def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> N
     if it cannot be verified.
     """
     asked = _sizes(ranks)
-    names = names or (*algorithms.ALLREDUCE, algorithms.SHARED, "one_shot", "two_shot:3", REPRODUCIBLE)
+    in_memory = algorithms.SHARED, "one_shot", "two_shot:3"
+    names = names or (*algorithms.ALLREDUCE, *radix.CANDIDATES, *in_memory, REPRODUCIBLE)
     variants = [f"{REPRODUCIBLE}:{variant}" for variant in VARIANTS]
     names = tuple(each for name in names for each in (variants if name == REPRODUCIBLE else [name]))
     schedules = [name for name in names if not custom.is_explicit(name)]

@@ -68,7 +68,7 @@ class CallInfo:
         link_rate: The rate of the links between hosts in bytes/s, or None.
         tolerates_failures: Whether the job continues after a rank has failed.
         has_shared_arrays: Whether any rank's result buffer comes from `hpcdist.empty`.
-        serves_smaller: Whether the decision also holds for arrays of down to half the size.
+        serves_smaller: Whether the decision is for blocking calls on host arrays, of down to half the size.
         keeps_order: Whether "auto" must choose alike in every release and on any link, because a checkpoint omits the
             choice. It then ignores the link's rate, and the candidates that have been added since 0.7.0.
         allows_hops: Whether "auto" ignores how often a codec rounds, as in the stored runs of 0.9.0 and earlier.

@@ -354,9 +354,13 @@ def _with_more_partners(situation: Situation, choice: Choice) -> Choice:
     outer = _outer_of(choice.algorithm) if is_shared(choice.algorithm) else ""
     if not outer and situation.nodes < situation.size:
         return choice
+    is_small = info.nbytes <= racks.SMALL
+    if info.serves_smaller and not (outer or is_small) and radix.scatters_with_check(situation.size, info.nbytes):
+        why = f"{choice.why}; {radix.QUARTERING} is faster, because the same-call check carries its scatter-reduce"
+        return replace(choice, algorithm=radix.QUARTERING, why=why)
     nbytes = info.nbytes // max(1, info.nics) if outer else info.nbytes
     model = levels.nominal_model(info.nics, info.link_rate)
-    faster = radix.faster_than(outer or choice.algorithm, situation.nodes, nbytes, model, info.nbytes <= racks.SMALL)
+    faster = radix.faster_than(outer or choice.algorithm, situation.nodes, nbytes, model, keeps_bits=is_small)
     if faster is None:
         return choice
     name, why = faster

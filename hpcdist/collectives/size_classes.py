@@ -25,7 +25,7 @@ from hpcdist.collectives.tuning.choice import LIBRARY, Source
 from hpcdist.device.paths import AUTO
 from hpcdist.errors import ArgumentError
 from hpcdist.schedule.ir import Schedule
-from hpcdist.schedule.stages import CheckPattern, riding_with_check, with_check
+from hpcdist.schedule.stages import CheckPattern, riding_with_check, scattering_with_check, with_check
 from hpcdist.schedule.summation_order import has_canonical_order
 from hpcdist.schedule.unbound import UnboundProgram
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 SMALLEST_CLASS = 256  # bytes; the upper limits of the size classes are the powers of two from here up
 RIDING = 1 << 13  # bytes up to which "auto" sends the data with the check, if the ranks share no memory
-MAX_RIDING = 1 << 15  # bytes that can be piggybacked on the same-call check; below the eager limits of TCP transports
+MAX_RIDING = radix.MAX_RIDING
 CHECK_PATTERN = radix.DOUBLING  # within a node; between nodes, the check has the same bits in fewer steps
 RIDERS = (CHECK_PATTERN, radix.WHOLE_ARRAYS)  # the algorithms that the check can stand in for
 
@@ -214,6 +214,9 @@ class SizeClasses:
         if self._piggybacks(signature, decision, count * elements.itemsize):
             sizes = sizes_for(transport, decision, count, elements.itemsize)
             code = riding_with_check(self._direct(kind), self._check, transport.rank, sizes, elements.op == "avg")
+        elif self._scatters_with_check(decision, count * elements.itemsize):
+            sizes = sizes_for(transport, decision, count, elements.itemsize)
+            code = scattering_with_check(chosen_schedule(decision), transport.rank, sizes, elements.op == "avg")
         else:
             code = lowered(transport, decision, chosen_schedule(decision), count, elements, self._executor.banks)
             code = with_check(code, self._check, transport.rank)
@@ -255,6 +258,13 @@ class SizeClasses:
         if kind.collective == "allreduce":
             return algorithms.one_shot(self._transport.size)
         return algorithms.for_collective(kind.collective, "direct", self._transport.size, kind.root)
+
+    def _scatters_with_check(self, decision: Decision, nbytes: int) -> bool:
+        """Return whether the messages of the same-call check carry the scatter-reduce of a call's `nbytes` bytes."""
+        size = self._transport.size
+        is_among_all = len(self._check.leaders) == size and self._check.between.name == radix.WHOLE_ARRAYS
+        is_quartering = (decision.signature.call, decision.signature.algorithm) == ("allreduce", radix.QUARTERING)
+        return is_among_all and is_quartering and radix.scatters_with_check(size, nbytes)
 
     def _piggybacks(self, signature: Signature, decision: Decision, nbytes: int) -> bool:
         """Return whether a call's `nbytes` bytes are sent with the messages of the same-call check."""

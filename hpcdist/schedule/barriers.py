@@ -9,8 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from hpcdist.schedule.hierarchy import groups_of
-from hpcdist.schedule.ir import Schedule, Transfer
-from hpcdist.schedule.unbound import NOWHERE, Action, Instruction, Node, Place, Region
+from hpcdist.schedule.ir import Rows, Schedule, Transfer
+from hpcdist.schedule.unbound import MAILBOXES, NOWHERE, Action, Instruction, Node, Place, Region
+
+_INBOXES = [Place(Region.MAILBOX, number) for number in range(MAILBOXES // 2)]
+_OUTBOXES = [Place(Region.MAILBOX, number) for number in range(MAILBOXES // 2, MAILBOXES)]
 
 
 def barrier_phases(node: Node) -> int:
@@ -45,7 +48,7 @@ def message_barrier(
     """Return a barrier of `ranks` that all-reduces their stamps, and the first `units` units of the CHECK region.
 
     Args:
-        pattern: An all-reduce for `len(ranks)` ranks with one chunk, in which a rank receives at most `CHECK_INBOXES`
+        pattern: An all-reduce for `len(ranks)` ranks with one chunk, in which a rank receives at most three
             messages per step.
         ranks: The ranks that take part.
         rank: The rank to generate the instructions for.
@@ -55,31 +58,67 @@ def message_barrier(
     me = ranks.index(rank)
     instructions = []
     for step, rows in pattern.rows_of(me):
-        received = [row for row in rows if row.dst == me]
-        inboxes = [Place(Region.RECEIVED, inbox) for inbox in range(len(received))]
-        messages = [
-            Instruction(Action.RECEIVE_CHECK, step, units, targets=(inbox,), peer=ranks[row.src])
-            for row, inbox in zip(received, inboxes, strict=True)
-        ]
-        # Start with the next rank, so that the first messages of a group go to different ranks.
-        receivers = sorted((row.dst for row in rows if row.src == me), key=lambda peer: (peer - me) % pattern.size)
-        messages += [Instruction(Action.SEND_CHECK, step, units, peer=ranks[peer]) for peer in receivers]
-        instructions += [message._replace(number=number) for number, message in enumerate(messages, first)]
-        instructions += [Instruction(Action.WAIT, step, number=first + number) for number in range(len(messages))]
-        instructions += [Instruction(Action.COMPARE, step, operands=(inbox,)) for inbox in inboxes]
+        received, sent = _in_and_out(rows, me, pattern.size)
+        sends = [Instruction(Action.SEND_CHECK, step, units, NOWHERE, (NOWHERE,), peer=ranks[row.dst]) for row in sent]
+        instructions += _exchange(step, units, [ranks[row.src] for row in received], sends, first)
         if units:
-            for operands, target in _payload_sums(received, inboxes):
+            for operands, target in _payload_sums(received):
                 instructions.append(Instruction(Action.COMBINE, step, units, NOWHERE, operands, (target,)))
     return instructions
 
 
-def _payload_sums(received: Sequence[Transfer], inboxes: Sequence[Place]) -> Iterator[tuple[tuple[Place, ...], Place]]:
-    """Yield the operands and the target of each sum or copy that takes in a step's payloads. Lower ranks come first."""
+def scattering_barrier(scatter: Schedule, rank: int, factor: float) -> list[Instruction]:
+    """Return a barrier of all ranks whose messages carry a scatter-reduce. Its sums go to the WORK region.
+
+    `scatter` must have the messages of the communicator's pattern. `factor` scales each rank's contribution.
+    """
+    instructions = []
+    own = Place(Region.SOURCE, 0, factor=factor)
+    for step, rows in scatter.rows_of(rank):
+        received, sent = _in_and_out(rows, rank, scatter.size)
+        sends = []
+        for row, outbox in zip(sent, _OUTBOXES, strict=False):
+            data = own._replace(unit=row.src_chunk)
+            instructions.append(Instruction(Action.COMBINE, step, row.count, data, (data,), (outbox,)))
+            sends.append(Instruction(Action.SEND_CHECK, step, row.count, data, (outbox,), peer=row.dst))
+        instructions += _exchange(step, received[0].count, [row.src for row in received], sends)
+        for row, inbox in zip(received, _INBOXES, strict=False):
+            total = Place(Region.WORK, row.dst_chunk)
+            operands = _by_rank(row, inbox, own._replace(unit=row.dst_chunk))
+            instructions.append(Instruction(Action.COMBINE, step, row.count, total, operands, (total,)))
+            own = total
+    return instructions
+
+
+def _in_and_out(rows: Rows, me: int, size: int) -> tuple[list[Transfer], list[Transfer]]:
+    """Return a rank's incoming and outgoing transfers. The latter start with the next rank, to spread the load."""
+    sent = sorted((row for row in rows if row.src == me), key=lambda row: (row.dst - me) % size)
+    return [row for row in rows if row.dst == me], sent
+
+
+def _exchange(
+    step: int, units: int, senders: Sequence[int], sends: Sequence[Instruction], first: int = 0
+) -> list[Instruction]:
+    """Return the instructions that complete a step's check messages, and compare the stamps of the incoming ones."""
+    inboxes = _INBOXES[: len(senders)]
+    receives = [
+        Instruction(Action.RECEIVE_CHECK, step, units, targets=(inbox,), peer=sender)
+        for sender, inbox in zip(senders, inboxes, strict=True)
+    ]
+    messages = [message._replace(number=number) for number, message in enumerate([*receives, *sends], first)]
+    waits = [Instruction(Action.WAIT, step, number=message.number) for message in messages]
+    return [*messages, *waits, *(Instruction(Action.COMPARE, step, operands=(inbox,)) for inbox in inboxes)]
+
+
+def _by_rank(row: Transfer, incoming: Place, own: Place) -> tuple[Place, Place]:
+    return (incoming, own) if row.src < row.dst else (own, incoming)
+
+
+def _payload_sums(received: Sequence[Transfer]) -> Iterator[tuple[tuple[Place, ...], Place]]:
+    """Yield the operands and the target of each sum or copy that takes in a step's payloads; see `PairedRows`."""
     for index, row in enumerate(received):
         if row.paired:
-            yield (inboxes[index - 1], inboxes[index]), inboxes[index - 1]
-    for row, inbox in zip(received, inboxes, strict=True):
-        if not row.reduce:
-            yield (inbox,), NOWHERE
-        elif not row.paired:
-            yield (inbox, NOWHERE) if row.src < row.dst else (NOWHERE, inbox), NOWHERE
+            yield (_INBOXES[index - 1], _INBOXES[index]), _INBOXES[index - 1]
+    for row, inbox in zip(received, _INBOXES, strict=False):
+        if not row.paired:
+            yield _by_rank(row, inbox, NOWHERE) if row.reduce else (inbox,), NOWHERE

@@ -14,7 +14,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -28,8 +28,7 @@ Ints = NDArray[np.int64]
 class Transfer:
     """One message of `count` chunks from rank `src` to rank `dst`.
 
-    The receiver reduces the data into its chunks if `reduce` is true, and overwrites them otherwise. See `Rows` for
-    `paired`.
+    The receiver reduces the data into its chunks if `reduce` is true, and overwrites them otherwise.
     """
 
     src: int
@@ -38,7 +37,7 @@ class Transfer:
     dst_chunk: int
     count: int
     reduce: bool
-    paired: bool = field(default=False, repr=False)
+    paired: ClassVar[bool] = False  # see `PairedRows`
 
     def __str__(self) -> str:
         def span(first: int) -> str:
@@ -48,6 +47,10 @@ class Transfer:
         if self.src_chunk != self.dst_chunk:
             where += f"=>{span(self.dst_chunk)}"
         return f"{self.src}->{self.dst} {where}{'+' * self.reduce}{'+' * self.paired}"
+
+
+class _PairedTransfer(Transfer):
+    paired = True
 
 
 @dataclass(frozen=True)
@@ -61,8 +64,6 @@ class Rows:
         dst_chunk: First chunk written on the receiver.
         count: Number of consecutive chunks.
         reduce: True to reduce into the receiver's chunks, False to overwrite them.
-        paired: True if the receiver first reduces this data with that of the previous transfer into the same chunks,
-            and then reduces the result into them. It changes only the rounding. None stands for False in all rows.
     """
 
     src: Ints
@@ -71,7 +72,6 @@ class Rows:
     dst_chunk: Ints
     count: Ints
     reduce: NDArray[np.bool_]
-    paired: NDArray[np.bool_] | None = field(default=None, repr=False)
 
     @classmethod
     def of(
@@ -108,37 +108,58 @@ class Rows:
             return NO_ROWS
         if len(parts) == 1:
             return parts[0]
-        tables = [part.all_columns for part in parts]
-        if len(set(map(len, tables))) > 1:
-            tables = [
-                (*part.columns, np.zeros(len(part), bool)) if part.paired is None else part.all_columns
-                for part in parts
-            ]
-        return cls(*(np.concatenate(columns) for columns in zip(*tables, strict=True)))
+        if any(isinstance(part, PairedRows) for part in parts):
+            parts = [part if isinstance(part, PairedRows) else PairedRows.marking(part, False) for part in parts]
+        return cls.of_columns(*map(np.concatenate, zip(*(part.columns for part in parts), strict=True)))
+
+    @staticmethod
+    def of_columns(*columns: NDArray) -> Rows:
+        """Return the table that has these `columns`."""
+        return Rows(*columns) if len(columns) == len(Rows.__match_args__) else PairedRows(*columns)
 
     @property
     def columns(self) -> tuple[NDArray, ...]:
         """The six column arrays, in the order of the fields of `Transfer`."""
         return (self.src, self.dst, self.src_chunk, self.dst_chunk, self.count, self.reduce)
 
-    @property
-    def all_columns(self) -> tuple[NDArray, ...]:
-        """The `columns`, followed by `paired` unless that is None."""
-        return self.columns if self.paired is None else (*self.columns, self.paired)
-
     def __len__(self) -> int:
         return len(self.src)
 
     def __iter__(self) -> Iterator[Transfer]:
-        return (Transfer(*row) for row in zip(*(c.tolist() for c in self.all_columns), strict=True))
+        return (Transfer(*row) for row in zip(*(c.tolist() for c in self.columns), strict=True))
 
     def select(self, which: NDArray | slice) -> Rows:
         """Return the transfers selected by a boolean mask, an index array or a slice."""
-        return Rows(*(column[which] for column in self.all_columns))
+        return self.of_columns(*(column[which] for column in self.columns))
 
     def mirrored(self) -> Rows:
         """Return the transfers with sender and receiver swapped, all overwriting instead of reducing."""
         return Rows(self.dst, self.src, self.dst_chunk, self.src_chunk, self.count, np.zeros_like(self.reduce))
+
+
+@dataclass(frozen=True)
+class PairedRows(Rows):
+    """Transfers of which the receiver adds some to each other first. That changes only the rounding.
+
+    Attributes:
+        paired: True if the data is first reduced with that of the previous transfer into the same chunks.
+    """
+
+    paired: NDArray[np.bool_]
+
+    @classmethod
+    def marking(cls, rows: Rows, paired: ArrayLike) -> PairedRows:
+        """Return plain `rows` with the column `paired`, which is repeated to their length."""
+        return cls(*(*rows.columns, np.resize(np.asarray(paired, bool), len(rows))))
+
+    @property
+    def columns(self) -> tuple[NDArray, ...]:
+        """The columns of `Rows`, followed by `paired`."""
+        return (*super().columns, self.paired)
+
+    def __iter__(self) -> Iterator[Transfer]:
+        for *row, is_paired in zip(*(column.tolist() for column in self.columns), strict=True):
+            yield (_PairedTransfer if is_paired else Transfer)(*row)
 
 
 NO_ROWS = Rows.of([], [], [], reduce=[])

@@ -298,7 +298,7 @@ class _Lowering:
             self._add(kind, step, start, count, before, peer=peer, row=row.dst_chunk, segment=segment, element=element)
 
     def _consume_all(self, step: int, received: list[tuple[_Message, Location]]) -> None:
-        """Add the operations that move a step's messages from the inbox to their destinations; see `Rows.paired`."""
+        """Add the operations that move a step's messages from the inbox to their destinations; see `PairedRows`."""
         sums: list[list[tuple[_Message, Location]]] = []
         latest: dict[int, list[tuple[_Message, Location]]] = {}  # by destination
         for message, location in received:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcdist.schedule.averages import Scaling, completed_sums, prescale_for
-from hpcdist.schedule.barriers import barrier_phases, flag_barrier, message_barrier
+from hpcdist.schedule.barriers import barrier_phases, flag_barrier, message_barrier, scattering_barrier
 from hpcdist.schedule.bounce import Transfers, bounce_stage
 from hpcdist.schedule.hierarchy import groups_of
 from hpcdist.schedule.ir import Rows, Schedule
@@ -252,6 +252,25 @@ def riding_with_check(
     unload = copies(len(pattern.between.steps), payload.delivered_to(rank), Region.CHECK, Region.TARGET)
     stages.append(Stage(tuple(instruction._replace(divisor=divisor) for instruction in unload), units))
     return UnboundProgram(pattern.between, tuple(stages))
+
+
+def scattering_with_check(schedule: Schedule, rank: int, sizes: Sizes, average: bool = False) -> UnboundProgram:
+    """Build the program of an all-reduce whose scatter-reduce is sent with the check. No output is written before that.
+
+    The number of ranks is a power of two, and the first half of `schedule` has the messages of the check's pattern.
+    """
+    half = len(schedule.steps) // 2
+    check = scattering_barrier(
+        replace(schedule, steps=schedule.steps[:half]), rank, 1 / schedule.size if average else 1
+    )
+    own = np.arange(schedule.chunks) == check[-1].extent.unit
+    scatter = Stage(
+        (*check, Instruction(Action.VERDICT), *copies(half, own, Region.WORK, Region.TARGET)), schedule.chunks
+    )
+    units = sizes.units(schedule)
+    program = lower(schedule, rank, units.chunk_map, units.segments, steps=range(half, 2 * half))
+    gather = message_stage(program, units, Contents(own, Region.TARGET))
+    return UnboundProgram(schedule, (scatter, gather), work=sizes.length)
 
 
 def _barrier_stage(node: Node, *then: Action) -> Stage:

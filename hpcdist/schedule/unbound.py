@@ -38,7 +38,9 @@ BANK_HEADER = 128  # bytes before a bank's cells, unless these fit next to the f
 CACHE_LINE = 64  # bytes; larger cells are whole lines
 LAST_PHASE = 0xFFFFFF
 CHECK_HEADER = 16  # bytes before the payload of a check message
-CHECK_INBOXES = 3  # check messages that a rank may receive in one step
+MAILBOXES = (
+    6  # for the check messages of one step: three incoming ones, and three outgoing ones with their own payloads
+)
 
 
 class Region(IntEnum):
@@ -49,7 +51,7 @@ class Region(IntEnum):
     WORK = 2  # scratch space with the layout of the whole array, for partial results that are not part of the output
     INBOX = 3  # scratch space for one round, mainly for received data, in which every unit takes its full capacity
     CHECK = 4  # the payload of the outgoing check message, with the layout of the whole array
-    RECEIVED = 5  # the same for the incoming ones; a place's unit is the number of the inbox
+    MAILBOX = 5  # the payload of another check message; a place's unit is the number of the mailbox
     BANK = 6  # the cells of the current bank
 
 
@@ -67,9 +69,9 @@ class Action(IntEnum):
     OFFER = 8  # write the operand's address into a cell
     FETCH = 9  # read the chunk whose address is in a neighbor's cell, from that neighbor's process
     MEET = 10  # in an entry bank, await a neighbor's flag and compare the stamps
-    SEND_CHECK = 11  # the stamp, followed by the payload
-    RECEIVE_CHECK = 12  # into the inbox of its target
-    COMPARE = 13  # the stamp in the inbox of its operand
+    SEND_CHECK = 11  # the stamp, followed by the payload of its operand
+    RECEIVE_CHECK = 12  # into the mailbox of its target
+    COMPARE = 13  # the stamp in the mailbox of its operand
     LEAVE = 14  # skip the rest of the stage if any stamp has differed
     VERDICT = 15  # end the run if any stamp has differed
 

@@ -15,6 +15,7 @@ from hpcdist.algorithms import ONE_KERNEL, SHARED, SPARING, layered, names_code
 from hpcdist.algorithms.custom import EXPLICIT_MAIN, absolute, is_explicit
 from hpcdist.algorithms.table import family_of
 from hpcdist.collectives.signature import Signature, schedule_of
+from hpcdist.collectives.tuning import radix
 from hpcdist.collectives.tuning.auto import BETWEEN_NODES
 from hpcdist.collectives.tuning.choice import NCCL
 from hpcdist.collectives.tuning.racks import COLLECTIVES as RACK_COLLECTIVES
@@ -119,6 +120,9 @@ class Options:
         if self.collective == ALLREDUCE and layered(topology):
             by_racks += [f"{SHARED}:{name}" for name in by_racks]
         explicit = EXPLICIT_MAIN if self.study and self.device != CPU and self.collective in WITH_PHASES else ()
+        has_one_rank_per_node = len(set(topology)) == len(topology) > 2
+        if self.tunes and self.collective == ALLREDUCE and has_one_rank_per_node:  # a rule must beat these
+            names += radix.CANDIDATES
         return replace(found, algorithms=(*names, *on_gpus, *spares, *by_racks, *explicit))
 
     def _fits(self, name: str, topology: Sequence[int]) -> bool:
@@ -171,7 +175,7 @@ class Options:
         """Return the schedules whose memory "auto" may need, if it is to be measured."""
         if not {AUTO, BLOCKING + AUTO} & {*self.algorithms}:
             return []
-        names = BETWEEN_NODES if self.collective == ALLREDUCE else self.what.algorithms
+        names = (*BETWEEN_NODES, *radix.CANDIDATES) if self.collective == ALLREDUCE else self.what.algorithms
         return [name for name in names if name != SHARED and self._fits(name, topology)]
 
     @property

@@ -8,11 +8,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from hpcdist.algorithms.custom import EXPLICIT_MAIN, is_explicit
+from hpcdist.collectives.tuning import radix
 from hpcdist.collectives.tuning.table import Rule
 from hpcdist.device.paths import AWARE, HOST
 from hpcdist.sweep import deviation, tune
 from hpcdist.sweep.collectives import (
     ALLREDUCE,
+    BLOCKING,
     COLLECTIVES,
     IN_PLACE,
     NCCL_CALLS,
@@ -272,6 +274,12 @@ def _what_was_timed(results: Sequence[Record]) -> Iterator[str]:
         yield f"The library's other algorithms may be faster. --library-algorithms times them{limit}."
     if names & {*NCCL_CALLS.values()}:
         yield "NCCL chooses its own algorithm, unless NCCL_ALGO is set, and is called through CuPy."
+    doubling = BLOCKING + radix.DOUBLING
+    if any(row.algorithm == doubling and row.memory == HOST and row.ranks == row.nodes > 2 for row in results):
+        yield (
+            f"{doubling}: up to {format_bytes(radix.MAX_RIDING)}, the same-call check carries the array, with the same "
+            f"bits but in the steps of {radix.WHOLE_ARRAYS}. The plan {radix.DOUBLING} has one partner per step."
+        )
     if phases := [name for name in EXPLICIT_MAIN if name in names]:
         yield (
             f"{', '.join(phases)}: only the phases are timed. hpcdist.explicit.allreduce, and so a copy of it, adds "

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from hpcdist.algorithms import SHARED
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.preview import resolve
-from hpcdist.collectives.size_classes import CHECK_PATTERN, MAX_RIDING, RIDING
+from hpcdist.collectives.size_classes import CHECK_PATTERN, MAX_RIDING, RIDERS, RIDING
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.collectives.tuning.table import Bracket, Rule
 from hpcdist.device.paths import HOST
@@ -82,12 +82,12 @@ def usual_algorithm(
     collective: str, ranks: int, nodes: int, nbytes: int, path: str = HOST, links: Links = USUAL_LINKS
 ) -> str:
     """Return the algorithm that a call runs without a table and without racks. Tuning should measure it."""
-    if collective == ALLREDUCE and path == HOST and nodes == ranks and nbytes <= RIDING:
-        return CHECK_PATTERN  # a blocking call sends so little with its same-call check
     topology = tuple(rank * nodes // ranks for rank in range(ranks))
     memory = HOST if path == HOST else "cuda"
     can_share = nodes < ranks and (nodes > 1 or path == HOST)
     name = resolve(None, ranks, topology, "float32", nbytes, memory, path, can_share, *links, collective).algorithm
+    if collective == ALLREDUCE and path == HOST and nodes == ranks and nbytes <= RIDING and name not in RIDERS:
+        return CHECK_PATTERN  # a blocking call sends so little with its same-call check
     return SHARED if is_shared(name) else name
 
 
@@ -104,9 +104,11 @@ def _rule_brackets(records: Sequence[Record], links: Links, with_library: bool) 
         if not candidates:
             continue
         usual = usual_algorithm(first.collective, first.ranks, first.nodes, nbytes, first.path, links)
+        if usual in RIDERS and usual not in measured:
+            usual = CHECK_PATTERN  # a blocking call of either runs the same steps
         times[nbytes] = eligible[nbytes] = _with_library_margin(candidates)
         if usual in measured:
-            handicap = check_us if usual == CHECK_PATTERN and nbytes <= MAX_RIDING else 0.0
+            handicap = check_us if usual in RIDERS and nbytes <= MAX_RIDING else 0.0
             eligible[nbytes] = _with_library_margin(_clear_gains(rows, candidates, usual, handicap))
             is_compared = True
     if not times:
@@ -130,7 +132,7 @@ def _below(row: Record, smallest: int, links: Links) -> list[Bracket]:
 
 def _check_us(records: Sequence[Record]) -> float:
     """Return the time [us] of a blocking call's same-call check, which small data shares only in its own pattern."""
-    in_pattern = (record for record in records if record.algorithm == CHECK_PATTERN and record.path == HOST)
+    in_pattern = (record for record in records if record.algorithm in RIDERS and record.path == HOST)
     return min((record.time_us_p50 for record in in_pattern), default=0.0)
 
 

@@ -52,7 +52,7 @@ static inline char *bank_of(const Engine *engine, int neighbor) {
     return engine->neighbors[neighbor == HERE ? engine->me : neighbor].banks + engine->bank;
 }
 
-static inline char *check_inbox(const Engine *engine, const Place *place) {
+static inline char *mailbox(const Engine *engine, const Place *place) {
     return engine->checks[1] + place->unit * engine->check_nbytes;
 }
 
@@ -74,8 +74,8 @@ static inline char *address_of(const Engine *engine, const Stage *stage, const P
     case CHECK:
         base = engine->checks[0] + CHECK_HEADER;
         break;
-    case RECEIVED:
-        return check_inbox(engine, place) + CHECK_HEADER;
+    case MAILBOX:
+        return mailbox(engine, place) + CHECK_HEADER;
     default:
         break;
     }
@@ -173,11 +173,12 @@ static Result fetch(const Engine *engine, const Stage *stage, const Instruction 
 static Result execute_message(Engine *engine, const Stage *stage, const Instruction *instruction) {
     int64_t nbytes = extent_nbytes(engine, stage, instruction);
     if (instruction->action == SEND_CHECK) {
-        memcpy(engine->checks[0], &engine->stamp, sizeof engine->stamp);
-        return start_message(engine, instruction, engine->checks[0], CHECK_HEADER + nbytes);
+        char *message = address_of(engine, stage, instruction->places, 0) - CHECK_HEADER;
+        memcpy(message, &engine->stamp, sizeof engine->stamp);
+        return start_message(engine, instruction, message, CHECK_HEADER + nbytes);
     }
     if (instruction->action == RECEIVE_CHECK) { /* a rank in another call may send any size */
-        return start_message(engine, instruction, check_inbox(engine, instruction->places), engine->check_nbytes);
+        return start_message(engine, instruction, mailbox(engine, instruction->places), engine->check_nbytes);
     }
     return nbytes ? start_message(engine, instruction, address_of(engine, stage, instruction->places, 0), nbytes)
                   : DONE;
@@ -216,7 +217,7 @@ INLINE Result execute(Engine *engine, const Stage *stage, const Instruction *ins
     case MEET:
         return engine->round && stage->cells ? DONE : meet(engine, instruction, patience);
     case COMPARE:
-        if (memcmp(check_inbox(engine, instruction->places), &engine->stamp, sizeof engine->stamp) != 0) {
+        if (memcmp(mailbox(engine, instruction->places), &engine->stamp, sizeof engine->stamp) != 0) {
             engine->stamp = MISMATCH;
         }
         return DONE;

@@ -15,13 +15,13 @@
 /* --- programs --- */
 
 typedef enum {
-    SOURCE,   /* the caller's input */
-    TARGET,   /* the caller's output */
-    WORK,     /* scratch space with the layout of the whole array */
-    INBOX,    /* scratch space for one round */
-    CHECK,    /* the payload of the outgoing check message */
-    RECEIVED, /* those of the incoming ones; a place's unit is the number of the inbox */
-    BANK,     /* the cells of the current bank of shared memory */
+    SOURCE,  /* the caller's input */
+    TARGET,  /* the caller's output */
+    WORK,    /* scratch space with the layout of the whole array */
+    INBOX,   /* scratch space for one round */
+    CHECK,   /* the payload of the outgoing check message */
+    MAILBOX, /* that of another one; a place's unit is the number of the mailbox */
+    BANK,    /* the cells of the current bank of shared memory */
     REGIONS,
 } Region;
 
@@ -37,9 +37,9 @@ typedef enum {
     OFFER,         /* write the operand's address into a cell */
     FETCH,         /* read the chunk whose address is in a neighbor's cell, from that neighbor's process */
     MEET,          /* in an entry bank, await a neighbor's flag and compare the stamps */
-    SEND_CHECK,    /* start a message with the stamp and the payload */
-    RECEIVE_CHECK, /* start receiving such a message, of any size, into the target's inbox */
-    COMPARE,       /* the stamp in the operand's inbox with the own */
+    SEND_CHECK,    /* start a message with the stamp and the operand's payload */
+    RECEIVE_CHECK, /* start receiving such a message, of any size, into the target's mailbox */
+    COMPARE,       /* the stamp in the operand's mailbox with the own */
     LEAVE,         /* skip the rest of the stage if any stamp has differed */
     VERDICT,       /* end the run if any stamp has differed */
     ACTIONS,
@@ -99,7 +99,7 @@ typedef struct {
 
 enum {
     CHECK_HEADER = 16, /* bytes before the payload of a check message; they start with the stamp */
-    CHECK_INBOXES = 3, /* check messages that a rank may receive in one step */
+    MAILBOXES = 6,     /* for the check messages of one step */
     ENTRY_BANKS = 2,
     RING_BANKS = 4,
     BANK_HEADER = 128,     /* bytes before a bank's cells, unless these fit next to the flag */
@@ -220,7 +220,7 @@ typedef struct {
     Turns *turns;
     Pacing pacing;
     char *scratch;
-    char *checks[2]; /* the outgoing check message, and CHECK_INBOXES incoming ones */
+    char *checks[2]; /* the outgoing check message, and the mailboxes */
     int check_nbytes;
 
     /* Sized for every program that is started. */

@@ -31,7 +31,8 @@ static Ok read_place(PyObject *record, Place *place, ProgramObject *self) {
         return false;
     }
     self->neighbors = Py_MAX(self->neighbors, place->neighbor + 1);
-    return require((unsigned)place->region < REGIONS, "unknown region");
+    return require((unsigned)place->region < REGIONS, "unknown region") &&
+           require(place->region != MAILBOX || (uint64_t)place->unit < MAILBOXES, "unknown mailbox");
 }
 
 typedef struct {
@@ -75,10 +76,10 @@ static Ok read_instruction(PyObject *record, Instruction *instruction, ProgramOb
     } else if (action == AWAIT || action == AWAIT_BANK || action == MEET) {
         self->neighbors = Py_MAX(self->neighbors, instruction->peer + 1);
     }
-    bool has_inbox = instruction->operand_count + instruction->target_count == 1 &&
-                     (uint64_t)instruction->places->unit < CHECK_INBOXES;
+    bool is_check = action == SEND_CHECK || action == RECEIVE_CHECK || action == COMPARE;
     return require((unsigned)action < ACTIONS, "unknown action") &&
-           require((action != RECEIVE_CHECK && action != COMPARE) || has_inbox, "a check needs one inbox") &&
+           require(!is_check || instruction->operand_count + instruction->target_count == 1,
+                   "a check needs one place") &&
            require(action != COMBINE || (instruction->operand_count && instruction->target_count), "empty COMBINE");
 }
 

@@ -35,7 +35,7 @@ from hpcdist.device.buffers import address_of
 from hpcdist.kernels.reduce import HOST_DTYPES, LOGICAL, ops_for
 from hpcdist.schedule.layout import near_equal
 from hpcdist.schedule.stages import CheckPattern, Sizes, riding_with_check
-from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CHECK_HEADER, CHECK_INBOXES, Action
+from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CHECK_HEADER, MAILBOXES, Action
 
 # In the order of the enumerations in reduce.h.
 NUMBER_TYPES = (
@@ -274,7 +274,7 @@ def run_reference(job):
     size, bank_nbytes, network = len(job.nodes), job.nodes[0].bank_nbytes, defaultdict(list)
     banks, turns = np.zeros((size, BANKS * bank_nbytes), np.uint8), np.zeros((size, 2), np.int64)
     checks, comms = (
-        np.zeros((size, 1 + CHECK_INBOXES, job.check_nbytes), np.uint8),
+        np.zeros((size, 1 + MAILBOXES, job.check_nbytes), np.uint8),
         [Comm(rank, network) for rank in range(size)],
     )
     for call in job.calls:

@@ -284,7 +284,7 @@ static void *run_rank(void *argument) {
         .turns = &turns,
         .track = rank->rank % 3 ? NULL : &track,
         .pacing = {.shares_core = job->shares_core, .patience_ns = 20000},
-        .checks = {allocate(job->check_nbytes, 1), allocate(CHECK_INBOXES * job->check_nbytes, 1)},
+        .checks = {allocate(job->check_nbytes, 1), allocate(MAILBOXES * job->check_nbytes, 1)},
         .check_nbytes = job->check_nbytes,
     };
     if (rank->rank % 2) { /* flush subnormals and round upward, which must change no result */

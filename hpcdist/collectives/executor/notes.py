@@ -53,7 +53,7 @@ class Notes:
             kind = Kind.SUM if len(instruction.operands) > 1 else Kind.COPY
         if kind is None:
             return 0
-        if any(place.region in (Region.CHECK, Region.RECEIVED) for place in instruction.operands + instruction.targets):
+        if any(place.region in (Region.CHECK, Region.MAILBOX) for place in instruction.operands + instruction.targets):
             return note_of(kind, NOBODY, Phase.CHECK, instruction.step)
         chunk = instruction.extent.unit // stage.per_chunk * stage.merged
         return self.note(kind, instruction.step, chunk, instruction.peer)

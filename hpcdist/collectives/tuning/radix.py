@@ -14,14 +14,20 @@ from hpcdist.util.sizes import format_bytes
 # With its radix, this name differs from any under which a program has registered its own algorithm.
 WHOLE_ARRAYS = f"{MULTIPLYING}:{RADIX}"
 DOUBLING = "recursive_doubling"  # has the same bits
-IN_PHASES = ("circulant:4", "circulant:8")
-CANDIDATES = (WHOLE_ARRAYS, *IN_PHASES)
+QUARTERING = f"halving_doubling:{RADIX}"  # on a power of two, its scatter-reduce has the messages of `WHOLE_ARRAYS`
+CANDIDATES = (WHOLE_ARRAYS, "circulant:4", "circulant:8", QUARTERING)
+MAX_RIDING = 1 << 15  # bytes in a message of the same-call check; below the eager limits of TCP transports
 MEDIUM = 1 << 21  # bytes; above this, a few latencies no longer matter, and one partner causes the least contention
 
 # The time of a further message in a step, over that of the first. On InfiniBand, barriers of radix 2, 4 and 8 give 0.16
 # to 0.22 (github.com/openucx/ucc/pull/915). Over TCP at 10 Gbit/s, osu_bw sends a small message every 2 to 3.2 us, or
 # 0.08 to 0.13 of the model's latency (github.com/open-mpi/ompi/pull/3421, github.com/pmodels/mpich/issues/2635).
 FURTHER_MESSAGE = 0.2
+
+
+def scatters_with_check(ranks: int, nbytes: int) -> bool:
+    """Return whether the messages of the same-call check between nodes can carry the scatter-reduce of `QUARTERING`."""
+    return ranks >= RADIX and ranks.bit_count() == 1 and nbytes <= RADIX * MAX_RIDING
 
 
 @lru_cache(maxsize=256)

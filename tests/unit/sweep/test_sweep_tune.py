@@ -207,5 +207,5 @@ def test_small_calls_keep_sending_their_data_with_the_check():
 def test_sizes_below_the_measured_ones_keep_the_usual_algorithm():
     times = {tune.usual_algorithm("allreduce", 5, 5, 16 << 20): 100.0, "direct": 50.0}
     (rule,) = tune.rules([record(name, 16 << 20, us=us, ranks=5, nodes=5) for name, us in times.items()])
-    assert rule.choose[0].algorithm == "recursive_doubling"
+    assert rule.choose[0].algorithm == "recursive_multiplying:4"
     assert (rule.choose[-2].max_bytes, rule.choose[-1].algorithm) == (8 << 20, "direct")

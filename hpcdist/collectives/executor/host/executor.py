@@ -25,7 +25,7 @@ from hpcdist.collectives.executor.host.banks import Banks
 from hpcdist.device.buffers import address_of
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.extension import ENGINE, Loaded, load
-from hpcdist.schedule.unbound import CHECK_HEADER, CHECK_INBOXES, Action
+from hpcdist.schedule.unbound import CHECK_HEADER, MAILBOXES, Action
 from hpcdist.transport import TransferError
 from hpcdist.transport.members import Members
 from hpcdist.util.recorder import RECORDER, Track, note_of
@@ -90,7 +90,7 @@ class Executor:
         self.transport = transport
         self.compiled = compiled
         self.banks = banks
-        self._checks = np.zeros((1 + CHECK_INBOXES, CHECK_HEADER + payload_nbytes), np.uint8)
+        self._checks = np.zeros((1 + MAILBOXES, CHECK_HEADER + payload_nbytes), np.uint8)
         self._tag = tag
         self.track = transport.track(tag)
         self._layout = self._make_layout(arrays)

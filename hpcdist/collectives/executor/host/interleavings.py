@@ -26,7 +26,7 @@ from hpcdist.schedule.layout import near_equal
 from hpcdist.schedule.program import HERE
 from hpcdist.schedule.reach import reach
 from hpcdist.schedule.stages import CheckPattern, Sizes, lower_unbound, lower_zero_copy, with_check
-from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CHECK_HEADER, CHECK_INBOXES, Node, UnboundProgram
+from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CHECK_HEADER, MAILBOXES, Node, UnboundProgram
 
 WORD = 8  # bytes per element
 CALLS = 3  # by each rank, so that banks are used again
@@ -184,9 +184,7 @@ def run_interleaved(
     size, count = inputs.shape[1:]
     typed = [TypedProgram(program, Elements(WORD, inputs.dtype, "sum"), "", 1) for program in programs]
     check, banks = (CHECK_HEADER + payload_nbytes) // WORD, BANKS * nodes[0].bank_nbytes // WORD
-    parts = [
-        (count, count, banks, check, CHECK_INBOXES * check, 2, program.scratch_nbytes // WORD) for program in typed
-    ]
+    parts = [(count, count, banks, check, MAILBOXES * check, 2, program.scratch_nbytes // WORD) for program in typed]
     memory = _Memory(size, sum(map(sum, parts)))
     arrays = [[*map(memory.allocate, counts)] for counts in parts]
     network: dict[tuple[int, int], deque[_Message]] = defaultdict(deque)

@@ -263,7 +263,7 @@ class ReferenceEngine:
         starts = self._source_starts if region is Region.SOURCE else self._target_starts
         return self._stage.offset(unit, starts, self._round) * self._program.elements.itemsize
 
-    def _check_inbox(self, place: Place) -> int:
+    def _mailbox(self, place: Place) -> int:
         return self._layout.incoming + place.unit * self._layout.check_nbytes
 
     def _address(self, place: Place, skip: int = 0) -> int:
@@ -285,8 +285,8 @@ class ReferenceEngine:
             base = self._scratch
         elif region is Region.CHECK:
             base = layout.outgoing + CHECK_HEADER
-        else:  # Region.RECEIVED
-            return self._check_inbox(place) + CHECK_HEADER
+        else:  # Region.MAILBOX
+            return self._mailbox(place) + CHECK_HEADER
         return base + self._offset(region, unit)
 
     def _ranges(self, instruction: Instruction) -> Iterator[tuple[int, int]]:
@@ -339,7 +339,7 @@ class ReferenceEngine:
         elif action is Action.OFFER:
             cell = self.memory(self._address(instruction.targets[0]), 8, True)
             cell.view(np.int64)[0] = self._address(instruction.operands[0])
-        elif action is Action.COMPARE and words_at(self._check_inbox(instruction.operands[0]), 1)[0] != self._stamp:
+        elif action is Action.COMPARE and words_at(self._mailbox(instruction.operands[0]), 1)[0] != self._stamp:
             self._stamp = MISMATCH
         elif action in _MOVES:
             _, nbytes = next(self._ranges(instruction))
@@ -350,10 +350,11 @@ class ReferenceEngine:
         action = instruction.action
         layout = self._layout
         if action is Action.SEND_CHECK:
-            words_at(layout.outgoing, 1)[0] = self._stamp
-            self._start(instruction, self._comm.Isend, self.memory(layout.outgoing, CHECK_HEADER + nbytes, False))
+            message = self._address(instruction.operands[0]) - CHECK_HEADER
+            words_at(message, 1)[0] = self._stamp
+            self._start(instruction, self._comm.Isend, self.memory(message, CHECK_HEADER + nbytes, False))
         elif action is Action.RECEIVE_CHECK:  # a rank in another call may send any size
-            inbox = self.memory(self._check_inbox(instruction.targets[0]), layout.check_nbytes, True)
+            inbox = self.memory(self._mailbox(instruction.targets[0]), layout.check_nbytes, True)
             self._start(instruction, self._comm.Irecv, inbox)
         elif nbytes and action is Action.SEND:
             source = self.memory(self._address(instruction.operands[0]), nbytes, False)
