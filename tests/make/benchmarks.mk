@@ -215,6 +215,10 @@ mpi-baseline: $(STAMP) $(MPICH)/.installed traffic-control
 bench-library: $(STAMP) $(MPICH)/.installed traffic-control
 	$(SOAK) soak.library_speed $(MPICH) results/algorithms/library.md
 
+.PHONY: bench-latency
+bench-latency: $(STAMP) $(MPICH)/.installed traffic-control
+	$(SOAK) soak.latency_study $(MPICH) results/latency
+
 .PHONY: bench-timeline
 TIMELINE_TRIAL = env PYTHONPATH=$(CURDIR)/tests $(abspath $(BIN))/python -m soak.timeline_trials
 bench-timeline: $(STAMP) traffic-control
