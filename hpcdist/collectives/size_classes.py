@@ -130,7 +130,8 @@ class SizeClasses:
         leaders = range(len(topology)) if self._not_bounced else list(first_ranks.values())
         banks = self._executor.banks
         own_node = banks.node if banks else None
-        pattern = radix.WHOLE_ARRAYS if len(first_ranks) > 1 and len(leaders) > 2 else CHECK_PATTERN
+        is_doubling = len(leaders) <= 2 or radix.keeps_doubling(len(first_ranks), len(topology))
+        pattern = CHECK_PATTERN if is_doubling else radix.WHOLE_ARRAYS
         return CheckPattern(own_node, leaders, algorithms.allreduce(pattern, len(leaders)))
 
     @cached_property

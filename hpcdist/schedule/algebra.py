@@ -16,10 +16,10 @@ MAX_PIECES = 1 << 10
 
 
 class Phases(NamedTuple):
-    """The functions that build the two phases of an all-reduce for a number of ranks."""
+    """The functions that build the two phases of an all-reduce for a number of ranks. Some also take a `radix`."""
 
-    scatter_reduce: Callable[[int], Schedule]
-    all_gather: Callable[[int], Schedule]
+    scatter_reduce: Callable[..., Schedule]
+    all_gather: Callable[..., Schedule]
 
 
 def then(first: Schedule, second: Schedule, name: str | None = None) -> Schedule:

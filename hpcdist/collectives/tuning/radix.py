@@ -25,6 +25,14 @@ MEDIUM = 1 << 21  # bytes; above this, a few latencies no longer matter, and one
 FURTHER_MESSAGE = 0.2
 
 
+def keeps_doubling(nodes: int, ranks: int) -> bool:
+    """Return whether whole arrays go to one partner per step.
+
+    On four nodes, radix 4 sends three copies instead of two, which is too much for a link that several ranks share.
+    """
+    return nodes == 1 or nodes == RADIX < ranks
+
+
 def scatters_with_check(ranks: int, nbytes: int) -> bool:
     """Return whether the messages of the same-call check between nodes can carry the scatter-reduce of `QUARTERING`."""
     return ranks >= RADIX and ranks.bit_count() == 1 and nbytes <= RADIX * MAX_RIDING

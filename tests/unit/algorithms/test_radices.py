@@ -86,3 +86,9 @@ def test_auto_takes_several_partners_only_for_small_and_medium_arrays(size, nics
     assert chosen(radix.MEDIUM + 4) not in radix.CANDIDATES
     with_model = Selection((), cost.Model(gap=1e-7))
     assert {chosen(1024, with_model), chosen(64 << 10, with_model)}.isdisjoint(radix.CANDIDATES)
+
+
+@pytest.mark.parametrize(("nodes", "between"), [(3, radix.WHOLE_ARRAYS), (4, radix.DOUBLING), (5, radix.WHOLE_ARRAYS)])
+def test_four_nodes_of_several_ranks_send_a_small_array_only_twice(nodes, between):
+    topology = [rank // 6 for rank in range(6 * nodes)]
+    assert resolve(None, len(topology), topology, "float32", 1024, bounced=True).algorithm == f"shared:{between}"
