@@ -364,6 +364,8 @@ def _with_more_partners(situation: Situation, choice: Choice) -> Choice:
     if faster is None:
         return choice
     name, why = faster
+    if name == radix.WHOLE_ARRAYS and radix.keeps_doubling(situation.nodes, situation.size):
+        return choice
     return replace(choice, algorithm=f"{SHARED}:{name}" if outer else name, why=f"{choice.why}; {why}")
 
 

@@ -17,10 +17,13 @@ from soak.reports import heading, table
 RATE, LATENCY, SLOWDOWN = 5 * 10**9, 40e-6, 50
 COLORS = {"ring": "#a6cee3", "halving_doubling": "#fdbf6f", "binary_blocks": "#b2df8a"}
 MODEL = cost.Model((1 + GAP) * LATENCY * SLOWDOWN, 8 * SLOWDOWN / RATE, gap=GAP * LATENCY * SLOWDOWN)
-METHOD = """The links model Ethernet of 5 Gbit/s and 40 us, 50 times slower. All hosts start a float32 sum in place at the same
-moment, and a sample lasts until the last has its result. Times are medians of 3 rounds in ms; `times.csv` has all samples. The
-three algorithms are plans, and `auto` is a blocking call. They alternate with Open MPI's default. Its fastest is the best of that
-and of its seven algorithms, which alternate in a second job with an eager limit of 2 MiB. Those that send whole arrays ran up to 64 KiB."""
+METHOD = (
+    "The links model Ethernet of 5 Gbit/s and 40 us, 50 times slower. All hosts start a float32 sum in place at the "
+    "same moment, and a sample lasts until the last has its result. Times are medians of 3 rounds in ms; `times.csv` "
+    "has all samples. The three algorithms are plans, and `auto` is a blocking call. They alternate with Open MPI's "
+    "default. Its fastest is the best of that and of its seven algorithms, which alternate in a second job with an "
+    "eager limit of 2 MiB. Those that send whole arrays ran up to 64 KiB."
+)
 
 
 def fastest(times, prefix):

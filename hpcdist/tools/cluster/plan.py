@@ -34,10 +34,8 @@ LOSSLESS_TCP = {
 # On links with a latency:
 WIRE = "wire"  # the device on the head node through which the packets between hosts pass
 GAP = 0.2  # the least time for which a message occupies a port, as a share of the latency
-LATENCIES = (
-    100e-6,
-    0.1,
-)  # seconds, after the slowdown; the machine's own delays would exceed less, and TCP retries at more
+# The range of latencies in seconds, after the slowdown. The machine's own delays exceed less, and TCP retries at more.
+LATENCIES = 100e-6, 0.1
 
 Command = tuple[str, ...]
 

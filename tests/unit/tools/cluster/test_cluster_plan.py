@@ -11,6 +11,12 @@ from hpcdist.tools.cluster.namespaces import NamespaceError, Process
 from hpcdist.tools.cluster.state import Cluster, StateError
 
 MBIT = 10**6
+UP = "up", "--hosts", "4", "--rate", "5gbit"
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("40us", 40e-6), ("40 µs", 40e-6), ("2.5ms", 2.5e-3), ("900ns", 9e-7)])
+def test_latencies_have_a_unit(text, seconds):
+    assert plan.parse_latency(text) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize(
@@ -208,6 +214,14 @@ def test_missing_tools_are_named_with_their_package(monkeypatch):
         (["up", "--hosts", "2", "--rate", "1mbit", "--slow", "n1"], "expected HOST=RATE"),
         (["up", "--hosts", "2", "--rate", "1mbit", "--racks", "2"], "--rack-rate"),
         (["up", "--hosts", "2", "--rate", "1mbit", "--slow", "n3=1mbit"], "unknown host 'n3'"),
+        ([*UP, "--latency", "40"], "with its unit"),
+        ([*UP, "--latency", "0us"], "above 0"),
+        ([*UP, "--slowdown", "50"], "add --latency"),
+        ([*UP, "--latency", "40us"], "must be from 0.1 to 100 ms, got 0.04 ms"),
+        ([*UP, "--latency", "40ms", "--slowdown", "50"], "must be from 0.1 to 100 ms"),
+        ([*UP, "--latency", "2ms", "--slowdown", "nan"], "--slowdown"),
+        ([*UP, "--latency", "2ms", "--racks", "2", "--rack-rate", "1gbit"], "remove it or --racks"),
+        ([*UP, "--latency", "2ms", "--front-rate", "1gbit"], "remove it or --front-rate"),
     ],
 )
 def test_invalid_arguments_are_rejected_before_any_setup(arguments, complaint):
