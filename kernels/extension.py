@@ -5,9 +5,12 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from functools import cache
 from importlib import import_module
 from typing import Any, NamedTuple
+
+from hpcdist.util.notes import log_once
+
+logger = logging.getLogger(__name__)
 
 SWITCH = "HPCDIST_COMPILED"
 COST = "small collectives take several times as long in plain Python, and ordinary arrays cannot use shared memory"
@@ -44,7 +47,8 @@ def load(name: str) -> Loaded:
     except ImportError:
         if wanted == "1":
             return Loaded(None, f"{SWITCH}=1, but there is no compiled code: {cause(name)}; {remedy(name)}")
-    _warn_once(cause(name), remedy(name))
+    if all(os.environ.get(variable, "0") == "0" for variable in ("PMIX_RANK", "PMI_RANK")):
+        log_once(logger, f"hpcdist: {cause(name)}, so {COST}; {remedy(name)}, or set {SWITCH}=0 to accept this")
     return Loaded(None)
 
 
@@ -70,11 +74,3 @@ def _loader_error(name: str) -> str | None:
     except ImportError as error:
         return None if isinstance(error, ModuleNotFoundError) else str(error)
     return None
-
-
-@cache
-def _warn_once(reason: str, advice: str) -> None:
-    if all(os.environ.get(name, "0") == "0" for name in ("PMIX_RANK", "PMI_RANK")):
-        logging.getLogger(__name__).warning(
-            "hpcdist: %s, so %s; %s, or set %s=0 to accept this", reason, COST, advice, SWITCH
-        )

@@ -52,8 +52,9 @@ class PendingSave:
                 return
             self._deadline = time.monotonic() + self._patience
             self._wake.set()
-            while self._observer.is_alive() and (remaining := self._deadline - time.monotonic()) > 0:
-                self._observer.join(remaining)
+            with self._saving.spec.reported(self._saving.rank):
+                while self._observer.is_alive() and (remaining := self._deadline - time.monotonic()) > 0:
+                    self._observer.join(remaining)
             if self._problem:
                 logger.error("hpcdist: the checkpoint %s was not committed and is lost: %s", self._path, self._problem)
             self.dismiss()
@@ -74,7 +75,7 @@ class PendingSave:
                 self._saving.rest(next(pauses))
                 if time.monotonic() - measured_at > PATIENCE / MEASUREMENTS:
                     measured_at = time.monotonic()
-                    if (written := self._written_nbytes()) > nbytes:
+                    if (written := self._saving.spec.written_nbytes()) > nbytes:
                         nbytes = written
                         self._deadline = measured_at + self._patience
             self._problem = ""
@@ -102,8 +103,3 @@ class PendingSave:
             if is_running or FAILED in os.listdir(draft):  # rank 0's thread lists it already
                 raise RuntimeError((draft / FAILED).read_text())
         return False
-
-    def _written_nbytes(self) -> int:
-        with suppress(OSError):  # files are renamed meanwhile
-            return sum(512 * path.stat().st_blocks for path in self._saving.spec.draft.iterdir())
-        return 0

@@ -12,6 +12,7 @@ import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import count
 from typing import Any, TypeVar
 
@@ -42,7 +43,9 @@ from hpcdist.device.transfers import restore_into
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all
 from hpcdist.mpi.world import guard
+from hpcdist.util.heartbeat import heartbeat
 from hpcdist.util.recorder import RECORDER, RESTORING
+from hpcdist.util.sizes import format_bytes
 
 T = TypeVar("T")
 
@@ -102,7 +105,8 @@ def restore_arrays(comm: MPI.Intracomm, checkpoint: Checkpoint, arrays: Mapping[
     agree_on_arrays(comm, entries, into, str(checkpoint.path))
     rounds = rounds_of({name: entry for name, entry in entries.items() if name in into}, nodes_of(comm).topology)
     landing = RestoreBuffers(into)
-    with PieceReader(checkpoint) as contents:
+    progress = "" if comm.rank else partial(_describe, checkpoint, [*into, *shards])
+    with heartbeat(progress, in_logs=True), PieceReader(checkpoint) as contents:
         reader = _Reader(contents, landing)
         own = [[block for block in blocks if block.reader == comm.rank] for blocks in rounds]
         thread = ThreadPoolExecutor(1, "hpcdist restore", use_rank_gpu)  # reads and hashes while this one broadcasts
@@ -122,6 +126,12 @@ def restore_arrays(comm: MPI.Intracomm, checkpoint: Checkpoint, arrays: Mapping[
         _raise_together(comm, checkpoint, lambda: reader.finish(into, shards))
     for name, values in strided.items():
         restore_into(base_view(values), inner(arrays[name]))
+
+
+def _describe(checkpoint: Checkpoint, names: Sequence[str]) -> str:
+    entries = (checkpoint.manifest.arrays[name] for name in names)
+    nbytes = sum(math.prod(entry.shape) * np.dtype(entry.dtype).itemsize for entry in entries)
+    return f"restoring {format_bytes(nbytes)} from {checkpoint.path}"
 
 
 def _is_strided(leaf: Any) -> bool:

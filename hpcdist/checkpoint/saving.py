@@ -13,7 +13,7 @@ import shutil
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -35,7 +35,9 @@ from hpcdist.checkpoint.writer import commit, prune
 from hpcdist.device.accelerator import use_rank_gpu
 from hpcdist.util import typed_json
 from hpcdist.util.atomic_files import replacing, write_text
+from hpcdist.util.heartbeat import heartbeat
 from hpcdist.util.recorder import RECORDER, Kind
+from hpcdist.util.sizes import format_bytes
 from hpcdist.util.storage import NO_SPACE, patiently, poll_intervals
 
 FAILED = "failed.txt"  # the marker file of a rank whose thread has failed
@@ -66,6 +68,20 @@ class SaveSpec:
         """Return the row range of each array that `rank` writes. Empty if the rank does not write."""
         writer = self.writer(rank)
         return writer.share if writer else {}
+
+    def written_nbytes(self) -> int:
+        """Return the bytes that all ranks have stored so far, as far as this node sees them."""
+        with suppress(OSError):  # files are renamed meanwhile
+            return sum(512 * path.stat().st_blocks for path in self.draft.iterdir())
+        return 0
+
+    def reported(self, rank: int) -> AbstractContextManager[None]:
+        """Return a context manager for a wait for this save. On rank 0, it logs the progress if that takes long."""
+        return heartbeat("" if rank else self._progress, in_logs=True, at_stake=True)
+
+    def _progress(self) -> str:
+        written = format_bytes(min(self.written_nbytes(), self.nbytes))
+        return f"saving step {self.step} to {self.draft.parent}: {written} of {format_bytes(self.nbytes)}"
 
     @property
     def nbytes(self) -> int:

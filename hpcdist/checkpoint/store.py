@@ -409,7 +409,8 @@ class Store:
         in_background = self.background and not wait
         try:
             if self.layout == "collective":
-                self._write_together(spec, arrays)
+                with spec.reported(self.comm.rank):
+                    self._write_together(spec, arrays)
             else:
                 self._start_writing(spec, arrays, sharded.rows, in_background)
         except AgreedError:
@@ -549,11 +550,12 @@ class Store:
         saving = self._saving
         began = time.perf_counter()
         try:
-            saving.wait_written()
-            sleeping_barrier(self.comm)
-            on_all(self.comm, saving.check)
-            saving.report(self.comm.gather(saving.part) or ())
-            path, total = on_root(self.comm, saving.outcome)
+            with saving.spec.reported(self.comm.rank):
+                saving.wait_written()
+                sleeping_barrier(self.comm)
+                on_all(self.comm, saving.check)
+                saving.report(self.comm.gather(saving.part) or ())
+                path, total = on_root(self.comm, saving.outcome)
         except AgreedError:
             self._forget_save()
             if self.comm.rank == 0:

@@ -19,11 +19,10 @@ from hpcdist.checkpoint.fence import OWNER, Fence
 from hpcdist.checkpoint.layout import MANIFEST, SUPERSEDED, Manifest, directory_name, draft_suffix, step_of
 from hpcdist.checkpoint.reader import committed
 from hpcdist.util.atomic_files import drafts_of, fsync, write_text
+from hpcdist.util.notes import log_once
 from hpcdist.util.storage import exists, is_dir, matching, may_write, patiently, resolved
 
 logger = logging.getLogger(__name__)
-
-_UNREMOVABLE: set[Path] = set()
 
 
 def claim(directory: Path) -> Fence:
@@ -164,7 +163,7 @@ def discard(fence: Fence, paths: Iterable[Path]) -> list[Path]:
         except FileNotFoundError:  # the job that was writing it has removed it
             pass
         except PermissionError as error:
-            _warn_once(path, error.strerror)
+            _warn_of_unremovable(path, error.strerror)
     if renamed:  # otherwise a power failure could restore a committed name without its files
         patiently(partial(fsync, fence.directory))
     return [path for path, new in renamed.items() if _delete(new)]
@@ -178,15 +177,13 @@ def _delete(path: Path) -> bool:
         )
     except OSError as error:  # NFS keeps the files that are still open, and the next prune tries again
         if error.errno != errno.ENOENT:  # the job that was writing it is removing it too
-            _warn_once(path, error.strerror)
+            _warn_of_unremovable(path, error.strerror)
         return False
     return True
 
 
-def _warn_once(path: Path, why: str | None) -> None:
-    if path not in _UNREMOVABLE:
-        _UNREMOVABLE.add(path)
-        logger.warning("hpcdist: %s cannot be removed, and keeps its space: %s", path, why)
+def _warn_of_unremovable(path: Path, why: str | None) -> None:
+    log_once(logger, f"hpcdist: {path} cannot be removed, and keeps its space: {why}", key=path)
 
 
 def leftovers(directory: Path, token: str = "") -> list[Path]:

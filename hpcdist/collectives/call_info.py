@@ -6,7 +6,7 @@ import logging
 import os
 import pickle
 import sys
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -29,6 +29,7 @@ from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.transport.members import Members
 from hpcdist.transport.shared_memory import Place, place_of, why_not_shared
 from hpcdist.util.host.placement import numbered
+from hpcdist.util.notes import log_once
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -459,7 +460,6 @@ def warn_of_staged_messages(comm: MPI.Intracomm, path: str, what: str) -> None:
         warn_once(f"hpcdist: {what} are staged through host memory, for lack of a CUDA-aware MPI; run `hpcdist doctor`")
 
 
-@cache
-def warn_once(message: str) -> None:
-    """Log a warning, unless this process has logged the same one."""
-    logging.getLogger(__name__).warning(message)
+def warn_once(message: str, key: Hashable = None) -> None:
+    """Log a warning about the collectives; see `log_once`."""
+    log_once(logging.getLogger(__name__), message, key)

@@ -53,7 +53,6 @@ LARGEST_MESSAGE = 1 << 30  # bytes; many MPI libraries limit counts to 2**31 - 1
 LEAST_ON_RAILS = 1 << 14  # bytes per rank; rails take one message per node, and smaller ones would be all latency
 
 _WARNS = ContextVar("warns of a replaced algorithm", default=True)
-_WARNED: set[tuple[str, str]] = set()  # (algorithm, reason)
 
 
 def decide(info: CallInfo, table: Selection | None) -> Decision:
@@ -94,13 +93,12 @@ def decide_together(transport: Members, info: CallInfo, table: Selection | None)
 
 def warn_if_replaced(rank: int, asked: Signature, decision: Decision) -> None:
     """Warn on rank 0 if `decision` does not run the algorithm that the caller has named, once for each reason."""
-    key = asked.algorithm, decision.refusal
-    if rank or asked.algorithm == AUTO or not decision.refusal or key in _WARNED or not _WARNS.get():
+    if rank or asked.algorithm == AUTO or not decision.refusal or not _WARNS.get():
         return
-    _WARNED.add(key)
     warn_once(
         f'hpcdist: algorithm="{asked.algorithm}" is not used, because {decision.refusal}. Such calls run as with '
-        f'"auto", and this {asked.call} runs {decision.signature.algorithm}'
+        f'"auto", and this {asked.call} runs {decision.signature.algorithm}',
+        key=(asked.algorithm, decision.refusal),
     )
 
 

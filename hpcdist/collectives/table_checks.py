@@ -6,7 +6,6 @@ The logger `hpcdist.collectives.table_checks` reports passed-over and missing ru
 from __future__ import annotations
 
 import logging
-from functools import cache
 from itertools import filterfalse
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
@@ -25,6 +24,7 @@ from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import Failure, format_rank_messages, raise_together
 from hpcdist.schedule.hierarchy import Hierarchy
 from hpcdist.simulate import cost
+from hpcdist.util.notes import log_once
 from hpcdist.util.text_files import printable
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ def log_unused(rank: int, table: Selection, decision: Decision) -> None:
     level = logging.WARNING if matters else logging.INFO
     if rank == 0:
         for note in decision.unused:
-            _log_once(level, note)
+            log_once(logger, f"hpcdist: {printable(note)}", level=level)
 
 
 def log_unfit(transport: Members, table: Selection) -> None:
@@ -126,15 +126,8 @@ def log_unfit(transport: Members, table: Selection) -> None:
     has_rule = any(rule.has_level(size, nodes) and rule.distance(size, nodes) for rule in host_rules)
     if transport.rank == 0 and size > 1 and not has_rule:
         ranks = f"{size} ranks on {format_nodes(nodes)}"
-        _log_once(
-            logging.WARNING, f"{table.path} has no rule for {ranks}, so the usual calls stay with the MPI library"
-        )
-
-
-@cache
-def _log_once(level: int, note: str) -> None:
-    """Log `note`, unless this process has done so."""
-    logger.log(level, "hpcdist: %s", printable(note))
+        note = f"{table.path} has no rule for {ranks}, so the usual calls stay with the MPI library"
+        log_once(logger, f"hpcdist: {printable(note)}")
 
 
 def agree_on_rule(transport: Members, situation: Situation) -> None:

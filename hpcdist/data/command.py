@@ -17,6 +17,7 @@ from hpcdist.data.labels import CLASSIFICATION, REGRESSION
 from hpcdist.data.reading_rules import CURRENT, RULE_SETS
 from hpcdist.data.source import ALL, Source, Stream, rows_per_block, split, standardised
 from hpcdist.data.tables.table_options import DATE_ORDERS, MISSING_LABELS, SKIP, TableOptions
+from hpcdist.util.heartbeat import heartbeat
 from hpcdist.util.host.cgroups import available_memory
 from hpcdist.util.parameters import Finite, Listed, Parsed, options, reported
 from hpcdist.util.sizes import format_bytes
@@ -172,7 +173,8 @@ def import_(
         importing.store(out, standardised(found) if standardise else found)
         return found
 
-    found = patiently(convert)
+    with heartbeat(f"importing {source}", in_logs=True):
+        found = patiently(convert)
     _summarise(out)
     if found.names:
         shown = ", ".join(f"{number} {name}" for number, name in enumerate(found.names[:SHOWN_CLASSES]))

@@ -10,7 +10,6 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 
 import msgspec
@@ -19,6 +18,7 @@ from xxhash import xxh3_128_hexdigest
 from hpcdist.data.dataset import BlockSummary, Dataset
 from hpcdist.util.atomic_files import write_text
 from hpcdist.util.caches import cached_file, is_trusted, user_cache, why_unwritable
+from hpcdist.util.notes import log_once
 from hpcdist.util.storage import patiently, resolved, stamp
 
 logger = logging.getLogger(__name__)
@@ -71,14 +71,8 @@ def store(entry: Path | None, summaries: Sequence[BlockSummary]) -> None:
             raise refusal
         cached_file(entry, lambda draft: write_text(draft, msgspec.json.encode(summaries).decode()), load)
     except OSError as error:
-        _warn_once(entry.parent, error.strerror)
-
-
-@cache
-def _warn_once(folder: Path, reason: str) -> None:
-    logger.warning(
-        "hpcdist: cannot write %s (%s), so each launch reads all the data again; see XDG_CACHE_HOME", folder, reason
-    )
+        problem = f"cannot write {entry.parent} ({error.strerror})"
+        log_once(logger, f"hpcdist: {problem}, so each launch reads all the data again; see XDG_CACHE_HOME")
 
 
 def validate(data: Dataset) -> None:

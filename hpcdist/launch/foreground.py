@@ -154,7 +154,7 @@ class _Job:
             self._abort_at = now + LINGER
             if now > self._notice_at:
                 self._notice_at = math.inf
-                logger.warning("hpcdist run: waiting for the ranks to stop; Ctrl-C (SIGINT) ends them at once")
+                logger.warning("hpcdist run: waiting for the ranks to stop; Ctrl-C (SIGINT) ends them at once, unsaved")
         elif now > self._abort_at and self.mpirun.poll() is None and self._ranks():
             self._abort()
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import click
 
 from hpcdist.launch import shm_cleanup, supervisor
-from hpcdist.util.display import TERMINAL
+from hpcdist.util.heartbeat import TERMINAL
 from hpcdist.util.job_record import output_of
 
 # Patterns in the output of `mpirun --version` or MPI_Get_library_version, and the implementation they identify.

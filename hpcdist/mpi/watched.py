@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Collection
-from functools import cache, lru_cache
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -18,6 +18,7 @@ from hpcdist.errors import ArgumentError, NotCudaAwareError
 from hpcdist.mpi.large_messages import LARGEST_COUNT, InPieces
 from hpcdist.mpi.library import problem_with_device_memory
 from hpcdist.mpi.partners import RecordedPhase, partners_of
+from hpcdist.util.notes import log_once
 from hpcdist.util.recorder import RECORDER, Phase
 
 Array = Any  # a NumPy or CuPy array
@@ -138,11 +139,11 @@ def watched(comm: MPI.Comm, buffer: Array, algorithm: str, phase: Phase) -> Watc
     return (WatchedComm if has_datatype else _AsBytes)(comm, buffer, algorithm, phase)
 
 
-@cache
 def _warn_of_masked_values() -> None:
-    logging.getLogger(__name__).warning(
+    log_once(
+        logging.getLogger(__name__),
         "hpcdist: warning: the buffer of hpcdist.explicit has masked values. Messages carry no mask, so the sums are "
-        "wrong where any rank has one; pass buffer.filled(0)"
+        "wrong where any rank has one; pass buffer.filled(0)",
     )
 
 

@@ -194,6 +194,13 @@ def _abort(kind: type[BaseException], error: BaseException, trace: TracebackType
         abort_job(130 if issubclass(kind, KeyboardInterrupt) else 1)
 
 
+def abort_with(message: str) -> None:
+    """End the job with one message, for a failure that other ranks may or may not have at the same time."""
+    _let_one_rank_report()
+    logger.error("%s%s", FATAL, message)
+    abort_job(1)
+
+
 def _let_one_rank_report() -> None:
     """Return at once on about one of the ranks that fail together, and on the others only if it fails to abort."""
     comm = MPI.COMM_WORLD

@@ -35,6 +35,25 @@ TOPICS = {
     "Measurement": "timing time_limit samples iterations warmup repeat check seed",
     "Output": "format json csv figure ratios tune explain",
 }
+FOREIGN = {  # the flags of nccl-tests and of the OSU benchmarks
+    "-g --ngpus -t --nthreads": "start one rank per GPU, and give --device cuda",
+    "-n --iters": "use --iterations; the number of ranks goes to the launcher",
+    "-w --warmup_iters -x": "use --warmup",
+    "-i --stepbytes": "use --iterations for OSU's -i. Sizes grow by --step-factor, not by a number of bytes",
+    "-m --message-size --agg_iters": "use --min-bytes and --max-bytes for OSU's -m. --iterations sets a batch's calls",
+    "--minbytes": "use --min-bytes",
+    "--maxbytes -M --mem-limit": "use --max-bytes",
+    "--stepfactor": "use --step-factor",
+    "-d --datatype --accelerator": "use --dtype for the element type, and --device cuda for OSU's -d cuda",
+    "-T --type --timeout": "use --dtype for OSU's -T, and --time-limit to bound the time of each measurement",
+    "-o": "use --op",
+    "-c --validation": "results are checked unless you give --no-check",
+    "-z --blocking --tail-lat": "--timing barrier times single calls, and --format wide has the 99th percentile",
+    "-a --average --full": "a time is always the slowest rank's; --format wide has the least and the 99th percentile",
+    "-N --run_cycles": "use --repeat",
+    "-J --output_file": "use --json or --csv",
+    "-r --root": "the root is always rank 0",
+}
 DETAILS = """\
 A data path of device buffers that the MPI library or the machine does not support is skipped with a note.
 
@@ -68,7 +87,7 @@ def _algorithm(text: str) -> str:
     return check_explicit(name) if is_explicit(name) else name
 
 
-@click.command(cls=GroupedCommand, common=COMMON, topics=TOPICS, epilog=DETAILS)
+@click.command(cls=GroupedCommand, common=COMMON, topics=TOPICS, foreign=FOREIGN, epilog=DETAILS)
 @click.option(
     "--collective",
     type=_one_of("collective", (*COLLECTIVES, ALL)),

@@ -17,14 +17,19 @@ An average is the exact sum divided by the number of ranks and rounded once (tow
 With more than L ranks (256 for bfloat16 sums, 14 for float16 products), not every rank can hold such a value. A window
 of L consecutive ranks, which moves with the index, then holds the values. The other ranks hold the identity element:
 0, or 1 for a product.
+
+Hashing every element of a large buffer would take longer than its all-reduce. So each block after the first `TABLE`
+elements repeats some of those, from a pseudo-random position. The data has no period that a wrong offset could match.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import lru_cache
 
 import numpy as np
 from numpy.typing import NDArray
+from xxhash import xxh3_64_intdigest
 
 # log2 of the limit L up to which a dtype represents all integers exactly; integer types reserve a sign bit.
 SUM_BITS = {"float64": 53, "float32": 24, "float16": 11, "bfloat16": 8, "int64": 62, "int32": 30}
@@ -32,6 +37,7 @@ SUM_BITS = {"float64": 53, "float32": 24, "float16": 11, "bfloat16": 8, "int64":
 PROD_BITS = {"float64": 1022, "float32": 126, "float16": 14, "bfloat16": 126, "int64": 62, "int32": 30}
 
 BLOCK = 1 << 16  # elements per block, so that temporary arrays fit in the cache at any buffer size
+TABLE = 4 * BLOCK  # elements
 
 
 def inputs(rank: int, size: int, count: int, dtype: np.dtype, op: str, seed: int = 0, start: int = 0) -> NDArray:
@@ -49,17 +55,44 @@ def inputs(rank: int, size: int, count: int, dtype: np.dtype, op: str, seed: int
     Returns:
         An array of shape (count,) and type `dtype`.
     """
-    index = np.arange(start, start + count, dtype=np.uint64)
-    draw = _powers_of_two if op == "prod" else _integers
-    return draw(rank, size, index, dtype, _hash(index, rank, seed))
+    return _generated(_inputs_at, (rank, size, dtype, op, seed), start, count, dtype)
 
 
 def expected(size: int, count: int, dtype: np.dtype, op: str, seed: int = 0, start: int = 0) -> NDArray:
     """Return the exact result of reducing the test inputs of all `size` ranks, for `count` elements from `start`."""
+    return _generated(_reduced_at, (size, dtype, op, seed), start, count, dtype)
+
+
+def _generated(values_at: Callable[..., NDArray], arguments: tuple, start: int, count: int, dtype: np.dtype) -> NDArray:
+    """Return `count` elements from `start` of the buffer whose table is `values_at(index, *arguments)`."""
     result = np.empty(count, dtype)
-    for low, high in blocks(count):
-        result[low:high] = _reduced(size, high - low, dtype, op, seed, start + low)
+    for block in range(start // BLOCK, -(-(start + count) // BLOCK)):
+        low = max(start, block * BLOCK)
+        high = min(start + count, (block + 1) * BLOCK)
+        first = _position_of(block) + low % BLOCK
+        if low >= TABLE and count >= BLOCK:
+            values = _table(values_at, arguments)[first : first + high - low]
+        else:
+            values = values_at(np.arange(first, first + high - low, dtype=np.uint64), *arguments)
+        result[low - start : high - start] = values
     return result
+
+
+def _position_of(block: int) -> int:
+    """Return the index in the table from which a block takes its elements."""
+    if block * BLOCK < TABLE:
+        return block * BLOCK
+    return xxh3_64_intdigest(block.to_bytes(8, "little")) % (TABLE - BLOCK)
+
+
+@lru_cache(maxsize=4)
+def _table(values_at: Callable[..., NDArray], arguments: tuple) -> NDArray:
+    return np.concatenate([values_at(np.arange(*bounds, dtype=np.uint64), *arguments) for bounds in blocks(TABLE)])
+
+
+def _inputs_at(index: NDArray, rank: int, size: int, dtype: np.dtype, op: str, seed: int) -> NDArray:
+    draw = _powers_of_two if op == "prod" else _integers
+    return draw(rank, size, index, dtype, _hash(index, rank, seed))
 
 
 def blocks(count: int) -> Iterator[tuple[int, int]]:
@@ -67,13 +100,13 @@ def blocks(count: int) -> Iterator[tuple[int, int]]:
     return ((low, min(low + BLOCK, count)) for low in range(0, count, BLOCK))
 
 
-def _reduced(size: int, count: int, dtype: np.dtype, op: str, seed: int, start: int) -> NDArray:
-    """Return the expected reduction of `count` test elements from index `start`, computed in a 64-bit type."""
+def _reduced_at(index: NDArray, size: int, dtype: np.dtype, op: str, seed: int) -> NDArray:
+    """Return the expected reduction of the table's elements `index`, computed in a 64-bit type."""
     combine = {"sum": np.add, "avg": np.add, "prod": np.multiply, "max": np.maximum, "min": np.minimum}[op]
     wide = np.int64 if dtype.kind == "i" else np.float64
-    total = inputs(0, size, count, dtype, op, seed, start).astype(wide)
+    total = _inputs_at(index, 0, size, dtype, op, seed).astype(wide)
     for rank in range(1, size):
-        combine(total, inputs(rank, size, count, dtype, op, seed, start).astype(wide), out=total)
+        combine(total, _inputs_at(index, rank, size, dtype, op, seed).astype(wide), out=total)
     return _divided(total, size).astype(dtype) if op == "avg" else total.astype(dtype)
 
 

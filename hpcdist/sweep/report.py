@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from hpcdist.algorithms.custom import EXPLICIT_MAIN, is_explicit
+from hpcdist.algorithms.custom import EXPLICIT_MAIN, is_custom, is_explicit
 from hpcdist.collectives.tuning import radix
 from hpcdist.collectives.tuning.table import Rule
 from hpcdist.device.paths import AWARE, HOST
@@ -162,16 +162,19 @@ def fastest_summary(records: Sequence[Record], asked: Sequence[str] = ()) -> Ite
         where = [_where(first.ranks, first.nodes, first.dtype, first.memory, first.route)]
         where += [word for word in (first.op, first.timing) if word not in ("sum", "none", "pipelined")]
         yield "#"
-        yield f"# Fastest hpcdist algorithm: {COLLECTIVES[first.collective].words}, {', '.join(where)}"
+        has_own = any(is_custom(record.algorithm) for record in block)
+        title, ours = ("algorithm", "time") if has_own else ("hpcdist algorithm", "hpcdist")
+        width = max(NAME_WIDTH, *(len(record.algorithm) for record in block if not of_library(record.algorithm)))
+        yield f"# Fastest {title}: {COLLECTIVES[first.collective].words}, {', '.join(where)}"
         yield from {f"#   MPI: {_path(r)}" for r in block if r.memory != HOST and r.algorithm.startswith(CALL)}
-        header = ANSWER.format("size", "algorithm", "segment", "hpcdist (us)", "MPI (us)", "hpcdist / MPI")
-        yield header + WITH_NCCL.format("NCCL (us)", "hpcdist / NCCL") if has_nccl else header
+        header = ANSWER.format("size", "algorithm", "segment", f"{ours} (us)", "MPI (us)", f"{ours} / MPI", width=width)
+        yield header + WITH_NCCL.format("NCCL (us)", f"{ours} / NCCL") if has_nccl else header
         wanted = [
             name for name in asked or named(block) if has_algorithm(first.collective, name) and not of_library(name)
         ]
         absent = {name: "WRONG" if (first.collective, name) in wrong else "skipped" for name in wanted}
         for _, rows in sorted(grouped(block, lambda r: r.nbytes).items()):
-            yield from _best(ranked(rows), of_mpi.get(_place(rows[0]), ()), has_nccl, absent)
+            yield from _best(ranked(rows), of_mpi.get(_place(rows[0]), ()), has_nccl, absent, width)
             remarks |= {KEY} if is_paired(rows) else {KEY, UNPAIRED_KEY}
     for remark in sorted(remarks, reverse=True):
         yield from comment(remark)
@@ -192,8 +195,9 @@ def _place(record: Record) -> tuple:
     return _conditions(record), record.memory, record.nbytes
 
 
-ANSWER = "# {:>10}  {:<28}  {:>9}  {:>12}  {:>12}  {:>13}"
-OF_MPI = "# {:>10}  {:<53}  {:>12}  {:>13}"
+NAME_WIDTH = 28  # the least width of the summary's column of names
+ANSWER = "# {:>10}  {:<{width}}  {:>9}  {:>12}  {:>12}  {:>13}"
+OF_MPI = "# {:>10}  {:<{width}}  {:>12}  {:>13}"
 WITH_NCCL = "  {:>12}  {:>14}"
 KEY = (
     "Times are in place, if possible. x: time over the fastest; =: a tie, within 5 %; ~: undecided, a larger "
@@ -205,7 +209,7 @@ SPACE = "\N{NO-BREAK SPACE}"  # keeps an entry on one line
 
 
 def _best(
-    ranking: Sequence[Record], of_mpi: Sequence[Record], has_nccl: bool, absent: Mapping[str, str]
+    ranking: Sequence[Record], of_mpi: Sequence[Record], has_nccl: bool, absent: Mapping[str, str], width: int
 ) -> Iterator[str]:
     """Yield the lines of one size.
 
@@ -214,6 +218,7 @@ def _best(
         of_mpi: Those of the MPI library, with all its algorithms and on all paths.
         has_nccl: Whether the table has NCCL's columns.
         absent: What to say of each named algorithm if it has no result.
+        width: That of the column of names.
     """
     ours = [row for row in ranking if not of_library(row.algorithm)]
     if not ours:
@@ -227,7 +232,7 @@ def _best(
         winner = outcome(ours)
     by_name = {row.algorithm: row for row in ranking}
     columns = format_bytes(best.nbytes), winner, segment_name(best.segment_nbytes), digits(best.time_us_p50)
-    line = ANSWER.format(*columns, *_against(best, by_name.get(COLLECTIVES[best.collective].library)))
+    line = ANSWER.format(*columns, *_against(best, by_name.get(COLLECTIVES[best.collective].library)), width=width)
     if has_nccl:
         line += WITH_NCCL.format(*_against(best, by_name.get(NCCL_CALLS.get(best.collective, ""))))
     yield line
@@ -245,7 +250,7 @@ def _best(
     if len(of_mpi) > 1 or any(row.algorithm.startswith(FIXED) for row in of_mpi):
         fastest = min(of_mpi, key=lambda row: row.time_us_p50)
         label = f"MPI's fastest, {_with_path(fastest.algorithm, fastest)}"
-        yield OF_MPI.format("", label, *_against(best, fastest))
+        yield OF_MPI.format("", label, *_against(best, fastest), width=width + 25)  # it spans three columns
 
 
 def _against(ours: Record, theirs: Record | None) -> tuple[str, str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
@@ -10,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
+from xxhash import xxh3_128_digest
 
 from hpcdist.sweep.buffers import Buffers
 from hpcdist.sweep.collectives import ALLREDUCE
@@ -103,4 +103,4 @@ def bits(array: NDArray) -> NDArray:
 
 
 def _digest(values: NDArray) -> bytes:
-    return hashlib.sha1(values.view(np.uint8).data, usedforsecurity=False).digest()
+    return xxh3_128_digest(values.view(np.uint8).data)

@@ -16,14 +16,19 @@ PARTS = {  # the key in summary.json, and the printed name
     "all_gather": "all-gather",
     "other_communication": "other communication",
     "checkpoints": "checkpoints",
+    "start_up": "hpcdist's start-up",
+    "end": "hpcdist's end",
     "rest_of_hpcdist": "the rest of hpcdist",
 }
 PHASE_KEYS = {phase: f"{name.replace('-', '_')}_seconds" for phase, name in PHASES.items()}
 IN_ORDER = Phase.CHECK, Phase.SCATTER_REDUCE, Phase.ALL_GATHER, Phase.OTHER  # of a call
+IN_HPCDIST = Activity.WORK, Activity.BETWEEN_SPANS
 INTERVAL = np.dtype([("start", np.int64), ("end", np.int64)])
 
 
-def account_of(stretches: Events, arrivals: Events, usual: Activity, start: int, end: int) -> dict:
+def account_of(
+    stretches: Events, arrivals: Events, usual: Activity, start: int, end: int, steps: tuple[int, int]
+) -> dict:
     """Return the keys of a rank in summary.json that divide its time from `start` to `end`.
 
     Args:
@@ -32,6 +37,7 @@ def account_of(stretches: Events, arrivals: Events, usual: Activity, start: int,
         usual: What it does before its first stretch and after its last.
         start: In nanoseconds.
         end: Likewise.
+        steps: The start of the rank's first step and the end of its last.
     """
     stretches = stretches.compress((stretches["end"] > start) & (stretches["start"] < end))
     bounds = np.clip(np.append(stretches["start"], stretches["end"][-1:]), start, end)
@@ -49,6 +55,9 @@ def account_of(stretches: Events, arrivals: Events, usual: Activity, start: int,
     phases = _without_waits(stretches, lengths, waiting)
     blocked_phases = phases[is_blocked].sum(axis=0)
     scatter_reduce, all_gather = blocked_phases[[Phase.SCATTER_REDUCE, Phase.ALL_GATHER]]
+    first, last = np.clip(steps, start, end)
+    start_up = _in_hpcdist(stretches, usual, start, first)
+    ending = _in_hpcdist(stretches, usual, last, end)
     parts = {
         "own_work": by_activity[Activity.OWN],
         "waiting_for_data": by_activity[Activity.LOADING],
@@ -57,7 +66,9 @@ def account_of(stretches: Events, arrivals: Events, usual: Activity, start: int,
         "all_gather": all_gather,
         "other_communication": by_activity[Activity.BLOCKED] - for_ranks - scatter_reduce - all_gather,
         "checkpoints": by_activity[Activity.CHECKPOINT] + for_checkpoints,
-        "rest_of_hpcdist": by_activity[Activity.WORK] + by_activity[Activity.BETWEEN_SPANS],
+        "start_up": start_up,
+        "end": ending,
+        "rest_of_hpcdist": by_activity[[*IN_HPCDIST]].sum() - start_up - ending,
     }
     totals = {
         **{key: phases[:, phase].sum() for phase, key in PHASE_KEYS.items()},
@@ -68,6 +79,13 @@ def account_of(stretches: Events, arrivals: Events, usual: Activity, start: int,
         "waiting_for_ranks_seconds": (arrivals["last"] - arrivals["start"]).sum(),
     }
     return {**_in_seconds(totals), "account": _in_seconds(parts)}
+
+
+def _in_hpcdist(stretches: Events, usual: Activity, start: int, end: int) -> np.number:
+    """Return the time from `start` to `end` that belongs to hpcdist, and to no other part."""
+    lengths = np.clip(stretches["end"], start, end) - np.clip(stretches["start"], start, end)
+    outside = end - start - lengths.sum() if usual in IN_HPCDIST else 0
+    return lengths[np.isin(stretches["activity"], IN_HPCDIST)].sum() + outside
 
 
 def _in_seconds(nanoseconds: dict[str, np.number]) -> dict[str, float]:

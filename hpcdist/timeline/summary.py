@@ -9,17 +9,20 @@ import numpy as np
 
 from hpcdist.timeline.account import PARTS, account_of
 from hpcdist.timeline.arrivals import arrivals_of, own_delays
-from hpcdist.timeline.events import CALLS, Events, Ints, Timeline, of_kind
+from hpcdist.timeline.events import CALLS, Events, Ints, Timeline, is_named, of_kind
 from hpcdist.timeline.links import slow_links
 from hpcdist.timeline.stretches import usual_activity
-from hpcdist.util.recorder import Kind
+from hpcdist.util.recorder import STEP_OF_A_LOOP, Kind
 
 NOTICEABLE = 0.05  # the share of the run from which a rank or a link is named
 LEAST_SECONDS = 0.01  # the same for a very short run
 
 
-def summarize(timeline: Timeline) -> dict[str, Any]:
-    """Return the contents of summary.json. The sums cover the time in which no rank lacks an event."""
+def summarize(timeline: Timeline, has_only_steps: bool = False) -> dict[str, Any]:
+    """Return the contents of summary.json. The sums cover the time in which no rank lacks an event.
+
+    A timeline that `has_only_steps` was cut out of a run, and has neither its start-up nor its end.
+    """
     calls = of_kind(timeline.events, *CALLS)
     start = _common_start(timeline)
     end = int(timeline.events["end"].max())
@@ -31,11 +34,12 @@ def summarize(timeline: Timeline) -> dict[str, Any]:
     delays = {}
     for (rank, events), own_arrivals in zip(timeline, arrivals_by_rank, strict=True):
         own_calls = of_kind(events, *CALLS)
+        steps = (start, end) if has_only_steps else _steps_of(timeline, rank, events, start, end)
         row = {
             "rank": rank,
             "host": timeline.records[rank].host,
             "bytes_sent": int(own_calls["sent"][~np.isin(own_calls["call"], cut_calls)].sum()),
-            **account_of(stretches[rank], own_arrivals, usual_activity(events), start, end),
+            **account_of(stretches[rank], own_arrivals, usual_activity(events), start, end, steps),
             **_open(timeline, events),
         }
         ranks.append(row)
@@ -66,6 +70,15 @@ def _common_start(timeline: Timeline) -> int:
         if timeline.records[rank].details_since:
             starts += own["start"][own["has_details"]][:1].tolist() or own["start"][:1].tolist()
     return max(starts)
+
+
+def _steps_of(timeline: Timeline, rank: int, events: Events, start: int, end: int) -> tuple[int, int]:
+    """Return when a rank's first step began and its last ended. Without an optimizer, each collective is a step."""
+    of_optimizer = events.compress(is_named(events, timeline.names, STEP_OF_A_LOOP))
+    for steps in (of_kind(events, Kind.STEP), of_optimizer, of_kind(events, *CALLS)):
+        if len(steps):
+            return start if timeline.records[rank].spans_since else int(steps["start"].min()), int(steps["end"].max())
+    return start, end
 
 
 def _late_ranks(ranks: list[dict[str, Any]], delays: dict[int, tuple[int, int]], least: float) -> list[dict[str, Any]]:

@@ -44,7 +44,8 @@ def account_in_words(summary: dict[str, Any]) -> Iterator[str]:
     width = max(map(len, PARTS.values()))
     for key, name in PARTS.items():
         seconds = summary["account"][key]
-        yield f"  {name:{width}}  {seconds:9.{decimals}f} s  {seconds / total:4.0%}"
+        if seconds or key not in ("start_up", "end"):
+            yield f"  {name:{width}}  {seconds:9.{decimals}f} s  {seconds / total:4.0%}"
     if overlapped := round(summary["overlapped_seconds"], decimals):
         yield f"Apart from that, collectives were in flight during {overlapped:.{decimals}f} s of the own work."
     if len(summary["ranks"]) > 1:

@@ -33,6 +33,7 @@ from hpcdist.train.settings.config import (
 )
 from hpcdist.train.settings.options import COMMON, TOPICS, options, without_old_flags
 from hpcdist.util.caches import substitute_cache
+from hpcdist.util.heartbeat import heartbeat
 from hpcdist.util.parameters import GroupedCommand, study_counts
 from hpcdist.util.paths import GivenPath
 from hpcdist.util.recorder import RECORDER
@@ -153,7 +154,7 @@ def _train(
 
         on_root(comm, lambda: _check_files({**settings, "algorithm": AUTO}))
         planned = TrainingStudy(comm, without_replaced(defaults, settings) | settings, folder, nodes, ranks, rounds)
-        with substitute_cache(folder / CACHE):
+        with substitute_cache(folder / CACHE), heartbeat("" if comm.rank else "running the study"):
             return (0, "nothing was started") if dry_run else planned.run(stop)
     settings |= on_root(comm, lambda: missing_settings(defaults, settings))
     if comm.rank == 0 and settings.get("resume") == AUTO and file and "out" in in_file:
@@ -183,7 +184,7 @@ def _train(
         RECORDER.open()  # leaves the marker now, because a memory limit may kill the job while it loads
     if comm.rank == 0:  # importing PyTorch or a table can take many seconds
         click.echo("loading the data and the model")
-    with substitute_cache(cache):
+    with substitute_cache(cache), heartbeat("" if comm.rank else "preparing or ending the run"):
         outcome = run.train(comm, settings, Console(), explain, stop)
     return (0 if outcome.completed else STOPPED), final_message(outcome)
 
@@ -296,5 +297,6 @@ def exit_on_all_ranks(comm: MPI.Intracomm, code: int, message: str) -> None:
         comm = MPI.Intracomm(comm.Shrink())
     if comm.rank == 0:
         click.echo("\n".join(map(printable, message.split("\n"))), err=code not in (0, STOPPED))
-    comm.Barrier()
+    if code:  # the launcher would kill that rank at another's exit. After a success, it may still be drawing.
+        comm.Barrier()
     sys.exit(code)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -24,6 +24,7 @@ from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.mpi.world import topology_of
 from hpcdist.util.attribute_cache import refresh_name
+from hpcdist.util.notes import log_once
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.storage import is_file, patiently, retried
 
@@ -53,7 +54,7 @@ def read_from_copy(
         copy = _written(comm, data.path, lambda: contents, folder, check_folder)
     except NoCopyError as error:
         if comm.rank == 0:
-            _warn_once(data.path, data.harm(is_fully_shuffled), str(error), data.is_regression)
+            _warn_of_no_copy(data.path, data.harm(is_fully_shuffled), str(error), data.is_regression)
         return
     _hand_over(comm, copy, data, "its chunks cannot be shuffled cheaply")
     on_all(comm, lambda: data.read_from(copy.path))
@@ -75,7 +76,7 @@ def open_imported(
         data = on_all(comm, lambda: ImportedDataset(source, options))
         if comm.rank == 0:
             harm = "its datasets have other names, so each sample is imported whenever it is read, which is slow"
-            _warn_once(source, harm, str(error), is_regression=False)
+            _warn_of_no_copy(source, harm, str(error), is_regression=False)
         return data
     try:
         data = on_all(comm, lambda: ImportedDataset(source, options, copy.path))
@@ -164,10 +165,7 @@ def _refusal(check_folder: FolderCheck, folder: Path) -> str:
     return ""
 
 
-@cache
-def _warn_once(source: Path, harm: str, reason: str, is_regression: bool) -> None:
-    """Warn that `source` has no copy. A launch may open its data set several times."""
-    logger.warning(
-        "hpcdist: warning: %s: %s. It is not copied, because %s. To avoid this, run `%s`, and start new runs on NEW.h5",
-        *(source, harm, reason, import_command(source, is_regression)),
-    )
+def _warn_of_no_copy(source: Path, harm: str, reason: str, is_regression: bool) -> None:
+    """Warn once, although a launch may open its data set several times."""
+    advice = f"To avoid this, run `{import_command(source, is_regression)}`, and start new runs on NEW.h5"
+    log_once(logger, f"hpcdist: warning: {source}: {harm}. It is not copied, because {reason}. {advice}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections.abc import Callable
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
@@ -55,6 +56,7 @@ class Reporter:
         console: Shows the progress.
         stop: This rank's stop request.
         observation: The network of all ranks of the run.
+        figures: Gets the functions that draw on rank 0, for the caller to run after the last collective.
     """
 
     def __init__(
@@ -68,8 +70,10 @@ class Reporter:
         console: Console,
         stop: StopRequest,
         observation: Observation,
+        figures: list[Callable[[], None]],
     ) -> None:
         comm, config = state.comm, state.config
+        self.figures = figures
         self._state = state
         self._start = start
         self._copies = copies
@@ -226,10 +230,12 @@ class Reporter:
             result = finished.result
         else:
             result = Result(state.provenance["trained_by"], self._step, state.provenance["code"], *test)
-        on_all(
+        draw = on_all(
             state.comm,
             lambda: results.finish(result, numbers, self._metadata(), state.epoch_samples) if results else None,
         )
+        if draw:
+            self.figures.append(draw)
         if self._copies:  # deleted last, because they may be the only saved state until the summary is written
             self._copies.forget()
         return outcome

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Sequence
 from statistics import median_low
 from time import monotonic
 
+from hpcdist.util.heartbeat import IN_A_LOG, QUIET, count_as_output, is_watched
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import printable
 
-# Launchers put a pipe between a rank and the terminal; this variable is "1" if the pipe ends at a terminal.
-TERMINAL = "HPCDIST_TERMINAL"
-EVERY = 30.0  # seconds between progress lines when stderr is not a terminal
+EVERY = IN_A_LOG  # seconds between progress lines when stderr is not a terminal
 MAX_GROWTH = 2  # a measured duration is extrapolated by at most this factor
-LEAST_BYTES = 64 << 20  # a pass over less data shows no progress
-PASS_EVERY = 5.0  # seconds between its lines, unless they overwrite each other
+LEAST_BYTES = 64 << 20  # a pass over less data shows progress only once it has taken long
+PASS_EVERY = QUIET  # seconds between its lines behind a launcher's terminal
 
 
 class Progress:
@@ -31,10 +29,10 @@ class Progress:
     """
 
     def __init__(self, rank: int, weights: Sequence[float]):
-        direct, behind = sys.stderr.isatty(), os.environ.get(TERMINAL) == "1"
+        direct = sys.stderr.isatty()
         self.rank, self.weights = rank, weights
         self.before, self.after = ("\r\x1b[K", "") if direct else ("", "\n")
-        self.every = 0.0 if direct or behind else EVERY
+        self.every = 0.0 if is_watched() else EVERY
         self.start = self.last_report = self._point_start = monotonic()
         self._durations: dict[float, list[float]] = {}  # of the finished points, by weight
 
@@ -72,35 +70,43 @@ class Progress:
 
     def _write(self, text: str) -> None:
         if self.rank == 0:
+            count_as_output()
             sys.stderr.write(f"{self.before}{text}{self.after}")
             sys.stderr.flush()
 
 
 class ByteProgress:
-    """Progress lines for a pass over `nbytes` of data, which is described by `what`."""
+    """Progress lines for a pass over `nbytes` of data, which is described by `what`.
 
-    def __init__(self, what: str, nbytes: int) -> None:
+    The first line comes at once if the data is large and `is_announced`, and otherwise only if the pass takes long.
+    """
+
+    def __init__(self, what: str, nbytes: int, is_announced: bool = True) -> None:
         self._what = printable(what)
         self._nbytes = nbytes
         self._done = 0.0
         self._is_overwritten = sys.stderr.isatty()
-        self._next_line = 0.0
+        self._has_written = False
+        self._next_line = 0.0 if is_announced and nbytes >= LEAST_BYTES else monotonic() + QUIET
 
     def __enter__(self) -> ByteProgress:
         self.add(0)
         return self
 
     def __exit__(self, *exception: object) -> None:
-        if self._is_overwritten and self._next_line:
+        if self._is_overwritten and self._has_written:
             self._write("")
 
     def add(self, nbytes: float) -> None:
         """Count `nbytes` as done."""
         self._done += nbytes
-        if self._nbytes >= LEAST_BYTES and monotonic() >= self._next_line:
-            self._next_line = monotonic() + (0.5 if self._is_overwritten else PASS_EVERY)
+        if self._nbytes and monotonic() >= self._next_line:
+            pause = 0.5 if self._is_overwritten else PASS_EVERY if is_watched() else EVERY
+            self._next_line = monotonic() + pause
             self._write(f"{self._what}: {100 * self._done / self._nbytes:.0f} % of {format_bytes(self._nbytes)}")
 
     def _write(self, text: str) -> None:
+        self._has_written = True
+        count_as_output()
         sys.stderr.write(f"\r\x1b[K{text}" if self._is_overwritten else f"{text}\n")
         sys.stderr.flush()

@@ -143,16 +143,34 @@ class GroupedCommand(click.Command):
     Args:
         common: The parameter names of the common options, separated by spaces.
         topics: For each heading, the parameter names of its options. The remaining ones get the heading "Other".
+        foreign: For the flags of similar programs, separated by spaces, what to do instead.
     """
 
-    def __init__(self, *arguments: Any, common: str, topics: Mapping[str, str], **given: Any) -> None:
+    def __init__(
+        self,
+        *arguments: Any,
+        common: str,
+        topics: Mapping[str, str],
+        foreign: Mapping[str, str] | None = None,
+        **given: Any,
+    ) -> None:
         super().__init__(*arguments, **given)
+        self._foreign = {flag: advice for flags, advice in (foreign or {}).items() for flag in flags.split()}
         self._common = common.split()
         self._topics = {topic: names.split() for topic, names in topics.items()}
         text = "Describe all options and exit."
         self.params.append(
             click.Option(["--help-all"], is_flag=True, is_eager=True, expose_value=False, callback=_show_all, help=text)
         )
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments, and answer a foreign flag with the command's own."""
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            if advice := self._foreign.get(error.option_name):
+                raise click.UsageError(f"No such option: {error.option_name}; {advice}", ctx) from None
+            raise
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the description. `--help-all` adds the command's epilog to it."""

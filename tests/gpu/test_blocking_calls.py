@@ -14,13 +14,14 @@ from support import canonical
 from support.collective_cases import assert_same_error
 
 import hpcdist
-from hpcdist.collectives import blocking, call_info
+from hpcdist.collectives import blocking
 from hpcdist.collectives.plan import Collective
 from hpcdist.device import cuda_aware, paths
 from hpcdist.device.cuda_streams import CudaStream
 from hpcdist.device.transfers import downloader
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.transport import mpi as transports
+from hpcdist.util import notes
 
 pytestmark = pytest.mark.mpi
 
@@ -198,7 +199,7 @@ def test_first_call_may_be_on_device_memory_across_unequal_nodes(comm, monkeypat
 @gpus.needs_two_gpus
 @pytest.mark.usefixtures("selects_other_gpus")
 def test_ranks_that_share_a_gpu_while_others_are_idle_get_one_warning(comm, caplog):
-    call_info.warn_once.cache_clear()
+    notes.forget()
     with caplog.at_level(logging.WARNING), cupy.cuda.Device(0):
         for count in (1, 2):
             hpcdist.bcast(comm, cupy.zeros(count))

@@ -10,13 +10,13 @@ from support.sweep_cases import options
 from support.train_folders import cache
 
 import hpcdist
-from hpcdist.collectives import call_info, decide
 from hpcdist.mpi import machine
 from hpcdist.sweep import function_checks
 from hpcdist.sweep.run import Sweep
 from hpcdist.train import study_rounds
 from hpcdist.train.output.study_results import StudyResults
 from hpcdist.train.study import TrainingStudy
+from hpcdist.util import notes
 from hpcdist.util.stop_request import StopRequest
 
 __all__ = ["cache"]  # fixtures
@@ -39,8 +39,7 @@ def test_a_study_names_its_path_and_any_shared_gpu(comm, shared, monkeypatch):
 
 @pytest.mark.parametrize("library", ["mpi", "nccl"])
 def test_an_average_says_that_it_does_not_run_the_library(comm, caplog, monkeypatch, library):
-    monkeypatch.setattr(decide, "_WARNED", set())
-    call_info.warn_once.cache_clear()
+    notes.forget()
     for count in (13, 13, 5003):
         hpcdist.allreduce(comm, gpus.put(np.ones(count, np.float32)), op="avg", algorithm=library)
     assert sum(f'algorithm="{library}" is not used' in message for message in caplog.messages) == (comm.rank == 0)

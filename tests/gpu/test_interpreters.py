@@ -16,9 +16,9 @@ from executor_support import RANK, SIZE, executor, peer_only
 from gpus import cupy
 
 import hpcdist
-from hpcdist.collectives import call_info
 from hpcdist.device import driver
 from hpcdist.device.shared_streams import shared_streams
+from hpcdist.util import notes
 from hpcdist.util.backoff import wait_until
 
 __all__ = ["executor"]  # fixtures
@@ -31,7 +31,7 @@ IS_LAST = RANK == SIZE - 1
 @pytest.fixture(autouse=True)
 def by_default(monkeypatch):
     monkeypatch.delenv("HPCDIST_GPU_EXECUTOR", raising=False)
-    call_info.warn_once.cache_clear()
+    notes.forget()
 
 
 def ring(comm, path, count=1000):

@@ -9,10 +9,10 @@ from mpi4py import MPI
 from support.training import train
 
 import hpcdist
-from hpcdist.collectives import call_info
 from hpcdist.device import paths
 from hpcdist.parallel.experts import Dispatcher
 from hpcdist.transport.mpi import transport_of
+from hpcdist.util import notes
 from hpcdist.util.host.placement import OVERRIDE
 
 __all__ = ["automatic_path"]  # fixtures
@@ -33,7 +33,7 @@ def run_optimizer(comm, array):
 @pytest.fixture
 def logged(caplog):
     """Return a function that lists the warnings about staging."""
-    call_info.warn_once.cache_clear()
+    notes.forget()
     return lambda: [message for message in caplog.messages if "staged through host memory" in message]
 
 

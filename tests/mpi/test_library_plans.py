@@ -8,10 +8,11 @@ import pytest
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.collectives import call_info, decide, library
+from hpcdist.collectives import library
 from hpcdist.collectives.arguments import Arguments, validated_for_plan
 from hpcdist.errors import ArgumentError
 from hpcdist.transport.mpi import transport_of
+from hpcdist.util import notes
 
 pytestmark = pytest.mark.mpi(min_size=2)
 KIB = 1 << 10
@@ -168,8 +169,7 @@ def test_the_buckets_of_an_optimizer_run_one_at_a_time(monkeypatch, nonblocking,
 
 @pytest.fixture
 def warnings(monkeypatch, caplog):
-    monkeypatch.setattr(decide, "_WARNED", set())
-    call_info.warn_once.cache_clear()
+    notes.forget()
     caplog.set_level(logging.WARNING)
     return lambda: [message for message in caplog.messages if "is not used" in message]
 

@@ -12,9 +12,9 @@ from support.training import die_after, final_bits, losses, rows, summary, train
 
 from hpcdist import AgreedError, DistributedOptimizer, DistributedSampler
 from hpcdist.checkpoint import Store
-from hpcdist.collectives import call_info
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.policy import POLICIES
+from hpcdist.util import notes
 
 __all__ = ["cache"]  # fixtures
 
@@ -32,7 +32,7 @@ def printed(out, **settings):
 
 @pytest.fixture
 def warnings(caplog):
-    call_info.warn_once.cache_clear()
+    notes.forget()
     with caplog.at_level(logging.WARNING):
         yield lambda: COMM.bcast(caplog.text)
 

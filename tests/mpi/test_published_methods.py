@@ -11,8 +11,8 @@ from support.train_folders import cache
 from support.training import final_bits, own_code, train
 
 from hpcdist import DistributedOptimizer
-from hpcdist.collectives import call_info
 from hpcdist.train.asynchrony.samples import FederatedSamples, dirichlet_partition
+from hpcdist.util import notes
 
 __all__ = ["cache"]  # fixtures
 
@@ -141,7 +141,7 @@ def test_stochastic_codecs_have_the_mean_and_variance_of_two_roundings(codec, bl
 
 @pytest.mark.parametrize(("algorithm", "warns"), [("ring", True), ("direct", False), ("auto", False)])
 def test_a_named_algorithm_stays_and_warns_of_its_hops(algorithm, warns, caplog):
-    call_info.warn_once.cache_clear()
+    notes.forget()
     weights = [np.zeros(999, "f")]
     with (
         caplog.at_level(logging.WARNING),

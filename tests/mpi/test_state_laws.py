@@ -9,7 +9,7 @@ from mpi4py import MPI
 from hpcdist import ArgumentError, Run, explicit
 from hpcdist.checkpoint import Store, committed, hdf5, inspect, read
 from hpcdist.checkpoint.tool import convert, export
-from hpcdist.mpi import watched
+from hpcdist.util import notes
 
 pytest.importorskip("hypothesis")
 from support import state_laws as laws
@@ -99,7 +99,7 @@ def test_a_run_refuses_a_name_below_another_when_it_is_created(shared):
 
 
 def test_explicit_warns_once_and_only_of_masked_values(comm, caplog):
-    watched._warn_of_masked_values.cache_clear()
+    notes.forget()
     counts = []
     for mask in (False, True, True):
         explicit.allreduce(comm, np.ma.array(np.ones(4), mask=[mask, False, False, False]), "ring")

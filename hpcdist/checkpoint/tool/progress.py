@@ -9,13 +9,14 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn, TransferSpeedColumn
 
+from hpcdist.util.display import ByteProgress
 from hpcdist.util.text_files import printable
 
 Advance = Callable[[int], None]  # progress callback; takes the number of bytes just processed
 
 
 class Bar(Progress):
-    """A context manager that shows a progress bar on stderr, if stderr is a terminal.
+    """A context manager that shows a progress bar on stderr, or lines for long work if that is no terminal.
 
     Attributes:
         add_bytes: Callback that advances the bar by a number of bytes.
@@ -32,6 +33,8 @@ class Bar(Progress):
         )
         super().__init__(*columns, console=console, disable=not console.is_terminal, transient=True)
         self.add_bytes: Advance = partial(self.advance, self.add_task(printable(what), total=nbytes))
+        if self.disable:
+            self.add_bytes = ByteProgress(what, nbytes, is_announced=False).add
 
     def stop(self) -> None:
         """Remove the bar from the terminal."""

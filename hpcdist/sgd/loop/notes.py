@@ -8,12 +8,12 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 
+from hpcdist.util.notes import log_once
+
 logger = logging.getLogger("hpcdist.sgd.loop.driver")
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-_FAILED: set[str] = set()
 
 
 def diagnostic(subject: str, otherwise: Callable[[], Any]) -> Callable[[Callable[P, T]], Callable[P, T]]:
@@ -28,9 +28,7 @@ def diagnostic(subject: str, otherwise: Callable[[], Any]) -> Callable[[Callable
             try:
                 return check(*arguments, **named)
             except Exception as error:
-                if subject not in _FAILED:
-                    _FAILED.add(subject)
-                    logger.warning("hpcdist: could not check %s, and continues: %r", subject, error)
+                log_once(logger, f"hpcdist: could not check {subject}, and continues: {error!r}", key=subject)
                 return otherwise()
 
         return guarded

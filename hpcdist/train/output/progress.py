@@ -1,8 +1,10 @@
-"""Progress output on rank 0: one line per evaluation and per minute, and a progress bar on interactive terminals."""
+"""Progress output on rank 0: one line per evaluation and per minute, and in a terminal a bar or further lines."""
 
 from __future__ import annotations
 
 import os
+import sys
+from contextlib import ExitStack
 from datetime import timedelta
 
 from rich.console import Console
@@ -10,17 +12,21 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from hpcdist.data.dataset import as_note
 from hpcdist.train.output.log import Row
+from hpcdist.util.heartbeat import heartbeat
+from hpcdist.util.launcher_variables import started
+from hpcdist.util.stop_request import is_stop_requested
 from hpcdist.util.text_files import printable
 
 INTERVAL = 60.0  # seconds between two progress lines
 
 
 def watched(console: Console) -> bool:
-    """Return whether `console` is an interactive terminal.
+    """Return whether `console` is a terminal that can show a bar.
 
-    When its output is redirected, mpirun still gives rank 0 a pseudo-terminal. That case is recognized by a width of 0.
+    mpirun gives a rank's stdout a pseudo-terminal too, but passes on only whole lines. Its stderr is then a pipe.
     """
-    return console.is_terminal and os.get_terminal_size(console.file.fileno()).columns > 0
+    is_behind_launcher = started(os.environ) and not sys.stderr.isatty()
+    return console.is_terminal and not is_behind_launcher and os.get_terminal_size(console.file.fileno()).columns > 0
 
 
 def clock(seconds: float | None) -> str:
@@ -44,7 +50,19 @@ class Display:
         self._console = console
         self._total = total
         self._row: Row | None = None
+        self._done = done
         self._bar.start()
+        self._heartbeat = ExitStack()
+        self._heartbeat.enter_context(heartbeat("" if console.quiet else self._describe, at_stake=True))
+
+    def _describe(self) -> str:
+        """Return the line for a terminal without a bar. With one, only a stop needs a line."""
+        if not (self._bar.disable or is_stop_requested()):
+            return ""
+        row = self._row
+        if row is None:
+            return f"training, at step {self._done + 1} of {self._total}"
+        return f"training, after step {row.step} of {self._total}: loss {row.loss:.4f}, {clock(row.left)} left"
 
     def show(self, row: Row) -> None:
         """Advance the progress bar, and print a summary line if `row` ends an epoch."""
@@ -72,4 +90,5 @@ class Display:
 
     def close(self) -> None:
         """Remove the progress bar."""
+        self._heartbeat.close()
         self._bar.stop()

@@ -6,7 +6,7 @@ instead.
 
 from __future__ import annotations
 
-from collections import deque
+from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -24,7 +24,7 @@ from hpcdist.train.output.log import History, Log, Row, Stopwatch, fixed_batch, 
 from hpcdist.train.output.progress import Display
 from hpcdist.train.output.record import RECORD, RecordWriter, Result
 from hpcdist.train.settings.config import BEST, Config
-from hpcdist.util import typed_json
+from hpcdist.util import notes, typed_json
 from hpcdist.util.atomic_files import drafts_of, write_text
 from hpcdist.util.paths import GivenPath
 from hpcdist.util.storage import days_old, exists
@@ -71,7 +71,6 @@ class Results:
         self.directory = GivenPath(config.out)
         self._fence = fence
         self._record = record
-        self._warned: set[str] = set()
         self.resumed_from = done
 
         def begin() -> Log:
@@ -92,7 +91,8 @@ class Results:
             self._curves = tensorboard.Curves(self.directory, read(self.directory / LOG))
         self._stopwatch = Stopwatch(samples, self.log.elapsed)
         self._display = Display(console, total, done)
-        self._notes: deque[str] = deque(maxlen=100)
+        self._notebook = notes.notebook()
+        self._notebook.show_with(self.note)
 
     def add(self, row: Row) -> None:
         """Add timing information to a step's row, append it to the log and display it."""
@@ -105,12 +105,12 @@ class Results:
 
     def note(self, text: str) -> None:
         """Print a message for the user and keep it for `summary.json`, which stores the last 100 messages."""
-        self._notes.append(text)
+        self._notebook.stored.append(text)
         self._display.note(text)
 
-    def keep_notes(self, notes: list[str]) -> None:
+    def keep_notes(self, texts: list[str]) -> None:
         """Keep messages that have been printed already for `summary.json`."""
-        self._notes.extend(notes)
+        self._notebook.stored.extend(text for text in texts if text not in self._notebook.stored)
 
     def progress(self, details: str) -> None:
         """Print a line about the latest step, followed by `details`."""
@@ -124,20 +124,20 @@ class Results:
     def secure(self) -> None:
         """Flush the log before a checkpoint, and warn of what a purge by age has taken or may soon take."""
         self.log.sync()
-        for name in sorted({LOG, SETTINGS} - self._warned):
-            if not exists(self.directory / name):
-                self._warned.add(name)
-                self.note(f"warning: {self.directory / name} has been removed; the next launch starts a new one")
+        for path in (self.directory / SETTINGS, self.directory / LOG):
+            if not exists(path):
+                self._notebook.add(f"warning: {path} has been removed; the next launch starts a new one")
         days = max((days_old(path / MANIFEST) for path in committed(self.directory / BEST)), default=0)
-        if days > OLD_BEST and BEST not in self._warned:
-            self._warned.add(BEST)
-            self.note(
+        if days > OLD_BEST:
+            self._notebook.add(
                 f"warning: the checkpoint in {self.directory / BEST} is {days:.0f} days old; if that file system is "
-                "purged by age, copy it to lasting storage"
+                "purged by age, copy it to lasting storage",
+                key=BEST,
             )
 
     def close(self) -> None:
         """Close the log and remove the progress bar."""
+        self._notebook.show_with(None)
         self._display.close()
         self.log.close()
         if self._curves:
@@ -148,8 +148,10 @@ class Results:
         self._fence.run(lambda: write_text(self.directory / STOPPED, typed_json.text(outcome, None)))
         self._record.update(outcome="stopped")
 
-    def finish(self, result: Result, outcome: dict[str, Any], metadata: dict[str, Any], samples: int) -> None:
-        """Write `summary.json`, then plot loss and accuracy. A plotting failure only adds a note to the summary.
+    def finish(
+        self, result: Result, outcome: dict[str, Any], metadata: dict[str, Any], samples: int
+    ) -> Callable[[], None]:
+        """Write `summary.json`, and return a function that plots the run. Its failure only adds a note to the summary.
 
         Args:
             result: The scores for the record.
@@ -170,19 +172,22 @@ class Results:
             "data": metadata["data"],
             PROVENANCE: metadata[PROVENANCE],
             "versions": versions(),
-            "notes": list(self._notes),
+            "notes": list(self._notebook.stored),
             "epochs": [asdict(row) for row in history.evaluations.values()],
         }
         self._record.add_result(result)  # a summary whose result the record lacks would outdate the record
         self._summarise(summary)
         self._record.update(outcome="complete")
+        return partial(self._draw, history, title, samples, summary)
+
+    def _draw(self, history: History, title: str, samples: int, summary: dict[str, Any]) -> None:
         try:
             from hpcdist.train.output.figure import draw  # imported late, so that only rank 0 loads Matplotlib
 
             draw(history, self.directory / FIGURE, title=title, samples=samples)
         except Exception as error:
             self.note(f"{self.directory / FIGURE} could not be drawn: {type(error).__name__}: {error}")
-            self._summarise({**summary, "notes": list(self._notes)})
+            self._summarise({**summary, "notes": list(self._notebook.stored)})
 
     def _summarise(self, summary: dict[str, Any]) -> None:
         self._fence.run(lambda: write_text(self.directory / SUMMARY, typed_json.text(summary)))

@@ -13,7 +13,9 @@ from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.train.method import RunState
 from hpcdist.train.output.results import Results
+from hpcdist.util.heartbeat import SECOND_CTRL_C
 from hpcdist.util.recorder import RECORDER, SAVING
+from hpcdist.util.stop_request import is_stop_requested
 
 if TYPE_CHECKING:
     from hpcdist.checkpoint.partner import PartnerCopies
@@ -68,6 +70,9 @@ class Saver:
             self._per_rank = self._state.per_rank_state()
         if self._is_copy_due() or (stopping and self._state.completed_steps > self._copied):
             self.copy()
+        if must_save and stopping and self._results and is_stop_requested():
+            step = self._state.completed_steps
+            self._results.note(f"saving step {step} to {self._store.directory} before the stop; {SECOND_CTRL_C}")
         if must_save or self.due():
             self.save(last=stopping or finished, retries=stopping)
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from operator import itemgetter
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from hpcdist.timeline.events import BLOCKING, Events, Timeline, covered_seconds,
 from hpcdist.timeline.stretches import condensed
 from hpcdist.timeline.summary import summarize
 from hpcdist.timeline.text import account_in_words
+from hpcdist.util.notes import note
 from hpcdist.util.recorder import RECORDER, Kind, RankRecord, fields_of, note_of
 from hpcdist.util.sampling import digits
 from hpcdist.util.storage import retried
@@ -40,11 +42,13 @@ class Profile:
 
     Attributes:
         numbers: On rank 0 and after `write`, the entry `profile` of summary.json.
+        figures: On rank 0 and after `write`, the function that draws profile.png.
     """
 
     def __init__(self, comm: MPI.Intracomm, clock: Clock | None = None) -> None:
         self.comm = comm
         self.numbers: dict[str, Any] = {}
+        self.figures: list[Callable[[], None]] = []
         self._clock = clock or Clock()
         self._steps: deque[int] = deque(maxlen=STEPS + WARM_UP)  # their starts
         self._marks: deque[dict[int, Mark]] = deque(maxlen=STEPS)  # for each step: the end of each part, by its start
@@ -106,7 +110,7 @@ class Profile:
         return record._replace(events=events[np.argsort(events[:, 0], kind="stable")])
 
     def write(self, folder: Path, has_thread: bool = True) -> str:
-        """Write profile.json (for Perfetto) and profile.png to `folder`. Collective.
+        """Write profile.json (for Perfetto) to `folder`, and add to `figures`. Collective.
 
         Args:
             folder: The run's folder.
@@ -124,26 +128,35 @@ class Profile:
         ranks, parts = zip(*everywhere, strict=True)
         timeline = Timeline(rank for _, rank in sorted({rank.record.rank: rank for rank in ranks}.items()))
         align(timeline)
-        summary = summarize(timeline)
+        summary = summarize(timeline, has_only_steps=True)
         if not has_thread:
             summary["overlapped_seconds"] = 0.0
         steps = max(len(of_kind(own.events, Kind.STEP)), 1)
         self.numbers = {"steps": steps, **_shares(parts), **_of_account(summary, steps)}
         try:
-            _write_files(timeline, [row["rank"] for row in summary["late_ranks"]], folder)
+            _write_trace(timeline, folder)
         except OSError as error:  # a missing profile must not fail the run
             return f"could not write the profile: {error}"
+        self.figures.append(partial(_draw, timeline, [row["rank"] for row in summary["late_ranks"]], folder))
         step = f"a step takes {digits(self.numbers['step_seconds'] * 1e3)} ms"
         heading = f"{step}; the last {steps} took {digits(summary['seconds'])} s. The mean of a rank:"
         return printable_lines(heading, *account_in_words(summary))
 
 
 @retried
-def _write_files(timeline: Timeline, late_ranks: Sequence[int], folder: Path) -> None:
-    from hpcdist.timeline import figure, trace  # imported late, so that only rank 0 loads Matplotlib
+def _write_trace(timeline: Timeline, folder: Path) -> None:
+    from hpcdist.timeline import trace
 
     trace.write_trace(timeline, folder / "profile.json")
-    figure.draw(timeline, folder / "profile.png", late_ranks)
+
+
+def _draw(timeline: Timeline, late_ranks: Sequence[int], folder: Path) -> None:
+    from hpcdist.timeline import figure  # imported late, so that only rank 0 loads Matplotlib
+
+    try:
+        retried(figure.draw)(timeline, folder / "profile.png", late_ranks)
+    except OSError as error:
+        note(f"could not write the profile: {error}")
 
 
 def seconds_per_step(events: Events, names: Sequence[str], parts: Collection[str]) -> dict[str, float]:

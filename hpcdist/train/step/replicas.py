@@ -19,6 +19,7 @@ from hpcdist.mpi.collective_errors import Failure, agree, on_all, raise_together
 from hpcdist.train.step.batches import UserCodeError
 from hpcdist.train.step.buffer_broadcast import BufferBroadcast
 from hpcdist.train.step.strategy import DataParallel
+from hpcdist.util.notes import note
 from hpcdist.util.user_code import describe_failure
 
 MOST_FROZEN_BYTES = 16 << 20  # a copy of more, such as the base of LoRA, costs too much memory
@@ -52,11 +53,8 @@ class Replicas:
         self._has_backup = False  # of the buffers and the extra state; `unify` renews it
         self.error = ""
         self.may_differ = False
-        self._has_warned = False
         self._is_first = True
         self._broadcast = BufferBroadcast([])
-        self.warnings: list[str] = []
-        self._reported: set[str] = set()
 
     @property
     def has_seen_writes(self) -> bool:
@@ -197,8 +195,8 @@ class Replicas:
     def _encoded_extra_state(self) -> dict[str, Any]:
         """Return the extra state that can be saved, and warn once about each value that cannot."""
         encoded, warnings = encode_supported(self._model.extra_state())
-        self.warnings += [warning for warning in warnings if warning not in self._reported]
-        self._reported.update(warnings)
+        for warning in warnings:
+            note(warning)
         return encoded
 
     def _take_changes(self, parameters: Arrays) -> dict[str, tuple[np.ndarray, np.ndarray]]:
@@ -228,11 +226,11 @@ class Replicas:
                 self._written.add(name)
         for name, (indices, values) in own_changes.items():
             merged = on_host(parameters[name].take(like(parameters[name], indices)))
-            if not (self._has_warned or np.allclose(merged, values, equal_nan=True)):
-                self._has_warned = True
-                self.warnings.append(
+            if not np.allclose(merged, values, equal_nan=True):
+                note(
                     f"warning: the ranks write different values to {name} in the forward pass; those of the last rank "
-                    "are kept, so the results depend on the number of ranks"
+                    "are kept, so the results depend on the number of ranks",
+                    key="different writes",
                 )
 
     def differing(self) -> list[str]:

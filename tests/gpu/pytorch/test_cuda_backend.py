@@ -13,9 +13,10 @@ from torch_gpus import RANK, SIZE, TOTAL, WORLD, expandable_segments, late_strea
 import hpcdist
 from hpcdist.adapters.backend import collectives
 from hpcdist.adapters.compression import CompressionState
-from hpcdist.collectives import call_info, nccl
+from hpcdist.collectives import nccl
 from hpcdist.errors import AgreedError
 from hpcdist.transport.mpi import transport_of
+from hpcdist.util import notes
 from hpcdist.util.host.placement import OVERRIDE
 
 __all__ = ["automatic_path"]  # fixtures
@@ -261,7 +262,7 @@ def test_a_ddp_loop_under_run_resumes_exactly(new_group, tmp_path):
 def test_staging_between_nodes_is_logged_once(new_group, monkeypatch, caplog):
     transport_of(WORLD)  # so that later tests find its real nodes
     monkeypatch.setenv(OVERRIDE, "node=1")
-    call_info.warn_once.cache_clear()
+    notes.forget()
     group = new_group()
     for count in (8, 5000):
         dist.all_reduce(own(count), group=group)

@@ -102,7 +102,7 @@ def test_an_import_that_draws_the_test_set_reads_each_chunk_once(tmp_path, value
 
 def test_a_large_pass_shows_its_progress(tmp_path, monkeypatch):
     monkeypatch.setattr(display, "LEAST_BYTES", 1000)
-    monkeypatch.setattr(display, "PASS_EVERY", 0)
+    monkeypatch.setattr(display, "EVERY", 0)
     output = cli_output(command, "import", stored_layouts.write(tmp_path / "data.h5"), "-o", tmp_path / "out.h5")
     assert "importing the samples: 0 % of" in output
     assert "out.h5: 100 % of" in output

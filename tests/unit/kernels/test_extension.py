@@ -6,12 +6,13 @@ import pytest
 
 from hpcdist.kernels import extension
 from hpcdist.kernels.extension import ENGINE, SWITCH, load
+from hpcdist.util import notes
 
 
 @pytest.fixture
 def missing(monkeypatch):
     monkeypatch.setitem(sys.modules, f"hpcdist.kernels.{ENGINE}", None)
-    extension._warn_once.cache_clear()
+    notes.forget()
 
 
 @pytest.mark.compiled

@@ -17,10 +17,11 @@ from train_commands import folder, hpcdist  # noqa: F401
 
 from hpcdist.data import copies, dataset, importing
 from hpcdist.data.source import blocks_by_name
-from hpcdist.train import data_copies, run
+from hpcdist.train import run
 from hpcdist.train.inputs import data_metadata, open_data
 from hpcdist.train.reporter import Reporter
 from hpcdist.train.settings.config import Config
+from hpcdist.util import notes
 
 TRAIN = "train --model softmax --batch 30 --warmup 2 --learning-rate 0.05 --lr-schedule constant --resume auto"
 GZIP = {"chunks": (20, 4, 4, 3), "compression": "gzip"}
@@ -32,7 +33,7 @@ each_naming = pytest.mark.parametrize("names", [OWN, OTHER])
 def scaled_down(monkeypatch):
     for name, value in stored_layouts.SCALED_DOWN.items():
         monkeypatch.setattr(f"hpcdist.data.{name}", value)
-    data_copies._warn_once.cache_clear()
+    notes.forget()
 
 
 def write(name="data.h5", **options):
