@@ -93,9 +93,13 @@ class _Heartbeat(threading.Thread):
 
     def run(self) -> None:
         while not self.ended.wait(POLL):
-            with suppress(Exception):  # progress must never disturb the work
-                if _running[-1] is self and self._is_due():
-                    self._speak()
+            self.poll()
+
+    def poll(self) -> None:
+        """Log a line if one is due."""
+        with suppress(Exception):  # progress must never disturb the work
+            if _running[-1] is self and self._is_due():
+                self._speak()
 
     def _is_due(self) -> bool:
         now = monotonic()

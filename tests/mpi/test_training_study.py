@@ -198,3 +198,12 @@ def test_bad_requests_are_refused_before_anything_is_written(comm, shared):
         with pytest.raises(AgreedError, match=said):
             study(comm, shared, "ring", **arguments)
     assert not [*shared.iterdir()]
+
+
+def test_a_study_that_cannot_fit_says_so_and_keeps_its_rows(comm, shared, monkeypatch):
+    monkeypatch.setattr(
+        "hpcdist.train.study.allocatable_memory", lambda: -1 if (shared / "training.csv").exists() else 1
+    )
+    with pytest.raises(AgreedError, match=r"on 3 ranks.* does not fit into memory.* name fewer with --algorithm"):
+        study(comm, shared, "mpi,ring")
+    assert {row["ranks"] for row in csv.DictReader((shared / "training.csv").read_text().splitlines())} == {"1"}

@@ -6,7 +6,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from hpcdist.sweep.inputs import BLOCK, PROD_BITS, SUM_BITS, blocks, expected, inputs
+from hpcdist.sweep.inputs import BLOCK, PROD_BITS, SUM_BITS, TABLE, blocks, expected, inputs
 
 DTYPES = [np.dtype(name) for name in ("float64", "float32", "float16", "int32", "int64")]
 DTYPES.append(np.dtype(ml_dtypes.bfloat16))
@@ -90,3 +90,19 @@ def test_the_generated_values_are_stable():
 def test_zero_elements_are_supported():
     assert inputs(0, 3, 0, np.dtype("float32"), "prod").shape == (0,)
     assert expected(3, 0, np.dtype("float32"), "sum").shape == (0,)
+
+
+@pytest.mark.parametrize("op", ["sum", "prod", "max"])
+@pytest.mark.parametrize(("start", "count"), [(0, 3 * TABLE + 5), (TABLE - 7, 20), (2 * TABLE + 3, BLOCK + 1)])
+def test_any_part_of_a_large_buffer_has_its_expected_result(op, start, count):
+    dtype = np.dtype("float32")
+    parts = [inputs(rank, 3, start + count, dtype, op)[start:] for rank in range(3)]
+    assert np.array_equal(parts[1], inputs(1, 3, count, dtype, op, start=start))
+    assert np.array_equal(COMBINE[op].reduce(parts), expected(3, count, dtype, op, start=start))
+
+
+def test_a_chunk_at_a_wrong_offset_of_a_large_buffer_differs():
+    result = expected(2, 32 * TABLE, np.dtype("float32"), "sum")
+    for length in (BLOCK, TABLE, 4 * TABLE):
+        chunks = result.reshape(-1, length)
+        assert len({chunk.tobytes() for chunk in chunks}) == len(chunks)

@@ -203,3 +203,12 @@ def test_selection_rules_are_printed_as_comments():
         ["#", "up", "to", "91", "B", "tree,", "segments:", "64KiB"],
         ["#", "larger", "sizes", "ring,", "segments:", "64KiB"],
     ]
+
+
+def test_the_summary_keeps_its_columns_and_does_not_call_a_function_hpcdist():
+    name = "explicit:experiments/my_own_reversed_ring.py:allreduce"
+    lines = list(report.fastest_summary([*pair(name), *pair("MPI_Allreduce")]))
+    header = next(line for line in lines if "segment" in line)
+    assert len(lines[lines.index(header) + 1]) == len(header)
+    assert name in lines[lines.index(header) + 1]
+    assert not any("hpcdist" in line for line in lines[: lines.index(header) + 1])

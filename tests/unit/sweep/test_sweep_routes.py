@@ -93,7 +93,7 @@ def test_a_table_follows_the_default_path_and_has_no_explicit_code():
 
 def test_the_summary_has_both_baselines_on_every_path():
     text = "\n".join(report.fastest_summary(results()))
-    assert text.count("hpcdist / NCCL") == 3
+    assert text.count("time / NCCL") == 3
     assert text.count("the library itself copies through the host") == 2
     assert "explicit:mine.py:allreduce =1.00" in text
 

@@ -18,6 +18,7 @@ from hpcdist.util.recorder import (
     INPUT_KERNELS,
     LOADING,
     SAVING,
+    SETTING_UP,
     Kind,
     Marker,
     Phase,
@@ -413,3 +414,17 @@ def test_the_figure_enlarges_an_allreduce_instead_of_a_larger_broadcast():
         record.events[0, 3:] = 1 << 30, note_of(Kind.CALL, 1)
     timeline = aligned(records)
     assert figure._candidates(timeline, timeline.events) == [2, 3]
+
+
+@pytest.mark.parametrize("has_only_steps", [False, True])
+def test_start_up_and_end_hold_only_time_outside_the_steps(has_only_steps):
+    records = ring_records(np.full((4, 2), 10.0), spent_in=(Kind.WORK, SETTING_UP))
+    for rank, record in enumerate(records):
+        last = record.events[:, 1].max()
+        events = np.vstack([record.events, (last, last + 7 * MS, 0, 0, note_of(Kind.WORK, 1))])
+        records[rank] = record._replace(events=events)
+    summary = summarize(aligned(records), has_only_steps)
+    account = summary["account"]
+    expected = (0, 0, 0.047) if has_only_steps else (0.01, 0.007, 0.03)
+    assert (account["start_up"], account["end"], account["rest_of_hpcdist"]) == pytest.approx(expected, abs=1e-4)
+    assert sum(account.values()) == pytest.approx(summary["seconds"])

@@ -252,7 +252,8 @@ def test_without_mpi_the_process_itself_is_aborted(monkeypatch):
     assert codes == [70]
 
 
-def test_two_waits_for_the_same_thing_are_not_one_long_wait():
+def test_two_waits_for_the_same_thing_are_not_one_long_wait(monkeypatch):
+    monkeypatch.delenv("HPCDIST_TIMEOUT")  # the process's own watchdog would keep it for all later tests
     seen = []
     for _ in range(2):
         with waiting("rank 0 waits"):
