@@ -19,7 +19,7 @@ from hpcdist.algorithms import custom, limits
 from hpcdist.algorithms.limits import MAX_INTERLEAVED_RANKS
 from hpcdist.algorithms.mistakes import verify_guarded
 from hpcdist.algorithms.reproducible import REPRODUCIBLE, VARIANTS
-from hpcdist.algorithms.table import canonical_name
+from hpcdist.algorithms.table import MULTIPLYING, canonical_name
 from hpcdist.collectives.executor.host.interleavings import MESSAGES, check_host_programs, check_program
 from hpcdist.collectives.tuning import radix
 from hpcdist.collectives.tuning.auto import ENVIRONMENT
@@ -190,6 +190,8 @@ def _show_traffic(schedule: Schedule, nodes: tuple[int, ...] | None, figure: Pat
     click.echo(f"\n{counts.steps} steps; a rank sends at most {counts.messages.max()} messages and {most:.4g} x nbytes")
     if schedule.size <= WIDEST_GRID:
         click.echo("\nreceived: +c2<0 reduces chunk 2 from rank 0, =c2<0 overwrites it")
+        if any(row.paired for step in schedule.steps for row in step.rows()):
+            click.echo("++ is first added to the value before it")
         click.echo(grid(schedule))
     if figure is not None:
         try:
@@ -242,7 +244,9 @@ def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> N
             _verify(name, schedule)
             if size <= MAX_INTERLEAVED_RANKS:
                 checked += _check_interleavings(schedule, topology or (0,) * size)
-            canonical += [size] * has_canonical_order(schedule)
+            has_same_tree = name.partition(":")[0] == MULTIPLYING and not custom.is_custom(name)
+            ordered = algorithms.allreduce(radix.DOUBLING, size) if has_same_tree else schedule
+            canonical += [size] * has_canonical_order(ordered)
         took = time.perf_counter() - begun
         which = ranks if sizes == asked else f"{_listed(sizes)}; it supports no others of {ranks}"
         click.echo(

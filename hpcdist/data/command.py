@@ -175,7 +175,8 @@ def import_(
 
     with heartbeat(f"importing {source}", in_logs=True):
         found = patiently(convert)
-    _summarise(out)
+    with heartbeat(f"checking {out}"):
+        _summarise(out)
     if found.names:
         shown = ", ".join(f"{number} {name}" for number, name in enumerate(found.names[:SHOWN_CLASSES]))
         click.echo(printable(f"classes: {shown}{', ...' if len(found.names) > SHOWN_CLASSES else ''}"))

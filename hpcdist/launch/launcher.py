@@ -17,8 +17,8 @@ from pathlib import Path
 import click
 
 from hpcdist.launch import shm_cleanup, supervisor
-from hpcdist.util.heartbeat import TERMINAL
 from hpcdist.util.job_record import output_of
+from hpcdist.util.output_streams import TERMINAL
 
 # Patterns in the output of `mpirun --version` or MPI_Get_library_version, and the implementation they identify.
 # Intel MPI and MVAPICH derive from MPICH, so any Hydra launcher can start their ranks.

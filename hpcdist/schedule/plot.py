@@ -33,7 +33,8 @@ def grid(schedule: Schedule) -> str:
     for number, step in enumerate(schedule.steps):
         for row in step.rows():
             last = f"..{row.dst_chunk + row.count - 1}" if row.count > 1 else ""
-            cell = f"{'+' if row.reduce else '='}c{row.dst_chunk}{last}<{row.src}"
+            sign = "++" if row.paired else "+" if row.reduce else "="
+            cell = f"{sign}c{row.dst_chunk}{last}<{row.src}"
             cells.setdefault((row.dst, number), []).append(cell)
     head = ["rank \\ step", *(str(n) for n in range(len(schedule.steps)))]
     table = [head]

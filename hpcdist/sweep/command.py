@@ -53,6 +53,7 @@ FOREIGN = {  # the flags of nccl-tests and of the OSU benchmarks
     "-N --run_cycles": "use --repeat",
     "-J --output_file": "use --json or --csv",
     "-r --root": "the root is always rank 0",
+    "-G --cudagraph -p --parallel_init -R --local_register -C --report_cputime": "a sweep has nothing like it",
 }
 DETAILS = """\
 A data path of device buffers that the MPI library or the machine does not support is skipped with a note.

@@ -184,7 +184,7 @@ def _train(
         RECORDER.open()  # leaves the marker now, because a memory limit may kill the job while it loads
     if comm.rank == 0:  # importing PyTorch or a table can take many seconds
         click.echo("loading the data and the model")
-    with substitute_cache(cache), heartbeat("" if comm.rank else "preparing or ending the run"):
+    with substitute_cache(cache), heartbeat("" if comm.rank else "preparing the run"):
         outcome = run.train(comm, settings, Console(), explain, stop)
     return (0 if outcome.completed else STOPPED), final_message(outcome)
 

@@ -31,6 +31,7 @@ from hpcdist.train.settings.config_warnings import outcome_warnings
 from hpcdist.train.setup import open_store
 from hpcdist.train.step.accuracy import rmse_of
 from hpcdist.train.step.batches import UserCodeError, extended
+from hpcdist.util.heartbeat import heartbeat
 from hpcdist.util.paths import GivenPath
 from hpcdist.util.stop_request import StopRequest
 
@@ -187,7 +188,8 @@ class Reporter:
         return stopping
 
     def _evaluate(self) -> None:
-        self._scores = self._state.evaluate_splits(lambda: self._stop.requested)
+        with heartbeat(f"evaluating step {self._state.completed_steps}" if self._results else ""):
+            self._scores = self._state.evaluate_splits(lambda: self._stop.requested)
         self._is_interrupted = not self._scores
 
     def _evaluate_and_log(self, row: Row) -> None:

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from statistics import median_low
 from time import monotonic
 
-from hpcdist.util.heartbeat import IN_A_LOG, QUIET, count_as_output, is_watched
+from hpcdist.util.heartbeat import IN_A_LOG, QUIET, count_as_output
+from hpcdist.util.output_streams import is_watched
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import printable
 

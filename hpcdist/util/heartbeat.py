@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
 from time import monotonic
 
 from hpcdist.util.notes import PROGRESS
+from hpcdist.util.output_streams import is_output_lost, is_watched
 from hpcdist.util.stop_request import is_stop_requested
 from hpcdist.util.text_files import printable
 
 logger = logging.getLogger(PROGRESS)
 
-TERMINAL = "HPCDIST_TERMINAL"  # "1" if a launcher passes the ranks' stderr on to a terminal
 QUIET = 5.0  # seconds before the first line, and between two on a terminal
 IN_A_LOG = 30.0  # seconds between two lines elsewhere
 AFTER_A_STOP = 1.0  # seconds before the first line once a stop has been requested
@@ -27,29 +25,6 @@ SECOND_CTRL_C = "a second Ctrl-C would lose it"
 
 _running: list[_Heartbeat] = []
 _last = {"output": -math.inf, "line": -math.inf}  # the times of any progress, and of this module's latest line
-
-
-def is_watched() -> bool:
-    """Return whether this process's stderr ends at a terminal, directly or through a launcher."""
-    if sys.stderr is None or sys.stderr.isatty():
-        return sys.stderr is not None
-    return os.environ[TERMINAL] == "1" if TERMINAL in os.environ else _launcher_has_terminal()
-
-
-@cache
-def _launcher_has_terminal() -> bool:
-    """Follow stderr through the pipes of the parent processes. Slurm's tasks are no children of srun."""
-    import psutil
-
-    with suppress(OSError, psutil.Error):
-        process = psutil.Process()
-        for each in (process, *process.parents()):
-            if each.name() == "slurmstepd":
-                break
-            target = os.readlink(f"/proc/{each.pid}/fd/2")
-            if target.startswith("/"):
-                return target.startswith(("/dev/pts/", "/dev/tty"))
-    return "SLURM_STEP_ID" in os.environ and os.environ.get("ENVIRONMENT") != "BATCH"  # which sbatch sets
 
 
 def count_as_output() -> None:
@@ -116,7 +91,7 @@ class _Heartbeat(threading.Thread):
 
     def _speak(self) -> None:
         text = self._describe() if callable(self._describe) else self._describe
-        if not text or self.ended.is_set():
+        if not text or self.ended.is_set() or is_output_lost():
             return
         text += f", {monotonic() - self._began:.0f} s so far"
         if self._is_stopping:

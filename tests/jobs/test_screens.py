@@ -70,3 +70,12 @@ def test_a_terminal_behind_a_launcher_sees_the_steps_of_a_long_epoch(tmp_path):
     assert code == 85, lines
     progress = r"hpcdist: training, after step \d+ of 45000: loss 1.0000, \S+ left, \d+ s so far"
     assert any(re.fullmatch(progress, line) for line in lines), lines
+
+
+@pytest.mark.parametrize("launcher", ["", "hpcdist run -n 2 --"])
+def test_ctrl_c_saves_although_it_has_ended_the_reader_of_the_output(launcher, tmp_path):
+    (tmp_path / "slow.py").write_text(SLOW_MODEL)
+    train = "hpcdist train --data digits --model slow.py:Model --epochs 1000 --out run"
+    in_a_terminal(f"trap : INT; {launcher} {train} 2>&1 | tee log", tmp_path, stop_at="epoch   1")
+    assert (tmp_path / "run" / "stopped.json").exists()
+    assert list((tmp_path / "run" / "checkpoints").glob("step-*/manifest.json"))

@@ -208,7 +208,8 @@ test-mpio: $(MPIO)/.installed $(STAMP)
 test-mpich: export HPCDIST_TEST_SAMPLE := all
 test-mpich: $(MPICH)/.installed
 	$(MPICH)/bin/python -m pytest -q $(or $(TESTS),$(MARKS) tests/crash/test_lost_ranks.py)
-	$(if $(TESTS),,$(MPICH)/bin/python -m pytest -q tests/jobs/test_generated_programs.py)
+	$(if $(TESTS),,$(MPICH)/bin/python -m pytest -q tests/jobs/test_generated_programs.py \
+	    tests/jobs/test_screens.py::test_ctrl_c_saves_although_it_has_ended_the_reader_of_the_output)
 
 # The host part of `make test`, data workers and --restarts, in the environment that docs/gpu.md describes.
 IN_CONDA = PATH="$(abspath $(FORGE))/bin:$$PATH" OMPI_MCA_opal_cuda_support=true \

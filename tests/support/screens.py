@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pyte
 
-from hpcdist.util.heartbeat import TERMINAL
 from hpcdist.util.launcher_variables import RANK_VARIABLES
+from hpcdist.util.output_streams import TERMINAL
 
 COLUMNS, ROWS = 80, 1000
 PATIENCE = 300  # seconds; only a test that fails waits for them

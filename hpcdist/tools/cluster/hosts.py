@@ -185,7 +185,8 @@ def require_alive(cluster: Cluster, host_name: str) -> Host:
     """
     host = cluster.network.host(host_name)
     if not cluster.hosts[host_name].alive():
-        raise StateError(f"host {host_name} is dead; start it again with: hpcdist cluster heal {host_name}")
+        heal = f"hpcdist cluster heal {host_name} --name {cluster.name}"
+        raise StateError(f"host {host_name} is dead; start it again with: {heal}")
     return host
 
 

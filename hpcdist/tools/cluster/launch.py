@@ -180,4 +180,5 @@ def _require_hosts_up(cluster: Cluster, names: Sequence[str]) -> None:
     absent = [each for each in hosts.host_statuses(cluster) if each.host.name in names and each.state != "up"]
     if absent:
         how = ", ".join(f"{each.host.name} is {each.state}" for each in absent)
-        raise StateError(f"{how}; restore each such host, for example with: hpcdist cluster heal {absent[0].host.name}")
+        heal = f"hpcdist cluster heal {absent[0].host.name} --name {cluster.name}"
+        raise StateError(f"{how}; restore each such host, for example with: {heal}")

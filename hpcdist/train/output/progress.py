@@ -14,6 +14,7 @@ from hpcdist.data.dataset import as_note
 from hpcdist.train.output.log import Row
 from hpcdist.util.heartbeat import heartbeat
 from hpcdist.util.launcher_variables import started
+from hpcdist.util.output_streams import is_output_lost
 from hpcdist.util.stop_request import is_stop_requested
 from hpcdist.util.text_files import printable
 
@@ -36,6 +37,8 @@ def clock(seconds: float | None) -> str:
 
 def print_line(console: Console, line: str) -> None:
     """Print one line as plain text. Markup and control characters, which file names may contain, have no effect."""
+    if is_stop_requested() and is_output_lost():  # the failed write would end the job before it has saved
+        return
     console.print(printable(line), highlight=False, soft_wrap=True, markup=False, emoji=False)
 
 
@@ -57,9 +60,11 @@ class Display:
 
     def _describe(self) -> str:
         """Return the line for a terminal without a bar. With one, only a stop needs a line."""
-        if not (self._bar.disable or is_stop_requested()):
-            return ""
         row = self._row
+        if is_stop_requested():
+            return f"finishing step {(row.step if row else self._done) + 1}"
+        if not self._bar.disable:
+            return ""
         if row is None:
             return f"training, at step {self._done + 1} of {self._total}"
         return f"training, after step {row.step} of {self._total}: loss {row.loss:.4f}, {clock(row.left)} left"

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from hpcdist.util import heartbeat as module
-from hpcdist.util.heartbeat import POLL, SECOND_CTRL_C, TERMINAL, count_as_output, heartbeat
+from hpcdist.util.heartbeat import POLL, SECOND_CTRL_C, count_as_output, heartbeat
+from hpcdist.util.output_streams import TERMINAL
 
 
 @pytest.fixture
