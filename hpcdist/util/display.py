@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 from statistics import median_low
 from time import monotonic
 
 from hpcdist.util.heartbeat import IN_A_LOG, QUIET, count_as_output
-from hpcdist.util.output_streams import is_watched
+from hpcdist.util.output_streams import TERMINAL, is_watched
 from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import printable
 
@@ -33,7 +34,7 @@ class Progress:
         direct = sys.stderr.isatty()
         self.rank, self.weights = rank, weights
         self.before, self.after = ("\r\x1b[K", "") if direct else ("", "\n")
-        self.every = 0.0 if is_watched() else EVERY
+        self.every = 0.0 if direct or os.environ.get(TERMINAL) == "1" else QUIET if is_watched() else EVERY
         self.start = self.last_report = self._point_start = monotonic()
         self._durations: dict[float, list[float]] = {}  # of the finished points, by weight
 

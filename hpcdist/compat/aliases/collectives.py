@@ -243,7 +243,6 @@ ALIASES = {
     "util.allocator": "util.host.allocator",
     "util.backoff:Patience": "util.backoff:Backoff",
     "util.cgroups": "util.host.cgroups",
-    "util.display:TERMINAL": "util.output_streams:TERMINAL",
     "util.host.interfaces:leading_to": "util.host.interfaces:interface_for_host",
     "util.interfaces": "util.host.interfaces",
     "util.lazy_group:Verbs": "util.lazy_group:LazyGroup",

@@ -62,7 +62,7 @@ class Display:
         """Return the line for a terminal without a bar. With one, only a stop needs a line."""
         row = self._row
         if is_stop_requested():
-            return f"finishing step {(row.step if row else self._done) + 1}"
+            return "finishing a step"
         if not self._bar.disable:
             return ""
         if row is None:
