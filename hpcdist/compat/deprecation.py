@@ -8,6 +8,7 @@ import sys
 import warnings
 from collections.abc import Callable
 from functools import wraps
+from pkgutil import resolve_name
 from typing import Any, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -76,6 +77,8 @@ def renamed_arguments(**new_names: str) -> Callable[[F], F]:
 class Renamed:
     """Class attribute that forwards the old name of a method or attribute to its new name.
 
+    A method that has become a function of the instance is named with its module.
+
     Example:
         class Client:
             def new_client(self): ...
@@ -87,10 +90,10 @@ class Renamed:
         self._new = new
 
     def __set_name__(self, owner: type, name: str) -> None:
-        self._names = f"{owner.__name__}.{name}", f"{owner.__name__}.{self._new}"
+        self._names = f"{owner.__name__}.{name}", self._new if "." in self._new else f"{owner.__name__}.{self._new}"
 
     def __get__(self, instance: object, owner: type) -> Any:
         if instance is None:  # no warning, so that `inspect` and `help` can list the class
-            return getattr(owner, self._new, self)
+            return resolve_name(self._new) if "." in self._new else getattr(owner, self._new, self)
         warn_deprecated(*self._names)
-        return getattr(instance, self._new)
+        return resolve_name(self._new).__get__(instance) if "." in self._new else getattr(instance, self._new)

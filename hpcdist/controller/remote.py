@@ -59,7 +59,8 @@ def connect(
             devices = client.allocate(2)
             print(double.on(devices)(client.scatter([1, 2], devices)).get())
     """
-    path, deadline = Path(file or os.environ.get(OPENED, "controller.json")).absolute(), time.monotonic() + timeout
+    path = Path(file or os.environ.get(OPENED, "controller.json")).absolute()
+    deadline = time.monotonic() + timeout
     while True:
         address, status = reach(path, STATUS, max(0.0, deadline - time.monotonic()))
         if (found := len(status["islands"])) >= islands:
@@ -85,7 +86,9 @@ class RemoteArray(ArrayFuture):
     client: RemoteClient
 
     def __init__(self, client: RemoteClient, number: int, spec: Spec | None) -> None:
-        self.client, self.number, self._spec = client, number, spec
+        self.client = client
+        self.number = number
+        self._spec = spec
 
     @property
     def spec(self) -> Spec:
@@ -116,8 +119,11 @@ class RemoteClient(BaseClient[RemoteArray]):
 
     def __init__(self, connection: Channel, file: Path, weight: float) -> None:
         super().__init__()
-        self.channel, self._file, self._address = connection, file, read_address(file)
-        self._number, self._patience = -1, min(watchdog.timeout(), threading.TIMEOUT_MAX)
+        self.channel = connection
+        self._file = file
+        self._address = read_address(file)
+        self._number = -1
+        self._patience = min(watchdog.timeout(), threading.TIMEOUT_MAX)
         self._sending = threading.RLock()
         self._replies: dict[int, Future[Any]] = {}
         self._numbers = count(1)  # of requests, arrays, programs and call sites
@@ -151,7 +157,8 @@ class RemoteClient(BaseClient[RemoteArray]):
                 raise
 
     def _request(self, name: str, *arguments: Any) -> Future[Any]:
-        reply, number = Future[Any](), next(self._numbers)
+        reply = Future[Any]()
+        number = next(self._numbers)
         self._replies[number] = reply
         if self._ended:  # the reader has already failed the other replies
             raise self._lost()
@@ -299,16 +306,20 @@ class RemoteClient(BaseClient[RemoteArray]):
         return array.number
 
     def _register(self, program: Program) -> tuple[int, Sequence[Spec | None]]:
-        self._ask("register", number := next(self._numbers), shipping.packed(program, same_script=False))
+        number = next(self._numbers)
+        self._ask("register", number, shipping.packed(program, same_script=False))
         return number, program.specs if program.sized else [None] * len(program.specs)
 
     def _submit(self, registered: tuple[int, Sequence[Spec | None]], arrays: list[RemoteArray]) -> list[RemoteArray]:
-        (program, specs), lines = registered, tuple(stack(until=BaseClient.run))
-        arguments, numbers = [self._number_of(each) for each in arrays], [next(self._numbers) for _ in specs]
+        program, specs = registered
+        lines = tuple(stack(until=BaseClient.run))
+        arguments = [self._number_of(each) for each in arrays]
+        numbers = [next(self._numbers) for _ in specs]
         results = [RemoteArray(self, number, spec) for number, spec in zip(numbers, specs, strict=True)]
         with self._sending:
             if lines not in self._sites:
-                self._send_request("call_site", site := next(self._numbers), formatted(lines))
+                site = next(self._numbers)
+                self._send_request("call_site", site, formatted(lines))
                 self._sites[lines] = site
             self._unconfirmed += 1
             if self._unconfirmed < WINDOW:

@@ -20,10 +20,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.data import labels
-from hpcdist.data.dataset import LARGEST_FLOAT, SPLITS, VALIDATION, DataError, check_finite, check_size
+from hpcdist.data.dataset import check_size
 from hpcdist.data.files import below, raise_if_outage
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
+from hpcdist.data.sample_source import SPLITS, VALIDATION, DataError
 from hpcdist.data.source import ALL, Source, Stream, blocks_of, converted
+from hpcdist.data.validation import LARGEST_FLOAT, check_finite
 from hpcdist.util import text_files
 from hpcdist.util.host.cgroups import available_memory
 from hpcdist.util.sizes import format_bytes

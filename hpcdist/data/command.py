@@ -17,6 +17,7 @@ from hpcdist.data.labels import CLASSIFICATION, REGRESSION
 from hpcdist.data.reading_rules import CURRENT, RULE_SETS
 from hpcdist.data.source import ALL, Source, Stream, rows_per_block, split, standardised
 from hpcdist.data.tables.table_options import DATE_ORDERS, MISSING_LABELS, SKIP, TableOptions
+from hpcdist.data.validation import validate_all
 from hpcdist.util.heartbeat import heartbeat
 from hpcdist.util.host.cgroups import available_memory
 from hpcdist.util.parameters import Finite, Listed, Parsed, options, reported
@@ -246,7 +247,7 @@ def _summarise(path: Path) -> None:
         if found.is_costly:
             advice = f"`hpcdist train` copies it if it can; otherwise run `{import_command(path, found.is_regression)}`"
             click.echo(printable(f"warning: {path}: {found.harm()}. {advice}"))
-        found.validate_all()
+        validate_all(found)
         size = format_bytes(found.identity[1])
         task = REGRESSION if found.is_regression else f"{found.classes} classes"
         click.echo(printable(f"{path}: {size}, {task}, digest {found.digest}"))

@@ -18,10 +18,11 @@ from numpy.typing import NDArray
 from hpcdist.checkpoint.hdf5 import open_hdf5
 from hpcdist.data import arrays
 from hpcdist.data.chunks import Chunking, RowReader, Selection, with_bounded_caches
-from hpcdist.data.dataset import SPLITS, VALIDATION, DataError, check_size
+from hpcdist.data.dataset import check_size
 from hpcdist.data.files import SourceFiles, close_file, naming_errors, raise_if_outage, unwritten_note
 from hpcdist.data.packing import Packing
 from hpcdist.data.reading_rules import FROM_HDF5, LEFT_PACKED, MARKED, UNPACKED, UNSIGNED
+from hpcdist.data.sample_source import SPLITS, VALIDATION, DataError
 from hpcdist.data.source import ALL, Source, blocks_of, rows_per_block
 from hpcdist.data.tables.table_options import TableOptions
 from hpcdist.util.display import ByteProgress

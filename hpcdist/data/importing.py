@@ -36,14 +36,13 @@ from hpcdist.data.dataset import (
     NOTES,
     PACKING,
     STANDARDISED,
-    DataError,
     Dataset,
-    DataSettingError,
     check_size,
 )
 from hpcdist.data.encoding import Split
 from hpcdist.data.files import is_hdf5
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
+from hpcdist.data.sample_source import DataError, DataSettingError
 from hpcdist.data.source import (
     ALL,
     SEED,
@@ -59,6 +58,7 @@ from hpcdist.data.source import (
 )
 from hpcdist.data.tables.parquet_parts import parts_of
 from hpcdist.data.tables.table_options import TableOptions
+from hpcdist.data.validation import validate_all
 from hpcdist.errors import WaitStoppedError
 from hpcdist.mpi.collective_errors import Failure
 from hpcdist.util import text_files
@@ -355,7 +355,7 @@ def cached_for_evaluation(path: Path, options: TableOptions, in_training: Sequen
                     parts = _split_for_training(candidate, path)
                     store(trial := Path(folder, target.name), parts)
                     with Dataset(trial) as data:
-                        data.validate_all()
+                        validate_all(data)
                     if data.digest == digest:
                         return store(target, parts)
         return store(target, unsplit(source))

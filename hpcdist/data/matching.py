@@ -15,8 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.data import reading_rules, scaling
-from hpcdist.data.dataset import COLUMNS, DATASETS, REPRESENTATIVE, STANDARDISED, DataError, Dataset
+from hpcdist.data.dataset import COLUMNS, DATASETS, REPRESENTATIVE, STANDARDISED, Dataset
 from hpcdist.data.reading_rules import FROM_HDF5, LEFT_PACKED, MARKED, UNPACKED, UNSIGNED, ReadingRules
+from hpcdist.data.sample_source import DataError, SampleSource
 from hpcdist.data.scaling import Scaling
 
 if TYPE_CHECKING:
@@ -74,9 +75,11 @@ def match_values(data: Dataset, metadata: Mapping[str, Any], name: str) -> None:
         data.convert_targets(unit_factor(data.encoding.label.unit, encoding.label.unit), 0.0)
 
 
-def import_advice(data: Dataset, rules: ReadingRules, name: str) -> str:
+def import_advice(data: SampleSource, rules: ReadingRules, name: str) -> str:
     """Return a sentence to append to a message if the user has imported `data` by other `rules` than a run's, or ""."""
-    if data.import_rules is None or data.import_rules == rules or data.path != Path(name) or not data.import_notes:
+    if not isinstance(data, Dataset) or data.import_rules is None:
+        return ""
+    if data.import_rules == rules or data.path != Path(name) or not data.import_notes:
         return ""
     return (
         f". {name} was imported by the reading rules {data.import_rules.number}; to read its source as in training, "

@@ -16,10 +16,10 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.data.dataset import DataError, DataSettingError
 from hpcdist.data.encoding import Encoding
 from hpcdist.data.labels import quoted
 from hpcdist.data.reading_rules import CURRENT, ReadingRules
+from hpcdist.data.sample_source import DataError, DataSettingError
 
 ALL = "all"  # name of the only part of a source that is not yet split
 TEST = 0.2  # fraction of the samples that form the test set, where the file has none

@@ -11,7 +11,8 @@ from pathlib import Path
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from hpcdist.data.dataset import Samples, store
+from hpcdist.data.dataset import store
+from hpcdist.data.sample_source import Samples
 from hpcdist.util.caches import in_cache
 
 CONTEXT = 16  # characters per sample

@@ -16,6 +16,7 @@ import msgspec
 from xxhash import xxh3_128_hexdigest
 
 from hpcdist.data.dataset import BlockSummary, Dataset
+from hpcdist.data.validation import apply_summaries, validate_all
 from hpcdist.util.atomic_files import write_text
 from hpcdist.util.caches import cached_file, is_trusted, user_cache, why_unwritable
 from hpcdist.util.notes import log_once
@@ -76,12 +77,12 @@ def store(entry: Path | None, summaries: Sequence[BlockSummary]) -> None:
 
 
 def validate(data: Dataset) -> None:
-    """Act like `Dataset.validate_all`, unless the result is in the cache."""
+    """Act like `validate_all`, unless the result is in the cache."""
     entry = entry_for(data)
     if known := load(entry):
-        data.apply_summaries(known)
+        apply_summaries(data, known)
     else:
-        data.validate_all()
+        validate_all(data)
         store(entry, data.found)
 
 

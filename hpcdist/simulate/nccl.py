@@ -22,7 +22,8 @@ from hpcdist.simulate.network import Network
 from hpcdist.simulate.step_costs import Floats, Prediction, StepCosts, step_costs
 from hpcdist.simulate.topology import Topology
 
-KIB, US = 1 << 10, 1e-6
+KIB = 1 << 10
+US = 1e-6
 
 
 class Protocol(NamedTuple):
@@ -58,7 +59,8 @@ SIMPLE = Protocol("Simple", 8.4 * US, (3.4 * US, 14 * US), (4 * US, 14 * US), 1.
 PROTOCOLS = {protocol.name.lower(): protocol for protocol in (LL, LL128, SIMPLE)}
 ALGORITHMS = RING, TREE, NVLS = "ring", "tree", "nvls"
 COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "alltoall", "bcast", "reduce", "sendrecv")
-EXCHANGE, PEER_CHANNELS = "send and receive", "channels per peer"
+EXCHANGE = "send and receive"
+PEER_CHANNELS = "channels per peer"
 
 SLICES = 4  # slices of a chunk that can be in flight, so that most of a transfer overlaps the proxy's work (NCCL)
 NVLINK_CHANNELS = 32  # channels within one NVLink domain (NCCL)
@@ -100,12 +102,15 @@ class Nccl:
         ValueError: If `forced` names an unknown algorithm.
     """
 
-    name, collectives = "nccl", COLLECTIVES
+    name = "nccl"
+    collectives = COLLECTIVES
 
     def __init__(self, network: Network, size: int, forced: Forced = Forced(), shares_nics: bool | None = None) -> None:
         if unknown := [name for name in forced.algorithms if name not in ALGORITHMS]:
             raise ValueError(f"NCCL has no algorithm {unknown[0]!r}; choose from {', '.join(ALGORITHMS)}")
-        self.network, self.size, self.forced = network, size, forced
+        self.network = network
+        self.size = size
+        self.forced = forced
         topology = self.topology = network.topology
         self.domains = np.arange(size) // topology.domain_ranks
         self.local = min(size, topology.domain_ranks)
@@ -138,7 +143,8 @@ class Nccl:
         return ranked
 
     def _candidates(self, collective: str, nbytes: float) -> Iterator[Prediction]:
-        algorithms, protocols = self.forced.algorithms or ALGORITHMS, self._protocols()
+        algorithms = self.forced.algorithms or ALGORITHMS
+        protocols = self._protocols()
         if collective in ("alltoall", "sendrecv"):
             if self.forced.algorithms:
                 raise ValueError(f"NCCL runs {collective} as sends and receives; remove --algorithm")
@@ -173,7 +179,8 @@ class Nccl:
 
     def _rates(self, nic: float) -> Floats:
         """Return the rate at which NCCL can use each resource, if it reaches the fraction `nic` of a NIC's rate."""
-        network, topology = self.network, self.topology
+        network = self.network
+        topology = self.topology
         # The network routes a rank through one NIC, which here stands for all NICs that the rank's PCIe link can fill.
         pcie = GPUS[topology.gpu].pcie / OWN_NIC if topology.gpu else math.inf
         bundle = max(1.0, min(topology.nics / topology.ranks, pcie / topology.nic))
@@ -217,9 +224,11 @@ class Nccl:
     ) -> Prediction:
         """Predict a tree or a chain: the first piece passes all steps, and the others follow at the bottleneck rate."""
         channels, paths = self._channels(nbytes, protocol.per_channel)
-        costs, gap = self._costs_of(build, paths), protocol.gap * channels / paths
+        costs = self._costs_of(build, paths)
+        gap = protocol.gap * channels / paths
         pieces = max(1.0, nbytes / (channels * protocol.tree_chunk))
-        wire, per_channel = nbytes / protocol.payload / pieces, 1 / (channels * CHANNEL_RATE)
+        wire = nbytes / protocol.payload / pieces
+        per_channel = 1 / (channels * CHANNEL_RATE)
         # A tree channel carries a chunk in only one of its two trees, so it sends half of the schedule's messages.
         gap /= 2 if build is _tree else 1
         # While the pipeline fills, a link carries only some of the channels.
@@ -258,7 +267,8 @@ class Nccl:
 
 def _prediction(name: str, call: float, steps: float, costs: StepCosts, wire: float, channels: float) -> Prediction:
     """Split the time `steps` into the transfer of `wire` bytes over the bottleneck, and the rest."""
-    on_links, in_channels = wire * costs.total_per_byte, wire * costs.total_sent / (channels * CHANNEL_RATE)
+    on_links = wire * costs.total_per_byte
+    in_channels = wire * costs.total_sent / (channels * CHANNEL_RATE)
     transfer = min(steps, max(on_links, in_channels))
     limit = (costs.limit, costs.most) if on_links >= in_channels else ("channels", "")
     return Prediction(name, call, steps - transfer, transfer, *limit)

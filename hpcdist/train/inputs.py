@@ -26,9 +26,7 @@ from hpcdist.data.dataset import (
     DATASETS,
     STANDARDISED,
     BlockSummary,
-    DataError,
     Dataset,
-    DataSettingError,
     as_note,
     is_foreign_hdf5,
     needs_import,
@@ -49,7 +47,9 @@ from hpcdist.data.matching import (
     scale_warnings,
 )
 from hpcdist.data.reading_rules import CURRENT, PLAIN, RELEASE_0_4, RELEASE_0_5, RULE_SETS, ReadingRules
+from hpcdist.data.sample_source import DataError, DataSettingError, SampleSource
 from hpcdist.data.scaling import Scaling
+from hpcdist.data.validation import apply_summaries, validate_blocks
 from hpcdist.errors import AgreedError, SettingError
 from hpcdist.mpi.collective_errors import agree_on, on_all, on_root
 from hpcdist.mpi.world import topology_of
@@ -82,10 +82,10 @@ TOKEN_MODELS = ("characters", "transformer", MOE)  # these read a flat sample as
 def open_data(
     comm: MPI.Intracomm,
     config: Config,
-    before: Dataset | None = None,
+    before: SampleSource | None = None,
     stored: Mapping[str, Any] | None = None,
     copy_folder: Path | None = None,
-) -> Dataset:
+) -> SampleSource:
     """Open and validate the data set on every rank. Collective over `comm`.
 
     Args:
@@ -101,21 +101,22 @@ def open_data(
         on_root(comm, lambda: remove_abandoned_copies(copy_folder))
     if config.label and stored is None:
         on_root(comm, lambda: _require_table(config.data))
+    data: SampleSource
     if names_code(config.data):
         data = _open_code(comm, config, stored)
     else:
         path = on_root(comm, lambda: _file_of(config, stored))
-        data = _open_file(comm, config, path, before, stored, copy_folder)
+        data = _open_file(comm, config, path, before if isinstance(before, Dataset) else None, stored, copy_folder)
     with closed_on_error(data):
         on_all(comm, lambda: _check_task(config, data))
-        if stored and not names_code(config.data):
+        if stored and isinstance(data, Dataset):
             data.notes += on_all(comm, lambda: _match(data, stored, config.data, [*data.sizes]))
     return data
 
 
 def open_for_evaluation(
     comm: MPI.Intracomm, config: Config, metadata: Mapping[str, Any], is_other_data: bool
-) -> tuple[Dataset, list[str]]:
+) -> tuple[SampleSource, list[str]]:
     """Open the data set on which a checkpoint is evaluated, and return it with messages for the user. Collective.
 
     Args:
@@ -168,7 +169,7 @@ def rules_of_config_file(in_file: Mapping[str, Any], settings: Mapping[str, Any]
     return rules.number
 
 
-def explicit_task(config: Config, data: Dataset) -> str:
+def explicit_task(config: Config, data: SampleSource) -> str:
     """Return the `--task` with which a new run would read its table as the resumed run with `data` does."""
     if config.task != AUTO or not _is_table(config.data):
         return config.task
@@ -178,10 +179,10 @@ def explicit_task(config: Config, data: Dataset) -> str:
     return AUTO
 
 
-def data_metadata(data: Dataset) -> dict[str, Any]:
+def data_metadata(data: SampleSource) -> dict[str, Any]:
     """Return the checkpoint metadata that describes the data set: its path, digest, classes, columns and scaling."""
     described: dict[str, Any] = {"path": str(data.path), "digest": data.digest}
-    if names_code(str(data.path)):
+    if not isinstance(data, Dataset):
         return {"data": described | ({COUNTED_CLASSES: data.classes} if "classes" in vars(data) else {})}
     if len(data.names) <= MAX_STORED_NAMES:
         described["classes"] = data.names or data.classes
@@ -200,12 +201,12 @@ def data_metadata(data: Dataset) -> dict[str, Any]:
     return metadata | {key: asdict(each) for key, each in scalings.items() if each}
 
 
-def windows_metadata(data: Dataset) -> dict[str, list[int]]:
+def windows_metadata(data: SampleSource) -> dict[str, list[int]]:
     """Return the entry that records the order of the samples, unless both the file and the run have no windows."""
     return {WINDOWS: [data.block, data.window]} if data.block > 1 or data.file_windows != (1, 1) else {}
 
 
-def _open_code(comm: MPI.Intracomm, config: Config, stored: Mapping[str, Any] | None) -> Dataset:
+def _open_code(comm: MPI.Intracomm, config: Config, stored: Mapping[str, Any] | None) -> CodeDataset:
     from hpcdist.data.from_code import CodeDataset
 
     collates = config.collate, config.eval_collate
@@ -355,7 +356,7 @@ def _may_be_tokens(x: np.ndarray) -> bool:
 
 
 @contextmanager
-def closed_on_error(data: Dataset) -> Iterator[None]:
+def closed_on_error(data: SampleSource) -> Iterator[None]:
     """Close `data` if the block raises."""
     try:
         yield
@@ -382,7 +383,7 @@ def _was_scale_checked(stored: Mapping[str, Any]) -> bool:
     return not (names_code(settings["model"]) or names_code(settings["data"]))
 
 
-def _check_task(config: Config, data: Dataset) -> None:
+def _check_task(config: Config, data: SampleSource) -> None:
     """Raise `ConfigError` if `--task` contradicts a data set whose labels already have a type."""
     if config.task not in (AUTO, REGRESSION if data.is_regression else CLASSIFICATION):
         raise ConfigError(
@@ -571,7 +572,7 @@ def validate_dataset(comm: MPI.Intracomm, data: Dataset, before: Dataset | None 
         known = _validate_blocks(comm, data)
         if comm.allgather(entry).index(entry) == comm.rank:  # one rank for each copy of the file
             validation_cache.store(entry, known)
-    on_all(comm, lambda: data.apply_summaries(known))
+    on_all(comm, lambda: apply_summaries(data, known))
     agree_on(comm, {"the digest of the data set": data.digest})
     agree_on(comm, {"the digest of the validation set": xxh64_hexdigest(repr(data.found).encode())})
 
@@ -590,5 +591,5 @@ def _validate_blocks(comm: MPI.Intracomm, data: Dataset) -> Sequence[BlockSummar
     count = max(1, min(len(together), data.bands // LEAST_BANDS))
     readers = [together[len(together) * number // count] for number in range(count)]
     mine = blocks[part(len(blocks), readers.index(comm.rank), count)] if comm.rank in readers else []
-    found = comm.allgather(on_all(comm, lambda: data.validate_blocks(mine, shows_progress=comm.rank == 0)))
+    found = comm.allgather(on_all(comm, lambda: validate_blocks(data, mine, shows_progress=comm.rank == 0)))
     return [summary for rank in readers for summary in found[rank]]

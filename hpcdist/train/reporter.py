@@ -30,7 +30,7 @@ from hpcdist.train.settings.config import Config
 from hpcdist.train.settings.config_warnings import outcome_warnings
 from hpcdist.train.setup import open_store
 from hpcdist.train.step.accuracy import rmse_of
-from hpcdist.train.step.batches import UserCodeError, extended
+from hpcdist.train.step.user_errors import UserCodeError, extended
 from hpcdist.util.heartbeat import heartbeat
 from hpcdist.util.paths import GivenPath
 from hpcdist.util.stop_request import StopRequest

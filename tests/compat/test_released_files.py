@@ -151,6 +151,15 @@ def test_a_flat_run_on_compressed_data_keeps_its_sample_order_through_two_resume
     assert [row["loss"] for row in log("runs/own")] == [row["loss"] for row in log("reference")]
 
 
+def test_a_flat_run_refuses_data_from_a_function_as_other_data(stored):
+    stored(FIRST)
+    with h5py.File("data/own.h5") as file:
+        np.savez("same.npz", x=file["train/x"][()], y=file["train/y"][()])
+    Path("f.py").write_text("import numpy\ndef data():\n    return [*zip(*numpy.load('same.npz').values())]\n")
+    with pytest.raises(AgreedError, match="was trained on other data"):
+        train(out="runs/own", resume="auto", epochs=3, data="f.py:data")
+
+
 def test_a_flat_run_recognises_its_data_by_content_or_by_attribute(stored):
     stored(FIRST)
     with h5py.File("data/own.h5", "r+") as file:

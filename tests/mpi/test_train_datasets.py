@@ -20,6 +20,7 @@ from train_support import COMM
 from hpcdist.checkpoint import committed, inspect
 from hpcdist.data import dataset
 from hpcdist.data.dataset import Dataset
+from hpcdist.data.validation import validate_all
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_root
 from hpcdist.train import inputs
@@ -50,7 +51,7 @@ def test_custom_hdf5_dataset_trains_and_its_digest_is_stored(shared: Path) -> No
     path = for_all(lambda: data_set(shared / "data.h5"))
     train(shared / "run", data=path, epochs=1, checkpoint_every=2)
     with Dataset(Path(path)) as alone:
-        alone.validate_all()
+        validate_all(alone)
         kept = inspect(committed(shared / "run" / "checkpoints")[-1]).metadata["data"]
     assert kept == {"path": path, "digest": alone.digest, "classes": 4, "reading_rules": 4}
 

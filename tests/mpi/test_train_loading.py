@@ -15,8 +15,7 @@ from mpi4py import MPI
 from rich.console import Console
 from support.training import SHORT, draw_nothing, own_code, summary, train
 
-from hpcdist.data import validation_cache
-from hpcdist.data.dataset import Dataset
+from hpcdist.data import validation, validation_cache
 from hpcdist.data.workers import Worker
 from hpcdist.errors import AgreedError
 from hpcdist.train import run
@@ -241,10 +240,10 @@ def test_a_file_is_validated_again_only_after_a_change(shared, monkeypatch):
             os.utime(path, ns=(1, value))
         COMM.Barrier()
 
-    path, reads, validate = Path(shared, "data.h5"), [], Dataset.validate_block
+    path, reads, validate = Path(shared, "data.h5"), [], validation._summary
     monkeypatch.setenv("XDG_CACHE_HOME", str(shared))
     monkeypatch.setattr(validation_cache, "SMALLEST", 0)
-    monkeypatch.setattr(Dataset, "validate_block", lambda *block: (reads.append(block), validate(*block))[1])
+    monkeypatch.setattr(validation, "_summary", lambda *block: (reads.append(block), validate(*block))[1])
     write(1)
     (first, digest), second = blocks_read(), blocks_read()
     assert (first, second) == (2, (0, digest))

@@ -22,7 +22,7 @@ import pyarrow as pa
 import pyarrow.parquet
 
 from hpcdist.data import importing
-from hpcdist.data.dataset import DataError
+from hpcdist.data.sample_source import DataError
 from hpcdist.data.source import ALL, blocks_of
 from hpcdist.data.tables.table_options import TableOptions
 

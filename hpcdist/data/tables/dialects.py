@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from hpcdist.data.dataset import DataError
+from hpcdist.data.sample_source import DataError
 from hpcdist.data.tables.cells import is_amount, is_missing, is_number
 from hpcdist.data.tables.table_options import TableOptions
 from hpcdist.util import text_files

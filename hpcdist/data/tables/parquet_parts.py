@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 from urllib.parse import unquote
 
-from hpcdist.data.dataset import DataError
 from hpcdist.data.files import below
+from hpcdist.data.sample_source import DataError
 from hpcdist.util.storage import is_file
 
 NULL = "__HIVE_DEFAULT_PARTITION__"

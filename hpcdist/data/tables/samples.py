@@ -18,9 +18,9 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.data.dataset import DataError
 from hpcdist.data.encoding import OTHER, Column, Encoding, Kind, Label, Split
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION
+from hpcdist.data.sample_source import DataError
 from hpcdist.data.source import ALL, SEED, TEST, Source, Spool, Stream, blocks_of, rows_per_block, tested_rows
 from hpcdist.data.tables.cells import bare_number
 from hpcdist.data.tables.table_columns import ColumnReader, WrongDateOrder, check_finite, kind_of, statistics

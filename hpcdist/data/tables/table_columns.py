@@ -20,9 +20,9 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from hpcdist.data import labels
-from hpcdist.data.dataset import DataError
 from hpcdist.data.encoding import BEFORE_2000, DAY, OTHER, PERIODS, Column, Kind
 from hpcdist.data.reading_rules import ReadingRules
+from hpcdist.data.sample_source import DataError
 from hpcdist.data.tables import dates
 from hpcdist.data.tables.cells import (
     ERRORS,

@@ -18,9 +18,9 @@ import pyarrow.compute as pc
 import pyarrow.csv
 from numpy.typing import NDArray
 
-from hpcdist.data.dataset import DataError
 from hpcdist.data.encoding import Column, Label, Unit, unit_factor
 from hpcdist.data.files import raise_if_outage
+from hpcdist.data.sample_source import DataError
 from hpcdist.data.tables import dialects, table_layout
 from hpcdist.data.tables.cells import NO_NUMBER, POINT, is_number, may_have_thousands_point, unit_of, without_unit
 from hpcdist.data.tables.dialects import Row

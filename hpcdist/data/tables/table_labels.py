@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.data import labels
-from hpcdist.data.dataset import DataError
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION
 from hpcdist.data.reading_rules import ReadingRules
+from hpcdist.data.sample_source import DataError
 from hpcdist.data.source import Spool, Stream
 from hpcdist.data.tables.cells import (
     BOOLEANS,

@@ -10,9 +10,9 @@ from itertools import pairwise, takewhile
 from pathlib import Path
 
 from hpcdist.data import labels
-from hpcdist.data.dataset import DataError
 from hpcdist.data.encoding import Column, Encoding, Label, Unit
 from hpcdist.data.reading_rules import CURRENT, ReadingRules
+from hpcdist.data.sample_source import DataError
 from hpcdist.data.tables import dates
 from hpcdist.data.tables.cells import (
     CURRENCY,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from mpi4py import MPI
@@ -13,7 +12,6 @@ from mpi4py import MPI
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.sgd.loop.batches import Epoch, Source, source_of
-from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.parts import Absent, Part, Scores, named_objects, part_of
 from hpcdist.sgd.loop.private_names import check_private_names
 from hpcdist.sgd.loop.seeds import is_generator
@@ -23,8 +21,6 @@ from hpcdist.sgd.optimizer import DistributedOptimizer
 if TYPE_CHECKING:
     from hpcdist.sgd.loop.torch_loader import Loaders
     from hpcdist.sgd.loop.torch_step import StepState
-
-SCHEDULE_LENGTHS = ("T_max", "total_steps", "total_iters", "t_initial", "milestones", "_milestones")
 
 
 class Contents:
@@ -75,21 +71,6 @@ class Contents:
         common = [name for name in self.parts if all(name in names for names in by_rank)]
         agree_on(comm, {"the order of the parts": common}, ArgumentError)  # their `state_dict` may communicate
         self.parts |= {name: Absent(None) for names in by_rank for name in names if name not in self.parts}
-
-    @diagnostic("the schedules", dict)
-    def schedule_lengths(self) -> dict[str, str]:
-        """Return the settings of the schedulers that depend on the length of the run, which a restore overwrites."""
-        lengths = {}
-        pending = [(name, part.given) for name, part in self.parts.items() if not part.is_plain]
-        for name, scheduler in islice(pending, 1024):  # the list grows
-            settings = getattr(scheduler, "__dict__", {})
-            pending += [(f"{name}[{index}]", inner) for index, inner in enumerate(settings.get("_schedulers", ()))]
-            if hasattr(settings.get("scheduler"), "state_dict"):  # in a wrapper such as Accelerate's
-                pending.append((name, settings["scheduler"]))
-            for key in filter(settings.__contains__, SCHEDULE_LENGTHS):
-                value = settings[key]
-                lengths[f"{key} of {name}"] = str(sorted(value) if isinstance(value, dict) else value)
-        return lengths
 
     def objects(self) -> list[Any]:
         """Return the program's objects that are saved."""

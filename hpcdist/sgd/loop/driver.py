@@ -31,6 +31,7 @@ from hpcdist.sgd.loop.loader_timeout import ending_if_stuck, timeout_of_group
 from hpcdist.sgd.loop.notes import Notes
 from hpcdist.sgd.loop.resume import LoopRecord, Position, Resume, record_of_data
 from hpcdist.sgd.loop.saver import Accumulation, Poll, Saver, exiting_unless_polled
+from hpcdist.sgd.loop.schedule_lengths import schedule_lengths
 from hpcdist.sgd.loop.seeds import Seeds
 from hpcdist.sgd.loop.storage import STEP_STATE, RunStore
 from hpcdist.sgd.loop.variables import Variables
@@ -104,7 +105,7 @@ class Driver:
         every = 0 if save_every is None else self._agreed_count("save_every", save_every, 1)
         self._contents = contents = or_argument_error(comm, lambda: Contents(given, values, notes.warn))
         contents.agree_on_parts(comm)
-        self._scripts_lengths = contents.schedule_lengths()
+        self._scripts_lengths = schedule_lengths(contents.parts)
         with ExitStack() as hooks:
             self._poll = hooks.enter_context(Poll(comm))
             self._before_loop = hooks.enter_context(ExitStack())
@@ -185,7 +186,7 @@ class Driver:
             self._notes.warn(*(f"as an earlier launch found, {problem}" for problem in problems))
             self._variables.named = [*resume.shared["ranks"][0].get("unsaved", [])]
             self._stored_samples = None if resume.is_resized else resume.own.get("array samples", {})
-            for setting, stored in self._contents.schedule_lengths().items():
+            for setting, stored in schedule_lengths(self._contents.parts).items():
                 if (given := self._scripts_lengths.get(setting, stored)) != stored:
                     self._notes.warn(
                         f"the script sets {setting} to {given}, but the schedule keeps its stored {stored}; to change "

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from hpcdist.data.dataset import DataError
+from hpcdist.data.sample_source import DataError
 from hpcdist.mpi.collective_errors import Failure
 from hpcdist.train.asynchrony.messages import Answer, Complete, Join, Leave
 from hpcdist.train.asynchrony.server import Send, server_lost_message

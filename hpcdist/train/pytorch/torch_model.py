@@ -23,7 +23,7 @@ from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_only, tr
 
 from hpcdist.adapters.arrays import as_complex, as_real, to_array, to_tensor
 from hpcdist.adapters.torch_watching import BufferPlaces, GradientHooks, graph_of, has_checkpoint, unfrozen
-from hpcdist.data.dataset import Samples
+from hpcdist.data.sample_source import Samples
 from hpcdist.device import accelerator_of
 from hpcdist.device.buffers import address_of
 from hpcdist.device.foreign import as_array

@@ -16,9 +16,9 @@ from hpcdist.errors import AgreedError
 from hpcdist.models.layers import Arrays, NameCallback
 from hpcdist.models.model import views
 from hpcdist.mpi.collective_errors import Failure, agree, on_all, raise_together
-from hpcdist.train.step.batches import UserCodeError
 from hpcdist.train.step.buffer_broadcast import BufferBroadcast
 from hpcdist.train.step.strategy import DataParallel
+from hpcdist.train.step.user_errors import UserCodeError
 from hpcdist.util.notes import note
 from hpcdist.util.user_code import describe_failure
 

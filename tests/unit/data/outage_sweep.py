@@ -12,6 +12,7 @@ import numpy as np
 from hpcdist.data import importing
 from hpcdist.data.dataset import Dataset, is_foreign_hdf5, needs_import
 from hpcdist.data.from_code import CodeDataset
+from hpcdist.data.validation import validate_all
 from hpcdist.util import storage
 
 
@@ -21,7 +22,7 @@ def contents(path):
     else:
         is_foreign = needs_import(path) or is_foreign_hdf5(path)
         data = Dataset(importing.cached(path) if is_foreign else path)
-        data.validate_all()
+        validate_all(data)
     with data:
         x, y = data.read("train", np.array([5, 1, 3]))
         return data.digest, data.notes, data.skipped, x.tolist(), y.tolist(), data.labels("test").tolist()

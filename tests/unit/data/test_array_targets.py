@@ -6,8 +6,10 @@ import pytest
 from click.testing import CliRunner
 
 from hpcdist.data import command, dataset, importing, source
-from hpcdist.data.dataset import SPLITS, DataError, Dataset
+from hpcdist.data.dataset import Dataset
+from hpcdist.data.sample_source import SPLITS, DataError
 from hpcdist.data.tables.table_options import TableOptions
+from hpcdist.data.validation import validate_all
 
 X = np.random.default_rng(0).random((10, 2, 3)) * 3
 READ_AS = {"f2": "f4", "f4": "f4", ">f8": "f8", "g": "f8", "c8": "c8", "c16": "c16", "u1": "u1", "i8": "i8", "?": "?"}
@@ -38,7 +40,7 @@ def test_values_are_kept(tmp_path, monkeypatch, kind, dtype):
     y = X.astype(dtype)
     rows = np.array([7, 0, 3])
     with Dataset(stored(tmp_path, kind, y)) as data:
-        data.validate_all()
+        validate_all(data)
         assert data.classes == {"u1": 3, "i8": 3, "?": 2}.get(dtype, 1)
         for actual, expected in zip(data.read("train", rows), (X, y.astype(READ_AS[dtype])), strict=True):
             np.testing.assert_array_equal(actual, expected[rows], strict=True)

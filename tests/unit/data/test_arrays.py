@@ -12,7 +12,9 @@ from support.commands import cli_output
 
 from hpcdist.data import importing, scaling, source
 from hpcdist.data.command import data
-from hpcdist.data.dataset import DataError, Dataset
+from hpcdist.data.dataset import Dataset
+from hpcdist.data.sample_source import DataError
+from hpcdist.data.validation import validate_all
 
 X = np.arange(12 * 6, dtype=np.uint8).reshape(12, 2, 3)
 Y = np.arange(12) % 3
@@ -128,7 +130,7 @@ def test_data_sets_beyond_the_limits_are_refused(tmp_path, shape, attributes, la
             file.create_dataset(f"{part}/y", shape[:1], "i8", chunks=(1,))[0] = label
         file.attrs.update(attributes)
     with pytest.raises(DataError, match=message), Dataset(tmp_path / "d.h5") as found:
-        found.validate_all()
+        validate_all(found)
 
 
 def test_generated_data_does_not_depend_on_the_block_size(monkeypatch):

@@ -17,6 +17,7 @@ from hpcdist.data import chunks, dataset, files, importing, source
 from hpcdist.data.chunks import Chunking, RowReader
 from hpcdist.data.command import data as command
 from hpcdist.data.dataset import Dataset
+from hpcdist.data.validation import validate_all
 from hpcdist.util import display
 
 
@@ -167,7 +168,7 @@ def test_samples_that_were_never_written_draw_a_warning(tmp_path, caplog, kind, 
             x[: 30 if kind == "chunked" else 40] = 1
     if way == "scan":
         with Dataset(path) as data:
-            data.validate_all()
+            validate_all(data)
         said = caplog.text
     else:
         said = cli_output(command, "import", path, "-o", tmp_path / "out.h5")
@@ -184,4 +185,4 @@ def test_a_source_that_is_too_short_is_named(tmp_path):
         layout[:] = h5py.VirtualSource(".", "short", (40, 3))
         file.create_virtual_dataset("train/x", layout)
     with Dataset(tmp_path / "data.h5") as data, pytest.raises(OSError, match=r"data\.h5: train/x cannot be read"):
-        data.validate_all()
+        validate_all(data)

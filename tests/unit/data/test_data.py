@@ -10,8 +10,10 @@ import numpy as np
 import pytest
 
 from hpcdist.data import dataset, digits, prefetch, teacher
-from hpcdist.data.dataset import DataError, Dataset, write
+from hpcdist.data.dataset import Dataset, write
+from hpcdist.data.sample_source import DataError
 from hpcdist.data.sampler import Sampler, part
+from hpcdist.data.validation import validate_all
 
 
 @pytest.fixture
@@ -116,13 +118,13 @@ def test_invalid_values_are_reported_with_split_index_and_value(
     monkeypatch.setattr(dataset, "BLOCK", block)
     path = changed(tmp_path, **arrays)
     with Dataset(path) as data, pytest.raises(DataError, match=said) as raised:
-        data.validate_all()
+        validate_all(data)
     assert str(raised.value).startswith(f"{path}: ")
 
 
 def digest_of(path: Path) -> str:
     with Dataset(path) as data:
-        data.validate_all()
+        validate_all(data)
         return data.digest
 
 
@@ -146,7 +148,7 @@ def test_any_real_dtype_is_accepted_and_classes_are_inferred_from_labels(tmp_pat
         path = changed(tmp_path, train_x=X.astype(kind), test_x=X[:80].astype(kind), train_y=Y.astype(np.uint8))
         with Dataset(path) as data:
             assert data.classes == 0
-            data.validate_all()
+            validate_all(data)
             assert data.classes == 4
             assert data.read("train", np.array([5, 1]))[1].tolist() == [1, 1]
 

@@ -13,7 +13,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from hpcdist.data import from_code
-from hpcdist.data.dataset import Dataset, UnreadableData
+from hpcdist.data.dataset import Dataset
+from hpcdist.data.sample_source import UnreadableData
 
 HERE = Path(__file__).parent
 CODE = """

@@ -10,9 +10,9 @@ import pyarrow.parquet
 import pytest
 
 from hpcdist.data import importing
-from hpcdist.data.dataset import DataError
 from hpcdist.data.encoding import Encoding
 from hpcdist.data.reading_rules import CURRENT, RELEASE_0_5
+from hpcdist.data.sample_source import DataError
 from hpcdist.data.source import ALL, blocks_of
 from hpcdist.data.tables.table_options import TableOptions
 

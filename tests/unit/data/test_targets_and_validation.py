@@ -9,7 +9,9 @@ from click.testing import CliRunner
 
 from hpcdist.data import scaling
 from hpcdist.data.command import data
-from hpcdist.data.dataset import DataError, Dataset
+from hpcdist.data.dataset import Dataset
+from hpcdist.data.sample_source import DataError
+from hpcdist.data.validation import validate_all
 
 X, Y = np.arange(60.0).reshape(30, 2), np.arange(30) % 3
 PARTS = {"x_train": X[:20], "y_train": Y[:20], "x_test": X[20:25], "y_test": Y[20:25]}
@@ -29,7 +31,7 @@ def imported(*arrays, flags="", code=0, **named):
 
 def opened():
     found = Dataset(Path("d.h5"))
-    found.validate_all()
+    validate_all(found)
     return found
 
 
@@ -71,7 +73,7 @@ def test_the_validation_set_of_an_hdf5_file_is_checked():
         file["validation/x"], file["validation/y"] = X[:2], [0, 3]
         del file.attrs["classes"]
     with Dataset(Path("d.h5")) as found, pytest.raises(DataError, match="validation/y has the label 3"):
-        found.validate_all()
+        validate_all(found)
 
 
 def test_hold_out_divides_the_training_set():

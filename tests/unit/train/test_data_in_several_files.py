@@ -11,6 +11,7 @@ from train_commands import folder, hpcdist  # noqa: F401
 
 from hpcdist.data import importing, validation_cache
 from hpcdist.data.dataset import Dataset
+from hpcdist.data.validation import validate_all
 
 X = np.arange(1.0, 81).reshape(40, 2)
 Y = np.arange(40) % 2
@@ -52,11 +53,11 @@ def test_a_source_is_part_of_the_identity_and_must_exist(kind, name, monkeypatch
     path = write("all.h5", ARRAYS | {name: item, "group": h5py.ExternalLink("middle.h5", "/")})
     assert importing.digest_of(path) == importing.digest_of(write("plain.h5", ARRAYS))
     with Dataset(path) as before:
-        before.validate_all()
+        validate_all(before)
         os.utime(part, (1, 1))
         with Dataset(path) as after:
             assert validation_cache.entry_for(before) != validation_cache.entry_for(after)
-        before.validate_all()
+        validate_all(before)
     write(part, {})
     assert "v in part.h5" in hpcdist("data check all.h5", code=1)
     part.unlink()

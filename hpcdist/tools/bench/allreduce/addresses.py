@@ -14,7 +14,8 @@ from hpcdist.tools.bench.harness.peers import MPIS
 
 PART = "addresses"
 SIZES = "8,1KiB,4KiB,64KiB,256KiB,1MiB,4MiB,16MiB,64MiB,256MiB"
-RANKS, SECONDS = 2, 1800.0
+RANKS = 2
+SECONDS = 1800.0
 PAIRS = tuple((addressed(AUTO, name), addressed(LIBRARY, name)) for name in ADDRESSES)
 SAMPLES = Samples(3, 21, 50, 1)
 

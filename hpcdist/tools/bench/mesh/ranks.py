@@ -15,7 +15,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
-from hpcdist.data.dataset import Dataset
+from hpcdist.data.sample_source import SampleSource
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.parallel.pipeline.order import Cell, format_cell
@@ -100,7 +100,7 @@ def work(
             found.write()
 
 
-def _placed(config: Config, data: Dataset, network: plan.Network) -> list[int]:
+def _placed(config: Config, data: SampleSource, network: plan.Network) -> list[int]:
     """Return the host of each rank, chosen from the predicted traffic between ranks."""
     model = model_for(config, data.sample_shape, data.classes)
     gradients = 4 * model.size / (config.pp * config.ep)
@@ -111,7 +111,7 @@ def _placed(config: Config, data: Dataset, network: plan.Network) -> list[int]:
 
 
 def _measure(
-    comm: MPI.Intracomm, config: Config, data: Dataset, seconds: float, steps: int, placement: str
+    comm: MPI.Intracomm, config: Config, data: SampleSource, seconds: float, steps: int, placement: str
 ) -> MeshResult:
     """Time `steps` training steps in which every forward or backward pass takes at least `seconds`. Collective."""
     mesh, order = Mesh.of(comm.size, comm.rank, config.pp, config.ep), order_of(config)
@@ -143,7 +143,7 @@ def _measure(
     )
 
 
-def _different(config: Config, data: Dataset, losses: list[float]) -> float:
+def _different(config: Config, data: SampleSource, losses: list[float]) -> float:
     """Return the largest relative difference between `losses` and the losses of a single-rank run."""
     alone, comm = Config(**{**config.lasting(), "pp": 1, "ep": 1, "accumulate": 1}), MPI.COMM_SELF
     model = model_for(alone, data.sample_shape, data.classes)

@@ -10,7 +10,7 @@ from typing import Any
 from mpi4py import MPI
 from threadpoolctl import threadpool_limits
 
-from hpcdist.data.dataset import Dataset
+from hpcdist.data.sample_source import SampleSource
 from hpcdist.errors import AgreedError, DivergedError
 from hpcdist.models import MODELS
 from hpcdist.mpi.threads import threads_per_rank
@@ -50,7 +50,7 @@ def work(found: ResultCollector[Part], data: str, epochs: int, seeds: int, only:
                 found.write()
 
 
-def tuned_rate(comm: MPI.Intracomm, config: Config, data: Dataset) -> float:
+def tuned_rate(comm: MPI.Intracomm, config: Config, data: SampleSource) -> float:
     """Return a learning rate whose validation accuracy neither its double nor its half improves on. Collective."""
 
     @cache
@@ -64,7 +64,7 @@ def tuned_rate(comm: MPI.Intracomm, config: Config, data: Dataset) -> float:
     return rate
 
 
-def train(comm: MPI.Intracomm, config: Config, data: Dataset, case: str, split: str = "test") -> Trained:
+def train(comm: MPI.Intracomm, config: Config, data: SampleSource, case: str, split: str = "test") -> Trained:
     """Train one configuration to completion and return its accuracy and run time. Collective over `comm`."""
     model = MODELS[config.model](data.sample_shape, data.classes)
     trainer = Trainer(comm, config, model, data, execution(config, comm.size, threads_per_rank(comm), None))

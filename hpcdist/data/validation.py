@@ -1,0 +1,117 @@
+"""Check every sample and label of a data file, block by block, and derive its digest and its number of classes."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from itertools import groupby
+from operator import itemgetter
+
+import numpy as np
+import xxhash
+
+from hpcdist.data.dataset import MAX_CLASSES, BlockSummary, Dataset
+from hpcdist.data.sample_source import SPLITS, VALIDATION, DataError
+from hpcdist.util.display import ByteProgress
+
+logger = logging.getLogger("hpcdist.data.dataset")
+
+LARGEST_FLOAT = np.finfo(np.float32).max
+
+
+def check_finite(what: str, block: np.ndarray, first: int, role: str) -> None:
+    """Raise `DataError` unless `block`, the rows from `first` of the array `what`, is finite in float32."""
+    if block.dtype.kind not in "fc":
+        return
+    with np.errstate(over="ignore"):
+        finite = np.isfinite(block.astype(np.complex64 if block.dtype.kind == "c" else np.float32, copy=False))
+    if not finite.all():
+        at = np.argwhere(~finite)[0]
+        where = ", ".join(map(str, (first + at[0], *at[1:])))
+        advice = "; if your code masks such values, read the file in --data FILE.py:FUNCTION" if block.ndim > 2 else ""
+        raise DataError(f"{what}[{where}] is {block[tuple(at)]}; all {role} must be finite in float32{advice}")
+
+
+def validate_all(data: Dataset) -> None:
+    """Validate the whole data set in this process.
+
+    Raises:
+        DataError: A label is out of range, a sample is not finite, or there is only one class.
+    """
+    apply_summaries(data, validate_blocks(data, data.blocks()))
+
+
+def validate_blocks(
+    data: Dataset, blocks: Sequence[tuple[str, slice]], shows_progress: bool = True
+) -> list[BlockSummary]:
+    """Validate these consecutive `blocks`, and read each of their chunks once."""
+    for note in (note for split, part in blocks if part.start == 0 for note in data.unwritten_notes(split)):
+        logger.warning("hpcdist: %s", note)
+    summaries = []
+    with ByteProgress(f"checking {data.path}", data.stored_nbytes if shows_progress else 0) as progress:
+        for split, of_split in groupby(blocks, itemgetter(0)):
+            x, y = (data.rows(split, name) for name in "xy")
+            for _, part in of_split:
+                summaries.append(_summary(data, split, part.start, x[part], y[part]))
+                progress.add(data.stored_nbytes / len(blocks))
+    return summaries
+
+
+def validate_block(data: Dataset, split: str, part: slice) -> BlockSummary:
+    """Validate the rows `part` of `split`, and return their digest and their largest label."""
+    return _summary(data, split, part.start, data.rows(split, "x")[part], data.rows(split, "y")[part])
+
+
+def _summary(data: Dataset, split: str, first: int, x: np.ndarray, y: np.ndarray) -> BlockSummary:
+    """Return the summary of the rows from `first`. Raise `DataError` for a bad label or a sample that is not finite."""
+    if data.target_shape:  # a mask may mark ignored places with any number, such as -100 or 255
+        check_finite(f"{data.path}: {split}/y", y, first, "targets")
+    else:
+        _check_labels(data, split, y, first)
+    check_finite(f"{data.path}: {split}/x", x, first, "samples")
+    digest = xxhash.xxh64()
+    for values in (x, y):
+        digest.update(np.ascontiguousarray(values).data)
+    return BlockSummary(digest.hexdigest(), 0 if data.is_regression else int(y.max(initial=0)))
+
+
+def _check_labels(data: Dataset, split: str, y: np.ndarray, first: int) -> None:
+    classes = data.classes or MAX_CLASSES
+    bad = np.flatnonzero(~(np.abs(y) <= LARGEST_FLOAT) if data.is_regression else (y < 0) | (y >= classes))
+    if bad.size:
+        rule = "must be finite in float32" if data.is_regression else f"go from 0 to {classes - 1:,}"
+        raise DataError(f"{data.path}: {split}/y[{first + bad[0]}] is {y[bad[0]]}; labels {rule}")
+
+
+def apply_summaries(data: Dataset, found: Sequence[BlockSummary]) -> None:
+    """Finish validation: derive the data set's digest and, unless the file states it, the number of classes.
+
+    `found` holds the validation result of every block of samples, in the order of `data.blocks()`.
+    """
+    data.found = tuple(found)
+    defining = [each for each, (split, _) in zip(found, data.blocks(), strict=True) if split in SPLITS]
+    data.classes = data.classes or 1 + max(each.largest for each in defining)
+    if data.classes < 2 and not (data.is_regression or data.target_shape or data.is_test_only):
+        raise DataError(f"{data.path}: all labels are 0; there is nothing to learn from one class")
+    if not data.target_shape and (largest := max(each.largest for each in found)) >= data.classes:
+        raise DataError(
+            f"{data.path}: {VALIDATION}/y has the label {largest}; labels go from 0 to {data.classes - 1:,}"
+        )
+    text = "\n".join([data.form, *(each.digest for each in defining)])
+    data.digest = xxhash.xxh64_hexdigest(text.encode())
+
+
+def has_legacy_digest(data: Dataset, digest: str) -> bool:
+    """Return whether `digest` identifies this data set in a checkpoint of hpcdist's first release (ccea8a9).
+
+    That release recorded the HDF5 attribute `digest`: a hash of train/x, train/y, test/x and test/y, in that order.
+    """
+    if data.stated_digest() == digest:
+        return True
+    computed = xxhash.xxh64()
+    for split in SPLITS:
+        for array in "xy":
+            rows = data.rows(split, array)
+            for block in (part for name, part in data.blocks() if name == split):
+                computed.update(np.ascontiguousarray(rows[block]).data)
+    return computed.hexdigest() == digest
