@@ -51,7 +51,7 @@ def unavailable() -> str | None:
         return (
             f"h5py {h5py.__version__} was built without MPI, as the PyPI wheels are. Rebuild it with MPI: "
             "HDF5_MPI=ON CC=mpicc pip install --force-reinstall --no-deps --no-cache-dir --no-binary=h5py h5py "
-            "(see docs/storage.md), or use the shards layout"
+            "(see docs/checkpoints.md), or use the shards layout"
         )
     if len(found := libraries()) > 1:
         return (

@@ -583,9 +583,7 @@ def _invalid_values(config: Config) -> list[tuple[str, str]]:
         invalid["rules"] = f"valid overrides such as steps=50 ({error})"
     check_name = check_explicit if is_explicit(config.algorithm) else check
     if config.algorithm not in (AUTO, *LIBRARIES) and (error := _parse_error(check_name, config.algorithm)):
-        invalid["algorithm"] = (
-            f"one of {AUTO}, {', '.join(ALLREDUCE)}, {LIBRARY}, {NCCL}, or a custom FILE.py:FUNCTION ({error})"
-        )
+        invalid["algorithm"] = f"a built-in name or FILE.py:FUNCTION ({error})"
         if "," in config.algorithm:
             invalid["algorithm"] = "one name, unless --study FOLDER compares several"
     if config.segment != AUTO and _parse_error(parse_bytes, config.segment):
@@ -598,7 +596,7 @@ def _invalid_values(config: Config) -> list[tuple[str, str]]:
 
 
 def _conflicts(config: Config) -> Iterator[tuple[set[str], str]]:
-    """Yield the settings of each unsupported combination, with a message; see docs/feature-combinations.md."""
+    """Yield the settings of each unsupported combination, with a message; see docs/training-reference.md."""
     for feature, others, advice in EXCLUSIONS:
         if not feature.is_used_by(config):
             continue
