@@ -38,9 +38,8 @@ BANK_HEADER = 128  # bytes before a bank's cells, unless these fit next to the f
 CACHE_LINE = 64  # bytes; larger cells are whole lines
 LAST_PHASE = 0xFFFFFF
 CHECK_HEADER = 16  # bytes before the payload of a check message
-MAILBOXES = (
-    6  # for the check messages of one step: three incoming ones, and three outgoing ones with their own payloads
-)
+# For the check messages of one step: three incoming ones, and three outgoing ones with their own payloads.
+MAILBOXES = 6
 
 
 class Region(IntEnum):

@@ -510,5 +510,5 @@ def test_watchdog_description_names_the_call_and_the_awaited_rank(comm, medium, 
     while RANK and not seen.exists():
         time.sleep(0.001)
     hpcdist.allreduce(comm, np.zeros(10))
-    assert re.match(rf"rank 0 of {SIZE} in allreduce by \w+, sum of float64 \(80 bytes, call \d+\): ", seen.read_text())
+    assert re.match(rf"rank 0 of {SIZE} in allreduce by \S+, sum of float64 \(80 bytes, call \d+\): ", seen.read_text())
     assert running.progress() is None

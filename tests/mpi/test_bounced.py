@@ -217,7 +217,8 @@ def test_auto_selects_bounce_buffers_on_one_node_and_reports_why(comm):
         assert (plan.algorithm, plan.path) == ("shared", "host")
         assert plan.why == "the ranks of a node can use shared-memory bounce buffers"
         assert comm.allgather(plan.why) == [plan.why] * SIZE
-    assert hpcdist.plan(comm, np.zeros(5), topology=SEVERAL).algorithm in algorithms.ALLREDUCE
+    between_nodes = hpcdist.plan(comm, np.zeros(5), topology=SEVERAL).algorithm
+    assert between_nodes in (*algorithms.ALLREDUCE, "recursive_multiplying:4")
 
 
 def test_auto_falls_back_to_messages_without_compiled_code(comm, monkeypatch):

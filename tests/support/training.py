@@ -61,6 +61,8 @@ def train(
         if not figure:
             draw_nothing(patch)
         outcome = life_cycle.train(fresh, {**SHORT, "out": str(out), **settings}, console)
+    if figure:
+        fresh.Barrier()  # the other ranks return while rank 0 draws
     fresh.Free()
     assert outcome.completed
     return rows(out)

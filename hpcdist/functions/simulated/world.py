@@ -20,9 +20,8 @@ from hpcdist.functions.simulated.rank_modules import RankModules
 from hpcdist.util.sizes import abridged, format_bytes
 
 LISTED_RANKS = 8  # in the report of a deadlock
-ROUND_ROBIN_POLLS = (
-    8  # failed polls after each of which the other ranks get a turn; later they get one ever more rarely
-)
+# Failed polls after each of which the other ranks get a turn; later they get one ever more rarely.
+ROUND_ROBIN_POLLS = 8
 MOST_NBYTES = 1 << 30  # in the messages of one call, which may all be in memory at once
 IDLE_SECONDS = 30.0  # without a message or any use of the processor, after which a function is given up
 IMPORT_SECONDS = 300.0

@@ -173,7 +173,7 @@ class Layout(NamedTuple):
         turns: Address of two 64-bit counts of this rank's turns: in the entry banks and in the ring banks.
         shares_core: Whether a waiting rank yields its core after each poll.
         outgoing: Address of the outgoing check message.
-        incoming: Address of the `MAILBOXES` further ones, which follow each other.
+        incoming: Address of up to `MAILBOXES` further ones, which follow each other.
         check_nbytes: The size of each.
         track: Address of the `Track` that records the runs, or 0.
     """

@@ -90,7 +90,8 @@ class Executor:
         self.transport = transport
         self.compiled = compiled
         self.banks = banks
-        self._checks = np.zeros((1 + MAILBOXES, CHECK_HEADER + payload_nbytes), np.uint8)
+        mailboxes = MAILBOXES if transport.size > 2 else 1  # a rank with one partner needs only an inbox
+        self._checks = np.zeros((1 + mailboxes, CHECK_HEADER + payload_nbytes), np.uint8)
         self._tag = tag
         self.track = transport.track(tag)
         self._layout = self._make_layout(arrays)

@@ -33,6 +33,8 @@ def test_auto_sends_the_least_bytes_where_the_link_is_the_limit(nodes, per_node,
 def test_shared_memory_does_not_change_the_algorithm_between_nodes(nodes, mbit):
     for nbytes in (KIB << power for power in range(0, 16, 2)):
         alone, shared = (decision(nodes, per_node, nbytes, mbit).signature.algorithm for per_node in (1, 4))
+        if (nodes, alone) == (4, "recursive_multiplying:4"):  # the same bits with fewer copies; see `keeps_doubling`
+            alone = "recursive_doubling"
         assert shared == f"shared:{alone}"
 
 
