@@ -18,8 +18,9 @@ With more than L ranks (256 for bfloat16 sums, 14 for float16 products), not eve
 of L consecutive ranks, which moves with the index, then holds the values. The other ranks hold the identity element:
 0, or 1 for a product.
 
-Hashing every element of a large buffer would take longer than its all-reduce. So each block after the first `TABLE`
-elements repeats some of those, from a pseudo-random position. The data has no period that a wrong offset could match.
+Hashing every element of a large buffer would take longer than its all-reduce. So each block after the first
+`TABLE_BLOCKS` repeats some of their elements, from a pseudo-random position.
+The data has no period that a wrong offset could match.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ SUM_BITS = {"float64": 53, "float32": 24, "float16": 11, "bfloat16": 8, "int64":
 PROD_BITS = {"float64": 1022, "float32": 126, "float16": 14, "bfloat16": 126, "int64": 62, "int32": 30}
 
 BLOCK = 1 << 16  # elements per block, so that temporary arrays fit in the cache at any buffer size
-TABLE = 4 * BLOCK  # elements
+TABLE_BLOCKS = 4
 
 
 def inputs(rank: int, size: int, count: int, dtype: np.dtype, op: str, seed: int = 0, start: int = 0) -> NDArray:
@@ -70,8 +71,8 @@ def _generated(values_at: Callable[..., NDArray], arguments: tuple, start: int, 
         low = max(start, block * BLOCK)
         high = min(start + count, (block + 1) * BLOCK)
         first = _position_of(block) + low % BLOCK
-        if low >= TABLE and count >= BLOCK:
-            values = _table(values_at, arguments)[first : first + high - low]
+        if block >= TABLE_BLOCKS and count >= BLOCK:
+            values = _table(values_at, arguments, TABLE_BLOCKS * BLOCK)[first : first + high - low]
         else:
             values = values_at(np.arange(first, first + high - low, dtype=np.uint64), *arguments)
         result[low - start : high - start] = values
@@ -80,14 +81,14 @@ def _generated(values_at: Callable[..., NDArray], arguments: tuple, start: int, 
 
 def _position_of(block: int) -> int:
     """Return the index in the table from which a block takes its elements."""
-    if block * BLOCK < TABLE:
+    if block < TABLE_BLOCKS:
         return block * BLOCK
-    return xxh3_64_intdigest(block.to_bytes(8, "little")) % (TABLE - BLOCK)
+    return xxh3_64_intdigest(block.to_bytes(8, "little")) % ((TABLE_BLOCKS - 1) * BLOCK)
 
 
 @lru_cache(maxsize=4)
-def _table(values_at: Callable[..., NDArray], arguments: tuple) -> NDArray:
-    return np.concatenate([values_at(np.arange(*bounds, dtype=np.uint64), *arguments) for bounds in blocks(TABLE)])
+def _table(values_at: Callable[..., NDArray], arguments: tuple, count: int) -> NDArray:
+    return np.concatenate([values_at(np.arange(*bounds, dtype=np.uint64), *arguments) for bounds in blocks(count)])
 
 
 def _inputs_at(index: NDArray, rank: int, size: int, dtype: np.dtype, op: str, seed: int) -> NDArray:

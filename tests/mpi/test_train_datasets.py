@@ -112,9 +112,9 @@ def test_identical_per_rank_dataset_copies_are_accepted(shared: Path) -> None:
 @contextmanager
 def monkeypatched_copy(path: Path) -> Iterator[dict[str, str]]:
     """Yield settings with one data set name for all ranks, which each rank resolves to its own copy."""
-    open_here = inputs.Dataset
+    open_here = inputs.Dataset.__init__
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(inputs, "Dataset", lambda name, *rest: open_here(path, *rest))
+        patch.setattr(inputs.Dataset, "__init__", lambda self, name, *rest: open_here(self, path, *rest))
         yield {"data": COMM.bcast(str(path))}
 
 

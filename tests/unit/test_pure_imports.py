@@ -92,6 +92,9 @@ NEED_MPI = (
     *("sgd.loop.batches", "sgd.loop.driver", "sgd.loop.saver", "sgd.loop.storage"),
     *("sgd.loop.contents", "sgd.loop.loader_timeout", "sgd.loop.resume", "sgd.loop.variables", "sgd.loop.verification"),
     *("sgd.loop.torch_loader", "sgd.loop.torch_parts", "sgd.loop.torch_step"),  # they need torch
+    *("functions.call_sites", "functions.failures", "functions.known_sums"),
+    *(f"functions.simulated.{name}" for name in ("__main__", "buffers", "collectives", "job", "messages", "modules")),
+    *(f"functions.simulated.{name}" for name in ("recovery", "requests", "stubs", "verification")),
     *("functions.checking", "functions.recording", "functions.sleeping", "functions.stand_in", "functions.ucx_guard"),
     "mpi.collective_errors",
     "mpi.cvars",

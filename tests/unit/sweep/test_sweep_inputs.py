@@ -6,8 +6,9 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from hpcdist.sweep.inputs import BLOCK, PROD_BITS, SUM_BITS, TABLE, blocks, expected, inputs
+from hpcdist.sweep.inputs import BLOCK, PROD_BITS, SUM_BITS, TABLE_BLOCKS, blocks, expected, inputs
 
+TABLE = TABLE_BLOCKS * BLOCK
 DTYPES = [np.dtype(name) for name in ("float64", "float32", "float16", "int32", "int64")]
 DTYPES.append(np.dtype(ml_dtypes.bfloat16))
 COMBINE = {"sum": np.add, "avg": np.add, "prod": np.multiply, "max": np.maximum, "min": np.minimum}

@@ -68,7 +68,7 @@ def test_the_usual_momentum_is_the_optimizers_own() -> None:
 
 
 def test_why_an_algorithm_cannot_be_used_is_said() -> None:
-    with pytest.raises(ConfigError, match=r"a custom FILE.py:FUNCTION \(.*nowhere\.py"):
+    with pytest.raises(ConfigError, match=r"a built-in name or FILE.py:FUNCTION \(.*nowhere\.py"):
         Config(algorithm="nowhere.py:f")
 
 
