@@ -22,13 +22,17 @@ OCCASIONAL = re.compile(
     r"|\[\S+\] PMIX ERROR: .*"  # mpirun may notice that a rank has left with the code of a stop
 )
 SLOW_MODEL = """
-import time
+import os, time
 import numpy as np
 
 class Model:
     parameters = {"w": np.zeros(3)}
+    calls = 0
 
     def loss_and_gradients(self, weights, x, y):
+        self.calls += 1
+        if self.calls == 20 and os.environ.get("RANK") == "0":
+            os.write(1, b"the model is training\\n")
         time.sleep(0.05)
         return 1.0, {"w": np.ones(3)}
 """
@@ -58,7 +62,8 @@ def test_commands_show_their_stored_screens(place, block, tmp_path):
 @EACH_PLACE
 def test_a_stop_says_what_it_saves(place, tmp_path):
     (command,) = commands(STORED, "stop")
-    code, lines = place(command.text, tmp_path, stop_at="epoch   1")
+    (tmp_path / "slow.py").write_text(SLOW_MODEL)
+    code, lines = place(command.text, tmp_path, stop_at="the model is training")
     assert code == 85, lines
     compare(command, lines)
 
