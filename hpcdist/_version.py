@@ -5,7 +5,7 @@ from functools import cache
 from importlib import import_module
 from types import TracebackType
 
-__version__ = "0.11.0"
+__version__ = "0.12.0.dev0"
 
 # pip's bounds do not cover a package that a module puts on PYTHONPATH, or one that is optional.
 OLDEST = {"numpy": "1.26", "mpi4py": "4.0", "h5py": "3.11", "cupy": "13.0", "torch": "2.5"}
