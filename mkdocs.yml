@@ -93,7 +93,7 @@ nav:
       - limitations.md
       - administrators.md
       - public-api.md
-      - upgrading.md
+      - changelog.md
   - Measurements:
       - results.md
       - methods.md

@@ -39,7 +39,9 @@ def api_page(module: str) -> str:
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
-    """Generate the API pages, and copy results/ to reports/ and the index of the job scripts."""
+    """Generate the API pages, and copy results/ to reports/, the changelog and the index of the job scripts."""
+    changelog = (DOCS.parent / "CHANGELOG.md").read_text(encoding="utf-8")
+    files.append(File.generated(config, "changelog.md", content=changelog.replace("](docs/", "](")))
     files.append(File.generated(config, "jobscripts.md", abs_src_path=str(DOCS.parent / "jobscripts" / "README.md")))
     for module in MODULES:
         files.append(File.generated(config, f"api/{module}.md", content=api_page(module)))
@@ -52,4 +54,5 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     if page.file.src_uri == "public-api.md":
         markdown = MODULE_CELL.sub(r"| [`\1`](api/\1.md) |", markdown)
     markdown = markdown.replace("](../results/", "](reports/").replace("](../jobscripts/README.md", "](jobscripts.md")
+    markdown = markdown.replace("](../CHANGELOG.md", "](changelog.md")
     return re.sub(r"^```console \w+$", "```console", markdown, flags=re.MULTILINE)
