@@ -52,7 +52,6 @@ def read(file):
     ("run", "rel"),
     [
         pytest.param("methods/onebit", ONEBIT, marks=long),
-        pytest.param("methods/onebit-legacy", ONEBIT, marks=soak),
         pytest.param("methods/terngrad", 1e-4, marks=soak),
     ],
 )
@@ -60,9 +59,13 @@ def test_stopped_runs_keep_their_methods(run, rel):
     check_finishes_by_its_own_rules(run, rel)
 
 
-def test_loops_continue_with_the_corrected_codecs_or_those_with_which_they_began():
-    corrected = ["columns", "rows", "powersgd", "qsgd", "terngrad"]
-    check_loops_continue("numpy", 3, [*corrected, "old-onebit", "old-powersgd", "old-qsgd"])
+@soak
+def test_a_run_whose_onebit_had_two_bits_continues_with_levels():
+    check_finishes_by_its_own_rules("methods/onebit-legacy", ONEBIT, "levels")
+
+
+def test_loops_continue_with_their_codecs():
+    check_loops_continue("numpy", 3, ["columns", "rows", "powersgd", "qsgd", "terngrad"])
 
 
 @long
@@ -86,7 +89,6 @@ def assert_close(new, old, rel):
     ("run", "rel"),
     [
         pytest.param("presets/server", 1e-4, marks=long),
-        pytest.param("presets/server-legacy", 1e-4, marks=soak),
         pytest.param("presets/fedavg", 1e-4, marks=soak),
         pytest.param("presets/onebit", ONEBIT, marks=soak),
     ],
@@ -100,6 +102,14 @@ def test_a_replay_gives_the_stored_weights_losses_and_learning_rates(run, rel):
     for column in ("loss", "learning_rate"):
         assert_close([float(row[column]) for row in log("again")], [float(row[column]) for row in log(run)], rel)
     assert summary(run).keys() <= summary("again").keys()
+
+
+@long
+def test_the_replay_of_a_corrected_method_warns_of_other_weights():
+    output = on_ranks(2, "hpcdist train --replay presets/server-legacy/decisions.jsonl --out again")
+    assert "share of the weight decay, so the replay may give other weights" in " ".join(output.split())
+    assert summary("again")["steps"] == summary("presets/server-legacy")["steps"]
+    assert json.loads(Path("again/decisions.jsonl").read_text().partition("\n")[0])["format"] == 2
 
 
 @soak

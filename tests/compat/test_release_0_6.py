@@ -161,8 +161,8 @@ def test_the_example_programs_resume_on_another_number_of_ranks(example, step):
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
-        ("prices", "sources/prices.csv --reading-rules 4"),
-        ("waits", "sources/waits --reading-rules 4"),
+        ("prices", "sources/prices.csv"),
+        ("waits", "sources/waits"),
         ("ocean", "sources/ocean.nc"),
         ("fields", "sources/fields.npz"),
         ("points", "sources/points-train.npz sources/points-test.npz"),

@@ -13,6 +13,7 @@ from support.released import (
     check_more_steps,
     check_same_weights,
     hpcdist,
+    resume,
 )
 
 long = pytest.mark.long
@@ -41,24 +42,30 @@ def test_a_superseded_checkpoint_is_listed_and_is_not_damaged():
     assert "damaged" not in output.lower()
 
 
-@pytest.mark.parametrize("run", [pytest.param("runs/dgc", marks=long), pytest.param("runs/dgc-legacy", marks=soak)])
-def test_runs_with_dgc_continue_in_mid_epoch_with_their_own_arithmetic(run):
-    check_more_steps(run, 2, 12)
+@long
+def test_a_run_with_dgc_continues_in_mid_epoch():
+    check_more_steps("runs/dgc", 2, 12)
+
+
+def test_a_run_with_the_old_dgc_continues_with_the_present_one_and_says_so_once():
+    assert "dgc applies the whole weight decay" in resume("runs/dgc-legacy", steps=9)
+    assert "unlike in the release" not in resume("runs/dgc-legacy", steps=12)
 
 
 @soak
-def test_a_config_file_with_legacy_arithmetic_trains_the_same_model():
-    check_same_weights("runs/dgc-legacy", 2, "--config runs/dgc-legacy/config.toml")
+def test_a_config_file_that_asks_for_the_old_dgc_trains_with_the_present_one():
+    check_same_weights("runs/dgc", 2, "--config runs/dgc-legacy/config.toml")
+
+
+def test_a_config_file_that_asks_for_old_methods_gets_a_warning():
+    for run, warns in (("runs/dgc-legacy", True), ("runs/dgc", False)):
+        output = hpcdist("train", "--config", f"{run}/config.toml", "--out", "again", "--dry-run")
+        assert (f"legacy_arithmetic in {run}/config.toml is ignored" in output) == warns
 
 
 @pytest.mark.parametrize("run", ["runs/dgc", "runs/dgc-legacy", "runs/ocean"])
 def test_evaluation_gives_the_scores_of_the_run(run):
     check_evaluation(run)
-
-
-def test_a_run_on_unpacked_values_refuses_packed_ones():
-    hpcdist("data", "import", "sources/other-ocean.nc", "--reading-rules", 3, "-o", "packed.h5")
-    assert "--reading-rules" in hpcdist("evaluate", "runs/ocean", "--data", "packed.h5", code=1)
 
 
 @long

@@ -2,14 +2,12 @@
 
 from pathlib import Path
 
-import numpy as np
 import pytest
 from support.released import (
     V0_8,
     check_finishes_on_its_own_nodes,
     check_loops_continue,
     check_new_launch,
-    check_recorded,
     check_same_cases,
     check_same_rows,
     hpcdist,
@@ -48,21 +46,11 @@ def test_unfinished_runs_finish_on_their_own_nodes(run):
     [
         (2, "counted dgc blockwise8 float16"),
         pytest.param(3, "counted dgc float16 bfloat16", marks=soak),
-        pytest.param(3, "blockwise8 multihop levels qsgd terngrad topk powersgd signsgd", marks=long),
+        pytest.param(3, "blockwise8 multihop levels topk signsgd", marks=long),
     ],
 )
 def test_loops_continue_with_each_codec_and_precision(ranks, loops):
     check_loops_continue("numpy", ranks, loops.split())
-
-
-@soak
-def test_a_loop_with_onebit_continues_from_its_stored_weights():
-    """The release's error feedback was wrong, so only the first loss must be near the recorded one."""
-    on_ranks(3, "python numpy_loops.py own-loops onebit")
-    with np.load("new/numpy-onebit.npz") as new, np.load("expected/numpy-onebit-on-3-close.npz") as old:
-        check_recorded("numpy-onebit-on-3-exact", 0, **{f"numpy-onebit {key}": new[key] for key in new})
-        assert all(np.isfinite(values).all() for values in new.values())
-        assert new["losses"][0] == pytest.approx(old["numpy-onebit losses"][0], rel=0.03)
 
 
 def test_a_resumed_run_keeps_the_checkpoint_of_another_run_in_its_directory():

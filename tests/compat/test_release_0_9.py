@@ -82,7 +82,7 @@ def test_the_stored_digests_reveal_a_changed_result():
 
 @long
 def test_loops_continue_with_codecs_and_explicit_code_on_five_ranks():
-    check_loops_continue("numpy", 5, ["float16", "bfloat16", "explicit", "mine", "dgc", "qsgd"])
+    check_loops_continue("numpy", 5, ["float16", "bfloat16", "explicit", "mine", "dgc"])
 
 
 @soak

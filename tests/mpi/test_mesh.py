@@ -12,7 +12,7 @@ import pytest
 from mpi4py import MPI
 from rich.console import Console
 from support.train_folders import cache
-from support.training import alone, close, train
+from support.training import alone, close, final_bits, train
 
 from hpcdist.checkpoint import inspect, read
 from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
@@ -20,7 +20,6 @@ from hpcdist.data import text
 from hpcdist.errors import AgreedError
 from hpcdist.parallel.mesh import Mesh
 from hpcdist.train.execution import Execution
-from hpcdist.train.saving import state
 
 __all__ = ["cache"]  # fixtures
 
@@ -165,23 +164,42 @@ def test_a_resumed_mesh_plans_for_the_network_of_its_first_launch(shared, monkey
     assert planned_nics == {4}
 
 
-@pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("is_released", [False, True])
-def test_a_resumed_mesh_reads_its_table_as_the_release_that_stored_it(
-    shared: Path, monkeypatch: pytest.MonkeyPatch, is_released: bool
-) -> None:
-    monkeypatch.setenv("HPCDIST_TOPOLOGY", "node=1")
-    comm = COMM.Dup()
+@pytest.mark.long
+@pytest.mark.ranks(3, 6)
+@pytest.mark.parametrize("rebalance_every", [0, 2])
+def test_a_resumed_mesh_keeps_the_algorithms_of_all_stages(shared, monkeypatch, rebalance_every):
+    """Only the first launch has a table, so "auto" chooses otherwise in the second."""
     if COMM.rank == 0:
-        Selection((Rule(2 * SIZE, SIZE, "float32", (Bracket(None, "tree"),)),)).write(shared / "table.json")
+        Selection((Rule(3, 3, "float32", (Bracket(None, "ring"),)),)).write(shared / "table.json")
     COMM.Barrier()
-    settings = {"model": "moe", "ep": SIZE, "steps": 2, "checkpoint_every": 1, "selection": str(shared / "table.json")}
+    monkeypatch.setenv("HPCDIST_TOPOLOGY", "node=1")
+    settings = {"model": "moe", "ep": 3, "pp": SIZE // 3, "steps": 4, "batch": 12, "rebalance_every": rebalance_every}
+    settings["checkpoint_every"] = 2
     with monkeypatch.context() as patch:
-        if is_released:
-            patch.setattr(state, "TABLE_LEVELS", "unread")
-        train(shared / "first", comm, **settings)
-    train(shared / "next", comm, resume=str(shared / "first" / "checkpoints" / "step-00000001"), **settings)
-    comm.Free()
-    facts = inspect(shared / "next" / "checkpoints" / "step-00000002").metadata
-    assert ("tree" in facts["execution"]["algorithm"]) == is_released
-    assert facts["table_levels"] != is_released
+        patch.setenv("HPCDIST_SELECTION", str(shared / "table.json"))
+        whole = train(shared / "whole", **settings)
+    saved = shared / "whole" / "checkpoints" / "step-00000002"
+    said = io.StringIO()
+    assert train(shared / "rest", console=Console(file=said), resume=str(saved), **settings) == whole[2:]
+    assert final_bits(shared / "rest") == final_bits(shared / "whole")
+    assert "order changed" not in said.getvalue()
+    group_plans = inspect(saved).metadata["execution"]["group_plans"]
+    for first in range(0, SIZE, 3):
+        assert {*group_plans[f"{first},{first + 1},{first + 2}"].values()} == {"ring"}
+    train(shared / "other", **settings)
+    assert final_bits(shared / "other") != final_bits(shared / "whole")
+
+
+@pytest.mark.ranks(3)
+def test_a_new_mesh_chooses_for_the_rate_of_its_links(shared, monkeypatch):
+    reasons, decided = [], Execution.decided
+
+    def record(execution, buckets, *others):
+        reasons.extend(plan.why for plan in buckets if plan.schedule.size > 1)
+        return decided(execution, buckets, *others)
+
+    monkeypatch.setattr(Execution, "decided", record)
+    monkeypatch.setenv("HPCDIST_TOPOLOGY", "node=1")
+    train(shared, model="moe", ep=SIZE, steps=1)
+    assert reasons
+    assert all("the links" in why for why in reasons)

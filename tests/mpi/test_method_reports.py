@@ -8,10 +8,9 @@ import pytest
 from mpi4py import MPI
 from rich.console import Console
 from support.train_folders import cache
-from support.training import die_after, final_bits, losses, rows, summary, train
+from support.training import losses, rows, summary, train
 
 from hpcdist import AgreedError, DistributedOptimizer, DistributedSampler
-from hpcdist.checkpoint import Store
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.policy import POLICIES
 from hpcdist.util import notes
@@ -41,7 +40,7 @@ def warnings(caplog):
     ("settings", "heading", "low", "high"),
     [
         ({"codec": "onebit"}, "codec onebit from step 11", 1 / 32, 1 / 19),
-        ({"codec": "onebit", "legacy_methods": True}, "codec levels:4 from step 11", 1 / 16, 1 / 13),
+        ({"codec": "levels"}, "codec levels:4 from step 11", 1 / 16, 1 / 13),
         ({"codec": "float16"}, "codec float16 from step 1", 0.5, 0.5),
         ({"codec": "blockwise8"}, "codec blockwise8:256 from step 11", 0.25, 0.29),
     ],
@@ -102,37 +101,6 @@ def test_each_setting_changes_the_weights_or_is_named(shared, method):
             continue
         if losses(rows(shared / name)) == losses(rows(shared / "usual")):
             assert output.count("no effect") > usual.count("no effect"), name
-
-
-def test_a_run_of_the_earlier_rule_resumes_by_it(shared):
-    settings = {"codec": "onebit", "checkpoint_every": 15}
-    train(shared / "whole", legacy_methods=True, **settings)
-    die_after(20, shared / "cut", legacy_methods=True, **settings)
-    train(shared / "cut", resume="auto", **settings)
-    assert final_bits(shared / "cut") == final_bits(shared / "whole")
-    assert losses(train(shared / "new", **settings)) != losses(rows(shared / "whole"))
-
-
-def test_an_optimizer_continues_a_state_without_the_mark_with_levels(shared, warnings):
-    def loop(codec, steps, store):
-        weights = [np.zeros((40, 30), "f")]
-        with DistributedOptimizer(COMM, weights, "sgd", 1.0, codec=codec) as optimizer:
-            if steps.start:
-                store.restore_newest(state := optimizer.state_dict())
-                optimizer.load_state_dict(state)
-            for step in steps:
-                optimizer.step([np.random.default_rng([step, COMM.rank]).normal(size=(40, 30)).astype("f")])
-            store.save(steps.stop, optimizer.state_dict())
-        return weights[0]
-
-    results = []
-    for codec in ("levels", "onebit"):
-        with Store(COMM, shared / codec) as store:
-            loop("levels", range(3), store)  # as 0.9.0 stored a run with onebit
-            loop(codec, range(3, 6), store)
-            results.append(loop(codec, range(6, 9), store))
-    assert np.array_equal(*results)
-    assert "onebit runs the codec levels" in warnings()
 
 
 def test_an_optimizer_warns_if_its_codec_never_starts(warnings):

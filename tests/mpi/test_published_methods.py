@@ -175,10 +175,9 @@ def train_towards(folder, targets, **settings):
     return np.frombuffer(final_bits(folder / "run")["parameters/w"], "f").item(), lines
 
 
-@pytest.mark.parametrize("is_legacy", [False, True])
 @pytest.mark.parametrize("preset", ["server", "ssp", "staleness-aware"])
-def test_a_server_applies_a_share_of_the_gradient_of_the_loss_with_its_decay(shared, preset, is_legacy):
-    settings = {"preset": preset, "optimizer": "sgd", "weight_decay": 1.0, "legacy_methods": is_legacy}
+def test_a_server_applies_a_share_of_the_gradient_of_the_loss_with_its_decay(shared, preset):
+    settings = {"preset": preset, "optimizer": "sgd", "weight_decay": 1.0}
     weight, lines = train_towards(shared, np.ones(240, int), steps=STEPS, **settings)
     versions = [0.0]
     held = dict.fromkeys(range(SIZE - 1), 0)  # each worker's version
@@ -188,7 +187,7 @@ def test_a_server_applies_a_share_of_the_gradient_of_the_loss_with_its_decay(sha
             fades = preset == "staleness-aware"
             shares = {w: 1 / max(SIZE - 1, len(workers) * staleness[w] if fades else 0) for w in workers}
             gradient = sum(share * (versions[held[worker]] - 1) for worker, share in shares.items())
-            decay = versions[-1] * (1 if is_legacy else sum(shares.values()))
+            decay = versions[-1] * sum(shares.values())
             versions.append(versions[-1] - RATE * (gradient + decay))
         held |= {worker: len(versions) - 1 for worker, _ in merge["answered"]}
     assert len(versions) > STEPS

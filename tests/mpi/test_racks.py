@@ -58,7 +58,6 @@ def test_a_resumed_run_keeps_its_racks_and_says_if_that_is_slower(shared, monkey
     whole, _ = run("whole", lambda node: node // (SIZE - 1))
     checkpoint = shared / "whole" / "checkpoints" / "step-00000010"
     assert inspect(checkpoint).metadata["execution"]["racks"] == [0] * (SIZE - 1) + [1]
-    assert json.loads((checkpoint / "manifest.json").read_text())["format"] == 5
     resumed, said = run("moved", lambda node: min(node, 1), resume=str(checkpoint))
     assert resumed == whole[10:]
     assert RANK or "through the busiest uplink" in said

@@ -53,6 +53,11 @@ class Rules(MergeRules):
         inactive = _inactive_rules(self)
         return ", ".join(f"{name}={_text(value)}" for name, value in asdict(self).items() if name not in inactive)
 
+    @property
+    def divides_gradients(self) -> bool:
+        """Whether a merge may have only a share of a gradient."""
+        return self.sends == GRADIENTS and (self.of == LIVING or self.fade)
+
     def problems(self) -> list[str]:
         """Return an error message for each invalid setting, or an empty list if all are valid."""
         invalid = list(violations(self))

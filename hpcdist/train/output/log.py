@@ -158,7 +158,7 @@ class History:
         nbytes: The size of the file up to the end of these rows, or 0 if there are none.
 
     Raises:
-        ValueError: The log is damaged, or another release or program has written it.
+        ValueError: The log is damaged, or has other columns than `Log` writes.
     """
 
     @retried
@@ -179,18 +179,10 @@ class History:
 
 
 def _row(cells: dict[str, str]) -> Row:
-    """Parse one row of `log.csv`. A missing batch size, as in logs of hpcdist's first release, is read as 0."""
+    """Parse one row of `log.csv`. A missing batch size is read as 0."""
     cells = {"batch": "0", **cells}
     numbers = {name: (int if name in COUNTS else float)(cells[name]) if cells.get(name) else None for name in COLUMNS}
     return Row(**numbers)  # type: ignore[arg-type]
-
-
-def fixed_batch(batch: int, epoch_samples: int, step: int) -> int:
-    """Return the number of samples in `step` (from 1) at a fixed batch size; an epoch's last step may be short."""
-    if not epoch_samples:
-        return batch
-    steps_per_epoch = -(-epoch_samples // batch)
-    return min(batch, epoch_samples - (step - 1) % steps_per_epoch * batch)
 
 
 class Stopwatch:
@@ -226,13 +218,13 @@ class Log:
     Args:
         path: The CSV file.
         done: Number of steps whose rows are kept.
-        batch_of: Returns the batch size of a step, for logs of earlier releases, which have no batch column.
+        migrate: Completes each kept row of a log that has other columns.
 
     Attributes:
         elapsed: Seconds of run time recorded in the kept rows.
     """
 
-    def __init__(self, path: Path, done: int, batch_of: Callable[[int], int] = lambda step: 0) -> None:
+    def __init__(self, path: Path, done: int, migrate: Callable[[Row], Row] = lambda row: row) -> None:
         last = last_row(path, done)
         self.elapsed = (last.elapsed or 0.0) if last else 0.0
         self._path = path
@@ -240,9 +232,9 @@ class Log:
         try:
             kept = History(path, done).nbytes
             earlier = []
-        except ValueError:  # such as the log of an earlier release
+        except ValueError:  # it has other columns
             kept = 0
-            earlier = [row if row.batch else replace(row, batch=batch_of(row.step)) for row in read(path, done)]
+            earlier = [migrate(row) for row in read(path, done)]
         contents = b"" if kept else _line(COLUMNS) + b"".join(_line(_cells(row)) for row in earlier)
         self._file = AppendedFile(path, contents, kept)
 

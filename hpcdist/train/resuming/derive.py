@@ -1,4 +1,7 @@
-"""The record of a run that has none: an older release started it, or its run.json is lost or out of date."""
+"""The record of a run that has none: its run.json is lost or out of date.
+
+This is also the migration of the run folders of 0.5.0 and earlier, which have no run.json.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ def derive_record(out: Path, checkpoint: Saved | None) -> RunRecord:
         step = summary["steps"]
         scores = summary["test_loss"], summary.get("test_accuracy"), summary.get("test_metric")
         result = Result(trained_by, step, code, *scores)
-    else:  # older job scripts delete the summary before each launch
+    else:  # a job script may have deleted the summary
         rows = logged_rows(out)
         step = rows[-1].step if rows else 0
         for row in rows:

@@ -71,7 +71,7 @@ def _evidence_of_live_run(launch: Config) -> str:
         with suppress(OSError):  # the file system has only flock
             if fcntl.fcntl(file, F_OFD_GETLK, WHOLE_FILE)[:2] == WHOLE_FILE[:2]:
                 return f"{who}, which holds its lock"
-    # A job that waits in the queue holds no lock, and neither does one of 0.7.0 or earlier, whose OWNER has no `out`.
+    # A job that waits in the queue holds no lock, and neither does one whose OWNER has no `out`.
     record = read_record(GivenPath(owner.get("out", launch.out)))
     outcome = {each.id: each.outcome for each in record.launches}.get(owner["token"]) if record else None
     if outcome == "complete" or ("out" not in owner and (outcome or not launch.checkpoint_dir)):

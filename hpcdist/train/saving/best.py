@@ -93,7 +93,7 @@ class BestCheckpoint:
 
     def _why_incomparable(self, stored: Checkpoint, state: RunState) -> str:
         now = state.provenance
-        before = stored.metadata.get(PROVENANCE, now)  # an older release's has no ID and no digests
+        before = stored.metadata.get(PROVENANCE, now)  # without an ID, it counts as this run's
         if before["id"] != now["id"]:
             return "belongs to another run"
         if not state.samples_seen:  # it may be all that a purge has left of the run

@@ -14,6 +14,8 @@ from hpcdist.checkpoint.restoring import restore as restore_arrays
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.device.transfers import restore_into
 from hpcdist.sgd.gradients import BY_RANK, CompressedGradients, Gradients
+from hpcdist.sgd.reduction.matrices import ColumnLayout
+from hpcdist.sgd.reduction.methods import ONE_BIT, family_of
 from hpcdist.train.settings.config import Config
 
 MOST_BYTES = 1 << 30  # the state grows with the number of ranks, so a large job stores only the sum
@@ -56,3 +58,16 @@ def restore(gradients: Gradients, config: Config, checkpoint: Checkpoint) -> Non
         for array in _arrays(gradients):
             restore_into(array, values[start : start + array.size])
             start += array.size
+
+
+def reorder(gradients: Gradients, before: str, now: str, output_axis: int | None) -> None:
+    """Arrange the state that the codec `before` has left for the codec `now`. Only onebit orders it by columns."""
+    has_columns = family_of(now) == ONE_BIT
+    if has_columns == (family_of(before) == ONE_BIT):
+        return
+    for bucket in gradients.reducer.bucket_reducers:
+        layers = bucket.task.layers
+        order = ColumnLayout(layers, output_axis, layers[0].start, layers[-1].stop).order
+        if order is not None:
+            for values in bucket.per_rank_state.values():
+                restore_into(values, in_host(values)[order if has_columns else np.argsort(order)])

@@ -30,7 +30,7 @@ def test_diloco_follows_plain_pytorch_and_resumes(shared):
         {"preset": "synchronous", "rules": "", "clip": 0.5},
         {"preset": "streaming-diloco", "rules": "steps=4", "precision": "bfloat16", "accumulate": 2},
         {"preset": "fedavg", "rules": "steps=2,clients=4,round=4"},
-        {"preset": "local-sgd", "legacy_arithmetic": True},
+        {"preset": "local-sgd"},
         {"preset": "local-sgd", "model": "mlp", "data": "digits", "batch": 400, "precision": "float16"},
         {"preset": "local-sgd", "model": "moe", "data": "digits", "steps": 4},
         {"preset": "synchronous", "rules": "", "model": "moe", "data": "digits", "steps": 4},

@@ -47,7 +47,6 @@ def call_info(algorithm="auto", nbytes=1 << 20, hosts=ONE, **known):
         (call_info(hosts=TWO), "shared:halving_doubling", True),
         (call_info(hosts=TWO, not_in_place=None), "shared:halving_doubling", False),
         (call_info(hosts=(0, 1, 2, 3), not_bounced=NO_NEIGHBORS), "circulant:4", False),
-        (call_info(hosts=(0, 1, 2, 3), not_bounced=NO_NEIGHBORS, keeps_order=True), "halving_doubling", False),
     ],
 )
 def test_choice_of_algorithm_and_bounce_buffers(known, algorithm, bounced):

@@ -103,14 +103,6 @@ def test_requested_checkpoints_in_a_shared_directory_stay_in_place():
     assert "went further" in train(f"{FIRST} --checkpoint-dir saved --out other", code=1)
 
 
-def test_run_without_a_checkpoint_starts_again_with_its_reading_rules():
-    Path("t.csv").write_text("area,ratio,price\n" + "".join(f"{i * 7 % 61},{i % 9 / 9},${i}.25\n" for i in range(60)))
-    with killed_after(1):
-        train("--data t.csv --reading-rules 3 --epochs 1 --learning-rate 0.01")
-    train("--data ./t.csv --resume auto")
-    assert summary()["data"]["encoding"]["label"]["name"] == "ratio"
-
-
 def test_code_that_only_the_stored_settings_name_is_not_run():
     without_checkpoint(is_complete=False)
     Path("trap.py").write_text("open('executed', 'w')")

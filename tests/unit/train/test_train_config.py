@@ -16,7 +16,7 @@ from hpcdist.train.command import choose_device
 from hpcdist.train.output.log import History, Log, Row, last_row, read
 from hpcdist.train.resuming.survey import missing_settings
 from hpcdist.train.settings.config import Config, ConfigError
-from hpcdist.train.settings.config_file import load, parse
+from hpcdist.train.settings.config_file import parse, read
 from hpcdist.train.settings.options import options
 
 
@@ -36,10 +36,11 @@ def test_bytes_that_are_no_text_are_refused() -> None:
         Config(out="a\udcff")
 
 
-@pytest.mark.parametrize(("raw", "why"), [(b"\xff\xfe", "not a TOML file"), (b"epoch = 1", "did you mean epochs")])
-def test_a_bad_file_is_named(raw: bytes, why: str) -> None:
-    with pytest.raises(ConfigError, match=f"here.toml: .*{why}"):
-        load(Path("here.toml"), raw)
+@pytest.mark.parametrize(("raw", "why"), [(b"epochs = \xff", "line 1"), (b"epoch = 1", "did you mean epochs")])
+def test_a_bad_file_is_named(tmp_path: Path, raw: bytes, why: str) -> None:
+    (tmp_path / "here.toml").write_bytes(raw)
+    with pytest.raises(ConfigError, match=f"here.toml.*{why}"):
+        read(tmp_path / "here.toml")
 
 
 def test_toml_may_write_a_flag_s_name_and_an_integer_for_a_number() -> None:

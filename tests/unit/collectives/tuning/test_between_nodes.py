@@ -47,9 +47,7 @@ def test_the_reason_names_the_rate(mbit, text, per_node):
 
 
 @pytest.mark.parametrize("mbit", [0, 20, 400_000])
-def test_names_and_stored_meshes_keep_the_choice_of_earlier_releases(mbit):
-    assert decision(5, 1, 64 * KIB, mbit, keeps_order=True).signature.algorithm == "recursive_doubling"
-    assert decision(12, 4, 256 * KIB, mbit, keeps_order=True).signature.algorithm == "shared:circulant"
+def test_a_named_algorithm_has_the_same_order_at_any_rate(mbit):
     assert chosen_schedule(decision(12, 4, 256 * KIB, mbit, "shared")).name.endswith("+circulant")
 
 

@@ -1,0 +1,85 @@
+"""The migration of stored settings: those of a config.toml, a checkpoint or a decision log of any release."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from hpcdist.device.paths import PEER
+from hpcdist.sgd.reduction.methods import family_of
+from hpcdist.train.settings.config import AUTO, NONE, Config
+
+# With these, a run had the methods of 0.6.0 or of 0.9.0. So had a run that lacks them, unless it is marked as newer.
+OLD_ARITHMETIC, OLD_METHODS = "legacy_arithmetic", "legacy_methods"
+RETIRED = (OLD_ARITHMETIC, OLD_METHODS, "reading_rules")
+# For a run that was stored before a setting existed, the value that describes how that run behaved.
+BEFORE_INTRODUCTION = {"preprocess": NONE, "cast": True, "widen_frozen": True}
+
+
+def current_keys(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a file without the retired ones, and with today's names for their values."""
+    settings = {name: value for name, value in stored.items() if name not in RETIRED}
+    if settings.get("path") == "direct":
+        settings["path"] = PEER
+    return settings
+
+
+def completed(stored: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a stored run's settings with a value for each of `defaults`."""
+    return {**defaults, **BEFORE_INTRODUCTION, **current_keys(stored)}
+
+
+def ignored_keys(document: Mapping[str, Any], file: object) -> list[str]:
+    """Return a warning for each key of a config file that asks for methods that no longer exist."""
+    return [
+        f"warning: {name} in {file} is ignored; the run uses the present methods"
+        for name in (OLD_ARITHMETIC, OLD_METHODS)
+        if document.get(name)
+    ]
+
+
+def has_old_codec(stored: Mapping[str, Any], *families: str) -> bool:
+    """Return whether an unmarked synchronous run used one of these codecs as 0.9.0 had it."""
+    is_old = stored.get(OLD_METHODS, True) and not stored.get("preset")
+    return bool(is_old) and family_of(stored.get("codec", "")) in families
+
+
+def rounded_at_each_hop(stored: Mapping[str, Any], ranks: int) -> bool:
+    """Return whether "auto" chose the all-reduce of an unmarked run without regard to its stochastic codec."""
+    return has_old_codec(stored, "qsgd", "terngrad") and stored["algorithm"] == AUTO and ranks > 2
+
+
+def corrections(stored: Mapping[str, Any], ranks: int) -> list[str]:
+    """Return a warning for each way in which today's methods differ from those of an unmarked run."""
+    changes = _preset_changes(stored) if stored.get("preset") else _synchronous_changes(stored, ranks)
+    return [f"warning: unlike in the release that stored this run, {change}" for change in changes]
+
+
+def _synchronous_changes(stored: Mapping[str, Any], ranks: int) -> Iterator[str]:
+    if stored.get(OLD_ARITHMETIC, True):
+        if family_of(stored.get("codec", "")) == "dgc":
+            yield "dgc applies the whole weight decay, and takes shorter LARS steps"
+        if stored.get("pp", 1) > 1:
+            yield "frozen layers count when the stages are cut, and dropout masks may differ"
+    if has_old_codec(stored, "onebit"):
+        yield "onebit sends one bit per value; the codec that this run has used is called levels"
+    if has_old_codec(stored, "powersgd"):
+        yield "powersgd compresses convolutions by their output axis, with new directions"
+    if rounded_at_each_hop(stored, ranks):
+        yield f"{stored['codec']} rounds only twice in an all-reduce"
+
+
+def _preset_changes(stored: Mapping[str, Any]) -> Iterator[str]:
+    from hpcdist.train.asynchrony.presets import rules_of
+
+    if stored.get(OLD_ARITHMETIC, True):
+        yield "the workers' buffers are merged, and a resumed run continues its order of samples"
+    elif not stored.get(OLD_METHODS, True):
+        return
+    rules = rules_of(stored["preset"], stored.get("rules", ""))
+    if rules.divides_gradients and stored["optimizer"] != "adamw" and stored.get("weight_decay", Config.weight_decay):
+        yield "each merge applies only its share of the weight decay"
+    if rules.clients:
+        yield "clients count by their size, and each has its own momentum"
+    if family_of(stored.get("codec", "")) == "onebit":
+        yield "onebit sends one bit per value instead of 2.1"
