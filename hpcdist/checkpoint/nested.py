@@ -22,6 +22,8 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.checkpoint.migration import current_node
+
 Node = Any
 
 EXACT_INTEGERS = 1 << 53  # some JSON readers round integers of this size
@@ -182,6 +184,7 @@ def decode(encoded: Node) -> Any:
     """
     if not isinstance(encoded, dict):
         return encoded
+    encoded = current_node(encoded)
     if (children := children_of(encoded)) is not None:
         return rebuild(encoded, {key: decode(child) for key, child in children.items()})
     if "value" in encoded:
@@ -202,8 +205,6 @@ def decode(encoded: Node) -> Any:
     if kind == "tensor":
         torch = import_module("torch")
         return torch.from_numpy(unpacked(content)).view(getattr(torch, content["torch"]))
-    if kind in ("OrderedDict", "Size"):  # as releases up to 0.6.0 wrote them
-        return decode({"tuple" if kind == "Size" else "dict": content, "type": kind})
     raise ValueError(f"the stored state has a value of the unknown type {kind!r}")
 
 

@@ -23,7 +23,7 @@ from hpcdist.checkpoint.shards import Shard
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-# Ranks times arrays. Below it, a checkpoint lists every piece, which earlier releases can read and later saves reuse.
+# Ranks times arrays. Below it, a checkpoint lists every piece, which later saves can reuse.
 LEAST_PIECES = 20_000
 
 

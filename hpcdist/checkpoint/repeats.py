@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from hpcdist.checkpoint.host import in_host
 from hpcdist.checkpoint.layout import MASK
 from hpcdist.checkpoint.masks import extras_in
+from hpcdist.checkpoint.migration import migrated_entries
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint
 from hpcdist.checkpoint.restoring import restore_arrays
 from hpcdist.checkpoint.shards import Shard
@@ -27,10 +28,10 @@ def holds(
 ) -> bool:
     """Return whether `checkpoint` has the values of all ranks' arrays and shards. Collective; it reads them back."""
     own = {**arrays, **{name: shard.values for name, shard in shards.items()}}
-    unstored = [name for name in extras_in(own) if name not in checkpoint.manifest.arrays]  # as before format 7
+    unstored = [name for name in extras_in(own) if name not in checkpoint.manifest.arrays]
     masks = {name: own.pop(name) for name in unstored}
     stored = {name: np.empty(values.shape, values.dtype) for name, values in own.items()}
-    if OUTLINE in own and OUTLINE in checkpoint.manifest.arrays:  # that of an older release lacks the classes
+    if OUTLINE in own and OUTLINE in checkpoint.manifest.arrays:  # the stored one may have another length
         stored[OUTLINE] = np.empty(checkpoint.manifest.arrays[OUTLINE].shape, np.uint8)
     stored_shards = {name: replace(shard, values=stored[name]) for name, shard in shards.items() if name in own}
     try:
@@ -38,7 +39,8 @@ def holds(
     except (ArgumentError, DamagedCheckpoint):
         return False
     has_other_outline = OUTLINE in own and first_difference(own.pop(OUTLINE), stored[OUTLINE])
-    is_equal = all(np.array_equal(in_host(own[name]), stored[name], equal_nan=True) for name in own)
+    compared = own.keys() - migrated_entries(stored)
+    is_equal = all(np.array_equal(in_host(own[name]), stored[name], equal_nan=True) for name in compared)
     is_held = all(comm.allgather(is_equal and not has_other_outline))
     if is_held and (lost := [name for name, mask in masks.items() if name.endswith(MASK) and mask.any()]):
         logger.warning("%s has these arrays already, but no masks; not saved: %s", checkpoint.path, ", ".join(lost))

@@ -1,4 +1,4 @@
-"""Load checkpoint entries into the live arrays of a part."""
+"""The checkpoint entries of an optimizer, and loading them into the live arrays of its parts."""
 
 from __future__ import annotations
 
@@ -7,6 +7,11 @@ from typing import Any
 
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.device.transfers import restore_into
+
+STEPS = "steps"  # the entry with the number of steps, including skipped ones
+RATE_FACTOR = "learning rate factor"  # the entry with the effect of assignments to `learning_rate`
+ASSIGNED_RATE = "assigned learning rate"  # the same for an assignment while the scheduled rate is 0
+MISSED = "missed steps"  # the entry with the number of steps in which each parameter had no gradient
 
 Entries = dict[str, Any]  # arrays and `Shard` objects, by their names in a checkpoint
 
